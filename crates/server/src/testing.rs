@@ -3,6 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use crate::config::{Config, Sources, load};
+use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
+use crate::datadir::identity::{Identity, derived_id};
+use crate::datadir::roster::{MemberList, Roster};
+use crate::datadir::{DataFolder, format};
+use crate::state::Shared;
 
 /// A temporary folder that is deleted on drop.
 #[derive(Debug)]
@@ -38,4 +43,15 @@ pub fn three_nodes() -> Config {
     let text = format!("name = \"n1\"\n{nodes}");
     let sources = Sources { file: Some(("consort.toml", &text)), ..Sources::default() };
     load(sources).expect("the configuration is valid").config
+}
+
+/// The state of a founder that has no logs yet.
+pub fn founder(config: Config) -> Shared {
+    let identity = Identity::new(&config, derived_id(&config.cluster, &config.node), 5);
+    let roster = Roster::load(&config.data).unwrap();
+    roster.replace(MemberList::founders(&config)).unwrap();
+    let founding = Some(format::founding_catalogue(&config).placement());
+    let checkpoint = CatalogueCheckpoint::open(&config.data).unwrap();
+    let lock = consort_storage::FolderLock::acquire(&config.data).unwrap();
+    Shared::new(config, DataFolder { identity, roster, founding, losses: 0, checkpoint, lock })
 }

@@ -10,3 +10,4 @@ pub mod slab;
 pub mod small_file;
 pub mod stats;
 pub mod stderr;
+pub mod sync;

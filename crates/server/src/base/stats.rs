@@ -1,11 +1,12 @@
 //! A node's counters, shared by its threads. All are monotonic, except those marked as gauges.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use consort_core::histogram::{BUCKETS, Histogram, bucket_of};
+
+use crate::base::sync::Mutex;
 
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
@@ -143,7 +144,7 @@ impl Stats {
     /// Read or write latencies over the last few seconds.
     pub fn recent_latencies(&self, is_write: bool) -> Histogram {
         let mut counts = self.counts(is_write);
-        if let Some((_, before)) = lock(&self.latency_history).front() {
+        if let Some((_, before)) = self.latency_history.lock().front() {
             let before = &before[usize::from(is_write)];
             counts.iter_mut().zip(before).for_each(|(count, before)| *count = count.saturating_sub(*before));
         }
@@ -157,7 +158,7 @@ impl Stats {
     /// Counts an error reply by its prefix (`ERR`, `WRONGTYPE`, ...).
     pub fn error(&self, text: &str) {
         let prefix = text.split(' ').next().unwrap_or_default();
-        let mut errors = lock(&self.errors);
+        let mut errors = self.errors.lock();
         if let Some(count) = errors.get_mut(prefix) {
             *count += 1;
         } else if errors.len() < ERROR_PREFIXES {
@@ -167,7 +168,7 @@ impl Stats {
 
     /// Error replies by prefix.
     pub fn errors(&self) -> BTreeMap<String, u64> {
-        lock(&self.errors).clone()
+        self.errors.lock().clone()
     }
 
     /// Samples the counters for the rates in `INFO`. Call it about every 100 ms.
@@ -178,7 +179,7 @@ impl Stats {
             bytes_in: self.client_bytes_in.get(),
             bytes_out: self.client_bytes_out.get(),
         };
-        let mut latencies = lock(&self.latency_history);
+        let mut latencies = self.latency_history.lock();
         if latencies.back().is_none_or(|(at_ms, _)| now_ms >= at_ms + 1000) {
             if latencies.len() == RECENT_SECONDS {
                 latencies.pop_front();
@@ -186,7 +187,7 @@ impl Stats {
             latencies.push_back((now_ms, [self.counts(false), self.counts(true)]));
         }
         drop(latencies);
-        let mut samples = lock(&self.samples);
+        let mut samples = self.samples.lock();
         if samples.len() == SAMPLES {
             samples.pop_front();
         }
@@ -195,7 +196,7 @@ impl Stats {
 
     /// The rates between the oldest and the newest sample; zero with fewer than two.
     pub fn rates(&self) -> Rates {
-        let samples = lock(&self.samples);
+        let samples = self.samples.lock();
         let (Some(old), Some(new)) = (samples.front(), samples.back()) else { return Rates::default() };
         let ms = new.at_ms.saturating_sub(old.at_ms);
         let rate = |old: u64, new: u64| (new.saturating_sub(old) * 1000).checked_div(ms).unwrap_or(0);
@@ -221,13 +222,9 @@ impl Stats {
             &self.replies_refused,
         ];
         counters.iter().for_each(|counter| counter.set(0));
-        lock(&self.errors).clear();
-        lock(&self.samples).clear();
+        self.errors.lock().clear();
+        self.samples.lock().clear();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
 #[cfg(test)]

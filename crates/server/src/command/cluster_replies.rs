@@ -19,7 +19,7 @@ use crate::state::{ClusterReplies, Context};
 /// Returns the replies for the current view, from the cache if possible.
 pub fn cached(context: &Context) -> Arc<ClusterReplies> {
     let state = context.cluster.state();
-    let mut latest = context.cluster_replies.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let mut latest = context.cluster_replies.lock();
     match &*latest {
         Some(rendered) if rendered.version == state.version => rendered.clone(),
         _ => {

@@ -1,9 +1,9 @@
 //! Settings that `CONFIG SET` can change at run time.
 
-use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use crate::base::stats::Counter;
+use crate::base::sync::RwLock;
 use crate::config::{Config, Redirect, ScanScope};
 
 /// Runtime settings. They start from the configuration and are not persisted.
@@ -63,11 +63,11 @@ impl Settings {
     /// Sets the value reported by [`Settings::password`]. Authentication uses the
     /// [user's](crate::state::acl::Users::set_password) password.
     pub fn set_password(&self, password: Option<String>) {
-        *self.password.write().unwrap_or_else(|poisoned| poisoned.into_inner()) = password;
+        *self.password.write() = password;
     }
 
     /// The configured password, for `CONFIG GET requirepass`.
     pub fn password(&self) -> Option<String> {
-        self.password.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
+        self.password.read().clone()
     }
 }

@@ -11,7 +11,7 @@
 //! catalogue is available.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::{fs, io};
 
 use consort_core::CATALOGUE;
@@ -20,6 +20,7 @@ use consort_replication::contract::recovered::Recovered;
 use serde::{Deserialize, Serialize};
 
 use crate::base::small_file::SmallFile;
+use crate::base::sync::Mutex;
 use crate::datadir::identity::hexadecimal;
 
 /// The fixed size of the file.
@@ -102,7 +103,7 @@ impl CatalogueCheckpoint {
     /// # Errors
     /// Fails, naming the file, if it cannot be written.
     pub fn record(&self, catalogue: &Arc<Catalogue>, (index, term): (u64, u64)) -> Result<(), String> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if catalogue.epoch < state.latest.epoch {
             // Still replaying towards the checkpoint.
             return Ok(());
@@ -126,7 +127,7 @@ impl CatalogueCheckpoint {
     /// # Errors
     /// Fails, naming the file, if it cannot be written.
     pub fn flush(&self) -> Result<(), String> {
-        self.write(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        self.write(&mut self.state.lock())
     }
 
     fn write(&self, state: &mut State) -> Result<(), String> {

@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
 use std::{fs, io};
 
 use consort_core::NodeId;
 use consort_replication::catalogue::Catalogue;
 use serde::{Deserialize, Serialize};
 
+use crate::base::sync::Mutex;
 use crate::config::Config;
 use crate::datadir::identity::{Identity, derived_id, hexadecimal, replace_file};
 
@@ -143,7 +143,7 @@ impl Roster {
     }
 
     pub fn content(&self) -> MemberList {
-        self.lock().clone()
+        self.content.lock().clone()
     }
 
     /// Durably replaces the member list.
@@ -151,7 +151,7 @@ impl Roster {
     /// # Errors
     /// Returns I/O errors.
     pub fn replace(&self, next: MemberList) -> Result<(), String> {
-        let mut content = self.lock();
+        let mut content = self.content.lock();
         self.save(&next)?;
         *content = next;
         Ok(())
@@ -162,7 +162,7 @@ impl Roster {
     /// # Errors
     /// Fails if the identity contradicts the roster.
     pub fn admit(&self, peer: &Identity) -> Result<Admission, IdentityMismatch> {
-        let mut content = self.lock();
+        let mut content = self.content.lock();
         let (name, id) = (&peer.name, hexadecimal_text(peer.node));
         if content.removed.contains(&id) {
             return Err(IdentityMismatch::Removed(format!(
@@ -196,7 +196,7 @@ impl Roster {
 
     /// Adopts the catalogue's member list, unless the roster is newer.
     pub fn follow(&self, catalogue: &Catalogue) {
-        let mut content = self.lock();
+        let mut content = self.content.lock();
         if catalogue.epoch <= content.epoch {
             return;
         }
@@ -211,7 +211,7 @@ impl Roster {
 
     /// Adopts a peer's member list if it is from a later epoch. Returns whether it was adopted.
     pub fn learn(&self, members: MemberList, own: NodeId) -> bool {
-        let mut content = self.lock();
+        let mut content = self.content.lock();
         // A node learns of its own removal from the catalogue or from a rejected handshake, not from this
         // list.
         if members.epoch <= content.epoch || members.nodes.values().all(|record| record.node != own.0) {
@@ -225,7 +225,7 @@ impl Roster {
 
     /// Retries a failed write.
     pub fn retry_save(&self) {
-        let content = self.lock();
+        let content = self.content.lock();
         if self.is_unsaved.load(Ordering::Relaxed) && self.save(&content).is_ok() {
             self.is_unsaved.store(false, Ordering::Relaxed);
         }
@@ -242,10 +242,6 @@ impl Roster {
     fn save(&self, content: &MemberList) -> Result<(), String> {
         let text = toml::to_string(content).map_err(|error| format!("cannot encode the roster: {error}"))?;
         replace_file(&self.path, text.as_bytes())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, MemberList> {
-        self.content.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }
 

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use consort_replication::Version;
 
+use crate::base::sync::Mutex;
 use crate::datadir::identity::Identity;
 
 /// The highest cluster version that this node has seen active, kept in `node.toml` so that an older binary
@@ -43,7 +43,7 @@ impl ActiveVersion {
     /// # Errors
     /// The file cannot be written.
     pub fn save(&self, folder: &Path) -> Result<(), String> {
-        let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut saved = self.saved.lock();
         if saved.cluster_version() < self.get() {
             let raised = saved.clone().with_cluster_version(self.get());
             raised.save(folder)?;

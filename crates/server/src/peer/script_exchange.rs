@@ -11,7 +11,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::base::sync::Mutex;
 use crate::peer::Sink;
 use crate::state::Context;
 use crate::state::scripts::{Name, Origin, Scripts};
@@ -67,12 +67,6 @@ type Waiters = BTreeMap<u64, UnboundedSender<(NodeId, Response)>>;
 pub(super) struct Pending {
     count: AtomicU64,
     waiters: Mutex<Waiters>,
-}
-
-impl Pending {
-    fn lock(&self) -> MutexGuard<'_, Waiters> {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Whether there are peers and all of them understand these messages.
@@ -150,7 +144,7 @@ pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
             send(sink, [from], &Message::Response { id, scripts: respond(scripts, request) });
         }
         Ok(Message::Response { id, scripts: response }) => {
-            if let Some(waiter) = sink.peers().script_requests.lock().get(&id) {
+            if let Some(waiter) = sink.peers().script_requests.waiters.lock().get(&id) {
                 let _ = waiter.send((from, response));
             }
         }
@@ -193,7 +187,7 @@ async fn call(
     // The incarnation keeps a response to an earlier process from matching.
     let id = sink.node().context.incarnation.wrapping_add(pending.count.fetch_add(1, Ordering::Relaxed));
     let (sender, mut responses) = unbounded_channel();
-    pending.lock().insert(id, sender);
+    pending.waiters.lock().insert(id, sender);
     let message = Message::Request { id, request };
     let mut send_at = Instant::now();
     while Instant::now() < deadline {
@@ -213,7 +207,7 @@ async fn call(
             break;
         }
     }
-    pending.lock().remove(&id);
+    pending.waiters.lock().remove(&id);
 }
 
 fn send(sink: &impl Sink, to: impl IntoIterator<Item = NodeId>, message: &Message) {

@@ -2,12 +2,12 @@
 //! is sampled twice a second, logged, and retained for `CLUSTER PARTITIONS` and the status page.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
 use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, Side, explain_with_leaders};
 
+use crate::base::sync::Mutex;
 use crate::state::cluster_view::ClusterState;
 
 /// The number of events retained.
@@ -53,7 +53,7 @@ impl AvailabilityLog {
     pub fn sample(&self, state: &ClusterState, now_ms: u64) {
         let Some(catalogue) = &state.catalogue else { return };
         let unreachable: BTreeSet<NodeId> = state.unreachable().map(|(node, _)| node).collect();
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner
             .last_sample
             .as_ref()
@@ -81,16 +81,12 @@ impl AvailabilityLog {
 
     /// A keyspace's availability at the last sample.
     pub fn availability(&self, prefix: &[u8]) -> Option<Availability> {
-        self.lock().availability.get(prefix).cloned()
+        self.inner.lock().availability.get(prefix).cloned()
     }
 
     /// The retained events, newest first.
     pub fn events(&self) -> Vec<Event> {
-        self.lock().events.iter().rev().cloned().collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock().events.iter().rev().cloned().collect()
     }
 }
 

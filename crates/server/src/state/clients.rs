@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use consort_data::Command;
@@ -12,6 +12,7 @@ use consort_resp::Protocol;
 use tokio::sync::Notify;
 
 use crate::base::clock::monotonic_ms;
+use crate::base::sync::Mutex;
 use crate::state::acl::{Credential, DEFAULT, Users};
 use crate::state::session::Session;
 
@@ -138,12 +139,12 @@ impl Client {
 
     /// The export progress, if the client is a Redis replica (`PSYNC`).
     pub(crate) fn export_progress(&self) -> Option<ExportProgress> {
-        *lock(&self.export_progress)
+        *self.export_progress.lock()
     }
 
     /// Marks the client as a Redis replica and records its progress.
     pub(crate) fn set_export_progress(&self, progress: ExportProgress) {
-        *lock(&self.export_progress) = Some(progress);
+        *self.export_progress.lock() = Some(progress);
     }
 
     /// Sets the blocked flag and clears any pending `CLIENT UNBLOCK`.
@@ -230,22 +231,22 @@ impl Client {
     }
 
     pub fn names(&self) -> Names {
-        lock(&self.names).clone()
+        self.names.lock().clone()
     }
 
     pub(crate) fn set_unconfirmed(&self, credential: Option<Credential>) {
-        *lock(&self.unconfirmed) = credential;
+        *self.unconfirmed.lock() = credential;
     }
 
     /// Whether the login was checked against users that may be stale.
     pub(crate) fn is_unconfirmed(&self) -> bool {
-        lock(&self.unconfirmed).is_some()
+        self.unconfirmed.lock().is_some()
     }
 
     /// Checks an unconfirmed login against `users`, for the last time if they are current. Returns whether
     /// the connection may stay.
     pub(crate) fn recheck_login(&self, users: &Users) -> bool {
-        let (is_current, mut unconfirmed) = (users.is_current(), lock(&self.unconfirmed));
+        let (is_current, mut unconfirmed) = (users.is_current(), self.unconfirmed.lock());
         let is_valid = unconfirmed.as_ref().is_none_or(|credential| credential.is_valid(users));
         if is_valid && is_current {
             *unconfirmed = None;
@@ -254,7 +255,7 @@ impl Client {
     }
 
     pub(crate) fn change_names(&self, change: impl FnOnce(&mut Names)) {
-        change(&mut lock(&self.names));
+        change(&mut self.names.lock());
     }
 
     pub(crate) fn touch(&self, command: &'static Command, now_ms: u64) {
@@ -344,12 +345,12 @@ impl Clients {
     pub fn register(self: &Arc<Self>, peer: SocketAddr, local: SocketAddr, users: &Users) -> Session {
         let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
         let client = Arc::new(Client::new(id, peer, local, monotonic_ms()));
-        lock(&self.all).insert(id, client.clone());
+        self.all.lock().insert(id, client.clone());
         Session::new(client, self.clone(), users)
     }
 
     pub fn len(&self) -> usize {
-        lock(&self.all).len()
+        self.all.lock().len()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -358,25 +359,21 @@ impl Clients {
 
     /// The number of blocked clients.
     pub fn blocked(&self) -> usize {
-        lock(&self.all).values().filter(|client| client.is_blocked()).count()
+        self.all.lock().values().filter(|client| client.is_blocked()).count()
     }
 
     /// A snapshot of all clients in id order, so that the caller does not hold the lock.
     pub fn all(&self) -> Vec<Arc<Client>> {
-        lock(&self.all).values().cloned().collect()
+        self.all.lock().values().cloned().collect()
     }
 
     pub fn find(&self, id: u64) -> Option<Arc<Client>> {
-        lock(&self.all).get(&id).cloned()
+        self.all.lock().get(&id).cloned()
     }
 
     pub(crate) fn remove(&self, id: u64) {
-        lock(&self.all).remove(&id);
+        self.all.lock().remove(&id);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
 /// A Redis replica's progress, for `INFO`.

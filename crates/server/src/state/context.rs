@@ -1,6 +1,6 @@
 //! The part of the shared state that commands and HTTP routes use. It needs no data folder.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use consort_data::Command;
@@ -9,6 +9,7 @@ use consort_replication::contract::event::SharedNotificationFilter;
 use consort_resp::Value;
 
 use crate::base::stats::Stats;
+use crate::base::sync::Mutex;
 use crate::config::Config;
 use crate::config::runtime::Settings;
 use crate::state::acl::{Denied, Users, passwords};

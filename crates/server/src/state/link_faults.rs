@@ -4,10 +4,12 @@
 //! Requires `development.faults` in the configuration.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use consort_core::NodeId;
+
+use crate::base::sync::Mutex;
 
 /// The faults injected between this node and one peer.
 #[derive(Debug, Default)]
@@ -60,14 +62,10 @@ pub struct LinkFaults {
 impl LinkFaults {
     /// The fault state of a peer, which is shared with its link.
     pub fn for_peer(&self, peer: NodeId) -> Arc<LinkFault> {
-        self.lock().entry(peer).or_default().clone()
+        self.all.lock().entry(peer).or_default().clone()
     }
 
     pub fn all(&self) -> Vec<(NodeId, Arc<LinkFault>)> {
-        self.lock().iter().map(|(peer, fault)| (*peer, fault.clone())).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<LinkFault>>> {
-        self.all.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.all.lock().iter().map(|(peer, fault)| (*peer, fault.clone())).collect()
     }
 }

@@ -4,13 +4,14 @@
 //! Messages from one connection arrive in order.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_data::glob::matches;
 use consort_resp::Value;
 
+use crate::base::sync::RwLock;
 use crate::state::clients::Client;
 
 /// The kind of a subscription. Each kind has its own namespace.
@@ -108,7 +109,7 @@ pub struct Push {
 impl Channels {
     /// Returns one delivery for each subscription that matches the message.
     pub fn deliveries_for(&self, publication: &Publication) -> Vec<Push> {
-        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        let topics = self.topics.read();
         let mut deliveries = Vec::new();
         let [channel, text] =
             [&publication.channel, &publication.payload].map(|bytes| Value::Bulk(bytes.clone()));
@@ -149,7 +150,7 @@ impl Channels {
 
     /// Returns a delivery of `line` for each `MONITOR` connection.
     pub fn monitor_deliveries(&self, line: String) -> Vec<Push> {
-        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        let topics = self.topics.read();
         let (name, line) = (MONITOR_TOPIC, Value::Simple(line.into()));
         let subscribers = topics.get(&name).into_iter().flat_map(BTreeMap::values).cloned();
         subscribers
@@ -159,13 +160,13 @@ impl Channels {
 
     /// Whether the connection is still subscribed to the topic.
     pub fn is_subscribed(&self, name: &Topic, client: u64) -> bool {
-        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        let topics = self.topics.read();
         topics.get(name).is_some_and(|subscriber_count| subscriber_count.contains_key(&client))
     }
 
     /// The topics that a connection is subscribed to.
     pub fn topics_of(&self, client: u64) -> Vec<Topic> {
-        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        let topics = self.topics.read();
         topics
             .iter()
             .filter(|(_, subscriber_count)| subscriber_count.contains_key(&client))
@@ -175,18 +176,18 @@ impl Channels {
 
     /// The subscribed names of one kind, with their subscriber counts.
     pub fn names(&self, kind: ChannelKind) -> Vec<(Bytes, usize)> {
-        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        let topics = self.topics.read();
         let of_kind = topics.iter().filter(|((other, _), _)| *other == kind);
         of_kind.map(|((_, name), subscriber_count)| (name.clone(), subscriber_count.len())).collect()
     }
 
     pub fn subscriber_count(&self, kind: ChannelKind, name: &Bytes) -> usize {
-        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        let topics = self.topics.read();
         topics.get(&(kind, name.clone())).map_or(0, BTreeMap::len)
     }
 
     fn change(&self, change: impl FnOnce(&mut TopicMap)) {
-        let mut topics = self.topics.write().unwrap_or_else(PoisonError::into_inner);
+        let mut topics = self.topics.write();
         change(&mut topics);
         self.has_monitors.store(topics.contains_key(&MONITOR_TOPIC), Ordering::Relaxed);
     }
@@ -311,7 +312,7 @@ mod tests {
         assert_eq!(one.unsubscribe(ChannelKind::Channels, &Bytes::from("news")), 1);
         assert_eq!(channels.deliveries_for(&publication("news", false)).len(), 2);
         drop((one, other));
-        assert!(channels.topics.read().unwrap().is_empty());
+        assert!(channels.topics.read().is_empty());
     }
 
     proptest! {

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 use consort_data::Command;
 use consort_data::script::sha1_hex;
 use consort_resp::Value;
 use serde::{Deserialize, Serialize};
+
+use crate::base::sync::Mutex;
 
 /// Memory for scripts from `SCRIPT LOAD`.
 const LOADED_BYTES: usize = 32 << 20;
@@ -74,7 +75,7 @@ impl Scripts {
     /// Caches a script and returns its SHA1.
     pub fn insert(&self, text: &[u8], origin: Origin) -> String {
         let name = sha1_hex(text);
-        let mut pools = self.lock();
+        let mut pools = self.pools.lock();
         match origin {
             Origin::Load => pools.loaded.insert(name.as_bytes(), text, LOADED_BYTES),
             Origin::Eval if pools.loaded.texts.contains_key(name.as_bytes()) => {}
@@ -85,7 +86,7 @@ impl Scripts {
 
     /// Looks up a script by SHA1, ignoring case.
     pub fn get(&self, name: &[u8]) -> Option<(Bytes, Origin)> {
-        let (name, pools) = (name.to_ascii_lowercase(), self.lock());
+        let (name, pools) = (name.to_ascii_lowercase(), self.pools.lock());
         let find = |pool: &Pool, origin| Some((pool.texts.get(&name)?.clone(), origin));
         find(&pools.loaded, Origin::Load).or_else(|| find(&pools.evaluated, Origin::Eval))
     }
@@ -102,7 +103,7 @@ impl Scripts {
 
     /// The loaded scripts whose names follow `name`, in order, until they exceed `bytes`.
     pub fn loaded_after(&self, name: &[u8], bytes: usize) -> Vec<Bytes> {
-        let (pools, mut taken) = (self.lock(), 0);
+        let (pools, mut taken) = (self.pools.lock(), 0);
         let following = pools.loaded.texts.range::<[u8], _>((Bound::Excluded(name), Bound::Unbounded));
         let page = following.map(|(_, text)| text.clone()).take_while(|text| {
             let has_room = taken < bytes;
@@ -114,13 +115,13 @@ impl Scripts {
 
     /// The number of cached scripts and their size in bytes.
     pub fn size(&self) -> (usize, usize) {
-        let Pools { loaded, evaluated } = &*self.lock();
+        let Pools { loaded, evaluated } = &*self.pools.lock();
         (loaded.texts.len() + evaluated.texts.len(), loaded.bytes + evaluated.bytes)
     }
 
     /// Empties the cache.
     pub fn flush(&self) {
-        *self.lock() = Pools::default();
+        *self.pools.lock() = Pools::default();
     }
 
     /// Rewrites `EVALSHA` as `EVAL`, and caches the script of an `EVAL`. Other commands are unchanged.
@@ -147,10 +148,6 @@ impl Scripts {
         arguments[1] = text.ok_or(Value::error("NOSCRIPT No matching script. Please use EVAL."))?;
         arguments[0] = Bytes::from_static(full.as_bytes());
         Ok(Command::lookup(full.as_bytes()).expect("EVAL is in the command table"))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Pools> {
-        self.pools.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }
 

@@ -1,7 +1,7 @@
 //! The state that all threads of a node share: identity, membership, placement and the stop signals.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use consort_core::{NodeId, PartitionId};
 use consort_data::events::NotificationFilter;
@@ -11,6 +11,7 @@ use consort_storage::FolderLock;
 use tokio::sync::Notify;
 
 use crate::base::clock::Clock;
+use crate::base::sync::{Mutex, RwLock};
 use crate::base::{planted, random};
 use crate::config::{Address, Config};
 use crate::datadir::DataFolder;
@@ -117,7 +118,7 @@ impl Shared {
             .notification_filter
             .set_filter(NotificationFilter::parse(&catalogue.notification_filter).unwrap_or_default());
         let placement = Arc::new(catalogue.placement());
-        *self.latest_placement.write().unwrap_or_else(PoisonError::into_inner) = placement.clone();
+        *self.latest_placement.write() = placement.clone();
         let views = catalogue.members.iter().map(view).collect();
         self.context.cluster.set_catalogue(catalogue.clone(), placement.clone(), views);
         Some(placement)
@@ -156,7 +157,7 @@ impl Shared {
         if workers == 1 {
             return 0;
         }
-        let placement = self.latest_placement.read().unwrap_or_else(PoisonError::into_inner);
+        let placement = self.latest_placement.read();
         usize::from(placement.shard_of(partition, workers as u8))
     }
 
@@ -179,7 +180,7 @@ impl Shared {
     /// Records a fatal error, which stops the node.
     pub fn fail(&self, reason: String) {
         tracing::error!(reason, "fatal error, stopping this node");
-        self.lock_failure().get_or_insert(reason);
+        self.failure.lock().get_or_insert(reason);
         self.failed.notify_one();
     }
 
@@ -195,11 +196,7 @@ impl Shared {
 
     /// The fatal error, if there was one.
     pub fn failed(&self) -> Option<String> {
-        self.lock_failure().clone()
-    }
-
-    fn lock_failure(&self) -> MutexGuard<'_, Option<String>> {
-        self.failure.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.failure.lock().clone()
     }
 }
 

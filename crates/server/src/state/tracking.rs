@@ -14,8 +14,8 @@
 //! afresh.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use consort_core::PartitionId;
@@ -25,6 +25,7 @@ use consort_replication::contract::event::{Event, SharedNotificationFilter};
 use consort_replication::contract::status::PartitionStatus;
 use consort_resp::{Protocol, Value};
 
+use crate::base::sync::Mutex;
 use crate::state::clients::{Client, Clients};
 use crate::state::cluster_view::ClusterState;
 use crate::state::pubsub::{ChannelKind, Push, Subscriber};
@@ -142,7 +143,7 @@ impl Tracking {
 
     /// Enables tracking for a connection.
     pub fn begin(&self, client: &Arc<Client>, options: &TrackingState) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         table.trackers.insert(client.id, (client.clone(), options.redirect));
         match &options.mode {
             TrackingMode::Broadcast(prefixes) => table.prefixes.insert(client.id, prefixes.clone()),
@@ -157,7 +158,7 @@ impl Tracking {
         if !self.notifications.reports_changes() {
             return;
         }
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         table.prefixes.remove(&client);
         if let Some((client, _)) = table.trackers.remove(&client) {
             client.tracking_redirect.store(-1, Ordering::Relaxed);
@@ -171,7 +172,7 @@ impl Tracking {
     /// Records that a connection is about to read `key`; `is_observed` is whether this node observes its
     /// changes. Returns invalidations if a limit was exceeded.
     pub fn track(&self, client: u64, key: &Bytes, is_observed: bool) -> Vec<Push> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if key.len() > MAX_KEY_BYTES {
             return self.invalidation(&table, client, None).into_iter().collect();
         }
@@ -184,7 +185,7 @@ impl Tracking {
 
     /// Returns the invalidations for a locally applied mutation.
     pub fn changed(&self, mutation: &Mutation) -> Vec<Push> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let mut changed: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
         for operation in mutation.operations().filter_map(Result::ok) {
             let Some(key) = operation.key() else { return self.invalidate_table(&mut table) };
@@ -208,7 +209,7 @@ impl Tracking {
 
     /// Invalidates all keys for all connections.
     pub fn invalidate_all(&self) -> Vec<Push> {
-        self.invalidate_table(&mut self.lock())
+        self.invalidate_table(&mut self.table.lock())
     }
 
     fn invalidate_table(&self, table: &mut TrackingTable) -> Vec<Push> {
@@ -222,7 +223,7 @@ impl Tracking {
         if !self.notifications.reports_changes() {
             return Vec::new();
         }
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         // Keys may have been read through other nodes before the leader's loss was noticed.
         let is_cut_off = |status: &PartitionStatus| {
             status.leader.is_none()
@@ -245,7 +246,7 @@ impl Tracking {
 
     /// Invalidates the keys that a blocking command has read, since they may have changed meanwhile.
     pub fn after_blocking_read(&self, client: u64, keys: &[Bytes]) -> Vec<Push> {
-        self.invalidation(&self.lock(), client, Some(keys.to_vec())).into_iter().collect()
+        self.invalidation(&self.table.lock(), client, Some(keys.to_vec())).into_iter().collect()
     }
 
     /// Builds the invalidation of `keys` (`None` for all keys) for a connection or its redirect target.
@@ -273,10 +274,6 @@ impl Tracking {
             topic: Some((ChannelKind::Channels, Bytes::from_static(CHANNEL))),
             ..Push::unconditional(target, message)
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, TrackingTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -403,7 +400,7 @@ mod tests {
             first.is_some_and(|first| first > 1000 && first <= MAX_TRACKED_BYTES / MAX_KEY_BYTES),
             "{first:?}"
         );
-        assert!(harness.tracking.lock().read.bytes < MAX_TRACKED_BYTES / 2);
+        assert!(harness.tracking.table.lock().read.bytes < MAX_TRACKED_BYTES / 2);
     }
 
     #[test]

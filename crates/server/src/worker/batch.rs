@@ -90,7 +90,7 @@ impl Worker {
         while let Ok(mut ready) = event.readable().await {
             ready.clear_ready();
             if let Some(number) = log.take_written() {
-                self.inbox.push(Delivery::Persisted(number));
+                self.inbox.push(Delivery::Input(Input::Persisted { number }));
             }
         }
     }
@@ -153,8 +153,6 @@ impl Worker {
                 }
                 state.inputs.push_back(input);
             }
-            Delivery::Persisted(number) => state.inputs.push_back(Input::Persisted { number }),
-            Delivery::Written(number) => state.inputs.push_back(Input::Written { number }),
             Delivery::Requests(requests) => {
                 for RemoteRequest { worker, mut request } in requests {
                     let reply_to = ReplyTo::Worker { worker, id: request.id.0 };

@@ -4,7 +4,6 @@
 //! worker takes everything at once.
 
 use std::net::TcpStream;
-use std::sync::{Mutex, MutexGuard};
 
 use consort_core::PartitionId;
 use consort_replication::contract::Input;
@@ -13,6 +12,7 @@ use consort_replication::model::request::{Reply, Request};
 use tokio::sync::Notify;
 
 use crate::base::preauth::PreAuthPermit;
+use crate::base::sync::Mutex;
 use crate::state::pubsub::Push;
 use crate::state::session::Session;
 
@@ -49,10 +49,6 @@ pub enum Accepted {
 pub enum Delivery {
     /// An input for the shard.
     Input(Input),
-    /// All batches up to this number are durable.
-    Persisted(u64),
-    /// All batches up to this number are written.
-    Written(u64),
     /// Requests from other workers' connections.
     Requests(Vec<RemoteRequest>),
     /// Replies to requests from this worker's connections.
@@ -79,21 +75,21 @@ pub struct Inbox {
 
 impl Inbox {
     pub fn push(&self, delivery: Delivery) {
-        self.lock().push(delivery);
+        self.queue.lock().push(delivery);
         self.notify.notify_one();
     }
 
     /// Moves all of `deliveries` into the inbox under one lock.
     pub fn append(&self, deliveries: &mut Vec<Delivery>) {
         if !deliveries.is_empty() {
-            self.lock().append(deliveries);
+            self.queue.lock().append(deliveries);
             self.notify.notify_one();
         }
     }
 
     /// Moves all deliveries to `into`, which must be empty.
     pub fn take(&self, into: &mut Vec<Delivery>) {
-        std::mem::swap(&mut *self.lock(), into);
+        std::mem::swap(&mut *self.queue.lock(), into);
     }
 
     /// Wakes the worker without delivering anything.
@@ -104,9 +100,5 @@ impl Inbox {
     /// Waits for a wake-up. The inbox may still be empty.
     pub async fn notified(&self) {
         self.notify.notified().await;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Delivery>> {
-        self.queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }

@@ -19,7 +19,7 @@ pub async fn watch(import: &Import) -> Infallible {
     let mut link = None;
     loop {
         let mut pause = POLL_INTERVAL;
-        let history = import.lock().replication_id.clone();
+        let history = import.progress.lock().replication_id.clone();
         if let Some(history) = history {
             let polled = timeout(QUERY_TIMEOUT, poll(import, link.take(), &history)).await;
             let offset;

@@ -152,7 +152,7 @@ async fn run(node: Arc<Shared>, import: Arc<Import>) {
 /// when no writes are in flight.
 async fn stopped_early(import: &Import) {
     import.stopped().await;
-    while import.lock().phase != Phase::Connecting {
+    while import.progress.lock().phase != Phase::Connecting {
         tokio::time::sleep(STOP_POLL_INTERVAL).await;
     }
 }
@@ -201,10 +201,12 @@ async fn follow(
                 with_heartbeats(&mut link.writer, b"\n", load(import, target, &mut link.reader)).await;
             let translator = loaded.map_err(|end| match end {
                 // A second snapshot would not show which keys were deleted since the first.
-                Interruption::Broken(reason) if import.lock().keys > 0 => Interruption::Failed(format!(
-                    "the source was lost while its snapshot was loading ({reason}); keys deleted there \
+                Interruption::Broken(reason) if import.progress.lock().keys > 0 => {
+                    Interruption::Failed(format!(
+                        "the source was lost while its snapshot was loading ({reason}); keys deleted there \
                      meanwhile would remain here, so empty the keyspace and begin again"
-                )),
+                    ))
+                }
                 end => end,
             })?;
             *position = Some(Position { replication_id, offset, translator });

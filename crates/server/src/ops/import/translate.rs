@@ -631,7 +631,7 @@ mod tests {
             ("SUNIONSTORE a:x a:1 a:2", &["IDEMPOTENT t SUNIONSTORE a:x a:1 a:2"]),
             ("SADD a:x 1", &["SADD a:x 1"]),
         ]);
-        assert_eq!(harness.1.lock().skipped_keys, 4);
+        assert_eq!(harness.1.progress.lock().skipped_keys, 4);
     }
 
     #[test]

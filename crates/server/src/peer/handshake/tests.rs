@@ -4,9 +4,7 @@ use tokio::net::TcpListener;
 
 use super::*;
 use crate::config::Config;
-use crate::datadir::DataFolder;
-use crate::datadir::roster::{MemberList, Roster};
-use crate::testing::Folder;
+use crate::testing::{Folder, founder};
 
 fn bytes(magic: &[u8; 8], versions: (u16, u16), frame: &Frame) -> Vec<u8> {
     let mut bytes = magic.to_vec();
@@ -89,14 +87,7 @@ fn node(folder: &Folder, name: &str, secret: Option<&str>) -> Shared {
     config.node = name.into();
     config.data = folder.path().to_path_buf();
     config.peer_secret = secret.map(str::to_string);
-    let id = crate::datadir::identity::derived_id(&config.cluster, name);
-    let identity = Identity::new(&config, id, 5);
-    let roster = Roster::load(&config.data).unwrap();
-    roster.replace(MemberList::founders(&config)).unwrap();
-    let founding = Some(crate::datadir::format::founding_catalogue(&config).placement());
-    let checkpoint = crate::datadir::catalogue_checkpoint::CatalogueCheckpoint::open(&config.data).unwrap();
-    let lock = consort_storage::FolderLock::acquire(&config.data).unwrap();
-    Shared::new(config, DataFolder { identity, roster, founding, losses: 0, checkpoint, lock })
+    founder(config)
 }
 
 /// Returns the dialer's and the acceptor's end of a new connection.

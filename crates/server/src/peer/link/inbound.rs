@@ -40,8 +40,9 @@ pub async fn receive<S: Sink>(
     let address = stream.peer_addr().map_or_else(|_| "?".to_string(), |address| address.to_string());
     let mut stream = TcpStream::from_std(stream).ok()?;
     configure_socket(&stream).ok()?;
+    let accepting = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake::accept(&mut stream, node));
     let introduced = tokio::select! {
-        introduced = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake::accept(&mut stream, node)) => introduced,
+        introduced = accepting => introduced,
         () = permit.evicted() => {
             tracing::debug!(address, "too many pending peer handshakes");
             return None;

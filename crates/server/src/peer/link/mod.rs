@@ -12,8 +12,8 @@ mod outbound;
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
@@ -24,6 +24,7 @@ use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
 use crate::base::stats::Stats;
+use crate::base::sync::{Mutex, RwLock};
 use crate::config::Address;
 use crate::peer::frame::{HEADER_BYTES, PUBLISH_TAG, header, put_frame};
 use crate::peer::handshake::Hello;
@@ -96,18 +97,10 @@ impl Link {
         }
     }
 
-    fn addresses(&self) -> MutexGuard<'_, Vec<Address>> {
-        self.addresses.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
-    fn announced(&self) -> MutexGuard<'_, Option<Address>> {
-        self.announced.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     /// Every address at which the peer may be reachable.
     fn candidates(&self) -> Vec<Address> {
-        let mut addresses = self.addresses().clone();
-        addresses.extend(self.announced().clone().filter(|announced| !addresses.contains(announced)));
+        let mut addresses = self.addresses.lock().clone();
+        addresses.extend(self.announced.lock().clone().filter(|announced| !addresses.contains(announced)));
         addresses
     }
 
@@ -119,7 +112,7 @@ impl Link {
 
     /// Sends or queues `frames`, leaving it empty. Returns false if the queue was full.
     fn push(&self, frames: &mut BytesMut, stats: &Stats) -> bool {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if queue.frames.is_empty() {
             // Write directly: the link's task would only run after all client replies are sent. The task gets
             // any remainder, and will hit any error again.
@@ -145,7 +138,7 @@ impl Link {
 
     /// Queues a low-priority frame. Returns false if the queue was full.
     fn push_low_priority(&self, frame: BytesMut, max_queued_bytes: usize) -> bool {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         let queued: usize = queue.low_priority.iter().map(BytesMut::len).sum();
         if queued > 0 && queued + frame.len() > max_queued_bytes.min(LOW_PRIORITY_QUEUE_BYTES) {
             return false;
@@ -158,7 +151,7 @@ impl Link {
 
     /// Queues a low-priority frame, appending it to the previous one if both are small.
     fn append_low_priority(&self, frame: &[u8], max_queued_bytes: usize) -> bool {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         match queue.low_priority.back_mut().filter(|last| last.len() + frame.len() <= LARGE_MESSAGE_BYTES) {
             Some(last) => last.extend_from_slice(frame),
             None => {
@@ -171,18 +164,14 @@ impl Link {
 
     /// Swaps the queued frames with the empty buffer `into`, and returns the next low-priority frame, if any.
     fn take(&self, into: &mut BytesMut) -> Option<BytesMut> {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         std::mem::swap(&mut queue.frames, into);
         queue.low_priority.pop_front()
     }
 
     /// Discards everything that is queued.
     fn reset(&self) {
-        *self.lock() = Queue::default();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        *self.queue.lock() = Queue::default();
     }
 }
 
@@ -233,30 +222,30 @@ impl Peers {
     }
 
     pub fn links(&self) -> Vec<Arc<Link>> {
-        self.lock_read().iter().map(|(_, link)| link.clone()).collect()
+        self.links.read().iter().map(|(_, link)| link.clone()).collect()
     }
 
     /// Whether `id` is another member of the cluster.
     fn has(&self, id: NodeId) -> bool {
-        self.lock_read().iter().any(|(known, _)| *known == id)
+        self.links.read().iter().any(|(known, _)| *known == id)
     }
 
     /// Records the address that a member announced.
     fn record_address(&self, hello: &Hello) {
         let address = Address::parse(&hello.peer);
-        if let Some((_, link)) = self.lock_read().iter().find(|(id, _)| *id == hello.identity.node()) {
-            *link.announced() = address;
+        if let Some((_, link)) = self.links.read().iter().find(|(id, _)| *id == hello.identity.node()) {
+            *link.announced.lock() = address;
         }
     }
 
     /// Sets the other members, given as (id, name, addresses).
     fn set_members(&self, members: Vec<(NodeId, String, Vec<Address>)>) {
-        let mut links = self.links.write().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut links = self.links.write();
         let mut next = Vec::with_capacity(members.len());
         for (id, name, addresses) in members {
             match links.iter().find(|(known, link)| *known == id && link.name == name) {
                 Some((_, link)) => {
-                    *link.addresses() = addresses;
+                    *link.addresses.lock() = addresses;
                     next.push((id, link.clone()));
                 }
                 None => next.push((id, Arc::new(Link::new(id, name, addresses, self.faults.for_peer(id))))),
@@ -274,7 +263,7 @@ impl Peers {
 
     /// Sends a published message to every connected peer with at most `max_queued_bytes` bytes queued.
     pub fn publish(&self, message: &Publication, max_queued_bytes: usize) {
-        let links = self.lock_read();
+        let links = self.links.read();
         if links.is_empty() {
             return;
         }
@@ -298,16 +287,12 @@ impl Peers {
         body: &[u8],
         max_queued_bytes: usize,
     ) {
-        let (frame, links) = ([&header(body)[..], body].concat(), self.lock_read());
+        let (frame, links) = ([&header(body)[..], body].concat(), self.links.read());
         for (_, link) in to.into_iter().filter_map(|id| links.iter().find(|(known, _)| *known == id)) {
             if link.connected.load(Ordering::Acquire) && !link.fault.drops_outgoing() {
                 link.append_low_priority(&frame, max_queued_bytes);
             }
         }
-    }
-
-    fn lock_read(&self) -> std::sync::RwLockReadGuard<'_, Vec<(NodeId, Arc<Link>)>> {
-        self.links.read().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }
 
@@ -349,7 +334,9 @@ impl Outbox {
         let start = bytes.len();
         put_frame(message, bytes);
         // Drop a large message on its own, so that it does not take the rest of the batch with it.
-        if bytes.len() - start > LARGE_MESSAGE_BYTES && start + link.lock().frames.len() > QUEUE_BYTES / 2 {
+        if bytes.len() - start > LARGE_MESSAGE_BYTES
+            && start + link.queue.lock().frames.len() > QUEUE_BYTES / 2
+        {
             bytes.truncate(start);
             stats.peer_drops.add(1);
         }

@@ -136,7 +136,7 @@ pub(super) async fn send(stream: TcpStream, link: &Link, stats: &Stats) -> io::E
     let mut scratch = [0; 64];
     let mut frames = BytesMut::new();
     loop {
-        link.lock().idle = Some(writer);
+        link.queue.lock().idle = Some(writer);
         tokio::select! {
             biased;
             () = link.notify.notified() => {}
@@ -149,7 +149,7 @@ pub(super) async fn send(stream: TcpStream, link: &Link, stats: &Stats) -> io::E
         if link.closed.load(Ordering::Acquire) {
             return io::Error::other("the peer is no longer a member");
         }
-        writer = link.lock().idle.take().expect("only this task takes it");
+        writer = link.queue.lock().idle.take().expect("only this task takes it");
         loop {
             let low_priority = link.take(&mut frames);
             for bytes in [Some(&frames), low_priority.as_ref()].into_iter().flatten() {

@@ -16,8 +16,8 @@ mod permissions;
 mod user;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use bytes::Bytes;
 use consort_data::Command;
@@ -25,6 +25,7 @@ pub use permissions::{Denied, categories, commands_of};
 pub use user::{User, hash_password, parse_rules};
 
 use self::passwords::Passwords;
+use crate::base::sync::{Mutex, RwLock};
 
 /// The user of unauthenticated connections.
 pub const DEFAULT: &[u8] = b"default";
@@ -176,15 +177,13 @@ impl Users {
 
     /// Looks up a user by name.
     pub fn find(&self, name: &[u8]) -> Option<Arc<User>> {
-        let all = self.all.read().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let all = self.all.read();
         match all.get(name) {
             Some(user) => Some(user.clone()),
             None if name == INTERNAL_USER => {
                 Some(Arc::new(User::unlimited_with_password(&self.internal_password)))
             }
-            None if name == DEFAULT => {
-                Some(self.fallback.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone())
-            }
+            None if name == DEFAULT => Some(self.fallback.read().clone()),
             None => None,
         }
     }
@@ -196,15 +195,14 @@ impl Users {
 
     /// All users, sorted by name.
     pub fn all(&self) -> Vec<(Bytes, Arc<User>)> {
-        let mut all = self.all.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();
-        all.entry(Bytes::from_static(DEFAULT))
-            .or_insert_with(|| self.fallback.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone());
+        let mut all = self.all.read().clone();
+        all.entry(Bytes::from_static(DEFAULT)).or_insert_with(|| self.fallback.read().clone());
         all.into_iter().collect()
     }
 
     /// Whether the catalogue has a record for `default`.
     pub fn has_default_record(&self) -> bool {
-        self.all.read().unwrap_or_else(|poisoned| poisoned.into_inner()).contains_key(DEFAULT)
+        self.all.read().contains_key(DEFAULT)
     }
 
     /// Whether a connection may start as `default` without a password.
@@ -222,18 +220,18 @@ impl Users {
 
     /// The configured passwords.
     pub(crate) fn passwords(&self) -> Passwords {
-        self.passwords.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
+        self.passwords.lock().clone()
     }
 
     pub fn change_passwords(&self, change: impl FnOnce(&mut Passwords)) {
-        let mut passwords = self.passwords.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut passwords = self.passwords.lock();
         let before = passwords.clone();
         change(&mut passwords);
         if *passwords == before {
             return;
         }
         let user = passwords.default_user();
-        let mut fallback = self.fallback.write().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut fallback = self.fallback.write();
         if **fallback != user {
             *fallback = Arc::new(user);
             self.version.fetch_add(1, Ordering::AcqRel);
@@ -243,7 +241,7 @@ impl Users {
     /// Replaces the users with the catalogue's records. A user whose text this version cannot parse has no
     /// permissions.
     pub fn load_records(&self, texts: &BTreeMap<Bytes, Bytes>) {
-        let mut all = self.all.write().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut all = self.all.write();
         let same = all.len() == texts.len()
             && all
                 .iter()
@@ -275,7 +273,7 @@ impl Users {
 
     /// Adds a denial to the log.
     pub fn log_denial(&self, denial: LogEntry) {
-        let mut log = self.lock_log();
+        let mut log = self.log.lock();
         let now_ms = denial.updated_ms;
         let similar = log.entries.iter().position(|existing| {
             (existing.reason, existing.context, &existing.object, &existing.user)
@@ -296,16 +294,12 @@ impl Users {
 
     /// The logged denials, newest first.
     pub fn log(&self) -> Vec<LogEntry> {
-        self.lock_log().entries.iter().cloned().collect()
+        self.log.lock().entries.iter().cloned().collect()
     }
 
     /// Clears the log.
     pub fn reset_log(&self) {
-        self.lock_log().entries.clear();
-    }
-
-    fn lock_log(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.log.lock().entries.clear();
     }
 }
 

@@ -7,7 +7,7 @@
 //! Invariant: [`ClusterState::ranges`] covers every slot exactly once, however incomplete the view is.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use consort_core::histogram::Histogram;
@@ -20,6 +20,7 @@ use consort_replication::contract::status::PartitionStatus;
 use consort_replication::merged::leaderless::hints::HintsStatus;
 use consort_replication::model::cluster_clock::ClockStatus;
 
+use crate::base::sync::Mutex;
 use crate::config::Address;
 
 /// A node as seen from this one.
@@ -288,7 +289,7 @@ impl ClusterView {
 
     /// The current snapshot.
     pub fn state(&self) -> Arc<ClusterState> {
-        self.lock().clone()
+        self.state.lock().clone()
     }
 
     /// Records the statuses of a worker's replicas. Each worker calls this after a role change and about
@@ -322,7 +323,7 @@ impl ClusterView {
 
     /// Records the hints that a worker stores for unreachable replicas.
     pub fn set_hints(&self, worker: usize, hints: Vec<HintsStatus>) {
-        if self.lock().hints.get(&worker).map_or(&[][..], |known| &known[..]) != hints {
+        if self.state.lock().hints.get(&worker).map_or(&[][..], |known| &known[..]) != hints {
             self.change(|state| {
                 state.hints.insert(worker, hints);
                 false
@@ -407,15 +408,11 @@ impl ClusterView {
 
     /// Updates the state by copy-on-write. `change` returns whether the update is visible to cluster clients.
     fn change(&self, change: impl FnOnce(&mut ClusterState) -> bool) {
-        let mut shared = self.lock();
+        let mut shared = self.state.lock();
         let state = Arc::make_mut(&mut shared);
         if change(state) {
             state.version += 1;
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Arc<ClusterState>> {
-        self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }
 

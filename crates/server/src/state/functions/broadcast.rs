@@ -6,11 +6,11 @@
 //! one at the same node fails, as in Redis.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
 use super::{Edit, Registry, RestorePolicy};
+use crate::base::sync::Mutex;
 
 /// Enough for a `RESTORE ... FLUSH` that replaces the maximum of 100 libraries by 100 others.
 const MAX_CHANGES: usize = 200;
@@ -31,7 +31,7 @@ impl RemoteChanges {
     /// Records the differences between two versions of the libraries.
     pub fn record(&self, before: &Registry, after: &Registry) {
         let text_in = |registry: &Registry, name| registry.libraries.get(name).map(|(_, text)| text.clone());
-        let mut changes = self.lock();
+        let mut changes = self.0.lock();
         for name in before.libraries.keys().chain(after.libraries.keys()) {
             let text = text_in(after, name);
             if text != text_in(before, name) {
@@ -45,25 +45,21 @@ impl RemoteChanges {
 
     /// Whether exactly this library was loaded through another node.
     pub fn was_loaded(&self, text: &Bytes) -> bool {
-        self.lock().iter().any(|changed| changed.text.as_ref() == Some(text))
+        self.0.lock().iter().any(|changed| changed.text.as_ref() == Some(text))
     }
 
     /// Whether the library of this name was deleted through another node.
     pub fn was_deleted(&self, name: &Bytes) -> bool {
-        self.lock().iter().any(|changed| changed.name == *name && changed.text.is_none())
+        self.0.lock().iter().any(|changed| changed.name == *name && changed.text.is_none())
     }
 
     /// Forgets the changes that a successful edit accounts for.
     pub fn acknowledge(&self, edit: &Edit) {
-        self.lock().retain(|changed| match edit {
+        self.0.lock().retain(|changed| match edit {
             Edit::Load { text, .. } => changed.text.as_ref() != Some(text),
             Edit::Delete(name) => changed.name != *name,
             Edit::Flush | Edit::Restore { policy: RestorePolicy::Flush, .. } => false,
             Edit::Restore { texts, .. } => changed.text.as_ref().is_none_or(|text| !texts.contains(text)),
         });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<LibraryChange>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

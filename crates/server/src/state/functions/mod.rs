@@ -8,7 +8,7 @@ mod broadcast;
 mod payload;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use consort_data::Command;
@@ -16,6 +16,8 @@ use consort_data::script::ScriptEnvelope;
 use consort_data::script::functions::{Library, load_library};
 use consort_replication::catalogue::{Catalogue, Change, Refusal, check_libraries};
 use consort_resp::Value;
+
+use crate::base::sync::RwLock;
 
 /// This node's function libraries.
 #[derive(Debug, Default)]
@@ -83,7 +85,7 @@ impl Registry {
 impl Functions {
     /// The current snapshot.
     pub fn registry(&self) -> Arc<Registry> {
-        self.registry.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
+        self.registry.read().clone()
     }
 
     /// Updates the libraries from the catalogue.
@@ -93,7 +95,7 @@ impl Functions {
         if !registry.eq(texts) {
             let registry = Arc::new(Registry::from_sources(texts, &before));
             self.changed_elsewhere.record(&before, &registry);
-            *self.registry.write().unwrap_or_else(|poisoned| poisoned.into_inner()) = registry;
+            *self.registry.write() = registry;
         }
     }
 

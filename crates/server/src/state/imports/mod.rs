@@ -3,8 +3,8 @@
 pub mod source;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use consort_replication::catalogue::Catalogue;
 use consort_resp::Value;
 
 use crate::base::clock::monotonic_ms;
+use crate::base::sync::Mutex;
 use crate::base::{aliases, random};
 
 pub use self::source::Source;
@@ -74,7 +75,7 @@ pub struct Import {
     /// Requests to end once caught up with the source, and to end immediately.
     finish_requested: AtomicBool,
     stop_requested: AtomicBool,
-    progress: Mutex<Progress>,
+    pub progress: Mutex<Progress>,
 }
 
 impl PartialEq for Import {
@@ -88,12 +89,8 @@ impl PartialEq for Import {
 pub struct Imports(Mutex<BTreeMap<Bytes, Arc<Import>>>);
 
 impl Imports {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Bytes, Arc<Import>>> {
-        self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     pub fn get(&self, prefix: &[u8]) -> Option<Arc<Import>> {
-        self.lock().get(prefix).cloned()
+        self.0.lock().get(prefix).cloned()
     }
 
     /// Registers an import, to be run, into the keyspace created in epoch `since`. With
@@ -109,7 +106,7 @@ impl Imports {
         source: Source,
         skip_other_types: bool,
     ) -> Result<Arc<Import>, String> {
-        let mut imports = self.lock();
+        let mut imports = self.0.lock();
         let overlaps = |other: &Bytes| other.starts_with(&prefix) || prefix.starts_with(other);
         if let Some((other, _)) =
             imports.iter().find(|(other, import)| overlaps(other) && !import.has_ended())
@@ -136,16 +133,12 @@ impl Imports {
 }
 
 impl Import {
-    pub fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     pub fn update(&self, change: impl FnOnce(&mut Progress)) {
-        change(&mut self.lock());
+        change(&mut self.progress.lock());
     }
 
     pub fn has_ended(&self) -> bool {
-        matches!(self.lock().phase, Phase::Stopped | Phase::Failed)
+        matches!(self.progress.lock().phase, Phase::Stopped | Phase::Failed)
     }
 
     /// Whether the import's keyspace still exists.
@@ -180,7 +173,7 @@ impl Import {
 
     /// The reply to `KEYSPACE IMPORT <prefix>`.
     pub fn status(&self) -> Value {
-        let progress = self.lock().clone();
+        let progress = self.progress.lock().clone();
         let text = |text: &str| Value::bulk(text.to_owned());
         let id = |id: u64| Value::Integer(id as i64);
         let phase = match progress.phase {

@@ -21,7 +21,7 @@ mod thread;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -33,6 +33,7 @@ use consort_storage::{AppendError, DirectWriter, Disk, OpenError, RealDisk};
 
 use self::thread::{LogThread, run_or_exit};
 use crate::base::stderr::Stderr;
+use crate::base::sync::Mutex;
 use crate::datadir::unclean_shutdown;
 use crate::state::Shared;
 use crate::worker::inbox::Inbox;
@@ -111,12 +112,6 @@ struct SharedQueue {
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl SharedQueue {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-}
-
 /// The worker's handle to its log writer.
 #[derive(Clone, Debug)]
 pub struct LogHandle {
@@ -128,7 +123,7 @@ impl LogHandle {
     /// Queues and drains `jobs`. Must also be called, even with no jobs, after [`LogHandle::take_written`] to
     /// start those queued meanwhile.
     pub fn push(&self, jobs: &mut Vec<Job>) {
-        let mut queue = self.shared.lock();
+        let mut queue = self.shared.queue.lock();
         queue.unwritten += jobs.iter().filter(|job| matches!(job, Job::Persist(_))).count();
         queue.jobs.append(jobs);
         self.writer.schedule(&self.shared, &mut queue);
@@ -140,22 +135,22 @@ impl LogHandle {
     /// # Errors
     /// Fails if the process has too many open files.
     pub fn completion_fd(&self) -> io::Result<Option<OwnedFd>> {
-        self.writer.direct().as_ref().map(DirectWriter::event).transpose()
+        self.writer.direct.lock().as_ref().map(DirectWriter::event).transpose()
     }
 
     /// If the kernel's write has completed, returns the number of the last batch that it made durable.
     pub fn take_written(&self) -> Option<u64> {
-        self.writer.take_written(&self.shared, &mut self.shared.lock(), false)
+        self.writer.take_written(&self.shared, &mut self.shared.queue.lock(), false)
     }
 
     /// Writes a relaxed batch on the calling thread, if the log is free and no earlier batch is pending.
     /// Returns whether it did.
     pub fn write_now(&self, batch: &Batch) -> bool {
-        let mut queue = self.shared.lock();
+        let mut queue = self.shared.queue.lock();
         if queue.unwritten > 0 || queue.stopping || queue.turn == Turn::Kernel {
             return false;
         }
-        let Ok(mut journal) = self.writer.journal.try_lock() else { return false };
+        let Some(mut journal) = self.writer.journal.try_lock() else { return false };
         if journal.is_full() || journal.remaining_bytes() < MIN_ROOM_BYTES + batch_bytes(batch) {
             return false;
         }
@@ -178,13 +173,13 @@ impl LogHandle {
     /// # Errors
     /// Fails if the thread panicked, which leaves the state of the disk unknown.
     pub fn stop(&self) -> Result<(), String> {
-        let mut queue = self.shared.lock();
+        let mut queue = self.shared.queue.lock();
         queue.stopping = true;
         // The worker has exited, so complete the kernel's write here.
         self.writer.take_written(&self.shared, &mut queue, true);
         drop(queue);
         self.shared.wakeup.notify_one();
-        let thread = self.shared.thread.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take();
+        let thread = self.shared.thread.lock().take();
         match thread.map(JoinHandle::join) {
             Some(Err(_)) => Err("a log thread panicked: see the message above".into()),
             Some(Ok(())) | None => Ok(()),
@@ -221,7 +216,7 @@ pub fn open(
     let log = LogThread::new(inbox, shared.clone(), writer.clone());
     let thread = std::thread::Builder::new().name(format!("log-{index}")).spawn(move || run_or_exit(log));
     let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
-    *shared.thread.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = Some(thread);
+    *shared.thread.lock() = Some(thread);
     Ok((LogHandle { shared, writer }, recovered))
 }
 
@@ -244,14 +239,6 @@ struct Writer<D: Disk> {
 }
 
 impl<D: Disk> Writer<D> {
-    fn lock(&self) -> MutexGuard<'_, Journal<D>> {
-        self.journal.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
-    fn direct(&self) -> MutexGuard<'_, Option<DirectWriter>> {
-        self.direct.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     /// Starts the queued jobs, by submitting them to the kernel if the log is free or else by waking the
     /// thread.
     fn schedule(&self, shared: &SharedQueue, queue: &mut Queue) {
@@ -269,7 +256,7 @@ impl<D: Disk> Writer<D> {
     /// Submits all queued batches to the kernel, or defers them if none is urgent. Returns false if the
     /// thread must handle them.
     fn write_directly(&self, shared: &SharedQueue, queue: &mut Queue) -> bool {
-        let mut direct = self.direct();
+        let mut direct = self.direct.lock();
         let Some(direct) =
             direct.as_mut().filter(|_| queue.sync_at.is_none() && !queue.needs_thread && !queue.stopping)
         else {
@@ -291,7 +278,7 @@ impl<D: Disk> Writer<D> {
             queue.schedule_housekeeping(soon, shared);
             return true;
         }
-        let mut journal = self.lock();
+        let mut journal = self.journal.lock();
         let unwritten = journal.prepare_write(batches);
         let Some(unwritten) = unwritten.unwrap_or_else(|error| self.die(&error)) else { return false };
         match direct.submit(&unwritten) {
@@ -313,7 +300,7 @@ impl<D: Disk> Writer<D> {
         if queue.turn != Turn::Kernel {
             return None;
         }
-        let is_done = self.direct().as_mut().map(|direct| direct.is_done(block));
+        let is_done = self.direct.lock().as_mut().map(|direct| direct.is_done(block));
         match is_done.expect("a kernel write is in flight") {
             Ok(true) => {}
             Ok(false) => return None,
@@ -323,7 +310,7 @@ impl<D: Disk> Writer<D> {
             }
             Err(error) => self.die(&error),
         }
-        let number = self.lock().complete_write();
+        let number = self.journal.lock().complete_write();
         queue.unwritten -= queue.in_flight.len();
         for job in queue.in_flight.drain(..) {
             if let Job::Persist(batch) = job {

@@ -1,14 +1,12 @@
 //! Tests of the three writers of a log, and of full disks.
 
+use consort_replication::contract::Input;
 use consort_storage::MemoryDisk;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::thread::RECLAIM_INTERVAL;
 use super::*;
-use crate::datadir::DataFolder;
-use crate::datadir::identity::{Identity, derived_id};
-use crate::datadir::roster::Roster;
-use crate::testing::{Folder, three_nodes};
+use crate::testing::{Folder, founder, three_nodes};
 use crate::worker::inbox::Delivery;
 
 const SEGMENT_BYTES: u64 = 64 << 10;
@@ -17,14 +15,7 @@ fn node(folder: &Folder) -> Arc<Shared> {
     let mut config = three_nodes();
     config.data = folder.path().to_path_buf();
     config.storage.segment_bytes = 4 << 20;
-    let identity = Identity::new(&config, derived_id("test", "n1"), 1);
-    let roster = Roster::load(&config.data).unwrap();
-    let checkpoint = crate::datadir::catalogue_checkpoint::CatalogueCheckpoint::open(&config.data).unwrap();
-    let lock = consort_storage::FolderLock::acquire(&config.data).unwrap();
-    Arc::new(Shared::new(
-        config,
-        DataFolder { identity, roster, founding: None, losses: 0, checkpoint, lock },
-    ))
+    Arc::new(founder(config))
 }
 
 fn log(disk: MemoryDisk, folder: &Folder) -> LogThread<MemoryDisk> {
@@ -78,7 +69,7 @@ fn wait_for(handle: &LogHandle, inbox: &Inbox, number: u64) {
         handle.push(&mut Vec::new());
         inbox.take(&mut deliveries);
         let reported = deliveries.drain(..).filter_map(|delivery| match delivery {
-            Delivery::Persisted(number) => Some(number),
+            Delivery::Input(Input::Persisted { number }) => Some(number),
             _ => None,
         });
         if written.into_iter().chain(reported).any(|durable| durable >= number) {
@@ -158,16 +149,20 @@ fn soon_batch_syncs_at_once_unless_recently_synced() {
     let mut log = log(MemoryDisk::new(), &folder);
     let mut write = |number, urgency| {
         log.batches.push_back(Batch { urgency, ..batch(number, 10) });
-        log.shared.lock().unwritten = 1;
+        log.shared.queue.lock().unwritten = 1;
         log.commit();
         let told = reported(&log);
         // Make the last sync always look recent.
-        log.shared.lock().synced_at = Some(Instant::now() + Duration::from_secs(3600));
+        log.shared.queue.lock().synced_at = Some(Instant::now() + Duration::from_secs(3600));
         told
     };
-    assert_eq!(write(1, Urgency::Soon), ["Persisted(1)"]);
+    assert_eq!(write(1, Urgency::Soon), ["Input(Persisted { number: 1 })"]);
     assert_eq!(write(2, Urgency::Soon), [""; 0], "the sync is deferred");
-    assert_eq!(write(3, Urgency::Immediate), ["Persisted(3)"], "an urgent batch is synced at once");
+    assert_eq!(
+        write(3, Urgency::Immediate),
+        ["Input(Persisted { number: 3 })"],
+        "an urgent batch is synced at once"
+    );
     assert_eq!(write(4, Urgency::Relaxed), [""; 0]);
 }
 
@@ -178,10 +173,10 @@ fn thread_retries_batches_after_kernel_write_finds_no_space() {
     disk.limit_space(Some(0));
     disk.copy_on_write(true);
     let shared = log.shared.clone();
-    let mut queue = shared.lock();
+    let mut queue = shared.queue.lock();
     // One batch is submitted to the kernel and another is queued behind it.
     let first = batch(1, 10);
-    assert!(log.writer.lock().prepare_write(std::iter::once(&first)).unwrap().is_some());
+    assert!(log.writer.journal.lock().prepare_write(std::iter::once(&first)).unwrap().is_some());
     queue.in_flight.push(Job::Persist(first));
     queue.jobs.push(Job::Persist(batch(2, 10)));
     (queue.turn, queue.unwritten) = (Turn::Kernel, 2);
@@ -193,8 +188,8 @@ fn thread_retries_batches_after_kernel_write_finds_no_space() {
     disk.limit_space(None);
     log.reclaimed_at -= RECLAIM_INTERVAL;
     log.retry_if_full();
-    assert_eq!(reported(&log), ["Persisted(2)", "Input(Disk { full: false })"]);
-    assert_eq!(log.shared.lock().unwritten, 0);
+    assert_eq!(reported(&log), ["Input(Persisted { number: 2 })", "Input(Disk { full: false })"]);
+    assert_eq!(log.shared.queue.lock().unwritten, 0);
 }
 
 #[test]
@@ -218,7 +213,7 @@ fn batch_is_written_once_the_disk_has_space() {
     let mut log = log(disk.clone(), &folder);
     disk.limit_space(Some(0));
     log.batches.push_back(batch(1, 4 * SEGMENT_BYTES as usize));
-    log.shared.lock().unwritten = 1;
+    log.shared.queue.lock().unwritten = 1;
     log.commit();
     assert_eq!(reported(&log), ["Input(Disk { full: true })"]);
     assert_eq!((log.batches.len(), log.writer.node.context.stats.full_logs.get()), (1, 1));
@@ -228,6 +223,6 @@ fn batch_is_written_once_the_disk_has_space() {
     disk.limit_space(None);
     log.reclaimed_at -= RECLAIM_INTERVAL;
     log.retry_if_full();
-    assert_eq!(reported(&log), ["Persisted(1)", "Input(Disk { full: false })"]);
+    assert_eq!(reported(&log), ["Input(Persisted { number: 1 })", "Input(Disk { full: false })"]);
     assert_eq!((log.batches.len(), log.writer.node.context.stats.full_logs.get()), (0, 0));
 }

@@ -51,12 +51,12 @@ impl<D: Disk> LogThread<D> {
         }
         self.commit();
         self.sync(false);
-        self.writer.lock().housekeeping(true).unwrap_or_else(|error| self.writer.die(&error));
+        self.writer.journal.lock().housekeeping(true).unwrap_or_else(|error| self.writer.die(&error));
     }
 
     /// Takes the queued jobs, waiting if there is nothing to do. Returns false if the node is stopping.
     pub(super) fn take_jobs(&mut self) -> bool {
-        let mut queue = self.shared.lock();
+        let mut queue = self.shared.queue.lock();
         if queue.turn == Turn::Thread && self.batches.is_empty() && self.other_jobs.is_empty() {
             (queue.turn, queue.needs_thread) = (Turn::Free, false);
             self.writer.schedule(&self.shared, &mut queue);
@@ -90,7 +90,7 @@ impl<D: Disk> LogThread<D> {
             let is_idle = std::mem::take(&mut queue.bytes_since_housekeeping) == 0 && queue.jobs.is_empty();
             queue.housekeeping_at = (!is_idle).then(|| Instant::now() + HOUSEKEEPING_INTERVAL);
             drop(queue);
-            self.writer.lock().housekeeping(is_idle).unwrap_or_else(|error| self.writer.die(&error));
+            self.writer.journal.lock().housekeeping(is_idle).unwrap_or_else(|error| self.writer.die(&error));
         }
         for job in jobs {
             match job {
@@ -106,7 +106,7 @@ impl<D: Disk> LogThread<D> {
         let (mut appended, mut bytes) = (0, 0);
         let (mut urgency, mut report_written) = (Urgency::Relaxed, None);
         while let Some(batch) = self.batches.front() {
-            let result = self.writer.lock().append(batch);
+            let result = self.writer.journal.lock().append(batch);
             match result {
                 Ok(()) => {
                     urgency = urgency.min(batch.urgency);
@@ -124,7 +124,7 @@ impl<D: Disk> LogThread<D> {
                 Err(error) => self.writer.die(&error),
             }
         }
-        let mut queue = self.shared.lock();
+        let mut queue = self.shared.queue.lock();
         queue.unwritten -= appended;
         if appended > 0 {
             queue.note_written(bytes, urgency);
@@ -132,12 +132,12 @@ impl<D: Disk> LogThread<D> {
         let sync_due = queue.is_sync_due();
         drop(queue);
         if let Some(number) = report_written {
-            self.deliver(Delivery::Written(number));
+            self.report(Input::Written { number });
         }
         if sync_due {
             self.sync(urgency == Urgency::Relaxed);
         }
-        let is_full = appended > 0 && self.writer.lock().is_full();
+        let is_full = appended > 0 && self.writer.journal.lock().is_full();
         if is_full && !self.full {
             self.set_full(true);
         }
@@ -146,7 +146,7 @@ impl<D: Disk> LogThread<D> {
     /// Syncs the written batches and reports them as durable. With `in_background`, no request waits for the
     /// sync and the worker may keep writing.
     fn sync(&mut self, in_background: bool) {
-        let mut queue = self.shared.lock();
+        let mut queue = self.shared.queue.lock();
         if queue.sync_at.take().is_none() {
             return;
         }
@@ -156,29 +156,29 @@ impl<D: Disk> LogThread<D> {
         drop(queue);
         if in_background {
             // Do most of the sync without the lock, so that the worker can keep writing.
-            let file = self.writer.lock().newest_file();
+            let file = self.writer.journal.lock().newest_file();
             file.sync().unwrap_or_else(|error| self.writer.die(&error));
         }
-        let number = self.writer.lock().sync().unwrap_or_else(|error| self.writer.die(&error));
+        let number = self.writer.journal.lock().sync().unwrap_or_else(|error| self.writer.die(&error));
         self.writer.count_sync(Some(start));
-        self.deliver(Delivery::Persisted(number));
+        self.report(Input::Persisted { number });
         if in_background {
             // Needed for the worker's own writes; batches appended by the thread trigger maintenance
             // themselves.
-            self.writer.lock().maintain().unwrap_or_else(|error| self.writer.die(&error));
+            self.writer.journal.lock().maintain().unwrap_or_else(|error| self.writer.die(&error));
         }
     }
 
     fn run_other_job(&mut self) {
         let input = match self.other_jobs.pop_front() {
             Some(Job::Fetch { partition, from, to, max_bytes }) => {
-                let entries = self.writer.lock().fetch(partition, from, to, max_bytes);
+                let entries = self.writer.journal.lock().fetch(partition, from, to, max_bytes);
                 let entries = entries.unwrap_or_else(|error| self.writer.die(&error));
                 Some(Input::Fetched { partition, from, entries })
             }
             Some(Job::Snapshot(write)) => {
                 let (partition, snapshot) = write.file();
-                let mut journal = self.writer.lock();
+                let mut journal = self.writer.journal.lock();
                 let written = journal.snapshot(write);
                 let is_full = journal.is_full();
                 drop(journal);
@@ -197,7 +197,7 @@ impl<D: Disk> LogThread<D> {
             Some(Job::Persist(_)) | None => None,
         };
         if let Some(input) = input {
-            self.deliver(Delivery::Input(input));
+            self.report(input);
         }
     }
 
@@ -208,10 +208,10 @@ impl<D: Disk> LogThread<D> {
             return;
         }
         self.reclaimed_at = Instant::now();
-        let room = self.writer.lock().try_reclaim().unwrap_or_else(|error| self.writer.die(&error));
+        let room = self.writer.journal.lock().try_reclaim().unwrap_or_else(|error| self.writer.die(&error));
         if room {
             self.commit();
-            let is_full = self.writer.lock().is_full();
+            let is_full = self.writer.journal.lock().is_full();
             if self.batches.is_empty() && !is_full {
                 self.set_full(false);
             }
@@ -236,10 +236,10 @@ impl<D: Disk> LogThread<D> {
             full_logs.sub(1);
             tracing::info!(folder, "the disk has space again: writes are accepted");
         }
-        self.deliver(Delivery::Input(Input::Disk { full }));
+        self.report(Input::Disk { full });
     }
 
-    fn deliver(&self, delivery: Delivery) {
-        self.inbox.push(delivery);
+    fn report(&self, input: Input) {
+        self.inbox.push(Delivery::Input(input));
     }
 }
