@@ -252,3 +252,14 @@ fn modules_and_tests_follow_one_convention() {
     expect_none("use name/mod.rs, a child module `tests`, and tests/it", misplaced.cloned().collect());
     expect_none("a path attribute", lines_with(&[["#[pa", "th ="]], |path| path.ends_with(".rs")));
 }
+
+#[test]
+fn architecture_names_existing_code() {
+    let text = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
+    let quoted = text.split('`').skip(1).step_by(2).filter_map(|path| path.split_once('/'));
+    let sources = quoted.map(|(name, path)| (root().join("crates").join(name).join("src"), path));
+    let paths: Vec<PathBuf> = sources.filter(|(src, _)| src.is_dir()).map(|(src, path)| src.join(path)).collect();
+    assert!(paths.len() > 20, "the page names its files as `crate/path`");
+    let missing = paths.iter().filter(|path| !path.exists()).map(|path| path.display().to_string());
+    expect_none("ARCHITECTURE.md names a missing file", missing.collect());
+}
