@@ -12,7 +12,6 @@ pub struct Members {
 }
 
 impl Members {
-    /// All voters, without duplicates.
     pub fn all_voters(&self) -> Vec<Id> {
         let mut all: Vec<Id> = self.voters.iter().chain(&self.outgoing).copied().collect();
         all.sort_unstable();
@@ -39,7 +38,6 @@ pub struct Start {
     pub commit: u64,
 }
 
-/// An append request with the entries that follow `prev_index`.
 #[derive(Clone, Debug)]
 pub struct Append {
     pub from: Id,
@@ -50,7 +48,6 @@ pub struct Append {
     pub entries: Vec<Entry>,
 }
 
-/// A vote request.
 #[derive(Clone, Debug)]
 pub struct Vote {
     pub from: Id,
@@ -68,20 +65,16 @@ pub struct Snapshot {
     pub index_term: u64,
 }
 
-/// A replica's response to a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response {
     /// The log matches the leader's up to this index.
     Accepted(u64),
-    /// The entries do not match the log.
     Rejected,
-    /// The vote is granted.
     Granted,
     /// No response, a response that only reports a newer term, or a denied vote.
     Nothing,
 }
 
-/// The observable state of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObservedState {
     /// The log begins after this index.
@@ -98,11 +91,9 @@ pub struct ObservedState {
 
 /// A consensus core with its disk. Writes become durable immediately, unless `hold` was called.
 pub trait Core {
-    /// The messages between replicas.
     type Message: Clone;
 
     fn start(start: &Start) -> Self;
-    /// Restarts from the durable state.
     fn restart(&mut self);
     fn append(&mut self, append: &Append) -> Response;
     fn vote(&mut self, vote: &Vote) -> Response;
@@ -113,14 +104,13 @@ pub trait Core {
     fn campaign(&mut self);
     /// Runs `campaign`, with the voters in `granting` granting every request.
     fn lead_with(&mut self, granting: &[Id]);
-    /// Proposes an entry. Returns false if this node is not the leader.
+    /// Returns false if this node is not the leader.
     fn propose(&mut self, content: &[u8]) -> bool;
     /// Reports that follower `from` durably holds the log up to `index`.
     fn acknowledge(&mut self, from: Id, index: u64);
     /// Keeps writes from becoming durable until `release`.
     fn hold(&mut self);
     fn release(&mut self);
-    /// Sends heartbeats, if this node is the leader.
     fn heartbeat(&mut self);
     fn deliver(&mut self, from: Id, message: Self::Message);
     /// Takes the messages sent since the last call.

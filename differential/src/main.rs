@@ -31,7 +31,6 @@ const COMPARISONS: [(&str, Comparison, u32); 5] = [
     ("schedule", schedules::run, 2),
 ];
 
-/// Runs the comparisons, stopping at the first difference.
 fn compare(first_seed: u64, seeds: u64, tally: &mut Tally) -> Result<(), String> {
     for seed in first_seed..first_seed + seeds {
         for (name, comparison, times) in COMPARISONS {
@@ -71,7 +70,9 @@ fn arguments() -> Result<(u64, u64, Option<Bug>), String> {
             "--first-seed" => first_seed = number()?,
             "--bug" => bug = Some(bug_named(&value)?),
             _ => {
-                return Err(format!("unknown option {word}; accepted: --seeds N, --first-seed S, --bug NAME"));
+                return Err(format!(
+                    "unknown option {word}; accepted: --seeds N, --first-seed S, --bug NAME"
+                ));
             }
         }
     }

@@ -8,7 +8,6 @@ impl Random {
         Random(consort_core::Random::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
     }
 
-    /// A number in `0..bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0.below(bound.max(1))
     }

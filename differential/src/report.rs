@@ -10,8 +10,7 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Records a comparison. `had_effect` means that it had an effect: an append was accepted, a vote granted
-    /// or an entry committed.
+    /// `had_effect`: an append was accepted, a vote granted or an entry committed.
     pub fn count(&mut self, what: &'static str, had_effect: bool) {
         let (all, yes) = self.counts.entry(what).or_default();
         *all += 1;

@@ -47,7 +47,6 @@ impl<C: Core> Cluster<C> {
         }
     }
 
-    /// Runs several heartbeat rounds.
     fn heartbeat(&mut self) {
         for _ in 0..6 {
             self.nodes.iter_mut().for_each(Core::heartbeat);

@@ -73,7 +73,6 @@ fn compare(ours: &Ours, theirs: &Theirs, case: impl Fn() -> String) -> Result<()
     if ours == theirs { Ok(()) } else { differ("different state", &ours, &theirs, case()) }
 }
 
-/// Compares the handling of an append request.
 pub fn append(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let (start, leader) = draw(random);
     let Some(term) = leading_term(&start, &leader, random) else { return Ok(()) };
@@ -108,7 +107,6 @@ fn after_commit(message: &Append, start: &Start, tally: &mut Tally) -> Append {
     Append { prev_index: start.commit, prev_term, entries, ..message.clone() }
 }
 
-/// Compares the handling of a vote request.
 pub fn vote(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let (start, candidate) = draw(random);
     let term = (start.term + random.below(4)).saturating_sub(1).max(1);
@@ -142,7 +140,6 @@ pub fn vote(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     Ok(())
 }
 
-/// Compares the handling of a snapshot.
 pub fn snapshot(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let (start, leader) = draw(random);
     let Some(term) = leading_term(&start, &leader, random) else { return Ok(()) };

@@ -87,7 +87,6 @@ pub struct Arguments {
     seed: u64,
 }
 
-/// The statistics of one decoder.
 #[derive(Default)]
 struct Tally {
     bytes: u64,
@@ -98,10 +97,6 @@ struct Tally {
     max_allocated: (usize, usize),
 }
 
-/// Fuzzes each decoder. A panic ends the process.
-///
-/// # Errors
-/// A decoder allocated more than its input allows. The message includes the input.
 pub fn run(arguments: &Arguments) -> Result<(), String> {
     let mut random = Random(arguments.seed.wrapping_mul(2) | 1);
     let requests = requests();
@@ -157,7 +152,6 @@ fn feed(
     Ok(())
 }
 
-/// Feeds the input in chunks, as the network would.
 fn decode_requests(input: &[u8], random: &mut Random) -> (u64, bool) {
     let mut decoder = RequestDecoder::new(Limits::default());
     decoder.set_authenticated(random.below(2) == 0);
@@ -196,7 +190,6 @@ fn decode_frame(input: &[u8], _: &mut Random) -> (u64, bool) {
     }
 }
 
-/// Picks a sample and applies up to four random mutations.
 fn mutate(samples: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     const LARGE: [u64; 6] = [0x7f, 0xff, 0xffff, 0x7fff_ffff, 0xffff_ffff, u64::MAX];
     let mut input = samples[random.below(samples.len())].clone();
@@ -328,7 +321,6 @@ impl Random {
         number ^ (number >> 31)
     }
 
-    /// A number below `bound`.
     pub fn below(&mut self, bound: usize) -> usize {
         (self.next() % bound.max(1) as u64) as usize
     }

@@ -40,10 +40,6 @@ pub struct Arguments {
     counted: bool,
 }
 
-/// Counts instructions and prints a table.
-///
-/// # Errors
-/// Valgrind is not installed, or its output cannot be parsed.
 pub fn run(arguments: &Arguments) -> Result<(), String> {
     let events = if arguments.cache {
         "instructions, instruction cache misses, data cache misses"
@@ -154,7 +150,6 @@ impl Cluster {
         }
     }
 
-    /// Submits one write to its key's leader.
     fn submit_write(&mut self) {
         self.requests += 1;
         // Scramble the key order (Knuth's multiplicative hash).

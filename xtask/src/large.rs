@@ -42,7 +42,7 @@ impl Phase {
             per_node(self.counts.bytes) / 1000.0,
             per_node(self.counts.heartbeats),
             self.counts.changes,
-            self.counts.reads,
+            self.counts.catalogue_loads,
             self.cpu_time.as_secs_f64() * 1000.0 / self.seconds / nodes as f64,
         );
     }
@@ -53,10 +53,9 @@ fn add(sum: &mut TrafficCounts, more: TrafficCounts) {
     sum.bytes += more.bytes;
     sum.heartbeats += more.heartbeats;
     sum.changes += more.changes;
-    sum.reads += more.reads;
+    sum.catalogue_loads += more.catalogue_loads;
 }
 
-/// Advances virtual time until `condition` holds, for at most `max_seconds` seconds.
 fn run_until(
     large: &mut LargeCluster,
     max_seconds: u32,
@@ -80,10 +79,6 @@ fn settled(large: &LargeCluster) -> bool {
     records.iter().zip(&planned).all(|(record, to)| record.moving_to.is_empty() && record.replicas == *to)
 }
 
-/// Runs the simulation and prints the cost of each phase.
-///
-/// # Errors
-/// A phase timed out.
 pub fn run(arguments: &Arguments) -> Result<(), String> {
     let Arguments { nodes, partitions, moves_at_once, seconds } = *arguments;
     let settings =

@@ -31,7 +31,6 @@ struct Mutant {
     name: &'static str,
     faults: &'static str,
     keyspaces: &'static str,
-    /// Extra arguments for `consort verify`.
     extra_args: &'static [&'static str],
 }
 
@@ -211,7 +210,6 @@ fn search(mutant: &Mutant, binary: &Path, arguments: &Arguments) -> Result<Optio
     Ok(None)
 }
 
-/// The checks that reported a violation.
 fn failed_checks(report: &Json) -> Vec<String> {
     let list = |value: &Json| value.as_array().cloned().unwrap_or_default();
     let text = |value: &Json, name: &str| value[name].as_str().unwrap_or_default().to_owned();

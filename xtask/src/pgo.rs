@@ -13,10 +13,6 @@ use std::{env, fs};
 
 use crate::bench;
 
-/// Builds the binary and prints its path.
-///
-/// # Errors
-/// `llvm-profdata` is missing, a build fails, or the training workload fails.
 pub fn run() -> Result<(), String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("."));
     let folder = bench::target_folder(root).join("pgo");
@@ -58,7 +54,6 @@ pub fn run() -> Result<(), String> {
     Ok(())
 }
 
-/// LLVM's post-link optimisation tools.
 struct Bolt {
     bolt: PathBuf,
     merge: PathBuf,
@@ -135,7 +130,6 @@ fn build(root: &Path, folder: &Path, host: &str, flags: &str) -> Result<PathBuf,
     Ok(folder.join(host).join("release/consort"))
 }
 
-/// The value of a field in `rustc -vV`.
 fn rustc_info(heading: &str) -> Result<String, String> {
     let version = stdout_of("rustc", &["-vV"])?;
     let found = version.lines().find_map(|line| line.strip_prefix(heading)?.strip_prefix(": "));

@@ -83,7 +83,6 @@ impl Arguments {
     }
 }
 
-/// The results accumulated by all threads.
 #[derive(Default)]
 struct Total {
     counters: Counters,
@@ -92,7 +91,6 @@ struct Total {
     done: u64,
 }
 
-/// Runs the seeds. The exit code is 0 if all of them pass.
 pub fn run(arguments: &Arguments) -> ExitCode {
     if arguments.print {
         print!("{}", arguments.scenario_of(arguments.first_seed).to_text());
@@ -210,7 +208,6 @@ fn file_error(path: &Path, reason: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Shrinks a failing scenario, and prints the result with its event log.
 fn explain(scenario: &Scenario, arguments: &Arguments) {
     let lines = if arguments.story { usize::MAX } else { LAST_LINES };
     if arguments.no_shrink {

@@ -20,7 +20,6 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf()
 }
 
-/// All text files.
 fn files() -> Vec<File> {
     let output = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
@@ -44,7 +43,6 @@ fn rust_files() -> impl Iterator<Item = File> {
     files().into_iter().filter(|file| file.path.ends_with(".rs"))
 }
 
-/// Fails with all violations of a rule.
 fn expect_none(rule: &str, violations: Vec<String>) {
     assert!(violations.is_empty(), "{rule}:\n{}", violations.join("\n"));
 }
@@ -258,7 +256,8 @@ fn architecture_names_existing_code() {
     let text = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
     let quoted = text.split('`').skip(1).step_by(2).filter_map(|path| path.split_once('/'));
     let sources = quoted.map(|(name, path)| (root().join("crates").join(name).join("src"), path));
-    let paths: Vec<PathBuf> = sources.filter(|(src, _)| src.is_dir()).map(|(src, path)| src.join(path)).collect();
+    let paths: Vec<PathBuf> =
+        sources.filter(|(src, _)| src.is_dir()).map(|(src, path)| src.join(path)).collect();
     assert!(paths.len() > 20, "the page names its files as `crate/path`");
     let missing = paths.iter().filter(|path| !path.exists()).map(|path| path.display().to_string());
     expect_none("ARCHITECTURE.md names a missing file", missing.collect());

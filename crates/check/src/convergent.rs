@@ -9,15 +9,12 @@ use crate::finding::Finding;
 /// A replica's reported state after writes have stopped.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReplicaState {
-    /// The replica's group.
     pub group: String,
     /// The node that holds the replica.
     pub replica: String,
-    /// A digest of the replica's data.
     pub digest: String,
 }
 
-/// Checks that all replicas of each group have the same digest.
 pub fn convergent(replicas: &[ReplicaState]) -> Finding {
     let mut groups: BTreeMap<&str, Vec<&ReplicaState>> = BTreeMap::new();
     for state in replicas {

@@ -21,10 +21,8 @@ pub enum WriteOutcome {
     Unknown,
 }
 
-/// The result of a durability check. Every list is sorted by key, then value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Number of acknowledged writes checked.
     pub acknowledged: usize,
     /// Acknowledged and absent, but listed as lost.
     pub listed: Vec<(String, String)>,
@@ -34,12 +32,10 @@ pub struct Report {
     pub refused_present: Vec<(String, String)>,
     /// Present more than once: a retry was applied twice.
     pub repeated: Vec<(String, String)>,
-    /// Present, but never written.
     pub never_written: Vec<(String, String)>,
 }
 
 impl Report {
-    /// Whether there are no violations.
     pub fn is_valid(&self) -> bool {
         [&self.missing, &self.refused_present, &self.repeated, &self.never_written]
             .iter()

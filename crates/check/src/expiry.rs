@@ -13,15 +13,11 @@ use crate::linearizable::operation_line;
 use crate::model::{Register, RegisterInput, RegisterOutput};
 use crate::values::InvalidHistory;
 
-/// An operation on an expiring key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExpiringInput {
-    /// Returns the value, if present.
     Get,
-    /// Sets the value with a time to live.
     Set {
-        /// The value.
         value: Text,
         /// The time to live, in the history's time unit.
         lives: u64,
@@ -34,20 +30,16 @@ pub enum ExpiringInput {
 /// Extra tolerance for one key's expiry time, on top of the global tolerance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Tolerance {
-    /// How much earlier the key may expire.
     pub early: u64,
-    /// How much later the key may expire.
     pub late: u64,
 }
 
 impl Tolerance {
-    /// Whether there is no extra tolerance.
     pub fn is_none(&self) -> bool {
         *self == Tolerance::default()
     }
 }
 
-/// Checks that every key expired on time.
 pub fn expiring(history: &History<ExpiringInput, RegisterOutput>, tolerance: u64) -> Finding {
     match check_expiry(history, tolerance) {
         Ok(finding) => finding,
@@ -60,11 +52,11 @@ struct Set {
     index: usize,
     value: Text,
     invoked_at: u64,
-    lives: u64,
+    ttl: u64,
     leeway: Tolerance,
     acknowledged_at: Option<u64>,
     /// Earliest completion time and index of a read that found the key absent after it was acknowledged.
-    gone: Option<(u64, usize)>,
+    first_absent: Option<(u64, usize)>,
 }
 
 fn check_expiry(
@@ -84,7 +76,7 @@ fn check_expiry(
         };
         let (value, invoked_at) = (value.clone(), operation.invoked_at);
         let (lives, leeway) = (*lives, *leeway);
-        let set = Set { index, value, invoked_at, lives, leeway, acknowledged_at, gone: None };
+        let set = Set { index, value, invoked_at, ttl: lives, leeway, acknowledged_at, first_absent: None };
         if sets.insert(&operation.key, set).is_some() {
             return Err(InvalidHistory { reason: format!("key {:?} is set twice", operation.key) });
         }
@@ -110,13 +102,13 @@ fn check_expiry(
         match found {
             None if was_acknowledged => {
                 let allowed = tolerance + set.leeway.early;
-                if at.saturating_add(allowed) < set.invoked_at + set.lives {
-                    let reason = format!("expired before its TTL of {}, with tolerance {allowed}", set.lives);
+                if at.saturating_add(allowed) < set.invoked_at + set.ttl {
+                    let reason = format!("expired before its TTL of {}, with tolerance {allowed}", set.ttl);
                     return Ok(violation(history, "expired too early", vec![set.index, read], &reason));
                 }
-                let end = set.gone.map_or(*at, |(end, _)| end.min(*at));
+                let end = set.first_absent.map_or(*at, |(end, _)| end.min(*at));
                 if end == *at {
-                    set.gone = Some((end, read));
+                    set.first_absent = Some((end, read));
                 }
             }
             None => {}
@@ -130,13 +122,13 @@ fn check_expiry(
             }
             Some(_) => {
                 let allowed = tolerance + set.leeway.late;
-                let late = |acknowledged| operation.invoked_at > acknowledged + set.lives + allowed;
+                let late = |acknowledged| operation.invoked_at > acknowledged + set.ttl + allowed;
                 if set.acknowledged_at.is_some_and(late) {
                     let reason =
-                        format!("still present after its TTL of {}, with tolerance {allowed}", set.lives);
+                        format!("still present after its TTL of {}, with tolerance {allowed}", set.ttl);
                     return Ok(violation(history, "outlived", vec![set.index, read], &reason));
                 }
-                if let Some((_, gone)) = set.gone.filter(|(end, _)| *end < operation.invoked_at) {
+                if let Some((_, gone)) = set.first_absent.filter(|(end, _)| *end < operation.invoked_at) {
                     let reason = "the key had already been observed as expired";
                     return Ok(violation(
                         history,

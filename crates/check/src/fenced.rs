@@ -22,15 +22,12 @@ pub struct Write<'a> {
     pub log: &'a str,
     /// The key, for messages.
     pub key: &'a str,
-    /// Time at which the write was sent.
     pub sent_at: u64,
-    /// Time at which the write was acknowledged.
     pub acknowledged_at: u64,
     /// The term with which the write was lost, or `None` if it survived.
     pub lost: Option<&'a str>,
 }
 
-/// Checks that every deposed primary stopped before its successor acknowledged a write.
 pub fn fenced(writes: &[Write<'_>]) -> Finding {
     // For each log and term: the lost write acknowledged first, and the one sent last.
     let mut terms: BTreeMap<(&str, &str), (usize, usize)> = BTreeMap::new();

@@ -12,16 +12,12 @@ pub struct Counterexample {
     /// Indexes into [`History::operations`](crate::History::operations), in explanatory order. Empty if the
     /// check is not about operations.
     pub operations: Vec<usize>,
-    /// A human-readable explanation.
     pub text: String,
 }
 
-/// The verdict of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
-    /// The guarantee held.
     Valid,
-    /// The guarantee was violated.
     Invalid(Box<Counterexample>),
     /// The check was inconclusive, for the given reason.
     Unknown(String),
@@ -32,17 +28,14 @@ impl Finding {
         Finding::Invalid(Box::new(Counterexample { pattern, operations, text }))
     }
 
-    /// Whether the guarantee held.
     pub fn is_valid(&self) -> bool {
         matches!(self, Finding::Valid)
     }
 
-    /// Whether the guarantee was violated.
     pub fn is_invalid(&self) -> bool {
         matches!(self, Finding::Invalid(_))
     }
 
-    /// `valid`, `invalid` or `unknown`.
     pub fn name(&self) -> &'static str {
         match self {
             Finding::Valid => "valid",

@@ -32,8 +32,7 @@ impl Staleness {
         self.ages.get((last as f64 * fraction.clamp(0.0, 1.0)).round() as usize).copied().unwrap_or_default()
     }
 
-    /// Number of stale reads.
-    pub fn stale(&self) -> usize {
+    pub fn stale_count(&self) -> usize {
         self.ages.len() - self.ages.partition_point(|age| *age == 0)
     }
 }
@@ -130,7 +129,6 @@ pub fn bounded(history: &Registers, bound: u64) -> (Finding, Staleness) {
     (Finding::invalid("stale read", operations, text), staleness)
 }
 
-/// Checks that every key behaves as a regular register.
 pub fn regular(history: &Registers) -> Finding {
     bounded(history, 0).0
 }

@@ -7,12 +7,7 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 pub enum Outcome<O> {
     /// It took effect between its invocation and `at`, and returned `output`.
-    Done {
-        /// Time of the reply.
-        at: u64,
-        /// The reply.
-        output: O,
-    },
+    Done { at: u64, output: O },
     /// It did not take effect and never will.
     Refused,
     /// It may take effect at any time after its invocation, or never. This covers a timeout, a broken
@@ -27,16 +22,13 @@ pub struct Operation<I, O> {
     pub process: u64,
     /// The key. Keys are independent of one another.
     pub key: String,
-    /// The request.
     pub input: I,
     /// Invocation time, in any unit shared by all operations. An operation precedes another if it
     /// completed *strictly* before the other's invocation. Equal times count as concurrent.
     pub invoked_at: u64,
-    /// The operation's outcome.
     pub outcome: Outcome<O>,
 }
 
-/// Identifies an operation within a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OperationId(usize);
 
@@ -53,7 +45,6 @@ impl<I, O> Default for History<I, O> {
 }
 
 impl<I, O> History<I, O> {
-    /// Creates an empty history.
     pub fn new() -> Self {
         History::default()
     }
@@ -65,17 +56,14 @@ impl<I, O> History<I, O> {
         self.push(Operation { process, key: key.into(), input, invoked_at: at, outcome })
     }
 
-    /// Records that an operation took effect, and its reply.
     pub fn done(&mut self, id: OperationId, at: u64, output: O) {
         self.operations[id.0].outcome = Outcome::Done { at, output };
     }
 
-    /// Records that an operation did not happen and never will.
     pub fn refused(&mut self, id: OperationId) {
         self.operations[id.0].outcome = Outcome::Refused;
     }
 
-    /// Adds an operation together with its outcome.
     pub fn push(&mut self, operation: Operation<I, O>) -> OperationId {
         self.operations.push(operation);
         OperationId(self.operations.len() - 1)
@@ -85,7 +73,6 @@ impl<I, O> History<I, O> {
         &self.operations[id.0]
     }
 
-    /// All operations, in recording order.
     pub fn operations(&self) -> &[Operation<I, O>] {
         &self.operations
     }

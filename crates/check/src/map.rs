@@ -2,7 +2,6 @@
 
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// A map with [`MixHasher`] as its hasher.
 pub(crate) type Map<K, V> = hashbrown::HashMap<K, V, BuildHasherDefault<MixHasher>>;
 
 /// A multiplicative hasher with a final mix. Keys are internally generated indexes and fingerprints, so

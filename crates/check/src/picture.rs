@@ -3,29 +3,23 @@
 
 use std::fmt::Write;
 
-/// One operation on the timeline.
 #[derive(Clone, Debug)]
 pub struct Bar {
-    /// Name of the bar's row.
     pub row: String,
-    /// The bar's caption.
     pub label: String,
     /// Start time, in any unit.
     pub from: u64,
     /// End time, or `None` if unknown.
     pub to: Option<u64>,
     /// Whether to highlight this operation as the violation.
-    pub blamed: bool,
+    pub highlighted: bool,
 }
 
 /// A period during which a fault was active.
 #[derive(Clone, Debug)]
 pub struct Shade {
-    /// Description of the fault.
     pub label: String,
-    /// Start time.
     pub from: u64,
-    /// End time.
     pub to: u64,
 }
 
@@ -78,7 +72,7 @@ pub fn timeline(bars: &[Bar], shades: &[Shade], unit: u64) -> String {
         let from = x(bar.from);
         let to = bar.to.map_or(WIDTH - 8.0, &x);
         let width = (to - from).max(3.0);
-        let fill = if bar.blamed { "#d62828" } else { "#457b9d" };
+        let fill = if bar.highlighted { "#d62828" } else { "#457b9d" };
         let dash = if bar.to.is_none() { " stroke-dasharray=\"4 3\"" } else { "" };
         let label = escape(&bar.label);
         let text_at = from.min(WIDTH - 6.0 - 6.7 * bar.label.chars().count() as f64).max(2.0);

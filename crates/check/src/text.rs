@@ -53,7 +53,6 @@ impl Fingerprint {
         }
     }
 
-    /// The length of the text in bytes.
     pub fn length(self) -> u64 {
         self.length
     }
@@ -84,12 +83,10 @@ pub struct Text {
 }
 
 impl Text {
-    /// The text itself.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// The text's fingerprint.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }

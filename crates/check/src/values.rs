@@ -20,7 +20,6 @@ pub(crate) type RegisterOperation = Operation<RegisterInput, RegisterOutput>;
 /// The history does not meet a checker's preconditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InvalidHistory {
-    /// The violated precondition.
     pub reason: String,
 }
 
@@ -30,10 +29,8 @@ impl fmt::Display for InvalidHistory {
     }
 }
 
-/// The origin of a read's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// The write with this index.
     Write(usize),
     /// The register's initial, empty state.
     Initial,
@@ -51,10 +48,8 @@ pub(crate) struct Values<'a> {
 }
 
 impl<'a> Values<'a> {
-    /// Indexes the writes of `history`.
-    ///
-    /// # Errors
-    /// Two writes to a key have the same value, or an operation is neither a read nor a write of a value.
+    /// Fails if two writes to a key have the same value, or an operation is neither a read nor a write of a
+    /// value.
     pub fn new(history: &'a Registers) -> Result<Self, InvalidHistory> {
         let operations = history.operations();
         let mut numbers: Map<&str, u32> = Map::default();
@@ -102,7 +97,6 @@ impl<'a> Values<'a> {
     }
 }
 
-/// The completion time of an operation, if it is done.
 pub(crate) fn ended_at(operation: &RegisterOperation) -> Option<u64> {
     match operation.outcome {
         Outcome::Done { at, .. } => Some(at.max(operation.invoked_at)),

@@ -7,7 +7,6 @@ use consort_resp::{Limits, Value, ValueDecoder, encode_request, redact};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Credentials for a cluster.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Login {
     /// The user to log in as (default: the user named default)
@@ -27,10 +26,6 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects and sends `HELLO`.
-    ///
-    /// # Errors
-    /// The node is unreachable, does not reply within `timeout`, or rejects the credentials.
     pub async fn open(address: &str, login: &Login, timeout: Duration) -> Result<Connection, String> {
         if address.contains('@') {
             return Err(format!(
@@ -59,10 +54,7 @@ impl Connection {
         }
     }
 
-    /// Sends a command and waits for its reply, which may be an error reply.
-    ///
-    /// # Errors
-    /// The connection failed or the reply timed out. The connection must not be used afterwards.
+    /// An error reply is `Ok`. After an `Err` the connection must not be used again.
     pub async fn request(&mut self, command: &[&str], timeout: Duration) -> Result<Value, String> {
         match tokio::time::timeout(timeout, self.exchange(command)).await {
             Ok(result) => result,

@@ -11,11 +11,8 @@ use crate::connection::Connection;
 /// A node's view of the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Status {
-    /// The version of the binary.
     pub version: String,
-    /// The cluster's name.
     pub cluster: String,
-    /// The node's name.
     pub node: String,
     /// The node id, as 16 hexadecimal digits.
     pub id: String,
@@ -38,9 +35,7 @@ pub struct Status {
 /// Statistics of a keyspace, over the groups that one node leads.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Keyspace {
-    /// The key prefix.
     pub prefix: String,
-    /// The acknowledgement level.
     pub ack: String,
     pub groups_led: u64,
     /// The size of the smallest in-sync set.
@@ -66,20 +61,16 @@ pub struct Move {
     pub incomplete: Vec<String>,
 }
 
-/// A node as seen by the reporting node.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Node {
     pub name: String,
     pub id: String,
-    /// The client address.
     pub client: String,
-    /// The peer address.
     pub peer: String,
     /// Whether the reporting node has a connection to it.
     pub alive: bool,
 }
 
-/// A partition as seen by the reporting node.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Partition {
     pub partition: u64,
@@ -90,7 +81,6 @@ pub struct Partition {
     pub leader: Option<String>,
     /// The voters' ids.
     pub voters: Vec<String>,
-    /// The node's own replica, if it has one.
     pub replica: Option<Replica>,
 }
 
@@ -103,11 +93,9 @@ pub struct Group {
     pub leader: Option<String>,
     /// The members' ids.
     pub voters: Vec<String>,
-    /// The node's own replica.
     pub replica: Replica,
 }
 
-/// The state of one replica.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Replica {
     pub role: String,
@@ -115,22 +103,15 @@ pub struct Replica {
     /// The voters of the outgoing configuration during joint membership.
     pub outgoing: Vec<String>,
     pub learners: Vec<String>,
-    /// The commit index.
     pub commit: u64,
-    /// The applied index.
     pub applied: u64,
     pub keys: u64,
     pub bytes: u64,
     /// The digest of the state at `applied`.
     pub digest: String,
-    /// The number of digest mismatches that this replica has detected.
     pub digest_mismatches: u64,
 }
 
-/// Sends `CONSORT` with the subcommand `subcommand` and parses the reply.
-///
-/// # Errors
-/// The request failed, or the reply is an error or malformed.
 pub async fn query<T>(
     connection: &mut Connection,
     subcommand: &str,
@@ -145,10 +126,6 @@ pub async fn query<T>(
 }
 
 impl Status {
-    /// Fetches a node's status.
-    ///
-    /// # Errors
-    /// The request failed, or the reply is an error or malformed.
     pub async fn fetch(connection: &mut Connection, timeout: Duration) -> Result<Status, String> {
         query(connection, "STATUS", timeout, Status::parse).await
     }
@@ -204,7 +181,6 @@ impl Status {
         self.nodes.iter().find(|node| node.id == id).map_or_else(|| id.to_string(), |node| node.name.clone())
     }
 
-    /// The numbers of the partitions that this node leads.
     pub fn led_partitions(&self) -> Vec<u64> {
         let leads = |partition: &&Partition| {
             partition.replica.as_ref().is_some_and(|replica| replica.role == "leader")

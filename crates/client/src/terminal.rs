@@ -8,7 +8,6 @@ use std::io::Write;
 
 use consort_resp::Printable;
 
-/// Prints one line.
 pub fn line(text: impl Display) {
     // The reader may have exited, as with `| head`.
     let _ = writeln!(std::io::stdout(), "{}", Printable(&text.to_string()));
@@ -30,7 +29,6 @@ pub fn error(text: impl Display) {
     let _ = writeln!(std::io::stderr(), "{}", error_text(text));
 }
 
-/// The text that [`error`] prints.
 pub fn error_text(text: impl Display) -> String {
     let lines: Vec<String> = text.to_string().lines().map(|line| Printable(line).to_string()).collect();
     format!("consort: {}", lines.join("\n  "))

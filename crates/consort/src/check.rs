@@ -22,7 +22,6 @@ pub struct Options {
     steps: u64,
 }
 
-/// Runs `consort check`.
 pub fn run(options: &Options) -> Result<ExitCode, String> {
     let budget = Budget { steps: options.steps, ..Budget::default() };
     let mut all_valid = true;

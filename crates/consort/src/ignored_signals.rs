@@ -15,9 +15,6 @@ const IGNORED: [(Signal, &str); 7] = [
 ];
 
 /// Installs handlers that only log these signals.
-///
-/// # Errors
-/// A handler cannot be installed.
 pub fn install() -> Result<(), String> {
     for (number, name) in IGNORED {
         let mut signals = signal(SignalKind::from_raw(number.as_raw()))

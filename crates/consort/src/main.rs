@@ -66,7 +66,6 @@ fn main() -> ExitCode {
     })
 }
 
-/// Runs `work` on a single-threaded runtime with I/O, timers and signals enabled.
 fn in_runtime(work: impl Future<Output = Result<ExitCode, String>>) -> Result<ExitCode, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

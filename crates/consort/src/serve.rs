@@ -76,7 +76,6 @@ fn address(text: &str) -> Result<Address, String> {
         .ok_or_else(|| "accepted: the peer address of a member, such as 10.0.0.1:17000".into())
 }
 
-/// Loads the configuration and prints warnings to standard error.
 fn configuration(sources: &ConfigArgs) -> Result<Config, String> {
     let named = [("name", &sources.name), ("data", &sources.data)];
     let named = named.into_iter().filter_map(|(field, value)| Some((field.to_string(), value.clone()?)));
@@ -102,13 +101,11 @@ fn configuration(sources: &ConfigArgs) -> Result<Config, String> {
     Ok(loaded.config)
 }
 
-/// Runs `consort config`.
 pub fn show(options: &ShowOptions) -> Result<ExitCode, String> {
     terminal::document(&configuration(&options.from)?.to_toml(options.explain, options.secrets));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs `consort server`.
 pub async fn run(options: Options) -> Result<ExitCode, String> {
     crate::ignored_signals::install()?;
     let mut config = configuration(&options.from)?;
@@ -149,7 +146,7 @@ fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, String> {
     let mut quit = signal(SignalKind::quit()).map_err(failed)?;
     let mut input = with_stdin.then(stdin_closed);
     Ok(async move {
-        let why = tokio::select! {
+        let reason = tokio::select! {
             _ = interrupt.recv() => "SIGINT",
             _ = terminate.recv() => "SIGTERM",
             _ = quit.recv() => "SIGQUIT",
@@ -160,7 +157,7 @@ fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, String> {
                 }
             } => "end of standard input",
         };
-        tracing::info!(why, "stopping: transferring leadership");
+        tracing::info!(reason, "stopping: transferring leadership");
         tokio::spawn(async move {
             tokio::select! {
                 _ = interrupt.recv() => {}

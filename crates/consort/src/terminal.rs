@@ -1,8 +1,4 @@
-//! Output to the terminal and the log. The crate denies `println!` and similar macros in favour of this
-//! module.
-//!
-//! Text from a cluster, a file or an argument may contain any character. Everything written here is escaped,
-//! so that it can neither forge a line nor inject terminal control sequences.
+//! Output to the terminal and the log, escaped as in [`consort_client::terminal`].
 
 use std::fmt::{self, Display};
 use std::io::IsTerminal;
@@ -21,7 +17,6 @@ pub fn error(text: impl Display) {
     Stderr::line(&consort_client::terminal::error_text(text));
 }
 
-/// Redacts possible secrets in a command-line error.
 pub fn redact_arguments(mut error: clap::Error) -> clap::Error {
     let has_secret = std::env::args_os().any(|argument| redact::mentions_secret(&argument.to_string_lossy()));
     let is_stray = error.kind() == clap::error::ErrorKind::UnknownArgument;
@@ -45,9 +40,6 @@ pub fn redact_arguments(mut error: clap::Error) -> clap::Error {
 }
 
 /// Sends the log to standard error, one line per event.
-///
-/// # Errors
-/// `directives` is not a valid filter.
 pub fn start_log(directives: &str) -> Result<(), String> {
     let filter = EnvFilter::try_new(with_crate_names(directives))
         .map_err(|error| format!("log is \"{}\": {error}", redact::value(directives)))?;
@@ -69,7 +61,6 @@ fn with_crate_names(directives: &str) -> String {
     directives.split(',').map(expand).collect::<Vec<_>>().join(",")
 }
 
-/// Formats the message and fields of an event as usual, then escapes them.
 struct EscapedFields;
 
 impl<'writer> FormatFields<'writer> for EscapedFields {

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum EntryKind {
@@ -11,12 +10,11 @@ pub enum EntryKind {
     Noop = 0,
     /// A mutation, opaque to Raft.
     Normal = 1,
-    /// An encoded [`Membership`].
+    /// An encoded Raft `Membership`.
     Membership = 2,
 }
 
 impl EntryKind {
-    /// Decodes a kind; `None` if the byte is invalid.
     pub fn from_byte(byte: u8) -> Option<EntryKind> {
         match byte {
             0 => Some(EntryKind::Noop),
@@ -27,16 +25,13 @@ impl EntryKind {
     }
 }
 
-/// A log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The position in the log, starting at 1.
     pub index: u64,
     /// The term of the leader that created the entry.
     pub term: u64,
-    /// How the payload is interpreted.
     pub kind: EntryKind,
-    /// The content.
     pub payload: Bytes,
 }
 
@@ -47,7 +42,7 @@ impl Entry {
     }
 }
 
-/// Identifies one [`Effects::persist`] batch. Pass it to [`Raft::persisted`](super::Raft::persisted) once the
-/// batch is durable. A token also covers all earlier batches.
+/// Identifies one `Effects::persist` batch. Pass it to `Raft::persisted` once the batch is durable. A token
+/// also covers all earlier batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PersistToken(pub u64);

@@ -6,7 +6,6 @@ use std::time::Duration;
 /// Enough buckets for 2^32 microseconds.
 pub const BUCKETS: usize = 64;
 
-/// Returns the bucket of a duration.
 pub fn bucket_of(time: Duration) -> usize {
     let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     if micros < 2 {
@@ -29,7 +28,6 @@ pub fn upper_bound(bucket: usize) -> u64 {
     }
 }
 
-/// A histogram of durations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram {
     counts: Box<[u64; BUCKETS]>,
@@ -55,13 +53,11 @@ impl Histogram {
         self.longest = self.longest.max(time);
     }
 
-    /// Adds another histogram's samples.
     pub fn merge(&mut self, other: &Histogram) {
         self.counts.iter_mut().zip(&*other.counts).for_each(|(count, more)| *count += more);
         self.longest = self.longest.max(other.longest);
     }
 
-    /// Returns the number of samples.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }

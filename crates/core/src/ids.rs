@@ -4,7 +4,6 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-/// The partition that holds the catalogue.
 pub const CATALOGUE: PartitionId = PartitionId(u32::MAX);
 
 /// A node's identity. It is generated when the data folder is formatted and survives address changes. A node
@@ -43,8 +42,8 @@ impl PartitionId {
         self.keyspace() == 0
     }
 
-    /// The id under which a node stores this group's hints
-    /// ([`consort_replication::merged::leaderless::hints`]). It lies above the ids of every keyspace.
+    /// The id under which a node stores this group's `leaderless` hints. It lies above the ids of every
+    /// keyspace.
     pub fn hints_id(self) -> PartitionId {
         PartitionId(self.0 | HINTS_BIT)
     }
@@ -56,5 +55,4 @@ impl PartitionId {
     }
 }
 
-/// The bit that marks hint ids.
 const HINTS_BIT: u32 = 1 << 31;

@@ -76,7 +76,6 @@ impl Payloads {
         bytes
     }
 
-    /// Iterates over the payloads.
     pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
         let (is_one, mut rest) = (matches!(self.0, Repr::One(_)), &self.bytes()[..]);
         (0..self.count()).map(move |_| {
@@ -92,10 +91,7 @@ impl Payloads {
         self.slices().map(|payload| self.bytes().slice_ref(payload))
     }
 
-    /// Keeps the first `kept` payloads and returns the rest.
-    ///
-    /// # Panics
-    /// If either part would be empty.
+    /// Keeps the first `kept` payloads and returns the rest. Neither part may be empty.
     pub fn split_off(&mut self, kept: u64) -> Payloads {
         assert!(0 < kept && kept < self.count(), "{kept} of {}", self.count());
         let length: usize =
@@ -111,11 +107,8 @@ impl Payloads {
 pub struct Run {
     /// The index of the first entry.
     pub first: u64,
-    /// The term of all entries.
     pub term: u64,
-    /// The kind of all entries.
     pub kind: EntryKind,
-    /// The payloads, in index order.
     pub payloads: Payloads,
 }
 
@@ -130,7 +123,6 @@ impl Run {
         self.payloads.bytes().len()
     }
 
-    /// Iterates over the entries.
     pub fn entries(&self) -> impl Iterator<Item = Entry> {
         let (term, kind) = (self.term, self.kind);
         self.payloads.shared().zip(self.first..).map(move |(payload, index)| Entry {
@@ -142,7 +134,6 @@ impl Run {
     }
 }
 
-/// Consecutive entries, stored as runs.
 #[derive(Clone, Debug, Default)]
 pub struct Packed {
     runs: Vec<Run>,
@@ -154,12 +145,10 @@ impl Packed {
         Packed { runs }
     }
 
-    /// The runs, in index order.
     pub fn runs(&self) -> &[Run] {
         &self.runs
     }
 
-    /// The number of entries.
     pub fn count(&self) -> u64 {
         self.runs.iter().map(|run| run.payloads.count()).sum()
     }
@@ -190,7 +179,6 @@ impl Packed {
         all.skip(before as usize).take(indexes.count())
     }
 
-    /// The term of the entry at `index`, if present.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         let run = self.runs.get(self.runs.partition_point(|run| run.last() < index))?;
         (run.first <= index).then_some(run.term)

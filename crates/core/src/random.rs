@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-/// A deterministic random number generator.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
@@ -12,7 +11,6 @@ impl Random {
         Random(seed)
     }
 
-    /// The next random number.
     pub fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -21,12 +19,11 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, which must not be 0. The modulo bias for huge bounds does not matter here.
+    /// A number below `bound`, or 0 if `bound` is 0. The modulo bias for huge bounds does not matter here.
     pub fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.draw() % bound }
     }
 
-    /// Returns true with a probability of 1 in `n`.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }

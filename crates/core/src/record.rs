@@ -10,9 +10,8 @@ use crate::ids::PartitionId;
 /// A watched key: `EXEC` proceeds only if its fingerprint is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watch {
-    /// The key.
     pub key: Bytes,
-    /// The hash of its type, value and expiry from [`fingerprint`]; 0 if absent.
+    /// The hash of the key's type, value and expiry; 0 if absent.
     pub fingerprint: u128,
 }
 
@@ -35,11 +34,11 @@ pub enum Urgency {
 /// Log records that become durable together. Batch numbers are consecutive.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
-    /// The number reported by [`Input::Persisted`].
+    /// The number reported by `Input::Persisted`.
     pub number: u64,
     pub writes: Vec<Write>,
     pub urgency: Urgency,
-    /// Whether the shard needs an [`Input::Written`] for this batch.
+    /// Whether the shard needs an `Input::Written` for this batch.
     pub notify_written: bool,
 }
 
@@ -82,7 +81,7 @@ pub struct Lost {
 /// partition's older files. `snapshot` is unique per partition.
 #[derive(Clone, Debug)]
 pub enum SnapshotWrite {
-    /// A slice of the table ([`consort_data::Table::slice`]). Sequence numbers start at 0.
+    /// A slice of the table (`Table::slice`). Sequence numbers start at 0.
     Chunk { partition: PartitionId, snapshot: u64, sequence: u64, bytes: Bytes },
     /// Completes the file with the snapshot's metadata, which is opaque to storage.
     Finish { partition: PartitionId, snapshot: u64, sequence: u64, meta: Bytes },

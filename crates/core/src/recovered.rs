@@ -6,21 +6,17 @@ use crate::{Entry, Lost, Packed, PartitionId};
 
 /// The state machine that recovery loads snapshots into. Storage does not interpret chunks or entries.
 pub trait SnapshotState {
-    /// Adds one chunk of a snapshot.
-    ///
-    /// # Errors
-    /// The reason why the chunk is malformed.
+    /// Adds one chunk of a snapshot, or returns the reason why it is malformed.
     fn load(&mut self, chunk: &[u8]) -> Result<(), &'static str>;
 
     /// The partition that `entry` creates, if it is a split.
     fn split_child(entry: &Entry) -> Option<PartitionId>;
 }
 
-/// A partition as recovered from storage.
 #[derive(Debug)]
 pub struct Recovered<S> {
     pub partition: PartitionId,
-    /// The latest [`Write::State`](crate::contract::Write::State).
+    /// The latest [`Write::State`](crate::Write::State).
     pub state: Option<Bytes>,
     /// The newest finished snapshot: the `meta` of its `Finish`, and its contents.
     pub snapshot: Option<(Bytes, S)>,
@@ -29,12 +25,11 @@ pub struct Recovered<S> {
     /// The index after which the log begins.
     pub log_start: u64,
     pub entries: Packed,
-    /// The stored lost writes ([`Write::Lost`](crate::contract::Write::Lost)).
+    /// The stored lost writes ([`Write::Lost`](crate::Write::Lost)).
     pub lost: Vec<Lost>,
 }
 
 impl<S: SnapshotState> Recovered<S> {
-    /// A partition with no stored state.
     pub fn empty(partition: PartitionId) -> Self {
         Recovered {
             partition,

@@ -1,6 +1,5 @@
 //! A replica's role in its group.
 
-/// A replica's role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Follower,

@@ -9,7 +9,6 @@ use std::time::Duration;
 pub struct Time(pub u64);
 
 impl Time {
-    /// Later than any other time.
     pub const NEVER: Time = Time(u64::MAX);
 
     /// The time elapsed since `earlier`, saturating at zero.
@@ -39,7 +38,7 @@ pub struct Now {
     /// within a stated bound.
     pub time: Time,
     /// Milliseconds since the Unix epoch, for timestamps and expiry. The worker passes the local wall clock,
-    /// which may jump; the shard replaces it with [cluster time](consort_replication::model::cluster_clock).
+    /// which may jump; the shard replaces it with cluster time.
     pub wall_ms: u64,
 }
 
@@ -71,7 +70,6 @@ impl CommandClock {
         CommandClock { latest_ms, anchor: (latest_ms, now) }
     }
 
-    /// The current reading.
     pub fn at(&self, now: Now) -> u64 {
         now.wall_ms.max(self.lower_bound(now.time))
     }
@@ -96,7 +94,6 @@ impl CommandClock {
         }
     }
 
-    /// The latest time observed.
     pub fn latest_ms(&self) -> u64 {
         self.latest_ms
     }

@@ -26,7 +26,6 @@ pub(crate) const MAX_BYTES: usize = if cfg!(test) { 4 << 20 } else { MAX_STRING_
 /// fits. Refusing a reply therefore never allocates it.
 pub(crate) const UNMEASURED_BYTES: usize = MAX_BYTES / 32;
 
-/// A key of the applied state and its expiry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Key<'a> {
     pub key: &'a [u8],
@@ -43,7 +42,6 @@ impl Key<'_> {
     }
 }
 
-/// The arguments of [`Context::increase`].
 pub(crate) struct Increment<'a> {
     /// The collection type, or `None` for a string.
     pub kind: Option<Kind>,
@@ -67,7 +65,6 @@ pub(crate) struct Context<'a> {
     pub now_ms: u64,
     /// The offset added to absolute expiries: [`View::ahead_ms`].
     pub ahead_ms: u64,
-    /// The seed for commands that need randomness.
     pub seed: u64,
     /// The command name, for error messages.
     pub name: &'static str,
@@ -114,16 +111,12 @@ impl<'a> Context<'a> {
         self.reply_bytes.get() <= MAX_BYTES
     }
 
-    /// Counts parts of the reply before any of them is copied.
-    ///
-    /// # Errors
-    /// The reply would be too large.
+    /// Counts parts of the reply before any of them is copied. Fails if the reply would be too large.
     pub fn reserve(&self, sizes: impl IntoIterator<Item = usize>) -> Result<(), Value> {
         let fits = sizes.into_iter().all(|bytes| self.has_room(bytes));
         if fits { Ok(()) } else { Err(errors::REPLY_TOO_LARGE) }
     }
 
-    /// Looks up a key of any type.
     pub fn find(&mut self, key: &Bytes) -> Option<Found<'a>> {
         let found = self.view.find(self.transaction, key)?;
         if found.is_expired(self.now_ms) {

@@ -39,22 +39,11 @@ pub(crate) const DIGEST_CHUNK_BYTES: usize = 4096;
 /// A borrowed value in a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueRef<'a> {
-    /// A string.
     String(&'a [u8]),
-    /// A hash, a list, a set, a sorted set or a stream.
     Collection(CollectionRef<'a>),
 }
 
 impl<'a> ValueRef<'a> {
-    /// The name that `TYPE` returns.
-    pub fn type_name(&self) -> &'static str {
-        match self {
-            ValueRef::String(_) => "string",
-            ValueRef::Collection(collection) => collection.kind.type_name(),
-        }
-    }
-
-    /// The string, if it is one.
     pub fn as_string(&self) -> Option<&'a [u8]> {
         match self {
             ValueRef::String(bytes) => Some(bytes),
@@ -85,29 +74,19 @@ impl<'a> ValueRef<'a> {
     }
 }
 
-/// A key with its value and expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// The key.
     pub key: &'a [u8],
-    /// The value.
     pub value: ValueRef<'a>,
     /// The expiry, in wall-clock milliseconds.
     pub expire_at_ms: Option<u64>,
 }
 
 impl<'a> Entry<'a> {
-    /// Whether the entry has expired at `now_ms`.
-    pub fn is_expired(&self, now_ms: u64) -> bool {
-        self.expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
-    }
-
-    /// The key as shared bytes.
     pub fn key_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.key)
     }
 
-    /// Whether the entry is large enough to be stored out of line.
     pub(crate) fn is_out_of_line(&self) -> bool {
         self.key.len() + self.value.bytes() > MAX_INLINE_BYTES
     }
@@ -140,7 +119,6 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Appends the encoding.
     pub(crate) fn write(&self, out: &mut impl BufMut) {
         self.write_header(out);
         out.put_slice(self.key);
@@ -170,9 +148,6 @@ impl<'a> Entry<'a> {
     }
 
     /// Validates an untrusted value.
-    ///
-    /// # Errors
-    /// The elements are invalid for the collection type.
     pub(crate) fn check_value(&self) -> Result<(), Malformed> {
         match self.value {
             ValueRef::Collection(CollectionRef { kind, content: Content::Packed(content) }) => {

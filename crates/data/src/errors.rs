@@ -216,12 +216,11 @@ pub(crate) fn unbalanced_streams(command: &str) -> Value {
 }
 
 /// A non-numeric argument to an option of `XCLAIM` or `XAUTOCLAIM`.
-pub(crate) fn invalid_claim(option: &str, command: &str) -> Value {
+pub(crate) fn invalid_claim_argument(option: &str, command: &str) -> Value {
     Value::error(format!("ERR Invalid {option} argument for {}", command.to_ascii_uppercase()))
 }
 
-/// An unknown `XCLAIM` option.
-pub(crate) fn unknown_claim(option: &[u8]) -> Value {
+pub(crate) fn unknown_claim_option(option: &[u8]) -> Value {
     Value::error(format!("ERR Unrecognized XCLAIM option '{}'", sanitized(option)))
 }
 

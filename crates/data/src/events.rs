@@ -12,12 +12,10 @@ use crate::number::parse_integer;
 use crate::view::Pending;
 use crate::{Command, Mutation, Operation, Stamp, View, route};
 
-/// An event on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyspaceEvent {
     /// The event name, such as `set` or `expired`.
     pub name: &'static str,
-    /// The affected key.
     pub key: Bytes,
 }
 
@@ -75,7 +73,6 @@ impl NotificationFilter {
         })
     }
 
-    /// Formats the filter as flag letters.
     pub fn letters(self) -> String {
         let has_all = self.0 & NotificationFilter::ALL_CLASSES.0 == NotificationFilter::ALL_CLASSES.0;
         let others = NotificationFilter::LETTERS
@@ -100,7 +97,6 @@ impl NotificationFilter {
         self.0
     }
 
-    /// The inverse of `bits`.
     pub fn from_bits(bits: u32) -> NotificationFilter {
         NotificationFilter(bits)
     }
@@ -109,9 +105,7 @@ impl NotificationFilter {
 /// The effect of a mutation on one key.
 struct Change<'a> {
     key: &'a [u8],
-    /// The value changed.
     is_written: bool,
-    /// Elements were removed.
     removes_elements: bool,
     /// The last operation deleted the key.
     is_deleted: bool,
@@ -260,7 +254,7 @@ fn event_name(command: &Command, arguments: &[Bytes]) -> &'static str {
     };
     let is_option =
         |word: &&Bytes| ["NX", "XX", "GT", "LT", "CH", "INCR"].iter().any(|one| is_word(word, one));
-    let adds = || arguments[2..].iter().take_while(is_option).any(|word| is_word(word, "INCR"));
+    let has_incr_option = || arguments[2..].iter().take_while(is_option).any(|word| is_word(word, "INCR"));
     let subcommand = || arguments.get(1).map(|word| word.to_ascii_lowercase()).unwrap_or_default();
     match command.name {
         "setnx" | "setex" | "psetex" | "getset" | "mset" | "msetnx" | "msetex" | "bitop" => "set",
@@ -292,7 +286,7 @@ fn event_name(command: &Command, arguments: &[Bytes]) -> &'static str {
             _ => "xgroup-setid",
         },
         "zincrby" => "zincr",
-        "zadd" if adds() => "zincr",
+        "zadd" if has_incr_option() => "zincr",
         "bzpopmin" => "zpopmin",
         "bzpopmax" => "zpopmax",
         "zmpop" | "bzmpop" => {
@@ -307,7 +301,6 @@ fn event_name(command: &Command, arguments: &[Bytes]) -> &'static str {
     }
 }
 
-/// The events for deleted expired keys.
 pub fn expired<'k>(keys: impl Iterator<Item = &'k [u8]>, filter: NotificationFilter) -> Vec<KeyspaceEvent> {
     let mut sink = EventSink { filter, events: Vec::new() };
     if !filter.is_disabled() {
@@ -339,8 +332,8 @@ mod tests {
             let command = Command::lookup(&arguments[0]).expect("a command");
             // One second between commands.
             let time_ms = 1000 * (at as u64 + 1);
-            let tells = NotificationFilter::parse(letters).expect("letters");
-            let stamp = Stamp { time_ms, notify: tells, ..Stamp::default() };
+            let notify = NotificationFilter::parse(letters).expect("letters");
+            let stamp = Stamp { time_ms, notify, ..Stamp::default() };
             let prepared = prepare(command, &arguments, &View::new(&table, None, time_ms), &stamp);
             emitted.extend(
                 prepared

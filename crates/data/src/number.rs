@@ -27,38 +27,38 @@ const ONE: i128 = 10i128.pow(PLACES);
 pub(crate) struct Decimal {
     /// The number in units of 10^-17, if it fits.
     exact: Option<i128>,
-    to_f64: f64,
+    float: f64,
 }
 
 impl Decimal {
     /// The value of a missing key.
-    pub const ZERO: Decimal = Decimal { exact: Some(0), to_f64: 0.0 };
+    pub const ZERO: Decimal = Decimal { exact: Some(0), float: 0.0 };
 
     /// Accepts `12`, `-1.5`, `3e5` and `inf`; rejects whitespace, NaN, hexadecimal and numbers outside the
     /// range of `f64`.
     pub fn parse(bytes: &[u8]) -> Option<Decimal> {
         let text = std::str::from_utf8(bytes).ok()?;
         // `parse` accepts the same syntax as strtod except hexadecimal. NaN is rejected below.
-        let to_f64: f64 = text.parse().ok()?;
+        let float: f64 = text.parse().ok()?;
         let spelled_out = text.trim_start_matches(['+', '-']).starts_with(['i', 'I']);
-        if to_f64.is_nan() || (to_f64.is_infinite() && !spelled_out) {
+        if float.is_nan() || (float.is_infinite() && !spelled_out) {
             return None;
         }
-        Some(Decimal { exact: if to_f64.is_finite() { parse_exact(text) } else { None }, to_f64 })
+        Some(Decimal { exact: if float.is_finite() { parse_exact(text) } else { None }, float })
     }
 
     /// Converts from units of 10^-17.
     pub fn from_units(units: i128) -> Decimal {
-        Decimal { exact: Some(units), to_f64: units as f64 / ONE as f64 }
+        Decimal { exact: Some(units), float: units as f64 / ONE as f64 }
     }
 
     pub fn negated(self) -> Decimal {
-        Decimal { exact: self.exact.map(|units| -units), to_f64: -self.to_f64 }
+        Decimal { exact: self.exact.map(|units| -units), float: -self.float }
     }
 
     /// Truncates towards zero.
     pub fn to_integer(self) -> i64 {
-        self.exact.map_or(self.to_f64 as i64, |units| (units / ONE) as i64)
+        self.exact.map_or(self.float as i64, |units| (units / ONE) as i64)
     }
 
     /// The number in units of 10^-17, or `None` if it is too large to be exact.
@@ -70,24 +70,23 @@ impl Decimal {
         Decimal::from_units(i128::from(number) * ONE)
     }
 
-    /// The nearest `f64`.
     pub fn to_f64(self) -> f64 {
-        self.to_f64
+        self.float
     }
 
     /// The sum; `None` if it is not finite.
     pub fn add(self, other: Decimal) -> Option<Decimal> {
-        let to_f64 = self.to_f64 + other.to_f64;
+        let float = self.float + other.float;
         let exact = match (self.exact, other.exact) {
             (Some(one), Some(other)) => one.checked_add(other),
             _ => None,
         };
-        to_f64.is_finite().then_some(Decimal { exact, to_f64 })
+        float.is_finite().then_some(Decimal { exact, float })
     }
 
     /// Formats without an exponent or trailing zeros.
     pub fn print(self) -> String {
-        let Some(exact) = self.exact else { return format!("{}", self.to_f64) };
+        let Some(exact) = self.exact else { return format!("{}", self.float) };
         let (integer, places) = (exact.unsigned_abs() / ONE as u128, exact.unsigned_abs() % ONE as u128);
         let sign = if exact < 0 { "-" } else { "" };
         let places = format!("{places:017}");
@@ -109,18 +108,18 @@ fn parse_exact(text: &str) -> Option<i128> {
     let mantissa = mantissa.trim_start_matches(['+', '-']);
     let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     // The number of digits, across the integer and fractional parts, up to the last retained place.
-    let kept = i64::try_from(integer.len()).ok()? + i64::from(exponent) + i64::from(PLACES);
+    let retained_digits = i64::try_from(integer.len()).ok()? + i64::from(exponent) + i64::from(PLACES);
     let mut digits = integer.bytes().chain(fraction.bytes());
     let mut units: i128 = 0;
-    for _ in 0..kept.max(0) {
+    for _ in 0..retained_digits.max(0) {
         let digit = digits.next();
         if digit.is_none() && units == 0 {
             return Some(0);
         }
         units = units.checked_mul(10)?.checked_add(i128::from(digit.unwrap_or(b'0') - b'0'))?;
     }
-    // If `kept` is negative, the number is less than half a unit.
-    let next = if kept < 0 { 0 } else { digits.next().unwrap_or(b'0') - b'0' };
+    // If `retained_digits` is negative, the number is less than half a unit.
+    let next = if retained_digits < 0 { 0 } else { digits.next().unwrap_or(b'0') - b'0' };
     let tie = next == 5 && digits.all(|digit| digit == b'0');
     if next > 5 || (next == 5 && !tie) || (tie && units % 2 == 1) {
         units = units.checked_add(1)?;

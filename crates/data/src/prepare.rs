@@ -30,7 +30,6 @@ const MAX_MUTATION_BYTES: usize = 4 * MAX_BYTES;
 /// A prepared write: its mutation, and the reply to send once that is safe.
 #[derive(Clone, Debug)]
 pub struct Prepared {
-    /// The reply to the client.
     pub reply: Value,
     /// The change; `None` if the command changes nothing (`SETNX` on a present key, an error).
     pub mutation: Option<Mutation>,
@@ -39,7 +38,6 @@ pub struct Prepared {
 }
 
 impl Prepared {
-    /// A reply without a mutation.
     pub fn reply_only(reply: Value) -> Prepared {
         Prepared { reply, mutation: None, events: Vec::new() }
     }
@@ -54,7 +52,6 @@ impl Prepared {
     }
 }
 
-/// The result of a read.
 #[derive(Clone, Debug)]
 pub struct Answer {
     /// The reply, in which expired keys count as absent.
@@ -111,7 +108,7 @@ pub fn prepare_transaction(
     })
 }
 
-/// Runs the commands of a transaction. Once the replies exceed `kept_bytes`, further large ones are only
+/// Runs the commands of a transaction. Once the replies exceed `retained_bytes`, further large ones are only
 /// measured and then dropped.
 fn run_all(
     transaction: &mut Transaction<'_>,
@@ -183,7 +180,6 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Whether the running script is the first one.
     pub fn is_first_script(&self) -> bool {
         self.scripts <= 1
     }
@@ -207,10 +203,8 @@ impl<'a> Transaction<'a> {
         self.stamp.time_ms.saturating_sub(self.view.ahead_ms)
     }
 
-    /// Runs the next command. The command's own errors are returned as replies.
-    ///
-    /// # Errors
-    /// The combined replies or changes exceed their limit.
+    /// Runs the next command. Its own errors are returned as replies; `Err` means that the combined replies
+    /// or changes exceed their limit.
     pub fn run(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Value, Value> {
         if let Err(error) = check_allowed_in_transaction(command, arguments) {
             return Ok(error);
@@ -267,8 +261,8 @@ impl<'a> Transaction<'a> {
     }
 }
 
-/// Prepares a write command in a merged keyspace ([`merged`](crate::crdt)) as the mutation `dot`. Expired
-/// keys are removed only if the command recreates them.
+/// Prepares a write command in a [merged keyspace](crate::crdt) as the mutation `dot`. Expired keys are
+/// removed only if the command recreates them.
 pub fn prepare_merged(
     command: &Command,
     arguments: &[Bytes],
@@ -294,7 +288,6 @@ pub fn prepare_merged_transaction(
     crdt::Prepared::new(prepared, table, dot, stamp.time_ms)
 }
 
-/// Answers a read command.
 pub fn answer(command: &Command, arguments: &[Bytes], view: &View<'_>, seed: u64) -> Answer {
     let context = Context::new(view, None, view.now_ms, seed, command.name);
     let (reply, _, expired) = context.run(handler_of(command), arguments);

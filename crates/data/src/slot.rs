@@ -3,7 +3,6 @@
 use crc::{CRC_16_XMODEM, Crc, Table};
 use memchr::memchr;
 
-/// The number of hash slots.
 pub const SLOTS: u16 = 16384;
 
 /// Processes 16 bytes per step: slots are computed for every command, and again on every replica that applies

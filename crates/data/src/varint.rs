@@ -4,13 +4,10 @@ use bytes::BufMut;
 
 use crate::table::Malformed;
 
-/// Maximum encoded length of a `u64`.
 const MAX_BYTES: usize = 10;
 
-/// Appends `number`.
 #[inline]
 pub(crate) fn put(out: &mut impl BufMut, number: u64) {
-    // Fast path for single-byte values.
     match number < 0x80 {
         true => out.put_u8(number as u8),
         false => put_long(out, number),
@@ -34,7 +31,6 @@ pub(crate) fn length(number: u64) -> usize {
     (u64::BITS - (number | 1).leading_zeros()).div_ceil(7) as usize
 }
 
-/// A cursor over untrusted bytes.
 #[derive(Clone, Debug)]
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
@@ -53,7 +49,6 @@ impl<'a> Reader<'a> {
         self.bytes.len()
     }
 
-    /// The unread bytes.
     pub fn rest(&self) -> &'a [u8] {
         self.bytes
     }
@@ -79,7 +74,6 @@ impl<'a> Reader<'a> {
 
     #[inline]
     pub fn varint(&mut self) -> Result<u64, Malformed> {
-        // Fast path for single-byte values.
         match self.bytes.split_first() {
             Some((&byte, rest)) if byte < 0x80 => {
                 self.bytes = rest;

@@ -20,14 +20,12 @@ use consort_core::planted;
 use crate::{Bug, HardState, Raft};
 
 impl HardState {
-    /// The state kept for a dropped replica: its term and vote.
     pub fn after_drop(self) -> HardState {
         HardState { commit: 0, unadmitted: true, version: 0, loss_count: None, ..self }
     }
 }
 
 impl Raft {
-    /// Whether this replica may not vote yet.
     pub(super) fn is_unadmitted(&self) -> bool {
         if planted!(self.options, Bug::NewcomerVotes) {
             return false;
@@ -41,7 +39,6 @@ impl Raft {
         HardState { term, vote, commit: 0, unadmitted: self.unadmitted, version: 0, loss_count: None }
     }
 
-    /// Records the admission index carried by an accepted append.
     pub(super) fn on_admitted(&mut self, admitted: u64) {
         if admitted > 0 {
             self.admission = self.admission.max(Some(admitted));

@@ -9,7 +9,6 @@ use crate::progress::Progress;
 pub enum Deferral {
     #[default]
     Nothing,
-    /// New entries.
     Entries,
     /// New entries and commit index updates, which those entries will carry.
     EntriesAndCommit,
@@ -27,13 +26,11 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Whether anything remains to be sent.
     pub fn has_unsent(&self) -> bool {
         self.unsent > 0 || self.unnotified > 0
     }
 }
 
-/// A leader's batching state.
 #[derive(Debug, Default)]
 pub(super) struct Batching {
     writes: Deferral,
@@ -49,10 +46,9 @@ impl Raft {
     /// nor written; protocol entries and the entries before them are never deferred. With `shipments`, an
     /// asynchronous primary writes new entries but does not send them.
     pub fn set_deferral(&mut self, writes: Deferral, shipments: Deferral) {
-        (self.holding.writes, self.holding.shipments) = (writes, shipments);
+        (self.batching.writes, self.batching.shipments) = (writes, shipments);
     }
 
-    /// The leader's uncommitted entries.
     pub fn commit_backlog(&self) -> Backlog {
         if self.leading.is_none() {
             return Backlog::default();
@@ -60,7 +56,7 @@ impl Raft {
         Backlog {
             in_flight: self.log.released().saturating_sub(self.commit),
             unsent: self.log.last_index() - self.log.released(),
-            unnotified: if self.is_async() { 0 } else { self.holding.unnotified },
+            unnotified: if self.is_async() { 0 } else { self.batching.unnotified },
         }
     }
 
@@ -70,7 +66,7 @@ impl Raft {
             return Backlog::default();
         };
         let released = self.log.released();
-        let mut backlog = Backlog { unnotified: self.holding.unnotified, ..Backlog::default() };
+        let mut backlog = Backlog { unnotified: self.batching.unnotified, ..Backlog::default() };
         for progress in leading.progress.values().filter(|progress| progress.is_replicating()) {
             let sent = released.min(progress.next_index - 1);
             backlog.in_flight = backlog.in_flight.max(sent.saturating_sub(progress.held));
@@ -82,19 +78,19 @@ impl Raft {
     /// Releases the batched entries unless they are deferred. A sync request stays pending until they are
     /// released.
     pub(super) fn release_batch(&mut self) {
-        if self.holding.writes == Deferral::Nothing {
+        if self.batching.writes == Deferral::Nothing {
             self.log.release();
         }
         match self.log.released() == self.log.last_index() {
-            true => self.outbox.sync_requested |= std::mem::take(&mut self.holding.sync_requested),
-            false => self.holding.sync_requested |= self.outbox.sync_requested,
+            true => self.outbox.sync_requested |= std::mem::take(&mut self.batching.sync_requested),
+            false => self.batching.sync_requested |= self.outbox.sync_requested,
         }
     }
 
     /// Whether new entries are deferred for this member. Never true for a member served from disk, because
     /// the fetched entries would be dropped in the meantime.
     pub(super) fn defers_entries(&self, progress: &Progress) -> bool {
-        self.holding.shipments != Deferral::Nothing
+        self.batching.shipments != Deferral::Nothing
             && !self.outbox.sync_requested
             && self.is_async()
             && progress.next_index > self.log.last_on_disk_only()
@@ -103,7 +99,7 @@ impl Raft {
     /// Whether commit index updates are deferred for this member. Never true if one of its reads needs the
     /// update.
     pub(super) fn defers_commit(&self, progress: &Progress) -> bool {
-        let deferral = if self.is_async() { self.holding.shipments } else { self.holding.writes };
+        let deferral = if self.is_async() { self.batching.shipments } else { self.batching.writes };
         deferral == Deferral::EntriesAndCommit && progress.commit_sent >= progress.read_index
     }
 }

@@ -47,7 +47,6 @@ impl Raft {
         self.grace_period = grace_period;
     }
 
-    /// How long a peer may be silent before it is suspected.
     pub(super) fn silence_timeout(&self) -> Duration {
         self.options.election_timeout.max(self.grace_period)
     }
@@ -289,7 +288,6 @@ impl Raft {
         !(self.is_leader() && term == self.term()) && self.follow(from, term, now)
     }
 
-    /// Steps down and adopts `term` if it is newer.
     pub(super) fn advance_term(&mut self, term: u64, now: Time) {
         if term <= self.term() {
             return;
@@ -347,8 +345,7 @@ impl Raft {
             .collect()
     }
 
-    /// Plants `Bug::NoPromiseAfterRestart`: the promise and the election timer count as expired, so this
-    /// replica requests votes at once and retries until peers connect.
+    /// For `Bug::NoPromiseAfterRestart`: requests votes at once and retries until peers connect.
     pub(super) fn plant_no_promise(&mut self, _now: Time) {
         if planted!(self.options, Bug::NoPromiseAfterRestart) {
             (self.promise_until, self.election_deadline) = (Time(0), _now);

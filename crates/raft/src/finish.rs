@@ -89,16 +89,16 @@ impl Raft {
         let commit = self.stable().min(self.log.durable());
         let commit =
             if planted!(self.options, Bug::CommitIndexAhead) { self.log.last_index() } else { commit };
-        let stale = commit >= self.commit_written + COMMIT_HINT_ENTRIES && self.log.has_unwritten();
-        let admitted = self.unadmitted_on_disk != self.unadmitted;
-        let sound = self.loss_count_to_write();
+        let commit_is_stale = commit >= self.commit_written + COMMIT_HINT_ENTRIES && self.log.has_unwritten();
+        let admission_changed = self.unadmitted_on_disk != self.unadmitted;
+        let loss_count = self.loss_count_to_write();
         // Peers rely on this state, so it is synced at once even if acknowledgements need no sync.
         let mut is_urgent = self.persistence.written() != self.ballot
-            || admitted
+            || admission_changed
             || self.has_unwritten_version()
-            || self.persistence.loss_count_written() != sound
+            || self.persistence.loss_count_written() != loss_count
             || self.outbox.reset.is_some();
-        if is_urgent || self.outbox.trim.is_some() || stale {
+        if is_urgent || self.outbox.trim.is_some() || commit_is_stale {
             self.unadmitted_on_disk = self.unadmitted;
             self.commit_written = commit;
             let ballot = self.ballot;
@@ -107,15 +107,9 @@ impl Raft {
                 false => ballot,
             };
             let version = self.write_version();
-            let newcomer = self.unadmitted;
-            let state = HardState {
-                term: ballot.term,
-                vote: ballot.vote,
-                commit,
-                unadmitted: newcomer,
-                version,
-                loss_count: sound,
-            };
+            let unadmitted = self.unadmitted;
+            let state =
+                HardState { term: ballot.term, vote: ballot.vote, commit, unadmitted, version, loss_count };
             effects.persist.push(Write::State { partition, state: state.encode() });
         }
         if let Some(index) = self.outbox.reset.take() {
@@ -140,9 +134,9 @@ impl Raft {
                 false => Urgency::Immediate,
             };
             let token =
-                self.persistence.submit(self.log.written(), self.ballot, sound, self.version_written());
+                self.persistence.submit(self.log.written(), self.ballot, loss_count, self.version_written());
             effects.persist_token = Some(token);
-            if admitted && !self.unadmitted {
+            if admission_changed && !self.unadmitted {
                 self.admitting = Some(token);
             }
         }

@@ -19,11 +19,9 @@ use serde::{Deserialize, Serialize};
 /// by then, unless durability is relaxed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Acknowledgement {
-    /// The primary alone.
     Async,
     /// The primary and this many other in-sync replicas.
     SemiSync(u32),
-    /// All in-sync replicas.
     Sync,
 }
 
@@ -37,7 +35,6 @@ impl Acknowledgement {
         }
     }
 
-    /// The inverse of [`Acknowledgement::rank`].
     pub fn from_rank(rank: u32) -> Acknowledgement {
         match rank {
             0 => Acknowledgement::Async,
@@ -56,7 +53,6 @@ impl Acknowledgement {
     }
 }
 
-/// The options of a `primary-replica` keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrimaryReplica {
     pub acknowledgement: Acknowledgement,
@@ -80,7 +76,6 @@ pub struct PrimaryReplica {
 }
 
 impl PrimaryReplica {
-    /// Uses the defaults for all other options.
     pub fn new(acknowledgement: Acknowledgement) -> PrimaryReplica {
         PrimaryReplica {
             acknowledgement,
@@ -100,9 +95,7 @@ pub struct Configuration {
     pub first_slot: u16,
     /// Inclusive.
     pub last_slot: u16,
-    /// Incremented by every change.
     pub version: u64,
-    /// Incremented by every appointment.
     pub term: u64,
     pub primary: NodeId,
     /// The members that hold every stable entry, including the primary; sorted.
@@ -132,7 +125,6 @@ pub struct Configuration {
 }
 
 impl Configuration {
-    /// Returns a group's initial configuration.
     pub fn initial(slots: (u16, u16), replicas: Vec<NodeId>, guaranteed: Acknowledgement) -> Configuration {
         let mut in_sync = replicas.clone();
         in_sync.sort_unstable();
@@ -154,7 +146,6 @@ impl Configuration {
         }
     }
 
-    /// Returns the preferred primary.
     pub fn preferred(&self) -> Option<NodeId> {
         let pinned = self.pinned.filter(|pinned| self.replicas.contains(pinned));
         pinned.or(self.replicas.first().copied())
@@ -223,7 +214,6 @@ pub struct Group {
 }
 
 impl Group {
-    /// Returns true if the node has or is assigned any replica, or may have to be consulted.
     pub fn involves(&self, node: NodeId) -> bool {
         self.configuration.involves(node) || self.read_replicas.contains(&node)
     }
@@ -232,7 +222,6 @@ impl Group {
 /// A replica's request to the controller.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReconfigurationRequest {
-    /// The group.
     pub partition: PartitionId,
     /// The configuration version that the request is based on. It is ignored at any later version.
     pub version: u64,
@@ -240,7 +229,6 @@ pub struct ReconfigurationRequest {
     pub reconfiguration: Reconfiguration,
 }
 
-/// The content of an [`ReconfigurationRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reconfiguration {
     /// An in-sync member receives no heartbeats from the primary.
@@ -264,23 +252,21 @@ pub enum Reconfiguration {
     Ready,
     /// This former primary no longer has entries that the current primary lacks.
     Settled(NodeId),
-    /// A merged replica with an empty disk requests a replica id, identifying its claim by this random number
-    /// (see [`consort_replication::model::replica_set::ReplicaSet`]).
+    /// A merged replica with an empty disk requests a replica id, identifying its claim by this random
+    /// number.
     Claim(u64),
     /// A leaving merged replica has handed over all its mutations.
     Leave,
     /// Exclude this merged replica, which is silent or accepts nothing, because the log retained for it
-    /// exceeds the size of the data ([`consort_replication::model::replica_set::Seat::excluded`]). A replica
-    /// names itself to report that its disk is full and that it need not be waited for.
+    /// exceeds the size of the data. A replica names itself to report that its disk is full and that it need
+    /// not be waited for.
     Exclude(NodeId),
     /// An excluded replica has caught up with the other replicas' retained logs.
     Reactivate,
-    /// A merged replica holds all writes acknowledged before it was added
-    /// ([`consort_replication::model::replica_set::Seat::joined`]).
+    /// A merged replica holds all writes acknowledged before it was added.
     Join,
     /// All replicas of a `leaderless` group use its current quorums and raised replica count, and each holds
-    /// all mutations that any held before
-    /// ([`consort_replication::model::replica_set::ReplicaSet::unsettled_version`]).
+    /// all mutations that any held before.
     ConfirmQuorums,
     /// This shard of the sender holds no more hints for the group. If the group is the catalogue: the shard
     /// holds no hints for any group and will accept none, because its node is leaving.

@@ -17,7 +17,6 @@ use crate::quorum::{joint_agrees, joint_reached};
 use crate::transfer::Transfer;
 use crate::{Message, Raft};
 
-/// Leader-only state.
 #[derive(Debug)]
 pub(super) struct LeaderState {
     /// Progress of the other members, including recently removed ones.
@@ -44,17 +43,14 @@ pub(super) struct LeaderState {
 }
 
 impl LeaderState {
-    /// The earliest deadline.
     pub fn wake_at(&self) -> Time {
         let transfer = self.transfer.as_ref().map_or(Time::NEVER, |transfer| transfer.deadline);
         self.heartbeat_at.min(transfer)
     }
 }
 
-/// The maximum number of unconfirmed rounds whose start times are kept.
 const MAX_UNCONFIRMED_ROUNDS: usize = 1024;
 
-/// Tracks started rounds and the latest one confirmed by a majority.
 #[derive(Debug, Default)]
 pub(super) struct Rounds {
     latest: u64,
@@ -85,7 +81,6 @@ impl Rounds {
         self.latest
     }
 
-    /// Ends the round of the current `finish`.
     pub fn close(&mut self) {
         self.open = false;
     }
@@ -95,7 +90,6 @@ impl Rounds {
         self.confirmed
     }
 
-    /// The start time of the confirmed round.
     pub fn confirmed_start(&self) -> Option<Time> {
         self.confirmed_start
     }
@@ -155,7 +149,6 @@ impl Raft {
         self.append_noop(now);
     }
 
-    /// Whether a majority of `voters` has replied recently.
     pub(super) fn has_active_majority(&self, voters: &[NodeId], now: Time) -> bool {
         let Some(leading) = &self.leading else { return false };
         let heard = |node: NodeId| {
@@ -237,24 +230,22 @@ impl Raft {
         true
     }
 
-    /// Recomputes the confirmed round.
     pub(super) fn confirm_rounds(&mut self) {
         let Some(leading) = &self.leading else { return };
-        let record_reply = |node| {
+        let acked_round = |node| {
             if node == self.id { u64::MAX } else { leading.progress.get(&node).map_or(0, |p| p.acked_round) }
         };
         let (incoming, outgoing) = self.voter_sets();
         let confirmed = match self.is_appointed() {
-            true => self.reached_by_all(record_reply),
-            false => joint_reached(incoming, outgoing, record_reply),
+            true => self.reached_by_all(acked_round),
+            false => joint_reached(incoming, outgoing, acked_round),
         };
         if let Some(leading) = &mut self.leading {
             leading.rounds.confirm(confirmed);
         }
     }
 
-    /// Updates the progress map after a membership change or an election. Removed members are tracked for a
-    /// while longer.
+    /// Called after a membership change or an election. Removed members stay tracked for a while.
     pub(super) fn update_progress_map(&mut self, now: Time) {
         let members = self.membership().members();
         let learners = self.membership().learners.clone();
@@ -324,7 +315,6 @@ impl Raft {
         }
     }
 
-    /// Sends heartbeats to all members, if due.
     pub(super) fn broadcast_heartbeat(&mut self, now: Time) {
         let term = self.term();
         let stable = self.stable();

@@ -89,7 +89,7 @@ pub struct Raft {
     grace_period: Duration,
     quiesced: bool,
     disk_full: bool,
-    holding: Batching,
+    batching: Batching,
     /// Whether pending work prevents the group from quiescing.
     busy: bool,
     /// The rate limit for sending old entries to new members, and whether a send is waiting for it.
@@ -119,7 +119,7 @@ pub struct Raft {
     /// See [`HardState::version`].
     version_at_start: u64,
     /// See [`HardState::loss_count`].
-    sound_at_start: Option<u64>,
+    loss_count_at_start: Option<u64>,
     /// Writes found on disk that the primary does not have.
     diverged: Vec<Entry>,
     /// The snapshot from which the state was loaded.
@@ -133,12 +133,10 @@ pub struct Raft {
 
 impl Raft {
     /// Starts a replica. It grants no vote for one election timeout, since it may have promised a lease
-    /// before a crash. `seed` must differ on every start (mix in the process's incarnation), so that late
-    /// replies to reads from before a restart are not mistaken for current ones.
+    /// before a crash. `seed` must differ on every start, so that late replies to reads from before a restart
+    /// are not mistaken for current ones.
     ///
-    /// # Panics
-    /// Panics if the log has a gap or its memberships cannot be decoded. Storage verifies its records, so
-    /// this is a broken invariant.
+    /// Panics if the log has a gap or an undecodable membership, which storage's own checks rule out.
     pub fn new(
         id: NodeId,
         partition: PartitionId,
@@ -181,7 +179,7 @@ impl Raft {
             grace_period: Duration::ZERO,
             quiesced: false,
             disk_full: false,
-            holding: Batching::default(),
+            batching: Batching::default(),
             busy: false,
             copy_throttle: Throttle::default(),
             copy_throttled: false,
@@ -202,7 +200,7 @@ impl Raft {
             fetching: None,
             reads: Reads::new(seed),
             version_at_start: hard_state.version,
-            sound_at_start: hard_state.loss_count,
+            loss_count_at_start: hard_state.loss_count,
             diverged,
             appointed: None,
             applied_by_table: applied,
@@ -223,27 +221,22 @@ impl Raft {
         self.role
     }
 
-    /// Returns the latest term seen.
     pub fn term(&self) -> u64 {
         self.ballot.term
     }
 
-    /// Returns the leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         self.leader
     }
 
-    /// Returns true if this replica considers itself the leader.
     pub fn is_leader(&self) -> bool {
         self.leading.is_some()
     }
 
-    /// Returns the commit index.
     pub fn commit(&self) -> u64 {
         self.commit
     }
 
-    /// Returns the term of the entry at `index`, if known.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         self.log.term_at(index)
     }
@@ -285,7 +278,6 @@ impl Raft {
         if self.leader_may_lack_committed() { self.log.terms_up_to(index) } else { Vec::new() }
     }
 
-    /// Sets whether pending work prevents the leader from quiescing.
     pub fn keep_awake(&mut self, busy: bool) {
         self.busy = busy;
     }
@@ -297,17 +289,14 @@ impl Raft {
         !self.is_removed() && self.memberships.is_member_since(self.id, self.commit)
     }
 
-    /// Returns the log index of the membership in force.
     pub fn membership_index(&self) -> u64 {
         self.memberships.current_index()
     }
 
-    /// Returns true if the membership in force is committed and no change is in progress.
     pub fn membership_is_committed(&self) -> bool {
         self.memberships.current_index() <= self.commit && !self.membership().is_joint()
     }
 
-    /// Returns the last locally durable index.
     pub fn durable_index(&self) -> u64 {
         self.log.durable()
     }
@@ -322,9 +311,6 @@ impl Raft {
         leading.progress.get(&node).map(|progress| progress.match_index)
     }
 
-    /// Handles a message from another replica.
-    ///
-    /// # Panics
     /// Panics if the message shows that safety is already violated: a second leader in one term.
     pub fn step(&mut self, from: NodeId, message: Message, now: Time) {
         match message {
@@ -403,9 +389,6 @@ impl Raft {
     }
 
     /// Records that the table has applied all entries up to `index`, so that their memory may be released.
-    ///
-    /// # Panics
-    /// Panics if `index` was never emitted for application.
     pub fn applied(&mut self, index: u64) {
         assert!(index <= self.handed_out, "applied {index}, handed out {}", self.handed_out);
         self.applied_by_table = index;
@@ -422,7 +405,6 @@ impl Raft {
         self.copy_throttle.bytes_per_second = bytes_per_second;
     }
 
-    /// Returns when to call [`Raft::tick`].
     pub fn wake_at(&self) -> Time {
         let own = match &self.leading {
             Some(_) if self.quiesced => Time::NEVER,
@@ -436,7 +418,6 @@ impl Raft {
         own.min(self.reads.wake_at(self.leader.is_some())).min(copy_at)
     }
 
-    /// Runs the timers that are due.
     pub fn tick(&mut self, now: Time) {
         if self.is_leader() {
             self.on_leader_tick(now);
@@ -446,7 +427,7 @@ impl Raft {
         self.on_read_tick(now);
     }
 
-    /// Returns the membership in force as (incoming, outgoing) voters, the form that [`crate::quorum`] takes.
+    /// The incoming and outgoing voters.
     fn voter_sets(&self) -> (&[NodeId], &[NodeId]) {
         let membership = self.memberships.current();
         let outgoing = membership.outgoing.as_slice();

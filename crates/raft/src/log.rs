@@ -33,14 +33,11 @@ struct Run {
 /// The maximum number of terms kept for trimmed entries.
 const MAX_TERMS: usize = 1024;
 
-/// The result of reading entries.
 #[derive(Debug, PartialEq)]
 pub(super) enum ReadResult {
     /// The entries; empty if the reader is up to date.
     Entries(Vec<Entry>),
-    /// The entries must be fetched from disk.
     OnDisk,
-    /// The entries have been trimmed.
     Trimmed,
 }
 
@@ -61,7 +58,6 @@ pub(super) struct Log {
     held: u64,
     /// Consecutive entries fetched from disk for followers.
     fetched: Vec<Entry>,
-    /// Whether the terms of trimmed entries are kept too.
     keeps_terms: bool,
 }
 
@@ -122,17 +118,14 @@ impl Log {
         self.runs.back().map_or(0, |run| run.term)
     }
 
-    /// The last index that may be sent to followers.
     pub fn released(&self) -> u64 {
         self.released
     }
 
-    /// Allows all entries to be sent and written.
     pub fn release(&mut self) {
         self.released = self.last;
     }
 
-    /// The last index submitted to storage.
     pub fn written(&self) -> u64 {
         self.written
     }
@@ -141,7 +134,6 @@ impl Log {
         self.durable
     }
 
-    /// The last index that survives a process crash, though not necessarily a machine crash.
     pub fn held(&self) -> u64 {
         self.held
     }
@@ -171,7 +163,6 @@ impl Log {
         runs.map(|run| (run.first, run.term)).collect()
     }
 
-    /// The term of the entry at `index`, if it is known.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         if index > self.last {
             return None;
@@ -249,14 +240,12 @@ impl Log {
         self.memory.range(from as usize..end as usize)
     }
 
-    /// Marks the current entries up to `index` as durable.
     pub fn set_durable(&mut self, index: u64) {
         self.durable = self.durable.max(index.min(self.written));
         self.held = self.held.max(self.durable);
         self.evict();
     }
 
-    /// Marks the current entries up to `index` as surviving a process crash.
     pub fn set_held(&mut self, index: u64) {
         self.held = self.held.max(index.min(self.written));
     }
@@ -275,7 +264,6 @@ impl Log {
         self.forget_terms();
     }
 
-    /// Evicts applied entries beyond the tail limit from memory.
     fn evict(&mut self) {
         let mut evicted = false;
         while self.applied_bytes > self.tail_limit && self.memory_first <= self.applied.min(self.durable) {
@@ -358,7 +346,6 @@ impl Log {
     }
 }
 
-/// Records the term of the entry that follows `last`.
 fn extend(runs: &mut VecDeque<Run>, last: u64, index: u64, term: u64) {
     assert_eq!(index, last + 1, "log indexes must be consecutive");
     let before = runs.back().map_or(0, |run| run.term);

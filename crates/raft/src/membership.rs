@@ -17,7 +17,6 @@ pub(super) struct Memberships {
 }
 
 impl Memberships {
-    /// Starts with the snapshot's membership and adds those in the log.
     pub fn new(snapshot: &SnapshotMeta, entries: &Packed) -> Memberships {
         let mut memberships = Memberships { history: vec![(snapshot.index, snapshot.membership.clone())] };
         for entry in
@@ -41,12 +40,10 @@ impl Memberships {
         self.latest().0
     }
 
-    /// The oldest known membership.
     pub fn first(&self) -> &Membership {
         &self.history[0].1
     }
 
-    /// The membership in effect at `index`.
     pub fn at(&self, index: u64) -> Option<&Membership> {
         self.history.iter().rev().find(|(from, _)| *from <= index).map(|(_, membership)| membership)
     }
@@ -92,13 +89,9 @@ impl Memberships {
 }
 
 impl Raft {
-    /// Starts a membership change to `target` and returns the index of its first entry. A change of learners
-    /// takes one entry. A change of voters goes through a joint membership, which is left automatically once
-    /// committed.
-    ///
-    /// # Errors
-    /// This replica is not the leader or not ready, most of the new voters are silent, or `target` is
-    /// invalid.
+    /// Starts a change to `target` and returns the index of its first entry. A change of learners takes one
+    /// entry; a change of voters goes through a joint membership. Refused if most of the new voters are
+    /// silent.
     pub fn propose_membership(&mut self, target: Membership, now: Time) -> Result<u64, ProposeRefused> {
         self.may_propose()?;
         let first_index = self.leading.as_ref().map_or(u64::MAX, |leading| leading.first_index);
@@ -136,13 +129,11 @@ impl Raft {
         index
     }
 
-    /// Puts a newly appended membership into effect.
     pub(super) fn adopt_membership(&mut self, index: u64, membership: Membership) {
         self.outbox.memberships.push((index, membership.clone(), false));
         self.memberships.push(index, membership);
     }
 
-    /// Reverts any membership among the entries truncated from `from` on.
     pub(super) fn revert_membership(&mut self, from: u64) {
         if planted!(self.options, Bug::MembershipNotReverted) {
             return;
@@ -167,7 +158,6 @@ impl Raft {
         }
     }
 
-    /// Whether this leader has committed an entry of its own term.
     pub(super) fn has_committed_in_term(&self) -> bool {
         self.leading.as_ref().is_some_and(|leading| self.commit >= leading.first_index)
     }
@@ -205,7 +195,6 @@ impl Raft {
     }
 }
 
-/// Sorts, deduplicates and validates a requested membership.
 fn validate(mut membership: Membership) -> Result<Membership, ProposeRefused> {
     membership.voters.sort_unstable();
     membership.voters.dedup();

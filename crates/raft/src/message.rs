@@ -24,21 +24,32 @@
 
 use consort_core::Entry;
 
-/// A Raft protocol message.
 #[derive(Clone, Debug, PartialEq)]
 // Common fields: the sender's `term`, `round` (see above), and `last_*` of the sender's log.
 #[allow(missing_docs)]
 pub enum Message {
     /// Asks whether the receiver would vote for the sender in `term`, one above the sender's own. Changes no
     /// state.
-    PreVote { term: u64, last_index: u64, last_term: u64 },
-    /// The sender would grant its vote in `term`.
-    PreVoteGranted { term: u64 },
+    PreVote {
+        term: u64,
+        last_index: u64,
+        last_term: u64,
+    },
+    PreVoteGranted {
+        term: u64,
+    },
     /// Requests a vote. With `transfer` the leader initiated the election, so promises made to it do not
     /// apply.
-    Vote { term: u64, last_index: u64, last_term: u64, transfer: bool },
+    Vote {
+        term: u64,
+        last_index: u64,
+        last_term: u64,
+        transfer: bool,
+    },
     /// The vote is granted and durable.
-    VoteGranted { term: u64 },
+    VoteGranted {
+        term: u64,
+    },
     /// Consecutive entries that follow entry `prev_index` of `prev_term`, with the leader's `commit`. The
     /// receiver became a member at or before index `admitted`, which is 0 once it has acknowledged that
     /// entry.
@@ -53,52 +64,103 @@ pub enum Message {
     },
     /// The replica's log durably matches the leader's up to `match_index`. For an out-of-sync member of an
     /// appointed group, `version` is the configuration version that it has persisted; otherwise 0.
-    AppendOk { term: u64, round: u64, match_index: u64, version: u64 },
+    AppendOk {
+        term: u64,
+        round: u64,
+        match_index: u64,
+        version: u64,
+    },
     /// The replica's log matches the leader's up to `index`, and survives a process crash but not a machine
     /// crash.
-    Held { term: u64, round: u64, index: u64, version: u64 },
+    Held {
+        term: u64,
+        round: u64,
+        index: u64,
+        version: u64,
+    },
     /// Requests the leader's last index. `batch` and `term` tie the reply to this process and term.
-    LogEnd { term: u64, batch: u64 },
-    /// The leader's last index.
-    LogEndOk { term: u64, batch: u64, index: u64 },
+    LogEnd {
+        term: u64,
+        batch: u64,
+    },
+    LogEndOk {
+        term: u64,
+        batch: u64,
+        index: u64,
+    },
     /// A vote from a replica that may have lost entries.
-    GrantedInDoubt { term: u64 },
+    GrantedInDoubt {
+        term: u64,
+    },
     /// The entry at `prev_index` is missing or has another term; the logs may match up to `hint_index`, whose
     /// local term is `hint_term`. Also sent when a full disk cannot accept entries.
-    AppendReject { term: u64, round: u64, prev_index: u64, hint_index: u64, hint_term: u64, disk_full: bool },
+    AppendReject {
+        term: u64,
+        round: u64,
+        prev_index: u64,
+        hint_index: u64,
+        hint_term: u64,
+        disk_full: bool,
+    },
     /// The leader is up. `commit` is capped at the receiver's match index. With `quiesced`, heartbeats stop
     /// until the next activity.
-    Heartbeat { term: u64, round: u64, commit: u64, quiesced: bool },
+    Heartbeat {
+        term: u64,
+        round: u64,
+        commit: u64,
+        quiesced: bool,
+    },
     /// Acknowledges a heartbeat and reports the replica's `commit`. With `quiesced`, the replica has quiesced
     /// too.
-    HeartbeatOk { term: u64, round: u64, commit: u64, quiesced: bool, disk_full: bool },
+    HeartbeatOk {
+        term: u64,
+        round: u64,
+        commit: u64,
+        quiesced: bool,
+        disk_full: bool,
+    },
     /// The commit index, capped at the receiver's match index.
-    Commit { term: u64, commit: u64 },
+    Commit {
+        term: u64,
+        commit: u64,
+    },
     /// Requests a read index for the reads of `batch`.
-    ReadIndex { term: u64, batch: u64 },
-    /// The read index for `batch`.
-    ReadIndexOk { term: u64, batch: u64, index: u64 },
+    ReadIndex {
+        term: u64,
+        batch: u64,
+    },
+    ReadIndexOk {
+        term: u64,
+        batch: u64,
+        index: u64,
+    },
     /// The sender is transferring its leadership: campaign at once.
-    TimeoutNow { term: u64 },
+    TimeoutNow {
+        term: u64,
+    },
     /// Rejects a message from an earlier term.
-    Stale { term: u64 },
+    Stale {
+        term: u64,
+    },
     /// From a follower: it has lost contact with its leader. From a leader: sync now, because a client is
     /// waiting.
-    Wake { term: u64 },
+    Wake {
+        term: u64,
+    },
     /// The membership committed at `index` does not contain the receiver.
-    Removed { term: u64, index: u64 },
+    Removed {
+        term: u64,
+        index: u64,
+    },
     /// Reply to an appointed candidate: the sender's log is ahead and ends at this entry.
-    Ahead { term: u64, last_index: u64, last_term: u64 },
+    Ahead {
+        term: u64,
+        last_index: u64,
+        last_term: u64,
+    },
 }
 
 impl Message {
-    /// Whether this is a heartbeat or its reply. A worker may combine these into one frame per peer
-    /// ([`wire::Message::Many`](consort_replication::contract::wire::Message::Many)) without delaying data.
-    pub fn is_heartbeat(&self) -> bool {
-        matches!(self, Message::Heartbeat { .. } | Message::HeartbeatOk { .. })
-    }
-
-    /// Whether the message carries entries and so may be large.
     pub fn carries_entries(&self) -> bool {
         matches!(self, Message::Append { entries, .. } if !entries.is_empty())
     }

@@ -8,7 +8,6 @@ use std::collections::VecDeque;
 
 use consort_core::{NodeId, PersistToken};
 
-/// A term and the vote cast in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ballot {
     pub term: u64,
@@ -25,18 +24,14 @@ struct Mark {
     version: u64,
 }
 
-/// The submitted and the durable state of a replica.
 #[derive(Debug)]
 pub(super) struct Persistence {
     last_number: u64,
     in_flight: VecDeque<Mark>,
-    /// The ballot in the last submitted batch.
     written: Ballot,
     durable: Ballot,
-    /// The submitted and durable values of [`HardState::loss_count`](super::HardState::loss_count).
     loss_count_written: Option<u64>,
     loss_count_durable: Option<u64>,
-    /// The durable value of [`HardState::version`](super::HardState::version).
     version_durable: u64,
 }
 
@@ -54,27 +49,22 @@ impl Persistence {
         }
     }
 
-    /// The last submitted [`HardState::loss_count`](super::HardState::loss_count).
     pub fn loss_count_written(&self) -> Option<u64> {
         self.loss_count_written
     }
 
-    /// The durable [`HardState::loss_count`](super::HardState::loss_count).
     pub fn loss_count_durable(&self) -> Option<u64> {
         self.loss_count_durable
     }
 
-    /// The durable [`HardState::version`](super::HardState::version).
     pub fn version_durable(&self) -> u64 {
         self.version_durable
     }
 
-    /// The last submitted ballot.
     pub fn written(&self) -> Ballot {
         self.written
     }
 
-    /// The last durable ballot.
     pub fn durable(&self) -> Ballot {
         self.durable
     }
@@ -123,7 +113,6 @@ impl Persistence {
         }
     }
 
-    /// Records that the log was truncated after `last`.
     pub fn truncated(&mut self, last: u64) {
         for mark in &mut self.in_flight {
             mark.index = mark.index.min(last);

@@ -31,7 +31,6 @@ pub(super) struct Progress {
     /// The configuration version that the member has persisted, and the highest index acknowledged with that
     /// version.
     version_confirmed: (u64, u64),
-    /// The next index to send.
     pub next_index: u64,
     /// The last index and size of each append in flight.
     in_flight: VecDeque<(u64, usize)>,
@@ -39,13 +38,10 @@ pub(super) struct Progress {
     /// `waiting`: a probe is in flight. `ping`: an empty append is due, to learn the member's position.
     pub waiting: bool,
     pub ping: bool,
-    /// The round of the last append sent.
     pub append_round: u64,
-    /// The latest round that the member has replied to.
     pub acked_round: u64,
     /// The time of the last reply in this term; initially, the time when tracking began.
     pub last_reply_at: Time,
-    /// The commit index last sent to the member.
     pub commit_sent: u64,
     /// The member has reads waiting for this index to be applied.
     pub read_index: u64,
@@ -97,7 +93,6 @@ impl Progress {
         }
     }
 
-    /// Enters probe mode, with `next_index` as the guess.
     pub fn probe(&mut self, next_index: u64) {
         self.mode = Mode::Probe;
         self.next_index = next_index.max(self.match_index + 1);
@@ -130,7 +125,6 @@ impl Progress {
         self.version_confirmed.0 >= version && self.version_confirmed.1 >= self.held
     }
 
-    /// Waits for a snapshot to be delivered.
     pub fn await_snapshot(&mut self) {
         self.mode = Mode::Snapshot;
         self.waiting = false;
@@ -156,7 +150,6 @@ impl Progress {
         self.next_index = self.next_index.max(index + 1);
     }
 
-    /// Records an append of `bytes` that ends at `last_index`.
     pub fn sent(&mut self, last_index: u64, bytes: usize) {
         self.next_index = last_index + 1;
         if bytes > 0 {
@@ -179,7 +172,6 @@ impl Progress {
         self.mode == Mode::Replicate
     }
 
-    /// Whether the window allows another append.
     pub fn has_capacity(&self, max_in_flight_bytes: usize) -> bool {
         self.in_flight_bytes < max_in_flight_bytes
     }

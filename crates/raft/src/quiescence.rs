@@ -14,7 +14,6 @@ use crate::progress::Progress;
 use crate::{Message, Raft};
 
 impl Raft {
-    /// Whether this replica is quiesced.
     pub fn is_quiesced(&self) -> bool {
         self.quiesced
     }
@@ -59,8 +58,6 @@ impl Raft {
         self.quiesced = idle;
     }
 
-    /// Quiesces with the leader, unless the local log or commit index differs from `commit` or reads are
-    /// pending.
     pub(super) fn quiesce_at(&mut self, commit: u64) {
         if self.commit != commit || self.log.last_index() != commit || self.reads.has_pending() {
             return;

@@ -14,7 +14,6 @@
 
 use consort_core::NodeId;
 
-/// The size of a majority of `count`.
 pub const fn majority(count: usize) -> usize {
     count / 2 + 1
 }
@@ -39,12 +38,10 @@ pub fn majority_reached(voters: &[NodeId], value_of: impl Fn(NodeId) -> u64) -> 
     voters.len().checked_sub(needed).map_or(u64::MAX, |position| values[position])
 }
 
-/// The largest value that majorities of both halves have reached.
 pub fn joint_reached(incoming: &[NodeId], outgoing: &[NodeId], value_of: impl Fn(NodeId) -> u64) -> u64 {
     majority_reached(incoming, &value_of).min(majority_reached(outgoing, &value_of))
 }
 
-/// Whether majorities of both halves agree.
 pub fn joint_agrees(incoming: &[NodeId], outgoing: &[NodeId], agrees: impl Fn(NodeId) -> bool) -> bool {
     joint_reached(incoming, outgoing, |node| u64::from(agrees(node))) >= 1
 }

@@ -20,14 +20,12 @@ use consort_core::{NodeId, Time, planted};
 
 use crate::{Bug, Message, Raft, ReadRefused};
 
-/// The source of a read: a local ticket or a follower's batch.
 #[derive(Clone, Copy, Debug)]
 enum ReadSource {
     Ticket(u64),
     Batch { node: NodeId, batch: u64 },
 }
 
-/// A read waiting on the leader.
 #[derive(Debug)]
 struct PendingRead {
     source: ReadSource,
@@ -45,7 +43,6 @@ struct Batch {
     deadline: Time,
 }
 
-/// A replica's pending reads.
 #[derive(Debug)]
 pub(super) struct Reads {
     /// Reads that arrived since the last `finish` or are waiting for a known leader.
@@ -96,7 +93,6 @@ impl Raft {
         }
     }
 
-    /// How long a read waits for a leader or its reply.
     fn read_timeout(&self) -> Duration {
         self.options.election_timeout * 2
     }
@@ -137,7 +133,6 @@ impl Raft {
         Duration::from_nanos((u128::from(promised) * u128::from(rate) / 1_000_000) as u64)
     }
 
-    /// Handles a follower's read index request.
     pub(super) fn on_read_index(&mut self, from: NodeId, term: u64, batch: u64, now: Time) {
         self.advance_term(term, now);
         if term == self.term() && self.is_leader() {
@@ -215,7 +210,6 @@ impl Raft {
         }
     }
 
-    /// Requests a read index for new reads. Called by a follower's `finish`.
     pub(super) fn request_read_index(&mut self, now: Time) {
         let Some(leader) = self.leader.filter(|&leader| leader != self.id) else { return };
         if self.reads.fresh.is_empty() {
@@ -259,7 +253,6 @@ impl Raft {
         }
     }
 
-    /// Retries read index requests and refuses reads that have timed out.
     pub(super) fn on_read_tick(&mut self, now: Time) {
         if self.leader.is_none() && !self.reads.fresh.is_empty() && now >= self.reads.fresh_deadline {
             let tickets = std::mem::take(&mut self.reads.fresh);

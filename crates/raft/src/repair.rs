@@ -21,7 +21,7 @@ impl Raft {
         let Some(mut leading) = self.leading.take() else { return };
         let mut waits_for_disk = Vec::new();
         self.copy_throttled = false;
-        self.holding.unnotified = 0;
+        self.batching.unnotified = 0;
         for (&node, progress) in &mut leading.progress {
             let mut round = || leading.rounds.open(now);
             match progress.mode {
@@ -45,7 +45,6 @@ impl Raft {
         self.leading = Some(leading);
     }
 
-    /// Sends one append, with entries if they are in memory.
     fn send_probe(&mut self, node: NodeId, progress: &mut Progress, round: &mut impl FnMut() -> u64) {
         let entries = match self.log.read(progress.next_index, self.options.max_append_bytes) {
             ReadResult::Entries(entries) => entries,
@@ -155,7 +154,7 @@ impl Raft {
             return;
         }
         if self.defers_commit(progress) {
-            self.holding.unnotified += 1;
+            self.batching.unnotified += 1;
         } else {
             progress.commit_sent = commit;
             self.outbox.send.push((node, Message::Commit { term: self.term(), commit }));
@@ -163,7 +162,7 @@ impl Raft {
     }
 
     /// Requests a snapshot once the entry that added the member is applied. An earlier snapshot could be
-    /// older than entries that the member once acknowledged ([`super::newcomer`]).
+    /// older than entries that the member once acknowledged ([`super::admission`]).
     fn request_snapshot(&mut self, node: NodeId, progress: &mut Progress) {
         if self.log.applied() < progress.snapshot_after {
             return progress.probe(progress.next_index);
@@ -310,10 +309,7 @@ impl Raft {
         true
     }
 
-    /// Emits `Write::Trim` for the log up to `index`, which a durable snapshot covers.
-    ///
-    /// # Panics
-    /// If `index` has not been applied.
+    /// Trims the log up to `index`, which must be applied and covered by a durable snapshot.
     pub fn compact(&mut self, index: u64) {
         assert!(index <= self.log.applied(), "compact to {index}, applied {}", self.log.applied());
         if index <= self.log.start() {

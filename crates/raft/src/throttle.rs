@@ -10,19 +10,17 @@ use consort_core::Time;
 pub struct Throttle {
     /// 0 is unlimited.
     pub bytes_per_second: u64,
-    /// The earliest time of the next send.
     ready_at: Time,
 }
 
 impl Throttle {
-    fn time_of(&self, bytes: usize) -> Option<Duration> {
+    fn duration_for(&self, bytes: usize) -> Option<Duration> {
         (bytes as u64)
             .saturating_mul(1_000_000_000)
             .checked_div(self.bytes_per_second)
             .map(Duration::from_nanos)
     }
 
-    /// Returns true if sending is allowed now.
     pub fn allows(&self, now: Time) -> bool {
         self.bytes_per_second == 0 || self.ready_at <= now
     }
@@ -32,9 +30,8 @@ impl Throttle {
         if self.bytes_per_second == 0 { Time::default() } else { self.ready_at }
     }
 
-    /// Accounts for bytes sent.
     pub fn spend(&mut self, bytes: usize, now: Time) {
-        if let Some(time) = self.time_of(bytes) {
+        if let Some(time) = self.duration_for(bytes) {
             self.ready_at = self.ready_at.max(now) + time;
         }
     }
@@ -42,7 +39,7 @@ impl Throttle {
     /// Credits twice the size of new writes, which must be sent as well. Otherwise a new member would never
     /// catch up with a partition that is written faster than the limit.
     pub fn credit_growth(&mut self, bytes: usize) {
-        if let Some(time) = self.time_of(2 * bytes) {
+        if let Some(time) = self.duration_for(2 * bytes) {
             self.ready_at = Time(self.ready_at.0.saturating_sub(time.as_nanos() as u64));
         }
     }

@@ -9,7 +9,6 @@ use consort_core::{NodeId, Role, Time};
 
 use crate::{Message, ProposeRefused, Raft};
 
-/// A leadership transfer in progress.
 #[derive(Debug)]
 pub(super) struct Transfer {
     pub to: NodeId,
@@ -19,10 +18,7 @@ pub(super) struct Transfer {
 }
 
 impl Raft {
-    /// Starts a leadership transfer to `to`. It is aborted after an election timeout.
-    ///
-    /// # Errors
-    /// This replica is not the leader, a transfer is in progress, or `to` is not another voter.
+    /// The transfer is aborted after an election timeout.
     pub fn transfer(&mut self, to: NodeId, now: Time) -> Result<(), ProposeRefused> {
         let known_leader = self.leader;
         let is_voter = self.membership().voters.contains(&to) && to != self.id;
@@ -42,7 +38,6 @@ impl Raft {
         Ok(())
     }
 
-    /// Whether a leadership transfer is in progress, which blocks proposals.
     pub fn is_transferring(&self) -> bool {
         self.leading.as_ref().is_some_and(|leading| leading.transfer.is_some())
     }

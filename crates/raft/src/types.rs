@@ -11,13 +11,9 @@ use serde::{Deserialize, Serialize};
 use crate::group::Reconfiguration;
 use crate::{Bug, Message};
 
-/// The default version byte.
 const VERSION: u8 = 1;
-/// The version byte of a hard state with [`HardState::unadmitted`] set.
 const VERSION_UNADMITTED: u8 = 2;
-/// The version byte of a hard state in a group with appointed leaders.
 const VERSION_APPOINTED: u8 = 3;
-/// The version byte of such a hard state under relaxed durability.
 const VERSION_RELAXED: u8 = 4;
 
 /// The members of a group. While `outgoing` is not empty the membership is joint and needs both majorities.
@@ -37,12 +33,10 @@ impl Membership {
         self.voters.contains(&node) || self.outgoing.contains(&node)
     }
 
-    /// Whether `node` is a voter or a learner.
     pub fn contains(&self, node: NodeId) -> bool {
         self.is_voter(node) || self.learners.contains(&node)
     }
 
-    /// Whether decisions need both the incoming and the outgoing majority.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
@@ -61,7 +55,6 @@ impl Membership {
         encode(self)
     }
 
-    /// Decodes such a payload; `None` if it is invalid.
     pub fn decode(bytes: &[u8]) -> Option<Membership> {
         decode(bytes)
     }
@@ -73,7 +66,6 @@ impl Membership {
 pub struct SnapshotMeta {
     /// The last entry that is certainly included.
     pub index: u64,
-    /// The term of that entry.
     pub term: u64,
     /// The membership at `index`.
     pub membership: Membership,
@@ -90,14 +82,12 @@ pub struct SnapshotMeta {
 /// The state besides the log that must survive a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// The latest term seen.
     pub term: u64,
-    /// The candidate voted for in that term.
     pub vote: Option<NodeId>,
     /// An index known to be committed. It is a hint and may lag.
     pub commit: u64,
-    /// This replica joined an existing group and does not yet hold everything that was committed at that
-    /// time. It does not vote, regardless of the memberships in its log ([`super::unadmitted`]).
+    /// This replica joined an existing group and lacks entries committed before then. It does not vote,
+    /// regardless of the memberships in its log ([`super::admission`]).
     pub unadmitted: bool,
     /// The latest configuration version seen in an appointed group; otherwise 0. An earlier version, which a
     /// restarted node may briefly consider current, cannot cause the replica to be dropped.
@@ -123,7 +113,6 @@ impl HardState {
         encode_as(version, &(self.term, self.vote, self.commit))
     }
 
-    /// Decodes such a payload; `None` if it is invalid.
     pub fn decode(bytes: &[u8]) -> Option<HardState> {
         if *bytes.first()? == VERSION_APPOINTED {
             let (term, vote, commit, version) = decode_as(VERSION_APPOINTED, bytes)?;
@@ -171,13 +160,11 @@ fn decode_as<T: for<'a> Deserialize<'a>>(version: u8, bytes: &[u8]) -> Option<T>
     }
 }
 
-/// Protocol parameters.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The minimum time without a leader before a follower campaigns; the actual timeout is drawn from `[x,
     /// 2x)`. Also how long a follower promises its leader not to vote for another.
     pub election_timeout: Duration,
-    /// The interval between a leader's heartbeats.
     pub heartbeat_interval: Duration,
     /// The maximum difference between clock rates, in parts per million. A lease is shorter than the promise
     /// by this fraction.
@@ -202,12 +189,10 @@ pub struct Options {
     /// How many times this node has restarted without its unsynced data, after a machine crash or a disk
     /// failure (`primary::relaxed_durability`).
     pub losses: u64,
-    /// A planted bug that the tests must detect.
     pub planted: Option<crate::Bug>,
 }
 
 impl Options {
-    /// See [`Options::lease_reads`].
     pub fn reads_trust_clock(&self) -> bool {
         if planted!(self, Bug::LeaseSettingIgnored) {
             return true;
@@ -235,10 +220,8 @@ impl Default for Options {
     }
 }
 
-/// The state that a replica starts from.
 #[derive(Clone, Debug, Default)]
 pub struct Initial {
-    /// The recovered hard state, or the default for a new replica.
     pub hard_state: HardState,
     /// The snapshot that the table was loaded from. A new group starts with `index` 0, `term` 0 and its first
     /// membership.
@@ -272,7 +255,6 @@ pub struct Fetch {
 /// The results of a batch of inputs. Overwritten by each [`Raft::finish`](super::Raft::finish).
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// Messages to send at once.
     pub send: Vec<(NodeId, Message)>,
     /// Votes and acknowledgements to send once this and all earlier `persist` batches are durable, or at once
     /// if none is outstanding.
@@ -283,7 +265,6 @@ pub struct Effects {
     pub persist: Vec<Write>,
     /// Identifies `persist`; `None` if that is empty.
     pub persist_token: Option<PersistToken>,
-    /// How soon `persist` must be synced.
     pub urgency: Urgency,
     /// Whether [`Raft::written`](super::Raft::written) must be called once `persist` is written, synced or
     /// not.
@@ -298,11 +279,9 @@ pub struct Effects {
     pub fetch: Option<Fetch>,
     /// Followers that need a snapshot, reported once each time they enter that state.
     pub needs_snapshot: Vec<NodeId>,
-    /// Whether the role, term or leader changed.
     pub role_changed: bool,
     /// Memberships that were appended or committed: `(index, membership, committed)`.
     pub memberships: Vec<(u64, Membership, bool)>,
-    /// Reconfiguration requests for the catalogue.
     pub reconfigurations: Vec<Reconfiguration>,
     /// The stable index to which a deposed primary must roll back, before anything in `committed` is applied.
     pub rolled_back: Option<u64>,
@@ -315,7 +294,7 @@ pub struct Effects {
 }
 
 impl Effects {
-    /// Empties everything and keeps the room.
+    /// Keeps the allocations.
     pub fn clear(&mut self) {
         self.send.clear();
         self.send_after_persist.clear();
@@ -337,7 +316,6 @@ impl Effects {
     }
 }
 
-/// The read cannot be served here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadRefused;
 
@@ -346,20 +324,16 @@ pub struct ReadRefused;
 pub enum ProposeRefused {
     /// This replica is not the leader. Carries the leader, if known.
     NotLeader(Option<NodeId>),
-    /// A leadership transfer is in progress.
     Transferring,
-    /// The disk is full.
     DiskFull,
     /// The membership cannot change yet: the leader has committed nothing in its term, or a majority of the
     /// new voters has not replied recently. A retry may succeed soon.
     NotReady,
-    /// A membership change is in progress.
     ChangeInProgress,
     /// Fewer members are in sync than the keyspace requires.
     NotInSync {
         /// The number of in-sync members, including the primary.
         have: u32,
-        /// The required number.
         need: u32,
     },
     /// In-sync members lag too far and could not be removed from the set.
@@ -367,6 +341,5 @@ pub enum ProposeRefused {
         /// The size of the unstable entries.
         bytes: u64,
     },
-    /// The requested membership or transfer is invalid.
     Invalid(&'static str),
 }

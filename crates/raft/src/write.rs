@@ -11,9 +11,6 @@ use crate::{Bug, Membership, ProposeRefused, Raft};
 
 impl Raft {
     /// Appends an entry to the leader's log. The next [`Raft::finish`] sends and persists it.
-    ///
-    /// # Errors
-    /// The reason why nothing was appended.
     pub fn propose(&mut self, payload: Bytes, now: Time) -> Result<u64, ProposeRefused> {
         self.may_propose()?;
         self.may_acknowledge()?;
@@ -33,7 +30,6 @@ impl Raft {
         Ok(())
     }
 
-    /// Appends the first entry of a leader's term.
     pub(super) fn append_noop(&mut self, now: Time) {
         self.append_own(EntryKind::Noop, Bytes::new(), now);
     }
@@ -200,7 +196,6 @@ impl Raft {
         self.log.term_at(index) == Some(self.term())
     }
 
-    /// The leader's own match index.
     pub(super) fn own_match(&self) -> u64 {
         if planted!(self.options, Bug::OwnLogBeforeDurable) {
             return self.log.last_index();

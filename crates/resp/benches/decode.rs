@@ -1,4 +1,4 @@
-//! Measures small commands decoded per second on one core: `cargo bench -p resp`.
+//! Measures small commands decoded per second on one core: `cargo bench -p consort-resp`.
 
 // A benchmark needs the real clock.
 #![allow(clippy::disallowed_methods)]
@@ -9,8 +9,7 @@ use std::time::Instant;
 use bytes::BytesMut;
 use consort_resp::{Limits, RequestDecoder, encode_request};
 
-/// Number of commands per pipeline.
-const PIPELINE: usize = 512;
+const PIPELINE_COMMANDS: usize = 512;
 const ROUNDS: usize = 20_000;
 
 fn main() {
@@ -21,7 +20,7 @@ fn main() {
 
 fn measure(name: &str, command: &[&str]) {
     let mut wire = BytesMut::new();
-    for _ in 0..PIPELINE {
+    for _ in 0..PIPELINE_COMMANDS {
         encode_request(command, &mut wire);
     }
     let mut decoder = RequestDecoder::new(Limits::default());
@@ -34,6 +33,6 @@ fn measure(name: &str, command: &[&str]) {
         }
     }
     let seconds = begin.elapsed().as_secs_f64();
-    let millions = (PIPELINE * ROUNDS) as f64 / seconds / 1e6;
+    let millions = (PIPELINE_COMMANDS * ROUNDS) as f64 / seconds / 1e6;
     println!("{name:5} {millions:6.1} million commands a second");
 }

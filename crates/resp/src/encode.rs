@@ -10,7 +10,6 @@ use memchr::memchr2;
 use crate::Value;
 use crate::double::{DOUBLE_BYTES, format_double};
 
-/// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
     /// The default for new connections.
@@ -20,7 +19,6 @@ pub enum Protocol {
     Resp3,
 }
 
-/// Appends the encoding of `value` to `out`.
 pub fn encode(value: &Value, protocol: Protocol, out: &mut BytesMut) {
     let resp3 = protocol == Protocol::Resp3;
     match value {
@@ -79,7 +77,6 @@ fn pairs(kind: u8, items: &[(Value, Value)], arrays: bool, protocol: Protocol, o
     }
 }
 
-/// Writes pairs as one flat array.
 fn flat(items: &[(Value, Value)], protocol: Protocol, out: &mut BytesMut) {
     length(b'*', items.len() * 2, out);
     for value in items.iter().flat_map(|(key, value)| [key, value]) {

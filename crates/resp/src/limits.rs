@@ -36,7 +36,6 @@ impl Default for Limits {
 pub struct ProtocolError(pub String);
 
 impl ProtocolError {
-    /// Creates an error with Redis's protocol error prefix.
     pub(crate) fn new(reason: impl fmt::Display) -> Self {
         ProtocolError(format!("Protocol error: {reason}"))
     }

@@ -6,16 +6,13 @@
 
 use memchr::memchr;
 
-/// Result of searching for the end of a line.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Line {
     /// The position of the CR, which is followed by LF.
     EndsAt(usize),
-    /// More input is needed.
     Incomplete,
     /// No terminator within the limit.
     TooLong,
-    /// A CR that is not followed by LF.
     BareCr,
 }
 
@@ -46,7 +43,6 @@ pub(crate) fn find(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: u
 pub(crate) enum Length {
     /// The number, and the position after the line.
     Parsed(i64, usize),
-    /// More input is needed.
     Incomplete,
     /// No terminator within the limit.
     TooLong,

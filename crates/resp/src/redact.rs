@@ -2,7 +2,6 @@
 
 use crate::Printable;
 
-/// The placeholder for redacted text.
 pub const HIDDEN: &str = "(not shown)";
 
 /// Whether a text mentions a setting that holds a secret.

@@ -13,10 +13,8 @@ use crate::limits::{printable, reservation};
 use crate::line::{self, Line};
 use crate::{Limits, ProtocolError, Value};
 
-/// Maximum number of elements that an aggregate preallocates.
 const MAX_PREALLOCATED: usize = 16;
 
-/// An incremental decoder of server replies.
 #[derive(Debug)]
 pub struct ValueDecoder {
     limits: Limits,
@@ -56,18 +54,15 @@ struct Aggregate {
     elements: Vec<Value>,
 }
 
-/// Result of one decoding step.
 enum Step {
     /// A scalar or an empty aggregate.
     Value(Value),
     /// A header whose content follows.
     Opened,
-    /// More bytes are needed.
     Incomplete,
 }
 
 impl ValueDecoder {
-    /// Creates a decoder for one connection.
     pub fn new(limits: Limits) -> Self {
         ValueDecoder { limits, open: Vec::new(), blob: None, searched: 0, consumed_bytes: 0, failure: None }
     }
@@ -265,7 +260,6 @@ fn parse_length(text: &[u8], error: &str) -> Result<usize, ProtocolError> {
         .ok_or_else(|| ProtocolError::new(error))
 }
 
-/// Parses a single-line value.
 fn simple(kind: u8, text: &[u8]) -> Result<Value, ProtocolError> {
     let value = match kind {
         b'+' if text == b"OK" => Some(Value::OK),
@@ -286,7 +280,6 @@ fn simple(kind: u8, text: &[u8]) -> Result<Value, ProtocolError> {
     })
 }
 
-/// Truncates and escapes text for an error message.
 fn shortened(text: &[u8]) -> String {
     text[..text.len().min(32)].escape_ascii().to_string()
 }

@@ -23,7 +23,6 @@ pub const UNAUTHENTICATED_BULK_BYTES: usize = 16384;
 /// A span list with a larger capacity is freed instead of reused.
 const MAX_RETAINED_SPANS: usize = 1024;
 
-/// An incremental decoder of client commands.
 #[derive(Debug)]
 pub struct RequestDecoder {
     limits: Limits,
@@ -43,7 +42,6 @@ pub struct RequestDecoder {
 struct PartialArray {
     /// Offset of the first unparsed byte.
     position: usize,
-    /// Arguments still to come.
     missing: usize,
     /// Length of the bulk string at `position`, once its header has been parsed.
     bulk: Option<usize>,
@@ -210,7 +208,6 @@ impl RequestDecoder {
         buffer.split_to(end)
     }
 
-    /// Slices the arguments out of a complete request.
     fn take_arguments(&mut self, request: BytesMut) -> Vec<Bytes> {
         let mut request = request.freeze();
         let mut arguments = Vec::with_capacity(self.spans.len());

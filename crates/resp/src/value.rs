@@ -49,7 +49,6 @@ pub enum Value {
 }
 
 impl Value {
-    /// `+OK`
     pub const OK: Value = Value::Simple(Cow::Borrowed("OK"));
 
     /// Creates an error. `text` must include the prefix.
@@ -57,12 +56,10 @@ impl Value {
         Value::Error(text.into())
     }
 
-    /// Creates a bulk string.
     pub fn bulk(bytes: impl Into<Bytes>) -> Value {
         Value::Bulk(bytes.into())
     }
 
-    /// Returns this value pre-encoded for both protocol versions.
     pub fn encoded(&self) -> Value {
         let encoded = [Protocol::Resp2, Protocol::Resp3].map(|protocol| {
             let mut out = BytesMut::new();
@@ -72,7 +69,6 @@ impl Value {
         Value::Encoded(Arc::new(encoded))
     }
 
-    /// Whether this value is an error.
     pub fn is_error(&self) -> bool {
         matches!(self, Value::Error(_))
     }

@@ -9,7 +9,6 @@ use crate::datadir::roster::{MemberList, Roster};
 use crate::datadir::{DataFolder, format};
 use crate::state::Shared;
 
-/// A temporary folder that is deleted on drop.
 #[derive(Debug)]
 pub struct Folder(PathBuf);
 

@@ -9,11 +9,8 @@ use consort_core::{Now, Time};
 /// Virtual time in nanoseconds since the simulation began. Nodes cannot see it.
 pub type TrueTime = u64;
 
-/// A millisecond of virtual time.
 pub const MILLISECOND: TrueTime = 1_000_000;
-/// A second of virtual time.
 pub const SECOND: TrueTime = 1_000_000_000;
-/// A minute of virtual time.
 pub const MINUTE: TrueTime = 60 * SECOND;
 
 /// The correct wall time at the start of the simulation.
@@ -24,7 +21,6 @@ pub fn true_wall_ms(at: TrueTime) -> u64 {
     WALL_START_MS + at / MILLISECOND
 }
 
-/// Both clocks of one node.
 #[derive(Clone, Debug)]
 pub struct Clock {
     anchor_true: TrueTime,
@@ -39,7 +35,6 @@ impl Clock {
         Clock { anchor_true: at, anchor_local: local.0, rate_ppm, wall_offset_ms }
     }
 
-    /// Reads both clocks.
     pub fn now(&self, at: TrueTime) -> Now {
         let wall = true_wall_ms(at).saturating_add_signed(self.wall_offset_ms);
         Now { time: self.local(at), wall_ms: wall }
@@ -88,7 +83,6 @@ impl Clock {
         self.anchor_local = local.0;
     }
 
-    /// Sets the wall clock's error.
     pub fn set_wall_offset(&mut self, offset_ms: i64) {
         self.wall_offset_ms = offset_ms;
     }

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Counts by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     counts: BTreeMap<&'static str, u64>,
@@ -92,22 +91,18 @@ pub const EXPECTED: &[&str] = &[
 ];
 
 impl Counters {
-    /// Increments a counter.
     pub fn add(&mut self, name: &'static str) {
         self.add_many(name, 1);
     }
 
-    /// Adds `count` to a counter.
     pub fn add_many(&mut self, name: &'static str, count: u64) {
         *self.counts.entry(name).or_default() += count;
     }
 
-    /// The value of a counter.
     pub fn get(&self, name: &str) -> u64 {
         self.counts.get(name).copied().unwrap_or(0)
     }
 
-    /// Adds another run's counts.
     pub fn merge(&mut self, other: &Counters) {
         for (name, count) in &other.counts {
             self.add_many(name, *count);

@@ -24,22 +24,18 @@ use consort_replication::{Input, Output, Placement, Shard};
 
 const NETWORK_LATENCY: Duration = Duration::from_micros(500);
 const SYNC_LATENCY: Duration = Duration::from_millis(1);
-/// How long a change of the catalogue may take.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The traffic during one period.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TrafficCounts {
-    /// The number of messages.
     pub messages: u64,
-    /// Their total size.
     pub bytes: u64,
     /// How many of the messages were heartbeats.
     pub heartbeats: u64,
     /// Catalogue changes, each counted when first seen.
     pub changes: u64,
     /// Catalogue loads, summed over all nodes.
-    pub reads: u64,
+    pub catalogue_loads: u64,
 }
 
 #[derive(Debug)]
@@ -50,14 +46,13 @@ struct Process {
     wakes_at: Time,
 }
 
-/// The simulated cluster.
 #[derive(Debug)]
 pub struct LargeCluster {
     now: Time,
     nodes: BTreeMap<NodeId, Process>,
     queue: BinaryHeap<Reverse<(Time, u64, NodeId)>>,
     waiting: BTreeMap<u64, Input>,
-    next: u64,
+    next_sequence: u64,
     founding: Arc<Catalogue>,
     newest: Arc<Catalogue>,
     counts: TrafficCounts,
@@ -85,7 +80,7 @@ impl LargeCluster {
             nodes: BTreeMap::new(),
             queue: BinaryHeap::new(),
             waiting: BTreeMap::new(),
-            next: 0,
+            next_sequence: 0,
             newest: founding.clone(),
             founding,
             counts: TrafficCounts::default(),
@@ -125,9 +120,9 @@ impl LargeCluster {
     }
 
     fn schedule(&mut self, node: NodeId, after: Duration, input: Input) {
-        self.next += 1;
-        self.waiting.insert(self.next, input);
-        self.queue.push(Reverse((self.now + after, self.next, node)));
+        self.next_sequence += 1;
+        self.waiting.insert(self.next_sequence, input);
+        self.queue.push(Reverse((self.now + after, self.next_sequence, node)));
     }
 
     /// Starts another node and requests its admission.
@@ -146,12 +141,11 @@ impl LargeCluster {
         others.into_iter().for_each(|other| self.schedule(other, NETWORK_LATENCY, Input::PeerLost { node }));
     }
 
-    /// Submits a catalogue change to one of the nodes.
     pub fn change(&mut self, change: &Change) {
         let Ok(Some(call)) = change.call(&self.newest) else { return };
         let Some(node) = self.nodes.keys().next().copied() else { return };
-        let (id, deadline) = (RequestId(self.next), self.now + CHANGE_TIMEOUT);
-        let (connection, partition, partition_count) = (self.next, CATALOGUE, u32::MAX);
+        let (id, deadline) = (RequestId(self.next_sequence), self.now + CHANGE_TIMEOUT);
+        let (connection, partition, partition_count) = (self.next_sequence, CATALOGUE, u32::MAX);
         let request = Request {
             id,
             connection,
@@ -279,7 +273,7 @@ impl LargeCluster {
             ) => self.schedule(id, SYNC_LATENCY, Input::SnapshotWritten { partition, snapshot, sequence }),
             Output::Snapshot(_) | Output::Reply { .. } => {}
             Output::Event(Event::Catalogue(catalogue, _)) => {
-                self.counts.reads += 1;
+                self.counts.catalogue_loads += 1;
                 if catalogue.epoch > self.newest.epoch || self.newest.epoch == self.founding.epoch {
                     self.counts.changes += u64::from(catalogue.epoch > self.newest.epoch);
                     self.newest = catalogue;

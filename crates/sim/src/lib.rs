@@ -7,7 +7,7 @@
 //! events.
 //!
 //! Start with `world` (the event loop), `node` (one process and its disk), `scenario` (the fault schedule),
-//! `oracle` and `history` (the checks), and `counters` (coverage).
+//! `oracle` and `checks` (the checkers), and `counters` (coverage).
 
 mod checks;
 mod client;

@@ -23,16 +23,13 @@ pub struct Profile {
     pub delay_max: TrueTime,
     /// Messages that take up to twenty times as long, per mille.
     pub late_per_mille: u32,
-    /// Messages that are lost, per mille.
     pub loss_per_mille: u32,
-    /// Messages that are duplicated, per mille.
     pub duplicate_per_mille: u32,
     /// Whether a link preserves message order, as TCP does.
     pub ordered: bool,
 }
 
 impl Profile {
-    /// A fault-free network.
     pub fn reliable() -> Profile {
         Profile {
             delay_min: 50_000,
@@ -64,13 +61,16 @@ pub type Link = (usize, usize);
 /// A fault on some links.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// All messages are dropped.
     Cut(Vec<Link>),
     /// Additional loss, delay and duplication.
-    Bad { links: Vec<Link>, loss_per_mille: u32, duplicate_per_mille: u32, extra_delay: TrueTime },
+    Bad {
+        links: Vec<Link>,
+        loss_per_mille: u32,
+        duplicate_per_mille: u32,
+        extra_delay: TrueTime,
+    },
 }
 
-/// All links.
 #[derive(Debug)]
 pub struct Network {
     profile: Profile,
@@ -85,7 +85,6 @@ struct LinkState {
     last_arrival: TrueTime,
 }
 
-/// The fate of a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delivery {
     /// When it arrives, if it does.
@@ -99,17 +98,15 @@ pub struct Delivery {
 }
 
 impl Network {
-    /// A network without faults, whose random behaviour is determined by `chance`.
+    /// A network without faults, whose random behaviour is determined by `seed`.
     pub fn new(profile: Profile, seed: u64) -> Network {
         Network { profile, effects: BTreeMap::new(), seed, links: BTreeMap::new() }
     }
 
-    /// Adds a fault.
     pub fn add(&mut self, id: u64, effect: Effect) {
         self.effects.insert(id, effect);
     }
 
-    /// Removes a fault.
     pub fn remove(&mut self, id: u64) {
         self.effects.remove(&id);
     }
@@ -125,7 +122,6 @@ impl Network {
         self.effects.values().any(|effect| matches!(effect, Effect::Cut(links) if links.contains(&link)))
     }
 
-    /// Sends a message of `bytes` over `link`.
     pub fn send(&mut self, link: Link, at: TrueTime, bytes: usize) -> Delivery {
         if self.is_cut(link) {
             return Delivery { cut: true, ..Delivery::default() };
@@ -161,7 +157,6 @@ impl Network {
     }
 }
 
-/// The random number generator of one link.
 fn link_random(seed: u64, (from, to): Link) -> Random {
     Random::for_stream(seed, (from as u64) << 8 | to as u64)
 }

@@ -21,7 +21,6 @@ impl<E> Default for Queue<E> {
 }
 
 impl<E> Queue<E> {
-    /// Schedules `event` at `at`.
     pub fn push(&mut self, at: TrueTime, event: E) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
@@ -32,7 +31,6 @@ impl<E> Queue<E> {
         self.heap.push(Reverse((at, self.sequence, slot)));
     }
 
-    /// Removes and returns the earliest event.
     pub fn pop(&mut self) -> Option<(TrueTime, E)> {
         let Reverse((at, _, slot)) = self.heap.pop()?;
         self.free.push(slot);

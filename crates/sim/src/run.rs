@@ -8,14 +8,10 @@ use crate::oracle::Violation;
 use crate::scenario::Scenario;
 use crate::world::World;
 
-/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// The violation found, if any.
     pub violation: Option<Violation>,
-    /// Coverage counters.
     pub counters: Counters,
-    /// Elapsed virtual time, in nanoseconds.
     pub simulated_ns: TrueTime,
     /// A hash of the events, which is the same for every run of a scenario.
     pub trace: u64,

@@ -13,10 +13,8 @@ use crate::oracle::Violation;
 use crate::run::run;
 use crate::scenario::{PlannedFault, Scenario};
 
-/// The budget for shrinking.
 #[derive(Clone, Copy, Debug)]
 pub struct ShrinkBudget {
-    /// The maximum number of runs.
     pub runs: usize,
     /// The number of seeds tried for each candidate.
     pub tries: u64,

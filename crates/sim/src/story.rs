@@ -12,7 +12,6 @@ pub struct Story {
 }
 
 impl Story {
-    /// Lines are recorded only if `keep` is set.
     pub fn new(keep: bool) -> Story {
         Story { keep, lines: Vec::new(), hash: 0x5151_5151 }
     }
@@ -32,7 +31,6 @@ impl Story {
         }
     }
 
-    /// The hash of all events so far.
     pub fn hash(&self) -> u64 {
         self.hash
     }

@@ -1,4 +1,4 @@
-//! Log benchmark on a real disk: `cargo run --release -p storage --example throughput [FOLDER]`.
+//! Log benchmark on a real disk: `cargo run --release -p consort-storage --example throughput [FOLDER]`.
 //!
 //! Prints synced batches per second and MB/s for several batch sizes, the time to recover a million small
 //! entries, and snapshot throughput. The results depend on the disk, so compare only runs on the same

@@ -109,9 +109,6 @@ impl DirectWriter {
     }
 
     /// Returns a descriptor that is signalled whenever a write completes. It does not need to be read.
-    ///
-    /// # Errors
-    /// The process has too many open files.
     pub fn event(&self) -> io::Result<OwnedFd> {
         self.event.try_clone()
     }
@@ -124,8 +121,8 @@ impl DirectWriter {
     ///
     /// # Panics
     /// If the previous write has not been seen to complete, or the write is not block-aligned.
-    pub fn submit(&mut self, unwritten: &PreparedWrite<impl File>) -> io::Result<()> {
-        let PreparedWrite { segment, file, offset, bytes } = unwritten;
+    pub fn submit(&mut self, write: &PreparedWrite<impl File>) -> io::Result<()> {
+        let PreparedWrite { segment, file, offset, bytes } = write;
         assert!(self.in_flight_bytes == 0, "one write at a time");
         assert!(
             offset.is_multiple_of(BLOCK as u64) && bytes.len().is_multiple_of(BLOCK),
@@ -169,11 +166,11 @@ impl DirectWriter {
             return Ok(true);
         }
         let mut done = IoEvent::default();
-        let (min_events, no_limit) = (libc::c_long::from(block), std::ptr::null_mut::<libc::timespec>());
+        let (min_events, no_timeout) = (libc::c_long::from(block), std::ptr::null_mut::<libc::timespec>());
         let completed = loop {
             // SAFETY: `done` has room for the one completion requested.
             let result = unsafe {
-                libc::syscall(libc::SYS_io_getevents, self.context, min_events, 1, &raw mut done, no_limit)
+                libc::syscall(libc::SYS_io_getevents, self.context, min_events, 1, &raw mut done, no_timeout)
             };
             match check(result) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

@@ -5,13 +5,10 @@ use std::{fs, io};
 
 /// A folder of files. Every call is synchronous, so it must run on a thread that may block.
 pub trait Disk: std::fmt::Debug {
-    /// An open file.
     type File: File;
     /// Opens a file for reading and writing. With `create`, a missing file is created.
     fn open(&self, name: &str, create: bool) -> io::Result<Self::File>;
-    /// The names of all files in the folder.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Renames a file, replacing any existing `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
@@ -30,7 +27,6 @@ pub trait File: std::fmt::Debug + Send + Clone {
     /// Preallocates space, including any holes, so that writes below `length` need no new blocks. Fails with
     /// `ErrorKind::StorageFull` if there is not enough.
     fn allocate(&self, length: u64) -> io::Result<()>;
-    /// The length in bytes.
     fn length(&self) -> io::Result<u64>;
     /// Truncates or extends the file.
     fn set_length(&self, length: u64) -> io::Result<()>;

@@ -7,9 +7,7 @@ use std::{fmt, io};
 pub struct Damage {
     /// The file's name in the folder.
     pub file: String,
-    /// Byte offset in the file.
     pub offset: u64,
-    /// Description of the corruption.
     pub reason: String,
 }
 
@@ -32,7 +30,6 @@ pub struct Failure {
     pub operation: &'static str,
     /// The file's name in the folder, or "folder" for the folder itself.
     pub file: String,
-    /// The underlying error.
     pub error: io::Error,
 }
 
@@ -55,20 +52,15 @@ impl std::error::Error for Failure {
     }
 }
 
-/// Error opening a data folder.
 #[derive(Debug)]
 pub enum OpenError {
-    /// An I/O operation failed.
     Failed(Failure),
     /// A file is corrupt or missing.
     Corrupt(Damage),
     /// A file has an unsupported format version.
     Version {
-        /// The file's name in the folder.
         file: String,
-        /// The file's format version.
         found: u32,
-        /// The format version that this build reads.
         supported: u32,
     },
 }
@@ -106,12 +98,9 @@ impl From<Damage> for OpenError {
     }
 }
 
-/// Error reading stored data.
 #[derive(Debug)]
 pub enum ReadError {
-    /// An I/O operation failed.
     Failed(Failure),
-    /// The data is corrupt.
     Corrupt(Damage),
 }
 
@@ -147,7 +136,6 @@ impl From<ReadError> for OpenError {
     }
 }
 
-/// Error appending to the log.
 #[derive(Debug)]
 pub enum AppendError {
     /// The disk is full. Nothing has changed, and the append can be retried when there is space.

@@ -46,11 +46,8 @@ pub struct Journal<D: Disk> {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Opens and recovers the folder. `make_table` creates the empty table into which a partition's snapshot
+    /// Opens and recovers the folder. `empty_state` creates the empty state into which a partition's snapshot
     /// is loaded.
-    ///
-    /// # Errors
-    /// The folder is damaged or has an unsupported version, or an I/O operation failed.
     pub fn open<S: SnapshotState>(
         disk: D,
         options: Options,
@@ -100,8 +97,8 @@ impl<D: Disk> Journal<D> {
             return Err(Damage::new(format!("snap-{partition:08x}"), 0, reason).into());
         }
         for (partition, entries) in lost::read_all(&disk)? {
-            let nothing = || Recovered::empty(PartitionId(partition));
-            found.entry(partition).or_insert_with(nothing).lost.extend(entries);
+            let empty_partition = || Recovered::empty(PartitionId(partition));
+            found.entry(partition).or_insert_with(empty_partition).lost.extend(entries);
         }
         let journal = Journal {
             disk,
@@ -130,9 +127,6 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Like [`Journal::append`], but does not call [`Journal::maintain`].
-    ///
-    /// # Errors
-    /// As for [`Journal::append`].
     pub fn append_now(&mut self, batch: &Batch) -> Result<(), AppendError> {
         let number = number_after(self.last_batch, batch);
         for write in &batch.writes {
@@ -195,9 +189,9 @@ impl<D: Disk> Journal<D> {
         if records.len() < count || records.iter().any(is_forget) || !self.forgetting.is_empty() {
             return Ok(None);
         }
-        let unwritten = self.log.prepare_write(&records)?;
+        let prepared = self.log.prepare_write(&records)?;
         self.last_prepared = batches.fold(self.last_batch, number_after);
-        Ok(unwritten)
+        Ok(prepared)
     }
 
     /// Confirms that the output of [`Journal::prepare_write`] is durable. Returns the number of the last
@@ -358,19 +352,11 @@ impl<D: Disk> Journal<D> {
     pub fn try_reclaim(&mut self) -> Result<bool, Failure> {
         self.log.try_reclaim()
     }
-
-    /// Size of the log on disk, excluding spare segments.
-    pub fn log_bytes(&self) -> u64 {
-        self.log.bytes()
-    }
 }
 
 /// Removes the log and snapshots, so that the node can be rebuilt from its peers. After an interruption,
 /// [`Journal::open`] rejects the folder until this is called again, so that a partial log is never taken for
 /// a complete one.
-///
-/// # Errors
-/// An I/O operation failed.
 pub fn destroy<D: Disk>(disk: &D) -> Result<(), Failure> {
     let sync = || disk.sync_folder().map_err(Failure::during("sync", "folder"));
     disk.open(DESTROYING, true).map_err(Failure::during("create", DESTROYING))?;
@@ -401,11 +387,11 @@ fn is_forget<P>(record: &Record<P>) -> bool {
 fn atomic_prefix_len<P>(records: &[Record<P>]) -> usize {
     let mut forgotten = BTreeSet::new();
     let follows_forget = |record: &Record<P>| {
-        let again = forgotten.contains(&record.partition());
+        let was_forgotten = forgotten.contains(&record.partition());
         if is_forget(record) {
             forgotten.insert(record.partition());
         }
-        again
+        was_forgotten
     };
     records.iter().position(follows_forget).unwrap_or(records.len())
 }

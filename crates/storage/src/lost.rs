@@ -81,7 +81,6 @@ fn decode_before(body: &mut Bytes) -> Option<Option<Vec<Watch>>> {
     Some(Some(before))
 }
 
-/// Decodes a file, or returns `None` if it is corrupt.
 fn decode(mut bytes: Bytes) -> Option<Vec<Lost>> {
     if bytes.len() < MAGIC.len() || bytes.split_to(MAGIC.len()) != MAGIC[..] {
         return None;
@@ -139,9 +138,6 @@ pub(crate) fn write<D: Disk>(disk: &D, partition: u32, entries: &[Lost]) -> Resu
 
 /// Reads all lost writes, by partition. Removes temporary files left by a crash, whose entries are still in
 /// the log.
-///
-/// # Errors
-/// A file is damaged, or an I/O operation failed.
 pub(crate) fn read_all<D: Disk>(disk: &D) -> Result<Vec<(u32, Vec<Lost>)>, OpenError> {
     let mut found = Vec::new();
     let mut names = disk.list().map_err(Failure::during("list", "folder"))?;

@@ -26,7 +26,6 @@ type Sector = Box<[u8; SECTOR_BYTES]>;
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk(Arc<Mutex<Inner>>);
 
-/// An open file of a [`MemoryDisk`].
 #[derive(Clone, Debug)]
 pub struct MemoryFile {
     disk: MemoryDisk,
@@ -60,13 +59,9 @@ struct Faults {
 /// Operation counts since the disk was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Calls of [`File::write_at`].
     pub writes: u64,
-    /// Bytes passed to [`File::write_at`].
     pub written_bytes: u64,
-    /// Calls of [`File::sync`].
     pub syncs: u64,
-    /// Calls of [`Disk::sync_folder`].
     pub folder_syncs: u64,
 }
 
@@ -237,7 +232,6 @@ impl Inner {
 }
 
 impl MemoryDisk {
-    /// An empty disk.
     pub fn new() -> MemoryDisk {
         MemoryDisk::default()
     }
@@ -350,15 +344,11 @@ impl MemoryDisk {
         MemoryDisk(Arc::new(Mutex::new(self.lock().clone())))
     }
 
-    /// Operation counts so far.
     pub fn counts(&self) -> Counts {
         self.lock().counts
     }
 
     /// Returns a file's bytes as the running system sees them.
-    ///
-    /// # Errors
-    /// The file does not exist.
     pub fn content(&self, name: &str) -> io::Result<Vec<u8>> {
         let inner = self.lock();
         let node = inner.node_of(name)?;
@@ -375,9 +365,6 @@ impl MemoryDisk {
     }
 
     /// Durably corrupts a file by passing its whole content to `change`.
-    ///
-    /// # Errors
-    /// The file does not exist.
     pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         let mut inner = self.lock();
         let node = inner.node_of(name)?;

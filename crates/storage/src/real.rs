@@ -17,7 +17,6 @@ const LOCK: &str = "lock";
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 /// Removed files of at least this size are closed on a background thread.
 const BACKGROUND_CLOSE_BYTES: u64 = 1 << 20;
-/// Capacity of that thread's queue.
 const CLOSE_QUEUE_LEN: usize = 16;
 
 /// A locked folder on the file system.
@@ -28,7 +27,6 @@ pub struct RealDisk {
     _lock: FolderLock,
 }
 
-/// An open file of a [`RealDisk`].
 #[derive(Clone, Debug)]
 pub struct RealFile(Arc<Handle>);
 
@@ -98,10 +96,7 @@ impl FolderLock {
 }
 
 impl RealDisk {
-    /// Opens a folder, creating it and its parents if necessary.
-    ///
-    /// # Errors
-    /// As for [`FolderLock::acquire`].
+    /// Opens and locks a folder; see [`FolderLock::acquire`].
     pub fn open(folder: &Path) -> io::Result<RealDisk> {
         let lock = FolderLock::acquire(folder)?;
         Ok(RealDisk { folder: folder.to_owned(), handle: fs::File::open(folder)?, _lock: lock })
@@ -323,7 +318,6 @@ fn reserve(_file: &fs::File, _length: u64) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// A temporary folder, removed on drop.
     struct Folder(PathBuf);
 
     impl Folder {

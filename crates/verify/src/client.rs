@@ -10,10 +10,8 @@ use consort_resp::Value;
 
 use crate::record::Recorder;
 
-/// The outcome of a command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum CommandOutcome {
-    /// The command ran, with this reply.
     Done(Value),
     /// The command did not run and never will.
     Refused(String),
@@ -23,17 +21,13 @@ pub enum CommandOutcome {
 
 /// Longer than a node's own request timeout (4 s by default), so that its reply is still received.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-/// The timeout of clients that give up quickly.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
-/// A shorter timeout for connecting and `HELLO`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after a failure.
 const RETRY_PAUSE: Duration = Duration::from_millis(40);
 
 /// The cluster under test and the run's clock.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// The nodes' client addresses.
     pub addresses: Vec<String>,
     pub login: Login,
     /// The read consistency level to set with `CLIENT CONSISTENCY`, or `None` for the default.
@@ -67,17 +61,14 @@ impl Target {
         Ok(connection)
     }
 
-    /// Whether the workload has ended.
     pub fn is_over(&self) -> bool {
         self.now() >= self.until.load(Ordering::Relaxed)
     }
 
-    /// Ends the workload early.
     pub fn end(&self) {
         self.until.store(0, Ordering::Relaxed);
     }
 
-    /// Extends the workload to at least `until`.
     pub fn extend(&self, until: u64) {
         self.until.fetch_max(until, Ordering::Relaxed);
     }
@@ -88,7 +79,6 @@ impl Target {
     }
 }
 
-/// A client connection with failover.
 pub struct Client {
     target: Arc<Target>,
     node: usize,
@@ -123,17 +113,14 @@ impl Client {
         Client { pinned: true, ..Client::new(target, node) }
     }
 
-    /// Like [`pinned_readonly`](Self::pinned_readonly), with a short timeout.
     pub fn with_short_timeout(target: &Arc<Target>, node: usize) -> Client {
         Client { timeout: SHORT_TIMEOUT, ..Client::pinned_readonly(target, node) }
     }
 
-    /// Whether the connection used for the last command is still open.
     pub fn is_connected(&self) -> bool {
         self.connection.is_some()
     }
 
-    /// Sends a command and waits for its outcome.
     pub async fn request(&mut self, command: &[&str]) -> CommandOutcome {
         // A READONLY client must be served by its own node or not at all.
         match self.request_no_redirect(command).await {
@@ -145,7 +132,6 @@ impl Client {
         }
     }
 
-    /// Sends a command without following redirects.
     async fn request_no_redirect(&mut self, command: &[&str]) -> CommandOutcome {
         if self.connection.is_none()
             && let Err(reason) = self.connect().await
@@ -209,7 +195,6 @@ impl Client {
         }
     }
 
-    /// Disconnects and, unless pinned, moves to the next node.
     fn next_node(&mut self) {
         self.connection = None;
         if !self.pinned {
@@ -218,7 +203,6 @@ impl Client {
     }
 }
 
-/// The address in a `MOVED <slot> <address>` error.
 fn moved_to(text: &str) -> Option<&str> {
     text.strip_prefix("MOVED ")?.split(' ').nth(1)
 }
@@ -232,12 +216,9 @@ pub struct Process {
     target: Arc<Target>,
 }
 
-/// The timing and outcome of a command.
 #[derive(Debug)]
 pub struct TimedOutcome {
-    /// When the command was sent.
     pub from: u64,
-    /// When the outcome arrived.
     pub to: u64,
     pub outcome: CommandOutcome,
 }
@@ -247,7 +228,6 @@ impl Process {
         Process { number, client, recorder, target: target.clone() }
     }
 
-    /// The current time on the history's clock.
     pub fn now(&self) -> u64 {
         self.target.now()
     }
@@ -261,7 +241,6 @@ impl Process {
         TimedOutcome { from, to, outcome }
     }
 
-    /// Sends a command through another client and records a sample.
     pub async fn request_via(
         &mut self,
         client: &mut Client,

@@ -22,25 +22,19 @@ use crate::faultfile::{FaultFile, HostFault};
 use crate::machine::Machine;
 use crate::proxy::{Backend, Proxies};
 
-/// How long a node may take to stop gracefully.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How a node is started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartMode {
-    /// As a founder of a new cluster.
     Bootstrap,
     /// With its existing data folder.
     Normal,
     /// With an empty data folder, replacing its former identity.
     Rebuild,
-    /// As a new member.
     Join,
 }
 
-/// A node of the local cluster.
 pub struct Node {
-    /// `n1`, ...
     pub name: String,
     /// The client address.
     pub client: String,
@@ -54,11 +48,9 @@ pub struct Node {
     paused: bool,
 }
 
-/// A local cluster under test.
 pub struct Cluster {
     /// The founders, followed by any nodes that joined temporarily.
     pub nodes: Vec<Node>,
-    /// The links between the nodes.
     pub proxies: Proxies,
     binary: PathBuf,
     previous: Option<PathBuf>,
@@ -72,7 +64,6 @@ pub struct Cluster {
     departed_panics: Vec<String>,
 }
 
-/// Allocates free ports, testing each one first.
 struct Ports(u16);
 
 impl Ports {
@@ -87,7 +78,6 @@ impl Ports {
     }
 }
 
-/// The parameters of a local cluster.
 pub struct ClusterSpec<'a> {
     pub framing: crate::PeerFraming,
     pub binary: PathBuf,
@@ -109,10 +99,6 @@ pub struct ClusterSpec<'a> {
 }
 
 impl Cluster {
-    /// Starts the founders.
-    ///
-    /// # Errors
-    /// A folder, port or process cannot be created.
     pub fn start(spec: ClusterSpec<'_>) -> Result<Cluster, String> {
         let mut cluster = Cluster {
             nodes: Vec::new(),
@@ -143,10 +129,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a new node that joins the cluster. Returns its index.
-    ///
-    /// # Errors
-    /// As for [`start`](Self::start).
+    /// Returns the new node's index.
     pub fn join(&mut self, name: String) -> Result<usize, String> {
         let node = self.allocate(name)?;
         self.configure(&node, std::slice::from_ref(&node))?;
@@ -209,12 +192,7 @@ impl Cluster {
         fs::write(&path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
 
-    /// Starts a node's process.
-    ///
-    /// # Errors
-    /// The process cannot be spawned.
     pub fn spawn(&mut self, index: usize, mode: StartMode) -> Result<(), String> {
-        // A new node joins through one of the other nodes.
         let seed = self.proxies.address_of_any_but(&self.nodes[index].name);
         let previous = self.previous.as_ref().filter(|_| self.nodes[index].runs_previous);
         let (binary, preload) = (previous.unwrap_or(&self.binary).clone(), self.preload.clone());
@@ -255,7 +233,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// The nodes' client addresses.
     pub fn clients(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.client.clone()).collect()
     }
@@ -264,12 +241,10 @@ impl Cluster {
         if self.machines { Machine::data(folder) } else { folder.join("data") }
     }
 
-    /// Whether power cuts can be simulated.
     pub fn has_machines(&self) -> bool {
         self.machines
     }
 
-    /// Whether disk and clock faults can be injected.
     pub fn has_preload(&self) -> bool {
         self.preload.is_some()
     }
@@ -301,7 +276,6 @@ impl Cluster {
         }
     }
 
-    /// The panics logged by all nodes, including nodes that have left.
     pub fn panics(&self) -> Vec<String> {
         self.departed_panics.iter().cloned().chain(self.nodes.iter().flat_map(Node::panics)).collect()
     }
@@ -328,7 +302,6 @@ impl Cluster {
     }
 }
 
-/// A node's name, ports and folder.
 struct NodeSpec {
     name: String,
     client: u16,
@@ -343,7 +316,6 @@ impl Node {
         self.child.is_some() && !self.paused
     }
 
-    /// Sends `SIGKILL`.
     pub async fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill().await;
@@ -379,14 +351,12 @@ impl Node {
         Some(status)
     }
 
-    /// Sends `SIGSTOP`, unless the node is already paused.
     pub async fn pause(&mut self) {
         if !self.paused {
             self.paused = self.signal("STOP").await;
         }
     }
 
-    /// Sends `SIGCONT`.
     pub async fn resume(&mut self) {
         if std::mem::replace(&mut self.paused, false) {
             self.signal("CONT").await;
@@ -399,22 +369,16 @@ impl Node {
         sent.is_ok_and(|status| status.success())
     }
 
-    /// Sets or clears a disk or clock fault.
     pub fn set_fault(&self, fault: HostFault) {
         self.faults.set(fault);
     }
 
-    /// Deletes the data folder.
     pub fn wipe(&self) {
         for data in [self.folder.join("data"), Machine::data(&self.folder)] {
             let _ = fs::remove_dir_all(data);
         }
     }
 
-    /// Simulates a power cut.
-    ///
-    /// # Errors
-    /// The node has no simulated machine, or its disk cannot be copied.
     pub async fn lose_power(&mut self) -> Result<(), String> {
         self.pause().await;
         let lost = self.machine.as_ref().ok_or("power cuts are not enabled for this node")?.lose_power();
@@ -442,7 +406,6 @@ impl Node {
             .collect()
     }
 
-    /// The last lines of the log.
     pub fn log_tail(&self) -> String {
         let text = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();

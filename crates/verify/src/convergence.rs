@@ -7,7 +7,6 @@ use consort_check::convergent::ReplicaState;
 use consort_client::status::{Replica, Status};
 use tokio::time::Instant;
 
-/// How long a healed cluster may take to recover.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// By group name: the group's voters, and each replica with its node id.
@@ -94,10 +93,7 @@ pub fn states(statuses: &[Status], at_rest: bool) -> Vec<ReplicaState> {
         .collect()
 }
 
-/// Waits until the cluster has recovered and is idle. `statuses` polls the cluster, which has `nodes` nodes.
-///
-/// # Errors
-/// The cluster does not recover within [`RECOVERY_TIMEOUT`]. The message lists the remaining problems.
+/// Waits until the cluster has recovered and is idle. On timeout, the error lists the remaining problems.
 pub async fn wait<F: Future<Output = Vec<Status>>>(
     nodes: usize,
     statuses: impl Fn() -> F,
@@ -105,10 +101,6 @@ pub async fn wait<F: Future<Output = Vec<Status>>>(
     wait_until(nodes, statuses, |_, found| problems_at_rest(found)).await
 }
 
-/// Waits until the cluster has recovered, allowing for concurrent writes.
-///
-/// # Errors
-/// As for [`wait`].
 pub async fn wait_under_load<F: Future<Output = Vec<Status>>>(
     nodes: usize,
     statuses: impl Fn() -> F,
@@ -117,9 +109,6 @@ pub async fn wait_under_load<F: Future<Output = Vec<Status>>>(
 }
 
 /// Waits until `NODE MOVES` is empty on every node, which is all that the manual requires of an operator.
-///
-/// # Errors
-/// As for [`wait`].
 pub async fn wait_for_moves<F: Future<Output = Vec<Status>>>(
     nodes: usize,
     statuses: impl Fn() -> F,
@@ -160,8 +149,6 @@ mod tests {
 
     use super::*;
 
-    /// The statuses of three nodes for a partition led by the first, given each node's applied index and
-    /// digest.
     fn statuses(replicas: [(u64, &str); 3]) -> Vec<Status> {
         let voters: Vec<String> = (0..3).map(|node| node.to_string()).collect();
         let status = |(node, (applied, digest)): (usize, (u64, &str))| {

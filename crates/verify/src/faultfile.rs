@@ -8,10 +8,7 @@ use std::process::Command;
 
 const SOURCE: &str = include_str!("preload.c");
 
-/// Compiles the library into `folder`.
-///
-/// # Errors
-/// There is no C compiler, or compilation fails. The run then skips the faults that need the library.
+/// If this fails, the run skips the faults that need the library.
 pub fn compile(folder: &Path) -> Result<PathBuf, String> {
     let (source, library) = (folder.join("preload.c"), folder.join("preload.so"));
     fs::write(&source, SOURCE).map_err(|error| format!("cannot write {}: {error}", source.display()))?;
@@ -28,18 +25,15 @@ pub fn compile(folder: &Path) -> Result<PathBuf, String> {
     }
 }
 
-/// A disk or clock fault on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostFault {
     /// The wall clock's offset, in milliseconds.
     WallClock(i64),
     /// The drift of both clocks, in parts per million.
     Drift(i64),
-    /// `fsync` fails.
     SyncFails(bool),
     /// The extra latency of `fsync`, in microseconds.
     SyncSlow(i64),
-    /// The disk is full.
     Full(bool),
 }
 
@@ -51,10 +45,6 @@ pub struct FaultFile {
 }
 
 impl FaultFile {
-    /// Creates the file with all faults disabled.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn create(path: PathBuf) -> Result<FaultFile, String> {
         let failed = |error: std::io::Error| format!("cannot write {}: {error}", path.display());
         let file = fs::OpenOptions::new()
@@ -68,7 +58,6 @@ impl FaultFile {
         Ok(FaultFile { file, path })
     }
 
-    /// Sets a fault. It takes effect immediately.
     pub fn set(&self, fault: HostFault) {
         let (index, value) = match fault {
             HostFault::WallClock(milliseconds) => (0, milliseconds * 1_000_000),

@@ -8,13 +8,9 @@ use consort_storage::FolderLock;
 
 use crate::machine;
 
-/// The file that marks a folder as created by `consort verify`.
 const MARKER: &str = "made-by-consort-verify";
 
-/// Recreates the folder. The returned lock excludes other runs.
-///
-/// # Errors
-/// The folder holds foreign files, is in use by another run, or cannot be written.
+/// Refuses a folder with foreign files. The returned lock excludes other runs.
 pub fn recreate(folder: &Path) -> Result<FolderLock, String> {
     let failed = |error: std::io::Error| format!("cannot write {}: {error}", folder.display());
     let is_nonempty = fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_some());

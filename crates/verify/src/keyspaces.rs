@@ -45,7 +45,6 @@ impl Freshness {
     }
 }
 
-/// A keyspace and its guarantees.
 #[derive(Clone, Debug)]
 pub struct Keyspace {
     pub prefix: String,
@@ -58,17 +57,11 @@ pub struct Keyspace {
     pub max_lag_ms: u64,
     /// Whether recently acknowledged writes may be lost when all machines lose power.
     pub relaxed: bool,
-    /// Whether the strategy is `primary-replica`.
     pub has_primaries: bool,
-    /// Whether this is a merged keyspace.
     pub is_merged: bool,
-    /// Whether the strategy is `leaderless`.
     pub leaderless: bool,
-    /// The number of replicas of each key.
     pub replicas: usize,
-    /// Whether every node has a replica.
     pub on_every_node: bool,
-    /// Whether counters are bounded at zero.
     pub bounded: bool,
     /// Set if reads are weak (`READ`). Sessions then carry their position between nodes.
     pub freshness: Option<Freshness>,
@@ -79,7 +72,6 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// The name to display.
     pub fn name(&self) -> String {
         match self.prefix.is_empty() {
             true => "(all other keys)".into(),
@@ -179,10 +171,7 @@ const MAX_ISOLATION_MS: u64 = 20_000;
 
 const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(8);
 
-/// Fetches a cluster's keyspaces. Returns `None` if the server has no `KEYSPACE` command.
-///
-/// # Errors
-/// The request fails or is refused, or the reply is malformed.
+/// `None` if the server has no `KEYSPACE` command.
 pub async fn fetch(address: &str, login: &Login) -> Result<Option<Vec<Keyspace>>, String> {
     let mut connection = Connection::open(address, login, REQUEST_TIMEOUT).await?;
     let user_level = connection.request(&["CLIENT", "CONSISTENCY"], REQUEST_TIMEOUT).await?;
@@ -230,10 +219,6 @@ pub const LOCAL_KEYSPACES: &[(&str, &[&str])] = &[
 /// This keyspace needs more nodes than replicas.
 pub const SLOPPY: &str = "sloppy:";
 
-/// Creates the wanted keyspaces from [`LOCAL_KEYSPACES`].
-///
-/// # Errors
-/// A request fails or is refused.
 pub async fn create(address: &str, wanted: &dyn Fn(&str) -> bool) -> Result<(), String> {
     let mut connection = Connection::open(address, &Login::default(), REQUEST_TIMEOUT).await?;
     for (prefix, settings) in LOCAL_KEYSPACES.iter().filter(|(prefix, _)| wanted(prefix)) {
@@ -246,7 +231,6 @@ pub async fn create(address: &str, wanted: &dyn Fn(&str) -> bool) -> Result<(), 
     Ok(())
 }
 
-/// A write listed by `KEYSPACE LOST`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LostWrite {
     pub key: String,
@@ -257,10 +241,7 @@ pub struct LostWrite {
     pub group_term: String,
 }
 
-/// Fetches a keyspace's lost writes.
-///
-/// # Errors
-/// The request fails, or some node was unreachable.
+/// Fails if any node is unreachable.
 pub async fn lost(address: &str, login: &Login, prefix: &str) -> Result<Vec<LostWrite>, String> {
     let mut connection = Connection::open(address, login, REQUEST_TIMEOUT).await?;
     let value = match connection.request(&["KEYSPACE", "LOST", prefix], REQUEST_TIMEOUT).await? {
@@ -308,7 +289,6 @@ mod tests {
         assert!(refused.is_err_and(|reason| reason.contains("--user")));
     }
 
-    /// Parses a `KEYSPACE LIST` row built from `name=value` pairs.
     fn row(fields: &str, user_has_level: bool) -> Keyspace {
         let fields = fields.split(", ").map(|field| {
             let (name, value) = field.split_once('=').expect("a field has a value");

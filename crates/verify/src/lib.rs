@@ -120,17 +120,12 @@ pub struct Options {
     base_port: u16,
 }
 
-/// The interval of the main loop, which advances the fault plan and shows progress.
 const TICK: Duration = Duration::from_millis(50);
 /// The minimum time that the workload continues after an upgrade step has begun.
 const UPGRADE_MARGIN: Duration = Duration::from_secs(10);
-/// How long to keep retrying `KEYSPACE LOST`.
 const LIST_LOST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Runs `consort verify`.
-///
-/// # Errors
-/// The run could not be carried out. A violated guarantee is not an error; it gives exit code 1.
+/// A violated guarantee is not an `Err`; it gives exit code 1.
 pub async fn run(options: Options, framing: PeerFraming) -> Result<ExitCode, String> {
     let seed = options.seed.unwrap_or_else(new_seed);
     let screen = Screen { is_terminal: std::io::stderr().is_terminal() };
@@ -177,7 +172,6 @@ pub async fn run(options: Options, framing: PeerFraming) -> Result<ExitCode, Str
         Err(code) => return Ok(ExitCode::from(code)),
     };
     report::write(&run, &options.out)?;
-    // Node folders are only kept as evidence of a failed run, or on request.
     if is_local && run.passed() && !options.keep {
         let _ = std::fs::remove_dir_all(&data);
     }
@@ -196,7 +190,6 @@ struct Screen {
 }
 
 impl Screen {
-    /// Prints a permanent line.
     fn print(&self, text: &str) {
         let clear = if self.is_terminal { "\r\x1b[K" } else { "" };
         // Ignore errors: cleanup must continue even if the terminal is gone.
@@ -252,7 +245,7 @@ async fn start_local(
             .ok_or_else(|| format!("--env is \"{}\"; accepted: NAME=VALUE", redact::value(pair)))?;
         Ok((name.to_owned(), value.to_owned()))
     });
-    let recipe = ClusterSpec {
+    let spec = ClusterSpec {
         framing,
         binary,
         previous: options.upgrade_from.clone(),
@@ -265,7 +258,7 @@ async fn start_local(
         machines: options.power_cuts,
     };
     screen.print(&format!("starting {} nodes in {}", options.nodes, folder.display()));
-    let mut cluster = Cluster::start(recipe)?;
+    let mut cluster = Cluster::start(spec)?;
     match prepare(options, &mut cluster).await {
         Ok(()) => Ok(cluster),
         Err(reason) => {
@@ -276,7 +269,6 @@ async fn start_local(
     }
 }
 
-/// Waits for the local cluster to become ready, and creates its keyspaces.
 async fn prepare(options: &Options, cluster: &mut Cluster) -> Result<(), String> {
     convergence::wait(cluster.nodes.len(), || cluster.statuses()).await?;
     // A single node has no replica to acknowledge a write.
@@ -347,7 +339,7 @@ async fn test(
     });
     let all =
         keyspaces.iter().map(|keyspace| (keyspace.prefix.clone(), keyspace.freshness.is_some())).collect();
-    let mut director = FaultInjector::new(cluster.as_deref_mut(), target.started, primaries, all, alter);
+    let mut injector = FaultInjector::new(cluster.as_deref_mut(), target.started, primaries, all, alter);
     let mut last_progress = Instant::now();
     while !target.is_over() || upgrade::is_pending(&plan) {
         // An upgrade must complete under load, however long its steps take.
@@ -355,14 +347,14 @@ async fn test(
             until = until.max(target.now() + UPGRADE_MARGIN.as_micros() as u64);
             target.extend(until);
         }
-        director.step(&mut plan, &mut |line| screen.print(&line)).await;
+        injector.step(&mut plan, &mut |line| screen.print(&line)).await;
         if last_progress.elapsed() > Duration::from_millis(500) {
             last_progress = Instant::now();
             let done: u64 = loads.iter().map(|load| load.recorder.done()).sum();
             let (now, end) = (target.now() as f64 / 1e6, until as f64 / 1e6);
             screen.progress(&format!(
                 "{now:>7.1} of {end:.0} s  {done} operations  {}",
-                director.describe_active()
+                injector.describe_active()
             ));
         }
         if *interrupted.borrow() {
@@ -371,12 +363,12 @@ async fn test(
         tokio::time::sleep(TICK).await;
     }
     screen.print(&format!("{:>7.1} s  healing all faults", target.now() as f64 / 1e6));
-    director.heal(&mut |line| screen.print(&line)).await;
-    let mut fault_records = std::mem::take(&mut director.records);
-    let listed = std::mem::take(&mut director.saved_lost_writes);
-    let misplaced = std::mem::take(&mut director.transient_violations);
+    injector.heal(&mut |line| screen.print(&line)).await;
+    let mut fault_records = std::mem::take(&mut injector.records);
+    let listed = std::mem::take(&mut injector.saved_lost_writes);
+    let transient_violations = std::mem::take(&mut injector.transient_violations);
     fault_records.sort_by_key(|fault| fault.from);
-    drop(director);
+    drop(injector);
     for load in &mut loads {
         for task in load.tasks.drain(..) {
             let _ = task.await;
@@ -420,7 +412,9 @@ async fn test(
         Some(Err(reason)) => checker::cluster(&Err(reason), mismatches, &panics),
         Some(Ok(_)) => checker::cluster(&Ok(replicas.clone()), mismatches, &panics),
     };
-    verdicts.extend((transient_count > 0).then(|| checker::transient_verdict(&misplaced, transient_count)));
+    verdicts.extend(
+        (transient_count > 0).then(|| checker::transient_verdict(&transient_violations, transient_count)),
+    );
     if let Some(cluster) = cluster.filter(|_| options.upgrade_from.is_some()) {
         verdicts.push(upgrade::verdict(&fault_records, cluster.unreadable_messages(), &results));
     }
@@ -481,7 +475,6 @@ async fn read_final_state(
     evidence
 }
 
-/// Loads or generates the fault plan.
 fn load_plan(
     options: &Options,
     seed: u64,
@@ -528,7 +521,6 @@ fn load_plan(
     ))
 }
 
-/// A keyspace under load.
 struct RunningLoad {
     keyspace: Keyspace,
     target: Arc<Target>,
@@ -555,7 +547,6 @@ fn start_load(
     for keyspace in keyspaces {
         let (recorder, histories) = (Recorder::default(), SharedHistories::default());
         let target = target.at_level(keyspace.level.clone());
-        // On an external cluster, test keys must not collide with existing keys.
         let prefix = prefix_of(keyspace, seed, local);
         let load = Load {
             target: target.clone(),
@@ -689,7 +680,6 @@ async fn clean_up(target: &Arc<Target>, loads: &[RunningLoad], seed: u64, screen
     }
 }
 
-/// The command line that reproduces this run.
 fn repro_command(options: &Options, seed: u64) -> String {
     let mut words = vec!["consort verify".to_owned()];
     match options.cluster.is_empty() {

@@ -9,7 +9,6 @@ use std::process::Command;
 /// Images are sparse, so they use only the space written.
 const IMAGE_BYTES: &str = "2G";
 
-/// A node's simulated machine.
 #[derive(Debug)]
 pub struct Machine {
     image: PathBuf,
@@ -20,10 +19,6 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Creates and mounts the disk in `folder`.
-    ///
-    /// # Errors
-    /// Root, loop devices or `mkfs.ext4` are unavailable. The message names the command that failed.
     pub fn new(folder: &Path) -> Result<Machine, String> {
         let (image, mount) = (folder.join("disk.img"), folder.join("disk"));
         fs::create_dir_all(&mount).map_err(|error| format!("cannot write {}: {error}", mount.display()))?;
@@ -34,23 +29,16 @@ impl Machine {
         Ok(machine)
     }
 
-    /// The node's data folder on the disk.
     pub fn data(folder: &Path) -> PathBuf {
         folder.join("disk").join("data")
     }
 
     /// Captures the disk's state at the power cut. The node must be paused.
-    ///
-    /// # Errors
-    /// The image cannot be copied.
     pub fn lose_power(&self) -> Result<(), String> {
         run(Command::new("cp").arg("--sparse=always").arg(&self.image).arg(self.image.with_extension("cut")))
     }
 
     /// Reboots from the captured image. The node's process must have exited.
-    ///
-    /// # Errors
-    /// The disk cannot be unmounted or mounted.
     pub fn reboot(&mut self) -> Result<(), String> {
         run(Command::new("umount").arg(&self.mount))?;
         fs::rename(self.image.with_extension("cut"), &self.image)
@@ -74,7 +62,6 @@ impl Drop for Machine {
     }
 }
 
-/// Unmounts the disks left by an earlier run.
 pub fn unmount_leftovers(folder: &Path) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let mount = entry.path().join("disk");

@@ -8,10 +8,8 @@ use consort_client::status::{Node, Status};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns one address per node: the given ones, then the advertised client addresses of the others.
-///
-/// # Errors
-/// A node is unreachable. The message suggests a remedy.
+/// One address per node: the given ones, then the advertised client addresses of the others. All must be
+/// reachable.
 pub async fn addresses(given: &[String], login: &Login) -> Result<Vec<String>, String> {
     let mut discovery = Discovery::default();
     for address in given {
@@ -60,7 +58,6 @@ impl Discovery {
         }
     }
 
-    /// A node that has not been queried yet.
     fn missing(&self) -> Option<Node> {
         self.nodes.values().filter(|(was_queried, _)| !was_queried).find_map(|(_, node)| node.clone())
     }

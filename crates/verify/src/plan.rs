@@ -32,7 +32,6 @@ impl Rng {
         low + self.below(high - low + 1)
     }
 
-    /// Returns true with a probability of 1 in `times`.
     pub fn one_in(&mut self, times: u64) -> bool {
         self.below(times) == 0
     }
@@ -43,105 +42,198 @@ impl Rng {
 #[serde(tag = "fault", rename_all = "kebab-case")]
 pub enum Fault {
     /// `kill -9`, with a restart at the end.
-    Kill { node: usize },
+    Kill {
+        node: usize,
+    },
     /// Briefly cuts the link to `other` and then kills `node`, so that `other` lacks its last writes.
     /// Restarts it at the end.
-    KillAhead { node: usize, other: usize },
+    KillAhead {
+        node: usize,
+        other: usize,
+    },
     /// `kill -9` of all nodes at once, with a restart at the end.
     KillAll,
     /// The node's machine loses power, and restarts at the end.
-    PowerCut { node: usize },
-    /// All machines lose power at once.
+    PowerCut {
+        node: usize,
+    },
     PowerCutAll,
     /// The node is paused with `SIGSTOP` until the end.
-    Pause { node: usize },
+    Pause {
+        node: usize,
+    },
     /// The node is repeatedly paused for `frozen_ms`, and runs for `between_ms` in between.
-    Stutter { node: usize, frozen_ms: u64, between_ms: u64 },
+    Stutter {
+        node: usize,
+        frozen_ms: u64,
+        between_ms: u64,
+    },
     /// Isolates one node. Once the other two have had a leader for `reign_ms`, one of them is killed and
     /// restarted immediately, the other is isolated, and the first is reconnected. This repeats. With
     /// `power`, the killed node has a slow disk and loses power. All messages are delayed by `late_ms`.
-    Overlap { node: usize, late_ms: u64, reign_ms: u64, power: bool },
+    Overlap {
+        node: usize,
+        late_ms: u64,
+        reign_ms: u64,
+        power: bool,
+    },
     /// The node has a slow disk and is killed and restarted every `every_ms`, which interrupts many
     /// operations halfway.
-    KillSlow { node: usize, every_ms: u64, milliseconds: u64 },
+    KillSlow {
+        node: usize,
+        every_ms: u64,
+        milliseconds: u64,
+    },
     /// Isolates one node for `away_ms`, then reconnects it to one peer over a throttled link. After
     /// `given_ms` of catch-up transfer, that peer is killed and restarted immediately. Then the network heals
     /// and the next node is isolated.
-    KillGiver { node: usize, away_ms: u64, given_ms: u64, kilobytes: u64 },
+    KillGiver {
+        node: usize,
+        away_ms: u64,
+        given_ms: u64,
+        kilobytes: u64,
+    },
     /// Each node in turn, starting at `node`, gets an inbound delay that grows to `late_ms`, and then has its
     /// outbound links cut for a while.
-    LateEars { node: usize, late_ms: u64 },
+    LateEars {
+        node: usize,
+        late_ms: u64,
+    },
     /// Transfers leaderships to `node` while `other`, which may hold some, receives messages `late_ms` late.
-    LateFailover { node: usize, other: usize, late_ms: u64 },
+    LateFailover {
+        node: usize,
+        other: usize,
+        late_ms: u64,
+    },
     /// A graceful stop, with a restart at the end.
-    Stop { node: usize },
+    Stop {
+        node: usize,
+    },
     /// The node is killed, loses its disk, and is rebuilt under a new identity.
-    Wipe { node: usize },
+    Wipe {
+        node: usize,
+    },
     /// Isolates one of a partition's three replicas. One of the other two then loses its disk, and with it
     /// the writes committed meanwhile. It is rebuilt as the first node reconnects, while the third is
     /// isolated until the end.
-    WipeOverlap { away_ms: u64 },
-    /// The node is cut off from all others.
-    Isolate { node: usize },
+    WipeOverlap {
+        away_ms: u64,
+    },
+    Isolate {
+        node: usize,
+    },
     /// The node's outbound links are cut.
-    Mute { node: usize },
+    Mute {
+        node: usize,
+    },
     /// The node's inbound links are cut.
-    Deaf { node: usize },
+    Deaf {
+        node: usize,
+    },
     /// A network partition in which one side is `size` consecutive nodes starting at `node`, wrapping around.
-    Halves { node: usize, size: usize },
+    Halves {
+        node: usize,
+        size: usize,
+    },
     /// Each node can reach only its neighbours in a ring.
     Ring,
-    /// The link between two nodes is cut in both directions.
-    CutPair { node: usize, other: usize },
-    /// All traffic to and from the node is delayed.
-    Delay { node: usize, milliseconds: u64, jitter: u64 },
-    /// The node's links are limited to `kilobytes` per second.
-    Throttle { node: usize, kilobytes: u64 },
-    /// The node's peer connections are reset.
-    Drop { node: usize },
+    CutPair {
+        node: usize,
+        other: usize,
+    },
+    Delay {
+        node: usize,
+        milliseconds: u64,
+        jitter: u64,
+    },
+    Throttle {
+        node: usize,
+        kilobytes: u64,
+    },
+    Drop {
+        node: usize,
+    },
     /// Bits are flipped in traffic to and from the node.
-    Corrupt { node: usize, one_of: u64 },
+    Corrupt {
+        node: usize,
+        one_of: u64,
+    },
     /// Messages to and from the node are dropped, duplicated or reordered.
-    Mix { node: usize, one_of: u64 },
-    /// The node's wall clock jumps.
-    Jump { node: usize, milliseconds: i64 },
+    Mix {
+        node: usize,
+        one_of: u64,
+    },
+    Jump {
+        node: usize,
+        milliseconds: i64,
+    },
     /// Skews all wall clocks in a cycle starting at `node`: ahead by `apart_ms`, correct, behind by
     /// `apart_ms`. All messages are delayed by `late_ms`.
-    ClocksApart { node: usize, apart_ms: u64, late_ms: u64 },
+    ClocksApart {
+        node: usize,
+        apart_ms: u64,
+        late_ms: u64,
+    },
     /// The node's clocks drift by `millionths` parts per million.
-    Drift { node: usize, millionths: i64 },
-    /// The node's disk is full.
-    DiskFull { node: usize },
+    Drift {
+        node: usize,
+        millionths: i64,
+    },
+    DiskFull {
+        node: usize,
+    },
     /// The node's `fsync` fails. If the node exits, it is restarted at the end.
-    SyncFails { node: usize },
-    /// The node's `fsync` is slow.
-    SyncSlow { node: usize, milliseconds: u64 },
-    /// `fsync` is slow on all nodes.
-    SyncSlowAll { milliseconds: u64 },
+    SyncFails {
+        node: usize,
+    },
+    SyncSlow {
+        node: usize,
+        milliseconds: u64,
+    },
+    SyncSlowAll {
+        milliseconds: u64,
+    },
     /// Admin commands transfer primary roles and partition leaderships to the node.
-    Failover { node: usize },
-    /// A partition is split.
-    Split { partition: u64 },
+    Failover {
+        node: usize,
+    },
+    Split {
+        partition: u64,
+    },
     /// A node joins, receives its share of replicas, and is removed.
     Member,
     /// Like `Member`, but a leader is isolated together with its partition's new members during the change.
     /// All messages are delayed by `late_ms`.
-    CutMove { late_ms: u64 },
+    CutMove {
+        late_ms: u64,
+    },
     /// Two nodes are drained at once, then reactivated.
-    Drain { node: usize, other: usize },
+    Drain {
+        node: usize,
+        other: usize,
+    },
     /// Drains and reactivates one node while another is isolated. When the first gets its new, empty
     /// replicas, these two can reach only each other.
-    MoveBack { node: usize, late_ms: u64 },
+    MoveBack {
+        node: usize,
+        late_ms: u64,
+    },
     /// A keyspace is altered, then restored.
     Alter,
     /// Keyspaces are repeatedly created, written, read and dropped.
     Keyspaces,
     /// A node is restarted with the new binary (`upgrades`) or the previous one.
-    Swap { node: usize, upgrades: bool },
-    /// The upgrade is finalized.
+    Swap {
+        node: usize,
+        upgrades: bool,
+    },
     Finalize,
     /// A custom fault, given as shell commands.
-    User { name: String, begin: String, end: Option<String> },
+    User {
+        name: String,
+        begin: String,
+        end: Option<String>,
+    },
 }
 
 impl Fault {
@@ -228,7 +320,6 @@ impl Fault {
         )
     }
 
-    /// Whether the fault must not overlap with any other.
     fn is_exclusive(&self) -> bool {
         matches!(
             self,
@@ -399,7 +490,6 @@ impl fmt::Display for Fault {
     }
 }
 
-/// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Planned {
     /// The start time, relative to the start of the workload.
@@ -416,13 +506,11 @@ impl Planned {
     }
 }
 
-/// The environment's capabilities, which determine the possible faults.
 #[derive(Clone, Copy, Debug)]
 pub struct Capabilities {
     pub nodes: usize,
     /// Whether disk and clock faults can be injected.
     pub preload: bool,
-    /// Whether power cuts can be simulated.
     pub machines: bool,
     /// Whether the nodes are local processes behind proxies.
     pub local: bool,
@@ -432,13 +520,8 @@ pub struct Capabilities {
 const KIND_ALIASES: [(&str, &str); 3] =
     [("clocks apart", "clock skew"), ("kill giver", "kill donor"), ("late ears", "inbound delay")];
 
-/// Generates a run's faults. They come one after another with pauses in between, and sometimes a second fault
-/// overlaps the first. Every kind occurs once before any repeats, so even a short run covers many kinds.
-///
-/// A non-empty `only` restricts the kinds.
-///
-/// # Errors
-/// `only` names a kind that is unknown or not possible here.
+/// Faults follow one another with pauses in between; sometimes a second overlaps the first. Every kind occurs
+/// once before any repeats, so even a short run covers many. A non-empty `only` restricts the kinds.
 pub fn generate(
     seed: u64,
     length: Duration,

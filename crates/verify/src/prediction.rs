@@ -17,16 +17,13 @@ use crate::faults::FaultRecord;
 use crate::plan::Fault;
 use crate::record::{Sample, SampleOutcome};
 
-/// Microseconds after the start of a fault until behaviour is steady.
+/// How long after the start of a fault behaviour is steady.
 const SETTLE_TIME_US: u64 = 3_000_000;
-/// Microseconds that the cluster may need to recover from an earlier fault.
+/// How long the cluster may need to recover from an earlier fault.
 const RECOVERY_TIME_US: u64 = 4_000_000;
-/// The timeout of a `KEYSPACE EXPLAIN` request.
 pub const EXPLAIN_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The minimum number of operations for a comparison.
 const MIN_SAMPLES: usize = 5;
 
-/// The predicted outcome of requests on one side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub enum PredictedOutcome {
     /// Requests are served, possibly with stale data.
@@ -48,7 +45,6 @@ impl PredictedOutcome {
     }
 }
 
-/// The prediction for one side.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Side {
     /// Node indexes.
@@ -58,7 +54,6 @@ pub struct Side {
     pub reads: PredictedOutcome,
 }
 
-/// The prediction for one keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Prediction {
     /// The keyspace's prefix.

@@ -24,7 +24,6 @@ use tokio::time::Instant;
 /// The faults on one direction of a pair of nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkFault {
-    /// Blocks all traffic.
     pub cut: bool,
     pub delay: Duration,
     /// The maximum random extra delay per chunk. Order is preserved.
@@ -40,7 +39,6 @@ pub struct LinkFault {
 /// Reassembles the messages of one direction of a connection from chunks.
 #[derive(Debug, Default)]
 struct MessageMixer {
-    /// See [`PeerFraming::header_bytes`].
     header_bytes: usize,
     /// The bytes of an incomplete frame.
     rest: Vec<u8>,
@@ -103,10 +101,8 @@ pub struct PeerFraming {
     pub dialer: fn(&[u8]) -> Result<Option<String>, String>,
 }
 
-/// A node behind a proxy.
 #[derive(Clone, Debug)]
 pub struct Backend {
-    /// The node's name.
     pub name: String,
     /// The proxy's port, which the other nodes dial.
     pub listen: u16,
@@ -117,7 +113,6 @@ pub struct Backend {
 /// The sender and receiver of a link.
 type Pair = (String, String);
 
-/// The proxies of a cluster.
 pub struct Proxies {
     shared: Arc<Shared>,
     runtime: Handle,
@@ -134,15 +129,10 @@ struct Shared {
     /// The RNG state for per-chunk decisions. They cannot be reproduced from a seed, because chunk boundaries
     /// depend on timing.
     random: AtomicU64,
-    /// The number of corrupted chunks.
     corrupted: AtomicU64,
 }
 
 impl Proxies {
-    /// Starts the proxy thread.
-    ///
-    /// # Errors
-    /// The thread or its runtime cannot be created.
     pub fn start(framing: PeerFraming) -> Result<Proxies, String> {
         let failed = |error: std::io::Error| format!("cannot start the proxies: {error}");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
@@ -163,10 +153,6 @@ impl Proxies {
         Ok(Proxies { shared: Arc::new(shared), runtime: handle, _alive: alive })
     }
 
-    /// Starts a proxy in front of a node.
-    ///
-    /// # Errors
-    /// The port is in use.
     pub fn listen(&self, backend: Backend) -> Result<(), String> {
         let failed = |error: std::io::Error| format!("cannot listen on port {}: {error}", backend.listen);
         let listener = std::net::TcpListener::bind(("127.0.0.1", backend.listen)).map_err(failed)?;
@@ -182,7 +168,6 @@ impl Proxies {
         Ok(())
     }
 
-    /// Stops a node's proxy.
     pub fn remove(&self, name: &str) {
         if let Some((_, task)) = lock(&self.shared.listeners).remove(name) {
             task.abort();
@@ -191,14 +176,12 @@ impl Proxies {
         self.shared.drop_connections(None);
     }
 
-    /// The proxy address of any node other than `name`.
     pub fn address_of_any_but(&self, name: &str) -> Option<String> {
         let listeners = lock(&self.shared.listeners);
         let (_, (backend, _)) = listeners.iter().find(|(other, _)| *other != name)?;
         Some(format!("127.0.0.1:{}", backend.listen))
     }
 
-    /// Changes the faults on the link from `from` to `to`.
     pub fn change(&self, from: &str, to: &str, change: impl FnOnce(&mut LinkFault)) {
         let mut faults = lock(&self.shared.faults);
         change(faults.entry((from.to_owned(), to.to_owned())).or_default());
@@ -209,12 +192,10 @@ impl Proxies {
         self.shared.drop_connections(Some((from.to_owned(), to.to_owned())));
     }
 
-    /// Clears all link faults.
     pub fn heal(&self) {
         lock(&self.shared.faults).clear();
     }
 
-    /// The number of chunks corrupted so far.
     pub fn corrupted(&self) -> u64 {
         self.shared.corrupted.load(Ordering::Relaxed)
     }
@@ -236,7 +217,6 @@ impl Shared {
         lock(&self.faults).get(pair).copied().unwrap_or_default()
     }
 
-    /// A random number below `bound`.
     fn below(&self, bound: u64) -> u64 {
         let mut word = self.random.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
         word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -245,14 +225,12 @@ impl Shared {
     }
 }
 
-/// How long a dialer may take to identify itself.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of chunks in flight per direction.
 const QUEUE_CHUNKS: usize = 256;
 const CHUNK_BYTES: usize = 64 << 10;
 /// The number of writes per second on a throttled link.
 const WRITES_PER_SECOND: usize = 50;
-/// How often a cut link is checked for healing.
 const CUT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 async fn serve(shared: Arc<Shared>, backend: Backend, mut stream: TcpStream) {
@@ -291,7 +269,6 @@ async fn serve(shared: Arc<Shared>, backend: Backend, mut stream: TcpStream) {
         let before = count(&drops.borrow());
         let _ = drops.wait_for(|drops| count(drops) != before).await;
     };
-    // The connection ends when either direction does.
     tokio::select! {
         () = forward => {}
         () = backward => {}
@@ -299,7 +276,6 @@ async fn serve(shared: Arc<Shared>, backend: Backend, mut stream: TcpStream) {
     }
 }
 
-/// Forwards one direction of a connection and applies the link's faults.
 async fn relay(
     shared: Arc<Shared>,
     pair: Pair,
@@ -377,7 +353,6 @@ async fn deliver(
         }
         let mut rest = chunk.as_slice();
         while !rest.is_empty() {
-            // On a throttled link, send the chunk in small slices.
             let rate = shared.fault(pair).bytes_per_second;
             let max_bytes = if rate == 0 { rest.len() } else { (rate as usize / WRITES_PER_SECOND).max(1) };
             let (now, after) = rest.split_at(max_bytes.min(rest.len()));

@@ -13,12 +13,10 @@ pub enum SampleOutcome {
     Unknown,
 }
 
-/// The timing and outcome of one operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
     /// When the request was sent, in microseconds since the start of the run.
     pub from: u64,
-    /// When the outcome arrived.
     pub to: u64,
     /// The index of the node that received the request.
     pub node: usize,
@@ -26,7 +24,6 @@ pub struct Sample {
     pub outcome: SampleOutcome,
 }
 
-/// The samples of one keyspace, and the reasons for refusals.
 #[derive(Debug, Default)]
 pub struct Samples {
     /// In order of completion.
@@ -35,7 +32,6 @@ pub struct Samples {
     pub refusals: BTreeMap<String, u64>,
 }
 
-/// Collects the samples of one keyspace.
 #[derive(Clone, Debug, Default)]
 pub struct Recorder {
     samples: Arc<Mutex<Samples>>,
@@ -43,7 +39,6 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Records an operation.
     pub fn sample(&self, (from, to): (u64, u64), node: usize, is_write: bool, result: &CommandOutcome) {
         let mut samples = self.lock();
         let outcome = match result {
@@ -65,7 +60,6 @@ impl Recorder {
         samples.all.push(Sample { from, to, node, is_write, outcome });
     }
 
-    /// The number of successful operations so far.
     pub fn done(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }

@@ -2,7 +2,6 @@
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Listeners for `SIGINT`, `SIGTERM` and `SIGHUP`.
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -10,10 +9,6 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Installs the handlers, so that these signals no longer kill the process.
-    ///
-    /// # Errors
-    /// A handler cannot be installed.
     pub fn listen() -> Result<Signals, String> {
         let listen = |kind| signal(kind).map_err(|error| format!("cannot listen for signals: {error}"));
         Ok(Signals {

@@ -28,7 +28,6 @@ pub struct Trial {
     pub at: u64,
     /// Microseconds between the write's acknowledgement and the read.
     pub after: u64,
-    /// Whether the read returned an older value.
     pub stale: bool,
 }
 
@@ -43,7 +42,6 @@ pub struct LatencySample {
     pub reads: [u64; 2],
 }
 
-/// The staleness measurements of a keyspace.
 #[derive(Clone, Debug, Default)]
 pub struct Measurements {
     pub trials: Vec<Trial>,
@@ -54,7 +52,7 @@ pub struct Measurements {
 
 /// The pauses between a write and its read, in microseconds.
 pub const PAUSES: [u64; 10] = [0, 250, 500, 1_000, 1_500, 2_000, 3_000, 5_000, 10_000, 20_000];
-/// Microseconds after a fault during which measurements are still discarded.
+/// Measurements are still discarded for this long after a fault.
 const FAULT_MARGIN_US: u64 = 3_000_000;
 
 /// The staleness of reads at one delay after the write.
@@ -63,14 +61,12 @@ pub struct Point {
     /// The mean delay after the acknowledgement, in microseconds.
     pub after: f64,
     pub reads: usize,
-    /// The number of stale reads.
     pub stale: usize,
     /// The predicted stale fraction, if latencies were measured.
     pub predicted: Option<f64>,
 }
 
 impl Point {
-    /// The fraction of reads that were stale.
     pub fn stale_fraction(&self) -> f64 {
         self.stale as f64 / self.reads.max(1) as f64
     }
@@ -85,7 +81,6 @@ impl Point {
 }
 
 impl Measurements {
-    /// The measurements taken while no fault was active.
     pub fn without_faults(&self, faults: &[FaultRecord]) -> Measurements {
         let is_quiet =
             |at: u64| !faults.iter().any(|fault| (fault.from..fault.to + FAULT_MARGIN_US).contains(&at));
@@ -96,7 +91,6 @@ impl Measurements {
         }
     }
 
-    /// The staleness curve for keys with `replicas` replicas.
     pub fn curve(&self, replicas: usize) -> Vec<Point> {
         // Assign each read to the longest pause that does not exceed its actual delay.
         let bucket = |trial: &&Trial| PAUSES.iter().rposition(|pause| *pause <= trial.after).unwrap_or(0);

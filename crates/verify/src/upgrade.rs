@@ -12,10 +12,8 @@ use crate::faults::FaultRecord;
 use crate::plan::{Fault, Planned};
 use crate::record::{Sample, SampleOutcome};
 
-/// The time that the plan allots to one step.
 const STEP_MS: u64 = 3_000;
 
-/// Whether any upgrade step remains in the plan.
 pub fn is_pending(plan: &[Planned]) -> bool {
     plan.iter().any(|planned| is_step(&planned.fault))
 }
@@ -29,7 +27,6 @@ fn steps(nodes: usize) -> Vec<Fault> {
     [true, false, true].into_iter().flat_map(round).chain([Fault::Finalize]).collect()
 }
 
-/// The part of a run that is left for other faults.
 pub fn time_for_faults(length: Duration, nodes: usize) -> Duration {
     length.saturating_sub(Duration::from_millis(STEP_MS * steps(nodes).len() as u64))
 }

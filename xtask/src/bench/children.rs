@@ -38,10 +38,6 @@ pub struct Server {
 }
 
 impl Supervisor {
-    /// Creates a temporary folder under `parent` and starts the reaper.
-    ///
-    /// # Errors
-    /// The folder cannot be created or the reaper cannot be started.
     pub fn new(parent: &Path) -> Result<Self, String> {
         let folder = parent.join(format!("run-{}", std::process::id()));
         fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
@@ -59,20 +55,12 @@ impl Supervisor {
         Ok(Supervisor { reaper: Arc::new(Mutex::new(reaper)), folder })
     }
 
-    /// Creates an empty folder for one server.
-    ///
-    /// # Errors
-    /// The folder cannot be created.
     pub fn folder(&self, name: &str) -> Result<PathBuf, String> {
         let folder = self.folder.join(name);
         fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
         Ok(folder)
     }
 
-    /// Starts a server, with its output going to a log file in the temporary folder.
-    ///
-    /// # Errors
-    /// The process cannot be spawned.
     pub fn start(&self, name: &str, command: &mut Command) -> Result<Server, String> {
         let log = self.folder.join(format!("{name}.log"));
         let output = File::options().create(true).append(true).open(&log);
@@ -95,10 +83,6 @@ impl Server {
         self.child.id()
     }
 
-    /// Checks that the server is still running.
-    ///
-    /// # Errors
-    /// The server has exited. The message includes the end of its log.
     pub fn check(&mut self) -> Result<(), String> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
@@ -107,17 +91,12 @@ impl Server {
         }
     }
 
-    /// The last lines of the server's log.
     pub fn log_tail(&self) -> String {
         tail(&self.log)
     }
 }
 
 impl Server {
-    /// Stops the server with `SIGTERM` and waits for it to exit.
-    ///
-    /// # Errors
-    /// The server fails or does not exit in time. The message includes the end of its log.
     pub fn stop(mut self) -> Result<(), String> {
         const TIMEOUT: Duration = Duration::from_secs(30);
         let signalled = Command::new("sh").args(["-c", &format!("kill -TERM {}", self.id())]).status();
@@ -158,10 +137,6 @@ impl Drop for Reaper {
     }
 }
 
-/// The reaper's main function: reads until the pipe closes, then cleans up.
-///
-/// # Errors
-/// The pipe cannot be read.
 pub fn run_reaper() -> Result<(), String> {
     let (mut processes, mut folders) = (BTreeSet::new(), BTreeSet::new());
     for line in io::stdin().lock().lines() {
@@ -204,10 +179,6 @@ fn tail(log: &Path) -> String {
     lines[lines.len().saturating_sub(20)..].join("\n")
 }
 
-/// Loopback ports that are currently free.
-///
-/// # Errors
-/// No port is available.
 pub fn free_ports(count: usize) -> Result<Vec<u16>, String> {
     let listeners: Result<Vec<_>, _> = (0..count).map(|_| TcpListener::bind(("127.0.0.1", 0))).collect();
     let listeners = listeners.map_err(|error| format!("no free port: {error}"))?;
@@ -216,9 +187,6 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>, String> {
 }
 
 /// Calls `ready` until it succeeds, checking that `servers` keep running.
-///
-/// # Errors
-/// A server exited, or `ready` timed out. The message includes its last error.
 pub fn wait_until<T>(
     name: &str,
     servers: &mut [Server],

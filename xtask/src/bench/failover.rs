@@ -20,16 +20,10 @@ use super::wire::resp::Client;
 
 /// Enough for every group to get some.
 const KEYS: u32 = 200;
-/// How long the client writes before the kill.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// The pause after a batch with a failed write.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Kills a node `times` times per keyspace, and prints each outage.
-///
-/// # Errors
-/// A node cannot be started, or writes do not resume.
 pub fn measure(folder: &Path, program: &Path, keyspaces: &[Keyspace], times: u32) -> Result<(), String> {
     println!("\nFrom kill -9 of one node of three until all groups have acknowledged a write");
     for &keyspace in keyspaces {

@@ -28,14 +28,9 @@ const NEW_NODES: usize = 3;
 const ROUND: Duration = Duration::from_secs(1);
 /// The number of rounds before the first node joins, and after the moves end.
 const ROUNDS: usize = 8;
-/// How long the moves may take before they count as stuck.
 const TIMEOUT: Duration = Duration::from_secs(300);
 const SLOTS: i64 = 16_384;
 
-/// Runs the benchmark and prints the results.
-///
-/// # Errors
-/// A node cannot be started, the moves do not finish, or a slot is not covered.
 pub fn measure(
     folder: &Path,
     program: &Path,
@@ -115,7 +110,6 @@ fn rounds(
     Ok(())
 }
 
-/// The combined results of several rounds.
 struct Row {
     name: String,
     per_second: f64,
@@ -163,7 +157,6 @@ impl Row {
     }
 }
 
-/// Whether all nodes are members and no moves are in progress.
 fn has_settled(address: SocketAddr) -> Result<bool, String> {
     let reply = Client::connect(address)?.call(&["NODE", "LIST"])?;
     let Value::Array(members) = &reply else { return Err(format!("NODE LIST: {reply:?}")) };
@@ -183,7 +176,6 @@ fn has_settled(address: SocketAddr) -> Result<bool, String> {
     Ok(members.len() == 3 + NEW_NODES && members.iter().all(is_settled))
 }
 
-/// Polls `CLUSTER SLOTS` until `stop` is set.
 fn poll_slots(address: SocketAddr, stop: &AtomicBool, polls: &AtomicU64) -> Result<(), String> {
     let mut client = Client::connect(address)?;
     while !stop.load(Relaxed) {

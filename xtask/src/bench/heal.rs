@@ -33,16 +33,10 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Writes per second, summed over all nodes.
 #[derive(Clone, Copy)]
 pub struct Rates {
-    /// While one node is isolated.
     pub isolated: u64,
-    /// During recovery.
     pub healing: u64,
 }
 
-/// Isolates the last node for `cut_for`, heals the network, and prints the results.
-///
-/// # Errors
-/// A node cannot be started, a write fails, or the replicas do not converge.
 pub fn measure(folder: &Path, program: &Path, cut_for: Duration, rates: Rates) -> Result<(), String> {
     println!(
         "\nOne of three multi-primary replicas isolated for {cut_for:?}, under {} writes/s in total",
@@ -122,7 +116,6 @@ fn applied(clients: &mut [Client]) -> Result<Vec<u64>, String> {
     clients.iter_mut().map(applied_by).collect()
 }
 
-/// Writes to one node until `stop` is set.
 fn write(
     address: SocketAddr,
     seed: u64,

@@ -7,7 +7,6 @@ pub const VALUE_BYTES: usize = 64;
 
 pub type Key = [u8; KEY_BYTES];
 
-/// The `index`th key.
 pub fn key(index: u32) -> Key {
     let mut key = *b"bench:0000000000";
     let mut rest = index;
@@ -18,7 +17,6 @@ pub fn key(index: u32) -> Key {
     key
 }
 
-/// A pseudo-random value derived from `number`.
 pub fn value(number: u64) -> [u8; VALUE_BYTES] {
     let mut random = Random::new(number);
     let mut value = [0; VALUE_BYTES];
@@ -65,7 +63,6 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `limit`.
     pub fn below(&mut self, limit: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(limit)) >> 64) as u64
     }

@@ -21,7 +21,6 @@ use super::wire::{OpResult, Wire};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_BYTES: usize = 256 << 10;
 
-/// The address, protocol and keys of one connection.
 pub struct Plan<'a> {
     pub address: SocketAddr,
     pub wire: Box<dyn Wire>,
@@ -38,11 +37,9 @@ pub enum KeyOrder {
     Once,
 }
 
-/// The results of a run.
 pub struct Outcome {
     /// The number of operations that succeeded before the deadline.
     pub operations: u64,
-    /// The number of operations that failed.
     pub failures: u64,
     /// The first failure.
     pub failure: Option<String>,
@@ -58,10 +55,7 @@ impl Outcome {
     }
 }
 
-/// An empty histogram of nanoseconds, covering 1 us to 2 minutes.
-///
-/// # Errors
-/// Never in practice, since the bounds are fixed.
+/// Nanoseconds, from 1 us to 2 minutes.
 pub fn new_histogram() -> Result<Histogram<u64>, String> {
     Histogram::new_with_bounds(1_000, 120_000_000_000, 3).map_err(|error| error.to_string())
 }
@@ -76,14 +70,10 @@ struct Connection<'a> {
     /// When the current batch was sent, and how many of its replies are outstanding.
     sent: Instant,
     outstanding: usize,
-    /// The number of requests issued.
     issued: usize,
 }
 
 /// Runs the load for `duration`, or less with [`KeyOrder::Once`].
-///
-/// # Errors
-/// A connection failed.
 pub fn run(
     plans: Vec<Plan<'_>>,
     pipeline: usize,

@@ -14,13 +14,9 @@ use super::systems::{Keyspace, Peer, Route, System};
 use super::wire::resp::{Client, field};
 
 const KEYS: u32 = 1_000_000;
-/// How long a restart may take before it counts as failed.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Measures Consort, and Redis if it is among the peers. Each runs alone.
-///
-/// # Errors
-/// A system cannot be started, or loses a key.
 pub fn measure(
     folder: &Path,
     program: Option<&Path>,
@@ -94,7 +90,6 @@ fn rebuild(supervisor: &Supervisor, system: &mut System) -> Result<Duration, Str
     }
 }
 
-/// Checks that a node is a voter in every partition and holds all keys.
 fn check_rebuilt(address: SocketAddr) -> Result<(), String> {
     let info = Client::connect(address)?.info()?;
     let rows: Vec<&str> = info.lines().filter(|line| line.contains(":role=")).collect();
@@ -107,7 +102,6 @@ fn check_rebuilt(address: SocketAddr) -> Result<(), String> {
     }
 }
 
-/// Checks that a node serves one key in every slot.
 fn check_serving(address: SocketAddr, probes: &[Key]) -> Result<(), String> {
     let mut client = Client::connect(address)?;
     for keys in probes.chunks(512) {

@@ -37,7 +37,6 @@ use systems::{Keyspace, Peer, Route, System};
 pub use train::train;
 use wire::Operation;
 
-/// The number of distinct keys.
 const KEYS: u32 = 100_000;
 
 #[derive(Debug, clap::Args)]
@@ -127,10 +126,6 @@ pub struct Arguments {
     folder: Option<PathBuf>,
 }
 
-/// Runs the measurements and prints the results.
-///
-/// # Errors
-/// A system could not be built or started, or failed under load.
 pub fn run(arguments: &Arguments) -> Result<(), String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("."));
     let folder = arguments.folder.clone().unwrap_or_else(|| target_folder(root).join("bench"));
@@ -177,12 +172,10 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     Ok(())
 }
 
-/// Cargo's target directory.
 pub fn target_folder(root: &Path) -> PathBuf {
     env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from)
 }
 
-/// Builds the binary and returns its path.
 fn build(root: &Path) -> Result<PathBuf, String> {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);

@@ -6,10 +6,7 @@ use std::time::Duration;
 /// The time unit of `/proc/<pid>/stat` (`USER_HZ`), which is fixed on Linux.
 const TICK: Duration = Duration::from_millis(10);
 
-/// The user and system time of all threads of a process.
-///
-/// # Errors
-/// The process has exited.
+/// The user and system time of all threads.
 pub fn cpu_time(id: u32) -> Result<Duration, String> {
     let path = format!("/proc/{id}/stat");
     let text = fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))?;
@@ -22,10 +19,6 @@ pub fn cpu_time(id: u32) -> Result<Duration, String> {
     ticks.map(|ticks| TICK * ticks).ok_or_else(|| format!("cannot parse {path}"))
 }
 
-/// The resident memory of a process, in bytes.
-///
-/// # Errors
-/// The process has exited.
 pub fn resident_bytes(id: u32) -> Result<u64, String> {
     let path = format!("/proc/{id}/status");
     let text = fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))?;

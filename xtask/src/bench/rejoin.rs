@@ -24,26 +24,19 @@ const VALUE_BYTES: usize = 10_000;
 /// 20 MB/s.
 const BATCH: usize = 100;
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// How long the client writes before the isolation.
 const WARM_UP: Duration = Duration::from_secs(5);
 /// How long all replicas must stay in sync.
 const STABLE_FOR: Duration = Duration::from_secs(20);
-/// The polling interval, and the interval between progress lines during the isolation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Counts write outcomes.
 #[derive(Default)]
 struct Writes {
     done: AtomicU64,
     failed: AtomicU64,
 }
 
-/// Isolates the last node for `cut_for`, heals the network, and prints the results.
-///
-/// # Errors
-/// A node cannot be started, or the replica does not get in sync and stay in sync.
 pub fn measure(folder: &Path, program: &Path, cut_for: Duration) -> Result<(), String> {
     println!(
         "\nOne of three nodes isolated for {cut_for:?}, with 20 MB/s of writes to the others, ACK async"
@@ -146,7 +139,6 @@ fn snapshots_installed(client: &mut Client) -> Result<u64, String> {
     count.ok_or_else(|| format!("INFO lacks snapshots_installed: {info}"))
 }
 
-/// Writes to one node until `stop` is set.
 fn write(address: SocketAddr, stop: &AtomicBool, writes: &Writes) -> Result<(), String> {
     let (mut client, mut random) = (Client::connect(address)?, Random::new(1));
     let (mut indices, mut due) = ((0..KEYS).cycle(), Instant::now());

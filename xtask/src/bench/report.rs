@@ -10,19 +10,14 @@ use serde::Serialize;
 
 use super::load::{Outcome, new_histogram};
 
-/// The parameters of a load.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Load {
-    /// `SET` or `GET`.
     pub operation: &'static str,
-    /// The number of concurrent connections.
     pub connections: usize,
-    /// The pipeline depth.
     pub pipeline: usize,
 }
 
 impl Load {
-    /// A description for headings.
     pub fn name(&self) -> String {
         let connections = if self.connections == 1 { "connection" } else { "connections" };
         format!("{}, {} {connections}, pipeline {}", self.operation, self.connections, self.pipeline)
@@ -32,9 +27,7 @@ impl Load {
 /// One round of one system.
 pub struct Round {
     pub outcome: Outcome,
-    /// The CPU time of the load generator.
     pub client_cpu: Duration,
-    /// The CPU time of the system's processes.
     pub server_cpu: Duration,
 }
 
@@ -62,7 +55,6 @@ struct Figures {
     system: &'static str,
     /// Operations per second: the median over rounds.
     throughput: f64,
-    /// The throughput of each round.
     rounds: Vec<f64>,
     p50_us: f64,
     p99_us: f64,
@@ -76,10 +68,6 @@ struct Figures {
 }
 
 impl Measurement {
-    /// Creates a measurement with no rounds.
-    ///
-    /// # Errors
-    /// Never in practice.
     pub fn new(load: Load, systems: impl Iterator<Item = &'static str>) -> Result<Self, String> {
         let results = systems.map(|system| {
             Ok(Collected {
@@ -96,7 +84,6 @@ impl Measurement {
         Ok(Measurement { load, results: results.collect::<Result<_, String>>()? })
     }
 
-    /// Adds a round of the `index`th system.
     pub fn add(&mut self, index: usize, round: Round) {
         let (result, outcome) = (&mut self.results[index], round.outcome);
         result.throughput.push(outcome.operations as f64 / outcome.elapsed.as_secs_f64().max(1e-9));
@@ -111,7 +98,6 @@ impl Measurement {
         result.server_cpu += round.server_cpu;
     }
 
-    /// Formats the results as a table.
     pub fn table(&self) -> String {
         let mut out = format!("\n{}\n", self.load.name());
         let _ = writeln!(
@@ -196,7 +182,6 @@ fn ratios(figures: &[Figures]) -> Vec<String> {
     own.into_iter().map(line).filter(|line| !line.is_empty()).collect()
 }
 
-/// The memory use and restart time of one system with many keys.
 #[derive(Debug, Serialize)]
 pub struct Footprint {
     pub system: &'static str,
@@ -210,7 +195,6 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    /// Formats the results as one line.
     pub fn line(&self) -> String {
         let bytes: Vec<String> = self.bytes_per_key.iter().map(|bytes| format!("{bytes:.0}")).collect();
         format!(
@@ -225,7 +209,6 @@ impl Footprint {
     }
 }
 
-/// All results of a benchmark run.
 pub struct Report {
     pub measurements: Vec<Measurement>,
     pub footprints: Vec<Footprint>,
@@ -257,10 +240,6 @@ impl Report {
         Report { measurements: Vec::new(), footprints: Vec::new() }
     }
 
-    /// Serializes all results as JSON.
-    ///
-    /// # Errors
-    /// Never in practice.
     pub fn json(&self) -> Result<String, String> {
         let rows = self.measurements.iter();
         let document = Document {

@@ -33,10 +33,7 @@ impl CpuLimits {
         CpuLimits { percent, groups: Vec::new() }
     }
 
-    /// Applies the limit to any of `processes` that do not have it yet.
-    ///
-    /// # Errors
-    /// The CPU controller is unavailable, or permission is denied.
+    /// Skips processes that already have the limit.
     pub fn apply(&mut self, processes: impl IntoIterator<Item = u32>) -> Result<(), String> {
         if self.percent == 0 {
             return Ok(());

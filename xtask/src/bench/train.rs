@@ -23,7 +23,6 @@ const KEYSPACES: [Keyspace; 6] = [
 const KEYS: u32 = 100_000;
 const CONNECTIONS: usize = 50;
 const LOAD_DURATION: Duration = Duration::from_secs(3);
-/// How many times each of [`COMMANDS`] is sent.
 const REPETITIONS: u32 = 2_000;
 
 /// `#` is replaced by a counter.
@@ -48,11 +47,7 @@ const COMMANDS: &[&str] = &[
     "DEL train:n#",
 ];
 
-/// Runs the workload on one cluster after another, built from the binary at `program`. Nodes are stopped
-/// gracefully, because they write their profiles only on a clean exit.
-///
-/// # Errors
-/// A node cannot be started, fails, or does not exit.
+/// Nodes are stopped gracefully, because they write their profiles only on a clean exit.
 pub fn train(program: &Path, folder: &Path) -> Result<(), String> {
     let supervisor = Supervisor::new(folder)?;
     for keyspace in KEYSPACES {

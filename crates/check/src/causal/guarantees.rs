@@ -14,7 +14,6 @@ use crate::finding::Finding;
 use crate::map::Map;
 use crate::values::{Registers, Source, Values};
 
-/// A session guarantee.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Guarantee {
     /// A session's reads return nothing older than its own writes.
@@ -28,7 +27,6 @@ pub enum Guarantee {
 }
 
 impl Guarantee {
-    /// All four.
     pub const ALL: [Guarantee; 4] = [
         Guarantee::ReadYourWrites,
         Guarantee::MonotonicReads,
@@ -53,7 +51,6 @@ impl fmt::Display for Guarantee {
     }
 }
 
-/// Checks that the history satisfies `guarantee`.
 pub fn session(history: &Registers, guarantee: Guarantee) -> Finding {
     let order = match Values::new(history).map_err(OrderError::InvalidHistory).and_then(Order::new) {
         Ok(order) => order,
@@ -80,10 +77,10 @@ impl RequiredWrites {
     fn add(&mut self, order: &Order<'_>, write: usize) {
         let clock = order.clock(write);
         self.older.resize(clock.len(), 0);
-        let (own, _) = order.position(write);
+        let (own_session, _) = order.position(write);
         for (session, (mine, theirs)) in self.older.iter_mut().zip(clock).enumerate() {
             // A write is not older than itself.
-            *mine = (*mine).max(theirs - u32::from(session == own as usize));
+            *mine = (*mine).max(theirs - u32::from(session == own_session as usize));
         }
         self.writes.push(write);
     }
@@ -144,7 +141,6 @@ impl<'w, 'a> SessionChecker<'w, 'a> {
         self.required.entry(key).or_default().add(self.order, write);
     }
 
-    /// Records that the session has read `write`.
     fn on_read(&mut self, key: u32, write: usize) {
         match self.guarantee {
             Guarantee::ReadYourWrites => {}

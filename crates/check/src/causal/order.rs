@@ -10,7 +10,6 @@ type SessionIndex = (u32, u32);
 /// Memory limit for the clocks. Larger histories are not checked.
 const MAX_CLOCK_BYTES: usize = 4 << 30;
 
-/// The causal order of a history.
 pub(super) struct Order<'a> {
     pub values: Values<'a>,
     /// The operations to check, in order of invocation.
@@ -24,10 +23,8 @@ pub(super) struct Order<'a> {
     rows: Map<usize, usize>,
 }
 
-/// A cycle in the causal order.
 pub(super) struct Cycle(pub Vec<usize>);
 
-/// Why the causal order could not be built.
 pub(super) enum OrderError {
     InvalidHistory(InvalidHistory),
     Cycle(Cycle),
@@ -54,10 +51,10 @@ impl<'a> Order<'a> {
     /// Assigns sessions, positions and direct predecessors.
     fn assign_sessions(&mut self) -> Result<(), OrderError> {
         let operations = self.values.operations;
-        let read: Vec<Option<Source>> =
+        let sources: Vec<Option<Source>> =
             (0..operations.len()).map(|index| self.values.source(index)).collect();
         let mut is_read = vec![false; operations.len()];
-        for source in read.iter().flatten() {
+        for source in sources.iter().flatten() {
             if let Source::Write(write) = source {
                 is_read[*write] = true;
             }
@@ -95,7 +92,7 @@ impl<'a> Order<'a> {
             }
             self.sessions[session as usize].push(index);
             self.positions.insert(index, (session, self.sessions[session as usize].len() as u32));
-            let source = match read[index] {
+            let source = match sources[index] {
                 Some(Source::Write(write)) => Some(write),
                 Some(Source::ThinAir) => return Err(OrderError::ThinAir(index)),
                 Some(Source::Initial) | None => None,
@@ -175,19 +172,18 @@ impl<'a> Order<'a> {
     }
 }
 
-/// Sorts the nodes topologically.
 pub(super) fn topological_sort(nodes: &[usize], edges: &[(usize, usize)]) -> Result<Vec<usize>, Cycle> {
     let mut in_degree: Map<usize, usize> = nodes.iter().map(|&node| (node, 0)).collect();
-    let mut after: Map<usize, Vec<usize>> = Map::default();
+    let mut successors: Map<usize, Vec<usize>> = Map::default();
     for &(from, to) in edges {
         *in_degree.entry(to).or_default() += 1;
-        after.entry(from).or_default().push(to);
+        successors.entry(from).or_default().push(to);
     }
     let mut sorted: Vec<usize> = nodes.iter().copied().filter(|node| in_degree[node] == 0).collect();
     let mut next = 0;
     while let Some(&node) = sorted.get(next) {
         next += 1;
-        for &to in after.get(&node).into_iter().flatten() {
+        for &to in successors.get(&node).into_iter().flatten() {
             let left = in_degree.entry(to).or_default();
             *left -= 1;
             if *left == 0 {
@@ -226,14 +222,14 @@ fn shortest_cycle(nodes: &[usize], edges: &[(usize, usize)], in_degree: &Map<usi
 
 /// Returns the shortest path from `from` to `to`, including both ends (once, if they are the same).
 pub(super) fn shortest_path(edges: &[(usize, usize)], from: usize, to: usize) -> Option<Vec<usize>> {
-    let mut after: Map<usize, Vec<usize>> = Map::default();
+    let mut successors: Map<usize, Vec<usize>> = Map::default();
     for &(begin, end) in edges {
-        after.entry(begin).or_default().push(end);
+        successors.entry(begin).or_default().push(end);
     }
     let mut came_from: Map<usize, usize> = Map::default();
     let mut queue = std::collections::VecDeque::from([from]);
     while let Some(node) = queue.pop_front() {
-        for &next in after.get(&node).into_iter().flatten() {
+        for &next in successors.get(&node).into_iter().flatten() {
             if next == to {
                 let mut nodes = if from == to { Vec::new() } else { vec![to] };
                 let mut at = node;

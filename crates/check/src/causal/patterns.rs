@@ -4,7 +4,6 @@ use super::order::{Cycle, Order, OrderError, shortest_path, topological_sort};
 use crate::finding::Finding;
 use crate::values::{Registers, Source, Values};
 
-/// The variant of causal consistency to check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     /// Causal consistency (CC): a session keeps observing the writes that it has seen, and their
@@ -14,7 +13,6 @@ pub enum Level {
     Convergent,
 }
 
-/// Checks that the history is causally consistent.
 pub fn causal(history: &Registers, level: Level) -> Finding {
     let order = match Values::new(history).map_err(OrderError::InvalidHistory).and_then(Order::new) {
         Ok(order) => order,
@@ -26,7 +24,7 @@ pub fn causal(history: &Registers, level: Level) -> Finding {
         let Some(source) = order.values.source(read) else { continue };
         let clock = order.clock(read);
         for (session, positions) in &writes[order.values.keys[read] as usize] {
-            let seen = positions.partition_point(|(place, _)| *place <= clock[*session as usize]);
+            let seen = positions.partition_point(|(position, _)| *position <= clock[*session as usize]);
             // Check only each session's last write in the reader's past. It rules out everything that earlier
             // ones do.
             let Some(&(_, newer)) = seen.checked_sub(1).and_then(|last| positions.get(last)) else {
@@ -99,7 +97,6 @@ fn co_read(order: &Order<'_>, older: usize, newer: usize, read: usize) -> Findin
     Finding::invalid("write co read", chain, text)
 }
 
-/// Formats operations one per line.
 pub(super) fn format_operations(values: &Values<'_>, operations: &[usize]) -> String {
     let lines: Vec<String> =
         operations.iter().map(|&index| format!("  {}", line(values.operations, index))).collect();

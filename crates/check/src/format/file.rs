@@ -91,27 +91,19 @@ impl fmt::Display for Check {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteLine {
-    /// A write that a client sent.
     Write {
-        /// The key.
         key: String,
-        /// The value.
         value: String,
-        /// The write's outcome.
         ended: WriteOutcome,
     },
     /// A value in the final state.
     Held {
-        /// The key.
         key: String,
-        /// The value.
         value: String,
     },
     /// A write that the system lists as lost.
     Listed {
-        /// The key.
         key: String,
-        /// The value.
         value: String,
     },
 }
@@ -128,10 +120,6 @@ pub fn write_replicas(states: &[ReplicaState]) -> String {
 
 /// Runs the checks named in the file's first line, in order. A file with nothing to check, such as one
 /// without a completed operation, is [unknown](Finding::Unknown) and never valid.
-///
-/// # Errors
-/// The header names an unsupported format, version or model, or a check that does not apply to the model; or
-/// a line is malformed.
 pub fn run_checks(text: &str, budget: Budget) -> Result<Vec<(Check, Finding)>, ReadError> {
     let header = header(text)?;
     let checks = if header.checks.is_empty() { vec![Check::Linearizable] } else { header.checks };
@@ -192,13 +180,11 @@ pub fn run_checks(text: &str, budget: Budget) -> Result<Vec<(Check, Finding)>, R
     }
 }
 
-/// Returns the reason if a history contains nothing to check.
 fn empty_reason<I, O>(history: &History<I, O>) -> Option<&'static str> {
     let mut outcomes = history.operations().iter().map(|operation| &operation.outcome);
     (!outcomes.any(|outcome| matches!(outcome, Outcome::Done { .. }))).then_some("no operation was completed")
 }
 
-/// Name of the model for expiring keys.
 pub const EXPIRING: &str = "expiring";
 
 fn lines<T: DeserializeOwned>(text: &str) -> Result<Vec<T>, ReadError> {

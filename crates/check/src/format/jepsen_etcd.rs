@@ -9,13 +9,9 @@ use super::{HistoryBuilder, ReadError};
 use crate::history::History;
 use crate::model::{RegisterInput, RegisterOutput};
 
-/// The key used for the single register.
 const KEY: &str = "register";
 
 /// Reads a log, skipping lines that do not describe an operation.
-///
-/// # Errors
-/// An operation line is malformed or inconsistent with earlier lines.
 pub fn read(text: &str) -> Result<History<RegisterInput, RegisterOutput>, ReadError> {
     let mut log = HistoryBuilder::new();
     for (number, line) in text.lines().enumerate() {

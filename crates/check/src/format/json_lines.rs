@@ -72,8 +72,7 @@ pub fn write<M: Model>(history: &History<M::Input, M::Output>) -> String {
     write_as(M::NAME, &[], history)
 }
 
-/// Formats a history with the given checks ([`Check`](super::file::Check)). An empty list means
-/// linearizability.
+/// Formats a history with the given checks. An empty list means linearizability.
 pub fn write_as<I: Clone + Serialize, O: Clone + Serialize>(
     model: &str,
     checks: &[Check],
@@ -112,18 +111,10 @@ pub(super) fn json(line: &impl Serialize) -> String {
     serde_json::to_string(line).unwrap_or_default() + "\n"
 }
 
-/// Reads a history of the model `M`.
-///
-/// # Errors
-/// The header names a different format, version or model, or a line is malformed.
 pub fn read<M: Model>(text: &str) -> Result<History<M::Input, M::Output>, ReadError> {
     read_as(M::NAME, text)
 }
 
-/// Reads a history of the named model.
-///
-/// # Errors
-/// As for [`read`].
 pub fn read_as<I: DeserializeOwned, O: DeserializeOwned>(
     model: &str,
     text: &str,

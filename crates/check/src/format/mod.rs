@@ -15,12 +15,10 @@ use std::fmt;
 
 use crate::history::{History, OperationId};
 
-/// A malformed line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadError {
     /// The 1-based line number.
     pub line: usize,
-    /// Description of the error.
     pub reason: String,
 }
 

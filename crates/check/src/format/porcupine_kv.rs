@@ -10,10 +10,6 @@ use super::{HistoryBuilder, ReadError};
 use crate::history::History;
 use crate::model::{StringsInput, StringsOutput};
 
-/// Reads a log.
-///
-/// # Errors
-/// A line is malformed or inconsistent with earlier lines.
 pub fn read(text: &str) -> Result<History<StringsInput, StringsOutput>, ReadError> {
     let mut log = HistoryBuilder::new();
     for (number, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {

@@ -20,7 +20,6 @@ const MAX_PRINTED: usize = 40;
 /// The smallest non-linearizable part of a history that was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// The affected key.
     pub key: String,
     /// Index in [`History::operations`](crate::History::operations) of the operation that no order can place.
     /// It is the first to return without an explanation, which is not always the culprit.
@@ -31,7 +30,6 @@ pub struct Failure {
     pub window: Vec<usize>,
     /// All possible states of the key at the start of the window.
     pub states: Vec<String>,
-    /// The formatted explanation.
     pub text: String,
 }
 
@@ -95,7 +93,6 @@ fn last_quiescent_position<I: Ord, O>(problem: &Problem<'_, I, O>, event: usize)
 struct WindowSplit {
     /// Operations that completed before the window, or began before it and have an unknown outcome.
     earlier: Vec<usize>,
-    /// The remaining operations.
     window: Vec<usize>,
     /// The definite operations in `earlier`.
     completed: SetHash,
@@ -184,7 +181,6 @@ fn table<M: Model>(
     lines.join("\n")
 }
 
-/// Formats one operation.
 pub(crate) fn operation_line<M: Model>(operation: &Operation<M::Input, M::Output>, with_key: bool) -> String {
     let Operation { process, key, input, invoked_at, outcome } = operation;
     let (end, description) = match outcome {

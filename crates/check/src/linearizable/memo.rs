@@ -79,7 +79,6 @@ impl MinimalSets {
     }
 }
 
-/// The visited configurations.
 pub(super) struct Memo<S> {
     seen: Map<(SetHash, S), MinimalSets>,
     bytes: usize,

@@ -61,10 +61,8 @@ impl Default for Budget {
     }
 }
 
-/// The result of a linearizability check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The history is linearizable.
     Valid,
     /// The operations on one key cannot be linearized.
     Invalid(Box<Failure>),
@@ -76,12 +74,10 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Whether the history is linearizable.
     pub fn is_valid(&self) -> bool {
         matches!(self, Verdict::Valid)
     }
 
-    /// Whether the history is proven not to be linearizable.
     pub fn is_invalid(&self) -> bool {
         matches!(self, Verdict::Invalid(_))
     }

@@ -110,7 +110,6 @@ impl<'a, I: Ord, O> Problem<'a, I, O> {
         Problem { operations, indices, definite, optional, events }
     }
 
-    /// The time of an event.
     pub fn time(&self, event: usize) -> u64 {
         match self.events[event] {
             Event::Call(operation) => self.definite[operation].invoked_at,

@@ -14,13 +14,12 @@ use super::memo::{Memo, SetHash, UsedSet};
 use super::problem::{Definite, Event, Problem};
 use crate::model::Model;
 
-/// The result of a search.
 pub(super) enum SearchResult {
-    /// A linearization exists.
     Linearizable,
     /// No linearization exists: some order reaches this event, but none gets past it.
-    Blocked { event: usize },
-    /// The budget ran out.
+    Blocked {
+        event: usize,
+    },
     Exhausted,
 }
 
@@ -50,7 +49,6 @@ struct Placement<S> {
     next: Option<Cursor>,
 }
 
-/// The search for a linearization of one key's operations.
 pub(super) struct Search<'p, 'a, M: Model> {
     problem: &'p Problem<'a, M::Input, M::Output>,
     budget: Budget,
@@ -86,7 +84,6 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
         }
     }
 
-    /// Searches until there is a verdict.
     pub fn run(&mut self) -> SearchResult {
         let mut steps = 0;
         let mut furthest = 0;

@@ -11,17 +11,14 @@ pub struct Counter {
     has_decrements: bool,
 }
 
-/// A counter operation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CounterInput {
-    /// Returns the sum.
     Get,
     /// Adds an amount and returns the new sum. An addition that overflows 64 bits is impossible.
     Add(i64),
 }
 
-/// The sum that a counter operation returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CounterOutput(pub i64);
 

@@ -22,9 +22,7 @@ pub trait Model: Default {
     const NAME: &'static str;
     /// Everything that future replies depend on.
     type State: Clone + Eq + Hash;
-    /// A client request.
     type Input: Clone + Debug + Ord + Serialize + DeserializeOwned;
-    /// The reply to a request.
     type Output: Clone + Debug + PartialEq + Serialize + DeserializeOwned;
 
     /// The state of a key that was never written.
@@ -76,14 +74,12 @@ pub trait Model: Default {
         None
     }
 
-    /// Formats a state for display.
     fn describe_state(&self, state: &Self::State) -> String;
 
     /// Formats an operation for display. `output` is `None` if the outcome is unknown.
     fn describe(input: &Self::Input, output: Option<&Self::Output>) -> String;
 }
 
-/// Formats an optional value for display.
 fn describe_value(value: Option<&str>) -> String {
     match value {
         Some(text) => shortened(text),

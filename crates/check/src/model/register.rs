@@ -5,11 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::{Model, describe_value};
 use crate::Text;
 
-/// A register that holds an optional value.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Register;
 
-/// A register operation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RegisterInput {
@@ -18,21 +16,13 @@ pub enum RegisterInput {
     /// Sets or removes the value. Returns [`RegisterOutput::Written`].
     Write(Option<Text>),
     /// Sets the value if it equals the expected one. Returns [`RegisterOutput::Swapped`].
-    CompareAndSet {
-        /// The value to compare with.
-        expected: Option<Text>,
-        /// The replacement value.
-        new: Option<Text>,
-    },
+    CompareAndSet { expected: Option<Text>, new: Option<Text> },
 }
 
-/// The reply to a register operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RegisterOutput {
-    /// The value read.
     Value(Option<Text>),
-    /// The write took effect.
     Written,
     /// Whether the value matched and was replaced.
     Swapped(bool),

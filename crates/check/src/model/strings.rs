@@ -17,7 +17,6 @@ pub struct Strings {
     origins: Map<Fingerprint, (Option<Fingerprint>, Text)>,
 }
 
-/// A string operation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StringsInput {
@@ -29,13 +28,10 @@ pub enum StringsInput {
     Append(Text),
 }
 
-/// The reply to a string operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StringsOutput {
-    /// The value read.
     Value(Option<Text>),
-    /// The write took effect.
     Written,
     /// The write took effect, and the string now has this length in bytes.
     Length(u64),

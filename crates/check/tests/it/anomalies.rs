@@ -44,7 +44,6 @@ fn pattern(finding: &Finding) -> Option<&'static str> {
     }
 }
 
-/// Returns the names of the violated session guarantees.
 fn violated(history: &Registers) -> Vec<&'static str> {
     Guarantee::ALL.iter().filter_map(|guarantee| pattern(&session(history, *guarantee))).collect()
 }
@@ -174,7 +173,7 @@ fn staleness() {
     assert_eq!(pattern(&bounded(&history, 14).0), Some("stale read"));
     let (finding, staleness) = bounded(&history, 15);
     assert!(finding.is_valid());
-    assert_eq!((staleness.ages.as_slice(), staleness.stale()), (&[0, 15][..], 1));
+    assert_eq!((staleness.ages.as_slice(), staleness.stale_count()), (&[0, 15][..], 1));
     assert_eq!((staleness.quantile(0.0), staleness.quantile(1.0)), (0, 15));
     assert_eq!(staleness.worst, Some((3, Some(0), 1)));
     // A read returns no value after a write.

@@ -140,8 +140,8 @@ fn line_endings_and_bom_do_not_change_the_verdict() {
         r#"{"group":"g","replica":"2","digest":"b"}"#,
     ];
     for (lines, expected) in [(&stale_read[..], "invalid"), (&held, "valid"), (&diverged, "invalid")] {
-        for (mark, between, end) in [("", "\n", ""), ("\u{feff}", "\n", "\n"), ("\u{feff}", "\r\n", " ")] {
-            let text = format!("{mark}{}{end}", lines.join(between));
+        for (bom, separator, end) in [("", "\n", ""), ("\u{feff}", "\n", "\n"), ("\u{feff}", "\r\n", " ")] {
+            let text = format!("{bom}{}{end}", lines.join(separator));
             assert_eq!((verdict_name(&text), truncated_line(&text)), (expected, None), "{text}");
         }
         let cut_off = format!("{}\n{{\"eve", lines.join("\n"));

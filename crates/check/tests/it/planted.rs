@@ -6,7 +6,6 @@ use consort_check::model::{
 };
 use consort_check::{Budget, Failure, History, Model, Outcome, Verdict, check};
 
-/// One operation: process, input, invocation time and outcome.
 type Line<M> = (u64, <M as Model>::Input, u64, Outcome<<M as Model>::Output>);
 
 fn verdict<M: Model>(lines: &[Line<M>]) -> Verdict {

@@ -56,28 +56,28 @@ struct Relations {
 
 impl Relations {
     fn new(history: &Registers) -> Relations {
-        let acts = ops(history);
+        let operations = ops(history);
         let relation = |related: &dyn Fn(&Op, &Op) -> bool| -> Vec<Vec<bool>> {
-            acts.iter().map(|a| acts.iter().map(|b| related(a, b)).collect()).collect()
+            operations.iter().map(|a| operations.iter().map(|b| related(a, b)).collect()).collect()
         };
         let so =
             relation(&|a, b| a.process == b.process && a.ended_at.is_some() && a.invoked_at < b.invoked_at);
         let wr =
             relation(&|a, b| a.writes.is_some() && a.key == b.key && b.reads.as_ref() == Some(&a.writes));
         let mut co = relation(&|_, _| false);
-        for a in 0..acts.len() {
-            for b in 0..acts.len() {
+        for a in 0..operations.len() {
+            for b in 0..operations.len() {
                 co[a][b] = so[a][b] || wr[a][b];
             }
         }
-        for via in 0..acts.len() {
-            for a in 0..acts.len() {
-                for b in 0..acts.len() {
+        for via in 0..operations.len() {
+            for a in 0..operations.len() {
+                for b in 0..operations.len() {
                     co[a][b] |= co[a][via] && co[via][b];
                 }
             }
         }
-        Relations { ops: acts, so, wr, co }
+        Relations { ops: operations, so, wr, co }
     }
 
     fn is_thin_air(&self) -> bool {

@@ -12,18 +12,15 @@ use crate::ctl::table;
 /// One node's view of the catalogue.
 #[derive(Debug)]
 pub struct Catalogue {
-    /// Increases with every change.
     pub epoch: u64,
     members: Vec<Member>,
     keyspaces: Vec<(String, String)>,
     partitions: Vec<Partition>,
     read_replicas: Vec<ReadReplica>,
-    /// The target partition count.
     partitions_wanted: u64,
     split: Option<Split>,
 }
 
-/// A split in progress.
 #[derive(Debug)]
 struct Split {
     partition: u64,
@@ -69,10 +66,6 @@ const COLUMNS: [(&str, &str); 10] = [
 ];
 
 impl Catalogue {
-    /// Fetches the catalogue from a node.
-    ///
-    /// # Errors
-    /// The request failed or the reply is malformed.
     pub async fn fetch(connection: &mut Connection, timeout: Duration) -> Result<Catalogue, String> {
         query(connection, "CATALOGUE", timeout, Catalogue::parse).await
     }
@@ -97,7 +90,6 @@ impl Catalogue {
         })
     }
 
-    /// Formats the catalogue as tables.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![format!("epoch {}", self.epoch), String::new()];
         let headings: Vec<&str> = ["node"].into_iter().chain(COLUMNS.map(|(_, heading)| heading)).collect();
@@ -202,7 +194,6 @@ impl Member {
 }
 
 impl Member {
-    /// Describes the member if it is draining or leaving and still holds replicas.
     fn drain_status(&self) -> Option<String> {
         let cell = |name: &str| {
             let index = COLUMNS.iter().position(|(column, _)| *column == name)?;

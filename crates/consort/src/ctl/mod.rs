@@ -56,14 +56,13 @@ enum CtlCommand {
 /// Tried in order when `--addr` is not given.
 const DEFAULT_ADDRESSES: [&str; 2] = ["127.0.0.1:7001", "127.0.0.1:7000"];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// `moves --wait` polls at this interval until `QUIET` consecutive polls find nothing in progress. The
-/// controller schedules the next move within 250 ms.
+/// `moves --wait` ends after `IDLE_POLLS` consecutive idle polls. The controller schedules the next move
+/// within 250 ms.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const IDLE_POLLS: u32 = 5;
 /// Admin commands wait for the partition's leader, which has its own timeout (4 s by default).
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs `consort ctl`.
 pub async fn run(options: Options) -> Result<ExitCode, String> {
     let login = &options.login;
     let (address, mut connection) = connect(options.addr.as_deref(), login).await?;
@@ -87,8 +86,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     }
 }
 
-/// Prints the moves in progress, once or until they end. One idle poll is not enough, because there is a gap
-/// between consecutive moves.
+/// One idle poll is not enough to end the wait: there is a gap between consecutive moves.
 async fn moves(connection: &mut Connection, wait: bool) -> Result<ExitCode, String> {
     let mut printed = Vec::new();
     let mut idle_polls = 0;
@@ -129,7 +127,6 @@ async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, Conn
     Err(failures.join("\n") + hint)
 }
 
-/// The combined status of all nodes.
 #[derive(Debug, Serialize)]
 struct Report {
     cluster: String,
@@ -137,7 +134,6 @@ struct Report {
     /// Keyed by node name.
     nodes: BTreeMap<String, NodeReport>,
     partitions: Vec<PartitionReport>,
-    /// Problems that need an operator's attention.
     alarms: Vec<String>,
 }
 
@@ -163,7 +159,6 @@ struct PartitionReport {
     digests: Digests,
 }
 
-/// How the digests of a partition's replicas compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Digests {
@@ -178,8 +173,7 @@ enum Digests {
 }
 
 impl Report {
-    /// Queries every node. Digests are only comparable at equal indexes, so this retries a few times while
-    /// the indexes differ.
+    /// Retries while applied indexes differ, since digests are comparable only at equal indexes.
     async fn collect(asked: &str, mut first: Connection, login: &Login) -> Result<Report, String> {
         let seed = Status::fetch(&mut first, REQUEST_TIMEOUT).await?;
         let mut connections = BTreeMap::new();
@@ -209,7 +203,6 @@ impl Report {
         report.ok_or_else(|| "no node replied".into())
     }
 
-    /// `answers` holds each node's status, or the error from fetching it.
     fn from_statuses(
         asked: &str,
         seed: &Status,
@@ -296,7 +289,7 @@ impl Report {
     fn keyspaces(&self) -> Vec<Vec<String>> {
         let mut all: BTreeMap<String, Keyspace> = BTreeMap::new();
         let statuses = self.nodes.values().filter_map(|node| node.status.as_ref());
-        for keyspace in statuses.flat_map(|status| &status.keyspaces).filter(|of| of.groups_led > 0) {
+        for keyspace in statuses.flat_map(|status| &status.keyspaces).filter(|totals| totals.groups_led > 0) {
             match all.get_mut(&keyspace.prefix) {
                 None => drop(all.insert(keyspace.prefix.clone(), keyspace.clone())),
                 Some(sum) => {
@@ -310,25 +303,24 @@ impl Report {
                 }
             }
         }
-        let row = |of: Keyspace| {
+        let row = |totals: Keyspace| {
             vec![
-                of.prefix,
-                of.ack,
-                of.groups_led.to_string(),
-                of.in_sync_at_least.to_string(),
-                of.lag_records.to_string(),
-                table::bytes(of.lag_bytes),
-                of.lag_ms.to_string(),
-                of.worst_loss_records.to_string(),
-                of.zones.join(" "),
+                totals.prefix,
+                totals.ack,
+                totals.groups_led.to_string(),
+                totals.in_sync_at_least.to_string(),
+                totals.lag_records.to_string(),
+                table::bytes(totals.lag_bytes),
+                totals.lag_ms.to_string(),
+                totals.worst_loss_records.to_string(),
+                totals.zones.join(" "),
             ]
         };
         all.into_values().map(row).collect()
     }
 }
 
-/// One alarm per node with incomplete copies. Uses every node's status, because each node has the most
-/// current view of its own copies.
+/// Uses every node's status, because each node has the most current view of its own copies.
 fn incomplete_copies(statuses: &BTreeMap<String, Status>) -> Vec<String> {
     let mut by_node: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (name, status) in statuses {

@@ -19,7 +19,6 @@ fn replica(role: &str, term: u64, applied: u64, digest: &str) -> Replica {
     }
 }
 
-/// The status of node `n<number>`, with one partition whose leader it believes to be `leader`.
 fn status(number: u64, leader: Option<u64>, replica: Replica) -> Status {
     let id = |number: u64| format!("{number:016x}");
     let node = |number: u64| Node {
@@ -56,7 +55,6 @@ fn report(statuses: Vec<Status>) -> Report {
     report_with_failures(statuses, &[])
 }
 
-/// Builds a report from the nodes that replied and the errors of the others.
 fn report_with_failures(statuses: Vec<Status>, failures: &[(&str, &str)]) -> Report {
     let seed = statuses[0].clone();
     let answers = statuses.into_iter().map(|status| (status.node.clone(), Ok(status)));
@@ -141,8 +139,7 @@ fn leader_is_taken_from_the_highest_term() {
     assert_eq!(report.partitions[0].term, 5);
 }
 
-/// A catalogue reply with one partition, which may be moving, and a draining member that holds `held` groups.
-fn catalogue(is_moving: bool, held: i64) -> Value {
+fn catalogue(is_moving: bool, groups_held: i64) -> Value {
     let text = |text: &str| Value::bulk(text.to_owned());
     let map = |fields: Vec<(&str, Value)>| {
         Value::Map(fields.into_iter().map(|(name, value)| (text(name), value)).collect())
@@ -151,7 +148,7 @@ fn catalogue(is_moving: bool, held: i64) -> Value {
     let mut member = vec![("name", text("n4")), ("id", text("4")), ("state", text("draining"))];
     member.extend(["zone", "catalogue", "client"].map(|name| (name, text("-"))));
     member.extend(["weight", "leads", "arriving", "leaving"].map(|name| (name, Value::Integer(0))));
-    member.extend([("partitions", Value::Integer(0)), ("groups", Value::Integer(held))]);
+    member.extend([("partitions", Value::Integer(0)), ("groups", Value::Integer(groups_held))]);
     let partition = map(vec![
         ("partition", Value::Integer(0)),
         ("first_slot", Value::Integer(0)),
@@ -170,7 +167,6 @@ fn catalogue(is_moving: bool, held: i64) -> Value {
     ])
 }
 
-/// A `CONSORT STATUS` reply, with or without an incomplete copy.
 fn status_reply(is_incomplete: bool) -> Value {
     let map = |fields: Vec<(&'static str, Value)>| {
         Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect())

@@ -8,7 +8,6 @@ use tokio::process::{Child, Command};
 
 use super::layout::{Layout, NodeLayout};
 
-/// How long a node may take to stop gracefully before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The child processes, in node order.
@@ -25,10 +24,7 @@ pub enum ChildState {
 }
 
 impl Children {
-    /// Starts a child for every node.
-    ///
-    /// # Errors
-    /// A child cannot be started. The children already started stop when their stdin closes.
+    /// On failure, the children already started stop when their stdin closes.
     pub fn start(layout: &Layout) -> Result<Children, String> {
         let start = |node: &NodeLayout| Ok((node.name.clone(), start(layout, node)?));
         Ok(Children { children: layout.nodes.iter().map(start).collect::<Result<_, String>>()? })
@@ -43,10 +39,6 @@ impl Children {
         }
     }
 
-    /// Sends `SIGKILL` to a node.
-    ///
-    /// # Errors
-    /// The node is not a running child of this process.
     pub fn kill(&mut self, index: usize) -> Result<(), String> {
         match self.state(index) {
             Some(ChildState::Running(_)) => {}
@@ -56,10 +48,6 @@ impl Children {
         child.start_kill().map_err(|error| format!("cannot kill {name}: {error}"))
     }
 
-    /// Restarts a node whose process has exited.
-    ///
-    /// # Errors
-    /// The node is still running, or cannot be started.
     pub fn restart(&mut self, layout: &Layout, index: usize) -> Result<(), String> {
         if matches!(self.state(index), Some(ChildState::Running(_))) {
             return Err("the node is already running".into());

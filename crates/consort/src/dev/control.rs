@@ -24,26 +24,21 @@ use tokio::sync::{mpsc, oneshot};
 use super::layout::Layout;
 use super::watch::{State, Watch};
 
-/// How long a node may take to apply a fault command.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// A command for the main loop, which owns the child processes.
 #[derive(Debug)]
 pub struct ProcessCommand {
-    /// The node's index.
     pub node: usize,
     /// Starts the node if true, kills it if false.
     pub start: bool,
-    /// Receives the result.
     pub done: oneshot::Sender<Result<(), String>>,
 }
 
-/// State shared by the request handlers.
 #[derive(Clone, Debug)]
 pub struct Control {
     names: Arc<Vec<String>>,
     clients: Arc<Vec<String>>,
-    /// The ports of the nodes' dashboards.
     dashboard_ports: Arc<Vec<u16>>,
     port: u16,
     login: Login,
@@ -68,10 +63,7 @@ struct RequestBody {
 type HandlerResult = Result<Json<serde_json::Value>, (StatusCode, String)>;
 
 impl Control {
-    /// Starts the server. Process commands arrive on the returned receiver.
-    ///
-    /// # Errors
-    /// The port is in use.
+    /// Process commands arrive on the returned receiver.
     pub async fn start(layout: &Layout) -> Result<(Control, mpsc::Receiver<ProcessCommand>), String> {
         let port = layout.control_port;
         let (commands, receiver) = mpsc::channel(16);
@@ -146,7 +138,6 @@ impl Control {
         })
     }
 
-    /// Makes `node` cut or heal its links to `others`.
     async fn set_links(&self, node: usize, others: &[usize], cut: bool) -> Result<(), String> {
         let names: Vec<&str> = others.iter().map(|other| self.names[*other].as_str()).collect();
         let words = [&["CONSORT", "FAULT", if cut { "CUT" } else { "HEAL" }][..], &names].concat();

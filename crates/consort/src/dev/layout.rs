@@ -35,13 +35,11 @@ pub struct NodeLayout {
     pub restart: String,
 }
 
-/// The nodes, ports and files of a local cluster.
 #[derive(Debug)]
 pub struct Layout {
     pub nodes: Vec<NodeLayout>,
     /// The path of this binary.
     pub program: PathBuf,
-    /// The port of the dashboard's control endpoint.
     pub control_port: u16,
     /// The password that clients need, including `consort dev` itself.
     pub password: Option<String>,
@@ -59,29 +57,21 @@ struct Entry<'a> {
 }
 
 impl NodeLayout {
-    /// The client address.
     pub fn client(&self) -> String {
         format!("127.0.0.1:{}", self.client_port)
     }
 
-    /// The path of the configuration file.
     pub fn config(&self) -> PathBuf {
         self.folder.join("consort.toml")
     }
 
-    /// The path of the log file.
     pub fn log(&self) -> PathBuf {
         self.folder.join("log")
     }
 }
 
 impl Layout {
-    /// Creates the folders and writes the configuration files, after making sure that no other cluster uses
-    /// them.
-    ///
-    /// # Errors
-    /// A port is out of range or in use, another `consort dev` runs in the folder, the folder holds a cluster
-    /// of another size, or it cannot be written.
+    /// Creates the folders and configuration files, unless another cluster uses the folder or the ports.
     pub fn prepare(data: &Path, count: u16, base_port: u16, settings: &[String]) -> Result<Layout, String> {
         if base_port > u16::MAX - 2000 - count {
             return Err(format!(
@@ -129,12 +119,10 @@ impl Layout {
         Ok(layout)
     }
 
-    /// The credentials for connecting to the nodes.
     pub fn login(&self) -> Login {
         Login { user: None, password: self.password.clone() }
     }
 
-    /// Instructions for connecting to the cluster and restarting nodes.
     pub fn introduction(&self) -> Vec<String> {
         let ports: Vec<String> = self.nodes.iter().map(|node| node.client_port.to_string()).collect();
         let first = &self.nodes[0];
@@ -161,7 +149,6 @@ impl Layout {
         lines
     }
 
-    /// The content of `nodes.json`.
     pub fn nodes_json(&self, watch: &Watch) -> String {
         let entries: Vec<Entry<'_>> = self
             .nodes
@@ -177,10 +164,7 @@ impl Layout {
         serde_json::to_string_pretty(&entries).unwrap_or_default() + "\n"
     }
 
-    /// Writes `nodes.json` atomically, so that scripts never see a partial file.
-    ///
-    /// # Errors
-    /// An I/O error; the message names the file.
+    /// Atomic, so that scripts never see a partial file.
     pub fn write_nodes_json(&self, text: &str) -> Result<(), String> {
         let (path, temporary) = (self.folder.join("nodes.json"), self.folder.join("nodes.json.new"));
         fs::write(&temporary, text)
@@ -194,7 +178,6 @@ impl Layout {
     }
 }
 
-/// Fails with a list of the ports that are in use, if any.
 fn check_ports(nodes: &[NodeLayout], control_port: u16) -> Result<(), String> {
     let taken: Vec<String> = nodes
         .iter()
@@ -219,7 +202,6 @@ fn check_ports(nodes: &[NodeLayout], control_port: u16) -> Result<(), String> {
     ))
 }
 
-/// Counts the existing node folders.
 fn count_nodes(folder: &Path) -> u16 {
     (1..=99).take_while(|number| folder.join(format!("n{number}")).join("data").exists()).count() as u16
 }
@@ -243,7 +225,6 @@ fn node(number: u16, base_port: u16, folder: &Path, program: &Path) -> NodeLayou
     }
 }
 
-/// Renders a node's configuration file.
 fn configuration(
     node: &NodeLayout,
     nodes: &[NodeLayout],
@@ -280,7 +261,6 @@ fn configuration(
     Ok(text)
 }
 
-/// Quotes `text` as a TOML basic string.
 fn toml_quote(text: &str) -> String {
     let mut out = String::from("\"");
     for character in text.chars() {
@@ -295,7 +275,6 @@ fn toml_quote(text: &str) -> String {
     out + "\""
 }
 
-/// Quotes `text` for a shell, if necessary.
 fn shell_quote(text: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+=:@%,".contains(&byte);
     if !text.is_empty() && text.bytes().all(plain) {

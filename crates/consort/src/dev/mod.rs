@@ -43,12 +43,9 @@ pub struct Options {
     set: Vec<String>,
 }
 
-/// How often nodes are polled and the screen is refreshed.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// The polling interval until the cluster is ready.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs `consort dev`.
 pub async fn run(options: Options) -> Result<ExitCode, String> {
     let failed = |error: std::io::Error| format!("cannot listen for signals: {error}");
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;

@@ -9,7 +9,6 @@ use super::layout::{Layout, NodeLayout};
 use super::watch::{NodeView, State, Watch};
 use crate::ctl::table;
 
-/// Standard output.
 #[derive(Debug)]
 pub struct Screen {
     terminal: bool,
@@ -37,7 +36,6 @@ impl Screen {
         write_stdout(&out);
     }
 
-    /// Shows the nodes' current state.
     pub fn show(&mut self, layout: &Layout, watch: &Watch) {
         if self.terminal {
             self.refresh(&lines(layout, watch));

@@ -9,14 +9,11 @@ use consort_resp::Value;
 use super::children::{ChildState, Children};
 use super::layout::Layout;
 
-/// A node that does not reply within this time counts as unresponsive.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// The last observed state of a node.
 #[derive(Debug, Default)]
 pub struct NodeView {
     pub state: State,
-    /// The process id, while the node runs.
     pub pid: Option<u64>,
     /// The last status, while the node responds.
     pub status: Option<Status>,
@@ -31,7 +28,6 @@ pub enum State {
     /// The process is running but has not responded yet.
     #[default]
     Starting,
-    /// The node responds.
     Up,
     /// The node responds but is not a child of this process: it was started by hand.
     External,
@@ -41,7 +37,6 @@ pub enum State {
     Down(String),
 }
 
-/// Tracks the nodes' states and the cluster's readiness.
 #[derive(Debug)]
 pub struct Watch {
     addresses: Vec<String>,
@@ -75,7 +70,6 @@ impl Watch {
         self.ready
     }
 
-    /// Polls all nodes.
     pub async fn poll(&mut self, children: &mut Children) {
         for (index, node) in self.nodes.iter_mut().enumerate() {
             node.poll(&self.addresses[index], &self.login, children.state(index)).await;
@@ -150,7 +144,6 @@ impl NodeView {
         Status::fetch(self.connection.as_mut()?, REQUEST_TIMEOUT).await.ok()
     }
 
-    /// Updates the command rate since the last poll, discounting the poll's own command.
     fn update_rate(&mut self, status: &Status) {
         let (now, commands) = (Instant::now(), status.counter("commands"));
         if let Some((then, last_sample)) =

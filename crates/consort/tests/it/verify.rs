@@ -6,7 +6,6 @@ use std::process::{Command, Output};
 
 use serde_json::Value as Json;
 
-/// A temporary folder, removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -94,8 +93,6 @@ fn local_cluster_keeps_its_guarantees_under_faults() {
     assert!(output_text(&checked).contains("writes follow reads: valid"), "{}", output_text(&checked));
 }
 
-/// For every strategy, clients see during a network partition the behaviour that `KEYSPACE EXPLAIN`
-/// predicted.
 #[test]
 #[ignore = "long: ./test verify"]
 fn network_partition_matches_the_prediction() {

@@ -8,7 +8,6 @@ use super::Order;
 use crate::table::Malformed;
 use crate::varint::{self, Reader};
 
-/// An element of a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Element<'a> {
     pub name: &'a [u8],
@@ -21,7 +20,6 @@ impl<'a> Element<'a> {
         block(self.name) + block(self.value)
     }
 
-    /// Appends the element's encoding.
     pub fn write(&self, out: &mut impl BufMut) {
         for bytes in [self.name, self.value] {
             varint::put(out, bytes.len() as u64);
@@ -38,9 +36,6 @@ impl<'a> Element<'a> {
 }
 
 /// Parses a run from an untrusted source.
-///
-/// # Errors
-/// Fails if the run is malformed.
 pub(crate) fn checked(run: &[u8]) -> Result<Vec<Element<'_>>, Malformed> {
     let mut reader = Reader::new(run);
     let mut elements = Vec::new();
@@ -50,7 +45,6 @@ pub(crate) fn checked(run: &[u8]) -> Result<Vec<Element<'_>>, Malformed> {
     Ok(elements)
 }
 
-/// The elements of a run, in order.
 pub(crate) fn elements(run: &[u8]) -> impl Iterator<Item = Element<'_>> {
     let mut reader = Reader::new(run);
     std::iter::from_fn(move || (!reader.is_empty()).then(|| Element::read(&mut reader)))
@@ -87,7 +81,6 @@ pub(crate) fn encodings(run: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// An element's location in its run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ElementSpan {
-    /// The number of elements before it.
     pub index: usize,
     /// The offset of its encoding.
     pub start: usize,
@@ -124,7 +117,6 @@ pub(crate) fn find(run: &[u8], name: &[u8], order: Order) -> ElementSpan {
     }
 }
 
-/// The value of the element with this name.
 pub(crate) fn get<'a>(run: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     elements(run).find(|element| element.name == name).map(|element| element.value)
 }
@@ -144,7 +136,6 @@ pub(crate) fn put(run: &mut Vec<u8>, span: ElementSpan, element: &Element<'_>) {
     element.write(&mut room);
 }
 
-/// Removes the element at `span`.
 pub(crate) fn remove(run: &mut Vec<u8>, span: ElementSpan) {
     run.drain(span.start..span.end);
 }

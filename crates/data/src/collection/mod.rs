@@ -34,7 +34,6 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::table::{Digest, Malformed};
 
-/// The type of a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Kind {
@@ -42,15 +41,11 @@ pub enum Kind {
     Set = 2,
     List = 3,
     SortedSet = 4,
-    /// Entries ordered by id, and consumer groups.
     Stream = 5,
 }
 
 impl Kind {
     /// Decodes the number used in stored formats.
-    ///
-    /// # Errors
-    /// Fails for an unknown number.
     pub fn from_number(number: u8) -> Result<Kind, Malformed> {
         match number {
             1 => Ok(Kind::Hash),
@@ -73,7 +68,6 @@ impl Kind {
         }
     }
 
-    /// The order in which elements are stored.
     pub(crate) fn order(self) -> Order {
         match self {
             Kind::List | Kind::Stream => Order::ByName,
@@ -86,10 +80,7 @@ impl Kind {
         self != Kind::Stream || stream::is_entry(name)
     }
 
-    /// Validates an element for this type.
-    ///
-    /// # Errors
-    /// Fails if the type cannot have such an element.
+    /// Checks that this type can have such an element.
     pub(crate) fn check_element(self, element: &Element<'_>) -> Result<(), Malformed> {
         let fits = match self {
             Kind::Hash => true,
@@ -102,9 +93,6 @@ impl Kind {
     }
 
     /// Validates the packed elements of a value of this type.
-    ///
-    /// # Errors
-    /// Fails if they are malformed.
     pub(crate) fn check_content(self, content: &[u8]) -> Result<(), Malformed> {
         let elements = block::checked(content)?;
         elements.iter().try_for_each(|element| self.check_element(element))?;
@@ -112,9 +100,6 @@ impl Kind {
     }
 
     /// Checks that the names are unique and in this type's order.
-    ///
-    /// # Errors
-    /// Fails if they are not.
     pub(crate) fn check_names(self, elements: &[Element<'_>]) -> Result<(), Malformed> {
         let mut names: Vec<_> = elements.iter().map(|element| element.name).collect();
         if self.order() == Order::ByHash {
@@ -143,7 +128,6 @@ pub struct CollectionRef<'a> {
     pub(crate) content: Content<'a>,
 }
 
-/// A collection's representation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Content<'a> {
     Packed(&'a [u8]),
@@ -151,12 +135,10 @@ pub(crate) enum Content<'a> {
 }
 
 impl<'a> CollectionRef<'a> {
-    /// Wraps a packed run of elements.
     pub(crate) fn packed(kind: Kind, content: &'a [u8]) -> Self {
         CollectionRef { kind, content: Content::Packed(content) }
     }
 
-    /// The number of elements.
     pub fn len(&self) -> usize {
         match self.content {
             Content::Packed(bytes) => block::elements(bytes).count(),
@@ -180,7 +162,6 @@ impl<'a> CollectionRef<'a> {
         }
     }
 
-    /// The value of the element with this name.
     pub(crate) fn get(&self, name: &[u8]) -> Option<&'a [u8]> {
         match self.content {
             Content::Packed(bytes) => block::get(bytes, name),
@@ -291,7 +272,6 @@ impl Collection {
         self.elements.bytes()
     }
 
-    /// Inserts or replaces an element.
     pub fn set(&mut self, name: &[u8], value: &[u8]) {
         if let Some(old) = self.elements.set(name, value) {
             self.unindex_element(name, &old);
@@ -325,12 +305,10 @@ impl Collection {
         &self.elements
     }
 
-    /// A sorted set's members by score.
     pub fn by_score(&self) -> Option<&Tree> {
         self.by_score.as_ref()
     }
 
-    /// The approximate memory use.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + self.elements.memory_bytes()

@@ -22,7 +22,6 @@ pub(crate) fn is_assignable(name: &[u8]) -> bool {
     is_position(name) && name != LOWEST
 }
 
-/// Whether `name` is a well-formed position.
 pub(crate) fn is_position(name: &[u8]) -> bool {
     name.len() == NUMBER_BYTES || name.len() > NUMBER_BYTES && name.last() != Some(&0)
 }
@@ -32,7 +31,6 @@ pub(crate) fn first() -> Vec<u8> {
     MIDDLE.to_be_bytes().to_vec()
 }
 
-/// A position before `position`.
 pub(crate) fn before(position: &[u8]) -> Vec<u8> {
     match first_number(position) {
         // Clients could once assign the minimum. Nothing fits before it, so use the position right after.
@@ -42,7 +40,6 @@ pub(crate) fn before(position: &[u8]) -> Vec<u8> {
     }
 }
 
-/// A position after `position`.
 pub(crate) fn after(position: &[u8]) -> Vec<u8> {
     match first_number(position).checked_add(1) {
         Some(number) => number.to_be_bytes().to_vec(),
@@ -82,7 +79,6 @@ fn further_number(from: u64, to: Option<u64>) -> u64 {
     up.or(down).unwrap_or_else(|| from.midpoint(to.unwrap_or(u64::MAX))) | 1
 }
 
-/// A position's first number.
 fn first_number(position: &[u8]) -> u64 {
     number_at(position, 0)
 }
@@ -146,12 +142,12 @@ mod tests {
     #[test]
     fn there_is_room_with_any_suffix() {
         let (mut draw, mut counter) = (random(), 0u64);
-        let mut own = || {
+        let mut merged_suffix = || {
             counter += 1;
             [&(1u64 << 60).to_be_bytes()[..], &counter.to_be_bytes(), &[1]].concat()
         };
-        let mut any = || (0..draw(4)).map(|_| 1 + draw(3) as u8 * 127).collect();
-        let tails: [&mut dyn FnMut() -> Vec<u8>; 2] = [&mut own, &mut any];
+        let mut random_suffix = || (0..draw(4)).map(|_| 1 + draw(3) as u8 * 127).collect();
+        let tails: [&mut dyn FnMut() -> Vec<u8>; 2] = [&mut merged_suffix, &mut random_suffix];
         for tail in tails {
             assert!(longest(&mut random(), tail) <= 150);
             assert!(longest(&mut |_| 1, tail) <= 80);

@@ -42,7 +42,6 @@ pub struct Id(pub u128);
 impl Id {
     /// The smallest id, which no entry has.
     pub const FIRST: Id = Id(0);
-    /// The largest id.
     pub const LAST: Id = Id(u128::MAX);
 
     pub fn new(ms: u64, number: u64) -> Id {
@@ -58,12 +57,10 @@ impl Id {
         self.0 as u64
     }
 
-    /// The next id, if any.
     pub fn next(self) -> Option<Id> {
         self.0.checked_add(1).map(Id)
     }
 
-    /// The previous id, if any.
     pub fn previous(self) -> Option<Id> {
         self.0.checked_sub(1).map(Id)
     }
@@ -94,7 +91,6 @@ pub fn fields(parts: &[Bytes]) -> Bytes {
     packed.into()
 }
 
-/// Whether `name` is the element name of an entry.
 pub fn is_entry(name: &[u8]) -> bool {
     name.first() == Some(&ENTRY)
 }
@@ -121,12 +117,9 @@ pub fn consumer_pending(consumer: u64, id: Id) -> Vec<u8> {
 
 /// An element value encoded as `N` varints.
 pub trait VarintFields<const N: usize>: Sized {
-    /// The numbers to encode.
     fn numbers(&self) -> [u64; N];
-    /// Builds the value from its decoded numbers.
     fn from_numbers(numbers: [u64; N]) -> Self;
 
-    /// Encodes the value.
     fn pack(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(4 * N);
         self.numbers().iter().for_each(|number| varint::put(&mut bytes, *number));
@@ -147,14 +140,12 @@ fn read<const N: usize>(bytes: &[u8]) -> Result<[u64; N], Malformed> {
     if reader.is_empty() { Ok(numbers) } else { Err(Malformed("trailing bytes in a stream element")) }
 }
 
-/// A stream's metadata.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamMetadata {
     /// The largest id ever assigned.
     pub last: Id,
     /// The largest id deleted other than by trimming.
     pub deleted: Id,
-    /// The current number of entries.
     pub length: u64,
     /// The number of entries ever added.
     pub added: u64,
@@ -226,7 +217,6 @@ pub struct Delivery {
     pub consumer: u64,
     /// The time of the last delivery, in wall clock milliseconds.
     pub at_ms: u64,
-    /// The number of deliveries.
     pub count: u64,
 }
 
@@ -240,10 +230,6 @@ impl VarintFields<3> for Delivery {
     }
 }
 
-/// Validates a stream element.
-///
-/// # Errors
-/// Fails if its name or value is malformed.
 pub(crate) fn check(element: &Element<'_>) -> Result<(), Malformed> {
     let Element { name, value } = *element;
     match (name.first().copied(), name.len()) {

@@ -109,7 +109,6 @@ proptest! {
     }
 }
 
-/// Pushing to either end of a long queue keeps its runs full.
 #[test]
 fn queues_fill_their_runs() {
     for to_front in [false, true] {

@@ -20,12 +20,10 @@ const SPLIT_BYTES: usize = 1536;
 /// A run shorter than this is merged with a neighbour, if the result stays well below `SPLIT_BYTES`.
 const MERGE_BYTES: usize = SPLIT_BYTES / 4;
 
-/// The order of a tree's elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
     /// By the name's hash; the order has no meaning.
     ByHash,
-    /// By name.
     ByName,
 }
 
@@ -77,13 +75,11 @@ impl Tree {
         self.bytes
     }
 
-    /// The approximate memory use.
     pub fn memory_bytes(&self) -> usize {
         const PER_RUN: usize = size_of::<u64>() + size_of::<u32>() + size_of::<Vec<u8>>();
         self.runs.iter().map(|run| run.capacity() + PER_RUN).sum()
     }
 
-    /// The runs, in order.
     pub fn blocks(&self) -> impl Iterator<Item = &[u8]> {
         self.runs.iter().map(|run| &run[..])
     }
@@ -173,7 +169,6 @@ impl Tree {
         self.runs.range(..=run_index).rev().flat_map(|run| block::reversed(run)).skip(skipped)
     }
 
-    /// The elements from `rank` on.
     pub fn iter_from(&self, rank: usize) -> impl Iterator<Item = Element<'_>> {
         let (run_index, index) = self.run_at(rank).unwrap_or((self.runs.len(), 0));
         self.runs.range(run_index..).flat_map(|run| block::elements(run)).skip(index)
@@ -197,7 +192,7 @@ impl Tree {
         (run, self.starts.get(run_index + 1).copied())
     }
 
-    /// Packs the elements from `place` on, up to about `max_bytes`, and returns the cursor for the rest. A
+    /// Packs the elements from `cursor` on, up to about `max_bytes`, and returns the cursor for the rest. A
     /// cursor is a run's start in hash order and an element's name in name order, so it stays valid across
     /// changes. The first cursor is empty.
     pub fn part(&self, cursor: &[u8], max_bytes: usize) -> (Vec<u8>, Option<Vec<u8>>) {
@@ -365,7 +360,6 @@ impl Tree {
 
 #[cfg(test)]
 impl Tree {
-    /// The number of runs.
     pub fn runs(&self) -> usize {
         self.runs.len()
     }

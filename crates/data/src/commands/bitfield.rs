@@ -34,10 +34,10 @@ enum FieldOp {
     Increment(i64),
 }
 
-/// An operation on the integer that starts at bit `first`.
+/// An operation on the integer that starts at `first_bit`.
 struct FieldAccess {
     width: Width,
-    first: u64,
+    first_bit: u64,
     op: FieldOp,
     overflow: Overflow,
 }
@@ -57,7 +57,7 @@ pub(crate) fn bitfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     };
     let mut bytes = Edited { found: found.as_ref(), edits: BTreeMap::new() };
     let mut replies = Vec::with_capacity(steps.len());
-    for FieldAccess { width, first, op: step, overflow } in &steps {
+    for FieldAccess { width, first_bit: first, op: step, overflow } in &steps {
         let old = width.read(&bytes, *first);
         let wanted = match step {
             FieldOp::Get => {
@@ -78,7 +78,7 @@ pub(crate) fn bitfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     }
     // As in Redis, the string grows to cover every attempted write.
     let changes = steps.iter().filter(|at| !matches!(at.op, FieldOp::Get));
-    if let Some(last) = changes.map(|at| (at.first + u64::from(at.width.bits) - 1) / 8).max()
+    if let Some(last) = changes.map(|at| (at.first_bit + u64::from(at.width.bits) - 1) / 8).max()
         && last >= found.as_ref().map_or(0, FoundString::len)
     {
         let byte = bytes.get(last);
@@ -215,7 +215,7 @@ fn parse(mut words: &[Bytes], read_only: bool) -> Result<Vec<FieldAccess>, Value
             true => FieldOp::Increment(integer(&rest[0])?),
             false => FieldOp::Get,
         };
-        steps.push(FieldAccess { width, first, op: step, overflow });
+        steps.push(FieldAccess { width, first_bit: first, op: step, overflow });
         words = &rest[usize::from(is_change)..];
     }
     match read_only && steps.iter().any(|at| !matches!(at.op, FieldOp::Get)) {

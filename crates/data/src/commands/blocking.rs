@@ -13,9 +13,8 @@ use crate::{Command, errors};
 pub struct Blocking {
     /// The type that one of the keys must hold.
     pub kind: Kind,
-    /// The keys to watch.
     pub keys: Vec<Bytes>,
-    /// For streams: the waiter's position in each key (see [`news`](crate::news)).
+    /// For streams: the waiter's position in each key.
     pub positions: Vec<Bytes>,
     /// `None` blocks indefinitely.
     pub timeout_ms: Option<u64>,

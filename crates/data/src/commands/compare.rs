@@ -17,17 +17,14 @@ const DIGITS: usize = 16;
 pub(super) struct Comparison<'a> {
     operand: &'a Bytes,
     by_digest: bool,
-    /// Whether the condition requires equality or inequality.
     expect_equal: bool,
 }
 
 impl<'a> Comparison<'a> {
-    /// Whether `word` starts a comparison.
     pub fn is_keyword(word: &Bytes) -> bool {
         ["IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|name| is_word(word, name))
     }
 
-    /// Parses a comparison keyword and its operand.
     pub fn new(word: &Bytes, operand: &'a Bytes) -> Result<Comparison<'a>, Value> {
         let (by_digest, expect_equal) = match () {
             () if is_word(word, "IFEQ") => (false, true),

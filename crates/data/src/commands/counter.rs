@@ -11,7 +11,7 @@ use crate::number::{Decimal, parse_integer};
 use crate::view::FoundString;
 
 /// The length of `i64::MIN`, the longest integer.
-const MAX_DIGITS: u64 = 20;
+const MAX_INTEGER_BYTES: u64 = 20;
 
 pub(crate) fn incr(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     add(context, &arguments[1], 1)
@@ -69,7 +69,7 @@ pub(super) fn increase(
 }
 
 fn integer_value(found: &FoundString<'_>) -> Option<i64> {
-    if found.len() > MAX_DIGITS {
+    if found.len() > MAX_INTEGER_BYTES {
         return None;
     }
     parse_integer(&found.bytes())

@@ -33,7 +33,6 @@ pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
         ttl_ms.checked_add(start_ms as i64).ok_or_else(|| errors::invalid_expire_time(context.name))?;
     let expire_at_ms = (ttl_ms > 0).then_some(end_ms as u64);
     if expire_at_ms.is_some_and(|at_ms| at_ms <= context.now_ms) {
-        // Already expired.
         if exists {
             context.delete(key);
         }

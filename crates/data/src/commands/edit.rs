@@ -13,7 +13,6 @@ use crate::errors;
 use crate::number::Decimal;
 use crate::view::FoundCollection;
 
-/// A collection with buffered changes.
 pub(super) struct Edit<'a, 'k> {
     key: &'k Bytes,
     kind: Kind,
@@ -25,7 +24,6 @@ pub(super) struct Edit<'a, 'k> {
     len: usize,
 }
 
-/// The change to one element.
 struct Change<'a> {
     name: Bytes,
     before: Option<&'a [u8]>,
@@ -224,7 +222,7 @@ impl<'a, 'k> Edit<'a, 'k> {
     }
 }
 
-/// Rewrites the collection as the non-empty `elements` instead of recording `gone` removals. Returns false
+/// Rewrites the collection as the non-empty `elements` instead of recording `removed` removals. Returns false
 /// and does nothing if the removals would be smaller, or in a merged keyspace, where removals must name their
 /// elements.
 pub(super) fn try_rewrite<'e>(

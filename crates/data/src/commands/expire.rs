@@ -7,7 +7,6 @@ use super::{integer, is_word};
 use crate::context::Context;
 use crate::errors;
 
-/// `NX`, `XX`, `GT`, `LT`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Conditions {
     nx: bool,
@@ -93,7 +92,6 @@ pub(crate) fn pexpiretime(context: &mut Context<'_>, arguments: &[Bytes]) -> Res
     expiry_reply(context, arguments, |at_ms| at_ms.saturating_sub(ahead_ms))
 }
 
-/// Replies -2 if the key does not exist and -1 if it has no expiry.
 fn expiry_reply(
     context: &mut Context<'_>,
     arguments: &[Bytes],

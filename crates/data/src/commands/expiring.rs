@@ -10,7 +10,6 @@ use crate::errors;
 use crate::number::parse_integer;
 use crate::view::Found;
 
-/// The expiry option of a command.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Expiry<'a> {
     Unspecified,
@@ -22,7 +21,6 @@ pub(super) enum Expiry<'a> {
     Given(Unit, &'a Bytes),
 }
 
-/// The unit and base of an expiry argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Unit {
     milliseconds: i64,
@@ -34,7 +32,6 @@ const PX: Unit = Unit { milliseconds: 1, from_now: true };
 const EXAT: Unit = Unit { milliseconds: 1000, from_now: false };
 const PXAT: Unit = Unit { milliseconds: 1, from_now: false };
 
-/// The precondition of a write.
 #[derive(Clone, Copy, Debug)]
 enum Condition<'a> {
     Always,
@@ -46,7 +43,6 @@ enum Condition<'a> {
     Compared(Comparison<'a>),
 }
 
-/// The options of `SET` and related commands.
 #[derive(Debug)]
 struct Options<'a> {
     condition: Condition<'a>,
@@ -77,8 +73,8 @@ impl<'a> Options<'a> {
                     options.condition = Condition::Present;
                 }
                 Condition::Always if syntax == Syntax::Set && Comparison::is_keyword(word) => {
-                    let with = rest.next().ok_or(errors::SYNTAX)?;
-                    options.condition = Condition::Compared(Comparison::new(word, with)?);
+                    let operand = rest.next().ok_or(errors::SYNTAX)?;
+                    options.condition = Condition::Compared(Comparison::new(word, operand)?);
                 }
                 _ if syntax == Syntax::Set && is_word(word, "GET") => options.get = true,
                 _ => options.expiry.parse(word, &mut rest, syntax)?,
@@ -89,7 +85,6 @@ impl<'a> Options<'a> {
 }
 
 impl<'a> Expiry<'a> {
-    /// Parses an expiry option and its argument.
     pub fn parse(
         &mut self,
         word: &Bytes,

@@ -11,7 +11,6 @@ use crate::number::{Decimal, parse_integer};
 
 struct Options<'a> {
     amount: Option<&'a Bytes>,
-    /// `BYFLOAT`: the number may be fractional.
     by_float: bool,
     lowest: Option<&'a Bytes>,
     highest: Option<&'a Bytes>,

@@ -61,7 +61,7 @@ pub(crate) fn lcs(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Valu
     let options = Options::parse(&arguments[3..])?;
     let rows = Rows::new(&one, &other).ok_or(errors::LCS_TOO_LONG)?;
     if options.length {
-        return Ok(Value::Integer(rows.length(rows.count(), rows.columns.len()) as i64));
+        return Ok(Value::Integer(rows.length(rows.row_count(), rows.columns.len()) as i64));
     }
     let common = rows.common();
     if !options.indexes {
@@ -126,7 +126,7 @@ impl<'s> Rows<'s> {
         Some(Rows { rows, columns, is_swapped, words })
     }
 
-    fn count(&self) -> usize {
+    fn row_count(&self) -> usize {
         self.rows.len()
     }
 
@@ -227,7 +227,7 @@ mod tests {
             let (one, other) = (text(), text());
             let rows = Rows::new(&one, &other).expect("the strings are short");
             assert_eq!(rows.common(), reference_lcs(&one, &other), "{one:?} {other:?}");
-            assert_eq!(rows.length(rows.count(), rows.columns.len()), rows.common().len());
+            assert_eq!(rows.length(rows.row_count(), rows.columns.len()), rows.common().len());
         }
     }
 

@@ -21,7 +21,6 @@ fn parse_end(word: &Bytes) -> Result<End> {
     }
 }
 
-/// A list opened for pushing and popping.
 struct List<'a, 'k> {
     edit: Edit<'a, 'k>,
     /// The current positions of both ends, looked up lazily.
@@ -100,9 +99,9 @@ pub(crate) fn rpushx(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     push(context, arguments, End::Last, true)
 }
 
-fn push(context: &mut Context<'_>, arguments: &[Bytes], end: End, only_present: bool) -> Result {
+fn push(context: &mut Context<'_>, arguments: &[Bytes], end: End, only_if_exists: bool) -> Result {
     let mut list = List::open(context, &arguments[1])?;
-    if only_present && list.edit.found().is_none() {
+    if only_if_exists && list.edit.found().is_none() {
         return Ok(Value::Integer(0));
     }
     arguments[2..].iter().for_each(|value| list.push(context, end, value));

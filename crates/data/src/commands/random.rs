@@ -13,7 +13,6 @@ use crate::errors;
 use crate::number::parse_integer;
 use crate::view::{FoundCollection, Sampler};
 
-/// The number of elements to sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SampleSize {
     /// A single element, not wrapped in an array.
@@ -24,7 +23,6 @@ pub(super) enum SampleSize {
     WithRepetition(u64),
 }
 
-/// The largest sample with repetition.
 const MAX_REPEATED: u64 = 1 << 20;
 
 impl SampleSize {
@@ -56,10 +54,8 @@ impl SampleSize {
     }
 }
 
-/// Samples elements for a reply in which each takes `size` bytes.
-///
-/// # Errors
-/// The reply would be too large. Nothing has been copied.
+/// Samples elements for a reply in which each takes `size` bytes. Fails before copying anything if the reply
+/// would be too large.
 pub(super) fn sample_for_reply<'a>(
     context: &Context<'_>,
     found: &FoundCollection<'a>,

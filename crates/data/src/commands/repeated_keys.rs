@@ -18,10 +18,8 @@ pub(super) fn distinct(keys: &[Bytes]) -> impl Iterator<Item = &Bytes> {
     keys.iter().filter(move |key| seen.insert(*key))
 }
 
-/// For operations on which a repeat has an effect. `elements` gives the size of each key.
-///
-/// # Errors
-/// The repeats would cost far more than the keys themselves.
+/// For operations on which a repeat has an effect: fails if the repeats would cost far more than the keys
+/// themselves. `elements` gives the size of each key.
 pub(super) fn check(keys: &[Bytes], elements: impl Iterator<Item = usize>) -> Result<(), Value> {
     if keys.len() <= MAX_FACTOR {
         return Ok(());

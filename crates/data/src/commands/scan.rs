@@ -22,19 +22,16 @@ const DROPPED_BITS: u32 = 11;
 /// The first cursor for keyspaces with their own groups. Such a cursor holds the keyspace number, the slot,
 /// some hash bits and a trailing zero bit, which keeps its 54 bits exact in floating point.
 const KEYSPACE_CURSOR_BASE: u64 = 1 << 53;
-/// The number of hash bits in such a cursor.
 const KEYSPACE_HASH_BITS: u32 = 22;
 const SLOT_BITS: u32 = 14;
 
 /// The number of random draws before `RANDOMKEY` falls back to the first live key.
 const MAX_DRAWS: u64 = 100;
 
-/// The cursor that starts at a key location.
 pub(crate) fn cursor_of_location(location: KeyLocation) -> u64 {
     cursor_of(location.keyspace, first_position(location.slot))
 }
 
-/// Decodes a cursor into a key location and a table position.
 pub(crate) fn parse_cursor(argument: &[u8]) -> Result<(KeyLocation, Position), Value> {
     let digits = std::str::from_utf8(argument).ok().filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
     let cursor: u64 = digits.and_then(|text| text.parse().ok()).ok_or(errors::INVALID_CURSOR)?;

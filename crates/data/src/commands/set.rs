@@ -188,7 +188,6 @@ fn store_sets(context: &mut Context<'_>, arguments: &[Bytes], op: SetOp) -> Resu
     Ok(Value::Integer(members.len() as i64))
 }
 
-/// Applies the operation to the sets in `keys`.
 fn combine_sets<'a>(context: &mut Context<'a>, keys: &[Bytes], op: SetOp) -> Result<BTreeSet<&'a [u8]>> {
     let mut sets = Vec::with_capacity(keys.len());
     let (first, others) = keys.split_at(keys.len().min(1));

@@ -26,7 +26,6 @@ const STAR: u8 = b'*';
 struct Options<'a> {
     /// The pattern for the sort keys; `None` sorts by the elements themselves.
     by: Option<&'a Bytes>,
-    /// Whether sorting is skipped.
     is_unsorted: bool,
     /// The patterns to return for each element; if empty, the element itself.
     get: Vec<&'a Bytes>,
@@ -112,7 +111,6 @@ struct Entry<'a> {
     text: Option<Cow<'a, [u8]>>,
 }
 
-/// Computes the reply values.
 fn sorted(context: &mut Context<'_>, key: &Bytes, options: &Options<'_>) -> Result<Vec<Value>> {
     let found = match context.find(key) {
         None => return Ok(Vec::new()),

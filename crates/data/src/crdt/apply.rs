@@ -62,9 +62,13 @@ impl MergedTable {
                 Change::Clear { key, observed } => {
                     let key = key.as_ref();
                     let next = match changes.peek() {
-                        Some(Change::Put { key: put, crdt_kind, name, value, observed: observed_by_put })
-                            if put.as_ref() == key && is_new(*crdt_kind, key) =>
-                        {
+                        Some(Change::Put {
+                            key: put_key,
+                            crdt_kind,
+                            name,
+                            value,
+                            observed: observed_by_put,
+                        }) if put_key.as_ref() == key && is_new(*crdt_kind, key) => {
                             // Fast path for the most common case, `SET` over a string or a missing key. The
                             // general path gives the same result.
                             let is_plain = *crdt_kind == CrdtKind::String

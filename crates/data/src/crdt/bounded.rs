@@ -23,14 +23,12 @@ use super::table::{deadline, is_deadline};
 use super::{Change, CrdtKind, Dot, MergedTable};
 use crate::number::Decimal;
 
-/// The reason why a mutation is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EscrowError {
     /// The operation is never allowed on a bounded counter.
     Unsupported(&'static str),
     /// The origin replica needs more escrow for this counter.
     Insufficient {
-        /// The counter's key.
         key: Bytes,
         /// The missing amount; [`ALL`] means the escrow of all other replicas.
         missing: i128,
@@ -80,9 +78,6 @@ pub fn escrow(key: &[u8], table: &MergedTable) -> Vec<(u64, i128)> {
 }
 
 /// Checks that the changes stay within the escrow of the replica `origin`.
-///
-/// # Errors
-/// See [`EscrowError`].
 pub fn check(changes: &[Change], table: &MergedTable, origin: u64) -> Result<(), EscrowError> {
     let is_put = |change: &&Change| matches!(change, Change::Put { crdt_kind: CrdtKind::String, .. });
     if changes.iter().any(|change| is_put(&change)) {
@@ -164,7 +159,6 @@ mod tests {
     enum Action {
         /// An increment or decrement.
         Change(usize, i64),
-        /// Deletes the counter.
         Delete(usize),
         /// Transfers escrow to another replica.
         Grant(usize, usize, i64),
@@ -275,8 +269,8 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 1500, ..ProptestConfig::default() })]
 
         #[test]
-        fn counter_is_never_negative(acts in actions()) {
-            let replicas = run(&acts, Replica::is_within_bounds);
+        fn counter_is_never_negative(steps in actions()) {
+            let replicas = run(&steps, Replica::is_within_bounds);
             prop_assert!(replicas.iter().all(Replica::is_within_bounds), "{:?}", escrow(b"k", &replicas[0].table));
         }
     }
@@ -285,8 +279,8 @@ mod tests {
     fn planted_escrow_duplication_is_detected() {
         fault::plant(Some(Fault::EscrowDuplicated));
         let mut runner = proptest::test_runner::TestRunner::deterministic();
-        let goes_negative = |acts: &[Action]| {
-            let replicas = run(acts, |_| true);
+        let goes_negative = |steps: &[Action]| {
+            let replicas = run(steps, |_| true);
             replicas.iter().any(|replica| replica.table.element(b"k", CrdtKind::String, b"").sum() < 0)
         };
         let found =

@@ -35,21 +35,36 @@ const ADD: u8 = 4;
 /// hundreds of thousands of changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change<B = Bytes> {
-    /// Sets the element.
-    Put { key: B, crdt_kind: CrdtKind, name: B, value: B, observed: Vec<ObservedContribution> },
-    /// Removes the element.
-    Remove { key: B, crdt_kind: CrdtKind, name: B, observed: Vec<ObservedContribution> },
+    Put {
+        key: B,
+        crdt_kind: CrdtKind,
+        name: B,
+        value: B,
+        observed: Vec<ObservedContribution>,
+    },
+    Remove {
+        key: B,
+        crdt_kind: CrdtKind,
+        name: B,
+        observed: Vec<ObservedContribution>,
+    },
     /// Removes all elements of the key. `observed` lists only the elements with increments.
-    Clear { key: B, observed: Vec<(CrdtKind, B, Vec<ObservedContribution>)> },
-    /// Increments the element.
-    Add { key: B, crdt_kind: CrdtKind, name: B, addition: CounterIncrement },
+    Clear {
+        key: B,
+        observed: Vec<(CrdtKind, B, Vec<ObservedContribution>)>,
+    },
+    Add {
+        key: B,
+        crdt_kind: CrdtKind,
+        name: B,
+        addition: CounterIncrement,
+    },
 }
 
 /// The byte storage of a [`Change`]: owned or borrowed.
 pub trait Block<'a>: AsRef<[u8]> + Clone + Default {
     /// Wraps `block`, which is a slice of `buffer`.
     fn from_slice(block: &'a [u8], buffer: &'a Bytes) -> Self;
-    /// Converts to owned bytes.
     fn to_owned_bytes(&self) -> Bytes;
 }
 
@@ -74,13 +89,12 @@ impl<'a> Block<'a> for &'a [u8] {
 }
 
 impl Change {
-    /// Borrows the change.
     pub(super) fn as_borrowed(&self) -> Change<&[u8]> {
         self.map(|bytes| &bytes[..])
     }
 
     /// The approximate encoded size.
-    fn value_len(&self) -> usize {
+    fn encoded_len_hint(&self) -> usize {
         let payload = match self {
             Change::Put { name, value, .. } => name.len() + value.len(),
             Change::Remove { name, .. } | Change::Add { name, .. } => name.len(),
@@ -106,7 +120,6 @@ impl Change {
 }
 
 impl<B> Change<B> {
-    /// Converts the byte storage.
     pub(super) fn map<'a, C>(&'a self, convert: impl Fn(&'a B) -> C) -> Change<C> {
         match self {
             Change::Put { key, crdt_kind, name, value, observed } => Change::Put {
@@ -147,7 +160,6 @@ impl<B> Change<B> {
         }
     }
 
-    /// The kind of the affected element.
     pub(super) fn crdt_kind(&self) -> Option<CrdtKind> {
         self.element().map(|(crdt_kind, _)| crdt_kind)
     }
@@ -159,7 +171,6 @@ impl<B> Change<B> {
         crdt_kind.container().map(|kind| (crdt_kind, kind))
     }
 
-    /// The affected key.
     pub fn key(&self) -> &B {
         match self {
             Change::Put { key, .. }
@@ -173,20 +184,16 @@ impl<B> Change<B> {
 /// A CRDT mutation: changes that take effect atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CrdtMutation {
-    /// The mutation's unique id.
     pub dot: Dot,
-    /// The hybrid time of the write.
     pub time: HybridTime,
     /// The mutations that the origin had applied, including all of its own earlier ones.
     pub vector: VersionVector,
-    /// The changes, in order.
     pub changes: Vec<Change>,
 }
 
 impl CrdtMutation {
-    /// Encodes the mutation.
     pub fn encode(&self) -> Bytes {
-        let values = self.changes.iter().map(Change::value_len).sum::<usize>();
+        let values = self.changes.iter().map(Change::encoded_len_hint).sum::<usize>();
         let mut out = BytesMut::with_capacity(HEADER_BYTES + values);
         out.put_u8(VERSION);
         for number in [self.dot.origin, self.dot.counter, self.time.ms, u64::from(self.time.logical)] {
@@ -198,9 +205,6 @@ impl CrdtMutation {
     }
 
     /// Decodes a mutation without copying from `bytes`.
-    ///
-    /// # Errors
-    /// The input is malformed.
     pub fn decode(bytes: &Bytes) -> Result<CrdtMutation, Malformed> {
         let reader = &mut Reader::new(bytes);
         if reader.byte()? != VERSION {

@@ -13,31 +13,26 @@ use super::element::Version;
 use super::{CrdtKind, Dot, HybridTime};
 use crate::commands::hyperloglog;
 
-/// The maximum number of retained conflicts.
 const MAX_CONFLICTS: usize = 10_000;
 /// The approximate limit on their total size.
 const MAX_BYTES: usize = 16 << 20;
 /// Conflicts this much older than the newest are discarded.
 const RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 /// The size of a conflict, excluding its strings.
-const OVERHEAD: usize = 200;
+const OVERHEAD_BYTES: usize = 200;
 
 /// A value that is hidden by a concurrent write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// The affected key.
     pub key: Bytes,
-    /// The kind of the element.
     pub crdt_kind: CrdtKind,
     /// The field or member; empty for a string.
     pub name: Bytes,
-    /// The losing version.
     pub lost: Version,
     /// The dot and time of the winning write.
     pub won_by: (Dot, HybridTime),
 }
 
-/// The bounded conflict log of a replica.
 #[derive(Debug, Default)]
 pub struct Conflicts {
     retained: VecDeque<Conflict>,
@@ -69,7 +64,7 @@ impl Conflict {
     }
 
     fn size(&self) -> usize {
-        self.key.len() + self.name.len() + self.lost.value.len() + OVERHEAD
+        self.key.len() + self.name.len() + self.lost.value.len() + OVERHEAD_BYTES
     }
 }
 

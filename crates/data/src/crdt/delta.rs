@@ -41,7 +41,6 @@ const MAX_PERIODS: usize = if cfg!(test) { 8 } else { 4096 };
 /// The approximate overhead per key.
 const KEY_BYTES: usize = 150;
 
-/// A compacted run of mutations.
 #[derive(Clone, Debug, Default)]
 pub struct Delta {
     /// In table order, so that applying the delta accesses memory sequentially.
@@ -92,7 +91,6 @@ impl Periods {
     }
 }
 
-/// A cursor into a delta.
 #[derive(Clone, Debug)]
 pub struct DeltaCursor((Position, Bytes));
 
@@ -132,17 +130,14 @@ impl<B> DeltaEntry<B> {
         self.dot
     }
 
-    /// The time of the write.
     pub fn time(&self) -> HybridTime {
         self.time
     }
 
-    /// The change itself.
     pub fn change(&self) -> &Change<B> {
         &self.change
     }
 
-    /// Whether the entry records any observed contributions.
     pub fn has_observed(&self) -> bool {
         match &self.change {
             Change::Put { observed, .. } | Change::Remove { observed, .. } => !observed.is_empty(),
@@ -190,7 +185,6 @@ impl<B> DeltaEntry<B> {
 }
 
 impl<'a, B: Block<'a>> DeltaEntry<B> {
-    /// Converts to an owned entry.
     pub fn to_owned_entry(&self) -> DeltaEntry {
         self.with(self.change.map(B::to_owned_bytes))
     }
@@ -210,7 +204,6 @@ impl<'a, B: Block<'a>> DeltaEntry<B> {
 }
 
 impl DeltaEntry {
-    /// Borrows the entry.
     pub fn as_borrowed(&self) -> DeltaEntry<&[u8]> {
         self.with(self.change.as_borrowed())
     }
@@ -244,13 +237,13 @@ impl DeltaEntry {
             (
                 Change::Put { crdt_kind, name, observed, .. }
                 | Change::Remove { crdt_kind, name, observed, .. },
-                Change::Put { crdt_kind: f, name: n, observed: previous, .. }
-                | Change::Remove { crdt_kind: f, name: n, observed: previous, .. },
-            ) if (&*crdt_kind, &*name) == (f, n) => absorb(observed, previous),
+                Change::Put { crdt_kind: earlier_kind, name: earlier_name, observed: previous, .. }
+                | Change::Remove { crdt_kind: earlier_kind, name: earlier_name, observed: previous, .. },
+            ) if (&*crdt_kind, &*name) == (earlier_kind, earlier_name) => absorb(observed, previous),
             (
                 Change::Put { crdt_kind, name, .. } | Change::Remove { crdt_kind, name, .. },
-                Change::Add { crdt_kind: f, name: n, .. },
-            ) if (&*crdt_kind, &*name) == (f, n) => {}
+                Change::Add { crdt_kind: earlier_kind, name: earlier_name, .. },
+            ) if (&*crdt_kind, &*name) == (earlier_kind, earlier_name) => {}
             (
                 Change::Clear { observed, .. },
                 Change::Put { crdt_kind, name, observed: previous, .. }
@@ -333,7 +326,6 @@ struct Size {
     bytes: usize,
 }
 
-/// The entries of one key.
 #[derive(Clone, Debug, Default)]
 struct KeyEntries {
     /// All entries if there are few; otherwise those up to the last whole-key entry.
@@ -345,7 +337,6 @@ struct KeyEntries {
 }
 
 impl KeyEntries {
-    /// Appends entries.
     fn append(&mut self, entries: impl Iterator<Item = DeltaEntry>, size: &mut Size, out: &mut BytesMut) {
         let mut entries = entries.peekable();
         while entries.peek().is_some() {
@@ -508,17 +499,14 @@ fn visit_batch<'a>(
 }
 
 impl Delta {
-    /// An empty delta.
     pub fn new() -> Delta {
         Delta::default()
     }
 
-    /// Whether the delta has no entries.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// The number of entries.
     pub fn len(&self) -> usize {
         self.size.entries
     }
@@ -604,9 +592,11 @@ fn absorb(observed: &mut Vec<ObservedContribution>, previous: &[ObservedContribu
 
 /// Merges the observations of duplicate elements with [`absorb`].
 fn absorb_all(all: &mut Vec<(CrdtKind, Bytes, Vec<ObservedContribution>)>) {
-    all.sort_by(|(crdt_kind, name, _), (other, at, _)| (crdt_kind, name).cmp(&(other, at)));
-    all.dedup_by(|(crdt_kind, name, previous), (other, at, observed)| {
-        let is_same = (crdt_kind, name) == (other, at);
+    all.sort_by(|(crdt_kind, name, _), (other_kind, other_name, _)| {
+        (crdt_kind, name).cmp(&(other_kind, other_name))
+    });
+    all.dedup_by(|(crdt_kind, name, previous), (other_kind, other_name, observed)| {
+        let is_same = (crdt_kind, name) == (other_kind, other_name);
         if is_same {
             absorb(observed, previous);
         }

@@ -47,10 +47,6 @@ impl DeltaChunk {
     /// The first byte of a chunk, which distinguishes it from a mutation.
     pub const TAG: u8 = 0x83;
 
-    /// Validates a received chunk.
-    ///
-    /// # Errors
-    /// The input is malformed.
     pub fn read(bytes: Bytes) -> Result<DeltaChunk, Malformed> {
         if bytes.first() != Some(&DeltaChunk::TAG) {
             return Err(Malformed("not a delta chunk"));
@@ -68,7 +64,6 @@ impl DeltaChunk {
         Ok(DeltaChunk { bytes, len, latest, begins })
     }
 
-    /// Encodes entries as a chunk.
     fn from_entries(entries: &[DeltaEntry]) -> DeltaChunk {
         let (mut out, mut writer) = (BytesMut::new(), DeltaEntryWriter::default());
         out.put_u8(DeltaChunk::TAG);
@@ -76,17 +71,14 @@ impl DeltaChunk {
         DeltaChunk::read(out.freeze()).expect("locally encoded entries are valid")
     }
 
-    /// The encoded chunk.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// The number of entries.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether the chunk has no entries.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -96,13 +88,11 @@ impl DeltaChunk {
         self.latest
     }
 
-    /// The entries, in order.
     pub fn entries(&self) -> impl Iterator<Item = DeltaEntry> {
         DeltaEntryReader::new(&self.bytes[1..], &self.bytes)
             .map(|entry| entry.expect("chunks are validated on construction"))
     }
 
-    /// The entries, borrowed.
     pub fn borrowed_entries(&self) -> impl Iterator<Item = DeltaEntry<&[u8]>> {
         DeltaEntryReader::borrowing(&self.bytes[1..])
             .map(|entry| entry.expect("chunks are validated on construction"))
@@ -130,7 +120,6 @@ pub struct ChunkWriter<'a> {
 }
 
 impl<'a> ChunkWriter<'a> {
-    /// Creates a writer of chunks of about `chunk_bytes` each.
     pub fn new(known: &'a VersionVector, chunk_bytes: usize) -> ChunkWriter<'a> {
         let chunk = BytesMut::from(&[DeltaChunk::TAG][..]);
         ChunkWriter { known, chunk_bytes, chunks: Vec::new(), chunk, writer: DeltaEntryWriter::default() }
@@ -166,12 +155,10 @@ impl<'a> ChunkWriter<'a> {
         }
     }
 
-    /// Whether no chunk has been filled yet.
     pub fn has_no_full_chunk(&self) -> bool {
         self.chunks.is_empty()
     }
 
-    /// Returns all chunks.
     pub fn finish(mut self) -> Vec<Bytes> {
         if self.chunk.len() > 1 || self.chunks.is_empty() {
             self.chunks.push(self.chunk.freeze());
@@ -203,10 +190,7 @@ fn observed_by_element<'a>(
 /// `known` returns the applied vector for one kind of a key; the caller guarantees that it covers everything
 /// before the delta. `others` returns the entries that the replica itself retains. The removal of a missing
 /// contribution is in `others` or in `entries`: a mutation in neither is held by all replicas, so the
-/// increments before it are not in the delta.
-///
-/// # Errors
-/// [`AmbiguousIncrement`], which cannot occur if these conditions hold.
+/// increments before it are not in the delta. [`AmbiguousIncrement`] cannot occur if these conditions hold.
 pub fn resolve<'a>(
     entries: Vec<DeltaEntry>,
     table: &MergedTable,
@@ -223,9 +207,6 @@ pub fn resolve<'a>(
 
 /// Like [`resolve`], for chunks and a replica with the same vector for all keys. Chunks that are entirely new
 /// are not re-encoded.
-///
-/// # Errors
-/// As for [`resolve`].
 pub fn resolve_chunks(
     mut chunks: Vec<DeltaChunk>,
     table: &MergedTable,

@@ -37,12 +37,10 @@ struct Previous<B> {
     key: B,
 }
 
-/// Encodes a sequence of delta entries.
 #[derive(Debug, Default)]
 pub struct DeltaEntryWriter(Previous<Vec<u8>>);
 
 impl DeltaEntryWriter {
-    /// Appends an entry.
     pub fn write<B: AsRef<[u8]>>(&mut self, entry: &DeltaEntry<B>, out: &mut BytesMut) {
         let DeltaEntry { dot, time, vector, begin, change } = entry;
         let last = &mut self.0;
@@ -96,7 +94,6 @@ impl<'a> DeltaEntryReader<'a> {
 }
 
 impl<'a> DeltaEntryReader<'a, &'a [u8]> {
-    /// A reader that yields borrowed entries.
     pub fn borrowing(entries: &'a [u8]) -> DeltaEntryReader<'a, &'a [u8]> {
         static EMPTY: Bytes = Bytes::new();
         DeltaEntryReader { reader: Reader::new(entries), buffer: &EMPTY, last: Previous::default() }
@@ -147,10 +144,6 @@ impl<'a, B: Block<'a>> Iterator for DeltaEntryReader<'a, B> {
 }
 
 impl DeltaEntry {
-    /// Decodes all entries that a [`DeltaEntryWriter`] wrote.
-    ///
-    /// # Errors
-    /// The input is malformed.
     pub fn read_all(bytes: &Bytes) -> Result<Vec<DeltaEntry>, Malformed> {
         DeltaEntryReader::new(bytes, bytes).collect()
     }

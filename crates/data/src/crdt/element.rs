@@ -34,9 +34,7 @@ pub struct HybridTime {
 pub struct Version {
     /// The mutation that wrote it.
     pub dot: Dot,
-    /// The time of that mutation.
     pub time: HybridTime,
-    /// The written value.
     pub value: Bytes,
 }
 
@@ -50,7 +48,6 @@ impl Version {
 /// The increments of one origin replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contribution {
-    /// The origin replica id.
     pub origin: u64,
     /// The sequence number of the origin's first increment since it last had no contribution to the element.
     pub first: u64,
@@ -67,7 +64,6 @@ pub struct Contribution {
 /// The observed prefix of a contribution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ObservedContribution {
-    /// The origin replica id of the contribution.
     pub origin: u64,
     /// The sequence number of the latest observed increment.
     pub last: u64,
@@ -75,14 +71,12 @@ pub struct ObservedContribution {
     pub total: i128,
 }
 
-/// An increment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CounterIncrement {
     /// The origin's first increment since it last had no contribution to the element; possibly this one.
     pub first: u64,
     /// The previous increment; 0 if this is the first.
     pub before: u64,
-    /// The amount added.
     pub amount: i128,
     /// The sum since `first`, including this increment.
     pub total: i128,
@@ -92,7 +86,6 @@ pub struct CounterIncrement {
 /// can remove its own writes.
 #[derive(Clone, Copy, Debug)]
 pub struct CausalContext<'a> {
-    /// The mutation's dot.
     pub dot: Dot,
     /// The mutations that its origin had applied.
     pub vector: &'a VersionVector,
@@ -140,7 +133,6 @@ impl Element {
         self.versions.iter().max_by_key(|version| version.precedence())
     }
 
-    /// Whether increments contribute to the value.
     pub fn has_contributions(&self) -> bool {
         !self.contributions.is_empty()
     }
@@ -248,8 +240,8 @@ impl Element {
     }
 
     /// Applies the increment made by the mutation `dot`.
-    pub fn add(&mut self, dot: Dot, next_increment: &CounterIncrement) {
-        let CounterIncrement { first, before, amount, total } = *next_increment;
+    pub fn add(&mut self, dot: Dot, increment: &CounterIncrement) {
+        let CounterIncrement { first, before, amount, total } = *increment;
         match self.contributions.iter_mut().find(|contribution| contribution.origin == dot.origin) {
             #[cfg(test)]
             Some(contribution) if fault::is(Fault::AddedTwice) => {
@@ -272,7 +264,6 @@ impl Element {
         }
     }
 
-    /// Applies a single-element change.
     pub(super) fn apply_change<'b>(
         &mut self,
         context: CausalContext<'_>,
@@ -288,7 +279,7 @@ impl Element {
                 );
             }
             Change::Remove { observed, .. } => self.remove(context, observed),
-            Change::Add { addition: next_increment, .. } => self.add(context.dot, next_increment),
+            Change::Add { addition: increment, .. } => self.add(context.dot, increment),
             Change::Clear { .. } => {}
         }
     }
@@ -316,9 +307,6 @@ impl Element {
     }
 
     /// Decodes an element, copying its values.
-    ///
-    /// # Errors
-    /// The input is malformed.
     pub(crate) fn read(bytes: &[u8]) -> Result<Element, Malformed> {
         let mut reader = Reader::new(bytes);
         let mut element = Element::default();
@@ -380,7 +368,6 @@ pub(super) fn written_at(bytes: &[u8]) -> Option<HybridTime> {
     winner_in(&mut Reader::new(bytes)).map(|(time, _)| time)
 }
 
-/// The number of versions in an encoded element.
 pub(super) fn version_count(bytes: &[u8]) -> u64 {
     Reader::new(bytes).varint().unwrap_or_default()
 }

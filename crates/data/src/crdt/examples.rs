@@ -41,7 +41,6 @@ impl Replica {
         mutation
     }
 
-    /// Purges the keys that have expired by `at_ms`.
     pub fn purge_expired(&mut self, at_ms: u64) -> CrdtMutation {
         let dot = Dot { origin: self.origin, counter: self.vector.get(self.origin) + 1 };
         let expired: Vec<Bytes> = self.table.expired_after(None, at_ms).map(|(_, key)| key).collect();
@@ -329,7 +328,7 @@ fn siblings_include_increments() {
 fn writes_to_many_keys_are_not_quadratic() {
     const MANY: usize = 100_000;
     let mut one = Replica { origin: 1, ..Replica::default() };
-    let keys = |between: &str| (0..MANY).map(|key| format!(" {key}{between}")).collect::<String>();
+    let keys = |suffix: &str| (0..MANY).map(|key| format!(" {key}{suffix}")).collect::<String>();
     for write in ["FLUSHALL".to_owned(), format!("DEL{}", keys(""))] {
         assert!(one.run(&format!("MSET{}", keys(" value")), 1).1.is_some());
         assert_eq!(one.table.len(), MANY);

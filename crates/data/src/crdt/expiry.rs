@@ -122,7 +122,6 @@ fn key_expires_when_clock_skew_exceeds_its_ttl() {
 
 /// The latest expiry of any key.
 const LAST_EXPIRY_MS: u64 = 1_000;
-/// The maximum clock skew.
 const MAX_SKEW_MS: u64 = 50;
 /// The minimum delay between an expiry and the purge.
 const MARGIN_MS: u64 = 1_000;
@@ -133,7 +132,6 @@ enum Step {
     Run(usize, usize, u8, u64),
     /// Delivers one replica's next mutation to another, if its dependencies are met.
     Deliver(usize, usize),
-    /// A replica purges expired keys.
     Purge(usize),
 }
 

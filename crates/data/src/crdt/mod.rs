@@ -58,13 +58,9 @@ use crate::table::Malformed;
 pub enum CrdtKind {
     /// The string value of a key. Its name is empty.
     String = 0,
-    /// A field of a hash.
     Hash = 1,
-    /// A member of a set.
     Set = 2,
-    /// A position in a list.
     List = 3,
-    /// A member of a sorted set.
     SortedSet = 4,
     /// The key's expiry, as eight little-endian bytes. Its name is empty. Among siblings the latest expiry
     /// wins. A value with the top bit set is not an expiry: it cancels all expiries up to the time in its
@@ -90,10 +86,6 @@ impl CrdtKind {
     pub(crate) const VISIBLE: [CrdtKind; 5] =
         [CrdtKind::String, CrdtKind::Hash, CrdtKind::Set, CrdtKind::List, CrdtKind::SortedSet];
 
-    /// Validates an element name.
-    ///
-    /// # Errors
-    /// The name is invalid for this kind.
     pub(crate) fn check_name(self, name: &[u8]) -> Result<(), Malformed> {
         let fits = match self {
             CrdtKind::String | CrdtKind::Expiry => name.is_empty(),
@@ -104,10 +96,6 @@ impl CrdtKind {
         if fits { Ok(()) } else { Err(Malformed("an element name that is invalid for its kind")) }
     }
 
-    /// Validates a written value.
-    ///
-    /// # Errors
-    /// The value is invalid for this kind.
     pub(crate) fn check_value(self, value: &[u8]) -> Result<(), Malformed> {
         let fits = match self {
             CrdtKind::String | CrdtKind::Hash | CrdtKind::List => true,
@@ -119,10 +107,6 @@ impl CrdtKind {
         if fits { Ok(()) } else { Err(Malformed("an element value that is invalid for its kind")) }
     }
 
-    /// Decodes a kind from its number.
-    ///
-    /// # Errors
-    /// The number is unknown.
     pub fn from_number(number: u8) -> Result<CrdtKind, Malformed> {
         CrdtKind::ALL.get(usize::from(number)).copied().ok_or(Malformed("an element of an unknown kind"))
     }

@@ -26,7 +26,6 @@ const MAX_COPIED_BYTES: usize = 1 << 30;
 /// The result of preparing a command in a merged keyspace.
 #[derive(Clone, Debug)]
 pub struct Prepared {
-    /// The reply to the client.
     pub reply: Value,
     /// The changes of the mutation with the given dot; empty if nothing changes.
     pub changes: Vec<Change>,
@@ -85,7 +84,6 @@ struct Draft<'a> {
     dot: Dot,
     /// The new state of the elements changed so far.
     elements: BTreeMap<ElementKey, Element>,
-    /// The time of the write.
     now_ms: u64,
     /// Keys found expired and not yet recreated.
     expired: BTreeSet<Bytes>,
@@ -347,7 +345,6 @@ impl Draft<'_> {
         }
     }
 
-    /// Writes the expiry, if there is one.
     fn put_expiry(&mut self, key: &[u8], expire_at_ms: Option<u64>) {
         if let Some(at_ms) = expire_at_ms {
             self.put(key, CrdtKind::Expiry, Bytes::new(), Bytes::copy_from_slice(&at_ms.to_le_bytes()));

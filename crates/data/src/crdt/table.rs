@@ -15,14 +15,13 @@ use super::view::{value_of, visible_kind};
 use super::{Change, Conflicts, CrdtKind, Dot};
 use crate::collection::{CollectionRef, Content, Kind, block, score};
 use crate::entry::{Entry, ValueRef};
-use crate::table::{Digest, ExpiryCursor, Malformed, Position, Table, first_position, position_of, slot_of};
+use crate::table::{Digest, ExpiryCursor, Malformed, Position, Table, position_of};
 
 /// The expiry value of a key that never expires.
 pub(crate) const NEVER: u64 = u64::MAX;
 /// Marks an expiry value as a marker rather than a deadline (see [`created_after`]).
 const MARKER_BIT: u64 = 1 << 63;
 
-/// See [`MergedTable::range_digest`].
 const MAX_RANGE_DIGEST_ELEMENTS: usize = 10_000;
 /// Collections up to this size are rescanned on every check instead of cached.
 const UNCACHED_ELEMENTS: usize = 64;
@@ -47,7 +46,6 @@ pub struct MergedTable {
 }
 
 impl MergedTable {
-    /// An empty table.
     pub fn new() -> Self {
         Self::default()
     }
@@ -115,7 +113,6 @@ impl MergedTable {
         CrdtKind::VISIBLE.iter().map(|crdt_kind| self.table_of(*crdt_kind).len()).sum()
     }
 
-    /// Whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -199,7 +196,6 @@ impl MergedTable {
         }
     }
 
-    /// Invalidates the cached result for a key that changes.
     fn forget_outlived(&mut self, key: &[u8]) {
         let outlived = self.outlived.get_mut();
         if !outlived.is_empty() {
@@ -470,10 +466,7 @@ impl MergedTable {
         }
     }
 
-    /// Loads a slice that [`MergedTable::slice`] wrote for this kind.
-    ///
-    /// # Errors
-    /// The slice is malformed; nothing was loaded.
+    /// Loads a slice that [`MergedTable::slice`] wrote for this kind. On error nothing is loaded.
     pub fn load(&mut self, crdt_kind: CrdtKind, slice: &[u8]) -> Result<(), Malformed> {
         self.outlived.get_mut().clear();
         self.tables[crdt_kind as usize].load_whole(slice, |entry| check(crdt_kind, entry))
@@ -495,11 +488,6 @@ impl MergedTable {
             }
         }
         None
-    }
-
-    /// The number of keys in `slot`.
-    pub fn count_in_slot(&self, slot: u16) -> usize {
-        self.keys_from(first_position(slot)).take_while(|(at, ..)| slot_of(*at) == slot).count()
     }
 }
 
@@ -531,7 +519,6 @@ impl CrdtKind {
     }
 }
 
-/// Decodes an expiry value.
 pub(crate) fn deadline(value: &[u8]) -> u64 {
     value.try_into().map_or(NEVER, u64::from_le_bytes)
 }

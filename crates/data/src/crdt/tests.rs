@@ -198,29 +198,29 @@ impl World {
         for (applied, _) in compacted {
             match applied {
                 Applied::Mutation(mutation) => delta.push(mutation.clone()),
-                Applied::Entries(steps) => delta.push_entries(steps.clone()),
+                Applied::Entries(entries) => delta.push_entries(entries.clone()),
             }
         }
         let recent: Vec<delta::DeltaEntry> =
             recent.iter().flat_map(|(applied, _)| applied.entries()).collect();
         let mut chunks = ChunkWriter::new(&receiver.vector, 100);
         chunks.push_delta(&delta);
-        recent.iter().for_each(|step| chunks.push(step));
+        recent.iter().for_each(|entry| chunks.push(entry));
         let chunks = chunks.finish().into_iter().map(|chunk| DeltaChunk::read(chunk).expect("well formed"));
-        let steps: Vec<delta::DeltaEntry> =
+        let entries: Vec<delta::DeltaEntry> =
             chunks.flat_map(|chunk| chunk.entries().collect::<Vec<_>>()).collect();
         let mut missing = Vec::new();
-        delta.for_each(|step| missing.push(step.to_owned_entry()));
+        delta.for_each(|entry| missing.push(entry.to_owned_entry()));
         missing.extend(recent);
-        missing.retain(|step| !receiver.vector.covers(step.dot()) || step.has_observed());
-        assert_eq!(steps, missing, "the entries copied without decoding are exactly the missing ones");
+        missing.retain(|entry| !receiver.vector.covers(entry.dot()) || entry.has_observed());
+        assert_eq!(entries, missing, "the entries copied without decoding are exactly the missing ones");
         let vector = sender.vector.clone();
         let receiver = &mut self.replicas[to];
         let known = receiver.vector.clone();
         // The model retains everything that it has applied.
         let others: Vec<delta::DeltaEntry> =
             receiver.log.iter().flat_map(|(applied, _)| applied.entries()).collect();
-        let new = super::resolve(steps, &receiver.table, |_, _| &known, &|| others.clone())
+        let new = super::resolve(entries, &receiver.table, |_, _| &known, &|| others.clone())
             .expect("the removal is known");
         receiver.table.apply_entries(&new, |_, _| &known);
         receiver.vector.merge(&vector);
@@ -246,7 +246,7 @@ impl World {
         let mut world = World::default();
         for step in steps {
             match step {
-                Step::Perform(at, perform) => world.perform(*at, perform),
+                Step::Perform(at, action) => world.perform(*at, action),
                 Step::Deliver(from, to) => {
                     world.deliver(*from, *to);
                 }
@@ -271,11 +271,11 @@ impl World {
                     continue;
                 };
                 let removes = |other: &Change| match other {
-                    Change::Put { key: k, crdt_kind: f, name: n, .. }
-                    | Change::Remove { key: k, crdt_kind: f, name: n, .. } => {
-                        (k, f, n) == (key, crdt_kind, name)
+                    Change::Put { key: other_key, crdt_kind: other_kind, name: other_name, .. }
+                    | Change::Remove { key: other_key, crdt_kind: other_kind, name: other_name, .. } => {
+                        (other_key, other_kind, other_name) == (key, crdt_kind, name)
                     }
-                    Change::Clear { key: k, .. } => k == key,
+                    Change::Clear { key: other_key, .. } => other_key == key,
                     Change::Add { .. } => false,
                 };
                 let was_removed =
@@ -401,7 +401,7 @@ fn batched_apply_matches_individual_apply() {
             _ => Bytes::from(format!("n{number:05}")),
         };
         let (mut individual, mut batched) = (MergedTable::new(), MergedTable::new());
-        let (mut steps, mut known, mut lengths) = (Vec::new(), VersionVector::new(), Vec::new());
+        let (mut entries, mut known, mut lengths) = (Vec::new(), VersionVector::new(), Vec::new());
         for counter in 1..=3 * MANY {
             let dot = Dot { origin: 7, counter };
             let (key, name) = (Bytes::from("k1"), name(counter % MANY));
@@ -429,13 +429,13 @@ fn batched_apply_matches_individual_apply() {
                 batched.apply(&mutation);
                 known.raise(7, counter);
             }
-            steps.extend(delta::DeltaEntry::from_mutation(mutation));
+            entries.extend(delta::DeltaEntry::from_mutation(mutation));
             if counter.is_multiple_of(MANY / 4) || counter == 3 * MANY {
-                batched.apply_entries(&steps, |_, _| &known);
+                batched.apply_entries(&entries, |_, _| &known);
                 assert_eq!(batched.digest(), individual.digest(), "{crdt_kind:?}, after {counter}");
                 assert_eq!(batched.digest(), batched.recompute_digest(), "{crdt_kind:?}, after {counter}");
                 known.raise(7, counter);
-                steps.clear();
+                entries.clear();
                 lengths.push(batched.elements(b"k1").len());
             }
         }
@@ -465,7 +465,7 @@ fn most_of_a_large_delta_is_copied_without_decoding() {
         Applied::Entries(_) => {}
     });
     let (mut copied, mut decoded) = (0, 0);
-    delta.for_each_missing(&world.replicas[2].vector, |steps| match steps {
+    delta.for_each_missing(&world.replicas[2].vector, |entries| match entries {
         delta::MissingEntries::All(_) => copied += 1,
         delta::MissingEntries::Maybe(_) => decoded += 1,
     });
@@ -493,8 +493,8 @@ fn compacting_a_huge_write_is_not_quadratic() {
         delta.push(CrdtMutation { dot, time: HybridTime::default(), vector, changes });
         assert_eq!(delta.len() as u64, if counter < 3 { MANY } else { 1 });
     }
-    delta.for_each(|step| {
-        let Change::Clear { observed: all, .. } = step.change() else { panic!("{step:?}") };
+    delta.for_each(|entry| {
+        let Change::Clear { observed: all, .. } = entry.change() else { panic!("{entry:?}") };
         assert!(
             all.len() as u64 == MANY && all.iter().all(|(.., contributions)| *contributions == observed(3))
         );
@@ -660,7 +660,6 @@ fn fixtures_of_version_1() {
     assert_eq!(CrdtMutation::decode(&mutation.encode()), Ok(mutation));
 }
 
-/// Increments before and concurrent with a removal.
 #[test]
 fn only_concurrent_increments_survive_a_removal() {
     let mut world = World::default();

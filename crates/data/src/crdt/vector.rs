@@ -9,7 +9,6 @@ use crate::varint::{self, Reader};
 /// The unique id of a mutation: its origin replica id and a sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// The id of the replica that made the mutation.
     pub origin: u64,
     /// The sequence number, starting at 1.
     pub counter: u64,
@@ -36,12 +35,10 @@ impl Clone for VersionVector {
 }
 
 impl VersionVector {
-    /// An empty vector.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The counter of an origin.
     pub fn get(&self, origin: u64) -> u64 {
         self.search(origin).map_or(0, |index| self.counters[index].counter)
     }
@@ -88,20 +85,12 @@ impl VersionVector {
         self.counters.iter().copied()
     }
 
-    /// Removes a retired origin whose data no replica holds any more.
-    pub fn forget(&mut self, origin: u64) {
-        self.counters.retain(|dot| dot.origin != origin);
-    }
-
     /// Appends the encoding that [`VersionVector::decode`] reads.
     pub fn encode(&self, out: &mut BytesMut) {
         self.write(out);
     }
 
     /// Decodes a vector from the front of `bytes` and advances past it.
-    ///
-    /// # Errors
-    /// The input is malformed.
     pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
         let vector = VersionVector::read(&mut reader)?;
@@ -124,7 +113,6 @@ impl VersionVector {
         }
     }
 
-    /// The inverse of [`VersionVector::write`].
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
         let mut vector = VersionVector::new();
         let mut last = None;

@@ -26,7 +26,6 @@ struct ScratchNode {
 }
 
 impl Scratch {
-    /// Stores the bytes and returns a reference to them.
     pub fn alloc(&self, bytes: Vec<u8>) -> &[u8] {
         let mut slot = &self.first;
         while let Some(node) = slot.get() {
@@ -73,7 +72,6 @@ pub(crate) fn visible_value<'a>(crdt_kind: CrdtKind, bytes: &'a [u8], scratch: &
 }
 
 impl CrdtKind {
-    /// The corresponding collection type.
     pub fn kind(self) -> Option<Kind> {
         match self {
             CrdtKind::Hash => Some(Kind::Hash),
@@ -84,7 +82,6 @@ impl CrdtKind {
         }
     }
 
-    /// The CRDT kind for a collection type.
     pub fn from_collection_kind(kind: Kind) -> CrdtKind {
         match kind {
             Kind::Hash => CrdtKind::Hash,

@@ -18,7 +18,6 @@ const MAX_WILDCARD_ITEMS: usize = 1024;
 /// Segments up to this length are tried at every position.
 const SHORT_ITEMS: usize = 16;
 
-/// A parsed glob pattern.
 #[derive(Debug)]
 pub struct Pattern {
     /// Before the first star.
@@ -54,10 +53,7 @@ enum Search {
 }
 
 impl Pattern {
-    /// Parses a client's pattern.
-    ///
-    /// # Errors
-    /// Matching the pattern could stall a worker.
+    /// Parses a client's pattern. Fails if matching it could stall a worker.
     pub fn parse(pattern: &[u8]) -> Result<Pattern, Value> {
         if pattern.len() > MAX_BYTES {
             return Err(Value::error("ERR the pattern is longer than 256 KB"));

@@ -58,26 +58,54 @@ const IS_LAST: u8 = 0x40;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation<'a> {
     /// Sets the key to a string. `expire_at_ms` is in wall-clock milliseconds since the Unix epoch.
-    Set { key: &'a [u8], value: &'a [u8], expire_at_ms: Option<u64> },
+    Set {
+        key: &'a [u8],
+        value: &'a [u8],
+        expire_at_ms: Option<u64>,
+    },
     /// Overwrites part of a string, padding any gap with zeros. Creates a missing key without expiry and
     /// preserves the expiry of an existing one.
-    SetRange { key: &'a [u8], offset: u64, bytes: &'a [u8] },
-    /// Deletes the key.
-    Delete { key: &'a [u8] },
+    SetRange {
+        key: &'a [u8],
+        offset: u64,
+        bytes: &'a [u8],
+    },
+    Delete {
+        key: &'a [u8],
+    },
     /// Sets or removes the expiry. Has no effect on a missing key.
-    Expire { key: &'a [u8], expire_at_ms: Option<u64> },
+    Expire {
+        key: &'a [u8],
+        expire_at_ms: Option<u64>,
+    },
     /// Sets an element, creating a missing collection without expiry. `is_new` lets pending writes be
     /// counted; applying the operation ignores it.
-    SetElement { key: &'a [u8], kind: Kind, name: &'a [u8], value: &'a [u8], is_new: bool },
+    SetElement {
+        key: &'a [u8],
+        kind: Kind,
+        name: &'a [u8],
+        value: &'a [u8],
+        is_new: bool,
+    },
     /// Removes an existing element, which must not be the only one. `at_end` is set if it was the first or
     /// last element (for a stream: entry), so that reads over pending writes find the next one quickly;
     /// applying the operation ignores it. `score` is set only for a sorted set member with `at_end`.
-    RemoveElement { key: &'a [u8], kind: Kind, name: &'a [u8], at_end: Option<End>, score: &'a [u8] },
+    RemoveElement {
+        key: &'a [u8],
+        kind: Kind,
+        name: &'a [u8],
+        at_end: Option<End>,
+        score: &'a [u8],
+    },
     /// Replaces the key with a collection.
-    SetCollection { key: &'a [u8], kind: Kind, content: &'a [u8], expire_at_ms: Option<u64> },
+    SetCollection {
+        key: &'a [u8],
+        kind: Kind,
+        content: &'a [u8],
+        expire_at_ms: Option<u64>,
+    },
     /// Adds `amount` (in units of 10^-17) to a string or an element, resulting in `value`. Produced only in
-    /// merged keyspaces ([`merged`](crate::crdt)) and never logged; as a pending write it acts as setting
-    /// `value`.
+    /// [merged keyspaces](crate::crdt) and never logged; as a pending write it acts as setting `value`.
     Increase {
         key: &'a [u8],
         kind: Option<Kind>,
@@ -206,16 +234,11 @@ impl Mutation {
         read_operation(&mut reader).ok()?.key()
     }
 
-    /// Validates all operations.
-    ///
-    /// # Errors
-    /// The mutation is malformed.
     pub fn check(&self) -> Result<(), Malformed> {
         self.operations().try_for_each(|operation| operation.map(|_| ()))
     }
 }
 
-/// The operations of a [`Mutation`].
 #[derive(Clone, Debug)]
 pub struct Operations<'a> {
     reader: Reader<'a>,
@@ -224,7 +247,6 @@ pub struct Operations<'a> {
 }
 
 impl<'a> Operations<'a> {
-    /// Iterates over an encoded mutation.
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
         let mut reader = Reader::new(bytes);
         let failed = match reader.byte() {
@@ -344,7 +366,6 @@ fn read_set_collection<'a>(
     Ok(Operation::SetCollection { key, kind, content, expire_at_ms })
 }
 
-/// Builds a [`Mutation`].
 #[derive(Debug, Default)]
 pub struct MutationBuilder {
     /// Empty until the first operation.
@@ -352,12 +373,10 @@ pub struct MutationBuilder {
 }
 
 impl MutationBuilder {
-    /// A builder without operations.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Whether no operation has been added.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
@@ -367,7 +386,6 @@ impl MutationBuilder {
         self.bytes.len()
     }
 
-    /// Adds an operation.
     pub fn push(&mut self, operation: &Operation<'_>) {
         match *operation {
             Operation::Set { key, value, expire_at_ms } => {

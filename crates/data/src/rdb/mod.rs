@@ -74,7 +74,6 @@ pub fn is_counted(code: u8) -> bool {
     matches!(code, LIST..=SORTED_SET | 14 | 15 | QUICKLIST_2 | 19 | 21 | 26 | 27)
 }
 
-/// A decoded value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Restored {
     String(Vec<u8>),
@@ -136,7 +135,6 @@ pub(crate) fn write(found: &Found<'_>) -> Vec<u8> {
     append_footer(out, VERSION)
 }
 
-/// Appends the version and checksum.
 fn append_footer(mut out: Vec<u8>, version: u16) -> Vec<u8> {
     out.extend_from_slice(&version.to_le_bytes());
     let checksum = checksum(&out);
@@ -172,9 +170,6 @@ fn put_number(out: &mut Vec<u8>, length: u64) {
 }
 
 /// Decodes a `DUMP` payload. List elements take their positions from `positions`.
-///
-/// # Errors
-/// The error reply for an invalid payload.
 pub(crate) fn read(bytes: &[u8], positions: &mut dyn Iterator<Item = Vec<u8>>) -> Result<Restored, Value> {
     let (value, tail) =
         bytes.len().checked_sub(FOOTER_BYTES).map(|end| bytes.split_at(end)).ok_or(errors::DUMP_CHECKSUM)?;
@@ -264,13 +259,11 @@ fn read_part(code: u8, rest: &mut Input<'_>, elements: &mut Elements<'_>) -> Res
     }
 }
 
-/// Accumulates the elements of a collection.
 struct Elements<'p> {
     kind: Kind,
     content: Vec<u8>,
     /// The first half of an incomplete pair.
     name: Option<Vec<u8>>,
-    /// The size so far.
     bytes: usize,
     positions: &'p mut dyn Iterator<Item = Vec<u8>>,
 }
@@ -337,9 +330,6 @@ fn string<'a>(rest: &mut Input<'a>) -> Result<Cow<'a, [u8]>, DecodeError> {
 }
 
 /// Consumes a string from `bytes`. A compressed one may expand to at most `max_bytes` bytes.
-///
-/// # Errors
-/// The string is malformed or too long.
 pub fn take_string<'a>(bytes: &mut &'a [u8], max_bytes: usize) -> Result<Cow<'a, [u8]>, DecodeError> {
     let mut rest = Input(bytes);
     let taken = string_up_to(&mut rest, max_bytes)?;

@@ -43,10 +43,6 @@ fn digits(number: i64) -> Bytes {
     Bytes::from(number.to_string())
 }
 
-/// Decodes a listpack.
-///
-/// # Errors
-/// The input is malformed or the callback failed.
 pub fn listpack(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> {
     let mut rest = Input(bytes);
     rest.take(4 + 2)?;
@@ -92,10 +88,6 @@ pub fn listpack(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError
     }
 }
 
-/// Decodes a ziplist.
-///
-/// # Errors
-/// The input is malformed or the callback failed.
 pub fn ziplist(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> {
     let mut rest = Input(bytes);
     rest.take(4 + 4 + 2)?;
@@ -128,10 +120,6 @@ pub fn ziplist(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError>
     }
 }
 
-/// Decodes an intset.
-///
-/// # Errors
-/// The input is malformed or the callback failed.
 pub fn intset(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> {
     let mut rest = Input(bytes);
     let width = rest.number(4)?;
@@ -143,10 +131,7 @@ pub fn intset(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> 
     (0..count).try_for_each(|_| visit(digits(rest.number(width)?)))
 }
 
-/// Decompresses LZF (literal runs and back-references) into `length` bytes.
-///
-/// # Errors
-/// The input is malformed or has a different length.
+/// Decompresses LZF (literal runs and back-references) into exactly `length` bytes.
 pub fn lzf(packed: &[u8], length: usize) -> Result<Vec<u8>, DecodeError> {
     let (mut rest, mut plain) = (Input(packed), Vec::new());
     while plain.len() < length {

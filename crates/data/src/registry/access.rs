@@ -4,12 +4,10 @@ use bytes::Bytes;
 
 use super::{Command, Kind};
 
-/// The access to one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Access {
     /// The value is returned or copied to another key.
     pub reads: bool,
-    /// The key is changed.
     pub writes: bool,
 }
 

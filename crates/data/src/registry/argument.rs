@@ -1,17 +1,13 @@
 //! The arguments of commands, as `COMMAND DOCS` describes them.
 
-/// An argument's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArgumentKind {
     Key,
-    /// Arbitrary bytes.
     String,
     Integer,
-    /// A floating-point number.
     Double,
     /// A glob pattern.
     Pattern,
-    /// A Unix timestamp.
     UnixTime,
     /// A keyword without a value.
     Token,
@@ -38,14 +34,12 @@ impl ArgumentKind {
     }
 }
 
-/// The description of an argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Argument {
     pub name: &'static str,
     pub kind: ArgumentKind,
     /// The keyword that precedes the argument, or is the whole of it.
     pub token: Option<&'static str>,
-    /// Whether the argument may be omitted.
     pub optional: bool,
     /// Whether the argument may be repeated.
     pub multiple: bool,

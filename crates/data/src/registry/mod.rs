@@ -92,15 +92,12 @@ pub struct Command {
     pub stores: u32,
     /// The keys are the first half of the arguments after `STREAMS`.
     pub streams: bool,
-    /// How keys in several partitions are handled.
     pub spread: Spread,
     /// The group in `COMMAND DOCS`.
     pub group: &'static str,
     /// The Redis version that introduced the command, or the Consort version for our own.
     pub since: &'static str,
-    /// The time complexity.
     pub complexity: &'static str,
-    /// A one-line description.
     pub summary: &'static str,
     /// The arguments, for `COMMAND DOCS`.
     pub arguments: &'static [Argument],
@@ -120,10 +117,7 @@ impl Command {
         lookup::all()
     }
 
-    /// This row's index in [`Command::all`].
-    ///
-    /// # Panics
-    /// If the row is a subcommand's.
+    /// This row's index in [`Command::all`]. Panics for a subcommand's row.
     pub fn number(&'static self) -> usize {
         let rows = Command::all();
         let number =
@@ -145,9 +139,6 @@ impl Command {
 
     /// Checks the number of arguments, including the name. Subcommands are checked too, except those of
     /// server commands, which the server checks itself.
-    ///
-    /// # Errors
-    /// Redis's `ERR wrong number of arguments for 'get' command`.
     pub fn check_arity(&self, arguments: &[Bytes]) -> Result<(), Value> {
         self.check_count(arguments.len())?;
         if self.subcommands.is_empty() || self.kind == Kind::Server {
@@ -161,19 +152,17 @@ impl Command {
     }
 
     fn check_count(&self, count: usize) -> Result<(), Value> {
-        let wanted = self.arity.unsigned_abs() as usize;
-        if count == wanted || (self.arity < 0 && count > wanted) {
+        let expected = self.arity.unsigned_abs() as usize;
+        if count == expected || (self.arity < 0 && count > expected) {
             return Ok(());
         }
         Err(errors::wrong_arity(self.name))
     }
 
-    /// Whether the command only reads.
     pub fn is_read(&self) -> bool {
         self.kind == Kind::Read
     }
 
-    /// Whether the command takes keys.
     pub fn has_keys(&self) -> bool {
         self.keys.first > 0 || self.numkeys > 0 || self.streams
     }

@@ -22,18 +22,16 @@ use crate::{Command, errors, script};
 pub struct KeyLocation {
     /// The keyspace number; 0 for all keyspaces that share the partitions.
     pub keyspace: u16,
-    /// The slot.
     pub slot: u16,
 }
 
 /// Maps keys to locations and locations to groups.
 pub trait KeyLocator {
-    /// The keyspace of a key, as in [`Home`].
+    /// The keyspace of a key, as in [`KeyLocation`].
     fn keyspace_of(&self, key: &[u8]) -> u16;
     /// The group that owns a location.
     fn group_of(&self, location: KeyLocation) -> u32;
 
-    /// The location of a key.
     fn location_of(&self, key: &[u8]) -> KeyLocation {
         KeyLocation { keyspace: self.keyspace_of(key), slot: key_slot(key) }
     }
@@ -46,7 +44,7 @@ pub trait KeyLocator {
 
 impl fmt::Debug for dyn KeyLocator + '_ {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("Homes")
+        formatter.write_str("KeyLocator")
     }
 }
 
@@ -75,31 +73,31 @@ pub enum Route {
     Every { gather: Gather },
 }
 
-/// One part of a scattered command.
 #[derive(Clone, Debug)]
 pub struct Part {
     /// The group that owns the part's keys.
     pub group: u32,
     /// The location of one of its keys.
     pub location: KeyLocation,
-    /// The command.
     pub arguments: Vec<Bytes>,
 }
 
 /// The rule for combining the replies of the parts.
 #[derive(Clone, Debug)]
 pub enum Gather {
-    /// Integers are added.
     Sum,
     /// `OK` if all parts succeed.
     AllOk,
-    /// Arrays are concatenated.
     Concatenate,
     /// `MGET`: element `i` of the reply is element `order[i].1` of part `order[i].0`.
-    Interleave { order: Vec<(u32, u32)> },
+    Interleave {
+        order: Vec<(u32, u32)>,
+    },
     /// `RANDOMKEY`: picks one of the keys using the seed. If the keys are followed by each partition's
     /// `DBSIZE` in the same order, every key in the cluster is equally likely.
-    PickOne { seed: u64 },
+    PickOne {
+        seed: u64,
+    },
 }
 
 impl Gather {
@@ -159,10 +157,7 @@ fn elements_of(reply: Value) -> Vec<Value> {
 
 /// Routes a command. `SCAN` goes to the slot of its cursor. A key command that names no key (`OBJECT HELP`)
 /// goes to slot 0, since any partition can answer it. Keys that must share a slot must also be in one
-/// keyspace, or in keyspaces that share the partitions.
-///
-/// # Errors
-/// `CROSSSLOT`, or a syntax error that prevents finding the keys.
+/// keyspace, or in keyspaces that share the partitions; otherwise the error is `CROSSSLOT`.
 pub fn route(
     command: &Command,
     arguments: &[Bytes],
@@ -190,9 +185,6 @@ pub fn route(
 pub type ArgumentIndexes = SmallVec<[usize; 4]>;
 
 /// The argument indexes of a command's keys.
-///
-/// # Errors
-/// A syntax error that prevents finding the keys.
 pub fn keys_of(command: &Command, arguments: &[Bytes]) -> Result<ArgumentIndexes, Value> {
     let row = command.resolve(arguments);
     if row.streams {
@@ -261,20 +253,14 @@ fn counted_keys(row: &Command, arguments: &[Bytes]) -> ArgumentIndexes {
     }
 }
 
-/// The common slot of a command's keys; `None` if it names none.
-///
-/// # Errors
-/// `CROSSSLOT`, or a syntax error that prevents finding the keys.
+/// The common slot of a command's keys; `None` if it names none, `CROSSSLOT` if they differ.
 pub fn common_slot(command: &Command, arguments: &[Bytes]) -> Result<Option<u16>, Value> {
     let mut slots = keys_of(command, arguments)?.into_iter().map(|index| key_slot(&arguments[index]));
     let Some(first) = slots.next() else { return Ok(None) };
     if slots.all(|slot| slot == first) { Ok(Some(first)) } else { Err(errors::CROSS_SLOT) }
 }
 
-/// The common location of a command's keys; `None` if it names none.
-///
-/// # Errors
-/// `CROSSSLOT`, or a syntax error that prevents finding the keys.
+/// The common location of a command's keys; `None` if it names none, `CROSSSLOT` if they differ.
 pub fn common_location(
     command: &Command,
     arguments: &[Bytes],
@@ -301,9 +287,6 @@ pub fn scan_cursor(location: KeyLocation) -> u64 {
 }
 
 /// The keys of a command, as `COMMAND GETKEYS` returns them.
-///
-/// # Errors
-/// The command takes no keys, or its arguments are invalid.
 pub fn get_keys(arguments: &[Bytes]) -> Result<Vec<Bytes>, Value> {
     let command = arguments.first().and_then(|name| Command::lookup(name));
     let command = command.ok_or(Value::Error("ERR Invalid command specified".into()))?;

@@ -24,7 +24,6 @@ const LOCAL_COMMANDS: [&str; 3] = ["echo", "ping", "time"];
 /// The inputs and permissions of one script run.
 pub struct ScriptEnvironment<'c> {
     pub envelope: ScriptEnvelope,
-    /// The script's `KEYS`.
     pub keys: &'c [Bytes],
     pub arguments: &'c [Bytes],
     /// The location of the script's keys; `None` if it has none.
@@ -35,7 +34,6 @@ pub struct ScriptEnvironment<'c> {
     pub is_dry_run: bool,
 }
 
-/// Runs the commands of one script.
 pub struct Caller<'c, 'v> {
     transaction: &'c mut Transaction<'v>,
     environment: &'c ScriptEnvironment<'c>,
@@ -68,7 +66,7 @@ impl<'c, 'v> Caller<'c, 'v> {
         self.fatal.clone()
     }
 
-    /// Packs the script's reply with its messages to publish (see [`messages`](super::messages)).
+    /// Packs the script's reply with its messages to publish (see [`split_messages`](super::split_messages)).
     pub fn finish(self, reply: Value) -> Value {
         match self.messages.is_empty() {
             true => reply,

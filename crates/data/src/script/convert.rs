@@ -11,10 +11,8 @@ use crate::errors;
 
 /// The maximum nesting depth of tables, which can be cyclic.
 const MAX_DEPTH: usize = 100;
-/// The maximum total size of the strings in a reply.
 const MAX_REPLY_BYTES: usize = crate::context::MAX_BYTES;
 
-/// Converts a reply to a Lua value.
 pub fn to_lua(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<mlua::Value> {
     // Strings crafted to collide are slow for Lua to intern.
     meter.spend(10).map_err(mlua::Error::runtime)?;
@@ -101,10 +99,7 @@ fn resp3_to_lua(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<Option<
     }
 }
 
-/// Converts a script's return value to a reply.
-///
-/// # Errors
-/// The value is too large or too deeply nested.
+/// Converts a script's return value to a reply. Fails if it is too large or too deeply nested.
 pub fn to_reply(value: &mlua::Value, meter: &Meter) -> Result<Value, Value> {
     let mut strings = StringBudget { bytes: 0, copy_limit: UNMEASURED_BYTES, is_complete: true };
     let reply = reply_within(value, MAX_DEPTH, &mut strings, meter)?;

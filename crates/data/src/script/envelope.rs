@@ -21,9 +21,7 @@ const SEED_DIGITS: usize = 16;
 /// The permitted access to keys that match a pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRule {
-    /// Whether reads are permitted.
     pub reads: bool,
-    /// Whether writes are permitted.
     pub writes: bool,
     /// A [`glob`](crate::glob) pattern.
     pub pattern: Bytes,
@@ -93,7 +91,6 @@ impl ScriptEnvelope {
         Bytes::from(out)
     }
 
-    /// Whether the rules permit this access to the key.
     pub fn permits(&self, key: &[u8], access: Access) -> bool {
         self.rules.as_ref().is_none_or(|rules| rules.iter().any(|rule| rule.permits(key, access)))
     }

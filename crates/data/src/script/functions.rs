@@ -16,25 +16,21 @@ const NO_WRITES: &str = FLAGS[0];
 /// The library metadata that `FUNCTION` reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Library {
-    /// The library name.
     pub name: String,
     /// The registered functions, sorted by name.
     pub functions: Vec<Function>,
 }
 
-/// A registered function.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Function {
     /// Unique across all libraries.
     pub name: String,
-    /// The optional description.
     pub description: Option<String>,
     /// Flags such as `no-writes`.
     pub flags: Vec<String>,
 }
 
 impl Function {
-    /// Whether the function has the `no-writes` flag.
     pub fn is_read_only(&self) -> bool {
         self.flags.iter().any(|flag| flag == NO_WRITES)
     }
@@ -43,7 +39,6 @@ impl Function {
 /// The parsed shebang line (`#!lua name=library`), which is not valid Lua.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Shebang<'t> {
-    /// Whether the source has a shebang.
     is_present: bool,
     /// The library name.
     pub name: Option<&'t str>,
@@ -87,7 +82,6 @@ impl<'t> Shebang<'t> {
         Ok((&rest[end..], line))
     }
 
-    /// Checks that the shebang is valid for a script.
     pub fn check_script(&self) -> Result<(), Value> {
         match self.name {
             Some(name) => Err(Value::error(format!("ERR Unknown lua shebang option: name={name}"))),
@@ -112,16 +106,12 @@ impl<'t> Shebang<'t> {
     }
 }
 
-/// Whether this is a valid library or function name.
 pub(super) fn is_valid_name(name: &[u8]) -> bool {
     !name.is_empty() && name.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
 }
 
 /// Loads a library and returns its metadata. A library that `is_new` to the cluster must load within a short
 /// time limit.
-///
-/// # Errors
-/// The error reply for an invalid library.
 pub fn load_library(text: &[u8], is_new: bool) -> Result<Library, Value> {
     with_engine(|engine| engine.library(text, is_new))
 }

@@ -6,7 +6,6 @@ use super::meter::Meter;
 
 /// The maximum nesting depth, regardless of a script's settings.
 const MAX_DEPTH: usize = 100;
-/// The maximum length of encoded output.
 const MAX_OUTPUT_BYTES: usize = 32 << 20;
 
 /// The maximum length of a number in the input, since parsing one cannot be interrupted.
@@ -25,7 +24,6 @@ pub struct Settings {
     pub decode_max_depth: usize,
     /// Significant digits of numbers.
     pub digits: usize,
-    /// The encoding of infinity and NaN.
     pub encode_invalid: InvalidNumbers,
     /// Whether infinity, NaN and hexadecimal numbers are accepted when decoding.
     pub decode_invalid: bool,
@@ -34,11 +32,9 @@ pub struct Settings {
 /// The encoding of numbers that JSON cannot represent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InvalidNumbers {
-    /// Fail.
     Refused,
     /// Write them as C does.
     Literal,
-    /// Write null.
     Null,
 }
 
@@ -58,9 +54,6 @@ impl Default for Settings {
 }
 
 /// `cjson.decode`
-///
-/// # Errors
-/// The text is not valid JSON.
 pub fn decode(lua: &Lua, meter: &Meter, settings: Settings, text: &[u8]) -> mlua::Result<Value> {
     let mut reader = Reader { lua, meter, settings, text, at: 0 };
     let value = reader.value(settings.decode_max_depth.min(MAX_DEPTH))?;
@@ -200,8 +193,8 @@ impl<'r> Reader<'r> {
             b'r' => b'\r',
             b't' => b'\t',
             b'u' => {
-                let Some(unicode_escape) = self.unicode_escape() else { return self.fail("escape code") };
-                out.extend_from_slice(unicode_escape.encode_utf8(&mut [0; 4]).as_bytes());
+                let Some(character) = self.unicode_escape() else { return self.fail("escape code") };
+                out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
                 return Ok(());
             }
             _ => return self.fail("escape code"),
@@ -261,9 +254,6 @@ fn number_of(text: &str, decode_invalid: bool) -> Option<f64> {
 }
 
 /// `cjson.encode`
-///
-/// # Errors
-/// The value cannot be represented in JSON.
 pub fn encode(value: &Value, meter: &Meter, settings: Settings) -> mlua::Result<Vec<u8>> {
     let mut writer = Writer { meter, settings, out: Vec::new() };
     writer.write(value, settings.encode_max_depth.min(MAX_DEPTH))?;

@@ -185,13 +185,13 @@ fn bits(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     bit.set("tobit", lua.create_function(|_, number: f64| Ok(bits_of(number) as i32))?)?;
     bit.set("bnot", lua.create_function(|_, number: f64| Ok(!bits_of(number) as i32))?)?;
     bit.set("bswap", lua.create_function(|_, number: f64| Ok(bits_of(number).swap_bytes() as i32))?)?;
-    let encode_hex = |_: &Lua, (number, digits): (f64, Option<f64>)| {
+    let to_hex = |_: &Lua, (number, digits): (f64, Option<f64>)| {
         let digits = digits.unwrap_or(8.0).clamp(-8.0, 8.0);
         let text = format!("{:08x}", bits_of(number));
         let text = &text[8 - digits.abs() as usize..];
         Ok(if digits < 0.0 { text.to_uppercase() } else { text.to_owned() })
     };
-    bit.set("tohex", lua.create_function(encode_hex)?)?;
+    bit.set("tohex", lua.create_function(to_hex)?)?;
     Ok(bit)
 }
 
@@ -448,11 +448,11 @@ fn substitute(
     meter: &Meter,
     text: &LuaString,
     pattern: &LuaString,
-    by: &Value,
+    replace_with: &Value,
     max: Option<f64>,
 ) -> mlua::Result<(LuaString, usize)> {
     if !matches!(
-        by,
+        replace_with,
         Value::String(_) | Value::Integer(_) | Value::Number(_) | Value::Table(_) | Value::Function(_)
     ) {
         return Err(mlua::Error::runtime("bad argument #3 to 'gsub' (string/function/table expected)"));
@@ -467,7 +467,7 @@ fn substitute(
         if let Some(end) = end {
             count += 1;
             let found = Match { text, whole: position..end, matcher: &matcher };
-            replacement(lua, meter, by, &found, &mut out)?;
+            replacement(lua, meter, replace_with, &found, &mut out)?;
         }
         match end.filter(|end| *end > position) {
             Some(end) => position = end,
@@ -488,7 +488,6 @@ fn substitute(
     Ok((lua.create_string(&out)?, count))
 }
 
-/// One match of `string.gsub`.
 struct Match<'m> {
     text: &'m [u8],
     whole: Range<usize>,
@@ -508,18 +507,18 @@ fn append(meter: &Meter, out: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
 fn replacement(
     lua: &Lua,
     meter: &Meter,
-    by: &Value,
+    replace_with: &Value,
     found: &Match<'_>,
     out: &mut Vec<u8>,
 ) -> mlua::Result<()> {
     let captures = || captured(lua, meter, found.text, found.matcher, Some(found.whole.clone()));
-    let value = match by {
+    let value = match replace_with {
         Value::Table(table) => table.get(captures()?[0].clone())?,
         Value::Function(function) => function.call::<Value>(MultiValue::from(captures()?))?,
         other => {
-            let by =
+            let replace_with =
                 lua.coerce_string(other.clone())?.ok_or_else(|| mlua::Error::runtime("string expected"))?;
-            return expand_template(meter, &by.as_bytes(), found, out);
+            return expand_template(meter, &replace_with.as_bytes(), found, out);
         }
     };
     match value {
@@ -532,12 +531,17 @@ fn replacement(
 }
 
 /// Expands a replacement template: `%1` is the first capture and `%0` the whole match.
-fn expand_template(meter: &Meter, mut by: &[u8], found: &Match<'_>, out: &mut Vec<u8>) -> mlua::Result<()> {
+fn expand_template(
+    meter: &Meter,
+    mut template: &[u8],
+    found: &Match<'_>,
+    out: &mut Vec<u8>,
+) -> mlua::Result<()> {
     let whole = &found.text[found.whole.clone()];
-    while let Some(at) = memchr::memchr(b'%', by) {
-        append(meter, out, &by[..at])?;
+    while let Some(at) = memchr::memchr(b'%', template) {
+        append(meter, out, &template[..at])?;
         // After a trailing `%`, Lua reads the string's NUL terminator.
-        match by.get(at + 1).copied().unwrap_or(0) {
+        match template.get(at + 1).copied().unwrap_or(0) {
             b'0' => append(meter, out, whole)?,
             digit @ b'1'..=b'9' => {
                 let captures = found.matcher.captures().map_err(mlua::Error::runtime)?;
@@ -552,7 +556,7 @@ fn expand_template(meter: &Meter, mut by: &[u8], found: &Match<'_>, out: &mut Ve
             }
             other => append(meter, out, &[other])?,
         }
-        by = by.get(at + 2..).unwrap_or_default();
+        template = template.get(at + 2..).unwrap_or_default();
     }
-    append(meter, out, by)
+    append(meter, out, template)
 }

@@ -22,7 +22,6 @@ pub fn set_clock(clock: fn() -> Duration, time_limit: Duration) {
     CLOCK.get_or_init(|| (clock, time_limit));
 }
 
-/// Tracks the work done by a script.
 #[derive(Debug, Default)]
 pub struct Meter {
     steps: Cell<u64>,
@@ -31,18 +30,15 @@ pub struct Meter {
     /// The step count at which the clock is next checked.
     next_check: Cell<u64>,
     deadline: Cell<Option<Duration>>,
-    /// Whether the meter is checked after every instruction.
     pub checks_every_instruction: Cell<bool>,
     /// The state of `math.random`.
     pub random: Random,
-    /// Whether the script selected RESP3 replies.
     pub uses_resp3: Cell<bool>,
 }
 
 /// The error for a script that has exhausted its budget. Catching it does not let the script continue.
 pub const EXHAUSTED: &str = "the script takes too long";
 
-/// The number of steps between clock checks.
 const CHECK_INTERVAL_STEPS: u64 = 1000;
 
 impl Meter {
@@ -71,10 +67,7 @@ impl Meter {
         self.deadline.set(CLOCK.get().filter(|_| is_new).map(|(clock, time_limit)| clock() + *time_limit));
     }
 
-    /// Charges `steps`.
-    ///
-    /// # Errors
-    /// The budget is exhausted.
+    /// Charges `steps`. Fails if the budget is exhausted.
     pub fn spend(&self, steps: u64) -> Result<(), &'static str> {
         let spent = self.steps.get().saturating_add(steps);
         self.steps.set(spent);
@@ -86,9 +79,6 @@ impl Meter {
     }
 
     /// Charges a library function for copying or scanning `bytes`.
-    ///
-    /// # Errors
-    /// The budget is exhausted.
     pub fn spend_bytes(&self, bytes: usize) -> mlua::Result<()> {
         self.spend(1 + bytes as u64 / 64).map_err(mlua::Error::runtime)
     }
@@ -102,12 +92,10 @@ impl Meter {
         }
     }
 
-    /// Aborts the script.
     pub fn stop(&self) {
         self.is_stopped.set(true);
     }
 
-    /// Whether the script must stop.
     pub fn is_exhausted(&self) -> bool {
         self.is_stopped.get() || self.steps.get() >= MAX_STEPS
     }

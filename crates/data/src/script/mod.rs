@@ -58,7 +58,6 @@ pub const MAX_SCRIPT_BYTES: usize = 64 << 10;
 const MAX_JUMPS: usize = 5000;
 /// The keywords that produce a jump. Words that contain them are counted too.
 const JUMPS: [&str; 4] = ["and", "or", "elseif", "break"];
-/// The capacity of the compiled script cache.
 const MAX_CACHED_SCRIPTS: usize = 512;
 /// The number of instructions between meter checks.
 const HOOK_INSTRUCTIONS: u32 = 25;
@@ -76,7 +75,6 @@ struct Engine {
     lua: Lua,
     /// Creates a script's global environment.
     new_environment: Function,
-    /// Runs a script.
     run: Function,
     /// Runs a library and returns the functions that it registers.
     load_library: Function,
@@ -88,7 +86,6 @@ struct Engine {
     compiled: BTreeMap<u128, Function>,
 }
 
-/// The reason why a script did not complete.
 enum Failure {
     /// The script is invalid or raised an error.
     Error(Value),
@@ -101,8 +98,8 @@ pub fn is_script_command(command: &Command) -> bool {
     matches!(command.name, "eval" | "eval_ro")
 }
 
-/// Whether the script might publish, in which case its reply carries the messages (see [`said`]). The
-/// arguments are searched too, because they can supply the command name.
+/// Whether the script might publish, in which case its reply carries the messages (see [`split_messages`]).
+/// The arguments are searched too, because they can supply the command name.
 pub fn may_publish(command: &Command, arguments: &[Bytes]) -> bool {
     const NAME: &[u8] = b"publish";
     // Search for `b`, the third letter, which is rare in scripts.
@@ -138,10 +135,8 @@ pub fn split_messages(reply: Value) -> (Value, Vec<(bool, Bytes, Bytes)>) {
     (reply, messages.collect())
 }
 
-/// Runs `EVAL` or `EVAL_RO` as part of a transaction.
-///
-/// # Errors
-/// The error reply. The caller must roll back the script's changes.
+/// Runs `EVAL` or `EVAL_RO` as part of a transaction. On error the caller must roll back the script's
+/// changes.
 pub(crate) fn run(
     transaction: &mut Transaction<'_>,
     command: &Command,
@@ -156,7 +151,7 @@ fn run_with_mode(
     arguments: &[Bytes],
     is_dry_run: bool,
 ) -> Result<Value, Value> {
-    let may_say = may_publish(command, arguments);
+    let publishes = may_publish(command, arguments);
     let [_, text, count, rest @ ..] = arguments else { return Err(errors::wrong_arity(command.name)) };
     let count = parse_integer(count).ok_or(errors::NOT_INTEGER)?;
     let count = usize::try_from(count).map_err(|_| Value::error("ERR Number of keys can't be negative"))?;
@@ -171,7 +166,7 @@ fn run_with_mode(
         arguments,
         location,
         read_only,
-        may_publish: may_say,
+        may_publish: publishes,
         is_dry_run,
     };
     with_engine(|engine| engine.run(transaction, environment))
@@ -200,9 +195,6 @@ pub fn infer_key(command: &Command, arguments: &mut Vec<Bytes>, time_ms: u64, se
 }
 
 /// Checks that the text compiles as a script.
-///
-/// # Errors
-/// The error reply for an invalid script.
 pub fn check(text: &[u8]) -> Result<(), Value> {
     with_engine(|engine| {
         let (_, shebang) = engine.compile(text)?;
@@ -261,7 +253,6 @@ impl Engine {
             }
             environment.read_only |= shebang.may_write == Some(false);
         }
-        // Reset per-script state.
         self.settings.take();
         self.meter.random.reset(environment.envelope.seed.unwrap_or_else(|| transaction.script_seed()));
         self.meter.uses_resp3.set(false);
@@ -356,7 +347,6 @@ impl Engine {
         Ok((script, shebang))
     }
 
-    /// Cleans up between scripts.
     fn clean_up(&mut self) {
         if self.meter.checks_every_instruction.take() {
             // Cannot fail: the same call succeeded at startup.

@@ -9,15 +9,11 @@ use super::meter::Meter;
 const MAX_ENCODE_DEPTH: usize = 16;
 /// More deeply nested arrays and maps are refused.
 const MAX_DECODE_DEPTH: usize = 100;
-/// The maximum length of encoded output.
 const MAX_OUTPUT_BYTES: usize = 32 << 20;
 /// The maximum number of results of one call, limited by the Lua stack.
 const MAX_RESULTS: usize = 7000;
 
 /// `cmsgpack.pack`: encodes and concatenates the values.
-///
-/// # Errors
-/// There are no values, or a limit is exceeded.
 pub fn pack(values: &MultiValue, meter: &Meter) -> mlua::Result<Vec<u8>> {
     if values.is_empty() {
         return Err(mlua::Error::runtime("bad argument #0 to 'pack' (MessagePack pack needs input.)"));
@@ -139,9 +135,6 @@ fn write_table(table: &mlua::Table, depth: usize, meter: &Meter, out: &mut Vec<u
 /// `cmsgpack.unpack`, `unpack_one` and `unpack_limit`: decodes up to `limit` values from offset `from`. The
 /// first result is the next offset, or -1 at the end. If `from` and `limit` are both 0, all values are
 /// returned without an offset.
-///
-/// # Errors
-/// The input is truncated or malformed.
 pub fn unpack(lua: &Lua, meter: &Meter, bytes: &[u8], from: i64, limit: i64) -> mlua::Result<MultiValue> {
     if from < 0 || limit < 0 {
         let text = format!("Invalid request to unpack with offset of {from} and limit of {}.", bytes.len());

@@ -4,16 +4,13 @@ use mlua::{Lua, MultiValue, Value};
 
 use super::meter::Meter;
 
-/// The maximum integer size in bytes.
 const MAX_INTEGER_BYTES: usize = 32;
 /// The default maximum alignment for `!`.
 const DEFAULT_ALIGNMENT: usize = 8;
-/// The maximum length of packed output.
 const MAX_OUTPUT_BYTES: usize = 32 << 20;
 /// The maximum number of results of one call, limited by the Lua stack.
 const MAX_RESULTS: usize = 7000;
 
-/// One item of a format.
 #[derive(Clone, Copy, Debug)]
 enum Item {
     Integer {
@@ -106,9 +103,6 @@ impl<'f> Format<'f> {
 }
 
 /// `struct.pack`
-///
-/// # Errors
-/// The format is invalid or a value does not match it.
 pub fn pack(lua: &Lua, meter: &Meter, format: &[u8], values: MultiValue) -> mlua::Result<Vec<u8>> {
     let (mut format, mut out) = (Format::new(format), Vec::new());
     let mut values = values.into_iter().zip(2..);
@@ -156,9 +150,6 @@ pub fn pack(lua: &Lua, meter: &Meter, format: &[u8], values: MultiValue) -> mlua
 }
 
 /// `struct.unpack`: returns the values and the 1-based position after them.
-///
-/// # Errors
-/// The format is invalid or the data does not match it.
 pub fn unpack(
     lua: &Lua,
     meter: &Meter,
@@ -221,9 +212,6 @@ fn number_of(item: Item, bytes: &[u8]) -> f64 {
 }
 
 /// `struct.size`
-///
-/// # Errors
-/// The format is invalid or has no fixed size.
 pub fn size(meter: &Meter, format: &[u8]) -> mlua::Result<usize> {
     let (mut format, mut at) = (Format::new(format), 0usize);
     while let Some((item, size, padding)) = format.next(at, meter)? {

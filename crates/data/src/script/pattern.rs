@@ -13,7 +13,6 @@ const MAX_DEPTH: usize = 200;
 /// Introduces a class or escape such as `%d`.
 const ESCAPE: u8 = b'%';
 
-/// A captured part of the subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Capture {
     /// An unfinished capture and its start.
@@ -24,7 +23,6 @@ pub enum Capture {
     Position(usize),
 }
 
-/// Matches a pattern against a subject.
 #[derive(Debug)]
 pub struct Matcher<'a> {
     subject: &'a [u8],
@@ -42,19 +40,14 @@ impl<'a> Matcher<'a> {
         Matcher { subject, pattern, meter, captures: Vec::new(), depth: 0 }
     }
 
-    /// Matches at exactly this position and returns the end of the match.
-    ///
-    /// # Errors
-    /// The pattern is malformed (with Lua's message), or the script's budget is exhausted.
+    /// Matches at exactly this position and returns the end of the match. Fails if the pattern is malformed
+    /// (with Lua's message) or the script's budget is exhausted.
     pub fn match_at(&mut self, position: usize) -> MatchResult {
         self.captures.clear();
         self.match_nested(position, 0)
     }
 
     /// Finds the first match at or after `from`.
-    ///
-    /// # Errors
-    /// As for [`Matcher::match_at`].
     pub fn find(&mut self, from: usize, is_anchored: bool) -> Result<Option<Range<usize>>, &'static str> {
         for position in from..=self.subject.len() {
             if let Some(end) = self.match_at(position)? {
@@ -67,10 +60,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// The captures of the last match.
-    ///
-    /// # Errors
-    /// A capture was never closed.
+    /// The captures of the last match. Fails if one was never closed.
     pub fn captures(&self) -> Result<&[Capture], &'static str> {
         match self.captures.iter().any(|capture| matches!(capture, Capture::Open(_))) {
             true => Err("unfinished capture"),
@@ -110,11 +100,11 @@ impl<'a> Matcher<'a> {
                         return Err("missing '[' after '%f' in pattern");
                     }
                     let after = self.end_of_class(item)?;
-                    let match_at = |position: Option<usize>| {
+                    let byte_at = |position: Option<usize>| {
                         position.and_then(|position| self.subject.get(position)).copied()
                     };
-                    let before = match_at(position.checked_sub(1)).unwrap_or(0);
-                    let here = match_at(Some(position)).unwrap_or(0);
+                    let before = byte_at(position.checked_sub(1)).unwrap_or(0);
+                    let here = byte_at(Some(position)).unwrap_or(0);
                     if self.is_in_set(before, item, after) || !self.is_in_set(here, item, after) {
                         return Ok(None);
                     }
@@ -206,8 +196,7 @@ impl<'a> Matcher<'a> {
 
     /// `%bxy`
     fn balanced(&self, position: usize, item: usize) -> MatchResult {
-        let [Some(open), Some(closing)] =
-            [item, item + 1].map(|match_at| self.pattern.get(match_at).copied())
+        let [Some(open), Some(closing)] = [item, item + 1].map(|index| self.pattern.get(index).copied())
         else {
             return Err("unbalanced pattern");
         };
@@ -215,12 +204,12 @@ impl<'a> Matcher<'a> {
             return Ok(None);
         }
         let mut depth = 1;
-        for (match_at, byte) in self.subject.iter().enumerate().skip(position + 1) {
+        for (index, byte) in self.subject.iter().enumerate().skip(position + 1) {
             self.meter.spend(1)?;
             if *byte == closing {
                 depth -= 1;
                 if depth == 0 {
-                    return Ok(Some(match_at + 1));
+                    return Ok(Some(index + 1));
                 }
             } else if *byte == open {
                 depth += 1;
@@ -249,14 +238,14 @@ impl<'a> Matcher<'a> {
             ESCAPE if item + 1 == self.pattern.len() => Err("malformed pattern (ends with '%')"),
             ESCAPE => Ok(item + 2),
             b'[' => {
-                let mut match_at = item + 1 + usize::from(self.pattern.get(item + 1) == Some(&b'^'));
+                let mut index = item + 1 + usize::from(self.pattern.get(item + 1) == Some(&b'^'));
                 loop {
                     // The first byte cannot close the set.
-                    let byte = self.pattern.get(match_at).ok_or("malformed pattern (missing ']')")?;
-                    match_at += if *byte == ESCAPE && match_at + 1 < self.pattern.len() { 2 } else { 1 };
-                    if self.pattern.get(match_at) == Some(&b']') {
-                        self.meter.spend((match_at - item) as u64 / 8)?;
-                        return Ok(match_at + 1);
+                    let byte = self.pattern.get(index).ok_or("malformed pattern (missing ']')")?;
+                    index += if *byte == ESCAPE && index + 1 < self.pattern.len() { 2 } else { 1 };
+                    if self.pattern.get(index) == Some(&b']') {
+                        self.meter.spend((index - item) as u64 / 8)?;
+                        return Ok(index + 1);
                     }
                 }
             }

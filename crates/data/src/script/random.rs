@@ -24,7 +24,6 @@ impl Random {
         self.has_drawn.set(false);
     }
 
-    /// Whether the script has drawn a number.
     pub fn has_drawn(&self) -> bool {
         self.has_drawn.get()
     }

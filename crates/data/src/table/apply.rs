@@ -7,18 +7,12 @@ use crate::table::leaf::Leaf;
 use crate::table::{Hint, Malformed, Position, Table, Weight, position_of};
 
 impl Table {
-    /// Applies all operations of a mutation.
-    ///
-    /// # Errors
-    /// The mutation is malformed; nothing was applied.
+    /// Applies all operations of a mutation, or none if it is malformed.
     pub fn apply(&mut self, mutation: &Mutation) -> Result<(), Malformed> {
         self.apply_with(mutation, None)
     }
 
     /// Like `apply`, with a hint for the location of the first operation's key. A wrong hint is harmless.
-    ///
-    /// # Errors
-    /// As for [`Table::apply`].
     pub fn apply_with(&mut self, mutation: &Mutation, hint: Option<Hint>) -> Result<(), Malformed> {
         let mut operations = mutation.operations();
         let Some(first) = operations.next().transpose()? else { return Ok(()) };
@@ -77,7 +71,6 @@ impl Table {
         }
     }
 
-    /// Inserts or replaces an entry.
     pub(crate) fn put(&mut self, entry: &Entry<'_>) {
         self.put_at(position_of(entry.key), entry);
     }
@@ -331,7 +324,6 @@ impl Table {
         self.update_totals(position, before, after);
     }
 
-    /// Updates the aggregates after the entry at `position` changed.
     fn update_totals(&mut self, position: Position, before: Weight, after: Weight) {
         self.totals.subtract(before);
         self.totals.add(position, after);

@@ -31,7 +31,6 @@ impl Arena {
         start
     }
 
-    /// Prefetches the chunk pointers.
     pub fn prefetch_chunks(&self) {
         self.chunks.first().into_iter().chain(self.chunks.last()).for_each(prefetch);
     }
@@ -41,12 +40,10 @@ impl Arena {
         &self.chunks[start / CHUNK_BYTES][start % CHUNK_BYTES..]
     }
 
-    /// Mutable version of `tail`.
     pub fn tail_mut(&mut self, start: usize) -> &mut [u8] {
         &mut self.chunks[start / CHUNK_BYTES][start % CHUNK_BYTES..]
     }
 
-    /// The allocated bytes, including released ones.
     pub fn used(&self) -> usize {
         self.used
     }

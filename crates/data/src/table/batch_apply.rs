@@ -27,9 +27,7 @@ struct Change<'m> {
 
 impl Table {
     /// Equivalent to calling [`Table::apply`] on each encoded mutation in order. `count` is a capacity hint.
-    ///
-    /// # Errors
-    /// Fails at the first malformed mutation. Earlier mutations are applied and later ones are not consumed.
+    /// Fails at the first malformed mutation: earlier ones are applied and later ones are not consumed.
     pub fn apply_all<'m>(
         &mut self,
         mutations: impl Iterator<Item = &'m [u8]>,

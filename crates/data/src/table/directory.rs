@@ -20,7 +20,6 @@ impl Directory {
         Directory { starts: vec![0], leaves: vec![Box::default()] }
     }
 
-    /// The number of leaves.
     pub fn len(&self) -> usize {
         self.leaves.len()
     }
@@ -63,12 +62,10 @@ impl Directory {
         self.leaves.last_mut().map(|leaf| &mut **leaf)
     }
 
-    /// The leaves from this index on, in order.
     pub fn iter_from(&self, leaf_index: usize) -> impl Iterator<Item = &Leaf> {
         self.leaves[leaf_index..].iter().map(|leaf| &**leaf)
     }
 
-    /// Splits the leaf if it is too big.
     pub fn split_if_big(&mut self, leaf_index: usize) {
         if self.leaves[leaf_index].should_split() {
             let upper = self.leaves[leaf_index].split();

@@ -176,13 +176,11 @@ impl Leaf {
         Weight { bytes, expire_at_ms: entry.expire_at_ms, digest }
     }
 
-    /// Returns the entry at `index` if it is stored out of line.
     pub fn out_of_line_mut(&mut self, index: usize) -> Option<&mut OutOfLine> {
         let number = self.out_of_line_index(index)?;
         self.out_of_line[number].as_deref_mut()
     }
 
-    /// Approximate memory used by the entry.
     pub fn memory_bytes(&self, index: usize) -> usize {
         size_of::<Slot>()
             + match self.out_of_line_index(index) {
@@ -311,12 +309,10 @@ impl Leaf {
         upper
     }
 
-    /// Whether the leaf is a candidate for merging with a neighbour.
     pub fn is_small(&self) -> bool {
         self.len() < MERGE_ENTRIES
     }
 
-    /// Whether this leaf should be merged with its successor.
     pub fn should_merge(&self, next: &Leaf) -> bool {
         let bytes = self.arena.used() + next.arena.used() - self.gap_bytes - next.gap_bytes;
         (self.is_small() || next.is_small())
@@ -449,7 +445,6 @@ impl Leaf {
         }
     }
 
-    /// Arena bytes used by the entry at `index`.
     fn stored_bytes(&self, index: usize) -> usize {
         match self.out_of_line_index(index) {
             Some(number) => stub_bytes(number),
@@ -458,7 +453,6 @@ impl Leaf {
     }
 }
 
-/// Encoded length of the stub for this out-of-line index.
 fn stub_bytes(number: usize) -> usize {
     1 + varint::length(number as u64)
 }

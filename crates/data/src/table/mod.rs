@@ -52,17 +52,14 @@ pub type Digest = u128;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
-/// The position of `key`.
 pub fn position_of(key: &[u8]) -> Position {
     first_position(key_slot(key)) | (xxh3_64(key) >> (u64::BITS - HASH_BITS))
 }
 
-/// The first position of `slot`.
 pub fn first_position(slot: u16) -> Position {
     u64::from(slot) << HASH_BITS
 }
 
-/// The slot of a position.
 pub fn slot_of(position: Position) -> u16 {
     (position >> HASH_BITS) as u16
 }
@@ -71,7 +68,6 @@ pub fn slot_of(position: Position) -> u16 {
 #[derive(Debug)]
 pub struct Table {
     leaves: Directory,
-    /// The slots that the partition covers.
     slots: (u16, u16),
     totals: Totals,
 }
@@ -139,7 +135,6 @@ impl Table {
         self.slots
     }
 
-    /// Changes the covered slot range.
     pub fn set_slots(&mut self, first: u16, last: u16) {
         self.slots = (first, last);
     }
@@ -167,7 +162,6 @@ impl Table {
         self.totals.len
     }
 
-    /// Whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -213,7 +207,6 @@ impl Table {
         })
     }
 
-    /// The number of keys in `slot`.
     pub fn count_in_slot(&self, slot: u16) -> usize {
         let (from, last) = (first_position(slot), first_position(slot) | ((1 << HASH_BITS) - 1));
         let leaves = self.leaves.find(from)..=self.leaves.find(last);
@@ -225,7 +218,6 @@ impl Table {
         leaves.map(count).sum()
     }
 
-    /// Up to `limit` keys of `slot`.
     pub fn keys_in_slot(&self, slot: u16, limit: usize) -> Vec<Bytes> {
         let entries = self.entries_from(first_position(slot));
         let in_slot = entries.take_while(|(position, _)| slot_of(*position) == slot);

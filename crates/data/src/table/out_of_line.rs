@@ -72,7 +72,6 @@ impl OutOfLine {
         self.value = LargeValue::String { bytes, digest };
     }
 
-    /// Reserves capacity for a string of this length.
     pub fn reserve(&mut self, length: usize) {
         if let LargeValue::String { bytes, .. } = &mut self.value {
             bytes.reserve_exact(length.saturating_sub(bytes.len()));
@@ -103,7 +102,6 @@ impl OutOfLine {
         *digest = digest.wrapping_add(change);
     }
 
-    /// The collection, if it has this kind.
     pub fn collection_mut(&mut self, kind: Kind) -> Option<&mut Collection> {
         match &mut self.value {
             LargeValue::Collection(collection) if collection.as_ref().as_ref().kind == kind => {

@@ -49,7 +49,6 @@ impl Table {
         hints
     }
 
-    /// Maximum number of keys that [`Table::prefetch`] processes.
     pub const PREFETCH_BATCH: usize = PREFETCH_BATCH;
 }
 

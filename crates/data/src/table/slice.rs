@@ -108,10 +108,8 @@ impl Table {
         within(position, next.map(|next| (next, Bytes::new())))
     }
 
-    /// Loads the output of [`Table::slice`], replacing existing entries.
-    ///
-    /// # Errors
-    /// Fails without loading anything if the slice is malformed.
+    /// Loads the output of [`Table::slice`], replacing existing entries. Loads nothing if the slice is
+    /// malformed.
     pub fn load(&mut self, slice: &[u8]) -> Result<(), Malformed> {
         let pieces = || read_all(slice, read_piece);
         pieces().try_for_each(|piece| piece.and_then(|(entry, _)| entry.check_value()))?;

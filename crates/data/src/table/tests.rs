@@ -27,7 +27,6 @@ impl ModelValue {
         }
     }
 
-    /// A string's bytes, or a collection's packed elements.
     fn content(&self) -> Vec<u8> {
         match self {
             ModelValue::String(bytes) => bytes.clone(),
@@ -53,7 +52,6 @@ impl ModelValue {
 /// The reference model: each key's value and expiry.
 type Model = BTreeMap<Vec<u8>, (ModelValue, Option<u64>)>;
 
-/// An operation that owns its bytes.
 #[derive(Clone, Debug)]
 enum Step {
     Set(u8, Vec<u8>, Option<u64>),
@@ -313,7 +311,6 @@ fn check(table: &Table, model: &Model) {
     assert!(table.entries_from(0).all(|(position, entry)| position == position_of(entry.key)));
 }
 
-/// Applies a step to the table and the model, and returns its mutation.
 fn run(step: &Step, table: &mut Table, model: &mut Model) -> Option<Mutation> {
     let mutation = step.mutation(model)?;
     assert_eq!(table.apply(&mutation), Ok(()));
@@ -520,7 +517,6 @@ proptest! {
         prop_assert_eq!(batched.expiring(), table.expiring());
     }
 
-    /// Both halves remain valid tables under further mutations.
     #[test]
     fn split_yields_two_valid_tables(
         before in proptest::collection::vec(step(), 0..200),

@@ -12,7 +12,6 @@ use crate::entry::{Entry, ValueRef};
 use crate::mutation::{Mutation, MutationBuilder, Operation};
 use crate::table::{Malformed, Table};
 
-/// The changes that undo a mutation.
 #[derive(Clone, Debug, Default)]
 pub struct Inverse {
     changes: Option<Mutation>,
@@ -21,7 +20,6 @@ pub struct Inverse {
 }
 
 impl Inverse {
-    /// Approximate size in bytes.
     pub fn bytes(&self) -> u64 {
         let changes = self.changes.as_ref().map_or(0, |changes| changes.0.len());
         self.lengths.iter().map(|(key, _)| key.len() + size_of::<usize>()).sum::<usize>() as u64
@@ -32,7 +30,6 @@ impl Inverse {
 /// Shorter values are not deduplicated, and may be saved once per operation.
 const LONG_BYTES: usize = 64;
 
-/// Tracks which long previous values have already been saved.
 #[derive(Debug)]
 struct SavedValues<'a> {
     /// Whether the mutation has several operations, which may refer to the same value.
@@ -60,9 +57,6 @@ impl<'a> SavedValues<'a> {
 
 impl Table {
     /// Returns the inverse of `mutation`, assuming it is the next one applied to this table.
-    ///
-    /// # Errors
-    /// Fails if the mutation is malformed.
     pub fn inverse_of(&self, mutation: &Mutation) -> Result<Inverse, Malformed> {
         let (mut changes, mut lengths) = (MutationBuilder::new(), Vec::new());
         let mut saved = SavedValues::new(mutation);
@@ -159,7 +153,6 @@ impl Table {
     }
 }
 
-/// Appends an operation that restores `key` to `entry`.
 fn restore_key<'a>(
     changes: &mut MutationBuilder,
     saved: &mut SavedValues<'a>,

@@ -17,9 +17,7 @@ pub(super) const LAYERS: usize = 2;
 /// A key's value, including pending writes.
 #[derive(Clone, Debug)]
 pub enum Found<'a> {
-    /// A string.
     String(FoundString<'a>),
-    /// A hash, a list, a set, a sorted set or a stream.
     Collection(FoundCollection<'a>),
 }
 
@@ -40,7 +38,6 @@ impl Found<'_> {
         }
     }
 
-    /// Whether the key has expired at `now_ms`.
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expire_at_ms().is_some_and(|at_ms| at_ms <= now_ms)
     }
@@ -78,17 +75,14 @@ impl<'a> FoundString<'a> {
         self.len = self.len.max(end);
     }
 
-    /// Number of pending patches.
     pub(crate) fn patches(&self) -> usize {
         self.patches.iter().flatten().map(|layer| layer.len()).sum()
     }
 
-    /// The length of the string in bytes.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Whether the string is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -109,12 +103,10 @@ impl<'a> FoundString<'a> {
         Cow::Owned(bytes)
     }
 
-    /// The whole string.
     pub fn bytes(&self) -> Cow<'a, [u8]> {
         self.read(0..self.len)
     }
 
-    /// Returns an owned copy of the whole string.
     pub fn to_bytes(&self) -> Bytes {
         match self.bytes() {
             Cow::Borrowed(bytes) => Bytes::copy_from_slice(bytes),

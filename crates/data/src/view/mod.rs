@@ -28,13 +28,11 @@ use crate::route::KeyLocator;
 use crate::slot::SLOTS;
 use crate::table::Table;
 
-/// By default, all keys belong to one keyspace.
 const ONE_KEYSPACE: &dyn KeyLocator = &|_: u16| 0;
 
 /// The state that a command is prepared or answered against.
 #[derive(Debug)]
 pub struct View<'a> {
-    /// The applied state.
     pub table: &'a Table,
     /// Unapplied writes over the table. Used only when preparing writes.
     pub pending: Option<&'a Pending>,
@@ -54,7 +52,6 @@ pub struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    /// Creates a view of a table and its pending writes.
     pub fn new(table: &'a Table, pending: Option<&'a Pending>, now_ms: u64) -> Self {
         let (ahead_ms, crdt, slots) = (0, None, table.slots());
         View { table, pending, now_ms, ahead_ms, locator: ONE_KEYSPACE, crdt, slots }
@@ -74,12 +71,10 @@ impl<'a> View<'a> {
         View { slots, ..self }
     }
 
-    /// Inclusive range of slots that the view covers.
     pub(crate) fn slots(&self) -> (u16, u16) {
         self.slots
     }
 
-    /// The CRDT table, if this is a view of one.
     pub(crate) fn merged(&self) -> Option<&'a MergedTable> {
         self.crdt.as_ref().map(|(_, table, _)| *table)
     }

@@ -23,7 +23,7 @@ pub(super) struct Overlay {
     /// Log position and value of the latest expiry change since the base was set.
     expiry: Option<(u64, Option<u64>)>,
     /// Log position of the last write.
-    pub last: u64,
+    pub last_position: u64,
 }
 
 /// The value that patches apply to.
@@ -47,7 +47,6 @@ enum Elements {
     Long(Kind, Bytes, OnceCell<Box<Collection>>),
 }
 
-/// Bytes written over a string.
 #[derive(Debug)]
 pub(super) struct Patch {
     position: u64,
@@ -67,19 +66,24 @@ impl Overlay {
         !matches!(self.base, Base::Below) || !self.patches.is_empty() || self.changes.is_some()
     }
 
-    /// Creates an empty overlay on top of the lower layers.
     pub fn transparent() -> Self {
-        Overlay { base: Base::Below, patches: VecDeque::new(), end: 0, changes: None, expiry: None, last: 0 }
+        Overlay {
+            base: Base::Below,
+            patches: VecDeque::new(),
+            end: 0,
+            changes: None,
+            expiry: None,
+            last_position: 0,
+        }
     }
 
-    /// Creates an overlay for a key that has been absent since `position`.
     pub fn absent(position: u64) -> Self {
         Overlay { base: Base::Absent(position), ..Overlay::transparent() }
     }
 
     pub fn set(&mut self, position: u64, value: Bytes, expire_at_ms: Option<u64>) {
         *self = Overlay { base: Base::Value(position, value, expire_at_ms), ..Overlay::transparent() };
-        self.last = position;
+        self.last_position = position;
     }
 
     pub fn set_collection(&mut self, position: u64, entry: &Entry<'_>, kind: Kind, content: Bytes) {
@@ -88,12 +92,12 @@ impl Overlay {
             false => Elements::Packed(kind, content),
         };
         let base = Base::Collection(position, elements, entry.expire_at_ms);
-        *self = Overlay { base, last: position, ..Overlay::transparent() };
+        *self = Overlay { base, last_position: position, ..Overlay::transparent() };
     }
 
     pub fn set_element(&mut self, position: u64, kind: Kind, name: Bytes, value: Bytes, is_new: bool) {
         self.changes(kind).set(position, name, value, is_new);
-        self.last = position;
+        self.last_position = position;
     }
 
     pub fn remove_element(
@@ -105,7 +109,7 @@ impl Overlay {
         score: &[u8],
     ) {
         self.changes(kind).remove(position, name, at_end, score);
-        self.last = position;
+        self.last_position = position;
     }
 
     fn changes(&mut self, kind: Kind) -> &mut Changes {
@@ -116,12 +120,12 @@ impl Overlay {
         let patch = Patch { position, offset, bytes };
         self.end = self.end.max(patch.end());
         self.patches.push_back(patch);
-        self.last = position;
+        self.last_position = position;
     }
 
     pub fn delete(&mut self, position: u64) {
         *self = Overlay::absent(position);
-        self.last = position;
+        self.last_position = position;
     }
 
     pub fn expire(&mut self, position: u64, expire_at_ms: Option<u64>) {
@@ -129,7 +133,7 @@ impl Overlay {
         if !matches!(self.base, Base::Absent(_)) || !self.patches.is_empty() || self.changes.is_some() {
             self.expiry = Some((position, expire_at_ms));
         }
-        self.last = position;
+        self.last_position = position;
     }
 
     /// Discards writes up to `position`, which the lower layers now contain.

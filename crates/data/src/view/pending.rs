@@ -25,13 +25,12 @@ pub struct Pending {
     /// Whether a key was looked up since the queue was last empty. If so, more lookups are likely.
     was_queried: Cell<bool>,
     /// The position of the last mutation.
-    last: Option<u64>,
+    last_position: Option<u64>,
     /// Reported sizes of displaced values by log position, followed by their total.
     displaced: VecDeque<(u64, u64)>,
     displaced_bytes: u64,
 }
 
-/// The net effect of the pending mutations on each key.
 #[derive(Debug, Default)]
 struct ByKey {
     overlays: HashTable<KeyOverlay>,
@@ -41,7 +40,6 @@ struct ByKey {
     flushed: Option<u64>,
 }
 
-/// A key and its overlay.
 #[derive(Debug)]
 struct KeyOverlay {
     /// Hash of `key`. Unseeded, because the pure crates use no randomness.
@@ -50,20 +48,17 @@ struct KeyOverlay {
     overlay: Overlay,
 }
 
-/// A key's state in one layer.
 pub(super) enum Layer<'a> {
     /// Not written in this layer. Consult the layer below.
     Untouched,
-    /// Removed by a flush.
     Flushed,
-    /// Written in this layer.
     Touched(&'a Overlay),
 }
 
 impl Pending {
     /// Records `mutation` at log `position`, which must increase from call to call.
     pub fn record(&mut self, position: u64, mutation: &Mutation) {
-        self.last = Some(position);
+        self.last_position = Some(position);
         match self.by_key.get_mut() {
             Some(by_key) => by_key.record(position, mutation),
             None => self.unindexed.push_back((position, mutation.clone())),
@@ -77,14 +72,13 @@ impl Pending {
         self.displaced_bytes += bytes;
     }
 
-    /// Total size of the values that pending mutations displace.
     pub fn displaced_bytes(&self) -> u64 {
         self.displaced_bytes
     }
 
     /// Discards writes up to `position`, which have been applied to the table.
     pub fn applied(&mut self, position: u64) {
-        if self.last.is_none_or(|last| last <= position) {
+        if self.last_position.is_none_or(|last_position| last_position <= position) {
             self.clear();
             return;
         }
@@ -99,7 +93,7 @@ impl Pending {
 
     /// Discards all pending writes, for example when the leader steps down.
     pub fn clear(&mut self) {
-        if self.last.take().is_some() {
+        if self.last_position.take().is_some() {
             self.unindexed.clear();
             match self.by_key.get_mut() {
                 Some(by_key) if self.was_queried.take() => by_key.clear(),
@@ -114,7 +108,7 @@ impl Pending {
     pub fn position_of(&self, key: &[u8]) -> Option<u64> {
         let by_key = self.by_key()?;
         // An overlay that outlived a flush was written after it.
-        by_key.find(key).map(|overlay| overlay.last).or(by_key.flushed)
+        by_key.find(key).map(|overlay| overlay.last_position).or(by_key.flushed)
     }
 
     /// Whether pending writes change the value of `key`, and not only its expiry.
@@ -124,14 +118,8 @@ impl Pending {
         })
     }
 
-    /// The log position of the last pending write to any key.
-    pub fn last_position(&self) -> Option<u64> {
-        self.last
-    }
-
-    /// Whether no writes are pending.
     pub fn is_empty(&self) -> bool {
-        self.last.is_none()
+        self.last_position.is_none()
     }
 
     pub(super) fn layer(&self, key: &[u8]) -> Layer<'_> {
@@ -146,7 +134,7 @@ impl Pending {
     /// Returns the index by key, building it if necessary, or `None` if no writes are pending.
     fn by_key(&self) -> Option<&ByKey> {
         self.was_queried.set(true);
-        self.last?;
+        self.last_position?;
         Some(self.by_key.get_or_init(|| {
             let mut by_key = ByKey::default();
             self.unindexed.iter().for_each(|(position, mutation)| by_key.record(*position, mutation));
@@ -171,7 +159,7 @@ impl ByKey {
             // Hash collisions are harmless: all writes up to `position` are applied, whatever their key.
             while let Ok(found) = self
                 .overlays
-                .find_entry(hash, |written| written.hash == hash && written.overlay.last <= position)
+                .find_entry(hash, |written| written.hash == hash && written.overlay.last_position <= position)
             {
                 found.remove();
             }

@@ -16,7 +16,6 @@ use crate::group::Reconfiguration;
 use crate::{Bug, Message, Raft};
 
 impl Raft {
-    /// Starts the term in which this replica was appointed, by checking whether any member is ahead.
     pub(super) fn begin_candidacy(&mut self, term: u64, now: Time) {
         self.become_follower(now);
         self.ballot = crate::Ballot { term, vote: Some(self.id) };
@@ -37,7 +36,6 @@ impl Raft {
         self.request_appointed_votes(now);
     }
 
-    /// Requests votes from the members that have not granted one.
     fn request_appointed_votes(&mut self, now: Time) {
         self.election_deadline = now + self.options.heartbeat_interval;
         let Some(appointed) = &self.appointed else { return };
@@ -103,7 +101,6 @@ impl Raft {
         }
     }
 
-    /// Handles a vote request from a newly appointed primary.
     pub(crate) fn on_appointed_vote(
         &mut self,
         from: NodeId,
@@ -136,8 +133,7 @@ impl Raft {
         self.send_after_persist(from, answer);
     }
 
-    /// Handles a vote from a member whose log is not ahead of the candidate's, but may have been before a
-    /// crash.
+    /// The voter's log is not ahead of the candidate's, but may have been before a crash.
     pub(crate) fn on_granted_in_doubt(&mut self, from: NodeId, term: u64, now: Time) {
         if let (Role::Candidate, true, Some(appointed)) =
             (self.role, term == self.term(), self.appointed.as_mut())
@@ -147,7 +143,6 @@ impl Raft {
         }
     }
 
-    /// Handles the reply of a member whose log is ahead of the candidate's.
     pub(crate) fn on_ahead(&mut self, from: NodeId, term: u64, last_index: u64, last_term: u64, now: Time) {
         let is_candidate = self.role == Role::Candidate && term == self.term();
         if let Some(appointed) = self.appointed.as_mut().filter(|_| is_candidate) {
@@ -156,7 +151,7 @@ impl Raft {
         }
     }
 
-    /// Handles the election timer of a replica that is not leading.
+    /// Only for a replica that is not leading.
     pub(crate) fn on_appointed_timeout(&mut self, now: Time) {
         if self.role == Role::Candidate {
             self.request_appointed_votes(now);

@@ -11,7 +11,6 @@ use crate::{Bug, Message, ProposeRefused, Raft};
 const REFUSE_AT_LAGS: u64 = 4;
 
 impl Raft {
-    /// Advances the stable and commit indexes on the primary.
     pub(crate) fn advance_appointed(&mut self, now: Time) {
         let straggler = self.track_straggler();
         let Some(leading) = &self.leading else { return };
@@ -74,13 +73,13 @@ impl Raft {
         } else {
             commit
         };
-        let counts = |index: u64| self.log.term_at(index) == Some(self.term());
-        let (counts_commit, counts_stable) = (counts(commit), counts(stable));
+        let is_current_term = |index: u64| self.log.term_at(index) == Some(self.term());
+        let (commit_in_term, stable_in_term) = (is_current_term(commit), is_current_term(stable));
         let (first_index, stable_before) = (leading.first_index, appointed.stable);
-        if counts_commit && commit > self.commit {
+        if commit_in_term && commit > self.commit {
             self.commit_up_to(commit);
         }
-        if counts_stable {
+        if stable_in_term {
             self.set_stable(stable.min(self.commit));
         }
         let Some(appointed) = &mut self.appointed else { return };
@@ -133,7 +132,7 @@ impl Raft {
         progress.map_or(0, |progress| if relaxed { progress.held } else { progress.match_index })
     }
 
-    /// The held indexes of the other in-sync members, in descending order. Empty unless this replica leads.
+    /// In-sync members only, in descending order. Empty unless this replica leads.
     fn held_by_others(&self) -> Vec<u64> {
         let (Some(_), Some(appointed)) = (&self.leading, &self.appointed) else { return Vec::new() };
         let others = appointed.acknowledging_members(self.id);
@@ -153,7 +152,6 @@ impl Raft {
         self.log.set_applied(applied.max(self.log.applied()));
     }
 
-    /// Records an entry appended by the primary.
     pub(crate) fn record_unstable(&mut self, index: u64, bytes: usize, now: Time) {
         if let Some(appointed) = &mut self.appointed {
             let before = appointed.appended_bytes;
@@ -214,10 +212,6 @@ impl Raft {
         }
     }
 
-    /// Checks whether the primary may accept writes.
-    ///
-    /// # Errors
-    /// Too few members are in sync, or too many bytes are unstable.
     pub fn may_acknowledge(&self) -> Result<(), ProposeRefused> {
         let Some(appointed) = &self.appointed else { return Ok(()) };
         let policy = &appointed.group.policy;
@@ -235,7 +229,6 @@ impl Raft {
         Ok(())
     }
 
-    /// How far the in-sync members lag behind this primary.
     pub fn lag(&self) -> Lag {
         let (Some(appointed), true) = (&self.appointed, self.is_leader()) else { return Lag::default() };
         appointed.lag_behind(self.reached_by_all(|node| self.held_at(node)))

@@ -26,7 +26,6 @@ pub(crate) struct Divergence {
 }
 
 impl Appointed {
-    /// Records an entry that the primary lacks.
     fn record_lost_entry(&mut self, entry: Entry) {
         if entry.kind == EntryKind::Normal {
             let is_own = self.led_terms.contains(&entry.term);
@@ -72,7 +71,6 @@ impl Raft {
         }
     }
 
-    /// Records the entries starting at `from` as lost, before they are truncated.
     pub(crate) fn record_truncated(&mut self, from: u64) {
         self.record_lost(from, &|_| true);
     }
@@ -146,18 +144,16 @@ impl Raft {
         entries.iter().find(conflicts).map(|entry| entry.index)
     }
 
-    /// Whether this replica has diverged and is about to restart empty.
+    /// A diverged replica is about to restart empty.
     pub fn has_diverged(&self) -> bool {
         self.appointed.as_ref().is_some_and(|appointed| appointed.divergence.is_some())
     }
 
-    /// The first divergent index that has not been collected yet.
     fn next_divergent_index(&self) -> Option<u64> {
         let divergence = self.appointed.as_ref()?.divergence.as_ref()?;
         (divergence.next <= self.log.last_index()).then_some(divergence.next)
     }
 
-    /// Collects the divergent entries in memory and fetches the rest from disk.
     pub(crate) fn collect_divergent(&mut self) {
         let max_bytes = self.options.max_append_bytes;
         while let Some(from) = self.next_divergent_index() {
@@ -174,8 +170,7 @@ impl Raft {
         }
     }
 
-    /// Collects divergent entries starting at `from`. Empty `entries` mean that the log has been trimmed past
-    /// `from`.
+    /// Empty `entries` mean that the log has been trimmed past `from`.
     pub(crate) fn take_divergent(&mut self, from: u64, entries: Vec<Entry>) {
         let first = self.log.first().max(from + 1);
         let Some(appointed) = &mut self.appointed else { return };

@@ -11,7 +11,7 @@ use crate::progress::Progress;
 use crate::{Bug, Raft};
 
 impl Raft {
-    /// Adjusts the in-sync set. Called on each heartbeat of the primary.
+    /// Called on each heartbeat of the primary.
     pub(crate) fn maintain_in_sync_set(&mut self, now: Time) {
         self.check_stragglers(now);
         let timeout = self.options.election_timeout;
@@ -149,7 +149,6 @@ impl Raft {
         in_sync.iter().chain(appointed.into_iter().flat_map(|appointed| &appointed.admitting)).copied()
     }
 
-    /// The highest value that all required members have reached.
     pub(crate) fn reached_by_all(&self, value_of: impl Fn(NodeId) -> u64) -> u64 {
         self.required_members().map(value_of).min().unwrap_or(u64::MAX)
     }

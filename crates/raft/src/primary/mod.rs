@@ -35,7 +35,6 @@ use crate::group::{Configuration, Group, Reconfiguration};
 use crate::primary::relaxed_durability::RelaxedDurability;
 use crate::{Membership, Raft};
 
-/// Additional state of a replica in a `primary-replica` group.
 #[derive(Debug)]
 pub(super) struct Appointed {
     group: Group,
@@ -77,7 +76,6 @@ pub(super) struct Appointed {
     pub(super) relaxed: RelaxedDurability,
 }
 
-/// An entry appended by the primary.
 #[derive(Clone, Copy, Debug)]
 struct Appended {
     index: u64,
@@ -109,7 +107,6 @@ impl Appointed {
     }
 }
 
-/// How far a group's members lag behind its primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
     /// The number of entries that some in-sync member lacks.
@@ -150,7 +147,7 @@ impl Raft {
                 lost: divergent.map(|entry| (entry, None)).collect(),
                 divergence: None,
                 granted_in_doubt: BTreeSet::new(),
-                relaxed: RelaxedDurability::new(self.sound_at_start, self.options.losses, nonce),
+                relaxed: RelaxedDurability::new(self.loss_count_at_start, self.options.losses, nonce),
             }));
             // The catalogue, not the log, decides whether this replica is in sync.
             self.unadmitted = false;
@@ -229,24 +226,20 @@ impl Raft {
         self.appointed.as_ref().is_some_and(|appointed| appointed.version_known > appointed.version_written)
     }
 
-    /// Returns the configuration version to persist and marks it as written.
     pub(crate) fn write_version(&mut self) -> u64 {
         let Some(appointed) = &mut self.appointed else { return 0 };
         appointed.version_written = appointed.version_known;
         appointed.version_known
     }
 
-    /// The highest configuration version submitted for writing.
     pub(crate) fn version_written(&self) -> u64 {
         self.appointed.as_ref().map_or(self.version_at_start, |appointed| appointed.version_written)
     }
 
-    /// The highest version of the group's configuration ever seen here.
     pub fn version_known(&self) -> u64 {
         self.appointed.as_ref().map_or(0, |appointed| appointed.version_known)
     }
 
-    /// Whether the group's leaders are appointed rather than elected.
     pub fn is_appointed(&self) -> bool {
         self.appointed.is_some()
     }

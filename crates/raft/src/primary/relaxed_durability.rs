@@ -21,7 +21,6 @@ use consort_core::{NodeId, PersistToken, Time, planted};
 
 use crate::{Bug, Message, Raft};
 
-/// A replica's state for relaxed durability.
 #[derive(Debug, Default)]
 pub(crate) struct RelaxedDurability {
     /// [`HardState::loss_count`](super::HardState::loss_count) at startup.
@@ -53,7 +52,6 @@ impl RelaxedDurability {
 }
 
 impl Raft {
-    /// Whether the keyspace uses relaxed durability.
     pub(crate) fn wants_relaxed(&self) -> bool {
         self.group().is_some_and(|group| group.policy.relaxed)
     }
@@ -72,7 +70,6 @@ impl Raft {
         self.appointed.as_ref().is_some_and(|appointed| appointed.relaxed.in_doubt)
     }
 
-    /// The loss count to store in the hard state.
     pub(crate) fn loss_count_to_write(&self) -> Option<u64> {
         let appointed = self.appointed.as_ref()?;
         match appointed.relaxed.in_doubt {
@@ -140,7 +137,6 @@ impl Raft {
         self.send(to, Message::AppendOk { term, round, match_index, version });
     }
 
-    /// Handles a member's report that it holds the log up to `index`, not yet durably.
     pub(crate) fn on_held(&mut self, from: NodeId, index: u64, version: u64) {
         let last = self.log.last_index();
         let Some(leading) = &mut self.leading else { return };
@@ -190,7 +186,6 @@ impl Raft {
         }
     }
 
-    /// Records that this replica again holds everything it ever reported.
     pub(crate) fn end_doubt(&mut self) {
         if let Some(appointed) = &mut self.appointed {
             appointed.relaxed.in_doubt = false;

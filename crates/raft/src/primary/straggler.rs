@@ -12,7 +12,6 @@ use consort_core::{NodeId, Time};
 
 use crate::Raft;
 
-/// The primary's progress in admitting a straggler.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum Straggler {
     #[default]

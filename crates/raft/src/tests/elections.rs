@@ -9,7 +9,6 @@ fn vote(term: u64, last_index: u64, last_term: u64, transfer: bool) -> Message {
     Message::Vote { term, last_index, last_term, transfer }
 }
 
-/// Whether a vote was granted to `to` since the last check.
 fn got_vote(group: &mut Group, to: u64) -> bool {
     group.settle();
     group
@@ -90,7 +89,6 @@ fn a_vote_survives_a_restart() {
     assert!(!got_vote(&mut group, 2));
 }
 
-/// It does not campaign either. With the bug planted, it votes.
 #[test]
 fn unadmitted_replica_does_not_vote() {
     for planted in [None, Some(Bug::NewcomerVotes)] {

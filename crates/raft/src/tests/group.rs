@@ -10,7 +10,6 @@ use crate::*;
 
 pub const PARTITION: PartitionId = PartitionId(7);
 
-/// A replica and the state that its worker would keep.
 pub struct Replica {
     pub raft: Raft,
     pub applied: Vec<Entry>,
@@ -19,7 +18,6 @@ pub struct Replica {
     pub memberships: Vec<(u64, Membership, bool)>,
     pub log: BTreeMap<u64, Entry>,
     pub state: HardState,
-    /// The number of entries fetched from disk.
     pub fetched_entries: usize,
     /// While set, writes do not complete and the messages that wait for them are not sent.
     pub slow_disk: bool,
@@ -34,7 +32,6 @@ pub struct Group {
     /// All messages sent, whether delivered or not.
     pub sent: Vec<(u64, u64, Message)>,
     pub options: Options,
-    /// Whether fetches from disk are answered at once.
     pub answer_fetches: bool,
 }
 
@@ -75,7 +72,6 @@ impl Group {
         group
     }
 
-    /// Adds an empty replica that starts with `membership`.
     pub fn add(&mut self, id: u64, membership: Membership) {
         let initial = Initial {
             snapshot: SnapshotMeta { membership, ..SnapshotMeta::default() },
@@ -103,7 +99,6 @@ impl Group {
         self.replicas.insert(id, replica);
     }
 
-    /// Restarts a replica from its durable state.
     pub fn restart(&mut self, id: u64) {
         let old = &self.replicas[&id];
         let membership = old.raft.memberships.at(0).cloned().unwrap_or_default();
@@ -157,7 +152,6 @@ impl Group {
         self.cut.clear();
     }
 
-    /// Advances time in steps of one millisecond.
     pub fn advance_ms(&mut self, ms: u64) {
         for _ in 0..ms {
             self.now = Time(self.now.0 + 1_000_000);
@@ -192,7 +186,6 @@ impl Group {
         }
     }
 
-    /// The payloads applied at a replica.
     pub fn applied(&self, id: u64) -> Vec<String> {
         let text = |entry: &Entry| String::from_utf8_lossy(&entry.payload).into_owned();
         let normal = self.replicas[&id].applied.iter().filter(|entry| entry.kind == EntryKind::Normal);
@@ -203,7 +196,6 @@ impl Group {
         self.replicas.iter().filter(|(_, replica)| replica.raft.is_leader()).map(|(&id, _)| id).collect()
     }
 
-    /// Takes the messages sent since the last call.
     pub fn take_sent(&mut self) -> Vec<(u64, u64, Message)> {
         std::mem::take(&mut self.sent)
     }

@@ -12,7 +12,6 @@ fn nodes(ids: &[u64]) -> Vec<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-/// A group of three nodes.
 fn group(version: u64, term: u64, primary: u64, in_sync: &[u64], acknowledgement: Acknowledgement) -> Group {
     let founding = Configuration::initial((0, 16383), nodes(&[1, 2, 3]), acknowledgement);
     let configuration =
@@ -20,7 +19,6 @@ fn group(version: u64, term: u64, primary: u64, in_sync: &[u64], acknowledgement
     Group { configuration, policy: PrimaryReplica::new(acknowledgement), read_replicas: Vec::new() }
 }
 
-/// A single replica and its clock.
 struct Harness {
     raft: Raft,
     now: Time,
@@ -71,7 +69,6 @@ impl Harness {
         self.finish()
     }
 
-    /// The latest round sent to `to`.
     fn round_to(&self, to: u64) -> u64 {
         let rounds =
             self.effects.send.iter().filter(|(node, _)| *node == NodeId(to)).filter_map(|(_, message)| {
@@ -83,7 +80,6 @@ impl Harness {
         rounds.max().expect("a round was sent")
     }
 
-    /// Delivers an acknowledgement of `match_index` from `from`.
     fn acknowledge(&mut self, from: u64, match_index: u64) {
         let (term, round) = (self.raft.term(), self.round_to(from));
         let version = self.raft.version_known();
@@ -299,7 +295,6 @@ fn recovered_entries_that_conflict_with_the_snapshot_are_lost() {
     }
 }
 
-/// The same group with relaxed durability.
 fn relaxed(mut group: Group) -> Group {
     group.policy.relaxed = true;
     group

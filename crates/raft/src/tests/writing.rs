@@ -15,7 +15,6 @@ fn append(term: u64, previous: (u64, u64), commit: u64, entries: Vec<Entry>) -> 
     Message::Append { term, round: 1, prev_index, prev_term, commit, admitted: 0, entries }
 }
 
-/// The messages that replica 2 has sent since the last check.
 fn replies(group: &mut Group) -> Vec<Message> {
     group.settle();
     let sent = group.take_sent();

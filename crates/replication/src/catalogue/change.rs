@@ -22,12 +22,10 @@ use crate::model::replica_set::ReplicaSet;
 use crate::model::request::Call;
 use crate::model::version::Version;
 
-/// A change to the catalogue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Installs the first catalogue of a new cluster.
     Found(Box<Catalogue>),
-    /// Adds a member.
     Join {
         node: NodeId,
         member: Member,
@@ -37,22 +35,27 @@ pub enum Change {
     /// Records a member's addresses and zone, on first contact or after they change.
     Introduce {
         node: NodeId,
-        /// The client address.
         client: String,
-        /// The peer address.
         peer: String,
         zone: String,
-        /// See [`Member::format`].
         format: u64,
     },
-    /// Sets a member's state.
-    State { node: NodeId, state: MemberState },
-    /// Sets a member's weight.
-    Weight { node: NodeId, weight: u32 },
+    State {
+        node: NodeId,
+        state: MemberState,
+    },
+    Weight {
+        node: NodeId,
+        weight: u32,
+    },
     /// Permanently removes a member that holds no replicas.
-    Remove { node: NodeId },
+    Remove {
+        node: NodeId,
+    },
     /// Removes a dead member even if it holds the only complete copy of a merged keyspace.
-    Abandon { node: NodeId },
+    Abandon {
+        node: NodeId,
+    },
     /// Sets the desired catalogue voters.
     Voters(Vec<NodeId>),
     /// Sets the desired nodes of each partition, preferred leader first.
@@ -60,15 +63,12 @@ pub enum Change {
     /// Records a partition's actual membership. A report from the child of the current split completes the
     /// split.
     Settle(Report),
-    /// Sets the target partition count.
     Partitions(u32),
     /// Starts a split: the slots from `first_slot` on become a new partition.
     Split {
         partition: PartitionId,
-        /// The child's first slot.
         first_slot: u16,
     },
-    /// Replaces the cluster-wide settings.
     Settings(Settings),
     CreateKeyspace {
         prefix: Bytes,
@@ -76,7 +76,6 @@ pub enum Change {
         /// The default consistency level; `None` uses the strategy's default.
         read: Option<Consistency>,
     },
-    /// Changes a keyspace's options.
     AlterKeyspace {
         prefix: Bytes,
         policy: Policy,
@@ -84,7 +83,10 @@ pub enum Change {
         read: Option<Consistency>,
     },
     /// Changes the primaries of a keyspace's groups.
-    Failover { prefix: Bytes, target: Target },
+    Failover {
+        prefix: Bytes,
+        target: Target,
+    },
     /// Replaces group configurations. Each must have its group's next version.
     Configure(Vec<(PartitionId, Configuration)>),
     /// Replaces replica sets of merged keyspaces. Each must have its group's next version.
@@ -93,19 +95,21 @@ pub enum Change {
     ReadReplicas(Vec<(PartitionId, Vec<ReadReplica>)>),
     /// Sets the rules of users; `None` deletes the user.
     Users(BTreeMap<Bytes, Option<Bytes>>),
-    /// Replaces [`Catalogue::passwords`].
     Passwords(BTreeMap<NodeId, [u8; 32]>),
     /// Sets the source of function libraries; `None` deletes the library.
     Libraries(BTreeMap<Bytes, Option<Bytes>>),
-    /// Replaces [`Catalogue::notification_filter`].
     NotificationFilter(String),
     /// Activates cluster version `to`; `supported` is the newest version that each member has reported.
-    Finalize { to: Version, supported: BTreeMap<NodeId, Version> },
+    Finalize {
+        to: Version,
+        supported: BTreeMap<NodeId, Version>,
+    },
     /// Drops a keyspace. Its keys then map to the keyspace with the next shorter prefix.
-    DropKeyspace { prefix: Bytes },
+    DropKeyspace {
+        prefix: Bytes,
+    },
 }
 
-/// The reason why a change is invalid for the current catalogue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal(pub String);
 
@@ -121,11 +125,8 @@ const MAX_MEMBERS: usize = 10_000;
 const MAX_PARTITIONS: u32 = consort_data::slot::SLOTS as u32;
 
 impl Change {
-    /// Returns the catalogue after this change and the records that differ from `before`. The set is empty if
-    /// the change is already in effect.
-    ///
-    /// # Errors
-    /// Returns a message for the user if the change is invalid.
+    /// Returns the new catalogue and the records that differ from `before`: none if the change is already in
+    /// effect.
     pub fn apply(&self, before: &Catalogue) -> Result<(Catalogue, BTreeSet<Record>), Refusal> {
         if let Change::Found(first) = self {
             if before.epoch > 0 {
@@ -151,9 +152,6 @@ impl Change {
     /// Returns the transaction that applies this change if `before` is still current, or `None` if the change
     /// is already in effect. Its reply is a null array if the catalogue has changed since, and an array
     /// otherwise.
-    ///
-    /// # Errors
-    /// See [`Change::apply`].
     pub fn call(&self, before: &Catalogue) -> Result<Option<Call>, Refusal> {
         let (after, touched) = self.apply(before)?;
         if touched.is_empty() {
@@ -298,7 +296,6 @@ pub fn unchanged(known: &Catalogue) -> Call {
     guarded_transaction(known, Vec::new())
 }
 
-/// Returns a transaction that runs only if `catalogue` is still current.
 fn guarded_transaction(catalogue: &Catalogue, commands: Vec<(&'static Command, Vec<Bytes>)>) -> Call {
     let watch = Watch { key: Record::Epoch.key(), fingerprint: fingerprint_of_epoch(catalogue) };
     Call::Transaction { commands, watches: vec![watch] }

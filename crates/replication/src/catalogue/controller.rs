@@ -24,7 +24,6 @@ pub const LIVENESS_WINDOW: Duration = Duration::from_secs(3);
 /// presumed dead.
 const PRESUMED_DEAD_AFTER: Duration = Duration::from_secs(300);
 
-/// The inputs to a controller decision.
 pub struct ControllerInput<'a> {
     /// The latest committed catalogue.
     pub catalogue: &'a Catalogue,
@@ -34,7 +33,6 @@ pub struct ControllerInput<'a> {
     pub has_contact: &'a dyn Fn(NodeId) -> bool,
     /// Unprocessed membership reports from partition leaders.
     pub reports: &'a [Report],
-    /// Pending requests from replicas.
     pub requests: &'a [ReconfigurationRequest],
     /// Weak reads per second, by partition or group; `None` if not yet known.
     pub read_load: Option<&'a BTreeMap<PartitionId, u32>>,
@@ -67,7 +65,6 @@ impl ControllerInput<'_> {
     }
 }
 
-/// Returns the next change to the catalogue, if one is due.
 pub fn next_change(input: &ControllerInput<'_>) -> Option<Change> {
     let ControllerInput { catalogue, reports, .. } = input;
     let has_effect =
@@ -251,7 +248,6 @@ fn apply_request(
     (next != *record).then_some(next)
 }
 
-/// Returns the options of a group's keyspace.
 fn options_of(partition: PartitionId, catalogue: &Catalogue) -> Option<PrimaryReplica> {
     catalogue.keyspaces.values().find_map(|keyspace| match keyspace.policy {
         Policy::PrimaryReplica { number, options } if number == partition.keyspace() => Some(options),
@@ -321,7 +317,6 @@ fn next_group_moves(input: &ControllerInput<'_>) -> Option<Change> {
     (!moved.is_empty()).then_some(Change::Configure(moved))
 }
 
-/// Marks silent nodes, and reactivates nodes that have returned.
 fn next_state(input: &ControllerInput<'_>) -> Option<Change> {
     let ControllerInput { catalogue, silent_for, .. } = input;
     let in_state = |state: MemberState| {
@@ -364,8 +359,9 @@ fn next_removal(input: &ControllerInput<'_>) -> Option<Change> {
     let ControllerInput { catalogue, requests, .. } = input;
     let may_have_hints = catalogue.may_have_hints();
     let holds_no_hints = |node: NodeId| {
-        let of_all = requests.iter().filter(|request| request.from == node && request.partition == CATALOGUE);
-        let released = of_all.filter_map(|request| match request.reconfiguration {
+        let node_wide =
+            requests.iter().filter(|request| request.from == node && request.partition == CATALOGUE);
+        let released = node_wide.filter_map(|request| match request.reconfiguration {
             Reconfiguration::Release { shard, shard_count } => Some((shard, shard_count)),
             _ => None,
         });
@@ -442,7 +438,6 @@ fn next_split(catalogue: &Catalogue) -> Option<Change> {
     }
     let slots = |record: &PartitionPlacement| record.last_slot - record.first_slot;
     let partitions = (0..).map(PartitionId).zip(&catalogue.partitions);
-    // Ties go to the lowest id.
     let (partition, widest) = partitions.max_by_key(|&(number, record)| (slots(record), Reverse(number)))?;
     let first_slot = widest.first_slot + slots(widest) / 2 + 1;
     (slots(widest) > 0).then_some(Change::Split { partition, first_slot })
@@ -476,8 +471,8 @@ mod tests {
         Catalogue::genesis((1..=members).map(member).collect(), partitions, settings)
     }
 
-    /// Runs the controller to completion while the given nodes are down. A move finishes if a majority of its
-    /// old nodes and all its new nodes are up.
+    /// Runs the controller to completion. A move finishes if a majority of its old nodes and all its new
+    /// nodes are up.
     fn run(catalogue: &mut Catalogue, down: &[NodeId]) {
         let silent_for =
             |node: NodeId| if down.contains(&node) { Duration::from_secs(600) } else { Duration::ZERO };

@@ -9,7 +9,6 @@ use consort_raft::group::Configuration;
 use super::change::{no_keyspace, refuse};
 use super::{Catalogue, Record, Refusal};
 
-/// Selects the new primary of a keyspace's groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     /// Any other in-sync replica of each group.
@@ -41,8 +40,7 @@ pub(super) fn failover(
     let number = keyspace.policy.number();
     if catalogue.groups_of(number).next().is_none() {
         return refuse(format!(
-            "a {} keyspace has no primaries to fail over; use CONSORT TRANSFER to move the leadership of a \
-             partition",
+            "a {} keyspace has no primaries to fail over; CONSORT TRANSFER moves the leader of a raft partition",
             keyspace.policy.strategy().name()
         ));
     }
@@ -133,7 +131,6 @@ mod tests {
     const TWO: NodeId = NodeId(2);
     const THREE: NodeId = NodeId(3);
 
-    /// Returns three nodes and a keyspace with one group, modified by `change`.
     fn with_group(change: impl FnOnce(&mut Configuration)) -> Catalogue {
         let member = |number: u64| Member {
             name: format!("n{number}"),
@@ -162,7 +159,6 @@ mod tests {
         catalogue
     }
 
-    /// Returns the group's configuration after a forced failover.
     fn forced(catalogue: &Catalogue, node: NodeId, dead: &[NodeId], except: &[PartitionId]) -> Configuration {
         let target = Target::Forced { node, dead: dead.to_vec(), except: except.to_vec() };
         let command = Change::Failover { prefix: Bytes::from_static(b"p:"), target };

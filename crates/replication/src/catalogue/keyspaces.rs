@@ -129,7 +129,6 @@ pub(super) fn drop_keyspace(
     Ok(())
 }
 
-/// Sets a keyspace's default consistency level, if `policy` supports it.
 pub(super) fn set_read_level(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
@@ -151,8 +150,7 @@ pub(super) fn set_read_level(
     Ok(())
 }
 
-/// Returns the sorted slot ranges of a new keyspace's groups. If `groups` is 0, there is one group per
-/// partition.
+/// Sorted. If `groups` is 0, there is one range per partition.
 fn slot_ranges(catalogue: &Catalogue, groups: u32) -> Vec<(u16, u16)> {
     let cut = Placement::with_equal_ranges(groups).partitions;
     let records = if groups == 0 { &catalogue.partitions } else { &cut }.iter();
@@ -162,7 +160,7 @@ fn slot_ranges(catalogue: &Catalogue, groups: u32) -> Vec<(u16, u16)> {
     slot_ranges
 }
 
-/// Creates the groups of a `primary-replica` keyspace and returns its number.
+/// Returns the new `primary-replica` keyspace's number.
 fn create_groups(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
@@ -180,7 +178,6 @@ fn create_groups(
     Ok(number)
 }
 
-/// Allocates a keyspace number.
 fn next_number(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Result<u16, Refusal> {
     if catalogue.keyspaces_numbered >= MAX_KEYSPACE_NUMBER {
         return refuse(format!(
@@ -192,7 +189,7 @@ fn next_number(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Res
     Ok(catalogue.keyspaces_numbered)
 }
 
-/// Creates the replica set of a `multi-primary` keyspace and returns its number.
+/// Returns the keyspace number.
 fn create_multi_primary_set(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
@@ -207,7 +204,7 @@ fn create_multi_primary_set(
     Ok(number)
 }
 
-/// Creates one replica set per partition for a `leaderless` keyspace and returns its number.
+/// Creates one replica set per partition. Returns the keyspace number.
 fn create_leaderless_sets(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
@@ -224,7 +221,6 @@ fn create_leaderless_sets(
     Ok(number)
 }
 
-/// Applies new options to the groups of a `leaderless` keyspace.
 fn alter_leaderless_sets(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
@@ -252,7 +248,6 @@ fn alter_leaderless_sets(
     Ok(())
 }
 
-/// Checks that there are enough nodes for N, and enough replicas for R and W.
 pub(super) fn check_quorums(catalogue: &Catalogue, options: &Leaderless) -> Result<(), Refusal> {
     let members = catalogue.members.len();
     if options.replicas as usize > members {
@@ -298,7 +293,6 @@ pub(super) fn update_replica_set(
     Ok(())
 }
 
-/// Checks that the options can be satisfied with the available replicas.
 pub(super) fn check_options(catalogue: &Catalogue, options: &PrimaryReplica) -> Result<(), Refusal> {
     let copies = catalogue.settings.replication_factor;
     if options.replicas > copies {

@@ -12,7 +12,6 @@ use super::{Catalogue, Record, Refusal};
 const MAX_LIBRARIES: usize = 100;
 const MAX_LIBRARY_BYTES: usize = 1 << 20;
 
-/// Sets the source of libraries; `None` deletes the library.
 pub(super) fn set(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
@@ -28,10 +27,6 @@ pub(super) fn set(
     check_libraries(catalogue.libraries.values())
 }
 
-/// Checks a set of function libraries against the limits.
-///
-/// # Errors
-/// The libraries are too many or too large.
 pub fn check_libraries<'t>(texts: impl Iterator<Item = &'t Bytes>) -> Result<(), Refusal> {
     let (count, bytes) = texts.fold((0, 0), |(count, bytes), text| (count + 1, bytes + text.len()));
     if count > MAX_LIBRARIES || bytes > MAX_LIBRARY_BYTES {

@@ -57,7 +57,6 @@ use crate::model::version::Version;
 /// The maximum number of catalogue voters.
 pub const CATALOGUE_VOTERS: usize = 5;
 
-/// The decoded records of the catalogue's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalogue {
     /// Incremented by every change; 0 before the cluster is created.
@@ -87,21 +86,17 @@ pub struct Catalogue {
     pub partitions: Vec<PartitionPlacement>,
     /// The target partition count, reached by splitting one partition at a time; 0 keeps the current count.
     pub partitions_wanted: u32,
-    /// The split in progress.
     pub split: Option<Split>,
     /// See [`Placement::parents`].
     pub parents: Vec<PartitionId>,
     /// The groups of `primary-replica` keyspaces.
     pub groups: BTreeMap<PartitionId, Configuration>,
-    /// The number of keyspace numbers assigned so far.
     pub keyspaces_numbered: u16,
-    /// The replica sets of merged keyspaces.
     pub replica_sets: BTreeMap<PartitionId, ReplicaSet>,
     /// Read replicas by partition or group. No list is empty.
     pub read_replicas: BTreeMap<PartitionId, Vec<ReadReplica>>,
 }
 
-/// Cluster-wide settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     /// The number of replicas per partition, if there are enough nodes.
@@ -115,14 +110,12 @@ pub struct Settings {
     pub move_bytes_per_second: u64,
 }
 
-/// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Unique among the members.
     pub name: String,
     /// The client address (`host:port`).
     pub client: String,
-    /// The peer address.
     pub peer: String,
     /// The failure domain. May be empty.
     pub zone: String,
@@ -134,7 +127,6 @@ pub struct Member {
     pub format: u64,
 }
 
-/// The lifecycle state of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberState {
     /// Eligible to hold replicas.
@@ -228,7 +220,6 @@ impl Catalogue {
         groups
     }
 
-    /// Returns the groups of the `primary-replica` keyspace `number`.
     pub fn groups_of(&self, number: u16) -> impl Iterator<Item = (PartitionId, &Configuration)> {
         // No group has keyspace number 0.
         self.groups
@@ -236,7 +227,6 @@ impl Catalogue {
             .map(|(partition, configuration)| (*partition, configuration))
     }
 
-    /// Returns the replica sets of the merged keyspace `number`.
     pub fn replica_sets_of(&self, number: u16) -> impl Iterator<Item = (PartitionId, &ReplicaSet)> {
         self.replica_sets
             .range(PartitionId::all_of_keyspace(number))
@@ -295,7 +285,6 @@ impl Catalogue {
             || self.replica_sets.values().any(|set| set.members.contains_key(&node))
     }
 
-    /// Returns the number of partitions being moved.
     pub fn moves(&self) -> usize {
         self.partitions.iter().filter(|record| !record.moving_to.is_empty()).count()
     }

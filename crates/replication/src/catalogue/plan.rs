@@ -35,7 +35,6 @@ pub fn catalogue_voters(catalogue: &Catalogue) -> Vec<NodeId> {
     catalogue_voters_among(catalogue, &|_| true)
 }
 
-/// Like [`catalogue_voters`], but considers only nodes that `is_allowed` accepts.
 pub(super) fn catalogue_voters_among(
     catalogue: &Catalogue,
     is_allowed: &dyn Fn(NodeId) -> bool,
@@ -172,7 +171,6 @@ fn exact_shares(total: u64, weights: &[u64], bounds: &[(u64, u64)]) -> Vec<f64> 
     shares_at(high).collect()
 }
 
-/// Returns a share's floor and ceiling.
 fn rounded(exact: f64) -> (u64, u64) {
     ((exact + 1e-6).floor() as u64, (exact - 1e-6).ceil() as u64)
 }
@@ -225,7 +223,6 @@ impl Spread {
     }
 }
 
-/// Returns the target number of replicas for each node.
 fn quotas(nodes: &Nodes, partitions: u64, copies: usize, spread: Spread, present: &[u64]) -> Vec<u64> {
     let zones: Vec<usize> = (0..nodes.zone_count).collect();
     let in_zone = |zone: usize| (0..nodes.ids.len()).filter(move |&index| nodes.zones[index] == zone);
@@ -239,21 +236,20 @@ fn quotas(nodes: &Nodes, partitions: u64, copies: usize, spread: Spread, present
     let weights: Vec<u64> =
         zones.iter().map(|&zone| in_zone(zone).map(|index| nodes.weights[index]).sum()).collect();
     let held: Vec<u64> = zones.iter().map(|&zone| in_zone(zone).map(|index| present[index]).sum()).collect();
-    let of_zone = shares(partitions * copies as u64, &weights, &bounds, &held);
+    let zone_shares = shares(partitions * copies as u64, &weights, &bounds, &held);
     let mut quotas = vec![0; nodes.ids.len()];
     for zone in zones {
         let indexes: Vec<usize> = in_zone(zone).collect();
         let weights: Vec<u64> = indexes.iter().map(|&index| nodes.weights[index]).collect();
         let held: Vec<u64> = indexes.iter().map(|&index| present[index]).collect();
         let bounds = vec![(0, partitions); indexes.len()];
-        for (index, share) in indexes.iter().zip(shares(of_zone[zone], &weights, &bounds, &held)) {
+        for (index, share) in indexes.iter().zip(shares(zone_shares[zone], &weights, &bounds, &held)) {
             quotas[*index] = share;
         }
     }
     quotas
 }
 
-/// The placement under construction.
 struct Assignment<'a> {
     nodes: &'a Nodes,
     copies: usize,
@@ -309,7 +305,6 @@ impl<'a> Assignment<'a> {
         Assignment { nodes, copies, spread, lists, held, held_before, quotas }
     }
 
-    /// Returns how far a node is below its quota.
     fn deficit(&self, index: usize) -> i64 {
         self.quotas[index] as i64 - self.held[index].len() as i64
     }
@@ -403,7 +398,6 @@ impl<'a> Assignment<'a> {
                 return Some(unwind(&predecessors, from, source));
             }
             let mut targets: Vec<usize> = (0..count).filter(|&target| !done[target]).collect();
-            // Largest deficit first.
             targets.sort_by_key(|&target| std::cmp::Reverse(self.deficit(target)));
             for target in targets {
                 let is_allowed = |partition: &&usize| self.may_hold(target, **partition, Some(source));
@@ -425,7 +419,6 @@ impl<'a> Assignment<'a> {
     }
 }
 
-/// Counts the listed nodes in each zone.
 fn by_zone(nodes: &Nodes, list: &[usize]) -> Vec<usize> {
     let mut by_zone = vec![0; nodes.zone_count];
     list.iter().for_each(|&index| by_zone[nodes.zones[index]] += 1);

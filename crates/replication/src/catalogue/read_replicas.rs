@@ -29,7 +29,6 @@ fn holders(catalogue: &Catalogue, partition: PartitionId) -> Option<BTreeSet<Nod
     Some(catalogue.members.keys().copied().filter(|node| group.involves(*node)).collect())
 }
 
-/// Validates and records read replicas.
 pub(super) fn set(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
@@ -59,7 +58,6 @@ pub(super) fn set(
     Ok(())
 }
 
-/// Returns the next change to the read replicas, if one is due.
 pub(super) fn next(input: &ControllerInput<'_>) -> Option<Change> {
     let ControllerInput { catalogue, read_load, .. } = input;
     let hot = read_load.iter().flat_map(|read_load| read_load.keys());
@@ -126,7 +124,6 @@ fn wanted(
     next
 }
 
-/// Returns true if the node is eligible to hold read replicas.
 fn may_host(input: &ControllerInput<'_>, node: NodeId) -> bool {
     let member = input.catalogue.members.get(&node);
     member.is_some_and(|member| member.weight > 0 && member.state == MemberState::Active)
@@ -144,7 +141,6 @@ mod tests {
     const FIRST: PartitionId = PartitionId(0);
     const HOT: u32 = 100;
 
-    /// Returns a cluster of `nodes` nodes with one partition on the first three.
     fn catalogue(nodes: u64) -> Catalogue {
         let member = |id: u64| Member {
             name: format!("n{id}"),

@@ -10,7 +10,6 @@ use consort_core::NodeId;
 use super::change::refuse;
 use super::{Catalogue, Member, MemberState, Record, Refusal};
 
-/// Replaces the member `old` with a joining node.
 pub(super) fn replace_member(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
@@ -76,7 +75,6 @@ mod tests {
         change.apply(catalogue).expect("the change is valid").0
     }
 
-    /// Node `number` rejoins under a new id.
     fn rebuilt(catalogue: &Catalogue, number: u64) -> Catalogue {
         let (node, member) = (NodeId(10 + number), Member { format: 10 + number, ..member(number) });
         after(catalogue, Change::Join { node, member, replaces: Some(NodeId(number)) })

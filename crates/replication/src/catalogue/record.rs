@@ -16,55 +16,34 @@ use crate::model::placement::PartitionPlacement;
 use crate::model::policy::{Keyspace, Policy};
 use crate::model::version::Version;
 
-/// The default version byte.
 const VERSION: u8 = 1;
 /// The version byte of a keyspace with relaxed durability. The payload is unchanged.
 const VERSION_RELAXED: u8 = 2;
 /// The version byte of a group whose payload is followed by [`Configuration::dismissed`].
 const VERSION_DISMISSED: u8 = 3;
 
-/// Identifies a record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Record {
-    /// [`Catalogue::epoch`].
     Epoch,
-    /// [`Catalogue::settings`].
     Settings,
-    /// [`Catalogue::voters`].
     Voters,
-    /// One of [`Catalogue::members`].
     Member(NodeId),
-    /// One of [`Catalogue::removed`].
     Removed(NodeId),
-    /// One of [`Catalogue::keyspaces`].
     Keyspace(Bytes),
-    /// One of [`Catalogue::reads`].
     Read(Bytes),
-    /// One of [`Catalogue::users`].
     User(Bytes),
-    /// [`Catalogue::passwords`].
     Passwords,
-    /// One of [`Catalogue::libraries`].
     Library(Bytes),
-    /// One of [`Catalogue::partitions`].
     Partition(u32),
-    /// [`Catalogue::partitions_wanted`].
     PartitionsWanted,
-    /// [`Catalogue::split`].
     Split,
-    /// [`Catalogue::parents`].
     Parents,
-    /// One of [`Catalogue::groups`].
     Group(PartitionId),
-    /// [`Catalogue::keyspaces_numbered`].
     KeyspacesNumbered,
-    /// [`Catalogue::notification_filter`].
     NotificationFilter,
-    /// One of [`Catalogue::replica_sets`].
     ReplicaSet(PartitionId),
-    /// One of [`Catalogue::read_replicas`].
     ReadReplicas(PartitionId),
-    /// [`Catalogue::version`]; absent at [`Version::V1`].
+    /// Absent at [`Version::V1`].
     Version,
 }
 
@@ -130,7 +109,6 @@ impl Record {
         key.freeze()
     }
 
-    /// Parses a record key.
     pub fn from_key(key: &[u8]) -> Option<Record> {
         let hexadecimal = |digits: &[u8]| u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
         let record = match key {
@@ -196,7 +174,6 @@ impl Record {
         }
     }
 
-    /// Returns every record present in `catalogue`.
     pub fn all(catalogue: &Catalogue) -> Vec<Record> {
         let members = catalogue.members.keys().map(|id| Record::Member(*id));
         let removed = catalogue.removed.keys().map(|id| Record::Removed(*id));
@@ -292,10 +269,7 @@ fn decode_as<T: DeserializeOwned>(version: u8, record: &Record, bytes: &[u8]) ->
     }
 }
 
-/// Returns the epoch stored in a table, or 0 if it holds no catalogue.
-///
-/// # Errors
-/// See [`RecordError`].
+/// 0 if the table holds no catalogue.
 pub fn epoch_of(table: &Table) -> Result<u64, RecordError> {
     match table.get(b"epoch").map(|entry| entry.value) {
         Some(ValueRef::String(bytes)) => decode(&Record::Epoch, bytes),
@@ -307,17 +281,10 @@ pub fn epoch_of(table: &Table) -> Result<u64, RecordError> {
 }
 
 /// Decodes the epoch record's value, as returned by `GET`.
-///
-/// # Errors
-/// See [`RecordError`].
 pub fn read_epoch(bytes: &[u8]) -> Result<u64, RecordError> {
     decode(&Record::Epoch, bytes)
 }
 
-/// Decodes the catalogue from its table.
-///
-/// # Errors
-/// See [`RecordError`].
 pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
     let mut catalogue = Catalogue { version: Version::V1, ..Catalogue::default() };
     let mut partitions: BTreeMap<u32, PartitionPlacement> = BTreeMap::new();

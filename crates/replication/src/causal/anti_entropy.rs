@@ -23,7 +23,6 @@ use consort_data::table::position_of;
 
 use super::{Causal, Event, Message};
 
-/// The interval between two range checks.
 const RANGE_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a full pass during which nothing changed.
 const IDLE_PAUSE: Duration = Duration::from_secs(600);
@@ -33,10 +32,8 @@ const RANGE_ELEMENTS: usize = 250;
 /// How long a replica waits for the mutations in a range's vector.
 const VECTOR_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The digest of a range of keys.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DigestRange {
-    /// The sender's round number.
     pub round: u64,
     /// The range of key positions; a `to` of `None` extends to the end.
     pub from: Position,
@@ -46,7 +43,6 @@ pub struct DigestRange {
     pub digest: u128,
 }
 
-/// The anti-entropy state of one replica.
 #[derive(Debug, Default)]
 pub(super) struct AntiEntropy {
     next: Position,
@@ -55,7 +51,7 @@ pub(super) struct AntiEntropy {
     pass_start: VersionVector,
     idle: bool,
     /// The range being checked, and whether it has been sent.
-    own: Option<(DigestRange, bool)>,
+    current_range: Option<(DigestRange, bool)>,
     /// The peers' digests of that range, and the peers instructed to rebuild.
     answers: BTreeMap<NodeId, u128>,
     sent_rebuild: Vec<NodeId>,
@@ -63,7 +59,6 @@ pub(super) struct AntiEntropy {
     pending: BTreeMap<NodeId, (DigestRange, Time)>,
     /// For each peer, its last round in which the local digest differed.
     differed: BTreeMap<NodeId, u64>,
-    /// The peer from which to fetch a full state.
     rebuild_from: Option<NodeId>,
 }
 
@@ -73,7 +68,6 @@ impl AntiEntropy {
         self.rebuild_from
     }
 
-    /// Records that a full state was installed.
     pub fn mark_rebuilt(&mut self) {
         self.rebuild_from = None;
     }
@@ -113,11 +107,11 @@ impl Causal {
             self.next_request_id += 1;
             let (vector, digest) = (self.vector.clone(), self.table.range_digest(from, to));
             let range = DigestRange { round: self.next_request_id, from, to, vector, digest };
-            self.anti_entropy.own = Some((range, false));
+            self.anti_entropy.current_range = Some((range, false));
             (self.anti_entropy.answers, self.anti_entropy.sent_rebuild) = (BTreeMap::new(), Vec::new());
         }
         // The dot of a non-durable mutation may be reused after a crash.
-        if let Some((range, is_sent)) = &mut self.anti_entropy.own
+        if let Some((range, is_sent)) = &mut self.anti_entropy.current_range
             && !*is_sent
             && self.durable.includes(&range.vector)
         {
@@ -128,7 +122,6 @@ impl Causal {
         }
     }
 
-    /// Handles a peer's request for the local digest of a range.
     pub(super) fn on_range(&mut self, from: NodeId, range: DigestRange, now: Now) {
         if self.peers.contains_key(&from) {
             self.answer_range(from, range, now.time + VECTOR_TIMEOUT, now);
@@ -154,21 +147,20 @@ impl Causal {
 
     /// Returns true if a mutation outside the range's vector may have changed the range.
     fn has_touched(&self, range: &DigestRange) -> bool {
-        let is_in = |key: &[u8]| {
+        let is_in_range = |key: &[u8]| {
             let at = position_of(key);
             at >= range.from && range.to.is_none_or(|to| at < to)
         };
         let touches = |bytes| {
             CrdtMutation::decode(bytes)
-                .is_ok_and(|mutation| mutation.changes.iter().any(|change| is_in(change.key())))
+                .is_ok_and(|mutation| mutation.changes.iter().any(|change| is_in_range(change.key())))
         };
         let mut later = self.retained.recent().filter(|entry| !range.vector.covers(entry.dot));
         !range.vector.includes(&self.retained.compacted) || later.any(|entry| touches(&entry.bytes))
     }
 
-    /// Handles a peer's digest of the range being checked.
     pub(super) fn on_range_digest(&mut self, from: NodeId, round: u64, theirs: u128) {
-        let Some((range, true)) = &self.anti_entropy.own else { return };
+        let Some((range, true)) = &self.anti_entropy.current_range else { return };
         if range.round != round || self.anti_entropy.answers.insert(from, theirs).is_some() {
             return;
         }

@@ -3,7 +3,6 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Bug {
     /// A mutation is applied before its dependencies.

@@ -11,7 +11,7 @@ use consort_data::crdt::bounded::{ALL, escrow, grant};
 use super::{Causal, Message};
 
 impl Causal {
-    /// Returns the peers known to hold escrow for a counter that were reachable within this time, largest
+    /// Returns the peers known to hold escrow for a counter that were reachable in the last `within`, largest
     /// share first.
     pub fn escrow_holders(&self, key: &[u8], within: Duration, now: Now) -> Vec<(NodeId, i128)> {
         let rights = escrow(key, &self.table);
@@ -23,12 +23,10 @@ impl Causal {
         escrow_holders
     }
 
-    /// Requests escrow from a peer.
     pub fn request_escrow(&mut self, from: NodeId, key: Bytes, amount: i128) {
         self.effects.send.push((from, Message::EscrowRequest { key, amount }));
     }
 
-    /// Handles a peer's escrow request.
     pub(super) fn on_escrow_request(&mut self, from: NodeId, key: &Bytes, amount: i128, now: Now) {
         let Some(peer) = self.peers.get(&from) else { return };
         let Some(change) = grant(key, peer.origin, amount, &self.table, self.next_dot()) else { return };

@@ -26,7 +26,7 @@ pub(super) struct Fallback {
     /// Whether it has room for more hints.
     accepts_more: bool,
     /// The last local log index sent to it.
-    sent: u64,
+    sent_index: u64,
     /// The start of the resend timer: the first unacknowledged send, or its last progress since then.
     waiting_since: Option<Time>,
     last_sent_at: Option<Time>,
@@ -42,7 +42,6 @@ impl Fallback {
 }
 
 impl Causal {
-    /// Replaces the set of fallback nodes.
     pub fn set_fallbacks(&mut self, nodes: &[NodeId], now: Now) {
         if !nodes.is_empty() {
             self.unshared_keys.clear();
@@ -54,7 +53,7 @@ impl Causal {
                 has_reported: false,
                 last_message_at: now.time,
                 accepts_more: true,
-                sent: 0,
+                sent_index: 0,
                 waiting_since: None,
                 last_sent_at: None,
             });
@@ -65,7 +64,7 @@ impl Causal {
         self.fallbacks.keys().copied()
     }
 
-    /// Returns true if a fallback node has room, and replied or was chosen within this time.
+    /// Returns true if a fallback node has room, and replied or was chosen in the last `within`.
     pub fn is_fallback_usable(&self, node: NodeId, within: Duration, now: Now) -> bool {
         let fallback = self.fallbacks.get(&node);
         fallback.is_some_and(|fallback| fallback.accepts_more && fallback.last_message_at + within > now.time)
@@ -94,26 +93,26 @@ impl Causal {
         holders.count()
     }
 
-    /// Sends each fallback node the mutations it lacks.
     pub(super) fn send_hints(&mut self, now: Now) {
         for (&node, fallback) in &mut self.fallbacks {
             if fallback.waiting_since.is_some_and(|since| since + self.options.resend_after <= now.time) {
                 // No progress: resend everything.
-                (fallback.sent, fallback.waiting_since) = (0, None);
+                (fallback.sent_index, fallback.waiting_since) = (0, None);
             }
             let has_dependencies = fallback.has_reported
                 && fallback.accepts_more
                 && fallback.durable.includes(&self.retained.compacted);
             let mut batches: Vec<Vec<Bytes>> = Vec::new();
-            if has_dependencies && fallback.sent < self.persisted {
+            if has_dependencies && fallback.sent_index < self.persisted {
                 // Search from the end, where the unsent entries are.
-                let unsent = self.retained.recent().rev().take_while(|entry| entry.index > fallback.sent);
+                let unsent =
+                    self.retained.recent().rev().take_while(|entry| entry.index > fallback.sent_index);
                 let durable = unsent.filter(|entry| entry.index <= self.persisted);
                 let mut entries: Vec<_> =
                     durable.filter(|entry| !fallback.durable.covers(entry.dot)).collect();
                 entries.reverse();
                 entries.truncate(self.options.window as usize);
-                fallback.sent = entries.last().map_or(self.persisted, |entry| entry.index);
+                fallback.sent_index = entries.last().map_or(self.persisted, |entry| entry.index);
                 let mut bytes = usize::MAX;
                 for entry in entries {
                     if bytes >= self.options.batch_bytes {
@@ -140,7 +139,6 @@ impl Causal {
         }
     }
 
-    /// Handles a fallback node's acknowledgement.
     pub(super) fn on_hint_ack(&mut self, from: NodeId, vector: VersionVector, accepts_more: bool, now: Now) {
         let Some(fallback) = self.fallbacks.get_mut(&from) else { return };
         (fallback.has_reported, fallback.last_message_at, fallback.accepts_more) =

@@ -16,13 +16,11 @@ const TARGET_DELAY: Duration = Duration::from_millis(250);
 const INITIAL_TIMEOUT: Duration = Duration::from_secs(1);
 const MIN_TIMEOUT: Duration = Duration::from_millis(150);
 const MAX_TIMEOUT: Duration = Duration::from_secs(10);
-/// The window before any round trip has been measured.
 const INITIAL_WINDOW: usize = 2;
 /// The largest window, enough to fill a fast network. More would only allocate memory, which is slow when a
 /// process touches it for the first time.
 pub(super) const MAX_WINDOW: usize = 32;
 
-/// The send window of one repair.
 #[derive(Debug)]
 pub(super) struct FlowControl {
     /// The maximum number of pieces in flight.
@@ -32,16 +30,13 @@ pub(super) struct FlowControl {
     lost_up_to: u64,
     /// A piece is presumed lost after this time.
     timeout: Duration,
-    /// The shortest round trip so far.
     min_round_trip: Duration,
 }
 
-/// A piece in flight.
 #[derive(Debug)]
 struct SentPiece {
-    /// Its end position.
     end: u64,
-    at: Time,
+    sent_at: Time,
     /// A retransmission gives no round-trip sample, because its acknowledgement is ambiguous (Karn and
     /// Partridge 1987).
     is_retransmission: bool,
@@ -73,12 +68,11 @@ impl FlowControl {
         self.in_flight.len() < self.window
     }
 
-    /// Records that the next piece, ending at `end`, was sent.
     pub fn on_send(&mut self, end: u64, now: Time) {
         let filled_window = self.in_flight.len() + 1 >= self.window;
         self.in_flight.push_back(SentPiece {
             end,
-            at: now,
+            sent_at: now,
             is_retransmission: end <= self.lost_up_to,
             filled_window,
         });
@@ -91,16 +85,16 @@ impl FlowControl {
             last = Some(piece);
         }
         if let Some(piece) = last.filter(|piece| !piece.is_retransmission) {
-            let took = now.since(piece.at);
-            self.min_round_trip = self.min_round_trip.min(took);
-            match took <= self.min_round_trip + TARGET_DELAY {
+            let round_trip = now.since(piece.sent_at);
+            self.min_round_trip = self.min_round_trip.min(round_trip);
+            match round_trip <= self.min_round_trip + TARGET_DELAY {
                 true if piece.filled_window => self.window = (self.window * 2).min(MAX_WINDOW),
                 true => {}
                 false => self.window = (self.window / 2).max(1),
             }
-            self.timeout = (took * 3).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
+            self.timeout = (round_trip * 3).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
         }
-        if self.in_flight.front().is_some_and(|piece| piece.at + self.timeout <= now) {
+        if self.in_flight.front().is_some_and(|piece| piece.sent_at + self.timeout <= now) {
             let last = self.in_flight.drain(..).next_back().map_or(0, |piece| piece.end);
             self.lost_up_to = self.lost_up_to.max(last);
             self.timeout = (self.timeout * 2).min(MAX_TIMEOUT);
@@ -121,18 +115,18 @@ mod tests {
     /// sent, the most in flight, and the total time.
     fn send(transmit_time: Duration, latency: Duration) -> (usize, usize, Duration) {
         let (mut flow, mut now) = (FlowControl::default(), Time(0));
-        let (mut sent, mut have, mut transmissions, mut most) = (0, 0, 0, 0);
+        let (mut sent, mut received, mut transmissions, mut max_in_flight) = (0, 0, 0, 0);
         let mut link: VecDeque<(Time, u64)> = VecDeque::new();
         let (mut free_at, mut ack_at) = (now, now);
-        while have < 100 {
+        while received < 100 {
             while let Some((_, piece)) = link.pop_front_if(|(at, _)| *at <= now) {
-                have += u64::from(piece == have + 1);
+                received += u64::from(piece == received + 1);
                 ack_at = now;
             }
             if ack_at <= now {
                 ack_at = now + Duration::from_millis(300);
-                if flow.on_ack(have, now) {
-                    sent = have;
+                if flow.on_ack(received, now) {
+                    sent = received;
                 }
                 while sent < 100 && flow.has_room() {
                     sent += 1;
@@ -142,10 +136,10 @@ mod tests {
                     link.push_back((free_at + latency, sent));
                 }
             }
-            most = most.max(link.len());
+            max_in_flight = max_in_flight.max(link.len());
             now = Time(now.0 + MILLISECOND);
         }
-        (transmissions, most, now.since(Time(0)))
+        (transmissions, max_in_flight, now.since(Time(0)))
     }
 
     #[test]
@@ -163,9 +157,9 @@ mod tests {
     fn high_latency_link_is_fully_used() {
         for latency_ms in [0, 100, 300, 600] {
             let (transmissions, _, took) = send(Duration::from_millis(1), Duration::from_millis(latency_ms));
-            let most = Duration::from_millis(500 + 10 * latency_ms);
+            let limit = Duration::from_millis(500 + 10 * latency_ms);
             assert!(
-                transmissions <= 130 && took <= most,
+                transmissions <= 130 && took <= limit,
                 "{latency_ms} ms latency: {transmissions} pieces, {took:?}"
             );
         }

@@ -17,7 +17,6 @@ pub struct HybridClock {
 }
 
 impl HybridClock {
-    /// Creates a clock that continues after `latest`.
     pub fn after(latest: HybridTime) -> HybridClock {
         HybridClock { latest, floor: None }
     }
@@ -48,7 +47,6 @@ impl HybridClock {
         self.latest = self.latest.max(time);
     }
 
-    /// Returns the latest timestamp issued or observed.
     pub fn latest(&self) -> HybridTime {
         self.latest
     }
@@ -63,7 +61,6 @@ pub struct MedianClock {
 }
 
 impl Default for MedianClock {
-    /// No peer's clock is known.
     fn default() -> MedianClock {
         MedianClock::from_offsets(Vec::new())
     }
@@ -78,12 +75,10 @@ impl MedianClock {
         MedianClock { offset_range_ms: (min, others.get(middle).copied().unwrap_or(i64::MAX)) }
     }
 
-    /// Returns true if any peer's clock is known.
     pub fn has_peers(self) -> bool {
         self.offset_range_ms != MedianClock::default().offset_range_ms
     }
 
-    /// Returns the median wall time at `now`.
     pub fn at(self, now: Now) -> u64 {
         let (min, max) = self.offset_range_ms;
         let off_ms = now.offset_ms().clamp(min, max).saturating_sub(now.offset_ms());

@@ -8,9 +8,9 @@ use consort_data::crdt::VersionVector;
 use super::{Causal, Peer, REACHABLE_FOR};
 
 impl Causal {
-    /// Returns true if this replica durably holds everything reported by `others` of the peers that `counts`
-    /// accepts. If no peer counts and all reports are empty, it instead requires reports from a majority of
-    /// `member_count`, including itself.
+    /// Whether this replica durably holds everything reported by `needed` of the peers that `counts` accepts.
+    /// If no peer counts and all reports are empty, a majority of `member_count`, including itself, must have
+    /// reported instead.
     pub fn has_caught_up_with(
         &self,
         needed: usize,
@@ -18,23 +18,21 @@ impl Causal {
         member_count: usize,
     ) -> bool {
         let nothing = VersionVector::new();
-        let mut heard = self.peers.iter().filter(|(_, peer)| peer.has_reported);
+        let mut reported = self.peers.iter().filter(|(_, peer)| peer.has_reported);
         let none_counts = !self.peers.keys().any(|node| counts(*node));
-        if none_counts && heard.clone().all(|(_, peer)| peer.durable == nothing) {
-            return 2 * (heard.count() + 1) > member_count;
+        if none_counts && reported.clone().all(|(_, peer)| peer.durable == nothing) {
+            return 2 * (reported.count() + 1) > member_count;
         }
         let has_all_of =
             |(node, peer): &(&NodeId, &Peer)| counts(**node) && self.durable.includes(&peer.durable);
-        heard.by_ref().filter(has_all_of).count() >= needed
+        reported.by_ref().filter(has_all_of).count() >= needed
     }
 
-    /// Sets the replica set version that this replica has applied.
     pub fn set_applied_version(&mut self, version: u64) {
         self.applied_version = version;
     }
 
-    /// Sets whether the member list is complete. A restarted node may first read an old catalogue that lacks
-    /// some members.
+    /// A restarted node may first read an old catalogue that lacks some members.
     pub fn set_knows_all_members(&mut self, is_complete: bool) {
         self.knows_all_members = is_complete;
     }
@@ -64,15 +62,14 @@ impl Causal {
     /// that the group is empty.
     pub fn has_caught_up(&self, member_count: usize) -> bool {
         let nothing = VersionVector::new();
-        let heard = self.peers.values().filter(|peer| peer.has_reported);
-        let (empty, filled): (Vec<&Peer>, Vec<&Peer>) = heard.partition(|peer| peer.durable == nothing);
+        let reported = self.peers.values().filter(|peer| peer.has_reported);
+        let (empty, filled): (Vec<&Peer>, Vec<&Peer>) = reported.partition(|peer| peer.durable == nothing);
         match filled.is_empty() {
             true => 2 * (empty.len() + 1) > member_count,
             false => filled.iter().any(|peer| self.vector.includes(&peer.durable)),
         }
     }
 
-    /// Returns true if this replica has never logged anything.
     pub fn is_blank(&self) -> bool {
         self.last_index == 0
     }
@@ -98,14 +95,13 @@ impl Causal {
     /// Returns true if this replica can catch up from the retained log of every reachable active peer, so
     /// that it need not be excluded.
     pub fn can_catch_up_from_logs(&self, now: Now) -> bool {
-        let heard = |peer: &&Peer| peer.has_reported && peer.is_live(REACHABLE_FOR, now);
-        let mut present = self.peers.values().filter(|peer| !peer.excluded).filter(heard).peekable();
+        let is_reachable = |peer: &&Peer| peer.has_reported && peer.is_live(REACHABLE_FOR, now);
+        let mut present = self.peers.values().filter(|peer| !peer.excluded).filter(is_reachable).peekable();
         present.peek().is_some()
             && self.incoming.is_none()
             && present.all(|peer| self.durable.includes(&peer.base))
     }
 
-    /// Returns true if a peer holds mutations that this replica lacks.
     pub fn is_behind(&self) -> bool {
         self.peers.values().any(|peer| !self.vector.includes(&peer.durable))
     }

@@ -6,7 +6,6 @@ use consort_data::crdt::{HybridTime, VersionVector};
 use super::DigestRange;
 use super::state::Cursor;
 
-/// A message between merged replicas.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Message {
     /// Mutations in causal order.
@@ -50,23 +49,19 @@ pub enum Message {
         vector: VersionVector,
         accepts_more: bool,
     },
-    /// Requests escrow for a bounded counter.
     EscrowRequest {
         key: Bytes,
         amount: i128,
     },
 }
 
-/// Identifies a quorum round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Round {
     /// Differs on every start of the replica.
     pub incarnation: u64,
-    /// Increases with every round.
     pub number: u64,
 }
 
-/// A replica's progress report.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicaProgress {
     /// The durable mutations.
@@ -93,7 +88,6 @@ pub struct RepairRequest {
     pub kind: RepairKind,
 }
 
-/// The data requested by a [`RepairRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RepairKind {
     /// The next piece of the delta `delta_id`, of which `received` pieces have arrived.
@@ -103,7 +97,6 @@ pub enum RepairKind {
     State { from: Cursor, read_id: u64, received: u64 },
 }
 
-/// One piece of a repair.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PieceBody {
     /// Piece `number` (from 0) of `total` pieces of a delta. Together they cover `vector`.

@@ -69,7 +69,6 @@ use self::snapshot::RetentionPin;
 use self::state::State;
 use crate::causal::hlc::{HybridClock, MedianClock};
 
-/// A replica's identity and tuning parameters.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The replica id used in the dots of local writes.
@@ -101,12 +100,10 @@ pub struct Options {
     pub window: u64,
     /// The approximate size of a slice in a state transfer.
     pub slice_bytes: usize,
-    /// A planted bug that the tests must detect.
     pub planted: Option<Bug>,
 }
 
 impl Options {
-    /// Returns the production defaults.
     pub fn new(origin: u64) -> Options {
         Options {
             origin,
@@ -131,16 +128,29 @@ impl Options {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A mutation from this origin replica was applied whose timestamp is this far ahead of cluster time.
-    Skewed { origin: u64, ahead_ms: u64 },
-    /// A message could not be decoded.
-    Malformed { from: NodeId },
+    Skewed {
+        origin: u64,
+        ahead_ms: u64,
+    },
+    Malformed {
+        from: NodeId,
+    },
     /// An alarm: two replicas that applied the same mutations have different digests, for all keys or for a
     /// range.
-    DigestMismatch { from: NodeId, ours: u128, theirs: u128 },
+    DigestMismatch {
+        from: NodeId,
+        ours: u128,
+        theirs: u128,
+    },
     /// This node's hints have reached this size, and it accepts no more.
-    HintsFull { bytes: u64 },
+    HintsFull {
+        bytes: u64,
+    },
     /// A repair finished, using a delta or a full state.
-    Repaired { from: NodeId, with_state: bool },
+    Repaired {
+        from: NodeId,
+        with_state: bool,
+    },
 }
 
 /// Actions for the caller to carry out, in field order.
@@ -159,22 +169,18 @@ pub struct Effects {
 #[derive(Debug)]
 pub struct StateFile {
     pub chunks: Vec<Bytes>,
-    /// The encoded snapshot metadata.
     pub meta: Bytes,
     /// The last log index that the state covers.
     pub index: u64,
 }
 
-/// A replica's data as recovered from storage.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// The snapshot and its metadata.
     pub state: Option<(State, Bytes)>,
     /// The log entries in order, with their indexes. Some may already be covered by the snapshot.
     pub log: Vec<(u64, Bytes)>,
 }
 
-/// A peer counts as reachable for this long after its last message.
 const REACHABLE_FOR: Duration = Duration::from_secs(5);
 
 /// A lagging peer that reports no progress for this long is stalled.
@@ -199,11 +205,9 @@ struct Peer {
     returned_at: Time,
     /// When it last reported progress or was fully caught up.
     progress_at: Time,
-    /// Whether the catalogue has excluded it.
     excluded: bool,
     /// Since when it has held compacted mutations that this replica lacks.
     lacking_since: Option<Time>,
-    /// The replica set version that it has applied.
     applied_version: u64,
     /// Its replica id.
     origin: u64,
@@ -238,19 +242,17 @@ impl Peer {
         self.has_reported && !self.is_live(SILENT_AFTER, now)
     }
 
-    /// Returns true if the peer is quiesced or sent a message within this time.
+    /// Returns true if the peer is quiesced or sent a message in the last `within`.
     fn is_live(&self, within: Duration, now: Now) -> bool {
         self.quiesced || self.last_message_at + within > now.time
     }
 
-    /// Ends quiescence, so that reports are expected again.
     fn unquiesce(&mut self, now: Now) {
         if std::mem::take(&mut self.quiesced) {
             (self.last_message_at, self.progress_at) = (now.time, now.time);
         }
     }
 
-    /// Records that a message arrived.
     fn note_message(&mut self, now: Now) {
         if self.is_silent(now) {
             // The peer is back: immediately resend everything it lacks, with a progress report so that it can
@@ -264,7 +266,6 @@ impl Peer {
     }
 }
 
-/// The causal broadcast state machine of one replica.
 #[derive(Debug)]
 pub struct Causal {
     options: Options,
@@ -273,7 +274,6 @@ pub struct Causal {
     median_clock: MedianClock,
     /// The applied mutations.
     vector: VersionVector,
-    /// The locally durable mutations.
     durable: VersionVector,
     /// The table positions of locally created keys that no other node can have seen yet.
     unshared_keys: BTreeSet<Position>,
@@ -305,11 +305,9 @@ pub struct Causal {
     /// When to retry the buffered mutations if no message arrives.
     retry_at: Time,
     peers: BTreeMap<NodeId, Peer>,
-    /// Fallback nodes for unreachable members.
     fallbacks: BTreeMap<NodeId, Fallback>,
     /// Repairs served to peers, by receiver.
     outgoing: BTreeMap<NodeId, OutgoingRepair>,
-    /// The repair being received.
     incoming: Option<IncomingRepair>,
     disk_full: bool,
     /// Whether the peers' deltas are unusable, so that a full state is needed.
@@ -317,7 +315,6 @@ pub struct Causal {
     next_request_id: u64,
     anti_entropy: AntiEntropy,
     quorum_rounds: QuorumRounds,
-    /// The replica set version that this replica has applied.
     applied_version: u64,
     /// While false, some members may be unknown, so nothing is discarded from the retained log.
     knows_all_members: bool,
@@ -333,7 +330,6 @@ pub struct Causal {
     digest_mismatches: u64,
 }
 
-/// A log entry that is not yet durable.
 #[derive(Debug)]
 struct UnpersistedEntry {
     index: u64,
@@ -348,7 +344,7 @@ enum Coverage {
 }
 
 impl Causal {
-    /// Creates a replica. `members` lists nodes with their replica ids, and may include this replica.
+    /// `members` lists nodes with their replica ids, and may include this replica.
     ///
     /// # Errors
     /// A log entry is malformed or precedes its dependencies, which is corruption that storage did not
@@ -415,12 +411,12 @@ impl Causal {
     /// Replaces the member list. Buffered mutations of former members are dropped, because their dependencies
     /// may no longer exist anywhere. A peer that has those dependencies will resend all of them.
     pub fn set_members(&mut self, members: &[(NodeId, u64)]) {
-        let me = self.options.origin;
+        let own_origin = self.options.origin;
         self.awaited_version = 0;
         self.peers.retain(|node, peer| members.contains(&(*node, peer.origin)));
         self.buffered.retain(|origin, _| members.iter().any(|(_, other)| other == origin));
         self.buffered_count = self.buffered.values().map(BTreeMap::len).sum();
-        for &(node, origin) in members.iter().filter(|(_, origin)| *origin != me) {
+        for &(node, origin) in members.iter().filter(|(_, origin)| *origin != own_origin) {
             self.peers.entry(node).or_insert(Peer { origin, ..Peer::default() });
         }
     }
@@ -441,14 +437,12 @@ impl Causal {
         true
     }
 
-    /// Returns true if all peers are quiesced and no repair or anti-entropy pass is in progress.
     pub fn is_quiesced(&self) -> bool {
         self.incoming.is_none()
             && self.anti_entropy.is_idle()
             && self.peers.values().all(|peer| peer.quiesced)
     }
 
-    /// Sets the median of the nodes' wall clocks.
     pub fn set_median_clock(&mut self, clock: MedianClock) {
         self.median_clock = clock;
     }
@@ -466,7 +460,6 @@ impl Causal {
         }
     }
 
-    /// Changes the replica id of future writes.
     pub fn set_origin(&mut self, origin: u64) {
         if self.options.origin != origin {
             self.options.origin = origin;
@@ -486,7 +479,6 @@ impl Causal {
         &self.vector
     }
 
-    /// Returns the vector of locally durable mutations.
     pub fn durable(&self) -> &VersionVector {
         &self.durable
     }
@@ -522,14 +514,8 @@ impl Causal {
         !peer.quiesced && peer.progress_at + STALLED_AFTER <= now.time && !self.outgoing.contains_key(&node)
     }
 
-    /// Returns the approximate size of the retained log.
     pub fn retained_bytes(&self) -> u64 {
         self.retained.bytes() as u64
-    }
-
-    /// Returns true if all mutations that affect this key are durable.
-    pub fn is_durable(&self, key: &[u8]) -> bool {
-        self.barrier_index(key) == 0
     }
 
     /// Returns the log index that must be durable before a reply about this key is sent, or 0 if there is
@@ -538,8 +524,12 @@ impl Causal {
         if self.unpersisted_keys.is_empty() && self.all_keys_barrier <= self.persisted {
             return 0;
         }
-        let of_key = self.unpersisted_keys.get(&position_of(key)).copied().unwrap_or(0);
-        if self.all_keys_barrier > self.persisted { of_key.max(self.all_keys_barrier) } else { of_key }
+        let key_barrier = self.unpersisted_keys.get(&position_of(key)).copied().unwrap_or(0);
+        if self.all_keys_barrier > self.persisted {
+            key_barrier.max(self.all_keys_barrier)
+        } else {
+            key_barrier
+        }
     }
 
     pub fn last_index(&self) -> u64 {
@@ -550,12 +540,10 @@ impl Causal {
         self.persisted
     }
 
-    /// Returns the number of completed repairs, by delta or full state.
     pub fn repairs(&self) -> u64 {
         self.repairs
     }
 
-    /// Returns the number of digest mismatches detected.
     pub fn digest_mismatches(&self) -> u64 {
         self.digest_mismatches
     }
@@ -569,17 +557,14 @@ impl Causal {
         self.incoming.is_some() || !self.outgoing.is_empty() || self.peers.values().any(lacks)
     }
 
-    /// Returns the number of mutations waiting for their dependencies.
     pub fn buffered(&self) -> usize {
         self.buffered_count
     }
 
-    /// Returns the number of duplicate mutations received.
     pub fn duplicates(&self) -> u64 {
         self.duplicates
     }
 
-    /// Returns the number of entries in the retained log.
     pub fn retained(&self) -> usize {
         self.retained.len()
     }
@@ -630,25 +615,24 @@ impl Causal {
         self.vector.raise(mutation.dot.origin, mutation.dot.counter);
         if mutation.dot.origin != self.options.origin {
             self.report_skew(&mutation, now);
-            let late = Duration::from_millis(now.wall_ms.saturating_sub(mutation.time.ms));
-            self.staleness.add(late, now.time.0 / 1000);
+            let delay = Duration::from_millis(now.wall_ms.saturating_sub(mutation.time.ms));
+            self.staleness.add(delay, now.time.0 / 1000);
         }
         self.clock.observe(mutation.time);
         let index = self.append(Coverage::Mutation(mutation.dot), bytes.clone());
-        let mut last: Option<&Bytes> = None;
+        let mut last_key: Option<&Bytes> = None;
         for key in mutation.changes.iter().map(consort_data::crdt::Change::key) {
             // Most mutations change only one key.
-            if last != Some(key) {
+            if last_key != Some(key) {
                 let position = position_of(key);
                 self.unpersisted_keys.insert(position, index);
                 self.touched.push_back((index, position));
             }
-            last = Some(key);
+            last_key = Some(key);
         }
         self.retained.push(LoggedMutation { index, dot: mutation.dot, bytes, at: now.time });
     }
 
-    /// Appends a log entry and returns its index.
     fn append(&mut self, coverage: Coverage, bytes: Bytes) -> u64 {
         self.last_index += 1;
         let index = self.last_index;
@@ -698,7 +682,6 @@ impl Causal {
         }
     }
 
-    /// Returns the current size limit of the individually retained mutations.
     fn recent_bytes_limit(&self, now: Now) -> usize {
         if !self.outgoing.is_empty() {
             return self.options.recent_bytes.max(self.options.recent_bytes_during_repair);

@@ -17,10 +17,8 @@ use super::{Causal, Message, Peer, Round};
 
 /// A mutation of this age has either arrived through normal replication or been lost.
 const READ_REPAIR_MIN_AGE: Duration = Duration::from_millis(20);
-/// The minimum interval between read repairs of one peer.
 const READ_REPAIR_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The current round number, the replies received and the read repair state.
 #[derive(Debug, Default)]
 pub(super) struct QuorumRounds {
     number: u64,
@@ -52,7 +50,7 @@ impl Causal {
         std::mem::take(&mut self.quorum_rounds.replies)
     }
 
-    /// Returns true if the peer is quiesced or sent a message within this time.
+    /// Returns true if the peer is quiesced or sent a message in the last `within`.
     pub fn is_peer_live(&self, node: NodeId, within: Duration, now: Now) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.has_reported && peer.is_live(within, now))
     }
@@ -85,7 +83,6 @@ impl Causal {
         others.count()
     }
 
-    /// Returns the number of read repairs sent.
     pub fn read_repairs(&self) -> u64 {
         self.quorum_rounds.repairs
     }

@@ -9,7 +9,6 @@ use consort_data::crdt::{CrdtMutation, VersionVector};
 use super::{Bug, Causal, Event, MAX_RESEND_TIMEOUT, Message, ReplicaProgress};
 
 impl Causal {
-    /// Handles a message from a peer or fallback node.
     pub fn receive(&mut self, from: NodeId, message: Message, now: Now) {
         // The sender may be given any key from now on.
         self.unshared_keys.clear();
@@ -46,7 +45,7 @@ impl Causal {
             return;
         }
         if planted!(self.options, Bug::GapsIgnored)
-            && self.vector.includes(&without(&mutation.vector, mutation.dot.origin))
+            && self.vector.includes(&without_origin(&mutation.vector, mutation.dot.origin))
         {
             return self.apply(mutation, bytes, now);
         }
@@ -61,8 +60,8 @@ impl Causal {
             // Copy it, so that the retained log does not pin the larger receive buffer.
             self.apply(mutation, Bytes::copy_from_slice(&bytes), now);
         } else {
-            let of_origin = self.buffered.entry(mutation.dot.origin).or_default();
-            match of_origin.insert(mutation.dot.counter, mutation) {
+            let origin_buffer = self.buffered.entry(mutation.dot.origin).or_default();
+            match origin_buffer.insert(mutation.dot.counter, mutation) {
                 None => self.buffered_count += 1,
                 Some(_) => self.duplicates += 1,
             }
@@ -88,29 +87,28 @@ impl Causal {
         }
     }
 
-    /// Applies the buffered mutations whose dependencies are now satisfied.
     pub(super) fn retry_buffered(&mut self, now: Now) {
         while let Some(mutation) = self.next_ready(now) {
             let bytes = mutation.encode();
             self.apply(mutation, bytes, now);
         }
-        self.buffered.retain(|_, of_origin| !of_origin.is_empty());
+        self.buffered.retain(|_, origin_buffer| !origin_buffer.is_empty());
     }
 
     /// Removes and returns an applicable mutation from the buffer.
     fn next_ready(&mut self, now: Now) -> Option<CrdtMutation> {
         let origins: Vec<u64> = self.buffered.keys().copied().collect();
         for origin in origins {
-            let of_origin = self.buffered.get_mut(&origin)?;
+            let origin_buffer = self.buffered.get_mut(&origin)?;
             // Drop mutations that have since arrived by another route.
-            while let Some(first) = of_origin.first_entry()
+            while let Some(first) = origin_buffer.first_entry()
                 && *first.key() <= self.vector.get(origin)
             {
                 first.remove();
                 self.buffered_count -= 1;
                 self.duplicates += 1;
             }
-            let Some(first) = of_origin.first_entry() else { continue };
+            let Some(first) = origin_buffer.first_entry() else { continue };
             let mutation = first.get();
             let is_next = mutation.dot.counter == self.vector.get(origin) + 1;
             let ignores_dependencies = planted!(self.options, Bug::DependenciesIgnored);
@@ -127,7 +125,7 @@ impl Causal {
     }
 
     fn on_progress(&mut self, from: NodeId, progress: ReplicaProgress, now: Now) {
-        let me = self.options.origin;
+        let own_origin = self.options.origin;
         let ReplicaProgress { vector, base, compacted, digest, applied_version, wants_report } = progress;
         if let Some(theirs) = digest.filter(|_| vector == self.vector) {
             let ours = self.table.digest();
@@ -148,7 +146,7 @@ impl Causal {
         if !peer.has_reported || !peer.durable.includes(&vector) || vector.includes(&self.durable) {
             peer.progress_at = now.time;
         }
-        if vector.get(me) > peer.durable.get(me) {
+        if vector.get(own_origin) > peer.durable.get(own_origin) {
             let took = peer.waiting_since.map_or(Duration::ZERO, |since| now.time.since(since));
             peer.resend_timeout = (took * 3).min(MAX_RESEND_TIMEOUT);
             peer.waiting_since = Some(now.time);
@@ -158,14 +156,13 @@ impl Causal {
         }
         peer.durable.merge(&vector);
         peer.has_reported = true;
-        if peer.durable.get(me) >= peer.sent {
-            peer.sent = peer.durable.get(me);
+        if peer.durable.get(own_origin) >= peer.sent {
+            peer.sent = peer.durable.get(own_origin);
             peer.waiting_since = None;
         }
     }
 }
 
-/// Returns `vector` without the entry of `origin`.
-fn without(vector: &VersionVector, origin: u64) -> VersionVector {
+fn without_origin(vector: &VersionVector, origin: u64) -> VersionVector {
     vector.iter().filter(|dot| dot.origin != origin).map(|dot| (dot.origin, dot.counter)).collect()
 }

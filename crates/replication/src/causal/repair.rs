@@ -28,7 +28,6 @@ use super::retention::RetainedLog;
 use super::state::{ChunkKind, Cursor, Meta, START, Slices, delta_chunk, slice_chunk};
 use super::{Bug, Causal, Coverage, Event, Message, Peer, SILENT_AFTER, StateFile, flow_control};
 
-/// The interval at which an unanswered request is repeated.
 const REQUEST_RETRY: Duration = Duration::from_millis(300);
 /// How long to wait for a donor whose node sends no heartbeats.
 const SUSPECTED_DONOR_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,7 +48,6 @@ const PIECE_BYTES: usize = 128 << 10;
 const PEER_REQUEST_WAIT: Duration = Duration::from_millis(300);
 /// How long to wait for a peer that has requested a delta but not acknowledged all of it.
 const PEER_TRANSFER_WAIT: Duration = Duration::from_millis(500);
-/// The overall limit on waiting for peers.
 const MAX_PEER_WAIT: Duration = Duration::from_secs(1);
 /// How long missing mutations may be in flight before a repair starts.
 const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
@@ -58,7 +56,6 @@ const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
 /// interleaved with mutations, and are applied atomically.
 #[derive(Debug)]
 pub(super) struct DeltaEnd {
-    /// The number of pieces that precede it.
     pub pieces: usize,
     /// The mutations that the delta covers.
     pub vector: VersionVector,
@@ -76,8 +73,6 @@ impl DeltaEnd {
         bytes.freeze()
     }
 
-    /// # Errors
-    /// The entry is malformed.
     pub fn decode(mut bytes: Bytes) -> Result<DeltaEnd, Malformed> {
         const TRUNCATED: Malformed = Malformed("a delta's end marker is truncated");
         bytes.try_get_u8().map_err(|_| TRUNCATED)?;
@@ -86,11 +81,9 @@ impl DeltaEnd {
     }
 }
 
-/// A repair being sent to a peer.
 #[derive(Debug)]
 pub(super) struct OutgoingRepair {
     id: u64,
-    /// The encoded delta.
     delta: Option<OutgoingDelta>,
     /// A request whose delta has yet to be built, and when it arrived.
     pending_request: Option<(Time, RepairRequest)>,
@@ -122,7 +115,6 @@ struct OutgoingSlice {
 }
 
 impl OutgoingSlice {
-    /// Returns the next piece.
     fn piece(&mut self, max_bytes: usize) -> PieceBody {
         let offset = self.sent;
         let end = self.bytes.len().min(offset + max_bytes);
@@ -146,13 +138,11 @@ impl OutgoingRepair {
         self.since.as_ref()
     }
 
-    /// Returns true if the receiver has acknowledged the whole delta.
     fn is_delivered(&self) -> bool {
         self.delta.as_ref().is_some_and(|delta| delta.received == delta.pieces.len())
     }
 }
 
-/// A delta, encoded as pieces.
 #[derive(Debug)]
 struct OutgoingDelta {
     /// Unique per encoding, because pieces of different encodings cannot be combined.
@@ -166,7 +156,6 @@ struct OutgoingDelta {
     vector: VersionVector,
 }
 
-/// A repair being received from a peer.
 #[derive(Debug)]
 pub(super) struct IncomingRepair {
     from: NodeId,
@@ -175,8 +164,8 @@ pub(super) struct IncomingRepair {
     last_piece_at: Time,
     /// The partial state, if this is a state transfer.
     state: Option<IncomingState>,
-    /// The pieces of the delta `list` received so far. They are parsed on arrival, because applying them is
-    /// slow enough already.
+    /// The pieces of the delta `delta_id` received so far. They are parsed on arrival, because applying them
+    /// is slow enough already.
     pieces: Vec<DeltaChunk>,
     delta_id: u64,
     /// The mutations that the delta covers.
@@ -210,7 +199,7 @@ struct IncomingState {
     read_id: u64,
     chunks: Vec<Bytes>,
     /// The delta that follows the slices.
-    steps: Vec<DeltaEntry>,
+    delta: Vec<DeltaEntry>,
     /// The context of earlier removals, both those reflected in the slices and those that the donor had
     /// discarded.
     removal_context: Vec<DeltaEntry>,
@@ -224,23 +213,22 @@ struct IncomingState {
 }
 
 impl Causal {
-    /// Returns the next repair deadline.
     pub(super) fn repair_at(&self) -> Time {
-        let asks_at = self.incoming.as_ref().map_or(Time::NEVER, |incoming| match incoming.stage {
+        let request_at = self.incoming.as_ref().map_or(Time::NEVER, |incoming| match incoming.stage {
             Stage::Slices(_) | Stage::Delta => incoming.requested_at + REQUEST_RETRY,
             Stage::Received(since) => self.peers_served_at(since),
             Stage::Logged => Time::default(),
             Stage::Written => Time::NEVER,
         });
-        let lacks = self.peers.values().filter_map(|peer| peer.lacking_since).min();
-        let lacks_at = match self.incoming {
+        let lacking_since = self.peers.values().filter_map(|peer| peer.lacking_since).min();
+        let start_at = match self.incoming {
             None if !self.disk_full => {
-                lacks.map_or(Time::NEVER, |since| (since + IN_FLIGHT_GRACE).max(self.repair_retry_at))
+                lacking_since.map_or(Time::NEVER, |since| (since + IN_FLIGHT_GRACE).max(self.repair_retry_at))
             }
             _ => Time::NEVER,
         };
-        let forgets = self.outgoing.values().map(|outgoing| outgoing.requested_at + RECEIVER_TIMEOUT);
-        asks_at.min(lacks_at).min(self.build_delta_at()).min(forgets.min().unwrap_or(Time::NEVER))
+        let expiries = self.outgoing.values().map(|outgoing| outgoing.requested_at + RECEIVER_TIMEOUT);
+        request_at.min(start_at).min(self.build_delta_at()).min(expiries.min().unwrap_or(Time::NEVER))
     }
 
     /// Returns true if this replica is being repaired by a peer whose node sends heartbeats.
@@ -249,7 +237,6 @@ impl Causal {
         donor.is_some_and(|donor| !donor.suspected)
     }
 
-    /// Returns when to build the delta for the pending requests.
     fn build_delta_at(&self) -> Time {
         let wanted = self.outgoing.values().filter_map(|outgoing| outgoing.pending_request.as_ref());
         let Some(since) =
@@ -258,8 +245,8 @@ impl Causal {
             return Time::NEVER;
         };
         let has_all = |peer: &Peer| peer.has_reported && peer.durable.includes(&self.retained.repair_only);
-        let asks_no_more = |(node, peer)| self.outgoing.contains_key(node) || has_all(peer);
-        since + if self.peers.iter().all(asks_no_more) { SEND_FIRST_DELAY } else { SHARED_DELTA_DELAY }
+        let expects_no_request = |(node, peer)| self.outgoing.contains_key(node) || has_all(peer);
+        since + if self.peers.iter().all(expects_no_request) { SEND_FIRST_DELAY } else { SHARED_DELTA_DELAY }
     }
 
     /// Returns until when to wait for lagging peers to fetch their deltas from here, given that this
@@ -267,7 +254,7 @@ impl Causal {
     fn peers_served_at(&self, since: Time) -> Time {
         let is_reachable =
             |peer: &Peer| peer.has_reported && (peer.quiesced || peer.last_message_at + SILENT_AFTER > since);
-        let have_at = |(node, peer): (&NodeId, &Peer)| match self.outgoing.get(node) {
+        let served_at = |(node, peer): (&NodeId, &Peer)| match self.outgoing.get(node) {
             Some(outgoing) if outgoing.is_delivered() => since,
             Some(outgoing) => outgoing.requested_at + PEER_TRANSFER_WAIT,
             None if is_reachable(peer) && !peer.durable.includes(&self.retained.repair_only) => {
@@ -275,9 +262,9 @@ impl Causal {
             }
             None => since,
         };
-        let all_have_at = self.peers.iter().map(have_at).max();
+        let all_served_at = self.peers.iter().map(served_at).max();
         // The donor must first receive the final acknowledgement.
-        all_have_at.unwrap_or(since).clamp(since + SEND_FIRST_DELAY, since + MAX_PEER_WAIT)
+        all_served_at.unwrap_or(since).clamp(since + SEND_FIRST_DELAY, since + MAX_PEER_WAIT)
     }
 
     /// Records whether the disk is full. No repair is requested while it is: there is no room for the data,
@@ -360,12 +347,13 @@ impl Causal {
             (None, Some((&from, peer))) => {
                 // Another peer may still retain the mutations that this one has discarded, possibly
                 // uncompacted.
-                let keeps = |other: &Peer| {
+                let still_retains = |other: &Peer| {
                     other.has_reported
                         && can_use_delta(&other.base)
                         && other.durable.includes(&peer.compacted)
                 };
-                let other = self.peers.iter().find(|(_, other)| !can_use_delta(&peer.base) && keeps(other));
+                let other =
+                    self.peers.iter().find(|(_, other)| !can_use_delta(&peer.base) && still_retains(other));
                 other.map_or((from, can_use_delta(&peer.base)), |(&other, _)| (other, true))
             }
             (None, None) => return,
@@ -412,7 +400,6 @@ impl Causal {
         self.effects.send.push((incoming.from, Message::RepairRequest(request)));
     }
 
-    /// Handles a peer's repair request.
     pub(super) fn on_repair_request(&mut self, from: NodeId, request: RepairRequest, now: Now) {
         if !self.peers.contains_key(&from) {
             return;
@@ -537,7 +524,6 @@ impl Causal {
         }
     }
 
-    /// Handles a piece of the incoming repair.
     pub(super) fn on_piece(&mut self, from: NodeId, id: u64, body: PieceBody, now: Now) {
         let Some(incoming) = &mut self.incoming else { return };
         if (incoming.from, incoming.id) != (from, id) {
@@ -635,8 +621,8 @@ impl Causal {
             return;
         }
         let slices = &state.slices;
-        let nothing = VersionVector::new();
-        let known = |crdt_kind, key: &[u8]| slices.vector_of(crdt_kind, key).unwrap_or(&nothing);
+        let empty = VersionVector::new();
+        let known = |crdt_kind, key: &[u8]| slices.vector_of(crdt_kind, key).unwrap_or(&empty);
         let steps: Vec<DeltaEntry> = pieces.iter().flat_map(DeltaChunk::entries).collect();
         let removal_context: Vec<DeltaEntry> =
             steps.iter().filter(|step| step.has_observed()).cloned().collect();
@@ -647,7 +633,7 @@ impl Causal {
         let own = if planted!(self.options, Bug::StateWithoutOwn) { Vec::new() } else { own };
         let Ok(own) = resolve(own, &state.table, |_, _| &vector, &|| removal_context.clone()) else { return };
         state.table.apply_entries(&own, |_, _| &vector);
-        (state.steps, state.removal_context, state.donor_vector) = (steps, removal_context, vector.clone());
+        (state.delta, state.removal_context, state.donor_vector) = (steps, removal_context, vector.clone());
         (state.own, state.vector) = (own, vector);
         state.vector.merge(&self.vector);
         state.index = self.last_index;
@@ -678,7 +664,6 @@ impl Causal {
         new
     }
 
-    /// Applies the received and logged delta.
     fn apply_logged_delta(&mut self, now: Now) {
         let Some(IncomingRepair { from, pieces: logged, vector, .. }) = self.incoming.take() else { return };
         if self.vector.includes(&vector) {
@@ -710,9 +695,9 @@ impl Causal {
     }
 
     /// Advances the vector and the clock past an applied delta.
-    pub(super) fn observe_delta(&mut self, steps: &[DeltaEntry], vector: &VersionVector) {
+    pub(super) fn observe_delta(&mut self, entries: &[DeltaEntry], vector: &VersionVector) {
         self.vector.merge(vector);
-        steps.iter().for_each(|step| self.clock.observe(step.time()));
+        entries.iter().for_each(|entry| self.clock.observe(entry.time()));
     }
 
     /// Builds the snapshot file for a received state.
@@ -720,16 +705,16 @@ impl Causal {
         let from = state.slices.0.first().map_or_else(VersionVector::new, |(_, vector)| vector.clone());
         let mut latest = self.clock;
         latest.observe(state.latest);
-        state.steps.iter().chain(&state.own).for_each(|step| latest.observe(step.time()));
+        state.delta.iter().chain(&state.own).for_each(|step| latest.observe(step.time()));
         let mut chunks = state.chunks.clone();
         let all = [
-            (&state.steps, ChunkKind::Retained),
+            (&state.delta, ChunkKind::Retained),
             (&state.own, ChunkKind::Local),
             (&state.removal_context, ChunkKind::RemovalContext),
         ];
-        for (steps, which) in all {
-            let pieces = pieces_of(steps, self.options.slice_bytes);
-            chunks.extend(pieces.iter().map(|piece| delta_chunk(&piece[1..], which)));
+        for (steps, kind) in all {
+            let pieces = encode_pieces(steps, self.options.slice_bytes);
+            chunks.extend(pieces.iter().map(|piece| delta_chunk(&piece[1..], kind)));
         }
         let meta = Meta {
             base: state.donor_vector.clone(),
@@ -751,15 +736,16 @@ impl Causal {
         let Some(mut state) = incoming.state else { return };
         // Reapply the mutations logged since the file was built.
         let mut late = Vec::new();
-        self.retained.for_recent(state.index, u64::MAX, &mut |step| late.push(step.to_owned_entry()));
+        self.retained.for_recent(state.index, u64::MAX, &mut |entry| late.push(entry.to_owned_entry()));
         let others = || state.removal_context.iter().chain(&state.own).cloned().collect();
         let Ok(late) = resolve(late, &state.table, |_, _| &state.vector, &others) else { return };
         state.table.apply_entries(&late, |_, _| &state.vector);
-        let IncomingState { table, steps, donor_vector, own, vector, latest, mut removal_context, .. } =
-            state;
+        let IncomingState {
+            table, delta: steps, donor_vector, own, vector, latest, mut removal_context, ..
+        } = state;
         // The local removal context is as valid as the donor's.
-        self.retained.for_all(u64::MAX, &mut |step| {
-            removal_context.extend(step.has_observed().then(|| step.to_owned_entry()))
+        self.retained.for_all(u64::MAX, &mut |entry| {
+            removal_context.extend(entry.has_observed().then(|| entry.to_owned_entry()))
         });
         self.observe_delta(&steps, &vector);
         self.clock.observe(latest);
@@ -791,10 +777,9 @@ fn unique_id(incarnation: u64, count: u64) -> u64 {
     incarnation.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ count
 }
 
-/// Encodes all `steps` as pieces.
-pub(super) fn pieces_of(steps: &[DeltaEntry], piece_bytes: usize) -> Vec<Bytes> {
-    let nothing = VersionVector::new();
-    let mut pieces = ChunkWriter::new(&nothing, piece_bytes);
-    steps.iter().for_each(|step| pieces.push(step));
+pub(super) fn encode_pieces(entries: &[DeltaEntry], piece_bytes: usize) -> Vec<Bytes> {
+    let empty = VersionVector::new();
+    let mut pieces = ChunkWriter::new(&empty, piece_bytes);
+    entries.iter().for_each(|entry| pieces.push(entry));
     pieces.finish()
 }

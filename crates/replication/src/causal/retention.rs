@@ -30,7 +30,6 @@ use super::state::ChunkKind;
 /// The number of delta entries read in one call.
 const READ_BATCH: usize = 64;
 
-/// A mutation in the log.
 #[derive(Debug)]
 pub(super) struct LoggedMutation {
     pub index: u64,
@@ -53,16 +52,17 @@ impl Uncompacted {
     /// Visits the item as delta entries, in order.
     fn for_each(&self, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
         match self {
-            Uncompacted::Mutation(entry) => entries_of(entry).for_each(|step| visit(&step.as_borrowed())),
-            Uncompacted::Piece(piece) => piece.borrowed_entries().for_each(|step| visit(&step)),
-            Uncompacted::Entries(steps) => {
-                steps.as_slice().iter().for_each(|step| visit(&step.as_borrowed()))
+            Uncompacted::Mutation(entry) => {
+                entries_of(entry).for_each(|delta_entry| visit(&delta_entry.as_borrowed()))
+            }
+            Uncompacted::Piece(piece) => piece.borrowed_entries().for_each(|delta_entry| visit(&delta_entry)),
+            Uncompacted::Entries(delta_entries) => {
+                delta_entries.as_slice().iter().for_each(|delta_entry| visit(&delta_entry.as_borrowed()))
             }
         }
     }
 }
 
-/// The retained log of one replica.
 #[derive(Debug, Default)]
 pub(super) struct RetainedLog {
     /// A peer that holds this vector can catch up from the retained log.
@@ -90,7 +90,7 @@ pub(super) struct RetainedLog {
 /// The position of an incremental reader. Nothing may be compacted or discarded until it finishes.
 #[derive(Clone, Debug)]
 pub(super) struct RetainedCursor {
-    at: Section,
+    section: Section,
     /// The number of items after the delta when reading began.
     tail_len: usize,
 }
@@ -106,7 +106,7 @@ enum Section {
 impl RetainedCursor {
     /// Returns the kind of the next entries, or `None` at the end.
     pub fn next(&self) -> Option<ChunkKind> {
-        match self.at {
+        match self.section {
             Section::RemovalContext(_) => Some(ChunkKind::RemovalContext),
             Section::Delta(_) => Some(ChunkKind::Retained),
             Section::Tail(read, _) => (read < self.tail_len).then_some(ChunkKind::Retained),
@@ -114,7 +114,6 @@ impl RetainedCursor {
     }
 }
 
-/// A discarded delta and the items that followed it.
 #[derive(Debug)]
 struct Discarded {
     delta: DeltaGarbage,
@@ -126,7 +125,7 @@ impl Discarded {
     fn shrink(&mut self, limit: usize) -> bool {
         for _ in 0..limit {
             let is_done = match self.uncompacted.front_mut() {
-                Some(Uncompacted::Entries(steps)) => steps.next().is_none(),
+                Some(Uncompacted::Entries(delta_entries)) => delta_entries.next().is_none(),
                 Some(Uncompacted::Mutation(_) | Uncompacted::Piece(_)) => true,
                 None => break,
             };
@@ -142,7 +141,7 @@ impl RetainedLog {
     /// Creates a retained log from the delta entries after `base`, all of which `compacted` covers.
     pub fn from_entries(
         base: VersionVector,
-        steps: Vec<DeltaEntry>,
+        delta_entries: Vec<DeltaEntry>,
         compacted: VersionVector,
         index: u64,
         removal_context: Vec<DeltaEntry>,
@@ -150,12 +149,14 @@ impl RetainedLog {
         let mut retained = RetainedLog { base, compacted, compacted_index: index, ..RetainedLog::default() };
         retained.compacted.merge(&retained.base);
         retained.repair_only.clone_from(&retained.compacted);
-        if !steps.is_empty() {
-            retained.uncompacted_len = steps.len();
-            retained.uncompacted_bytes += steps.iter().map(DeltaEntry::weight).sum::<usize>();
-            retained.uncompacted.push_back(Uncompacted::Entries(steps.into_iter()));
+        if !delta_entries.is_empty() {
+            retained.uncompacted_len = delta_entries.len();
+            retained.uncompacted_bytes += delta_entries.iter().map(DeltaEntry::weight).sum::<usize>();
+            retained.uncompacted.push_back(Uncompacted::Entries(delta_entries.into_iter()));
         }
-        removal_context.iter().for_each(|step| retained.add_removal_context(&step.as_borrowed(), &|_| true));
+        removal_context
+            .iter()
+            .for_each(|delta_entry| retained.add_removal_context(&delta_entry.as_borrowed(), &|_| true));
         retained
     }
 
@@ -168,7 +169,6 @@ impl RetainedLog {
         uncompacted.chain(&self.recent)
     }
 
-    /// Returns the recent mutations, in order.
     pub fn recent(&self) -> impl DoubleEndedIterator<Item = &LoggedMutation> {
         self.recent.iter()
     }
@@ -178,40 +178,40 @@ impl RetainedLog {
         self.recent.len() + self.uncompacted_len + self.delta.len() + self.removal_context.len()
     }
 
-    /// Returns the approximate size.
     pub fn bytes(&self) -> usize {
         self.recent_bytes + self.uncompacted_bytes + self.delta.bytes() + self.removal_context.bytes()
     }
 
-    /// Returns a cursor over everything currently retained.
     pub fn start(&self) -> RetainedCursor {
         RetainedCursor {
-            at: Section::RemovalContext(None),
+            section: Section::RemovalContext(None),
             tail_len: self.uncompacted.len() + self.recent.len(),
         }
     }
 
     /// Reads the next few items, including the removal context, as delta entries in order.
     pub fn read_some(&self, cursor: &mut RetainedCursor, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
-        cursor.at = match &cursor.at {
-            Section::RemovalContext(behind) => {
-                match self.removal_context.visit_next(behind.as_ref(), visit) {
-                    Some(last) => Section::RemovalContext(Some(last)),
-                    None => Section::Delta(None),
-                }
-            }
-            Section::Delta(behind) => match self.delta.visit_next(behind.as_ref(), visit) {
+        cursor.section = match &cursor.section {
+            Section::RemovalContext(after) => match self.removal_context.visit_next(after.as_ref(), visit) {
+                Some(last) => Section::RemovalContext(Some(last)),
+                None => Section::Delta(None),
+            },
+            Section::Delta(after) => match self.delta.visit_next(after.as_ref(), visit) {
                 Some(last) => Section::Delta(Some(last)),
                 None => Section::Tail(0, 0),
             },
-            &Section::Tail(read, steps_read) => match self.uncompacted.get(read) {
-                Some(Uncompacted::Entries(steps)) if steps.len() > steps_read + READ_BATCH => {
-                    let some = &steps.as_slice()[steps_read..][..READ_BATCH];
-                    some.iter().for_each(|step| visit(&step.as_borrowed()));
-                    Section::Tail(read, steps_read + READ_BATCH)
+            &Section::Tail(read, entries_read) => match self.uncompacted.get(read) {
+                Some(Uncompacted::Entries(delta_entries))
+                    if delta_entries.len() > entries_read + READ_BATCH =>
+                {
+                    let batch = &delta_entries.as_slice()[entries_read..][..READ_BATCH];
+                    batch.iter().for_each(|delta_entry| visit(&delta_entry.as_borrowed()));
+                    Section::Tail(read, entries_read + READ_BATCH)
                 }
-                Some(Uncompacted::Entries(steps)) => {
-                    steps.as_slice()[steps_read..].iter().for_each(|step| visit(&step.as_borrowed()));
+                Some(Uncompacted::Entries(delta_entries)) => {
+                    delta_entries.as_slice()[entries_read..]
+                        .iter()
+                        .for_each(|delta_entry| visit(&delta_entry.as_borrowed()));
                     Section::Tail(read + 1, 0)
                 }
                 Some(item) => {
@@ -220,7 +220,10 @@ impl RetainedLog {
                 }
                 None => {
                     let entry = self.recent.get(read - self.uncompacted.len());
-                    entry.into_iter().flat_map(entries_of).for_each(|step| visit(&step.as_borrowed()));
+                    entry
+                        .into_iter()
+                        .flat_map(entries_of)
+                        .for_each(|delta_entry| visit(&delta_entry.as_borrowed()));
                     Section::Tail(read + 1, 0)
                 }
             },
@@ -262,9 +265,9 @@ impl RetainedLog {
             let uncompacted = std::mem::take(&mut self.uncompacted);
             (self.uncompacted_len, self.uncompacted_bytes) = (0, 0);
             if let Some(is_awaited) = awaited {
-                delta.for_each(|step| self.add_removal_context(step, is_awaited));
+                delta.for_each(|delta_entry| self.add_removal_context(delta_entry, is_awaited));
                 for item in &uncompacted {
-                    item.for_each(&mut |step| self.add_removal_context(step, is_awaited));
+                    item.for_each(&mut |delta_entry| self.add_removal_context(delta_entry, is_awaited));
                 }
             }
             // The log is large after a long outage, and freeing it at once would stall the worker.
@@ -275,18 +278,19 @@ impl RetainedLog {
         let is_done = |entry: &mut LoggedMutation| entry.index <= persisted && stable.covers(entry.dot);
         while let Some(entry) = self.recent.pop_front_if(|entry| is_done(entry)) {
             self.recent_bytes -= entry.bytes.len();
-            for all in [&mut self.base, &mut self.compacted, &mut self.repair_only] {
-                all.raise(entry.dot.origin, entry.dot.counter);
+            for vector in [&mut self.base, &mut self.compacted, &mut self.repair_only] {
+                vector.raise(entry.dot.origin, entry.dot.counter);
             }
             if let Some(is_awaited) = awaited {
-                entries_of(&entry).for_each(|step| self.add_removal_context(&step.as_borrowed(), is_awaited));
+                entries_of(&entry)
+                    .for_each(|delta_entry| self.add_removal_context(&delta_entry.as_borrowed(), is_awaited));
             }
         }
     }
 
-    fn add_removal_context(&mut self, step: &DeltaEntry<&[u8]>, is_awaited: &dyn Fn(u64) -> bool) {
-        if let Some(step) = step.observed_only(is_awaited) {
-            self.removal_context.push_entries([step.to_owned_entry()]);
+    fn add_removal_context(&mut self, delta_entry: &DeltaEntry<&[u8]>, is_awaited: &dyn Fn(u64) -> bool) {
+        if let Some(delta_entry) = delta_entry.observed_only(is_awaited) {
+            self.removal_context.push_entries([delta_entry.to_owned_entry()]);
         }
     }
 
@@ -300,7 +304,6 @@ impl RetainedLog {
         self.compacted_index = entry.index;
     }
 
-    /// Returns true if items before the recent mutations await compaction.
     pub fn has_uncompacted(&self) -> bool {
         !self.uncompacted.is_empty()
     }
@@ -319,17 +322,17 @@ impl RetainedLog {
                 }
                 Uncompacted::Piece(piece) => {
                     self.uncompacted_bytes -= piece.bytes().len();
-                    let steps: Vec<DeltaEntry> = piece.entries().collect();
-                    self.uncompacted_bytes += steps.iter().map(DeltaEntry::weight).sum::<usize>();
-                    *item = Uncompacted::Entries(steps.into_iter());
+                    let delta_entries: Vec<DeltaEntry> = piece.entries().collect();
+                    self.uncompacted_bytes += delta_entries.iter().map(DeltaEntry::weight).sum::<usize>();
+                    *item = Uncompacted::Entries(delta_entries.into_iter());
                     false
                 }
-                Uncompacted::Entries(steps) => match steps.next() {
-                    Some(step) => {
+                Uncompacted::Entries(delta_entries) => match delta_entries.next() {
+                    Some(delta_entry) => {
                         self.uncompacted_len -= 1;
-                        self.uncompacted_bytes -= step.weight();
-                        self.delta.push_entries([step]);
-                        steps.as_slice().is_empty()
+                        self.uncompacted_bytes -= delta_entry.weight();
+                        self.delta.push_entries([delta_entry]);
+                        delta_entries.as_slice().is_empty()
                     }
                     None => true,
                 },
@@ -346,12 +349,10 @@ impl RetainedLog {
         self.discarded.retain_mut(|discarded| discarded.shrink(limit));
     }
 
-    /// Returns true if discarded data remains to be freed.
     pub fn is_shrinking(&self) -> bool {
         !self.discarded.is_empty()
     }
 
-    /// Returns the oldest recent mutation.
     pub fn oldest(&self) -> Option<&LoggedMutation> {
         self.recent.front()
     }
@@ -375,23 +376,23 @@ impl RetainedLog {
 
     /// Returns the removal context and everything retained as delta entries, in order.
     pub fn all_entries(&self, up_to: u64) -> Vec<DeltaEntry> {
-        let mut steps = Vec::new();
-        self.for_all(up_to, &mut |step| steps.push(step.to_owned_entry()));
-        steps
+        let mut delta_entries = Vec::new();
+        self.for_all(up_to, &mut |delta_entry| delta_entries.push(delta_entry.to_owned_entry()));
+        delta_entries
     }
 
-    /// Like [`Kept::all_entries`], but visits borrowed entries.
+    /// Like [`RetainedLog::all_entries`], but visits borrowed entries.
     pub fn for_all(&self, up_to: u64, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
         self.removal_context.for_each(&mut *visit);
         self.delta.for_each(&mut *visit);
         self.for_tail(up_to, visit);
     }
 
-    /// Like [`Kept::all_entries`], but encodes the entries into pieces for a peer.
+    /// Like [`RetainedLog::all_entries`], but encodes the entries into pieces for a peer.
     pub fn write_to(&self, pieces: &mut ChunkWriter<'_>, up_to: u64) {
         pieces.push_delta(&self.removal_context);
         pieces.push_delta(&self.delta);
-        self.for_tail(up_to, &mut |step| pieces.push(step));
+        self.for_tail(up_to, &mut |delta_entry| pieces.push(delta_entry));
     }
 
     fn for_tail(&self, up_to: u64, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
@@ -403,7 +404,7 @@ impl RetainedLog {
     pub fn for_recent(&self, after: u64, up_to: u64, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
         let entries = self.recent.iter().skip_while(|entry| entry.index <= after);
         for entry in entries.take_while(|entry| entry.index <= up_to) {
-            entries_of(entry).for_each(|step| visit(&step.as_borrowed()));
+            entries_of(entry).for_each(|delta_entry| visit(&delta_entry.as_borrowed()));
         }
     }
 }

@@ -26,13 +26,13 @@ impl Causal {
     /// Returns how many of the locally applied mutations each peer lacks. A peer that has not reported since
     /// the start is assumed to hold the stable mutations.
     pub fn replica_lag(&self) -> Vec<(consort_core::NodeId, u64)> {
-        let lacks = |holds: &consort_data::crdt::VersionVector| {
-            self.vector.iter().map(|dot| dot.counter.saturating_sub(holds.get(dot.origin))).sum()
+        let lag = |durable: &consort_data::crdt::VersionVector| {
+            self.vector.iter().map(|dot| dot.counter.saturating_sub(durable.get(dot.origin))).sum()
         };
         let peers = self.peers.iter();
         peers
             .map(|(node, peer)| {
-                (*node, lacks(if peer.has_reported { &peer.durable } else { &self.retained.base }))
+                (*node, lag(if peer.has_reported { &peer.durable } else { &self.retained.base }))
             })
             .collect()
     }
@@ -53,7 +53,6 @@ impl Causal {
         at.min(self.repair_at()).min(anti_entropy_at)
     }
 
-    /// Sends each peer a progress report and the mutations it lacks.
     pub(super) fn ship(&mut self, now: Now) {
         let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
         for node in nodes {
@@ -101,33 +100,37 @@ impl Causal {
 
     /// Sends the durable local mutations, in order.
     fn send_own(&mut self, node: NodeId, now: Now) {
-        let (me, durable) = (self.options.origin, self.durable.get(self.options.origin));
-        let durable =
-            if planted!(self.options, Bug::ToldBeforeDurable) { self.vector.get(me) } else { durable };
+        let (own_origin, durable) = (self.options.origin, self.durable.get(self.options.origin));
+        let durable = if planted!(self.options, Bug::ToldBeforeDurable) {
+            self.vector.get(own_origin)
+        } else {
+            durable
+        };
         let Some(peer) = self.peers.get_mut(&node) else { return };
         // A silent peer still gets an occasional small batch, in case the link fails in only one direction.
         let is_silent = peer.is_silent(now);
         if peer.resend_at(&self.options) <= now.time {
             // No progress: resend from the peer's position.
-            peer.sent = peer.durable.get(me);
+            peer.sent = peer.durable.get(own_origin);
             peer.waiting_since = None;
             let timeout = self.options.resend_after.max(peer.resend_timeout) * 2;
             peer.resend_timeout = if is_silent { Duration::ZERO } else { timeout.min(MAX_RESEND_TIMEOUT) };
         }
         let window = if is_silent { self.options.window / 16 } else { self.options.window };
         let timeout = if is_silent { self.options.resend_after * 9 } else { Duration::ZERO };
-        let from = peer.sent.max(peer.durable.get(me));
+        let from = peer.sent.max(peer.durable.get(own_origin));
         // Compacted mutations must be requested by the peer.
-        if from >= durable || (peer.has_reported && peer.durable.get(me) < self.retained.repair_only.get(me))
+        if from >= durable
+            || (peer.has_reported && peer.durable.get(own_origin) < self.retained.repair_only.get(own_origin))
         {
             return;
         }
-        let up_to = durable.min(peer.durable.get(me).saturating_add(window));
+        let up_to = durable.min(peer.durable.get(own_origin).saturating_add(window));
         if from >= up_to {
             return;
         }
         // Search from the end, because the retained log may be long.
-        let own = self.retained.mutations().rev().filter(|entry| entry.dot.origin == me);
+        let own = self.retained.mutations().rev().filter(|entry| entry.dot.origin == own_origin);
         let unsent = own.take_while(|entry| entry.dot.counter > from);
         let mut entries: Vec<_> = unsent.filter(|entry| entry.dot.counter <= up_to).collect();
         entries.reverse();
@@ -157,7 +160,7 @@ impl Causal {
         if planted!(self.options, Bug::NothingRelayed) {
             return;
         }
-        let (me, relay_after) = (self.options.origin, self.options.relay_after);
+        let (own_origin, relay_after) = (self.options.origin, self.options.relay_after);
         let Some(peer) = self.peers.get_mut(&node) else { return };
         // A peer that has never reported may be down, and relaying is rate-limited.
         if peer.relay_at > now.time || !peer.has_reported {
@@ -167,7 +170,7 @@ impl Causal {
         peer.relay_at = now.time + if peer.is_silent(now) { relay_after * 8 } else { relay_after / 4 };
         let late = self.retained.mutations().take_while(|entry| entry.at + relay_after <= now.time);
         let entries = late.filter(|entry| {
-            entry.dot.origin != me
+            entry.dot.origin != own_origin
                 && entry.dot.origin != peer.origin
                 && entry.index <= self.persisted
                 && !peer.durable.covers(entry.dot)

@@ -12,7 +12,6 @@ use super::state::{ChunkKind, Cursor, Meta, START, Slices, State, delta_chunk, s
 use super::{Causal, Coverage, Recovered};
 use crate::causal::hlc::HybridClock;
 
-/// A snapshot in progress.
 #[derive(Debug)]
 pub struct PendingSnapshot {
     meta: Meta,
@@ -34,7 +33,6 @@ impl RetentionPin {
         RetentionPin(self.0.clone())
     }
 
-    /// Returns true if a copy of this pin exists.
     pub fn is_pinned(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
@@ -71,7 +69,6 @@ impl Causal {
         })
     }
 
-    /// Returns the next chunk, or `None` at the end.
     pub fn snapshot_chunk(&self, snapshot: &mut PendingSnapshot) -> Option<Bytes> {
         while let Some((cursor, _)) =
             snapshot.retained.as_mut().filter(|_| snapshot.retained_chunks.is_empty())
@@ -81,8 +78,8 @@ impl Causal {
                 None => snapshot.retained = None,
             }
         }
-        if let Some(steps) = snapshot.retained_chunks.pop() {
-            return Some(steps);
+        if let Some(chunk) = snapshot.retained_chunks.pop() {
+            return Some(chunk);
         }
         let cursor = snapshot.next?;
         let mut slice = BytesMut::new();
@@ -95,10 +92,10 @@ impl Causal {
     /// Reads about one chunk of the retained log, in reverse order. The log may be large, and reading it
     /// blocks the worker.
     fn read_retained(&self, cursor: &mut RetainedCursor, kind: ChunkKind) -> Vec<Bytes> {
-        let nothing = VersionVector::new();
-        let mut pieces = ChunkWriter::new(&nothing, self.options.slice_bytes);
+        let empty = VersionVector::new();
+        let mut pieces = ChunkWriter::new(&empty, self.options.slice_bytes);
         while cursor.next() == Some(kind) && pieces.has_no_full_chunk() {
-            self.retained.read_some(cursor, &mut |step| pieces.push(step));
+            self.retained.read_some(cursor, &mut |entry| pieces.push(entry));
         }
         let pieces = pieces.finish().into_iter().rev().filter(|piece| piece.len() > 1);
         pieces.map(|piece| delta_chunk(&piece[1..], kind)).collect()
@@ -112,17 +109,16 @@ impl Causal {
         (is_complete && self.persisted >= snapshot.last_index).then(|| snapshot.meta.encode())
     }
 
-    /// Restores the replica from its snapshot and log.
     pub(super) fn recover(&mut self, recovered: Recovered, now: Now) -> Result<(), &'static str> {
         let mut slices = Slices::default();
         if let Some((state, meta)) = recovered.state {
             let meta = Meta::decode(meta).map_err(|malformed| malformed.0)?;
             slices = self.recover_state(state, meta)?;
         }
-        let in_state = self.last_index;
+        let snapshot_index = self.last_index;
         let mut pieces = Vec::new();
         for (index, bytes) in recovered.log {
-            if index <= in_state {
+            if index <= snapshot_index {
                 continue;
             }
             self.last_index = index - 1;
@@ -150,7 +146,7 @@ impl Causal {
 
     fn recover_state(&mut self, state: State, meta: Meta) -> Result<Slices, &'static str> {
         let Meta { base, from, donor_vector, to, index, latest, slices } = meta;
-        let State { mut table, steps, own, removal_context } = state;
+        let State { mut table, retained: steps, own, removal_context } = state;
         let known = |crdt_kind, key: &[u8]| slices.vector_of(crdt_kind, key).unwrap_or(&from);
         // These entries were resolved on arrival. In a local snapshot, the slices already contain them.
         table.apply_entries(&steps, known);

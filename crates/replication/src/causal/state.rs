@@ -24,30 +24,25 @@ const RETAINED_DELTA: u8 = 0xe8;
 const LOCAL_DELTA: u8 = 0xe9;
 const REMOVAL_CONTEXT: u8 = 0xea;
 
-/// The kind of delta entries in a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ChunkKind {
     /// The retained log, or the changes after the slices.
     Retained,
     /// Local mutations that a received state lacks.
     Local,
-    /// The context of discarded removals.
     RemovalContext,
 }
 
 /// The start of a slice.
 pub type Cursor = (CrdtKind, Position);
 
-/// The start of the first slice.
 pub const START: Cursor = (CrdtKind::String, 0);
 
 /// The decoded chunks of a state.
 #[derive(Debug, Default)]
 pub struct State {
-    /// The slices.
     pub table: MergedTable,
-    /// The retained log.
-    pub steps: Vec<DeltaEntry>,
+    pub retained: Vec<DeltaEntry>,
     /// Local mutations that the slices lack.
     pub own: Vec<DeltaEntry>,
     /// The context of discarded removals.
@@ -66,31 +61,26 @@ pub(super) fn slice_chunk(crdt_kind: CrdtKind, slice: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// Encodes a chunk of delta entries.
-pub(super) fn delta_chunk(steps: &[u8], kind: ChunkKind) -> Bytes {
-    let mut out = BytesMut::with_capacity(steps.len() + 1);
+pub(super) fn delta_chunk(entries: &[u8], kind: ChunkKind) -> Bytes {
+    let mut out = BytesMut::with_capacity(entries.len() + 1);
     out.put_u8(match kind {
         ChunkKind::Retained => RETAINED_DELTA,
         ChunkKind::Local => LOCAL_DELTA,
         ChunkKind::RemovalContext => REMOVAL_CONTEXT,
     });
-    out.put_slice(steps);
+    out.put_slice(entries);
     out.freeze()
 }
 
 impl State {
-    /// Loads the next chunk.
-    ///
-    /// # Errors
-    /// The chunk is malformed.
     pub fn load(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
         let (&kind, rest) = chunk.split_first().ok_or(Malformed("an empty chunk"))?;
         if kind >= RETAINED_DELTA {
-            let steps = DeltaEntry::read_all(&Bytes::copy_from_slice(rest))?;
+            let entries = DeltaEntry::read_all(&Bytes::copy_from_slice(rest))?;
             match kind {
-                RETAINED_DELTA => self.steps.extend(steps),
-                LOCAL_DELTA => self.own.extend(steps),
-                REMOVAL_CONTEXT => self.removal_context.extend(steps),
+                RETAINED_DELTA => self.retained.extend(entries),
+                LOCAL_DELTA => self.own.extend(entries),
+                REMOVAL_CONTEXT => self.removal_context.extend(entries),
                 _ => return Err(Malformed("a chunk of an unknown kind")),
             }
             return Ok(());
@@ -100,7 +90,6 @@ impl State {
     }
 }
 
-/// A snapshot's metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Meta {
     /// The start of the retained log.
@@ -126,8 +115,8 @@ impl Slices {
     /// same vector.
     pub fn vector_of(&self, crdt_kind: CrdtKind, key: &[u8]) -> Option<&VersionVector> {
         let at = (crdt_kind, position_of(key));
-        let behind = self.0.partition_point(|(cursor, _)| *cursor <= at);
-        self.0.get(behind.checked_sub(1)?).map(|(_, vector)| vector)
+        let end = self.0.partition_point(|(cursor, _)| *cursor <= at);
+        self.0.get(end.checked_sub(1)?).map(|(_, vector)| vector)
     }
 
     /// Returns the union of the slices' vectors.
@@ -137,7 +126,6 @@ impl Slices {
         all
     }
 
-    /// Adds `vector` to every slice's vector.
     pub fn merge(&mut self, vector: &VersionVector) {
         self.0.iter_mut().for_each(|(_, known)| known.merge(vector));
     }
@@ -162,8 +150,6 @@ impl Meta {
         out.freeze()
     }
 
-    /// # Errors
-    /// The metadata is malformed.
     pub fn decode(mut bytes: Bytes) -> Result<Meta, Malformed> {
         const TRUNCATED: Malformed = Malformed("the snapshot metadata is truncated");
         if bytes.try_get_u8().map_err(|_| TRUNCATED)? != VERSION {

@@ -14,7 +14,6 @@ use super::{Bug, Causal, Peer, SILENT_AFTER};
 const MAX_CLOCK_LEAD: Duration = Duration::from_millis(500);
 
 impl Causal {
-    /// Returns the dot of the next local write.
     pub fn next_dot(&self) -> Dot {
         let origin = self.options.origin;
         Dot { origin, counter: self.vector.get(origin) + 1 }
@@ -76,7 +75,6 @@ impl Causal {
         }
     }
 
-    /// Returns true if no other node can have seen this key.
     pub fn is_unshared(&self, key: &[u8]) -> bool {
         self.unshared_keys.contains(&position_of(key))
     }

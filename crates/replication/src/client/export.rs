@@ -40,15 +40,13 @@ use crate::model::split::CHILD_FIRST_INDEX;
 /// The polling interval after a reply with changes. It doubles after each empty reply, up to the maximum.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(80);
-/// The maximum number of values fetched by one request.
 const MAX_KEYS_PER_REQUEST: usize = 2000;
-/// The maximum number of in-flight requests for values or pages.
+/// In-flight requests for values or pages.
 const MAX_LARGE_REQUESTS: usize = 16;
 /// Limits the export rate of a large, frequently changed value, because each copy is complete and blocks its
 /// leader.
 const KEY_BYTES_PER_MS: usize = 20_000;
 
-/// An output of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// A key's current value, or `None` if it does not exist.
@@ -59,10 +57,8 @@ pub enum Step {
     Complete(Time),
 }
 
-/// The state machine of one export.
 #[derive(Debug)]
 pub struct Export {
-    /// Only keys that match one of these are exported.
     patterns: Vec<Bytes>,
     placement: Arc<Placement>,
     /// A time at which `placement` was current.
@@ -79,15 +75,13 @@ pub struct Export {
     throttled_until: Time,
 }
 
-/// The export's state for one group.
 #[derive(Debug, Default)]
 struct FollowedGroup {
     since: Option<LogPosition>,
     /// When the last answered request was sent.
     fresh_at: Option<Time>,
-    /// The keys whose values are to be fetched.
     keys: VecDeque<Bytes>,
-    /// The range to list after that.
+    /// The range to list once `keys` is empty.
     to_list: Option<Listing>,
     in_flight: Option<InFlight>,
     pause: Duration,
@@ -104,7 +98,6 @@ struct Listing {
     last_slot: u16,
 }
 
-/// An in-flight request.
 #[derive(Clone, Copy, Debug)]
 struct InFlight {
     at: Time,
@@ -113,11 +106,7 @@ struct InFlight {
 }
 
 impl Export {
-    /// Starts an export of the keys that match one of the `patterns`. `placement` must have been current at
-    /// `placed_at`.
-    ///
-    /// # Errors
-    /// [`End::Merged`].
+    /// `placement` must have been current at `placed_at`.
     pub fn new(
         patterns: Vec<Bytes>,
         max_bytes: usize,
@@ -145,9 +134,6 @@ impl Export {
 
     /// Installs a placement that was current at a later time. New child partitions are followed from their
     /// first entry.
-    ///
-    /// # Errors
-    /// [`End::Keyspaces`].
     pub fn update_placement(&mut self, (placement, placed_at): (Arc<Placement>, Time)) -> Result<(), End> {
         self.placed_at = placed_at;
         if placement.epoch <= self.placement.epoch {
@@ -200,7 +186,7 @@ impl Export {
         idle.map(|group| group.poll_at).min().unwrap_or(Time::NEVER)
     }
 
-    /// Starts the next round, once all requested values have been emitted.
+    /// Called once all requested values have been emitted.
     fn next_round(&mut self, now: Time, steps: &mut Vec<Step>) {
         if !std::mem::replace(&mut self.is_copied, true) {
             steps.push(Step::Copied);
@@ -229,10 +215,7 @@ impl Export {
         self.patterns.iter().any(|pattern| glob::matches(pattern, key))
     }
 
-    /// Handles a group's reply.
-    ///
-    /// # Errors
-    /// The export has ended.
+    /// An error ends the export.
     pub fn handle_reply(
         &mut self,
         id: PartitionId,
@@ -310,7 +293,6 @@ fn keyspaces_with<'a>(patterns: &'a [Bytes], placement: &'a Placement) -> BTreeM
     keyspaces
 }
 
-/// Returns the groups of the keyspaces that may hold matching keys.
 fn groups_with(patterns: &[Bytes], placement: &Placement) -> Result<Vec<PartitionId>, End> {
     let keyspaces: BTreeSet<u16> = keyspaces_with(patterns, placement).into_values().collect();
     let groups: Vec<_> = placement.all().filter(|group| keyspaces.contains(&group.keyspace())).collect();

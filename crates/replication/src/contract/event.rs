@@ -39,17 +39,35 @@ impl SharedNotificationFilter {
     }
 }
 
-/// An event for logs, metrics, oracles and notifications.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A replica changed its role.
-    Role { partition: PartitionId, term: u64, role: Role, leader: Option<NodeId> },
+    Role {
+        partition: PartitionId,
+        term: u64,
+        role: Role,
+        leader: Option<NodeId>,
+    },
     /// An entry was applied (for oracles; the worker may drop it). `hash` covers the term and payload.
-    Applied { partition: PartitionId, index: u64, term: u64, hash: u64 },
+    Applied {
+        partition: PartitionId,
+        index: u64,
+        term: u64,
+        hash: u64,
+    },
     /// The leader holds a lease until this time on its own clock.
-    Lease { partition: PartitionId, term: u64, until: Time },
+    Lease {
+        partition: PartitionId,
+        term: u64,
+        until: Time,
+    },
     /// An alarm: two replicas have different states at the same index.
-    DigestMismatch { partition: PartitionId, index: u64, ours: u128, theirs: u128, peer: NodeId },
+    DigestMismatch {
+        partition: PartitionId,
+        index: u64,
+        ours: u128,
+        theirs: u128,
+        peer: NodeId,
+    },
     /// A partition's membership changed. It takes effect when appended and is final once `committed`.
     Membership {
         partition: PartitionId,
@@ -60,41 +78,84 @@ pub enum Event {
         committed: bool,
     },
     /// A snapshot transfer to a peer started, resumed or finished.
-    SnapshotSent { partition: PartitionId, to: NodeId, index: u64, resumed: bool, finished: bool },
-    /// A peer's snapshot replaced this replica's state.
-    SnapshotInstalled { partition: PartitionId, index: u64 },
+    SnapshotSent {
+        partition: PartitionId,
+        to: NodeId,
+        index: u64,
+        resumed: bool,
+        finished: bool,
+    },
+    SnapshotInstalled {
+        partition: PartitionId,
+        index: u64,
+    },
     /// A local snapshot became durable and the log before it was dropped.
-    SnapshotTaken { partition: PartitionId, index: u64 },
+    SnapshotTaken {
+        partition: PartitionId,
+        index: u64,
+    },
     /// The local catalogue changed, as of this log entry (index, term).
     Catalogue(Arc<Catalogue>, (u64, u64)),
-    /// The controller on this node proposed this change.
     ControllerProposed(Box<Change>),
     /// An empty replica of the partition was created here.
-    Opened { partition: PartitionId },
+    Opened {
+        partition: PartitionId,
+    },
     /// A split entry was applied.
-    Split { partition: PartitionId, child: PartitionId, index: u64 },
+    Split {
+        partition: PartitionId,
+        child: PartitionId,
+        index: u64,
+    },
     /// A child's replica was created here from its part of the parent's state.
-    ChildCreated { partition: PartitionId },
+    ChildCreated {
+        partition: PartitionId,
+    },
     /// A deposed primary had entries that its successor lacks; they are saved as lost writes.
-    Lost { partition: PartitionId, entries: u64 },
+    Lost {
+        partition: PartitionId,
+        entries: u64,
+    },
     /// A replica was reset and its lost writes were saved, except for this many that were no longer in its
     /// log.
-    LostUnlisted { partition: PartitionId, entries: u64 },
-    /// A slow read was also sent to another replica.
-    Hedged { partition: PartitionId },
+    LostUnlisted {
+        partition: PartitionId,
+        entries: u64,
+    },
+    Hedged {
+        partition: PartitionId,
+    },
     /// One connection's stuck reads were rerouted to another replica.
-    Rerouted { partition: PartitionId },
+    Rerouted {
+        partition: PartitionId,
+    },
     /// The write at this entry was acknowledged to its client, at the requested level (for oracles).
-    Acknowledged { partition: PartitionId, index: u64, term: u64, ack_level: Option<Acknowledgement> },
+    Acknowledged {
+        partition: PartitionId,
+        index: u64,
+        term: u64,
+        ack_level: Option<Acknowledgement>,
+    },
     /// A `leaderless` replica started a quorum round (for oracles).
-    QuorumRoundStarted { partition: PartitionId, round: u64 },
+    QuorumRoundStarted {
+        partition: PartitionId,
+        round: u64,
+    },
     /// A request of this round may proceed: `needed` replicas were consulted, including this one, which has
     /// applied `vector` (for oracles).
-    Covered { partition: PartitionId, round: u64, needed: usize, vector: VersionVector },
-    /// An event from a merged replica.
-    Causal { partition: PartitionId, event: crate::causal::Event },
-    /// The local replica was dropped.
-    Dropped { partition: PartitionId },
+    Covered {
+        partition: PartitionId,
+        round: u64,
+        needed: usize,
+        vector: VersionVector,
+    },
+    Causal {
+        partition: PartitionId,
+        event: crate::causal::Event,
+    },
+    Dropped {
+        partition: PartitionId,
+    },
     /// Keyspace events of writes that can no longer be rolled back. Emitted once, in order, by the replica
     /// that prepared the writes.
     KeyspaceEvents(Vec<KeyspaceEvent>),

@@ -37,12 +37,11 @@ use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;
 use crate::model::request::{Reply, Request, RequestId};
 
-/// An input to a shard.
 #[derive(Debug)]
 pub enum Input {
     /// A request from a client connected to this node.
     Request(Request),
-    /// A message from a peer's shard. `incarnation` is drawn at random each time the sender starts.
+    /// `incarnation` is drawn at random each time the sender starts.
     Message {
         from: NodeId,
         incarnation: u64,
@@ -90,7 +89,6 @@ pub enum Input {
         shard: u8,
         epoch: u64,
     },
-    /// The time given by [`Shard::wake_at`](crate::Shard::wake_at) has been reached.
     Wake,
 }
 
@@ -98,20 +96,27 @@ pub enum Input {
 /// variants are boxed.
 const _: () = assert!(size_of::<Input>() <= 128 && size_of::<Output>() <= 128);
 
-/// An action that a shard requests from its worker.
 #[derive(Debug)]
 pub enum Output {
-    /// Sends a message to a peer. It may be lost.
-    Send { to: NodeId, message: Message },
-    /// Makes a batch durable.
+    Send {
+        to: NodeId,
+        message: Message,
+    },
     Persist(Batch),
     /// Reads the log entries `from..=to`, up to about `max_bytes`.
-    Fetch { partition: PartitionId, from: u64, to: u64, max_bytes: usize },
-    /// Writes part of a snapshot file.
+    Fetch {
+        partition: PartitionId,
+        from: u64,
+        to: u64,
+        max_bytes: usize,
+    },
     Snapshot(SnapshotWrite),
     /// Answers a request. If it asked for one, `position` is the resulting session position and its group.
-    Reply { id: RequestId, reply: Reply, position: Option<(PartitionId, SessionPosition)> },
-    /// An event for logs, metrics and oracles.
+    Reply {
+        id: RequestId,
+        reply: Reply,
+        position: Option<(PartitionId, SessionPosition)>,
+    },
     Event(Event),
 }
 

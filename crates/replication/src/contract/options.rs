@@ -12,25 +12,19 @@ use crate::catalogue::Catalogue;
 /// How often requests waiting for other nodes are checked against their deadlines.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The time of the next sweep, given the earliest deadline.
 pub(crate) fn sweep_at(deadline: Time, now: Time) -> Time {
     deadline.clamp(now + SWEEP_INTERVAL / 10, now + SWEEP_INTERVAL)
 }
 
-/// The configuration of a shard.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// This node.
     pub node: NodeId,
-    /// This shard's index on its node.
     pub shard_index: u8,
     /// The node's number of shards. Partitions are assigned to them round-robin.
     pub shard_count: u8,
     /// A random number drawn at each process start and shared by all shards.
     pub incarnation: u64,
-    /// The seed for all randomness.
     pub seed: u64,
-    /// Raft parameters.
     pub raft: raft::Options,
     /// A partition is snapshotted when its log exceeds both this size and the size of its table.
     pub snapshot_log_bytes: u64,
@@ -39,7 +33,7 @@ pub struct Options {
     /// The maximum size of a write's log entry. An entry must fit into one frame per peer, and delays
     /// heartbeats while in transit.
     pub max_payload_bytes: usize,
-    /// How long an idempotency token is kept after its write, in milliseconds.
+    /// How long an idempotency token is kept after its write.
     pub token_retention_ms: u64,
     /// The maximum number of tokens per partition; the oldest are evicted first.
     pub token_limit: usize,
@@ -57,23 +51,18 @@ pub struct Options {
     /// The minimum interval at which asynchronous primaries ship new writes, unless a client is waiting for
     /// that.
     pub ship_interval: Duration,
-    /// Selects the keyspace events to emit.
     pub notification_filter: Arc<SharedNotificationFilter>,
     /// Whether to report every applied entry, for the simulator's oracles.
     pub announce_applied: bool,
-    /// A planted bug for merged replicas.
     pub planted: Option<crate::causal::Bug>,
     /// The cluster's initial catalogue, if this node is a founder.
     pub founding: Option<Arc<Catalogue>>,
 }
 
 impl Options {
-    /// The default of [`Options::commit_delay`].
     pub const COMMIT_DELAY: Duration = Duration::from_millis(8);
-    /// The default of [`Options::ship_interval`].
     pub const SHIP_INTERVAL: Duration = Duration::from_millis(5);
 
-    /// The default options for a node.
     pub fn new(node: NodeId, incarnation: u64, seed: u64) -> Options {
         Options {
             node,

@@ -18,10 +18,9 @@ use crate::model::placement::Placement;
 use crate::model::request::{Call, Reply, RequestId, RequestOptions};
 use crate::model::split::ChildState;
 
-/// The destination of a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
-    /// A local connection. If `tells` is set, the reply carries the session position for that group.
+    /// If `position_group` is set, the reply carries the session position for that group.
     Local { id: RequestId, position_group: Option<PartitionId> },
     /// Another node, which forwarded the request of one of its connections.
     Remote {
@@ -46,7 +45,6 @@ impl Requester {
     }
 }
 
-/// A request being processed by this shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Work {
     pub requester: Requester,
@@ -74,14 +72,12 @@ impl Work {
         (level != Consistency::Strong && is_eligible).then_some(level)
     }
 
-    /// Upgrades the request to `strong`.
     #[must_use]
     pub fn into_strong(mut self) -> Work {
         self.options.strict = true;
         self
     }
 
-    /// The reply on timeout: `STALE` for a bounded read, else `default_text`.
     pub fn timeout_reply(&self, default_text: &str) -> Reply {
         match self.options.consistency.filter(|_| is_read(&self.call)) {
             Some(Consistency::Bounded(bound)) => Reply::Refused(format!(
@@ -92,7 +88,6 @@ impl Work {
     }
 }
 
-/// Whether the call is a read command or a `WATCH` fingerprint.
 pub(crate) fn is_read(call: &Call) -> bool {
     match call {
         Call::Command { command, .. } => command.is_read(),
@@ -101,7 +96,6 @@ pub(crate) fn is_read(call: &Call) -> bool {
     }
 }
 
-/// Whether the call is a read-only command, transaction or script.
 pub(crate) fn is_read_only(call: &Call) -> bool {
     let only_reads = |command: &Command| command.is_read() || command.name == "eval_ro";
     match call {
@@ -111,7 +105,6 @@ pub(crate) fn is_read_only(call: &Call) -> bool {
     }
 }
 
-/// Whether the call is a read, or a transaction that contains one.
 pub(crate) fn has_reads(call: &Call) -> bool {
     match call {
         Call::Transaction { commands, .. } => commands.iter().any(|(command, _)| command.is_read()),
@@ -119,12 +112,10 @@ pub(crate) fn has_reads(call: &Call) -> bool {
     }
 }
 
-/// The pending effects of the current batch.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     /// Key locations, needed to prepare scripts, which can compute key names.
     pub locations: Arc<Placement>,
-    /// Replies to completed requests.
     pub answers: Vec<(Requester, Reply)>,
     /// The connections whose writes were proposed ([`Work::connection`]).
     pub writers: Vec<u64>,
@@ -135,22 +126,17 @@ pub(crate) struct Outbox {
     /// Requests that the local replica cannot serve and that had no effect. They are retried at the given
     /// node, or later.
     pub redirected: Vec<(PartitionId, Work, Option<NodeId>)>,
-    /// Membership reports from local leaders to the controller.
     pub reports: Vec<Report>,
-    /// Reconfiguration requests from local replicas.
     pub reconfigurations: Vec<ReconfigurationRequest>,
-    /// Newly found lost writes.
     pub lost_writes: Vec<(PartitionId, Vec<Lost>)>,
     /// Groups whose local replica must be reset to empty.
     pub to_reset: Vec<PartitionId>,
-    /// Child partitions created by splits.
     pub children: Vec<ChildState>,
     /// All other outputs, in order.
     pub outputs: Vec<Output>,
     consensus: BTreeMap<NodeId, Vec<(PartitionId, raft::Message)>>,
     writes: Vec<Write>,
-    /// The highest urgency among the writes. `notify_written` is set if something waits for them to be
-    /// written.
+    /// The highest urgency among the writes.
     urgency: Option<Urgency>,
     notify_written: bool,
     tokens: Vec<(PartitionId, consort_core::PersistToken)>,
@@ -172,12 +158,11 @@ impl Outbox {
         Outbox { locations, ..Outbox::default() }
     }
 
-    /// Queues a Raft message, to be coalesced with others for the same node.
+    /// Raft messages for the same node are coalesced.
     pub fn send_consensus(&mut self, partition: PartitionId, to: NodeId, message: raft::Message) {
         self.consensus.entry(to).or_default().push((partition, message));
     }
 
-    /// Queues any other message.
     pub fn send(&mut self, to: NodeId, message: Message) {
         self.outputs.push(Output::Send { to, message });
     }
@@ -196,8 +181,7 @@ impl Outbox {
         self.persist_as((Urgency::Immediate, false), partition, writes, token);
     }
 
-    /// Like `persist`, with an urgency. `notify_written` requests a notification once the records are
-    /// written.
+    /// `notify_written` requests a notification once the records are written.
     pub fn persist_as(
         &mut self,
         (urgency, notify_written): (Urgency, bool),
@@ -256,7 +240,6 @@ struct PendingBatch {
     once_written: Vec<(PartitionId, NodeId, raft::Message)>,
 }
 
-/// The tokens and messages released when batches are written or become durable.
 #[derive(Debug, Default)]
 pub(crate) struct Released {
     pub tokens: Vec<(PartitionId, consort_core::PersistToken)>,
@@ -264,7 +247,6 @@ pub(crate) struct Released {
 }
 
 impl DurabilityBarrier {
-    /// Records that all batches up to `number` are written.
     pub fn written(&mut self, number: u64) -> Released {
         assert!(number <= self.last_number, "written batch was never issued");
         let mut released = Released::default();
@@ -277,7 +259,6 @@ impl DurabilityBarrier {
         released
     }
 
-    /// Records that all batches up to `number` are durable.
     pub fn persisted(&mut self, number: u64) -> Released {
         assert!(number <= self.last_number, "durable batch was never issued");
         self.persisted = self.persisted.max(number);
@@ -293,12 +274,10 @@ impl DurabilityBarrier {
         released
     }
 
-    /// The last batch issued.
     pub fn last_number(&self) -> u64 {
         self.last_number
     }
 
-    /// All batches up to this one are durable.
     pub fn persisted_number(&self) -> u64 {
         self.persisted
     }
@@ -311,11 +290,6 @@ impl DurabilityBarrier {
             waiting.messages.retain(|(owner, ..)| *owner != partition);
             waiting.once_written.retain(|(owner, ..)| *owner != partition);
         }
-    }
-
-    /// Whether all batches are durable.
-    pub fn is_idle(&self) -> bool {
-        self.persisted == self.last_number
     }
 
     /// Drains the outbox into outputs: messages first, since a leader's appends need not wait for its own

@@ -9,20 +9,13 @@ use consort_raft as raft;
 use crate::causal::state::{State, is_chunk};
 use crate::model::split::child_in;
 
-/// The decoded contents of a snapshot.
 #[derive(Debug)]
 pub enum SnapshotContent {
-    /// The table of an ordered replica.
     Table(Table),
-    /// The state of a merged replica.
     Merged(Box<State>),
 }
 
 impl SnapshotState for SnapshotContent {
-    /// Loads the next chunk.
-    ///
-    /// # Errors
-    /// Fails if the chunk is malformed.
     fn load(&mut self, chunk: &[u8]) -> Result<(), &'static str> {
         if let (SnapshotContent::Table(table), true) = (&*self, is_chunk(chunk))
             && table.is_empty()
@@ -41,7 +34,6 @@ impl SnapshotState for SnapshotContent {
     }
 }
 
-/// The stored state of one replica.
 pub type Recovered = consort_core::Recovered<SnapshotContent>;
 
 /// Raises the commit index to an entry known from elsewhere to be committed. A log that has this entry

@@ -8,23 +8,15 @@ use consort_raft::{Lag, Membership};
 /// The state of one replica, for `INFO`, `CLUSTER` and `ctl status`.
 #[derive(Clone, Debug)]
 pub struct PartitionStatus {
-    /// The partition.
     pub partition: PartitionId,
-    /// This node's role in the group.
     pub role: consort_core::Role,
-    /// The current term.
     pub term: u64,
-    /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// The commit index.
     pub commit: u64,
-    /// The applied index.
     pub applied: u64,
-    /// The last index of the local log.
     pub last_index: u64,
     /// The index after which the local log begins.
     pub log_start: u64,
-    /// The number of keys.
     pub keys: u64,
     /// The number of keys with an expiry.
     pub expiring: u64,
@@ -32,9 +24,8 @@ pub struct PartitionStatus {
     pub bytes: u64,
     /// The digest at `applied`.
     pub digest: u128,
-    /// The number of digest mismatches found. Any is an alarm.
+    /// Any mismatch is an alarm.
     pub digest_mismatches: u64,
-    /// Whether the group is quiesced.
     pub quiesced: bool,
     /// Whether the replica has been up to date at some point since it started. Until then it answers no read
     /// by itself, at any level.
@@ -66,7 +57,6 @@ impl PartitionStatus {
         }
     }
 
-    /// The membership of an ordered replica's group.
     pub fn membership(&self) -> Option<&Membership> {
         self.ordered().map(|ordered| &ordered.membership)
     }
@@ -80,7 +70,6 @@ impl PartitionStatus {
     }
 }
 
-/// The part of a status that only one kind of replica has.
 #[derive(Clone, Debug)]
 pub enum FamilyStatus {
     Ordered(OrderedStatus),
@@ -91,7 +80,6 @@ pub enum FamilyStatus {
     },
 }
 
-/// The state of an ordered replica.
 #[derive(Clone, Debug, Default)]
 pub struct OrderedStatus {
     pub membership: Membership,
@@ -103,20 +91,17 @@ pub struct OrderedStatus {
     pub tokens: u64,
 }
 
-/// The state of a merged replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MergedStatus {
     /// The replica id that names its writes.
     pub origin: u64,
     /// The number of other members.
     pub others: u64,
-    /// The number of excluded members.
     pub excluded: u64,
     /// The number of local mutations not known to be durable on every active member.
     pub unreplicated: u64,
     /// The number of log and delta entries retained for lagging members.
     pub retained: u64,
-    /// The approximate size of the retained entries.
     pub retained_bytes: u64,
     /// The number of mutations buffered until their causal dependencies arrive.
     pub buffered: u64,
@@ -124,13 +109,10 @@ pub struct MergedStatus {
     pub repairs: u64,
     /// The number of values that lost to a concurrent write.
     pub conflicts: u64,
-    /// Whether the keyspace is `leaderless`.
     pub leaderless: bool,
     /// The number of quorum rounds, each for one or more requests.
     pub rounds: u64,
-    /// The number of read repairs sent.
     pub read_repairs: u64,
-    /// The number of fallback nodes in use.
     pub fallbacks: u64,
     /// The number of writes made by this replica.
     pub written: u64,

@@ -11,7 +11,6 @@ use consort_data::crdt::VersionVector;
 
 use super::{Replica, SILENT_AFTER};
 
-/// The progress of a replica that has not joined yet.
 #[derive(Debug, Default)]
 pub(super) struct Completion {
     /// The first report of each member, by replica id. Later ones would be a moving target under load.

@@ -19,16 +19,13 @@ use super::Replica;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::request::Reply;
 
-/// The longest wait for escrow.
 const ESCROW_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval at which an escrow request to a peer is repeated.
 const REQUEST_RETRY: Duration = Duration::from_millis(150);
 /// A peer that has sent nothing for this long is not asked for escrow.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
-/// The maximum number of requests waiting for one counter.
+/// Per counter.
 const MAX_WAITING: usize = 10_000;
 
-/// Requests waiting for escrow, by counter.
 #[derive(Debug, Default)]
 pub(super) struct EscrowWaits {
     counters: BTreeMap<Bytes, CounterWaits>,
@@ -44,7 +41,6 @@ struct CounterWaits {
     requested_at: BTreeMap<NodeId, Time>,
 }
 
-/// A request, and the escrow that it lacks for a counter.
 #[derive(Debug)]
 pub(super) struct EscrowShortfall {
     pub work: Work,
@@ -73,7 +69,6 @@ impl EscrowWaits {
         self.counters.values().map(wake_at).min().unwrap_or(Time::NEVER)
     }
 
-    /// Refuses all waiting requests.
     pub fn fail_pending(&mut self, outbox: &mut Outbox) {
         let counters = std::mem::take(&mut self.counters).into_values();
         let blocked = counters.flat_map(|counter| counter.waiting).map(|waiting| waiting.work);
@@ -92,7 +87,6 @@ impl EscrowWaits {
 }
 
 impl Replica {
-    /// Queues or refuses a request that lacks escrow.
     pub(super) fn wait_for_escrow(&mut self, shortfall: EscrowShortfall, now: Now, outbox: &mut Outbox) {
         let EscrowShortfall { work, key, missing } = shortfall;
         if let Some(text) = self.escrow_refusal(&key, missing, now) {
@@ -112,16 +106,15 @@ impl Replica {
         self.request_missing_escrow(&key, now);
     }
 
-    /// Returns an error message if the missing escrow cannot be obtained.
     fn escrow_refusal(&self, key: &Bytes, missing: i128, now: Now) -> Option<String> {
         let causal = self.causal.as_ref()?;
         let reached = causal.escrow_holders(key, SILENT_AFTER, now);
         let all = escrow(key, causal.table());
-        let others = all.iter().filter(|(origin, rights)| Some(*origin) != self.origin && *rights > 0);
-        let held = others.fold(0i128, |sum, (_, rights)| sum.saturating_add(*rights));
-        let in_reach = reached.iter().fold(0i128, |sum, (_, rights)| sum.saturating_add(*rights));
+        let others = all.iter().filter(|(origin, share)| Some(*origin) != self.origin && *share > 0);
+        let held = others.fold(0i128, |sum, (_, share)| sum.saturating_add(*share));
+        let in_reach = reached.iter().fold(0i128, |sum, (_, share)| sum.saturating_add(*share));
         if missing != ALL && missing > held {
-            let value = all.iter().fold(0i128, |sum, (_, rights)| sum.saturating_add(*rights));
+            let value = all.iter().fold(0i128, |sum, (_, share)| sum.saturating_add(*share));
             return Some(format!(
                 "OUTOFBOUNDS the counter is {} and would fall below 0; nothing was written",
                 print(value)
@@ -146,7 +139,7 @@ impl Replica {
         counter.requested_at.retain(|_, at| *at + REQUEST_RETRY > now.time);
         let waiting = counter.waiting.iter();
         let mut missing = waiting.fold(0i128, |sum, waiting| sum.saturating_add(waiting.missing));
-        for (node, rights) in causal.escrow_holders(key, SILENT_AFTER, now) {
+        for (node, share) in causal.escrow_holders(key, SILENT_AFTER, now) {
             if missing <= 0 {
                 break;
             }
@@ -154,7 +147,7 @@ impl Replica {
                 first.insert(now.time);
                 causal.request_escrow(node, key.clone(), missing);
             }
-            missing = missing.saturating_sub(rights);
+            missing = missing.saturating_sub(share);
         }
     }
 
@@ -204,7 +197,6 @@ impl Replica {
         ready.into_iter().for_each(|work| self.run(work, now, outbox));
     }
 
-    /// Retries a counter's waiting requests in arrival order.
     fn retry_counter(&mut self, key: &Bytes, now: Now, outbox: &mut Outbox) {
         while let Some(counter) = self.escrow_waits.counters.get_mut(key) {
             let Some(waiting) = counter.waiting.pop_front() else { return };

@@ -22,27 +22,22 @@ use consort_data::table::ExpiryCursor;
 
 use super::Replica;
 
-/// The maximum number of keys examined together and deleted in one mutation.
 const EXPIRY_BATCH: usize = 512;
 /// The delay, per rank, before this replica deletes a key that another replica should have deleted.
 const EXPIRE_FOR_OTHERS_MS: u64 = 5_000;
 /// This long after its expiry time, a key has expired by every replica's clock, and their earlier changes to
 /// it are durable.
 const MARGIN_MS: u64 = 1_000;
-/// The interval at which blocked deletions and their queries are retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The state of expired-key deletion.
 #[derive(Debug, Default)]
 pub(super) struct ExpiryState {
     /// All extensions of keys that expired by this time have been applied here.
     settled_ms: u64,
     round: Option<ExpiryRound>,
-    /// When the last round started.
     round_started_at: Option<Time>,
     /// The scan position: keys up to here were examined and are waiting. `None` restarts the scan.
     scan_position: Option<ExpiryCursor>,
-    /// The earliest useful time for the next scan.
     scan_at: Time,
 }
 
@@ -55,7 +50,6 @@ struct ExpiryRound {
 }
 
 impl ExpiryState {
-    /// Records the peers' quorum replies.
     pub fn on_replies(&mut self, replies: &[(NodeId, u64, VersionVector)]) {
         let Some(round) = &mut self.round else { return };
         for (node, number, vector) in replies {
@@ -89,7 +83,6 @@ impl Replica {
         self.last_clock_ms
     }
 
-    /// Returns when to scan for expired keys.
     pub(super) fn expires_at(&self, now: Now) -> Time {
         let next = self.causal.as_ref().and_then(|causal| causal.table().next_expiry_ms());
         let Some(at_ms) = next.filter(|_| self.is_serving() && !self.disk_full) else { return Time::NEVER };
@@ -97,7 +90,6 @@ impl Replica {
         (now.time + Duration::from_millis(wait_ms.clamp(5, 60_000))).max(self.expiry.scan_at)
     }
 
-    /// Deletes expired keys.
     pub(super) fn expire_due(&mut self, now: Now) {
         let now_ms = self.now_ms(now).saturating_sub(MARGIN_MS);
         if self.expiry.is_ahead_of(now_ms) {
@@ -139,9 +131,9 @@ impl Replica {
         let origin = causal.next_dot().origin;
         let rank = self.replica_set.origins().take_while(|(_, other)| *other != origin).count() as u64;
         let delay_ms = EXPIRE_FOR_OTHERS_MS * (rank + 1);
-        let behind = table.expired_after(self.expiry.scan_position, now_ms);
-        let mut due: Vec<(ExpiryCursor, Bytes)> = behind.take(EXPIRY_BATCH).collect();
-        self.expiry.scan_position = due.get(EXPIRY_BATCH - 1).map(|(place, _)| *place);
+        let expired = table.expired_after(self.expiry.scan_position, now_ms);
+        let mut due: Vec<(ExpiryCursor, Bytes)> = expired.take(EXPIRY_BATCH).collect();
+        self.expiry.scan_position = due.get(EXPIRY_BATCH - 1).map(|(cursor, _)| *cursor);
         due.retain(|((at_ms, _), key)| {
             table.expiry_origin(key) == Some(origin) || at_ms + delay_ms <= now_ms
         });

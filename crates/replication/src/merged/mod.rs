@@ -45,14 +45,12 @@ use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;
 use crate::model::replica_set::{ReplicaSet, ReplicaSetMember};
 
-/// The interval at which a reconfiguration request is repeated.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// A replica that is silent for this long may be excluded if much is retained for it.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
 /// This multiple of `snapshot_log_bytes` is always retained for a silent replica, because catching up from it
 /// is faster than fetching a full state.
 const RETENTION_FACTOR: u64 = 4;
-/// The number of counters whose escrow is handed over in one write.
 const ESCROW_HANDOVER_BATCH: usize = 512;
 /// The token of a state record with a new replica id.
 const STATE_TOKEN: PersistToken = PersistToken(u64::MAX);
@@ -63,7 +61,6 @@ const STATE_VERSION: u8 = 0xc2;
 /// The term of all entries, since there are no elections.
 const TERM: u64 = 1;
 
-/// A replica of a merged keyspace.
 #[derive(Debug)]
 pub(crate) struct Replica {
     partition: PartitionId,
@@ -73,14 +70,12 @@ pub(crate) struct Replica {
     claim: u64,
     /// The durably recorded replica id.
     origin: Option<u64>,
-    /// The replica id being persisted.
     pending_origin: Option<u64>,
     /// The replica set version that assigned either of those ids; 0 if none has.
     assigned_version: u64,
     /// The durably recorded replica set version. While it sees only an older version, as just after a
     /// restart, the replica does nothing that others rely on.
     durable_version: u64,
-    /// The version being persisted.
     pending_version: u64,
     /// The version in which the member list last changed.
     members_since: u64,
@@ -97,7 +92,6 @@ pub(crate) struct Replica {
     rounds: Rounds,
     expiry: ExpiryState,
     sloppy: FallbackSelection,
-    /// The zone of each cluster member.
     zones: BTreeMap<NodeId, u16>,
     escrow_waits: EscrowWaits,
     snapshots: Snapshots,
@@ -165,7 +159,6 @@ impl Replica {
         }
     }
 
-    /// Applies the catalogue's replica set.
     pub fn set_replica_set(&mut self, replica_set: &ReplicaSet, placement: &Placement) {
         let zones = &placement.zones;
         self.sloppy.set_active(&placement.active);
@@ -218,7 +211,6 @@ impl Replica {
         self.replica_set.members.get(&self.options.node).copied()
     }
 
-    /// Returns true if the replica accepts requests.
     pub fn is_serving(&self) -> bool {
         self.is_filled
             && !self.stopping
@@ -358,7 +350,6 @@ impl Replica {
         }
     }
 
-    /// Requests the exclusion of a peer, or this replica's own exclusion or reactivation.
     fn request_exclusion_changes(&mut self, member: ReplicaSetMember, now: Now, outbox: &mut Outbox) {
         let Some(causal) = &self.causal else { return };
         if self.disk_full {
@@ -444,7 +435,6 @@ impl Replica {
         self.causal = Some(causal);
     }
 
-    /// Handles a peer's message.
     pub fn receive(&mut self, from: NodeId, message: Message, now: Now) {
         // Granting escrow requires a write.
         let may_write = self.knows_time && !self.disk_full;
@@ -464,13 +454,12 @@ impl Replica {
         }
     }
 
-    /// Records that a peer's node has sent no heartbeat for `silent_for`, or has restarted. Returns false if
-    /// it was already suspected.
+    /// The peer's node has sent no heartbeat for `silent_for`, or has restarted. Returns false if it was
+    /// already suspected.
     pub fn suspect(&mut self, node: NodeId, silent_for: Duration, now: Now) -> bool {
         self.causal.as_mut().is_some_and(|causal| causal.suspect(node, silent_for, now))
     }
 
-    /// Records that the writes up to `token` are durable.
     pub fn persisted(&mut self, token: PersistToken) {
         if token == STATE_TOKEN {
             self.origin = self.pending_origin.take().or(self.origin);
@@ -486,7 +475,6 @@ impl Replica {
         }
     }
 
-    /// Sets the median of the nodes' wall clocks.
     pub fn set_median_clock(&mut self, clock: MedianClock) {
         self.median_clock = clock;
         self.knows_time |= clock.has_peers();
@@ -502,7 +490,6 @@ impl Replica {
         }
     }
 
-    /// Returns when to call [`Replica::finish`].
     pub fn wake_at(&self, now: Now) -> Time {
         let mut at = self
             .replies
@@ -520,7 +507,6 @@ impl Replica {
         at.min(causal.wake_at()).min(self.expires_at(now))
     }
 
-    /// Ends a batch.
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
         self.knows_time |= self.own_clock_at <= now.time;
         self.drive_membership(now, outbox);
@@ -540,7 +526,6 @@ impl Replica {
         self.take_snapshot(now, outbox);
     }
 
-    /// Emits pending log writes, messages and events.
     fn emit_effects(&mut self, now: Now, outbox: &mut Outbox) {
         let partition = self.partition;
         if let Some(causal) = &mut self.causal {

@@ -30,7 +30,6 @@ use crate::model::request::{Admin, Call, Reply, RequestOptions};
 
 /// How long the reply to a session position request waits for durability.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The interval at which replies are checked against their deadlines.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// A forwarding node gives up at the request's deadline without knowing the cause, so it is sent the error
 /// this much earlier.
@@ -39,7 +38,6 @@ const FORWARD_MARGIN: Duration = Duration::from_millis(500);
 const MAX_CHANGES_FOR_ESCROW: usize = 64;
 pub(super) const DISK_FULL: &str = "DISKFULL the disk of this replica is full, nothing was written";
 
-/// Replies that cannot be sent yet.
 #[derive(Debug, Default)]
 pub(super) struct PendingReplies {
     /// Waiting for this log index to become durable.
@@ -59,27 +57,23 @@ struct Waiting {
     requester: Requester,
     reply: Value,
     deadline: Time,
-    /// The write's dot and its replication requirement.
     written: Option<(Dot, AckRequirement)>,
 }
 
 /// The replicas that must hold a write before it is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct AckRequirement {
-    /// The client's acknowledgement level.
     ack_level: Option<Acknowledgement>,
     /// The write quorum, in a `leaderless` keyspace.
     level: Option<Level>,
 }
 
 impl AckRequirement {
-    /// Returns true if replicas other than the writer may be required.
     fn needs_peers(self, others: usize) -> bool {
         self.ack_level.is_some_and(|ack_level| ack_level.copies(others) > 0) || self.level.is_some()
     }
 }
 
-/// A pending `WAIT`.
 #[derive(Debug)]
 struct PendingWait {
     /// Covers all of the session's writes.
@@ -137,7 +131,6 @@ impl PendingReplies {
         self.next_sweep.get_or_insert(now.time + SWEEP_INTERVAL);
     }
 
-    /// Queues keyspace events until the log entry `index` is durable.
     pub fn queue_notifications(&mut self, index: u64, notifications: Vec<KeyspaceEvent>) {
         if !notifications.is_empty() {
             self.notifications.push_back((index, notifications));
@@ -170,7 +163,6 @@ fn behind_session() -> Reply {
     Reply::Refused(text.into())
 }
 
-/// Returns true if a request should stop waiting for its session position.
 fn has_timed_out(work: &Work, now: Now) -> bool {
     // For a bounded read, the forwarding node can report the cause itself.
     let has_bound = matches!(work.options.consistency, Some(Consistency::Bounded(_)));
@@ -201,14 +193,13 @@ fn parts_of(call: &Call, changes: Vec<Change>, max_bytes: usize) -> Vec<Vec<Chan
     parts
 }
 
-/// Refuses a request that has written nothing.
 pub(super) fn refuse(work: Work, text: impl Into<String>, outbox: &mut Outbox) -> Option<EscrowShortfall> {
     outbox.answers.push((work.requester, Reply::Refused(text.into())));
     None
 }
 
 impl Replica {
-    /// Handles a request. The caller must have checked that this replica is serving.
+    /// The caller must have checked that this replica is serving.
     pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         match self.in_force() {
             Some(options) if !matches!(work.call, Call::Admin(_)) => {
@@ -218,7 +209,6 @@ impl Replica {
         }
     }
 
-    /// Executes a request.
     pub(super) fn run(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         let Some(work) = self.escrow_waits.queue(work) else { return };
         if let Call::Admin(Admin::Wait { copies, milliseconds, durably, .. }) = work.call {
@@ -354,7 +344,11 @@ impl Replica {
             }
             Call::Fingerprint { keys } => {
                 let fingerprints = keys.iter().map(|key| consort_data::fingerprint(key, &view).to_le_bytes());
-                Value::Array(fingerprints.map(|print| Value::Bulk(Bytes::copy_from_slice(&print))).collect())
+                Value::Array(
+                    fingerprints
+                        .map(|fingerprint| Value::Bulk(Bytes::copy_from_slice(&fingerprint)))
+                        .collect(),
+                )
             }
             Call::Transaction { .. } | Call::Admin(_) => {
                 unreachable!("not a read")
@@ -410,7 +404,7 @@ impl Replica {
         }
     }
 
-    /// Executes or refuses a write. Returns it instead if it exceeds this replica's escrow for a counter.
+    /// Returns the write unexecuted if it exceeds this replica's escrow for a counter.
     pub(super) fn try_write(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<EscrowShortfall> {
         let (time_ms, seed) = (self.now_ms(now), self.next_seed());
         let causal = self.causal.as_mut()?;

@@ -11,13 +11,10 @@ use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 
-/// The maximum number of chunks being written at a time.
 const MAX_CHUNKS_IN_FLIGHT: u64 = 2;
 
-/// The snapshot state of a merged replica.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// The number of the newest file.
     newest: u64,
     /// The bytes logged since the last snapshot.
     pub log_bytes: u64,
@@ -27,17 +24,14 @@ pub(super) struct Snapshots {
     incoming: Option<Incoming>,
 }
 
-/// A file being written.
 #[derive(Debug, Default)]
 struct File {
     number: u64,
-    /// The sequence number of the next chunk.
     sequence: u64,
     written: u64,
     is_ending: bool,
 }
 
-/// A state received from a peer.
 #[derive(Debug)]
 struct Incoming {
     file: File,
@@ -63,7 +57,7 @@ impl File {
         outbox.outputs.push(Output::Snapshot(SnapshotWrite::Finish { partition, snapshot, sequence, meta }));
     }
 
-    /// Records that a chunk was written. Returns true if it completed the file.
+    /// Returns true if the chunk completed the file.
     fn written(&mut self, sequence: u64) -> bool {
         self.written = self.written.max(sequence + 1);
         self.is_ending && sequence == self.sequence
@@ -97,7 +91,6 @@ impl Snapshots {
 }
 
 impl Replica {
-    /// Starts, continues or finishes a snapshot file.
     pub(super) fn take_snapshot(&mut self, now: Now, outbox: &mut Outbox) {
         let partition = self.partition;
         let Some(causal) = &self.causal else { return };
@@ -134,7 +127,6 @@ impl Replica {
         }
     }
 
-    /// Handles the completion of a snapshot write.
     pub fn snapshot_written(&mut self, number: u64, sequence: u64, outbox: &mut Outbox) {
         let partition = self.partition;
         let snapshots = &mut self.snapshots;
@@ -168,7 +160,7 @@ impl Replica {
         }
     }
 
-    /// Handles a file that was deleted for lack of space. It is retried once the log has grown further.
+    /// The file was deleted for lack of space. It is retried once the log has grown further.
     pub fn snapshot_failed(&mut self, number: u64) {
         let snapshots = &mut self.snapshots;
         if snapshots.local.take_if(|(file, _)| file.number == number).is_some() {

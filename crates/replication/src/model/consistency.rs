@@ -22,16 +22,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::policy::StrategyKind;
 
-/// The required freshness of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consistency {
-    /// Sees every write acknowledged before the read was sent.
     Strong,
     /// Sees every write acknowledged at least this many milliseconds earlier.
     Bounded(u32),
-    /// Sees everything that its session has written or read.
     Session,
-    /// Sees the nearest replica's current state.
     Eventual,
 }
 
@@ -39,7 +35,7 @@ pub enum Consistency {
 pub const MAX_BOUND_MS: u32 = 86_400_000;
 
 impl Consistency {
-    /// Parses a level from the start of `words`. Returns it with the number of words consumed.
+    /// Also returns the number of leading `words` consumed.
     pub fn parse(words: &[Bytes]) -> Option<(Consistency, usize)> {
         let word = words.first()?.to_ascii_lowercase();
         match &word[..] {
@@ -55,7 +51,6 @@ impl Consistency {
         }
     }
 
-    /// Returns the level in command syntax.
     pub fn name(self) -> String {
         match self {
             Consistency::Strong => "strong".into(),
@@ -65,7 +60,6 @@ impl Consistency {
         }
     }
 
-    /// Returns an error message if the strategy does not support this level.
     pub fn refusal(self, strategy: StrategyKind, is_sloppy: bool) -> Option<&'static str> {
         match (strategy, self) {
             (StrategyKind::MultiPrimary, Consistency::Strong) => Some(
@@ -97,7 +91,6 @@ impl Consistency {
         Some(Duration::from_micros(micros - micros * u64::from(clock_drift_ppm) / 1_000_000))
     }
 
-    /// Encodes the level as a number, for [`Consistency::from_rank`].
     pub(crate) fn rank(self) -> u32 {
         match self {
             Consistency::Strong => u32::MAX,
@@ -107,7 +100,6 @@ impl Consistency {
         }
     }
 
-    /// The inverse of [`Consistency::rank`].
     pub(crate) fn from_rank(rank: u32) -> Consistency {
         match u32::MAX - rank {
             0 => Consistency::Strong,
@@ -118,13 +110,14 @@ impl Consistency {
     }
 }
 
-/// A session's position in one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionPosition {
     /// A log position in an ordered group. Terms are compared first: a replica that has applied an entry of a
     /// later term has all surviving entries of earlier terms.
-    Log { term: u64, index: u64 },
-    /// The mutations seen in a merged group.
+    Log {
+        term: u64,
+        index: u64,
+    },
     Vector(Box<VersionVector>),
 }
 
@@ -148,7 +141,6 @@ impl SessionPosition {
         out.freeze()
     }
 
-    /// Returns `None` if the bytes are malformed.
     pub fn decode(bytes: &Bytes) -> Option<SessionPosition> {
         let mut bytes = bytes.clone();
         let position = match bytes.try_get_u8().ok()? {

@@ -11,25 +11,21 @@ pub const MAX_VALUE_BYTES: usize = 128 << 20;
 /// The approximate memory overhead of a queued key.
 pub(crate) const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// The position of an entry in a group's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPosition {
     pub term: u64,
     pub index: u64,
 }
 
-/// A request to a group's leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportRequest {
     /// The position of the previous reply; `None` if earlier changes are irrelevant.
     pub since: Option<LogPosition>,
-    /// The keys whose values to fetch.
     pub keys: Vec<Bytes>,
     /// The table position from which to list keys.
     pub list_from: Option<Position>,
 }
 
-/// The leader's reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExportReply {
     Batch(ExportBatch),
@@ -68,7 +64,6 @@ pub enum End {
     RolledBack,
     /// A keyspace was created or dropped, which hides or reveals keys without any write.
     Keyspaces,
-    /// A value exceeds [`MAX_VALUE_BYTES`].
     TooLarge,
     /// The patterns may match keys of a merged keyspace, which has no log to follow.
     Merged,

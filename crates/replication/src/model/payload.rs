@@ -12,17 +12,14 @@ const SPLIT: u8 = 0;
 const SETTLED: u8 = 1;
 const HAS_TOKEN: u8 = 0x10;
 const HAS_MUTATION: u8 = 0x20;
-/// The allocation size of the shared payload buffer.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// A decoded payload.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Payload {
     /// The leader's wall clock, never lower than in an earlier entry.
     pub time_ms: u64,
     /// Token and encoded reply.
     pub token: Option<(Bytes, Bytes)>,
-    /// The change to the table.
     pub mutation: Option<Mutation>,
     /// If set, there is no token or mutation.
     pub split_record: Option<SplitRecord>,
@@ -59,7 +56,6 @@ impl Payload {
         (bytes, mutation)
     }
 
-    /// The encoded size.
     fn encoded_len(&self) -> usize {
         if self.split_record.is_some() {
             return 16;
@@ -112,7 +108,6 @@ impl Payload {
         Mutation::first_key(PayloadRef::parse(bytes)?.mutation?)
     }
 
-    /// The split record in an encoded payload, if any.
     pub fn split_record_in(bytes: &Bytes) -> Option<SplitRecord> {
         if bytes.first() != Some(&VERSION_SPLIT_RECORD) {
             return None;
@@ -120,7 +115,7 @@ impl Payload {
         Payload::decode(bytes.clone())?.split_record
     }
 
-    /// Decodes a payload. `None` means corruption or a newer format version.
+    /// `None` means corruption or a newer format version.
     pub fn decode(mut bytes: Bytes) -> Option<Payload> {
         if bytes.first() == Some(&VERSION_SPLIT_RECORD) {
             bytes.advance(1);
@@ -189,7 +184,6 @@ pub fn keys_written(payload: &Bytes) -> Vec<Bytes> {
     keys
 }
 
-/// Maps `each` over the operations in an entry's payload.
 pub(crate) fn operations_of<T>(
     payload: &Bytes,
     each: impl FnMut(consort_data::Operation<'_>) -> T,

@@ -16,7 +16,6 @@ use crate::model::policy::StrategyKind;
 use crate::model::replica_set::ReplicaSet;
 use crate::model::version::Version;
 
-/// The map from slots to partitions to nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     /// Increases with every change.
@@ -33,13 +32,11 @@ pub struct Placement {
     pub move_bytes_per_second: u64,
     /// Indexed by partition id. Together they cover each slot exactly once.
     pub partitions: Vec<PartitionPlacement>,
-    /// The split in progress.
     #[serde(skip)]
     pub split: Option<Split>,
     /// The parent of each partition created by a split, in id order. These partitions have the highest ids.
     #[serde(skip)]
     pub parents: Vec<PartitionId>,
-    /// Partition ids in slot order.
     #[serde(skip)]
     pub(crate) by_slot: Vec<u32>,
     /// The groups of `primary-replica` keyspaces.
@@ -69,7 +66,6 @@ pub struct Placement {
     pub prefixes: BTreeMap<Bytes, u16>,
 }
 
-/// The protocol that replicates a partition or group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {
     /// An ordered log with elected leaders.
@@ -83,29 +79,24 @@ pub enum Family {
 /// A split in progress: the slots from `first_slot` on become a new partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Split {
-    /// The partition being split.
     pub parent: PartitionId,
     /// The new partition, which has the next unused id.
     pub child: PartitionId,
-    /// The child's first slot.
     pub first_slot: u16,
 }
 
 /// A temporary replica that serves weak reads. It does not vote or count towards durability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadReplica {
-    /// The node that holds it.
     pub node: NodeId,
     /// Whether it has caught up once and may serve reads.
     pub ready: bool,
 }
 
-/// The slots and nodes of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionPlacement {
-    /// The first slot.
     pub first_slot: u16,
-    /// The last slot, inclusive.
+    /// Inclusive.
     pub last_slot: u16,
     /// The nodes that hold it; the first is the preferred leader.
     pub replicas: Vec<NodeId>,
@@ -122,14 +113,12 @@ impl PartitionPlacement {
         if self.moving_to.is_empty() { &self.replicas } else { &self.moving_to }
     }
 
-    /// Whether `node` is a current or target replica.
     pub fn includes(&self, node: NodeId) -> bool {
         self.replicas.contains(&node) || self.moving_to.contains(&node)
     }
 }
 
 impl Placement {
-    /// Builds a placement from its partitions.
     pub fn new(partitions: Vec<PartitionPlacement>) -> Placement {
         Placement { partitions, ..Placement::default() }.indexed()
     }
@@ -152,7 +141,6 @@ impl Placement {
         placement
     }
 
-    /// Creates equal slot ranges without any replicas.
     pub fn with_equal_ranges(partitions: u32) -> Placement {
         let partitions = partitions.clamp(1, u32::from(SLOTS));
         let first = |partition: u32| (u64::from(partition) * u64::from(SLOTS) / u64::from(partitions)) as u16;
@@ -182,14 +170,12 @@ impl Placement {
         }
     }
 
-    /// The partition that holds `slot`.
     pub fn partition_of(&self, slot: u16) -> PartitionId {
         let first_slot = |number: &u32| self.partitions[*number as usize].first_slot;
         let after = self.by_slot.partition_point(|number| first_slot(number) <= slot);
         PartitionId(self.by_slot.get(after.saturating_sub(1)).copied().unwrap_or(0))
     }
 
-    /// The partition or group that holds a key location.
     pub fn group_at(&self, location: KeyLocation) -> PartitionId {
         if location.keyspace == 0 {
             return self.partition_of(location.slot);
@@ -253,12 +239,10 @@ impl Placement {
         }
     }
 
-    /// Whether this placement includes the partition or group.
     pub fn has(&self, partition: PartitionId) -> bool {
         self.family(partition).is_some()
     }
 
-    /// Whether the group belongs to a `multi-primary` or `leaderless` keyspace.
     pub fn is_merged(&self, partition: PartitionId) -> bool {
         !partition.is_raft() && self.replica_sets.contains_key(&partition)
     }
@@ -277,7 +261,6 @@ impl Placement {
         (0..self.partitions.len() as u32).map(PartitionId).chain(groups)
     }
 
-    /// All partitions, in slot order.
     pub fn in_order(&self) -> impl Iterator<Item = (PartitionId, &PartitionPlacement)> {
         self.by_slot.iter().map(|&number| (PartitionId(number), &self.partitions[number as usize]))
     }
@@ -317,7 +300,6 @@ impl Placement {
         (self.root_of(partition).0 % u32::from(shard_count.max(1))) as u8
     }
 
-    /// The read replicas of a partition or group.
     pub fn read_replicas_of(&self, partition: PartitionId) -> &[ReadReplica] {
         self.read_replicas.get(&partition).map_or(&[], |read_replicas| &read_replicas[..])
     }
@@ -328,7 +310,6 @@ impl Placement {
             || self.read_replicas_of(partition).iter().any(|reader| reader.node == node)
     }
 
-    /// The placement of a partition.
     pub fn get(&self, partition: PartitionId) -> Option<&PartitionPlacement> {
         self.partitions.get(partition.0 as usize)
     }
@@ -360,7 +341,6 @@ impl consort_data::KeyLocator for Placement {
     }
 }
 
-/// The entry of `map` with the longest prefix of `key`.
 pub(crate) fn longest_prefix<'a, T>(map: &'a BTreeMap<Bytes, T>, key: &[u8]) -> Option<(&'a Bytes, &'a T)> {
     // A key's prefixes sort before it, longest last. Any other entry in between shares a shorter prefix with
     // it.

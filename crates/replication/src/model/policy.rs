@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::replica_set::{Leaderless, MultiPrimary};
 
-/// A replication strategy. The set is closed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StrategyKind {
     /// Consensus on a log (Ongaro 2014).
@@ -27,7 +26,6 @@ impl StrategyKind {
         StrategyKind::Leaderless,
     ];
 
-    /// Returns the name used in `KEYSPACE CREATE ... STRATEGY`.
     pub fn name(self) -> &'static str {
         match self {
             StrategyKind::Raft => "raft",
@@ -37,33 +35,25 @@ impl StrategyKind {
         }
     }
 
-    /// Parses a strategy name, ignoring case.
     pub fn parse(name: &[u8]) -> Option<StrategyKind> {
         StrategyKind::ALL.into_iter().find(|kind| name.eq_ignore_ascii_case(kind.name().as_bytes()))
     }
 }
 
-/// A keyspace's strategy and its options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Policy {
-    /// Consensus; it has no options.
     #[default]
     Raft,
-    /// The keyspace has its own groups, each with one primary.
     PrimaryReplica {
         /// The keyspace number, which is part of its group ids and is never reused; 0 in a proposed change.
         number: u16,
         options: PrimaryReplica,
     },
-    /// Every replica accepts writes, which merge.
     MultiPrimary {
-        /// The keyspace number.
         number: u16,
         options: MultiPrimary,
     },
-    /// Any replica coordinates a request and consults a quorum before it replies.
     Leaderless {
-        /// The keyspace number.
         number: u16,
         options: Leaderless,
     },
@@ -79,7 +69,7 @@ impl Policy {
         }
     }
 
-    /// Returns the keyspace number, or 0 if the keyspace has no groups of its own.
+    /// 0 if the keyspace has no groups of its own.
     pub fn number(&self) -> u16 {
         match self {
             Policy::Raft => 0,

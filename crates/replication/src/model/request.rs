@@ -14,7 +14,6 @@ use crate::model::replica_set::Quorum;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// A command for one partition.
 #[derive(Clone, Debug)]
 pub struct Request {
     /// Unique within this shard since it started.
@@ -45,7 +44,6 @@ pub struct Request {
 pub struct RequestOptions {
     /// The acknowledgement level of a write, used if it is stricter than the keyspace's.
     pub ack_level: Option<Acknowledgement>,
-    /// The quorum sizes of a `leaderless` request, if the client set them.
     pub quorum: Option<Quorum>,
     /// The consistency level of a read. It is forwarded only together with `wants_position`.
     pub consistency: Option<Consistency>,
@@ -58,21 +56,27 @@ pub struct RequestOptions {
 }
 
 impl RequestOptions {
-    /// Converts to the form of [`Request::options`], without allocating for the defaults.
     pub fn boxed(self) -> Option<Box<RequestOptions>> {
         (self != RequestOptions::default()).then(|| Box::new(self))
     }
 }
 
-/// The operation of a request.
 #[derive(Clone, Debug)]
 pub enum Call {
     /// A read or write command. With an idempotency token, a write runs only once even if it is resent.
-    Command { command: &'static Command, arguments: Vec<Bytes>, token: Option<Bytes> },
-    /// `MULTI ... EXEC`.
-    Transaction { commands: Vec<(&'static Command, Vec<Bytes>)>, watches: Vec<Watch> },
+    Command {
+        command: &'static Command,
+        arguments: Vec<Bytes>,
+        token: Option<Bytes>,
+    },
+    Transaction {
+        commands: Vec<(&'static Command, Vec<Bytes>)>,
+        watches: Vec<Watch>,
+    },
     /// `WATCH`: the reply is an array with one 16-byte little-endian bulk string per key.
-    Fingerprint { keys: Vec<Bytes> },
+    Fingerprint {
+        keys: Vec<Bytes>,
+    },
     /// An admin command for this partition's leader.
     Admin(Admin),
 }
@@ -80,23 +84,34 @@ pub enum Call {
 /// The reply to [`Admin::Wait`] from a primary whose term differs from the requested one.
 pub const TERM_CHANGED: i64 = -1;
 
-/// An admin command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admin {
-    /// Transfers leadership to this node.
-    Transfer { to: NodeId },
-    /// `WAIT`: counts the in-sync members, excluding the primary, on which the current log is durable.
-    /// Replies once the count reaches `copies` or the timeout expires. Replies [`TERM_CHANGED`] if the term
-    /// has changed, because writes of the old term may be lost.
+    Transfer {
+        to: NodeId,
+    },
+    /// `WAIT`: counts the in-sync members, excluding the primary, on which the current log is durable, until
+    /// there are `copies` or the timeout expires. Replies [`TERM_CHANGED`] if the term has changed, because
+    /// writes of the old term may be lost.
     ///
     /// With `durably` (`WAITAOF`), counts copies on disk including the primary's, and none until the
     /// primary's is on disk. In a merged group, counts the replicas that have reached
     /// [`RequestOptions::position`], which includes the session's writes.
-    Wait { term: u64, copies: u32, milliseconds: u32, durably: bool },
+    Wait {
+        term: u64,
+        copies: u32,
+        milliseconds: u32,
+        durably: bool,
+    },
     /// Waits for a blocking pop or stream read. Replies 1 once one of the keys holds an applied value of this
     /// kind, or 0 on timeout. Each element wakes one waiter, the longest-waiting first. For streams, `known`
     /// gives the client's position in each key, and the call waits for [newer entries](consort_data::news).
-    Await { kind: Kind, keys: Vec<Bytes>, known: Vec<Bytes>, waited_ms: u32, milliseconds: u32 },
+    Await {
+        kind: Kind,
+        keys: Vec<Bytes>,
+        known: Vec<Bytes>,
+        waited_ms: u32,
+        milliseconds: u32,
+    },
     /// In a merged keyspace: returns an encoded version vector that covers everything the caller may have
     /// seen.
     SessionPosition,
@@ -104,19 +119,29 @@ pub enum Admin {
     /// [`ExportReply`](crate::model::export::ExportReply).
     Export(Box<ExportRequest>),
     /// Returns an array of the group's lost writes stored on this node, whether or not it leads.
-    Lost { node: NodeId },
+    Lost {
+        node: NodeId,
+    },
     /// Discards these lost writes, given by index and term, on this node. The reply is their number.
-    ForgetLost { node: NodeId, entries: Vec<(u64, u64)> },
+    ForgetLost {
+        node: NodeId,
+        entries: Vec<(u64, u64)>,
+    },
     /// Returns the catalogue epoch that all shards of this node have applied.
-    Epoch { node: NodeId },
+    Epoch {
+        node: NodeId,
+    },
     /// Returns an array of the members from which this node has recently received messages, including itself.
-    LiveNodes { node: NodeId },
+    LiveNodes {
+        node: NodeId,
+    },
     /// Replies 1 if this node's replica could take over the group. Replies 0 if it has no replica, an empty
     /// one, or a received snapshot without all the entries that belong to it.
-    IsComplete { node: NodeId },
+    IsComplete {
+        node: NodeId,
+    },
 }
 
-/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     /// The request was executed. The value may be a command error, in which case nothing changed.

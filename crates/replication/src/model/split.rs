@@ -25,7 +25,6 @@ pub(crate) struct ChildState {
     pub leads: bool,
 }
 
-/// The child that this entry creates, if it is a split.
 pub(crate) fn child_in(entry: &Entry) -> Option<PartitionId> {
     match Payload::split_record_in(&entry.payload) {
         Some(SplitRecord::Split { child, .. }) => Some(child),

@@ -12,24 +12,18 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A set of stored and peer formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version(pub u16);
 
 impl Version {
     /// The first release. Its catalogue has no version record.
     pub const V1: Version = Version(1);
-    /// The second release.
     pub const V2: Version = Version(2);
     /// The oldest version that this binary can run with.
     pub const OLDEST: Version = Version::V1;
     /// The version of this binary, at which new clusters start.
     pub const NEWEST: Version = Version::V2;
 
-    /// Checks that the active version, `self`, allows a feature that needs `needed`.
-    ///
-    /// # Errors
-    /// The upgrade has not been finalized.
     pub fn require(self, needed: Version, feature: &str) -> Result<(), String> {
         if self >= needed {
             return Ok(());

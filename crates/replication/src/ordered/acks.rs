@@ -23,7 +23,6 @@ struct DeferredReply {
     deadline: Time,
 }
 
-/// A pending `WAIT`.
 #[derive(Debug)]
 struct AckWait {
     index: u64,
@@ -33,7 +32,6 @@ struct AckWait {
     until: Time,
 }
 
-/// The error to return if the acknowledgement level cannot be met.
 pub(super) fn check_ack_level(raft: &Raft, ack_level: Acknowledgement) -> Option<String> {
     let group = raft.group()?;
     let policy = group.policy.acknowledgement;
@@ -54,7 +52,6 @@ pub(super) fn check_ack_level(raft: &Raft, ack_level: Acknowledgement) -> Option
     })
 }
 
-/// The requests that wait for more copies.
 #[derive(Debug, Default)]
 pub(super) struct Acks {
     deferred: Vec<DeferredReply>,
@@ -97,7 +94,6 @@ impl Acks {
         outbox.answers.push((requester, Reply::Done(reply)));
     }
 
-    /// Handles `WAIT` on the primary.
     pub fn wait_for_copies(
         &mut self,
         requester: Requester,
@@ -117,7 +113,6 @@ impl Acks {
         }
     }
 
-    /// Answers requests whose acknowledgement level is met or whose deadline has passed.
     pub fn answer_due(&mut self, raft: &Raft, now: Time, outbox: &mut Outbox) {
         if self.deferred.is_empty() && self.waits.is_empty() {
             return;
@@ -145,7 +140,6 @@ impl Acks {
         }
     }
 
-    /// Fails all waiting requests when this replica stops being primary.
     pub fn step_down(&mut self, outbox: &mut Outbox) {
         for deferred in self.deferred.drain(..) {
             outbox.answers.push((deferred.requester, too_few_copies()));

@@ -12,7 +12,6 @@ use crate::model::consistency::SessionPosition;
 use crate::model::request::{Admin, Call, Reply};
 
 impl Replica {
-    /// Handles an administrative request on the leader.
     pub(super) fn admin(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         if !self.raft.is_leader() {
             return outbox.redirected.push((self.partition, work, self.raft.leader()));

@@ -19,7 +19,7 @@ pub(super) fn hash_of(term: u64, payload: &[u8]) -> u64 {
 }
 
 impl Replica {
-    /// Applies and drains `entries`. Returns true if resumed requests may have caused proposals.
+    /// Returns true if resumed requests may have caused proposals.
     pub(super) fn apply_all(&mut self, entries: &mut Vec<Entry>, now: Now, outbox: &mut Outbox) -> bool {
         let mut more = false;
         let mut hints = None;
@@ -36,16 +36,12 @@ impl Replica {
         more
     }
 
-    /// Prefetches the keys of the next entries into the CPU cache, if there are several.
     fn prefetch(&self, entries: &[Entry]) -> Option<[Hint; Table::PREFETCH_BATCH]> {
         let keys = entries.iter().map(|entry| Payload::first_key(&entry.payload).unwrap_or_default());
         (entries.len() > 1).then(|| self.state.table().prefetch(keys))
     }
 
-    /// Applies the next committed entry.
-    ///
-    /// # Panics
-    /// If the entry is out of order or cannot be decoded, since continuing would let replicas diverge.
+    /// Panics if the entry is out of order or cannot be decoded, since continuing would let replicas diverge.
     fn apply(&mut self, mut entry: Entry, hint: Option<Hint>, now: Now, outbox: &mut Outbox) {
         assert_eq!(entry.index, self.state.applied() + 1, "entries are applied in order, each once");
         self.snapshots.grow_log(entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES);
@@ -130,7 +126,6 @@ impl Replica {
         }
     }
 
-    /// Releases everything that waited for entries to become stable.
     pub(super) fn release_stable(&mut self, outbox: &mut Outbox) {
         let announce = self.options.announce_applied.then_some(self.partition);
         self.undo.release(self.raft.stable(), announce, outbox);

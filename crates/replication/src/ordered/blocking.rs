@@ -16,7 +16,6 @@ use consort_resp::Value;
 use crate::contract::outbox::{Outbox, Requester};
 use crate::model::request::Reply;
 
-/// A blocked client.
 #[derive(Debug)]
 pub(crate) struct BlockedClient {
     pub kind: Kind,
@@ -31,7 +30,6 @@ pub(crate) struct BlockedClient {
 /// arrival order. The time is negative if it was waiting elsewhere before this node started.
 type QueuePosition = (i64, u64);
 
-/// A replica's blocked clients.
 #[derive(Debug, Default)]
 pub(crate) struct BlockedClients {
     waiting: BTreeMap<QueuePosition, BlockedClient>,
@@ -62,7 +60,6 @@ impl BlockedClients {
         Some(client)
     }
 
-    /// The earliest timeout.
     pub fn wake_at(&self) -> Time {
         self.waiting.values().map(|client| client.until).min().unwrap_or(Time::NEVER)
     }
@@ -92,7 +89,6 @@ impl BlockedClients {
         self.insert(since, client);
     }
 
-    /// Wakes clients blocked on the keys of an applied mutation, one per element.
     pub fn wake(&mut self, mutation: &Mutation, table: &Table, is_leader: bool, outbox: &mut Outbox) {
         if self.waiting.is_empty() || !is_leader {
             return;
@@ -118,7 +114,6 @@ impl BlockedClients {
         }
     }
 
-    /// The clients among `positions` that may find new entries in the stream.
     fn ready_stream_readers(
         &self,
         table: &Table,
@@ -143,7 +138,6 @@ impl BlockedClients {
         positions.filter(may_find).collect()
     }
 
-    /// Answers clients whose timeout has expired.
     pub fn time_out(&mut self, now: Time, outbox: &mut Outbox) {
         let is_over = |(_, client): &(&QueuePosition, &BlockedClient)| client.until <= now;
         let over: Vec<QueuePosition> =
@@ -155,7 +149,7 @@ impl BlockedClients {
         }
     }
 
-    /// On stepping down, releases all blocked clients so that they retry elsewhere.
+    /// Releases all blocked clients, so that they retry elsewhere.
     pub fn step_down(&mut self, outbox: &mut Outbox) {
         for client in std::mem::take(self).waiting.into_values() {
             outbox.answers.push((client.requester, Reply::Done(Value::Integer(0))));

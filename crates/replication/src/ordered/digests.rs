@@ -10,11 +10,9 @@ use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::contract::wire::Message;
 
-/// A digest is kept at every index that is a multiple of this.
 const DIGEST_INTERVAL: u64 = 256;
 const MAX_DIGESTS: usize = 16;
 
-/// Two different digests for the same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Mismatch {
     index: u64,
@@ -23,7 +21,6 @@ struct Mismatch {
     peer: NodeId,
 }
 
-/// Recent digests of one replica.
 #[derive(Debug, Default)]
 pub(crate) struct Digests {
     own: VecDeque<(u64, u128)>,
@@ -38,13 +35,11 @@ pub(crate) struct Digests {
 }
 
 impl Digests {
-    /// Whether the digest at `index` should be recorded.
     pub fn wants(&self, index: u64) -> bool {
         index.is_multiple_of(DIGEST_INTERVAL)
             || self.expected.is_some_and(|(expected, _, _)| expected == index)
     }
 
-    /// Records the local digest at `index`.
     fn record(&mut self, index: u64, digest: u128) -> Option<Mismatch> {
         if self.own.back().is_none_or(|&(last, _)| last < index) {
             self.own.push_back((index, digest));
@@ -87,12 +82,11 @@ impl Digests {
         self.compare(index, ours, theirs, peer)
     }
 
-    /// Takes the deferred digest if its index is now stable.
     fn take_deferred(&mut self, stable: u64) -> Option<(u64, u128, NodeId)> {
         self.deferred.take_if(|(index, ..)| *index <= stable)
     }
 
-    /// Forgets the local digests after the state was replaced.
+    /// Called after the state was replaced.
     pub fn reset(&mut self) {
         self.own.clear();
         self.expected = None;
@@ -117,7 +111,6 @@ impl Digests {
 }
 
 impl Replica {
-    /// Records the digest of the state at `index`, which was just applied.
     pub(super) fn check_digest(&mut self, index: u64, outbox: &mut Outbox) {
         let digest = self.state.table().digest();
         if let Some(mismatch) = self.digests.record(index, digest) {
@@ -163,7 +156,6 @@ impl Replica {
         self.digests.was_quiesced = quiesced;
     }
 
-    /// Handles the leader's digest.
     pub fn on_digest(&mut self, from: NodeId, index: u64, digest: u128, outbox: &mut Outbox) {
         if !self.state.is_exact() || !self.raft.matches_leader_up_to(index) {
             return;

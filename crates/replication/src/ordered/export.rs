@@ -22,13 +22,11 @@ use crate::model::export::{
 };
 use crate::model::payload::Payload;
 
-/// Time and size limits for tracking written keys.
 const RETENTION: Duration = Duration::from_secs(30);
 const MAX_TRACKED_BYTES: usize = 8 << 20;
 /// An answer takes no more values, and a page no more keys, once they reach this size.
 const ANSWER_BYTES: usize = 256 << 10;
 
-/// Recently written keys.
 #[derive(Debug)]
 pub(super) struct Changes {
     /// The keys of all entries after this index are present.
@@ -45,7 +43,6 @@ impl Changes {
         Changes { after, keys: VecDeque::new(), bytes: 0, expires_at: Time::NEVER }
     }
 
-    /// Records the keys of the applied entry at `index`.
     pub fn record(&mut self, index: u64, mutation: &Mutation, now: Time) {
         for operation in mutation.operations().map_while(Result::ok) {
             match operation.key() {
@@ -78,7 +75,7 @@ impl Changes {
 }
 
 impl Replica {
-    /// Answers an export request. The replica must be a serving leader.
+    /// The replica must be a serving leader.
     pub(super) fn export(&mut self, request: &ExportRequest, now: Now) -> ExportReply {
         let position = LogPosition { term: self.state.applied_term(), index: self.state.applied() };
         let changed = match self.changed_since(request.since.unwrap_or(position), now.time) {
@@ -109,7 +106,7 @@ impl Replica {
         ExportReply::Batch(ExportBatch { position, changed, values, page })
     }
 
-    /// Whether `slot` belongs to this partition. The exporter may not know of a split yet.
+    /// The exporter may not know of a split yet.
     fn holds_slot(&self, slot: u16) -> bool {
         if planted!(self.options.raft, Bug::ExportOfWhatWasSplitOff) {
             return true;
@@ -135,7 +132,7 @@ impl Replica {
         Ok(changes.since(known.index))
     }
 
-    /// The changes after index `after`, if all those entries are in memory.
+    /// `None` unless all entries after index `after` are in memory.
     fn changes_in_log(&self, after: u64, now: Time) -> Option<Changes> {
         let mut changes = Changes::new(after);
         for index in after + 1..=self.state.applied() {

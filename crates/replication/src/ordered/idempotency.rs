@@ -10,17 +10,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// The maximum token length in bytes.
+/// The maximum token length.
 pub const TOKEN_BYTES: usize = 64;
 
 /// Between two writes with tokens, tokens age by at most the retention time divided by this. They therefore
 /// last almost their full time however far a clock jumps, and longer where such writes are rare.
 const AGE_STEP_DIVISOR: u64 = 64;
 
-/// The maximum total size of retained replies.
 const MAX_REPLY_BYTES: usize = 64 << 20;
 
-/// The replies of applied writes, by token.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
     /// An empty reply means that it was evicted.
@@ -29,16 +27,13 @@ pub(crate) struct Tokens {
     ages: VecDeque<(u64, Bytes)>,
     /// A clock that advances by the capped time between entries.
     now_ms: u64,
-    /// The timestamp of the last entry, if known.
     last_ms: Option<u64>,
     /// The number of oldest tokens whose replies were evicted.
     without_reply: usize,
-    /// The total size of the replies.
     bytes: usize,
 }
 
 impl Tokens {
-    /// The reply of the write with this token.
     pub fn reply(&self, token: &[u8]) -> Option<&Bytes> {
         self.replies.get(token)
     }
@@ -86,7 +81,7 @@ impl Tokens {
         }
     }
 
-    /// Encodes the table for a snapshot, omitting the tokens in `without`.
+    /// For a snapshot. Omits the tokens in `without`.
     pub fn encode(&self, without: &BTreeSet<&Bytes>, out: &mut BytesMut) {
         let encoded = self.ages.iter().filter(|(_, token)| !without.contains(token));
         out.put_u32_le(encoded.clone().count() as u32);
@@ -100,7 +95,6 @@ impl Tokens {
         }
     }
 
-    /// Decodes a table; `None` if it is invalid.
     pub fn decode(bytes: &mut Bytes) -> Option<Tokens> {
         let mut tokens = Tokens::default();
         for _ in 0..bytes.try_get_u32_le().ok()? {

@@ -29,7 +29,7 @@ impl Leadership {
         Leadership { node, preferred, checked_at: None, eager_until: Time::default(), retiring: false }
     }
 
-    /// Sets the preferred leader. With `at_once`, a change takes effect without delay.
+    /// With `at_once`, a change takes effect without delay.
     pub fn prefer(&mut self, preferred: Option<NodeId>, at_once: bool) {
         if at_once && self.preferred != preferred {
             self.checked_at = self.checked_at.and(Some(Time::default()));

@@ -66,7 +66,6 @@ use crate::model::consistency::SessionPosition;
 use crate::model::placement::PartitionPlacement;
 use crate::model::request::{Call, Reply};
 
-/// One replica of a partition.
 #[derive(Debug)]
 pub(crate) struct Replica {
     partition: PartitionId,
@@ -102,7 +101,6 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Creates a replica from recovered state.
     pub fn new(
         options: Options,
         recovered: Recovered,
@@ -164,7 +162,6 @@ impl Replica {
         }
     }
 
-    /// Handles a request.
     pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         self.note_deadline(work.deadline, now.time);
         let Some(work) = self.check_ownership(work, outbox) else { return };
@@ -176,29 +173,24 @@ impl Replica {
         }
     }
 
-    /// Handles a Raft message.
     pub fn step(&mut self, from: NodeId, message: raft::Message, now: Now) {
         if !self.leadership.declines(&message) {
             self.raft.step(from, message, now.time);
         }
     }
 
-    /// Reports that the writes up to `token` are durable.
     pub fn persisted(&mut self, token: consort_core::PersistToken, now: Now) {
         self.raft.persisted(token, now.time);
     }
 
-    /// Reports that the writes up to `token` survive a process crash.
     pub fn written(&mut self, token: consort_core::PersistToken) {
         self.raft.written(token);
     }
 
-    /// Delivers entries fetched from disk.
     pub fn fetched(&mut self, from: u64, entries: Vec<consort_core::Entry>, now: Now) {
         self.raft.fetched(from, entries, now.time);
     }
 
-    /// Reports that `node` may be dead.
     pub fn suspect(&mut self, node: NodeId, now: Now) {
         self.raft.suspect(node, now.time);
     }
@@ -208,31 +200,27 @@ impl Replica {
         self.raft.set_disk_full(full);
     }
 
-    /// Sets whether cluster time is known. The catalogue does not wait for it: its keys never expire, and it
-    /// defines which clocks count.
+    /// The catalogue does not wait for cluster time: its keys never expire, and it defines which clocks
+    /// count.
     pub fn set_clock_usable(&mut self, usable: bool) {
         self.clock_usable = usable || self.partition == CATALOGUE;
     }
 
-    /// The newest timestamp in the applied log.
     pub fn newest_stamp_ms(&self) -> u64 {
         self.state.clock().latest_ms()
     }
 
-    /// See [`Raft::set_grace_period`].
     pub fn set_grace_period(&mut self, grace_period: Duration) {
         self.raft.set_grace_period(grace_period);
     }
 
-    /// Updates the placement and the preferred leader. With `reconcile`, the placement comes from the
-    /// catalogue and the replica reconciles with it.
+    /// With `reconcile`, the placement comes from the catalogue and the replica reconciles with it.
     pub fn set_placement(&mut self, placement: Option<&PartitionPlacement>, reconcile: bool) {
         self.leadership.prefer(placement.and_then(|placement| placement.wanted().first().copied()), false);
         self.state.assign_slots(placement.map(|placement| (placement.first_slot, placement.last_slot)));
         self.reconfiguration.set_placement(placement.filter(|_| reconcile).cloned());
     }
 
-    /// Updates an appointed group from the catalogue.
     pub fn set_group(&mut self, group: &Group, now: Now) {
         let configuration = &group.configuration;
         // An operator's choice or a move takes effect without delay.
@@ -242,7 +230,6 @@ impl Replica {
         self.raft.appoint(group, now.time);
     }
 
-    /// The latest known version of the group's configuration.
     pub fn version_known(&self) -> u64 {
         self.raft.version_known()
     }
@@ -252,7 +239,6 @@ impl Replica {
         self.leadership.retire(&mut self.raft, now.time, alive);
     }
 
-    /// Whether the applied state is exact, having caught up with a snapshot taken during writes.
     pub fn is_exact(&self) -> bool {
         self.state.is_exact()
     }
@@ -279,7 +265,6 @@ impl Replica {
         self.state.clock().at(now)
     }
 
-    /// Runs the timers that are due.
     pub fn wake(&mut self, now: Now, alive: &dyn Fn(NodeId) -> bool, outbox: &mut Outbox) {
         if self.raft.wake_at() <= now.time {
             self.raft.tick(now.time);
@@ -293,7 +278,6 @@ impl Replica {
         self.leadership.wake(&mut self.raft, now.time, alive);
     }
 
-    /// The time of the next [`Replica::wake`].
     pub fn wake_at(&self, now: Now) -> Time {
         let mut at = self.raft.wake_at().min(self.next_sweep);
         at = at.min(self.acks.wake_at()).min(self.blocked.wake_at()).min(self.reads.wake_at(&self.raft));
@@ -317,17 +301,14 @@ impl Replica {
         self.raft.is_removed()
     }
 
-    /// See [`Raft::set_deferral`].
     pub fn set_deferral(&mut self, writes: raft::Deferral, shipments: raft::Deferral) {
         self.raft.set_deferral(writes, shipments);
     }
 
-    /// See [`Raft::shipping_backlog`].
     pub fn shipping_backlog(&self) -> raft::Backlog {
         self.raft.shipping_backlog()
     }
 
-    /// See [`Raft::commit_backlog`].
     pub fn commit_backlog(&self) -> raft::Backlog {
         self.raft.commit_backlog()
     }
@@ -562,32 +543,26 @@ impl Replica {
         SessionPosition::Log { term: self.state.applied_term(), index: self.state.applied() }
     }
 
-    /// The highest index known here to survive any failover.
     pub fn stable(&self) -> u64 {
         self.raft.stable()
     }
 
-    /// The term of a local log entry.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         self.raft.term_at(index)
     }
 
-    /// The last applied index.
     pub fn applied(&self) -> u64 {
         self.state.applied()
     }
 
-    /// The applied state.
     pub fn table(&self) -> &Table {
         self.state.table()
     }
 
-    /// The latest known membership.
     pub fn membership(&self) -> &raft::Membership {
         self.raft.membership()
     }
 
-    /// The leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         self.raft.leader()
     }

@@ -21,7 +21,6 @@ pub(super) struct Proposal {
     pub requester: Option<Requester>,
     pub deadline: Time,
     pub reply: Value,
-    /// The acknowledgement level that the client requested, if any.
     pub ack_level: Option<Acknowledgement>,
     /// Keyspace events to emit once the write is stable.
     pub events: Vec<KeyspaceEvent>,
@@ -36,7 +35,6 @@ pub(super) struct Proposals {
     pending: Pending,
     /// Their idempotency tokens, each with its index (leader only).
     tokens: BTreeMap<Bytes, u64>,
-    /// The shared buffer that new payloads are encoded into.
     buffer: BytesMut,
 }
 
@@ -49,7 +47,6 @@ impl Proposals {
         self.queue.back().map(|proposal| proposal.index)
     }
 
-    /// See [`Payload::encode_into`].
     pub fn encode(&mut self, payload: &Payload) -> (Bytes, Option<Mutation>) {
         payload.encode_into(&mut self.buffer)
     }
@@ -122,7 +119,7 @@ impl Proposals {
         }
     }
 
-    /// Answers the clients whose deadline has passed. Returns true if others are still waiting.
+    /// Returns true if other clients are still waiting.
     pub fn time_out(&mut self, now: Time, outbox: &mut Outbox) -> bool {
         for proposal in self.queue.iter_mut().filter(|proposal| proposal.deadline <= now) {
             if let Some(requester) = proposal.requester.take() {

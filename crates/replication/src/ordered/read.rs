@@ -52,9 +52,7 @@ struct Freshness {
     unapplied: VecDeque<(u64, Time, u64)>,
     /// Whether to request a read index for the benefit of future reads.
     wanted: bool,
-    /// The time of the last read index request.
     requested_at: Option<Time>,
-    /// Recent delays between requesting a read index and having applied it.
     staleness: RecentHistogram,
 }
 
@@ -118,23 +116,28 @@ impl Freshness {
 #[derive(Debug)]
 pub(super) struct PendingRead {
     work: Work,
-    /// The index that must be applied first.
     min_index: u64,
     stage: Stage,
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// A follower's read that needs a read index.
     NeedsIndex,
     /// The read index is known; the read is evaluated once it is applied.
     Evaluate,
     /// A leader's read, evaluated at `min_index` with the time of its arrival.
-    EvaluateAt { clock_ms: u64 },
+    EvaluateAt {
+        clock_ms: u64,
+    },
     /// The reply holds once Raft confirms leadership in `term` and `min_index` is applied.
-    Confirm { reply: Value, term: u64 },
+    Confirm {
+        reply: Value,
+        term: u64,
+    },
     /// The reply holds once `min_index` is applied.
-    Wait { reply: Value },
+    Wait {
+        reply: Value,
+    },
 }
 
 impl PendingRead {
@@ -184,7 +187,6 @@ fn abandon_work(work: Work, partition: PartitionId, raft: &Raft, outbox: &mut Ou
     }
 }
 
-/// The requests that wait for a read index or for an index to be applied.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     /// Reads since the last batch, which share one read index request.
@@ -200,7 +202,6 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    /// Whether any reads still need a read index request.
     pub fn has_open(&self) -> bool {
         !self.open.is_empty()
     }
@@ -225,12 +226,10 @@ impl Reads {
         self.freshness.wanted |= self.freshness.as_of.is_none() || !self.freshness.unapplied.is_empty();
     }
 
-    /// The recent staleness of this replica's weak reads, if it serves any.
     pub fn staleness(&self) -> Option<Histogram> {
         self.freshness.staleness.snapshot()
     }
 
-    /// Whether this follower has failed to reach a read index for too long.
     fn lags(&self, raft: &Raft, now: Time) -> bool {
         let lacking_since = self.freshness.unapplied.front().map(|(_, requested_at, _)| *requested_at);
         !raft.is_leader() && lacking_since.is_some_and(|since| now >= since + MAX_CATCH_UP_WAIT)
@@ -285,7 +284,6 @@ impl Reads {
         std::mem::replace(&mut self.requested, later).into_values().flatten().collect()
     }
 
-    /// Makes a read wait for its read index to be applied.
     fn wait_for_index(&mut self, mut waiting: PendingRead, index: u64) {
         match waiting.stage {
             Stage::NeedsIndex => {
@@ -302,7 +300,6 @@ impl Reads {
         self.wait_applied(waiting);
     }
 
-    /// Abandons the reads of a read index request that was refused.
     fn refuse(&mut self, ticket: u64, partition: PartitionId, raft: &Raft, outbox: &mut Outbox) {
         self.freshness.requested.remove(&ticket);
         let refused = self.requested.remove(&ticket).unwrap_or_default();
@@ -351,7 +348,7 @@ impl Reads {
         }
     }
 
-    /// Ends the requests past their deadline, and returns the earliest deadline of the others.
+    /// Returns the earliest deadline of the remaining requests.
     pub fn time_out(&mut self, partition: PartitionId, now: Time, outbox: &mut Outbox) -> Option<Time> {
         for reads in self.unapplied.values_mut().chain(self.requested.values_mut()) {
             for waiting in reads.extract_if(.., |waiting| waiting.work.deadline <= now) {
@@ -368,7 +365,6 @@ impl Reads {
 }
 
 impl Replica {
-    /// Handles a read.
     pub(super) fn read(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         // Only the leader tracks writes to watched keys, including pending ones.
         let watches = matches!(work.call, Call::Fingerprint { .. });
@@ -420,24 +416,20 @@ impl Replica {
         }
     }
 
-    /// Reroutes waiting reads to the leader if this follower lags.
     pub(super) fn reroute_reads_if_lagging(&mut self, now: Time, outbox: &mut Outbox) {
         if self.reads.lags(&self.raft, now) {
             self.reroute_waiting_reads(outbox);
         }
     }
 
-    /// Whether any request of that connection is waiting here.
     fn has_waiting(&self, connection: u64) -> bool {
         self.parked.iter().chain(self.reads.waiting()).any(|work| work.connection == connection)
     }
 
-    /// Whether weak reads have arrived since the last load sample.
     pub fn has_weak_reads(&self) -> bool {
         self.reads.weak_count > 0
     }
 
-    /// Returns and resets the count of weak reads.
     pub fn take_weak_reads(&mut self) -> u32 {
         std::mem::take(&mut self.reads.weak_count)
     }
@@ -451,12 +443,10 @@ impl Replica {
             && self.state.applied() >= self.state.exact_at().max(self.raft.commit())
     }
 
-    /// Whether this replica has been up to date at some point since it started.
     pub fn has_been_fresh(&self) -> bool {
         self.is_serving() || self.reads.has_been_fresh()
     }
 
-    /// Whether a read at `level` may be answered from the current state.
     fn is_fresh_enough(&mut self, level: Consistency, position: Option<&SessionPosition>, now: Now) -> bool {
         let node = self.options.node;
         let is_member =
@@ -477,7 +467,6 @@ impl Replica {
         )
     }
 
-    /// Answers a weak read from the current state.
     fn answer_weak_read(&mut self, work: Work, level: Consistency, now: Now, outbox: &mut Outbox) {
         let answer = self.answer(&work.call, self.clock_ms(now), now);
         // Other replicas may still show a key that has expired by this clock, so a session could go back in
@@ -536,12 +525,10 @@ impl Replica {
         }
     }
 
-    /// Whether a snapshot is being received to replace this state.
     fn awaits_snapshot(&self) -> bool {
         !self.raft.is_leader() && self.transfers.is_receiving()
     }
 
-    /// Issues one read index request for all reads since the last batch.
     pub(super) fn request_read_index(&mut self, now: Now, outbox: &mut Outbox) {
         for waiting in std::mem::take(&mut self.reads.open) {
             match waiting.is_outdated(&self.raft) {
@@ -553,7 +540,7 @@ impl Replica {
         self.reads.request_index(&mut self.raft, may_refresh, self.state.applied(), now.time);
     }
 
-    /// Handles Raft's answer for `ticket`: the read index, or `None` if it was refused.
+    /// `index` is `None` if the request was refused.
     pub(super) fn on_read_index(
         &mut self,
         ticket: u64,
@@ -594,7 +581,6 @@ impl Replica {
         self.reads.reroute(PendingRead::survives_leadership, self.partition, &self.raft, outbox);
     }
 
-    /// Resumes the requests whose index is now applied.
     pub(super) fn wake_applied(&mut self, now: Now, outbox: &mut Outbox) -> bool {
         let mut more = false;
         // An installed snapshot must not be read until it is exact, whatever index a read was waiting for.
@@ -650,7 +636,6 @@ impl Replica {
         self.read(Work { ordered: true, ..work.into_strong() }, now, outbox);
     }
 
-    /// Emits key-miss notifications, if they are enabled.
     fn notify_key_misses(&self, call: &Call, clock_ms: u64, outbox: &mut Outbox) {
         if !self.options.notification_filter.filter().has(NotificationFilter::MISSED) {
             return;
@@ -662,7 +647,6 @@ impl Replica {
         }
     }
 
-    /// Evaluates a read against the leader's current state.
     fn evaluate_at(&mut self, work: Work, clock_ms: u64, now: Now, outbox: &mut Outbox) {
         let Some(work) = self.check_ownership(work, outbox) else { return };
         self.notify_key_misses(&work.call, clock_ms, outbox);

@@ -30,7 +30,7 @@ fn sorted(nodes: &[NodeId]) -> Vec<NodeId> {
     nodes
 }
 
-/// The target of a membership change. Both lists are sorted.
+/// Both lists are sorted.
 #[derive(Debug)]
 struct TargetMembership {
     voters: Vec<NodeId>,
@@ -65,7 +65,6 @@ impl Reconfiguration {
         self.read_replicas.contains(&node)
     }
 
-    /// Whether a move or another membership change is in progress.
     pub fn is_changing(&self) -> bool {
         self.target.is_some()
             || self.placement.as_ref().is_some_and(|placement| !placement.moving_to.is_empty())
@@ -156,7 +155,6 @@ impl Reconfiguration {
         self.target = None;
     }
 
-    /// When a pending report is next due.
     pub fn wake_at(&self, raft: &Raft) -> Time {
         let unsettled = |placement: &PartitionPlacement| raft.membership_index() > placement.settled_at;
         let is_pending = raft.is_leader() && self.placement.as_ref().is_some_and(unsettled);
@@ -165,14 +163,13 @@ impl Reconfiguration {
 }
 
 impl Replica {
-    /// Sets the target membership, replacing any unfinished change. Both lists must be sorted.
+    /// Replaces any unfinished change. Both lists must be sorted.
     pub fn set_target_membership(&mut self, voters: Vec<NodeId>, learners: Vec<NodeId>, now: Now) {
         let is_serving = self.is_serving();
         self.reconfiguration.target = Some(TargetMembership { voters, learners });
         self.reconfiguration.advance(&mut self.raft, is_serving, now.time);
     }
 
-    /// Sets the nodes that should hold read replicas.
     pub fn set_read_replicas(&mut self, read_replicas: &[ReadReplica]) {
         self.reconfiguration.set_read_replicas(read_replicas.iter().map(|replica| replica.node));
     }

@@ -26,7 +26,6 @@ use crate::contract::outbox::Outbox;
 const SLICE_BYTES: usize = 256 << 10;
 /// The minimum slice size, since each slice waits for the disk.
 const MIN_SLICE_BYTES: usize = 256;
-/// The maximum number of slices in flight to the disk.
 const MAX_SLICES_IN_FLIGHT: u64 = 2;
 const VERSION: u8 = 1;
 /// The snapshot version for the parent or child of a split, which starts with the [`SplitState`].
@@ -34,14 +33,12 @@ const VERSION_SPLIT_STATE: u8 = 2;
 /// The snapshot version for appointed groups, which starts with the [`SplitState`] and the log's terms.
 const VERSION_TERMS: u8 = 3;
 
-/// A snapshot that is being written.
 #[derive(Debug)]
 struct SnapshotInProgress {
     id: u64,
     meta: SnapshotMeta,
     /// The start of the next slice; `None` once all are submitted.
     cursor: Option<Cursor>,
-    /// The sequence number of the next chunk.
     sequence: u64,
     written: u64,
     /// Set once all slices are taken: the index that must be durable before the file is finished.
@@ -77,7 +74,6 @@ pub(super) struct Trailer {
 }
 
 impl Trailer {
-    /// Encodes the trailer of a snapshot file or transfer.
     pub fn encode(
         meta: &SnapshotMeta,
         split_state: &SplitState,
@@ -108,7 +104,6 @@ impl Trailer {
         out.freeze()
     }
 
-    /// Decodes a trailer; `None` if it is invalid.
     pub fn decode(mut bytes: Bytes) -> Option<Trailer> {
         let mut terms = Vec::new();
         let split_state = match bytes.try_get_u8().ok()? {
@@ -162,7 +157,6 @@ impl Snapshots {
         self.writing.as_ref().is_some_and(|writing| !writing.finishing)
     }
 
-    /// Aborts the snapshot in progress.
     pub fn abort(&mut self, partition: PartitionId, outbox: &mut Outbox) {
         if let Some(writing) = self.writing.take() {
             outbox.outputs.push(Output::Snapshot(SnapshotWrite::Abort { partition, snapshot: writing.id }));
@@ -228,7 +222,7 @@ impl Snapshots {
         outbox.outputs.push(Output::Snapshot(SnapshotWrite::Finish { partition, snapshot, sequence, meta }));
     }
 
-    /// Records that a chunk is on disk. Returns the snapshot's index if that completes the file.
+    /// Returns the snapshot's index if the chunk completes the file.
     fn written(&mut self, file: u64, sequence: u64) -> Option<u64> {
         let writing = self.writing.as_mut().filter(|writing| writing.id == file)?;
         if !writing.finishing || sequence != writing.sequence {
@@ -254,7 +248,6 @@ impl Snapshots {
 }
 
 impl Replica {
-    /// Starts, continues or finishes a snapshot, depending on the log size and the disk's progress.
     pub(super) fn take_snapshot(&mut self, outbox: &mut Outbox) {
         self.transfers.abort_if_overtaken(self.state.applied(), self.partition, outbox);
         // A local snapshot is useless while another one is being received.
@@ -273,7 +266,6 @@ impl Replica {
         self.snapshots.write(self.partition, &self.state, &self.undo, &self.raft, &self.options, outbox);
     }
 
-    /// Reports that a chunk of a snapshot file is on disk.
     pub fn snapshot_written(&mut self, snapshot: u64, sequence: u64, now: Now, outbox: &mut Outbox) {
         if !self.incoming_written(snapshot, sequence, now, outbox)
             && let Some(index) = self.snapshots.written(snapshot, sequence)
@@ -283,14 +275,13 @@ impl Replica {
         }
     }
 
-    /// Reports that a snapshot file was discarded for lack of space. It is retried when the log has grown
-    /// further or the leader offers it again.
+    /// The file was discarded for lack of space. It is retried when the log has grown further or the leader
+    /// offers it again.
     pub fn snapshot_failed(&mut self, snapshot: u64) {
         self.snapshots.failed(snapshot, &self.state, &self.options);
         self.transfers.file_failed(snapshot);
     }
 
-    /// Whether this replica has its own snapshot on disk.
     pub fn has_snapshot(&self) -> bool {
         self.snapshots.durable_index > 0
     }

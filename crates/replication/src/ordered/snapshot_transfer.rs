@@ -22,7 +22,6 @@ use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::contract::wire::{Message, SnapshotAck, SnapshotChunk};
 
-/// The maximum number of unacknowledged chunks.
 const MAX_CHUNKS_IN_FLIGHT: usize = 4;
 /// The maximum number of received chunks not yet on disk. Beyond it acknowledgements are withheld, to bound
 /// memory.
@@ -34,7 +33,6 @@ const ABORT_AFTER: Duration = Duration::from_secs(60);
 /// The cursor that means only the trailer is missing.
 const TRAILER: Cursor = Cursor { position: Position::MAX, within: None };
 
-/// A snapshot being sent to a follower.
 #[derive(Debug)]
 struct Transfer {
     meta: SnapshotMeta,
@@ -55,7 +53,6 @@ struct Transfer {
     sent_at: Time,
 }
 
-/// A snapshot being received.
 #[derive(Debug)]
 struct Incoming {
     meta: SnapshotMeta,
@@ -66,7 +63,6 @@ struct Incoming {
     next: Cursor,
     file: u64,
     sequence: u64,
-    /// The number of chunks on disk.
     written: u64,
     /// The leader whose acknowledgement is withheld until the disk catches up.
     ack_owed_to: Option<NodeId>,
@@ -75,20 +71,17 @@ struct Incoming {
 }
 
 impl Transfer {
-    /// Records the follower's position.
     fn record_progress(&mut self, next: &Cursor, now: Time) {
         if *next > self.furthest {
             (self.furthest, self.progress_at) = (next.clone(), now);
         }
     }
 
-    /// Whether slices remain and the window allows another.
     fn can_send(&self) -> bool {
         self.accepted && self.cursor.is_some() && self.unacknowledged.len() < MAX_CHUNKS_IN_FLIGHT
     }
 }
 
-/// The snapshots that this replica is sending or receiving.
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     outgoing: BTreeMap<NodeId, Transfer>,
@@ -139,7 +132,6 @@ impl Transfers {
         }
     }
 
-    /// Aborts a partly received snapshot that the log has overtaken.
     pub fn abort_if_overtaken(&mut self, applied: u64, partition: PartitionId, outbox: &mut Outbox) {
         if self.incoming.as_ref().is_some_and(|incoming| incoming.meta.index <= applied)
             && !self.is_installing()
@@ -160,7 +152,6 @@ impl Replica {
         self.raft.set_copy_rate(bytes_per_second);
     }
 
-    /// Starts sending a snapshot to a follower that is too far behind for the log.
     pub(super) fn start_transfer(&mut self, to: NodeId, now: Now, outbox: &mut Outbox) {
         if !self.raft.is_leader() {
             return;
@@ -197,7 +188,6 @@ impl Replica {
         outbox.send(to, Message::SnapshotChunk(Box::new(chunk)));
     }
 
-    /// Sends chunks until the window is full.
     fn send_chunks(&mut self, to: NodeId, now: Now, outbox: &mut Outbox) {
         let is_throttled = !self.raft.membership().is_voter(to);
         loop {
@@ -240,7 +230,6 @@ impl Replica {
         }
     }
 
-    /// Handles a follower's report of its position.
     pub fn on_snapshot_ack(&mut self, from: NodeId, ack: SnapshotAck, now: Now, outbox: &mut Outbox) {
         let partition = self.partition;
         // A reply from another term may come from a replica that has since been dropped.
@@ -286,7 +275,7 @@ impl Replica {
         self.send_chunks(from, now, outbox);
     }
 
-    /// Handles the reply to an offer: the follower has nothing, or part of a snapshot that may be resumable.
+    /// The follower has nothing, or part of a snapshot that may be resumable.
     fn on_offer_accepted(&mut self, to: NodeId, index: u64, next: Cursor, now: Now, outbox: &mut Outbox) {
         // Slices from before and after a split do not form a valid state.
         let first = self.raft.log_start().max(self.state.split().split_at);
@@ -309,7 +298,6 @@ impl Replica {
         self.send_chunks(to, now, outbox);
     }
 
-    /// Resumes stalled transfers and aborts those that make no progress.
     pub(super) fn transfer_wake(&mut self, now: Now, outbox: &mut Outbox) {
         // Raft may have stepped down without this replica having noticed. No chunk may be sent in a term that
         // this node does not lead.
@@ -339,7 +327,6 @@ impl Replica {
         }
     }
 
-    /// Handles a chunk from the leader.
     pub fn on_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotChunk, now: Now, outbox: &mut Outbox) {
         if !self.raft.accept_leader(from, chunk.term, now.time) {
             return;

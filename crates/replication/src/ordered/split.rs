@@ -73,7 +73,6 @@ impl SplitState {
         })
     }
 
-    /// Restricts `table` to the partition's slots.
     pub fn narrow(&self, table: &mut Table) {
         if let Some((first, last)) = self.slots {
             table.set_slots(first, last);
@@ -83,15 +82,12 @@ impl SplitState {
 
 /// A request's destination under a newer slot map than the one it was routed with.
 pub(crate) enum Destination {
-    /// All its keys belong to this group.
     Group(u32),
-    /// Any group can serve it.
     Any,
     /// It spans several groups, or all of them, so the sender must route it again.
     Multiple,
 }
 
-/// Finds the destination of `call`.
 pub(crate) fn destination_of(call: &Call, locations: &dyn KeyLocator) -> Destination {
     let together = |all: &mut dyn Iterator<Item = KeyLocation>| {
         let mut groups = all.map(|location| locations.group_of(location));
@@ -149,7 +145,6 @@ impl KeyLocator for ConservativeLocations<'_> {
     }
 }
 
-/// Refuses a request whose keys a split has separated.
 pub(crate) fn refuse_after_split(requester: Requester, outbox: &mut Outbox) {
     let text = "TRYAGAIN a partition was split meanwhile, nothing was done in it";
     outbox.answers.push((requester, Reply::Refused(text.into())));
@@ -162,7 +157,6 @@ pub(super) struct Splits {
     wanted: Option<Split>,
     /// The first slot that a proposed split moves to the child.
     proposed: Option<u16>,
-    /// Whether the catalogue has a record of the latest child.
     child_has_record: bool,
     /// Whether the entry that settles the split has been proposed.
     settling: bool,
@@ -208,7 +202,6 @@ impl Replica {
         }
     }
 
-    /// See [`ConservativeLocations`].
     pub(super) fn conservative_locations<'p>(&self, placement: &'p Placement) -> ConservativeLocations<'p> {
         ConservativeLocations {
             placement,
@@ -216,8 +209,6 @@ impl Replica {
         }
     }
 
-    /// Records whether the catalogue wants this partition split, and whether it has a record of the latest
-    /// child.
     pub fn follow_splits(&mut self, placement: &Placement) {
         self.splits.wanted = placement.split.filter(|split| split.parent == self.partition);
         self.splits.child_has_record = placement.partition_count() >= self.state.split().partition_count;
@@ -262,7 +253,6 @@ impl Replica {
         self.raft.propose(payload.encode(), now.time).is_ok()
     }
 
-    /// Applies a split record.
     pub(super) fn apply_split_record(
         &mut self,
         split_record: SplitRecord,
@@ -367,7 +357,6 @@ impl Replica {
         self.splits.pending_children.retain(|expected| *expected != child);
     }
 
-    /// Whether a child still depends on this replica's log.
     pub(super) fn is_needed_by_children(&self) -> bool {
         if planted!(self.options.raft, consort_raft::Bug::SnapshotBeforeChildIsDurable) {
             return false;

@@ -38,12 +38,10 @@ pub(super) struct StateMachine {
 }
 
 impl StateMachine {
-    /// Builds the state and Raft's initial state from storage. If a received snapshot became durable before
-    /// the log was reset, Raft resets the log.
+    /// If a received snapshot became durable before the log was reset, Raft resets the log.
     ///
-    /// # Panics
-    /// If the snapshot's trailer or the hard state cannot be decoded (their checksums were valid, so a newer
-    /// version wrote them), or if entries are missing between the snapshot and the log.
+    /// Panics if the snapshot's trailer or the hard state cannot be decoded (their checksums were valid, so a
+    /// newer version wrote them), or if entries are missing between the snapshot and the log.
     pub fn recover(
         recovered: Recovered,
         placement: Option<&PartitionPlacement>,
@@ -96,12 +94,11 @@ impl StateMachine {
         (state, initial)
     }
 
-    /// Fast replay at startup: applies the committed entries as one batch, if there are enough to be worth
-    /// it, and returns their size. No request is waiting and nothing can be rolled back yet, so the entries
-    /// are read once, in place. Replay stops at a split; the replica applies it and the rest as usual.
+    /// Applies the committed entries as one batch at startup, if there are enough, and returns their size. No
+    /// request is waiting and nothing can be rolled back yet, so the entries are read once, in place. Stops
+    /// at a split, which the replica applies as usual with the rest.
     ///
-    /// # Panics
-    /// If an entry holds a malformed mutation, since continuing would let replicas diverge.
+    /// Panics on a malformed mutation, since continuing would let replicas diverge.
     pub fn replay(
         &mut self,
         initial: &mut Initial,
@@ -180,12 +177,10 @@ impl StateMachine {
         self.applied.max(self.exact_at)
     }
 
-    /// The first and last slot of the partition.
     pub fn slots(&self) -> (u16, u16) {
         self.split.slots.or(self.slots).unwrap_or((0, SLOTS - 1))
     }
 
-    /// Sets the slots according to the catalogue.
     pub fn assign_slots(&mut self, slots: Option<(u16, u16)>) {
         self.slots = slots;
         if let (Some((first, last)), true) = (slots, self.split == SplitState::default()) {
@@ -193,7 +188,6 @@ impl StateMachine {
         }
     }
 
-    /// A table to load a snapshot into.
     pub fn empty_table(&self) -> Table {
         empty_table(self.slots)
     }
@@ -211,7 +205,6 @@ impl StateMachine {
         self.tokens.insert(token, reply, time_ms, options.token_retention_ms, options.token_limit);
     }
 
-    /// Marks the entry at `index` as applied.
     pub fn advance(&mut self, index: u64, term: u64) {
         (self.applied, self.applied_term) = (index, term);
     }
@@ -225,7 +218,7 @@ impl StateMachine {
         (self.applied, self.applied_term) = (self.applied - 1, previous_term);
     }
 
-    /// Applies a split, and returns the keys from `first_slot` on.
+    /// Returns the keys from `first_slot` on.
     pub fn split_off(&mut self, first_slot: u16, split: SplitState) -> Table {
         let upper = self.table.split_off(first_slot);
         split.narrow(&mut self.table);
@@ -237,14 +230,13 @@ impl StateMachine {
         self.split.unsettled = false;
     }
 
-    /// Replaces the state with a snapshot's. The clock is left to the caller.
+    /// The clock is left to the caller.
     pub fn install(&mut self, table: Table, Trailer { meta, split_state, tokens, .. }: Trailer) {
         (self.table, self.split, self.tokens) = (table, split_state, tokens);
         self.split.narrow(&mut self.table);
         (self.applied, self.applied_term, self.exact_at) = (meta.index, meta.term, meta.exact_at);
     }
 
-    /// Encodes a snapshot's trailer, omitting the tokens in `without`.
     pub fn encode_trailer(&self, meta: &SnapshotMeta, without: &BTreeSet<&Bytes>) -> Bytes {
         Trailer::encode(meta, &self.split, self.clock.latest_ms(), (&self.tokens, without))
     }

@@ -17,11 +17,9 @@ use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::model::payload::{Payload, keys_written};
 
-/// The undo record of an entry that is applied but not stable.
 #[derive(Debug)]
 struct UndoRecord {
     index: u64,
-    /// The term of the previous entry.
     previous_term: u64,
     term: u64,
     hash: u64,
@@ -46,7 +44,6 @@ impl UndoLog {
         self.records.is_empty()
     }
 
-    /// Whether the undo log is too large to grow further.
     pub fn is_full(&self, raft: &Raft) -> bool {
         raft.group().is_some_and(|group| self.bytes > group.policy.max_lag_bytes.saturating_mul(4))
     }
@@ -74,7 +71,6 @@ impl UndoLog {
         });
     }
 
-    /// Holds back an entry's keyspace events until it is stable.
     pub fn defer_events(&mut self, index: u64, events: Vec<KeyspaceEvent>) {
         self.events.push_back((index, events));
     }

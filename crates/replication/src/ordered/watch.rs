@@ -14,7 +14,6 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Beyond this many keys, all are forgotten and their watchers must retry.
 const MAX_KEYS: usize = 1 << 16;
 
-/// The leader's write marks for watched keys.
 #[derive(Debug)]
 pub(crate) struct Watched {
     /// By key hash: the index of the last write proposed since the key became watched.
@@ -28,7 +27,6 @@ impl Watched {
         Watched { written: BTreeMap::new(), generation: seed }
     }
 
-    /// Starts tracking writes to `keys`.
     pub fn watch(&mut self, keys: &[Bytes]) {
         if self.written.len() + keys.len() > MAX_KEYS {
             self.forget();
@@ -38,13 +36,11 @@ impl Watched {
         }
     }
 
-    /// Invalidates all marks, on stepping down or when there are too many keys.
     pub fn forget(&mut self) {
         self.written.clear();
         self.generation = self.generation.wrapping_add(1);
     }
 
-    /// Records a mutation proposed at `index`.
     pub fn record(&mut self, index: u64, mutation: &Mutation) {
         if self.written.is_empty() {
             return;

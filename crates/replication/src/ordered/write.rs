@@ -28,7 +28,6 @@ const DISK_FULL: &str = "DISKFULL the disk of the partition's leader is full, no
 const LAG_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 impl Replica {
-    /// Handles a write.
     pub(super) fn write(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         let is_deposed = matches!(&work.options.position, Some(SessionPosition::Log { term, .. }) if *term > self.raft.term());
         if is_deposed && self.raft.is_appointed() {
@@ -110,7 +109,6 @@ impl Replica {
         is_far_ahead && self.raft.lag().since.is_none_or(|since| now.time < since + LAG_GRACE_PERIOD)
     }
 
-    /// The error to return if no write can be accepted now.
     fn refusal(&self, ack_level: Option<Acknowledgement>) -> Option<String> {
         if self.disk_full {
             return Some(DISK_FULL.into());
@@ -124,13 +122,13 @@ impl Replica {
     }
 
     fn prepare_and_propose(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        let only_looks = is_read_only(&work.call);
-        if let Some(refusal) = self.refusal(work.options.ack_level).filter(|_| !only_looks) {
+        let read_only = is_read_only(&work.call);
+        if let Some(refusal) = self.refusal(work.options.ack_level).filter(|_| !read_only) {
             return outbox.answers.push((work.requester, Reply::Refused(refusal)));
         }
         let mut stamp = self.stamp(now);
         let mut prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
-        if let Some(deleted) = prepared.mutation.as_ref().filter(|_| only_looks && !self.may_delete()) {
+        if let Some(deleted) = prepared.mutation.as_ref().filter(|_| read_only && !self.may_delete()) {
             // As in `evaluate_at`.
             let keys = deleted.operations().filter_map(Result::ok).filter_map(|operation| operation.key());
             stamp.time_ms = self.time_before_expiry(keys);
@@ -174,7 +172,6 @@ impl Replica {
         }
     }
 
-    /// A new seed for each command, reads included.
     pub(super) fn next_seed(&mut self) -> u64 {
         self.seed = self.seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         self.seed ^ (self.seed >> 31)
@@ -193,7 +190,6 @@ impl Replica {
         }
     }
 
-    /// Proposes the prepared write. The reply is sent once it commits.
     pub(super) fn propose(
         &mut self,
         work: Work,
@@ -287,7 +283,6 @@ impl Replica {
         }
     }
 
-    /// The keyspace events for a mutation that deletes expired keys.
     pub(super) fn expiry_events(&self, mutation: &Mutation) -> Vec<KeyspaceEvent> {
         let keys = mutation.operations().filter_map(Result::ok).filter_map(|operation| operation.key());
         events::expired(keys, self.options.notification_filter.filter())
@@ -299,7 +294,6 @@ impl Replica {
         self.watched.record(index, mutation);
     }
 
-    /// Whether deletions of expired keys can be proposed.
     pub(super) fn may_delete(&self) -> bool {
         !self.disk_full && self.raft.may_acknowledge().is_ok()
     }

@@ -16,7 +16,6 @@ impl Shard {
         if planted!(self.options.raft, consort_raft::Bug::OwnClockTrusted) { local } else { now }
     }
 
-    /// Compares the local clock with the peers' latest samples.
     pub(super) fn compare_clocks(&mut self) {
         let offsets = self.peers.clock_offsets(self.clock.local().time);
         let members = self.cluster_size();
@@ -57,7 +56,6 @@ impl Shard {
         is_known.then(|| self.peers.members() + 1)
     }
 
-    /// The state of the clock as of the latest input.
     pub fn clock_status(&self) -> ClockStatus {
         let now = self.clock.now();
         let ordered = data_replicas(&self.replicas).map(|replica| replica.clock_ms(now));

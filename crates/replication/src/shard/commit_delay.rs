@@ -28,7 +28,6 @@ const INCOMPLETE_CREDIT_DIVISOR: u32 = 32;
 const CREDIT_TO_TRY: u32 = 2;
 const MAX_CREDIT: u32 = 8;
 
-/// A set of connection ids.
 #[derive(Debug, Default)]
 struct Writers(Vec<u64>);
 
@@ -40,7 +39,6 @@ impl Writers {
     }
 }
 
-/// Decides whether a shard's next batch waits for more clients.
 #[derive(Debug, Default)]
 pub(super) struct CommitDelay {
     longest_wait: Duration,
@@ -52,7 +50,6 @@ pub(super) struct CommitDelay {
     writes: u64,
     /// Whether all expected connections joined that batch.
     was_complete: bool,
-    /// When the current wait began.
     since: Option<Time>,
     credit: Duration,
     is_trying: bool,
@@ -63,12 +60,10 @@ pub(super) struct CommitDelay {
 }
 
 impl CommitDelay {
-    /// No write waits longer than `longest_wait`.
     pub fn new(longest_wait: Duration) -> CommitDelay {
         CommitDelay { longest_wait, ..CommitDelay::default() }
     }
 
-    /// Records a write proposed by this connection.
     pub fn on_write(&mut self, connection: u64) {
         self.arrived.add(connection);
         if self.is_in_flight {
@@ -94,7 +89,6 @@ impl CommitDelay {
         self.arrived.0.len() >= self.expected.0.len()
     }
 
-    /// Called when the batch is released.
     pub fn on_release(&mut self) {
         self.was_complete = self.expects_several() && self.is_complete();
         std::mem::swap(&mut self.expected, &mut self.arrived);

@@ -12,20 +12,18 @@ use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
 use super::Shard;
 use super::liveness::Peers;
-use crate::catalogue;
 use crate::catalogue::{Catalogue, Change, ControllerInput, MemberState, Report};
 use crate::contract::event::Event;
 use crate::contract::options::Options;
 use crate::contract::outbox::{Requester, Work};
 use crate::contract::wire::Message;
 use crate::model::request::{Call, RequestOptions};
-use crate::ordered;
+use crate::{catalogue, ordered};
 
 /// How often the controller runs when idle.
 const CONTROLLER_INTERVAL: Duration = Duration::from_millis(250);
 /// A change that is not applied within this time is computed again.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Older read rates are ignored.
 const READ_RATE_TTL: Duration = Duration::from_secs(3);
 /// The time after which a new controller has received all read rates.
 const WARM_UP: Duration = Duration::from_secs(5);
@@ -38,11 +36,9 @@ pub(super) struct Controller {
     pending_change: Option<(u64, Time)>,
     reports: Vec<Report>,
     requests: Vec<ReconfigurationRequest>,
-    /// When each in-sync member last reported that it suspects its primary.
     suspected_at: BTreeMap<(PartitionId, NodeId), Time>,
     /// Each replica's latest rate of weak reads, and when it was reported.
     read_rates: BTreeMap<(PartitionId, NodeId), (u32, Time)>,
-    /// When this node became the controller.
     leads_since: Option<Time>,
 }
 
@@ -63,7 +59,6 @@ impl Controller {
         self.next_at
     }
 
-    /// Schedules the first run, unless the controller is already running.
     pub fn start(&mut self, now: Time) {
         if self.next_at == Time::NEVER {
             self.next_at = now;
@@ -151,7 +146,6 @@ impl Controller {
         change
     }
 
-    /// Discards the requests and reports that no longer apply to `catalogue`.
     fn discard_stale(&mut self, catalogue: &Catalogue) {
         self.requests.retain(|request| match request.reconfiguration {
             Reconfiguration::Release { .. } if request.partition == CATALOGUE => catalogue
@@ -181,7 +175,7 @@ impl Shard {
         self.replicas.ordered(CATALOGUE).is_some_and(ordered::Replica::is_leader)
     }
 
-    /// Handles a membership report from a partition's leader, which may be deposed.
+    /// The reporting leader may be deposed.
     pub(super) fn on_report(&mut self, report: Report, now: Now) {
         if self.leads_catalogue() {
             self.controller.on_report(report, now.time);
@@ -194,7 +188,6 @@ impl Shard {
         }
     }
 
-    /// Whether this is the shard on which the node keeps the catalogue.
     fn is_catalogue_shard(&self) -> bool {
         self.placement.shard_of(CATALOGUE, self.options.shard_count) == self.options.shard_index
     }
@@ -210,7 +203,6 @@ impl Shard {
         self.placement.catalogue.iter().copied().chain(leader).collect()
     }
 
-    /// Sends pending reconfiguration requests and membership reports to the controller.
     pub(super) fn send_to_controller(&mut self, now: Now) {
         let requests =
             std::mem::take(&mut self.outbox.reconfigurations).into_iter().map(Message::Reconfigure);

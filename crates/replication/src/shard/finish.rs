@@ -7,7 +7,6 @@ use super::Shard;
 use crate::contract::Output;
 
 impl Shard {
-    /// Ends a batch of inputs, emitting the messages and writes of all of them.
     pub fn finish(&mut self, now: Now, outputs: &mut Vec<Output>) {
         let now = self.cluster_time(now);
         self.refresh_clock_usable();

@@ -19,7 +19,6 @@ use crate::model::replica_set::ReplicaSet;
 const RELEASE_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Shard {
-    /// Passes a group's message to its hint store, if it is meant for that.
     pub(super) fn on_hint(&mut self, from: NodeId, group: PartitionId, message: &Message, now: Now) {
         let has_replica = self.replicas.merged(group).is_some();
         let is_for_hints = match message {
@@ -85,7 +84,6 @@ impl Shard {
         gone.into_iter().for_each(|partition| self.drop_hints(partition));
     }
 
-    /// Deletes a hint store that is empty or obsolete.
     pub(super) fn drop_hints(&mut self, partition: PartitionId) {
         self.reconciler.take_recovered(partition);
         self.erase_partition(partition);

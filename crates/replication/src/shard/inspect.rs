@@ -1,6 +1,6 @@
 //! Read-only views of a shard, for status commands, metrics and the simulator's oracles.
 
-use consort_core::{Lost, NodeId, Now, PartitionId};
+use consort_core::{Lost, NodeId, PartitionId};
 use consort_data::Table;
 
 use super::Shard;
@@ -8,22 +8,18 @@ use crate::merged::leaderless::hints::HintsStatus;
 use crate::ordered;
 
 impl Shard {
-    /// Whether writes are waiting only for the commit delay ([`Options::commit_delay`]).
     pub fn delays_writes(&self) -> bool {
         self.group_commit.delays_writes()
     }
 
-    /// The replica with the earliest timer, if any.
     pub fn wakes_first(&self) -> Option<PartitionId> {
         self.timers.earliest().map(|(_, partition)| partition)
     }
 
-    /// The lost writes stored on this node, by group.
     pub fn lost(&self) -> impl Iterator<Item = (PartitionId, &[Lost])> {
         self.lost.iter().map(|(partition, lost)| (*partition, &lost.writes[..]))
     }
 
-    /// The status of the hints stored for groups without a local replica.
     pub fn hints(&self) -> Vec<HintsStatus> {
         self.replicas.all_hints().map(|(_, hints)| hints.status()).collect()
     }
@@ -43,12 +39,10 @@ impl Shard {
         self.replicas.ordered(partition).is_some_and(ordered::Replica::is_complete)
     }
 
-    /// The term of a local log entry, if known.
     pub fn term_at(&self, partition: PartitionId, index: u64) -> Option<u64> {
         self.replicas.ordered(partition)?.term_at(index)
     }
 
-    /// The leader of a partition, if known here.
     pub fn leader(&self, partition: PartitionId) -> Option<NodeId> {
         self.replicas.ordered(partition)?.leader()
     }
@@ -58,23 +52,11 @@ impl Shard {
         self.replicas.ordered(partition).map(ordered::Replica::table)
     }
 
-    /// The causal state of the local merged replica.
     pub fn causal(&self, partition: PartitionId) -> Option<&crate::causal::Causal> {
         self.replicas.merged(partition)?.causal()
     }
 
-    /// The local replica's applied index.
     pub fn applied(&self, partition: PartitionId) -> Option<u64> {
         self.replicas.ordered(partition).map(ordered::Replica::applied)
-    }
-
-    /// Whether `node` has been in contact recently.
-    pub fn is_alive(&self, node: NodeId, now: Now) -> bool {
-        node == self.options.node || self.peers.is_alive(node, now.time)
-    }
-
-    /// Whether all submitted writes are durable.
-    pub fn is_persisted(&self) -> bool {
-        self.barrier.is_idle()
     }
 }

@@ -25,9 +25,7 @@ const MAX_SEQUENCE_RECORDS: usize = 1024;
 
 /// Stalls shorter than the failure timeout divided by this are not reported.
 const STALL_THRESHOLD_DIVISOR: u32 = 4;
-/// How long a stall is remembered.
 const STALL_TTL: Duration = Duration::from_secs(60);
-/// The upper limit of the grace period.
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// A period in which a live shard sent nothing.
@@ -50,7 +48,6 @@ impl Stall {
     }
 }
 
-/// The state of all other nodes.
 #[derive(Debug)]
 pub(crate) struct Peers {
     /// This shard's own stall.
@@ -83,10 +80,8 @@ struct Peer {
     bounced: BTreeMap<(u64, u8, PartitionId), u64>,
 }
 
-/// Whether a message's sender has restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SenderState {
-    /// The same process as before.
     Same,
     /// A new process: requests sent to the previous one will not be answered.
     Restarted,
@@ -99,7 +94,6 @@ impl Peers {
         Peers { stall, grace_period, peers, heartbeat_interval, dead_after, next_heartbeat: now, rounds: 0 }
     }
 
-    /// Replaces the set of peers.
     pub fn replace(&mut self, nodes: &BTreeSet<NodeId>, near: &BTreeSet<NodeId>, now: Time) {
         for (node, peer) in &mut self.peers {
             peer.removed |= !nodes.contains(node);
@@ -110,12 +104,10 @@ impl Peers {
         }
     }
 
-    /// The time since the last message from `node`.
     pub fn silent_for(&self, node: NodeId, now: Time) -> Duration {
         self.peers.get(&node).map_or(Duration::ZERO, |peer| now.since(peer.heard_at))
     }
 
-    /// Whether any message has arrived from `node`.
     pub fn has_been_heard(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.incarnation.is_some())
     }
@@ -131,7 +123,6 @@ impl Peers {
         }
     }
 
-    /// Records a message from `node`.
     pub fn on_message(&mut self, node: NodeId, incarnation: u64, now: Time) -> SenderState {
         let peer = self.peers.entry(node).or_default();
         peer.heard_at = now;
@@ -162,7 +153,6 @@ impl Peers {
         new
     }
 
-    /// Records that a forward of this generation was bounced.
     pub fn record_bounce(
         &mut self,
         node: NodeId,
@@ -191,7 +181,6 @@ impl Peers {
             .is_some_and(|&latest| generation <= latest)
     }
 
-    /// Whether `node` was heard from recently.
     pub fn is_alive(&self, node: NodeId, now: Time) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.incarnation.is_some() && !self.is_silent(peer, now))
     }
@@ -201,7 +190,7 @@ impl Peers {
         now.since(peer.heard_at) >= if peer.near { dead_after } else { dead_after * FAR_INTERVAL_FACTOR }
     }
 
-    /// Records that the link to `node` broke. Returns true if it was not already suspected.
+    /// Returns true if `node` was not already suspected.
     pub fn on_link_lost(&mut self, node: NodeId) -> bool {
         self.peers.get_mut(&node).is_some_and(|peer| !std::mem::replace(&mut peer.suspected, true))
     }
@@ -237,14 +226,12 @@ impl Peers {
         silent
     }
 
-    /// Records a stall reported by `node`.
     pub fn record_stall(&mut self, node: NodeId, stalled_ms: u32, now: Time) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.stall.record(Duration::from_millis(u64::from(stalled_ms)), now);
         }
     }
 
-    /// Records the wall clock in a heartbeat from `node`.
     pub fn record_clock(&mut self, node: NodeId, wall_ms: u64, now: Time) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.clock = Some(Now { time: now, wall_ms });

@@ -22,7 +22,6 @@ use crate::contract::outbox::{Requester, Work};
 use crate::model::payload::{keys_written, operations_of};
 use crate::model::request::{Admin, Call, Reply};
 
-/// The lost writes of one group.
 #[derive(Debug, Default)]
 pub(super) struct LostWrites {
     pub writes: Vec<Lost>,
@@ -80,7 +79,6 @@ impl Shard {
         }
     }
 
-    /// Answers a request addressed to `node`, or forwards it there.
     pub(super) fn on_request_for_node(&mut self, partition: PartitionId, work: Work, node: NodeId, now: Now) {
         if node != self.options.node {
             if let Requester::Remote { .. } = work.requester {

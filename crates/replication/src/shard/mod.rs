@@ -55,7 +55,6 @@ use crate::model::cluster_clock::{ClusterClock, OWN_CLOCK_AFTER};
 use crate::model::placement::Placement;
 use crate::ordered;
 
-/// How often a stopping node retries its leadership transfers.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The partitions of one worker.
@@ -90,17 +89,14 @@ pub struct Shard {
     read_load: ReadLoad,
     pending_children: PendingChildren,
     disk_full: bool,
-    /// Lost writes: entries of deposed primaries that their successors lack.
     lost: BTreeMap<PartitionId, LostWrites>,
 }
 
 impl Shard {
-    /// Creates a shard with a replica of each of `partitions`, from recovered state.
-    ///
     /// A partition missing from `recovered` starts with the members in `placement`, which is right only for a
-    /// founder's first start. Recovered state for other partitions is the term and vote of dropped replicas
-    /// ([`Recovered::is_given_up`]). If `partitions` includes [`CATALOGUE`](crate::catalogue::CATALOGUE),
-    /// other replicas are opened and dropped as it directs.
+    /// founder's first start. Recovered state outside `partitions` is the term and vote of dropped replicas
+    /// ([`is_dropped`](crate::contract::recovered::is_dropped)). If `partitions` includes
+    /// [`CATALOGUE`](crate::catalogue::CATALOGUE), other replicas are opened and dropped as it directs.
     pub fn new(
         options: Options,
         placement: Arc<Placement>,
@@ -189,7 +185,6 @@ impl Shard {
                 self.touch_ordered();
             }
             Input::PeerLost { node } => self.on_peer_lost(node, now),
-            // Ignore a placement that a newer one has overtaken.
             Input::Placement(placement) if placement.epoch < self.placement.epoch => {}
             Input::Placement(placement) => self.set_placement(placement, now),
             Input::AppliedEpoch { shard: shard_index, epoch } => self.record_shard_epoch(shard_index, epoch),
@@ -198,7 +193,6 @@ impl Shard {
         self.settle(now, outputs);
     }
 
-    /// Marks all ordered replicas for the next `finish`.
     fn touch_ordered(&mut self) {
         self.touched.extend(self.replicas.all_ordered().map(|(partition, _)| partition));
     }
@@ -230,7 +224,7 @@ impl Shard {
                 generation,
                 connection,
                 deadline_ms,
-                routing_counts: partition_count,
+                routing_counts,
                 call,
             } => {
                 if receiver_incarnation == self.options.incarnation
@@ -247,15 +241,15 @@ impl Shard {
                     self.on_forward(
                         partition,
                         requester,
-                        (connection, deadline_ms, partition_count),
+                        (connection, deadline_ms, routing_counts),
                         call,
                         now,
                     );
                 }
             }
-            Message::Forwarded { sequence, sender_incarnation, outcome, value, position: seen } => {
+            Message::Forwarded { sequence, sender_incarnation, outcome, value, position } => {
                 if sender_incarnation == self.options.incarnation {
-                    let (answer, outbox) = ((&value, &seen), &mut self.outbox);
+                    let (answer, outbox) = ((&value, &position), &mut self.outbox);
                     self.forwards.on_forwarded(from, sequence, outcome, answer, now.time, outbox);
                 }
             }

@@ -10,10 +10,8 @@ use consort_core::{NodeId, Time};
 /// A new sample has a weight of one over this in the moving average.
 const WEIGHT: u32 = 8;
 
-/// The minimum delay before a read is hedged.
 const MIN_HEDGE_DELAY: Duration = Duration::from_millis(2);
 
-/// Load estimates for other nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Loads {
     by_node: BTreeMap<NodeId, Load>,
@@ -22,15 +20,12 @@ pub(crate) struct Loads {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
-    /// The number of unanswered requests.
     in_flight: u32,
     /// The moving average of the latency.
     mean: Duration,
-    /// The time of the last reply.
     answered_at: Time,
 }
 
-/// Keeps only the candidates in the zone of `me`, if there are any.
 pub(crate) fn retain_local_zone(me: NodeId, candidates: &mut Vec<NodeId>, zones: &BTreeMap<NodeId, u16>) {
     let is_local = |node: &NodeId| zones.get(node) == zones.get(&me);
     if candidates.iter().any(is_local) {
@@ -39,12 +34,10 @@ pub(crate) fn retain_local_zone(me: NodeId, candidates: &mut Vec<NodeId>, zones:
 }
 
 impl Loads {
-    /// Records a request sent to a node.
     pub fn sent(&mut self, to: NodeId) {
         self.by_node.entry(to).or_default().in_flight += 1;
     }
 
-    /// Records a reply and its latency.
     pub fn answered(&mut self, by: NodeId, latency: Duration, now: Time) {
         let load = self.by_node.entry(by).or_default();
         load.in_flight = load.in_flight.saturating_sub(1);
@@ -53,7 +46,6 @@ impl Loads {
         load.answered_at = now;
     }
 
-    /// Records that a reply is no longer awaited.
     pub fn abandoned(&mut self, by: NodeId) {
         let load = self.by_node.entry(by).or_default();
         load.in_flight = load.in_flight.saturating_sub(1);
@@ -65,12 +57,10 @@ impl Loads {
         (fastest.unwrap_or_default() * 4).max(MIN_HEDGE_DELAY)
     }
 
-    /// Forgets a lost node and its outstanding requests.
     pub fn lost(&mut self, node: NodeId) {
         self.by_node.remove(&node);
     }
 
-    /// Picks one of `candidates`, preferring the zone of `me`.
     pub fn pick(
         &mut self,
         me: NodeId,
@@ -96,8 +86,7 @@ impl Loads {
         (load.mean / (1 << age)).max(Duration::from_micros(50)) * (load.in_flight + 1)
     }
 
-    /// A number below `below`. The quality of the randomness does not matter here, but it must be
-    /// deterministic.
+    /// Must be deterministic; the quality of the randomness does not matter.
     fn draw(&mut self, below: usize) -> usize {
         self.random_state =
             self.random_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

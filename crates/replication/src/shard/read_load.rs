@@ -32,7 +32,6 @@ impl ReadLoad {
         ReadLoad { rates: BTreeMap::new(), measured_at: Time::default(), next_at: Time::NEVER }
     }
 
-    /// Schedules a measurement unless one is pending.
     pub fn arm(&mut self, now: Time) {
         if self.next_at == Time::NEVER {
             self.measured_at = now;
@@ -46,7 +45,6 @@ impl ReadLoad {
 }
 
 impl Shard {
-    /// Whether a read replica is placed here and not yet recorded as caught up.
     fn is_read_replica_pending(&self, partition: PartitionId) -> bool {
         let here = |reader: &&crate::model::placement::ReadReplica| reader.node == self.options.node;
         let reader = self.placement.read_replicas_of(partition).iter().find(here);
@@ -60,7 +58,6 @@ impl Shard {
         }
     }
 
-    /// Measures read rates and reports them to the controller.
     pub(super) fn measure_read_load(&mut self, now: Now) {
         if self.read_load.next_at > now.time {
             return;

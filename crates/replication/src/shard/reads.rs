@@ -20,10 +20,8 @@ use crate::ordered;
 /// Once the nodes needed for a request have been silent this long, the request waits only for
 /// `UNAVAILABLE_WAIT`.
 const UNAVAILABLE_AFTER: Duration = Duration::from_secs(3);
-/// How long a request waits for an unavailable partition.
 const UNAVAILABLE_WAIT: Duration = Duration::from_millis(200);
 
-/// The nodes that can serve weak reads of a partition.
 fn readable_nodes(placement: &Placement, partition: PartitionId) -> impl Iterator<Item = NodeId> {
     let read_replicas = placement.read_replicas_of(partition).iter().filter(|reader| reader.ready);
     let read_replicas: Vec<NodeId> = read_replicas.map(|reader| reader.node).collect();
@@ -36,7 +34,6 @@ impl Shard {
         self.replicas.get(partition)?.position()
     }
 
-    /// The error to return if the keyspace can never provide the requested consistency level.
     pub(super) fn consistency_refusal(
         &self,
         partition: PartitionId,
@@ -46,7 +43,6 @@ impl Shard {
         self.placement.refusal(partition, options.consistency.filter(|_| has_reads(call))?)
     }
 
-    /// Sends slow reads to a second replica.
     pub(super) fn hedge(&mut self, now: Now) {
         let (placement, peers, me) = (&self.placement, &self.peers, self.options.node);
         let mut other = |partition: PartitionId, original: NodeId, loads: &mut Loads| {
@@ -110,7 +106,6 @@ impl Shard {
         if unavailable { deadline.min(now + UNAVAILABLE_WAIT) } else { deadline }
     }
 
-    /// Describes why a partition is unavailable, as seen from this node.
     pub(super) fn unavailability_reason(&self, partition: PartitionId, now: Time) -> String {
         let replicas = match self.placement.groups.get(&partition) {
             Some(group) => group.configuration.replicas.clone(),

@@ -17,10 +17,9 @@ use consort_raft::Deferral;
 use super::Shard;
 use crate::contract::outbox::{Outbox, Work};
 use crate::contract::status::PartitionStatus;
-use crate::merged;
 use crate::merged::leaderless::hints::Hints;
 use crate::model::consistency::SessionPosition;
-use crate::ordered;
+use crate::{merged, ordered};
 
 #[derive(Debug)]
 pub(super) enum Replica {
@@ -127,7 +126,6 @@ impl Replica {
     }
 }
 
-/// The replicas of a shard. Iteration is in id order.
 #[derive(Debug, Default)]
 pub(super) struct Replicas(BTreeMap<PartitionId, Replica>);
 
@@ -188,7 +186,6 @@ impl Shard {
         self.touched.insert(partition);
     }
 
-    /// Takes a replica out of the shard and cancels its timer and pending completions.
     pub(super) fn remove_replica(&mut self, partition: PartitionId) -> Option<Replica> {
         self.barrier.forget(partition);
         self.touched.remove(&partition);
@@ -204,7 +201,6 @@ impl Shard {
         }
     }
 
-    /// Like [`Shard::with`], for an ordered replica.
     pub(super) fn with_ordered(
         &mut self,
         partition: PartitionId,
@@ -216,7 +212,6 @@ impl Shard {
         }
     }
 
-    /// Like [`Shard::with`], for a merged replica.
     pub(super) fn with_merged(&mut self, partition: PartitionId, act: impl FnOnce(&mut merged::Replica)) {
         if let Some(replica) = self.replicas.merged_mut(partition) {
             self.touched.insert(partition);
@@ -224,7 +219,6 @@ impl Shard {
         }
     }
 
-    /// Ends the batch for every touched replica and sets its timer.
     pub(super) fn finish_touched(&mut self, (writes, shipments): (Deferral, Deferral), now: Now) {
         for partition in std::mem::take(&mut self.touched) {
             match self.replicas.get_mut(partition) {

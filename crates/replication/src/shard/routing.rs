@@ -62,7 +62,6 @@ impl Shard {
         self.arrivals
     }
 
-    /// Routes a request to the local replica or to a node that has one.
     pub(super) fn dispatch(&mut self, partition: PartitionId, work: Work, now: Now) {
         if let Some(node) = Shard::target_node(&work.call) {
             return self.on_request_for_node(partition, work, node, now);
@@ -113,7 +112,6 @@ impl Shard {
         self.with(partition, |replica, outbox| replica.handle(work, now, outbox));
     }
 
-    /// Sends a request that the local replica could not serve to the leader, if one is known.
     fn send_to_leader(&mut self, partition: PartitionId, work: Work, leader: Option<NodeId>, now: Now) {
         if work.requester == Requester::Internal {
             return;
@@ -179,9 +177,9 @@ impl Shard {
 
     /// Emits replies and reroutes unserved requests, in arrival order.
     pub(super) fn settle(&mut self, now: Now, outputs: &mut Vec<Output>) {
-        let mut elsewhere = std::mem::take(&mut self.outbox.redirected);
-        elsewhere.sort_by_key(|(_, work, _)| work.arrival);
-        for (partition, work, leader) in elsewhere {
+        let mut redirected = std::mem::take(&mut self.outbox.redirected);
+        redirected.sort_by_key(|(_, work, _)| work.arrival);
+        for (partition, work, leader) in redirected {
             self.send_to_leader(partition, work, leader, now);
         }
         for (partition, work) in std::mem::take(&mut self.outbox.timed_out) {
@@ -193,17 +191,18 @@ impl Shard {
         for (requester, reply) in answers.drain(..) {
             match requester {
                 Requester::Internal => {}
-                Requester::Local { id, position_group: tells } => {
+                Requester::Local { id, position_group } => {
                     let reported = self.outbox.positions.remove(&id);
-                    let seen = tells.filter(|_| matches!(reply, Reply::Done(_))).and_then(|partition| {
-                        Some((partition, reported.or_else(|| self.served_position(partition))?))
-                    });
-                    outputs.push(Output::Reply { id, reply, position: seen });
+                    let position =
+                        position_group.filter(|_| matches!(reply, Reply::Done(_))).and_then(|partition| {
+                            Some((partition, reported.or_else(|| self.served_position(partition))?))
+                        });
+                    outputs.push(Output::Reply { id, reply, position });
                 }
-                Requester::Remote { node, incarnation, sequence, position_group: tells, .. } => {
-                    let seen = tells.filter(|_| matches!(reply, Reply::Done(_)));
-                    let seen = seen.and_then(|partition| self.served_position(partition));
-                    forward::answer(node, (incarnation, sequence), &reply, seen, &mut self.outbox);
+                Requester::Remote { node, incarnation, sequence, position_group, .. } => {
+                    let position = position_group.filter(|_| matches!(reply, Reply::Done(_)));
+                    let position = position.and_then(|partition| self.served_position(partition));
+                    forward::answer(node, (incarnation, sequence), &reply, position, &mut self.outbox);
                 }
             }
         }

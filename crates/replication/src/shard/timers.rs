@@ -35,7 +35,6 @@ impl Timers {
         self.queue.first().copied()
     }
 
-    /// Removes the earliest timer if it is due.
     pub fn pop_due(&mut self, now: Time) -> Option<PartitionId> {
         let (_, partition) = self.earliest().filter(|(at, _)| *at <= now)?;
         self.cancel(partition);

@@ -16,11 +16,9 @@ use crate::{NEW, OLD};
 /// The number of writes that only the old primary has.
 const UNREPLICATED: usize = 300;
 
-/// Sets up a forced failover and returns once the old primary is back.
-///
-/// The old primary takes `ALONE` writes while the other node is down, trimming its log after `old_log_bytes`
-/// bytes. It then dies or is isolated. The other node is appointed by force, takes `writes` writes, and trims
-/// its log after `new_log_bytes` bytes.
+/// The old primary takes `UNREPLICATED` writes while the other node is down, then dies or is isolated. The
+/// other node is appointed by force and takes `writes` writes. Each trims its log at its given size. Returns
+/// once the old primary is back.
 fn appointed_by_force(old_log_bytes: u64, dies: bool, writes: usize, new_log_bytes: u64) -> Cluster {
     let mut cluster = Cluster::primary_replica(2, Acknowledgement::Sync, |options| {
         options.snapshot_log_bytes = old_log_bytes;

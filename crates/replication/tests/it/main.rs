@@ -556,7 +556,6 @@ fn node_that_lost_its_disk_rejoins_with_a_new_id() {
     assert_eq!(cluster.execute(new, &["GET", "key"]), bulk("value"));
 }
 
-/// A replaced node that is still running has no replica, so it forwards requests and is otherwise idle.
 #[test]
 fn replaced_node_forwards_requests() {
     let mut cluster = Cluster::new(3);
@@ -694,7 +693,6 @@ fn pipeline_keeps_its_order_across_leader_changes() {
     }
 }
 
-/// After a full restart the preferred leader is elected at once, so no transfer is needed.
 #[test]
 fn preferred_node_leads_first_after_a_full_restart() {
     for _ in 0..3 {
@@ -712,7 +710,6 @@ fn preferred_node_leads_first_after_a_full_restart() {
     }
 }
 
-/// Malformed calls from a peer are refused, and the node keeps running.
 #[test]
 fn malformed_forwarded_calls_are_refused() {
     let mut cluster = Cluster::new(3);

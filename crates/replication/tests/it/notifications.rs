@@ -34,10 +34,10 @@ fn change_is_notified_once_from_any_node() {
         assert_eq!(cluster.execute(node, &["SET", &format!("k{}", node.0), "x", "PX", "500"]), ok());
     }
     cluster.run_for(Duration::from_secs(1));
-    let mut told = notifications(&cluster);
-    told.sort();
+    let mut emitted = notifications(&cluster);
+    emitted.sort();
     let expected = ["expire", "expired", "set"].map(|name| [1, 2, 3].map(|node| format!("{name} k{node}")));
-    assert_eq!(told, expected.concat());
+    assert_eq!(emitted, expected.concat());
 }
 
 #[test]

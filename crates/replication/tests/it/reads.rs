@@ -11,7 +11,6 @@ use crate::{NEW, OLD};
 
 const OUTSIDER: NodeId = NodeId(4);
 
-/// A group of three, and a fourth node that is not a member.
 fn group_and_outsider(acknowledgement: Acknowledgement, change: impl FnOnce(&mut Group)) -> Cluster {
     let mut cluster = Cluster::primary_replica(4, acknowledgement, |_| {});
     cluster.alter(|group| {
@@ -23,7 +22,6 @@ fn group_and_outsider(acknowledgement: Acknowledgement, change: impl FnOnce(&mut
     cluster
 }
 
-/// This holds at every acknowledgement level, and for read replicas too.
 #[test]
 fn every_replica_of_a_primary_serves_eventual_reads() {
     for (acknowledgement, relaxed) in [

@@ -32,7 +32,6 @@ const GROUP: PartitionId = PartitionId(1 << 16);
 const CONTROLLER: NodeId = NodeId(1000);
 const STEP: Duration = Duration::from_millis(1);
 
-/// A node's disk, with its synced and unsynced writes.
 #[derive(Debug, Default)]
 struct Disk {
     durable: Vec<Write>,
@@ -51,7 +50,6 @@ struct Node {
     incarnation: u64,
     /// The number of timer wake-ups.
     wakes: u64,
-    /// The error of its wall clock.
     wall_error_ms: i64,
 }
 
@@ -63,16 +61,12 @@ pub struct Cluster {
     placement: Arc<Placement>,
     now: Now,
     cut: BTreeSet<(NodeId, NodeId)>,
-    /// Every message is delivered twice.
     pub duplicate: bool,
     replies: BTreeMap<RequestId, Reply>,
     next_request: u64,
     pub events: Vec<(NodeId, Event)>,
-    /// The number of forwarded calls that were refused.
     pub refused_forwards: u64,
-    /// The size in bytes of the largest snapshot chunk sent.
     pub largest_chunk_bytes: usize,
-    /// The reconfigurations that replicas requested.
     pub reconfigurations: Vec<Reconfiguration>,
     /// The options of nodes started from now on.
     pub options: Options,
@@ -142,7 +136,6 @@ impl Cluster {
         cluster
     }
 
-    /// Adds a node with an empty disk and the current placement.
     pub fn add(&mut self, id: NodeId) {
         let disk = Disk::default();
         let node = Node {
@@ -200,7 +193,6 @@ impl Cluster {
         self.nodes.get_mut(&id).expect("a node of the cluster")
     }
 
-    /// Changes the partition's placement and sends it to all nodes.
     pub fn place(&mut self, change: impl FnOnce(&mut PartitionPlacement)) {
         let mut placement = (*self.placement).clone();
         placement.epoch += 1;
@@ -237,7 +229,6 @@ impl Cluster {
         }
     }
 
-    /// Stops or resumes syncs on this node's disk.
     pub fn set_disk_stuck(&mut self, id: NodeId, stuck: bool) {
         self.node(id).stuck = stuck;
     }
@@ -246,7 +237,6 @@ impl Cluster {
         self.node(id).inputs.push_back(Input::Disk { full });
     }
 
-    /// Blocks all messages to and from `id`.
     pub fn isolate(&mut self, id: NodeId) {
         for other in self.ids() {
             self.cut.insert((id, other));
@@ -264,7 +254,6 @@ impl Cluster {
         self.run_for(self.options.raft.heartbeat_interval * 3);
     }
 
-    /// Sets the error of one node's wall clock; 0 corrects it.
     pub fn set_wall_error(&mut self, id: NodeId, error_ms: i64) {
         self.node(id).wall_error_ms = error_ms;
     }
@@ -273,12 +262,10 @@ impl Cluster {
         Now { wall_ms: self.now.wall_ms.saturating_add_signed(self.nodes[&id].wall_error_ms), ..self.now }
     }
 
-    /// Sends a request to a node. [`Cluster::reply`] returns the reply.
     pub fn send(&mut self, to: NodeId, call: Call, ordered: bool) -> RequestId {
         self.send_with(to, call, RequestOptions::default(), ordered)
     }
 
-    /// Sends `GET key` at a consistency level.
     pub fn send_get(&mut self, to: NodeId, level: Consistency, ordered: bool) -> RequestId {
         let options =
             RequestOptions { consistency: Some(level), wants_position: true, ..RequestOptions::default() };
@@ -315,7 +302,6 @@ impl Cluster {
         self.replies.get(&id)
     }
 
-    /// Sends a command and advances time until it is answered.
     pub fn execute(&mut self, to: NodeId, words: &[&str]) -> Reply {
         let id = self.send_command(to, words);
         self.wait(id)
@@ -343,7 +329,6 @@ impl Cluster {
         }
     }
 
-    /// Processes one node's pending inputs, syncs and timers.
     fn step_node(&mut self, id: NodeId) {
         let now = self.now_at(id);
         let node = self.node(id);
@@ -441,7 +426,6 @@ impl Cluster {
         node.inputs.push_back(Input::Wake);
     }
 
-    /// The number of timer wake-ups of a node so far.
     pub fn wakes(&self, id: NodeId) -> u64 {
         self.nodes[&id].wakes
     }
@@ -468,7 +452,6 @@ impl Cluster {
         panic!("no leader");
     }
 
-    /// A running node other than the leader.
     pub fn follower(&mut self) -> NodeId {
         let leader = self.leader();
         let others = self.ids().into_iter().filter(|&id| id != leader && self.nodes[&id].shard.is_some());
@@ -492,7 +475,6 @@ impl Cluster {
         panic!("the replicas do not converge");
     }
 
-    /// Asserts that no replica reported a digest mismatch.
     pub fn assert_no_digest_mismatch(&self) {
         for (node, event) in &self.events {
             assert!(!matches!(event, Event::DigestMismatch { .. }), "{node:?}: {event:?}");
@@ -587,14 +569,12 @@ fn arguments(words: &[&str]) -> Vec<Bytes> {
     words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
 }
 
-/// Builds the call for a command.
 pub fn command(words: &[&str], token: Option<&str>) -> Call {
     let command = Command::lookup(words[0].as_bytes()).expect("a known command");
     let token = token.map(|token| Bytes::copy_from_slice(token.as_bytes()));
     Call::Command { command, arguments: arguments(words), token }
 }
 
-/// Builds the call for `MULTI ... EXEC`.
 pub fn transaction(commands: &[&[&str]], watches: Vec<consort_core::Watch>) -> Call {
     let commands = commands.iter().map(|words| {
         let command = Command::lookup(words[0].as_bytes()).expect("a known command");

@@ -86,7 +86,6 @@ fn allowed_bytes(fed: usize, overhead: usize) -> usize {
     64 * fed + overhead
 }
 
-/// A decoder under test.
 trait Decoder {
     /// Decodes one item. Returns whether one was produced, whether an error occurred, and the bytes
     /// allocated.
@@ -107,7 +106,6 @@ impl Decoder for ValueDecoder {
     }
 }
 
-/// What a run exercised.
 #[derive(Debug, Default)]
 struct Counts {
     decoded: usize,

@@ -173,8 +173,8 @@ fn wire() -> impl Strategy<Value = Vec<u8>> {
             out.to_vec()
         });
     let inline = "[ a-z'\"\\\\x0-9]{0,20}\r?\n".prop_map(String::into_bytes);
-    let nonsense = prop::collection::vec(prop::sample::select(b"*$0123-\r\n\"' ax".to_vec()), 0..12);
-    let part = prop_oneof![6 => request, 3 => inline, 1 => nonsense];
+    let garbage = prop::collection::vec(prop::sample::select(b"*$0123-\r\n\"' ax".to_vec()), 0..12);
+    let part = prop_oneof![6 => request, 3 => inline, 1 => garbage];
     prop::collection::vec(part, 0..8).prop_map(|parts| parts.concat())
 }
 

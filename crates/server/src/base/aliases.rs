@@ -47,7 +47,6 @@ const REPLY_FIELDS: Aliases = Aliases(&[
     ("take_part_at_least", "smallest_active"),
 ]);
 
-/// Fields of the configuration.
 pub const CONFIG_FIELDS: Aliases = Aliases(&[
     ("membership.moves_at_once", "membership.concurrent_moves"),
     ("reads.hot", "reads.replica_threshold"),
@@ -57,7 +56,6 @@ pub const CONFIG_FIELDS: Aliases = Aliases(&[
 pub const NODE_SETTINGS: Aliases = Aliases(&[("moves-at-once", "concurrent-moves")]);
 
 impl Aliases {
-    /// The standard name for a released one, if they differ.
     pub fn standard(&self, name: &str) -> Option<&'static str> {
         self.0.iter().find(|(released, _)| *released == name).map(|(_, standard)| *standard)
     }

@@ -31,14 +31,13 @@ impl Clock {
         Time(0) + (since_boot().saturating_sub(self.start) + OFFSET)
     }
 
-    /// Converts an instant to a [`Time`], assuming no suspend between it and now.
+    /// Assumes no suspend between `instant` and now.
     pub fn time_of(&self, instant: Instant) -> Time {
         let (now, time) = (Instant::now(), self.time());
         time + instant.saturating_duration_since(now) - now.saturating_duration_since(instant)
     }
 
-    /// Converts a [`Time`] to an instant, assuming no suspend between it and now. Returns `None` for
-    /// [`Time::NEVER`].
+    /// Assumes no suspend between `time` and now. `None` for [`Time::NEVER`].
     pub fn instant_of(&self, time: Time) -> Option<Instant> {
         if time == Time::NEVER {
             return None;
@@ -73,7 +72,6 @@ pub fn monotonic() -> Duration {
     START.get_or_init(Instant::now).elapsed()
 }
 
-/// [`monotonic`] in milliseconds.
 pub fn monotonic_ms() -> u64 {
     monotonic().as_millis() as u64
 }

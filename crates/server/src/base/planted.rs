@@ -7,7 +7,6 @@ use std::sync::OnceLock;
 use consort_raft::Bug;
 use consort_replication::causal;
 
-/// A planted bug in the server itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
     /// A starting node serves keys before it has loaded the catalogue.
@@ -35,22 +34,18 @@ fn name() -> &'static str {
     NAME.get_or_init(|| std::env::var("CONSORT_PLANTED").unwrap_or_default())
 }
 
-/// The selected Raft bug, if any.
 pub fn bug() -> Option<Bug> {
     Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == name())
 }
 
-/// The selected bug of merged replicas, if any.
 pub fn merged_bug() -> Option<causal::Bug> {
     causal::Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == name())
 }
 
-/// Whether this server bug is selected.
 pub fn has(mutant: Mutant) -> bool {
     cfg!(feature = "planted-bugs") && format!("{mutant:?}") == name()
 }
 
-/// Whether `CONSORT_PLANTED` is empty or names a known bug.
 pub fn is_known() -> bool {
     name().is_empty() || bug().is_some() || merged_bug().is_some() || MUTANTS.into_iter().any(has)
 }

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-/// The number of connections that may stay.
+/// Connections beyond this number evict the oldest.
 const MAX_ACTIVE: usize = 32;
 /// The hard limit, including evicted connections that have not closed yet.
 pub const MAX_OPEN: usize = 2 * MAX_ACTIVE;
@@ -18,12 +18,12 @@ pub const MAX_OPEN: usize = 2 * MAX_ACTIVE;
 #[derive(Debug, Default)]
 pub struct PreAuthLimiter(VecDeque<Sender<()>>);
 
-/// One connection's permit. Drop it when the connection closes or authenticates.
+/// Drop it when the connection closes or authenticates.
 #[derive(Debug)]
 pub struct PreAuthPermit(Receiver<()>);
 
 impl PreAuthLimiter {
-    /// Admits a connection. Returns `None` if too many evicted ones are still open.
+    /// Returns `None` if too many evicted connections are still open.
     pub fn admit(&mut self) -> Option<PreAuthPermit> {
         self.0.retain(|sender| !sender.is_closed());
         if self.0.len() >= MAX_OPEN {
@@ -40,12 +40,10 @@ impl PreAuthLimiter {
 }
 
 impl PreAuthPermit {
-    /// Completes when the connection is evicted.
     pub async fn evicted(&mut self) {
         std::future::poll_fn(|cx| self.poll_evicted(cx)).await;
     }
 
-    /// Ready when the connection is evicted.
     pub fn poll_evicted(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.0.poll_recv(cx).map(|_| ())
     }

@@ -1,10 +1,7 @@
 //! Randomness from the operating system, for identities, incarnations and seeds. Never for anything the core
 //! decides.
 
-/// Fills `bytes` with random data. Needs no file descriptor.
-///
-/// # Panics
-/// If the operating system has no random source.
+/// Needs no file descriptor.
 pub fn fill(bytes: &mut [u8]) {
     getrandom::fill(bytes).expect("the operating system has a random source");
 }

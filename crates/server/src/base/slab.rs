@@ -16,12 +16,10 @@ impl<T> Slab<T> {
         Slab { entries: Vec::new(), free: Vec::new(), sequence: 0 }
     }
 
-    /// Whether there is room for `count` more values.
     pub fn has_room(&self, count: usize) -> bool {
         self.free.len() + ((1 << INDEX_BITS) - self.entries.len()) >= count
     }
 
-    /// Inserts a value and returns its id.
     pub fn insert(&mut self, value: T) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.entries.push(None);
@@ -33,7 +31,6 @@ impl<T> Slab<T> {
         id
     }
 
-    /// Removes a value; returns `None` for a stale id.
     pub fn remove(&mut self, id: u64) -> Option<T> {
         let index = (id & ((1 << INDEX_BITS) - 1)) as u32;
         let entry = self.entries.get_mut(index as usize)?;

@@ -18,9 +18,6 @@ pub struct SmallFile {
 
 impl SmallFile {
     /// Opens the file, or creates it with the text `initial`.
-    ///
-    /// # Errors
-    /// Returns I/O errors with the name of the file.
     pub fn open(path: &Path, length: usize, initial: &str) -> Result<SmallFile, String> {
         let open = || {
             let folder = File::open(path.parent().unwrap_or(Path::new(".")))?;
@@ -38,9 +35,6 @@ impl SmallFile {
     }
 
     /// Replaces the text durably: by renaming a new file over this one, or in place if none can be created.
-    ///
-    /// # Errors
-    /// Returns I/O errors with the name of the file.
     pub fn write(&mut self, text: &str) -> Result<(), String> {
         let bytes = padded(text, self.length);
         let written = match replace(&self.path, &bytes) {

@@ -20,7 +20,6 @@ impl Counter {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Decreases a gauge.
     pub fn sub(&self, n: u64) {
         self.0.fetch_sub(n, Ordering::Relaxed);
     }
@@ -31,42 +30,32 @@ impl Counter {
     }
 }
 
-/// A node's counters.
 #[derive(Debug, Default)]
 pub struct Stats {
-    /// Connections accepted.
     pub connections_received: Counter,
     /// Connections rejected because of the client limit.
     pub connections_rejected: Counter,
-    /// Connections closed because their output buffer overflowed.
     pub output_buffer_disconnections: Counter,
     /// Requests that were not valid RESP or exceeded a limit.
     pub protocol_errors: Counter,
     /// Commands answered.
     pub commands: Counter,
-    /// Bytes read from clients.
     pub client_bytes_in: Counter,
-    /// Bytes written to clients.
     pub client_bytes_out: Counter,
-    /// Bytes read from peers.
     pub peer_bytes_in: Counter,
-    /// Bytes written to peers.
     pub peer_bytes_out: Counter,
     /// Messages dropped because the peer was disconnected or its queue was full.
     pub peer_drops: Counter,
     /// Outbound peer connections established.
     pub peer_connects: Counter,
-    /// Commands answered `UNKNOWN`.
     pub replies_unknown: Counter,
     /// Commands refused by the cluster (no leader, deadline, full disk).
     pub replies_refused: Counter,
-    /// Syncs of the log.
     pub fsyncs: Counter,
-    /// Batches made durable by those syncs.
+    /// Batches made durable by `fsyncs`.
     pub batches: Counter,
-    /// Bytes written to the log.
     pub log_bytes: Counter,
-    /// The slowest sync so far, in microseconds (a gauge).
+    /// A gauge.
     pub fsync_max_us: Counter,
     /// Logs waiting for disk space (a gauge; each worker has one log).
     pub full_logs: Counter,
@@ -78,13 +67,11 @@ pub struct Stats {
     pub reads_rerouted: Counter,
     /// Local snapshots that became durable.
     pub snapshots_taken: Counter,
-    /// Splits of this node's partitions.
     pub splits: Counter,
     /// Writes that this node held as primary and its successor lacks.
     pub lost_writes: Counter,
     /// Full synchronizations started for Redis replicas (`PSYNC`).
     pub full_syncs: Counter,
-    /// Snapshots sent to peers.
     pub snapshots_sent: Counter,
     /// Snapshots from peers that replaced local state.
     pub snapshots_installed: Counter,
@@ -94,11 +81,10 @@ pub struct Stats {
     samples: Mutex<VecDeque<Sample>>,
     /// Latency buckets for reads and for writes.
     latencies: [LatencyBuckets; 2],
-    /// Copies of those buckets, one per second.
+    /// A copy of `latencies` for each recent second.
     latency_history: Mutex<VecDeque<(u64, [[u64; BUCKETS]; 2])>>,
 }
 
-/// The bucket counts of a latency histogram.
 #[derive(Debug)]
 struct LatencyBuckets([Counter; BUCKETS]);
 
@@ -108,10 +94,8 @@ impl Default for LatencyBuckets {
     }
 }
 
-/// The window for recent latencies.
 const RECENT_SECONDS: usize = 10;
 
-/// Counter values at one instant.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     at_ms: u64,
@@ -120,13 +104,10 @@ struct Sample {
     bytes_out: u64,
 }
 
-/// Per-second rates over the recent samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Rates {
     pub commands: u64,
-    /// Bytes read from clients.
     pub bytes_in: u64,
-    /// Bytes written to clients.
     pub bytes_out: u64,
 }
 
@@ -141,7 +122,6 @@ impl Stats {
         self.latencies[usize::from(is_write)].0[bucket_of(time)].add(1);
     }
 
-    /// Read or write latencies over the last few seconds.
     pub fn recent_latencies(&self, is_write: bool) -> Histogram {
         let mut counts = self.counts(is_write);
         if let Some((_, before)) = self.latency_history.lock().front() {
@@ -166,7 +146,6 @@ impl Stats {
         }
     }
 
-    /// Error replies by prefix.
     pub fn errors(&self) -> BTreeMap<String, u64> {
         self.errors.lock().clone()
     }

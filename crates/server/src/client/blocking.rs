@@ -28,16 +28,13 @@ const RENEW_INTERVAL_MS: u64 = 1000;
 /// The delay before a retry when the leader could not be reached.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// A blocked command.
 #[derive(Debug)]
 pub struct BlockedCommand {
     /// The user at the time the command started.
     pub user: Arc<User>,
-    /// The command to retry.
     pub command: &'static Command,
     pub arguments: Vec<Bytes>,
     pub options: Option<Box<RequestOptions>>,
-    /// The condition to wait for.
     pub blocking: Blocking,
 }
 
@@ -128,8 +125,8 @@ async fn wait(
         if pipeline.borrow().is_abandoned() {
             return Reply::Done(Value::Null);
         }
-        if let Some(recheck_permissions) = waiting.recheck_permissions(worker, client) {
-            return recheck_permissions;
+        if let Some(refusal) = waiting.recheck_permissions(worker, client) {
+            return refusal;
         }
     }
 }
@@ -156,7 +153,7 @@ impl BlockedCommand {
         Ok(())
     }
 
-    /// Rechecks permissions, which may have been revoked during the wait.
+    /// Permissions may have been revoked during the wait.
     fn recheck_permissions(&self, worker: &Worker, client: &Client) -> Option<Reply> {
         let name = client.names().user;
         let user = worker.node.context.users.find(&name).filter(|user| user.is_same(&self.user));

@@ -47,18 +47,15 @@ const READS_PER_TURN: usize = 8;
 const LINGER: Duration = Duration::from_millis(500);
 const LINGER_BYTES: usize = 1 << 20;
 
-/// Why a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CloseReason {
     /// All replies were sent after the client closed or sent `QUIT`, or the node is stopping.
     Done,
     /// The input was malformed or over a limit, and the client got an error.
     Protocol,
-    /// The client does not read its replies.
     TooSlow,
     /// `CLIENT KILL` or the idle timeout.
     Killed,
-    /// A network error.
     Broken,
 }
 
@@ -71,7 +68,6 @@ struct Connection {
     output_limit: usize,
     /// While many replies are unsent: the bytes sent when the client last made progress, and the stall timer.
     stall_timer: Option<(u64, Pin<Box<Sleep>>)>,
-    /// Why reading has stopped, if it has.
     reading_ended: Option<CloseReason>,
 }
 
@@ -91,7 +87,6 @@ impl Drop for ConnectionGuard {
     }
 }
 
-/// Serves a client until either side closes.
 pub async fn serve(worker: Rc<Worker>, stream: TcpStream, session: Session, pipeline: SharedPipeline) {
     let client = session.client.id;
     let guard = ConnectionGuard { worker, client, pipeline };
@@ -128,8 +123,8 @@ async fn run(
         reading_ended: None,
     };
     let mut killed = pin!(client.killed());
-    let end = std::future::poll_fn(|cx| connection.poll(cx, killed.as_mut())).await;
-    match end {
+    let reason = std::future::poll_fn(|cx| connection.poll(cx, killed.as_mut())).await;
+    match reason {
         CloseReason::Done => {
             let Some(follower) = connection.dispatch.follower.take() else { return };
             let Some(write_half) = pipeline.borrow_mut().detach() else { return };
@@ -194,8 +189,8 @@ impl Connection {
             if flushed && std::mem::replace(&mut self.dispatch.max_reply_bytes, REPLY_BYTES) > REPLY_BYTES {
                 self.pipeline.borrow_mut().encode_more(0);
             }
-            let takes_more = self.dispatch.accepts_more();
-            if stopped && takes_more {
+            let accepts_more = self.dispatch.accepts_more();
+            if stopped && accepts_more {
                 continue; // the flush made room, and buffered input will not trigger a wakeup
             }
             if self.dispatch.is_draining() && self.reading_ended.is_none() {
@@ -209,7 +204,7 @@ impl Connection {
             let watches_for_close = self.dispatch.is_blocked() && self.input.len() < LONG_REQUEST_BYTES;
             // A client usually sends nothing until a lone read is answered, so keep waiting for input and let
             // the worker send the reply.
-            let awaits_input = !stopped && (takes_more || self.dispatch.is_exclusive());
+            let awaits_input = !stopped && (accepts_more || self.dispatch.is_exclusive());
             if !awaits_input && !watches_for_close {
                 return Poll::Pending; // woken by the pipeline, or by the stream if it is not flushed
             }

@@ -21,7 +21,6 @@ use crate::command::is_temporary;
 /// data.
 const LOCAL: [&str; 8] = ["ping", "echo", "time", "select", "info", "command", "publish", "spublish"];
 
-/// A connection's transaction and watch state.
 #[derive(Debug, Default)]
 pub struct Transaction {
     open: bool,
@@ -49,22 +48,17 @@ struct Queued {
     arguments: Vec<Bytes>,
 }
 
-/// A `WATCH` that awaits its fingerprints.
 #[derive(Debug)]
 pub struct PendingWatch {
-    /// The keys' location.
     pub location: KeyLocation,
     pub keys: Vec<Bytes>,
 }
 
-/// The work of an `EXEC`.
 #[derive(Debug)]
 pub struct Execution {
     /// The keys' location, or `None` if no key is used or watched.
     pub location: Option<KeyLocation>,
-    /// The commands for the partition, in order.
     pub commands: Vec<(&'static Command, Vec<Bytes>)>,
-    /// Fingerprints that must still match.
     pub watches: Vec<Watch>,
     /// Commands that the server answers itself, by ascending reply index.
     pub local: Vec<(usize, &'static Command, Vec<Bytes>)>,
@@ -72,12 +66,10 @@ pub struct Execution {
     pub publishing_scripts: Vec<usize>,
 }
 
-/// The keys' locations have changed since they were queued or watched.
 const PLACEMENT_CHANGED: Value =
     Value::Error(Cow::Borrowed("TRYAGAIN keyspaces or partitions changed meanwhile, nothing was done"));
 
 impl Transaction {
-    /// Whether commands are being queued.
     pub fn is_open(&self) -> bool {
         self.open
     }
@@ -87,15 +79,10 @@ impl Transaction {
         if self.open { self.queued.len() as i64 } else { -1 }
     }
 
-    /// The number of watched keys.
     pub fn watches(&self) -> usize {
         self.watches.len()
     }
 
-    /// `MULTI`.
-    ///
-    /// # Errors
-    /// Fails if a transaction is already open.
     pub fn open(&mut self) -> Result<Value, Value> {
         if self.open {
             return Err(Value::error("ERR MULTI calls can not be nested"));
@@ -110,7 +97,6 @@ impl Transaction {
         self.interrupted |= self.open && is_temporary(error);
     }
 
-    /// Records a `WATCH` that was refused for a temporary reason.
     pub fn record_refused_watch(&mut self, keys: impl IntoIterator<Item = Bytes>) {
         self.refused_watches.extend(keys);
     }
@@ -120,7 +106,6 @@ impl Transaction {
         self.interrupted || !self.refused_watches.is_empty()
     }
 
-    /// Whether `SELECT` is queued.
     pub fn selects(&self) -> bool {
         self.queued.iter().any(|queued| queued.command.name == "select")
     }
@@ -131,10 +116,6 @@ impl Transaction {
         self.open && !self.aborted && (!self.watches.is_empty() || has_keys())
     }
 
-    /// `DISCARD`.
-    ///
-    /// # Errors
-    /// Fails if no transaction is open.
     pub fn discard(&mut self) -> Result<Value, Value> {
         if !self.open {
             return Err(Value::error("ERR DISCARD without MULTI"));
@@ -143,10 +124,7 @@ impl Transaction {
         Ok(Value::OK)
     }
 
-    /// Queues a command. `limit` bounds the queue's size in bytes.
-    ///
-    /// # Errors
-    /// Fails if the command is not allowed in a transaction, or does not fit this one.
+    /// `limit` bounds the queue's size in bytes.
     pub fn queue(
         &mut self,
         original: &'static Command,
@@ -162,7 +140,7 @@ impl Transaction {
             if !LOCAL.contains(&command.name) && command.name != "unwatch" {
                 return Err(Value::error("ERR Command not allowed inside a transaction"));
             }
-        } else if let Some(location) = home_of(command, &arguments, locator)? {
+        } else if let Some(location) = single_location(command, &arguments, locator)? {
             self.set_location(location, locator)?;
         }
         self.queued.push(Queued { original, command, arguments });
@@ -182,14 +160,14 @@ impl Transaction {
         Ok(())
     }
 
-    /// Whether all queued and watched keys are still at `location`.
     fn is_still_at(&self, location: KeyLocation, locator: &dyn KeyLocator) -> bool {
-        let of_queued = |Queued { command, arguments, .. }: &Queued| match command.kind {
+        let location_of = |Queued { command, arguments, .. }: &Queued| match command.kind {
             Kind::Server => None,
-            _ => home_of(command, arguments, locator).ok().flatten(),
+            _ => single_location(command, arguments, locator).ok().flatten(),
         };
-        let mut all = self.queued.iter().filter_map(of_queued);
-        all.all(|now| now == location) && self.watches.keys().all(|key| locator.location_of(key) == location)
+        let mut locations = self.queued.iter().filter_map(location_of);
+        locations.all(|current| current == location)
+            && self.watches.keys().all(|key| locator.location_of(key) == location)
     }
 
     /// The queued commands as the client sent them, except that script digests are resolved.
@@ -197,11 +175,8 @@ impl Transaction {
         self.queued.iter().map(|queued| (queued.original, &queued.arguments[..]))
     }
 
-    /// `EXEC`. Ends the transaction and its watches, whatever the result.
-    ///
-    /// # Errors
-    /// Fails if no transaction is open, if it was aborted, or if a keyspace change has moved its keys, which
-    /// would otherwise be written in the wrong place.
+    /// `EXEC`. Ends the transaction and its watches, whatever the result. Fails if a keyspace change has
+    /// moved its keys, which would otherwise be written in the wrong place.
     pub fn take(&mut self, locator: &dyn KeyLocator) -> Result<Execution, Value> {
         if !self.open {
             return Err(Value::error("ERR EXEC without MULTI"));
@@ -225,7 +200,8 @@ impl Transaction {
         let anywhere = (!commands.is_empty()).then(KeyLocation::default);
         let location = taken.location.or(taken.watched_location).or(anywhere);
         let is_at_location = |command: &&'static Command, arguments: &Vec<Bytes>| {
-            home_of(command, arguments, locator).is_ok_and(|now| now.is_none() || now == location)
+            single_location(command, arguments, locator)
+                .is_ok_and(|current| current.is_none() || current == location)
         };
         if !commands.iter().all(|(command, arguments)| is_at_location(command, arguments))
             || !taken.watches.keys().all(|key| Some(locator.location_of(key)) == location)
@@ -237,10 +213,7 @@ impl Transaction {
         Ok(Execution { location, commands, watches, local, publishing_scripts })
     }
 
-    /// `WATCH`. Returns the keys whose fingerprints to fetch.
-    ///
-    /// # Errors
-    /// Fails if the keys span several slots, or if a transaction is open (which is left unchanged).
+    /// Returns the keys whose fingerprints to fetch. Inside a transaction it fails without aborting it.
     pub fn watch(&mut self, keys: &[Bytes], locator: &dyn KeyLocator) -> Result<PendingWatch, Value> {
         if self.open {
             return Err(Value::error("ERR WATCH inside MULTI is not allowed"));
@@ -260,8 +233,8 @@ impl Transaction {
 
     /// Handles the partition's reply to `WATCH`: 16 little-endian bytes per key, or an error. `None` means
     /// that the node was too busy to send the request.
-    pub fn complete_watch(&mut self, pending: PendingWatch, answer: Option<Value>) {
-        let fingerprints = match answer {
+    pub fn complete_watch(&mut self, pending: PendingWatch, reply: Option<Value>) {
+        let fingerprints = match reply {
             Some(Value::Array(fingerprints)) => fingerprints,
             Some(error) if !is_temporary(&error) => {
                 self.watch_failed = true;
@@ -278,14 +251,13 @@ impl Transaction {
         }
     }
 
-    /// Called when the client has received every reply before sending more. As in Redis, a refused `WATCH`
-    /// then has no lasting effect, unless `MULTI` was already pipelined behind it: the next transaction may
-    /// come from another user of a pooled connection.
+    /// Called when the client has received every reply before sending more. As in Redis, a refused `WATCH` is
+    /// then forgotten, unless `MULTI` was pipelined behind it: the next transaction may come from another
+    /// user of a pooled connection.
     pub fn on_replies_received(&mut self) {
         self.watch_failed &= self.open;
     }
 
-    /// `UNWATCH`.
     pub fn unwatch(&mut self) {
         self.watches.clear();
         self.refused_watches.clear();
@@ -294,13 +266,12 @@ impl Transaction {
     }
 }
 
-/// The error for a transaction with keys in two locations.
 fn cross_location_error(one: KeyLocation, other: KeyLocation) -> Value {
     if one.keyspace == other.keyspace { CROSS_SLOT } else { CROSS_KEYSPACE }
 }
 
 /// The single location of a command's keys, or `None` if it has none and can run anywhere.
-fn home_of(
+fn single_location(
     command: &'static Command,
     arguments: &[Bytes],
     locator: &dyn KeyLocator,
@@ -370,12 +341,12 @@ mod tests {
         };
         let granted = || Some(Value::Array(vec![Value::Bulk(Bytes::from_static(&[7; 16]))]));
         for refusal in [None, Some(Value::error("TIMEOUT no leader")), Some(Value::error("TRYAGAIN moved"))] {
-            for (next, goes_ahead) in [(&b, false), (&a, true)] {
+            for (next, succeeds) in [(&b, false), (&a, true)] {
                 let mut transaction = Transaction::default();
                 watch(&mut transaction, &a, refusal.clone());
                 watch(&mut transaction, next, granted());
                 transaction.open().unwrap();
-                assert_eq!(transaction.take(&u32::from).is_ok(), goes_ahead, "{refusal:?}");
+                assert_eq!(transaction.take(&u32::from).is_ok(), succeeds, "{refusal:?}");
             }
         }
     }

@@ -80,9 +80,6 @@ pub enum Edit {
 
 impl Edit {
     /// Returns the catalogue change and the reply to send once it is applied.
-    ///
-    /// # Errors
-    /// Fails if a rule is invalid.
     pub fn change(&self, catalogue: &Catalogue, users: &Users) -> Result<(Change, Value), String> {
         match self {
             Edit::Set(name, rules) => {
@@ -117,9 +114,6 @@ impl Edit {
     }
 
     /// Validates the parts of the edit that do not depend on the catalogue.
-    ///
-    /// # Errors
-    /// Fails if the name is invalid or the user cannot be deleted.
     pub fn check(&self) -> Result<(), Value> {
         match self {
             Edit::Set(name, _) => {
@@ -154,7 +148,6 @@ fn check_pattern(rule: &[u8]) -> Result<(), String> {
     }
 }
 
-/// Redacts the password in a rule for use in a message.
 fn redact_password(rule: &Bytes) -> Bytes {
     let begins_word = |at: usize| at == 0 || matches!(rule[at - 1], b' ' | b'(');
     match (0..rule.len()).find(|at| matches!(rule[*at], b'>' | b'<') && begins_word(*at)) {
@@ -163,7 +156,6 @@ fn redact_password(rule: &Bytes) -> Bytes {
     }
 }
 
-/// Records a denial for `ACL LOG`.
 pub(super) fn log_denial(
     context: &Context,
     session: &Session,
@@ -186,10 +178,7 @@ pub(super) fn log_denial(
     });
 }
 
-/// Checks that the session may run this command.
-///
-/// # Errors
-/// Returns `NOPERM` and records the denial for `ACL LOG`.
+/// A denial is also recorded for `ACL LOG`.
 pub fn check_permission(
     command: &'static Command,
     arguments: &[Bytes],
@@ -209,7 +198,6 @@ pub fn check_permission(
     Err(error(denial_message(&denied, &user)))
 }
 
-/// The `NOPERM` message for a denial.
 pub fn denial_message(denied: &Denied, user: &[u8]) -> String {
     match denied {
         Denied::Command(name) => {

@@ -128,7 +128,6 @@ pub(super) const CLIENT: Container = Container {
     ],
 };
 
-/// `CLIENT ACK`: overrides the acknowledgement level for this connection.
 fn ack(call: &mut Call<'_>) -> Action {
     let words = &call.arguments[2..];
     if let [word] = words
@@ -330,7 +329,6 @@ fn list_checked(call: &Call<'_>) -> Result<Value, Value> {
     Ok(text(clients.iter().map(|client| client.row(now_ms) + "\n").collect::<String>()))
 }
 
-/// Returns the predicate for a client type.
 fn type_filter(kind: &[u8]) -> Result<fn(&Client) -> bool, Value> {
     match kind.to_ascii_lowercase().as_slice() {
         b"normal" => Ok(|client| !client.is_subscribed() && client.export_progress().is_none()),
@@ -387,7 +385,6 @@ fn kill_checked(call: &Call<'_>) -> Result<(Killed, Value), Value> {
     Ok((clients, reply))
 }
 
-/// Retains the clients that match all filters of the new `CLIENT KILL` form.
 fn apply_kill_filters(call: &Call<'_>, clients: &mut Killed) -> Result<(), Value> {
     let mut skip_myself = true;
     let options = call.arguments[2..].chunks_exact(2);

@@ -16,7 +16,6 @@ use super::{bulk, integer, map};
 use crate::state::cluster_view::{ClusterState, NodeView, SlotRange};
 use crate::state::{ClusterReplies, Context};
 
-/// Returns the replies for the current view, from the cache if possible.
 pub fn cached(context: &Context) -> Arc<ClusterReplies> {
     let state = context.cluster.state();
     let mut latest = context.cluster_replies.lock();

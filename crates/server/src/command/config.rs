@@ -22,7 +22,6 @@ struct Parameter {
     setter: Setter,
 }
 
-/// How a parameter may be changed.
 enum Setter {
     /// Immutable, for the given reason. Setting the current value is allowed, because scripts do that.
     Never(&'static str),
@@ -35,7 +34,6 @@ enum Setter {
     },
     /// A number of clients, limited by the available file descriptors.
     Clients,
-    /// A size in bytes, in `low..=high`.
     Bytes {
         setting: fn(&Settings) -> &Counter,
         low: u64,
@@ -45,11 +43,8 @@ enum Setter {
     /// used.
     OutputBuffer,
     Password,
-    /// Which connections are redirected.
     Redirect,
-    /// Which keys `DBSIZE`, `KEYS` and `SCAN` cover.
     ScanScope,
-    /// The keyspace notification filter, which is stored in the catalogue.
     Notifications,
 }
 
@@ -263,7 +258,6 @@ fn failure(name: &str, reason: &str) -> Value {
     error(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"))
 }
 
-/// A validated value.
 enum Checked {
     Same,
     Number(u64),

@@ -9,7 +9,7 @@ use consort_resp::Value;
 
 use super::connection::uptime_ms;
 use super::keyspace::keyspaces;
-use super::node::{members, moves_reply, no_catalogue, partitions_wanted};
+use super::node::{members, moves_reply, no_catalogue, target_partitions};
 use super::process::process;
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map};
@@ -65,7 +65,6 @@ fn transfer(call: &mut Call<'_>) -> Action {
     }
 }
 
-/// Injects network faults; see [`crate::state::link_faults`].
 fn fault(call: &mut Call<'_>) -> Action {
     if !call.context.config.development.faults {
         return error(
@@ -156,7 +155,7 @@ fn catalogue(call: &mut Call<'_>) -> Action {
         ("keyspaces", keyspaces(catalogue)),
         ("partitions", Value::Array(catalogue.partitions.iter().zip(0..).map(placed).collect())),
         ("readers", read_replicas(catalogue)),
-        ("partitions_wanted", integer(partitions_wanted(catalogue))),
+        ("partitions_wanted", integer(target_partitions(catalogue))),
         ("split", catalogue.split.as_ref().map_or(Value::Null, split)),
     ])
     .into()
@@ -177,7 +176,6 @@ fn read_replicas(catalogue: &Catalogue) -> Value {
     Value::Array(all.map(row).collect())
 }
 
-/// Describes the split in progress.
 fn split(split: &Split) -> Value {
     map([
         ("partition", integer(split.parent.0)),
@@ -256,7 +254,6 @@ fn status(call: &mut Call<'_>) -> Action {
     .into()
 }
 
-/// Describes a keyspace that has its own groups.
 fn keyspace_entry(report: &LagReport) -> Value {
     let (records, bytes, ms) = report.worst_loss();
     map([
@@ -284,7 +281,6 @@ fn node_entry(node: &NodeView, state: &ClusterState) -> Value {
     ])
 }
 
-/// Describes a partition; `replica` is null if this node has none.
 fn partition_entry(number: PartitionId, state: &ClusterState) -> Value {
     let status = state.status(number);
     let slots = state.placement.get(number).map_or((0, 0), |placed| (placed.first_slot, placed.last_slot));
@@ -298,7 +294,6 @@ fn partition_entry(number: PartitionId, state: &ClusterState) -> Value {
     ])
 }
 
-/// Describes the local replica of a keyspace's own group.
 fn group_entry(status: &PartitionStatus, state: &ClusterState) -> Value {
     map([
         ("group", bulk(format!("{:08x}", status.partition.0))),

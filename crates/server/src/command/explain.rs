@@ -15,7 +15,6 @@ use crate::state::cluster_view::ClusterState;
 
 const SYNTAX: &str = "ERR syntax error: KEYSPACE EXPLAIN <prefix> [IF NODE <node> [<node> ...] FAILS | IF ZONE <zone> [<zone> ...] FAILS | IF <node or zone> [...] | <node or zone> [...] PARTITIONED], with a | between the two sides";
 
-/// `KEYSPACE EXPLAIN <prefix> [IF ...]`.
 pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
@@ -122,7 +121,7 @@ fn side_reply(catalogue: &Catalogue, side: &Side) -> Value {
         ("reads", bulk(side.reads.text())),
         ("reads_by_level", Value::Map(levels)),
         ("changes_of_keyspaces_and_members", bulk(if side.catalogue { "accepted" } else { "refused" })),
-        ("why", Value::Array(side.reasons.iter().map(|why| bulk(why.clone())).collect())),
+        ("why", Value::Array(side.reasons.iter().map(|reason| bulk(reason.clone())).collect())),
     ])
 }
 
@@ -136,7 +135,6 @@ pub(crate) struct AvailabilityCounts {
     pub refusing: usize,
 }
 
-/// Counts the keyspaces by availability.
 pub(crate) fn availability_counts(state: &ClusterState) -> AvailabilityCounts {
     let mut availability_counts = AvailabilityCounts { unaffected: 0, stale: 0, refusing: 0 };
     let Some(catalogue) = &state.catalogue else { return availability_counts };
@@ -155,10 +153,10 @@ pub(super) fn partitions(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
     let (_, text) = current_fault(catalogue, &state);
-    let unreachable = state.unreachable().map(|(node, silent)| {
+    let unreachable = state.unreachable().map(|(node, silence)| {
         map([
             ("node", bulk(name(catalogue, node).to_owned())),
-            ("for_ms", integer(silent.as_millis() as u64)),
+            ("for_ms", integer(silence.as_millis() as u64)),
         ])
     });
     let mut keyspaces = Vec::new();
@@ -178,7 +176,7 @@ pub(super) fn partitions(call: &mut Call<'_>) -> Action {
             ("for_ms", since.map_or(Value::Null, integer)),
             ("writes", bulk(side.writes.text())),
             ("reads", bulk(side.reads.text())),
-            ("why", Value::Array(side.reasons.iter().map(|why| bulk(why.clone())).collect())),
+            ("why", Value::Array(side.reasons.iter().map(|reason| bulk(reason.clone())).collect())),
         ]));
     }
     let events = call.context.availability.events().into_iter().map(|event| {

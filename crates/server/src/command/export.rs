@@ -7,10 +7,8 @@ use super::{Action, Call};
 use crate::ops::export::{RedisReplica, number};
 use crate::state::clients::ExportProgress;
 
-/// The maximum number of Redis replicas per node.
 const MAX_REPLICAS: usize = 8;
 
-/// `REPLCONF option value ...`
 pub(super) fn replconf(call: &mut Call<'_>) -> Action {
     for pair in call.arguments[1..].chunks(2) {
         let [option, value] = pair else { return Value::error("ERR syntax error").into() };

@@ -36,7 +36,6 @@ const SECTIONS: &[Section] = &[
     ("consort", "Consort", consort),
 ];
 
-/// The reply under construction.
 struct Lines(String);
 
 impl Lines {
@@ -56,7 +55,6 @@ impl Lines {
         self.add(name, format_args!("{row}{standard}"));
     }
 
-    /// Adds a byte count and its human-readable form.
     fn add_bytes(&mut self, name: &str, bytes: u64) {
         self.add(name, bytes);
         self.add(&format!("{name}_human"), human_bytes(bytes));
@@ -350,7 +348,6 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     }
 }
 
-/// Adds the row for the hints stored for a group's unreachable replicas.
 fn hints_row(lines: &mut Lines, state: &ClusterState, status: &HintsStatus) {
     let number = status.group.keyspace();
     let row = format!(
@@ -366,7 +363,6 @@ fn hints_row(lines: &mut Lines, state: &ClusterState, status: &HintsStatus) {
     lines.add_row(&format!("hints_keyspace{number}_group{}", status.group.0 & 0xffff), &row);
 }
 
-/// The escaped prefix of the keyspace with this number.
 fn prefix_of(state: &ClusterState, number: u16) -> String {
     let prefix =
         state.placement.prefixes.iter().find(|(_, keyspace)| **keyspace == number).map(|(prefix, _)| prefix);
@@ -378,7 +374,6 @@ fn field_value(name: &[u8]) -> String {
     consort_resp::Escaped(name).to_string().replace(',', "\\x2c").replace('=', "\\x3d")
 }
 
-/// Adds the row for a local merged replica.
 fn merged_row(lines: &mut Lines, state: &ClusterState, status: &PartitionStatus, merged: &MergedStatus) {
     let number = status.partition.keyspace();
     let row = format!(

@@ -91,7 +91,6 @@ fn info(call: &mut Call<'_>) -> Action {
     }
 }
 
-/// Name, arity, flags, first key, last key, step, categories, tips, key specifications, subcommands.
 fn describe(command: &Command) -> Value {
     let Keys { first, last, step } = command.keys;
     Value::Array(vec![
@@ -115,7 +114,6 @@ fn access(command: &Command) -> Value {
     Value::Set(words.iter().map(|word| simple(*word)).collect())
 }
 
-/// Redis' key specifications, each with a `begin_search` and a `find_keys` step.
 fn key_specifications(command: &Command) -> Vec<Value> {
     let specification = |flags: Value, begin: (&'static str, Value), find: (&'static str, Value)| {
         let part = |(kind, spec)| map([("type", bulk(kind)), ("spec", spec)]);

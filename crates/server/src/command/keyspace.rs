@@ -119,7 +119,6 @@ fn mistaken_pattern(call: &Call<'_>) -> Option<Value> {
     pattern_error(prefix, "; no keyspace has this literal prefix").filter(|_| !exists)
 }
 
-/// Each option's keyword and the strategies that accept it.
 const OPTIONS: &[(&str, &[StrategyKind])] = &[
     ("ack", &[StrategyKind::PrimaryReplica]),
     ("durability", &[StrategyKind::PrimaryReplica]),
@@ -135,7 +134,7 @@ const OPTIONS: &[(&str, &[StrategyKind])] = &[
     ("sloppy", &[StrategyKind::Leaderless]),
 ];
 
-/// Parses a policy. Omitted options keep their values from `known`.
+/// Omitted options keep their values from `current`.
 fn policy(arguments: &[Bytes], current: Option<&Policy>) -> Result<Policy, Value> {
     let mut rest = arguments;
     let mut strategy = current.map(Policy::strategy);
@@ -159,7 +158,7 @@ fn policy(arguments: &[Bytes], current: Option<&Policy>) -> Result<Policy, Value
                 Some(Policy::PrimaryReplica { options, .. }) => Some(*options),
                 _ => None,
             };
-            let options = primary_replica(rest, options)?;
+            let options = parse_primary_replica(rest, options)?;
             Ok(Policy::PrimaryReplica { number: 0, options })
         }
         StrategyKind::MultiPrimary => {
@@ -167,14 +166,14 @@ fn policy(arguments: &[Bytes], current: Option<&Policy>) -> Result<Policy, Value
                 Some(Policy::MultiPrimary { options, .. }) => Some(*options),
                 _ => None,
             };
-            Ok(Policy::MultiPrimary { number: 0, options: multi_primary(rest, options)? })
+            Ok(Policy::MultiPrimary { number: 0, options: parse_multi_primary(rest, options)? })
         }
         StrategyKind::Leaderless => {
             let options = match current {
                 Some(Policy::Leaderless { options, .. }) => Some(*options),
                 _ => None,
             };
-            Ok(Policy::Leaderless { number: 0, options: leaderless(rest, options)? })
+            Ok(Policy::Leaderless { number: 0, options: parse_leaderless(rest, options)? })
         }
     }
 }
@@ -201,7 +200,6 @@ fn read_level(arguments: &[Bytes]) -> Result<(Vec<Bytes>, Option<Option<Consiste
     Ok(([before, &after[consumed..]].concat(), Some(level)))
 }
 
-/// Checks that the word, if any, is an option of this strategy.
 fn check_option(word: Option<&Bytes>, strategy: StrategyKind) -> Result<(), Value> {
     let Some(option) = word else { return Ok(()) };
     let word = lossy(option).to_ascii_lowercase();
@@ -223,7 +221,10 @@ fn check_option(word: Option<&Bytes>, strategy: StrategyKind) -> Result<(), Valu
     }
 }
 
-fn primary_replica(mut rest: &[Bytes], current: Option<PrimaryReplica>) -> Result<PrimaryReplica, Value> {
+fn parse_primary_replica(
+    mut rest: &[Bytes],
+    current: Option<PrimaryReplica>,
+) -> Result<PrimaryReplica, Value> {
     let is_new = current.is_none();
     let mut options = current.unwrap_or(PrimaryReplica::new(Acknowledgement::Sync));
     let mut has_ack = false;
@@ -276,12 +277,11 @@ fn primary_replica(mut rest: &[Bytes], current: Option<PrimaryReplica>) -> Resul
     Ok(options)
 }
 
-/// The guarantee that `KEYSPACE INFO` reports for every `multi-primary` keyspace.
 const MULTI_PRIMARY_PROMISE: &str = "causal: every replica accepts reads and writes, even during a network partition; effects are never \
      seen before their causes; replicas with the same writes converge; nothing acknowledged is lost while a \
      replica that has it survives";
 
-fn multi_primary(mut rest: &[Bytes], current: Option<MultiPrimary>) -> Result<MultiPrimary, Value> {
+fn parse_multi_primary(mut rest: &[Bytes], current: Option<MultiPrimary>) -> Result<MultiPrimary, Value> {
     let new = MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(0), counters: Counters::Sum };
     let mut options = current.unwrap_or(new);
     while let Some(word) = rest.first() {
@@ -307,7 +307,7 @@ fn multi_primary(mut rest: &[Bytes], current: Option<MultiPrimary>) -> Result<Mu
     Ok(options)
 }
 
-fn leaderless(mut rest: &[Bytes], current: Option<Leaderless>) -> Result<Leaderless, Value> {
+fn parse_leaderless(mut rest: &[Bytes], current: Option<Leaderless>) -> Result<Leaderless, Value> {
     let mut options = current.unwrap_or(Leaderless {
         replicas: 0,
         read: Level::Quorum,
@@ -347,8 +347,6 @@ fn leaderless(mut rest: &[Bytes], current: Option<Leaderless>) -> Result<Leaderl
     Ok(options)
 }
 
-/// The guarantee that `KEYSPACE INFO` reports for a `leaderless` keyspace, which depends on whether R + W >
-/// N.
 fn quorum_promise(options: &Leaderless, copies: usize) -> String {
     let (read, write) = (options.read.required(copies), options.write.required(copies));
     let or_hints = if options.sloppy { ", or their fallback nodes," } else { "" };
@@ -396,7 +394,6 @@ fn alter(call: &mut Call<'_>) -> Action {
     ChangeBuilder::action(call, build_alter)
 }
 
-/// Builds the `KEYSPACE ALTER` change from the keyspace's current policy.
 fn build_alter(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
     let prefix = arguments[2].clone();
     let keyspace = catalogue.keyspaces.get(&prefix).ok_or_else(|| no_such_keyspace(&prefix))?;
@@ -538,7 +535,6 @@ fn info(call: &mut Call<'_>) -> Action {
     })
 }
 
-/// The fields for the recently measured staleness of the local replicas' reads.
 fn staleness(measured: &Histogram) -> Vec<(Value, Value)> {
     let ms = |fraction: f64| bulk(format!("{:.3}", measured.quantile(fraction).as_secs_f64() * 1000.0));
     let rows = [
@@ -562,7 +558,6 @@ fn list(call: &mut Call<'_>) -> Action {
     from_catalogue(call, |_, catalogue| keyspaces(catalogue))
 }
 
-/// All keyspaces, as a list of maps.
 pub(super) fn keyspaces(catalogue: &Catalogue) -> Value {
     Value::Array(
         catalogue.keyspaces.iter().map(|(prefix, keyspace)| entry(prefix, keyspace, catalogue)).collect(),
@@ -663,7 +658,7 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue) -> Value {
     super::map(fields)
 }
 
-/// The strategy's default read level. `None` means a quorum read of R replicas.
+/// `None` means a quorum read of R replicas.
 pub(super) fn default_read_level(policy: &Policy) -> Option<Consistency> {
     match policy {
         Policy::Raft | Policy::PrimaryReplica { .. } => Some(Consistency::Strong),

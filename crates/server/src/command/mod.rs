@@ -28,10 +28,9 @@ mod script;
 mod subcommand;
 mod tracking;
 
-pub use acl::Edit;
-
 use std::sync::Arc;
 
+pub use acl::Edit;
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
 use consort_data::Command;
@@ -52,33 +51,30 @@ pub const REDIS_VERSION: &str = "7.4.0";
 pub enum Action {
     /// Send this reply, if [`Session::sends_reply`] allows it.
     Reply(Value),
-    /// Reply, then close (`QUIT`).
     Close(Value),
     /// `RESET`: discard `MULTI` and `WATCH` state, then reply. The session is already reset.
     Reset(Value),
-    /// Hand over leadership and flush (unless `now`), then stop the node. There is no reply; the connection
-    /// closes when the process exits.
+    /// Hand over leadership and flush (unless `now`), then stop the node. There is no reply.
     Shutdown {
-        /// Do not wait for the leadership handover.
         now: bool,
     },
     /// Send an admin command to a partition's leader and relay its reply.
-    Admin { partition: PartitionId, admin: Admin },
+    Admin {
+        partition: PartitionId,
+        admin: Admin,
+    },
     /// Change the catalogue, and reply `OK` once this node has applied the change.
     Change(Change),
     /// Like `Change`, but built from the catalogue that is current at each attempt.
     BuildChange(ChangeBuilder),
-    /// Change the ACL users.
     Users(Edit),
     /// `CONFIG SET requirepass` changed this node's password. Reply `OK` once it is published to the cluster.
     Password,
-    /// Change the function libraries.
     Functions(functions::Edit),
     /// `NODE UPGRADE`: asks every member for its version.
     Upgrade(crate::ops::upgrade::Upgrade),
     /// Broadcast a script cache change to the other nodes, then send this reply.
     Scripts(crate::peer::script_exchange::Request, Value),
-    /// `CLIENT SESSION TOKEN`.
     SessionToken,
     /// `KEYSPACE LOST`: query every node.
     Lost {
@@ -86,17 +82,13 @@ pub enum Action {
         keyspace: u16,
         /// Restricts the result to writes to this key.
         key: Option<bytes::Bytes>,
-        /// The operation on the lost writes.
         verb: crate::ops::lost_writes::LostAction,
     },
     /// `KEYSPACE FAILOVER ... FORCE`: query the target node for the state of its replicas.
     Force {
-        /// The keyspace's prefix.
         prefix: Bytes,
-        /// The node to promote.
         node: NodeId,
     },
-    /// `KEYSPACE IMPORT ... FROM`: run the import.
     Import(Arc<crate::state::imports::Import>),
     /// `PSYNC`: stop taking commands and stream keys and their changes to the client.
     Export(crate::ops::export::RedisReplica),
@@ -128,10 +120,6 @@ impl ChangeBuilder {
         }
     }
 
-    /// Builds the change for this catalogue.
-    ///
-    /// # Errors
-    /// Returns the error reply for the client.
     pub fn build(&self, catalogue: &Catalogue) -> Result<Change, Value> {
         (self.build_fn)(&self.arguments, catalogue)
     }
@@ -155,7 +143,6 @@ impl From<Result<Value, Value>> for Action {
     }
 }
 
-/// The input of a command handler.
 pub(crate) struct Call<'a> {
     /// The arguments, including the command name.
     pub arguments: &'a [Bytes],
@@ -164,7 +151,6 @@ pub(crate) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// An argument as text, for option names and messages.
     fn text(&self, index: usize) -> String {
         self.arguments.get(index).map(|argument| lossy(argument)).unwrap_or_default()
     }
@@ -210,7 +196,6 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("time", connection::time),
 ];
 
-/// All commands with subcommands.
 #[cfg(test)]
 const CONTAINERS: &[&subcommand::Container] = &[
     &acl::ACL,
@@ -242,7 +227,6 @@ pub fn run(
     }
 }
 
-/// The reply to an unauthenticated connection.
 pub const NO_AUTHENTICATION: Value =
     Value::Error(std::borrow::Cow::Borrowed("NOAUTH Authentication required."));
 

@@ -95,7 +95,6 @@ pub(super) fn node(call: &mut Call<'_>) -> Action {
     NODE.run(call)
 }
 
-/// The reply before the catalogue is loaded.
 pub(super) fn no_catalogue() -> Value {
     error("CLUSTERDOWN this node has not read the catalogue yet")
 }
@@ -136,7 +135,6 @@ fn remove(call: &mut Call<'_>) -> Action {
     }
 }
 
-/// A cluster-wide setting.
 struct Setting {
     name: &'static str,
     get: fn(&Settings) -> u64,
@@ -206,10 +204,9 @@ fn setting(call: &mut Call<'_>) -> Action {
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
     let settings = &catalogue.settings;
     let entries = SETTINGS.iter().map(|setting| (setting.name, integer((setting.get)(settings))));
-    NODE_SETTINGS.map(entries.chain([(PARTITIONS, integer(partitions_wanted(catalogue)))])).into()
+    NODE_SETTINGS.map(entries.chain([(PARTITIONS, integer(target_partitions(catalogue)))])).into()
 }
 
-/// Builds the `NODE SETTING` change from the current settings.
 fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
     let name = lossy(&arguments[2]).to_ascii_lowercase();
     let value = arguments.get(3).filter(|_| arguments.len() == 4);
@@ -237,8 +234,7 @@ fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
     }
 }
 
-/// The target partition count.
-pub(super) fn partitions_wanted(catalogue: &Catalogue) -> u32 {
+pub(super) fn target_partitions(catalogue: &Catalogue) -> u32 {
     let pending_count = catalogue.partitions.len() as u32 + u32::from(catalogue.split.is_some());
     catalogue.partitions_wanted.max(pending_count)
 }
@@ -290,12 +286,10 @@ fn weight(call: &mut Call<'_>) -> Action {
     }
 }
 
-/// The member given by name or id in the third argument.
 fn member(call: &Call<'_>) -> Result<NodeId, Value> {
     member_at(call, 2)
 }
 
-/// The member given by name or id in an argument.
 pub(super) fn member_at(call: &Call<'_>, index: usize) -> Result<NodeId, Value> {
     let state = call.context.cluster.state();
     let Some(catalogue) = &state.catalogue else { return Err(no_catalogue()) };
@@ -314,7 +308,6 @@ pub(super) fn member_at(call: &Call<'_>, index: usize) -> Result<NodeId, Value> 
     })
 }
 
-/// Replies from the catalogue, or with an error if it is not loaded.
 pub(super) fn from_catalogue(
     call: &Call<'_>,
     answer: impl FnOnce(&ClusterState, &Catalogue) -> Value,
@@ -330,7 +323,6 @@ fn list(call: &mut Call<'_>) -> Action {
     from_catalogue(call, members)
 }
 
-/// The members, as a list of maps.
 pub(super) fn members(state: &ClusterState, catalogue: &Catalogue) -> Value {
     Value::Array(catalogue.members.iter().map(|(id, member)| entry(*id, member, state, catalogue)).collect())
 }
@@ -381,7 +373,7 @@ fn moves(call: &mut Call<'_>) -> Action {
     moves_reply(&call.context.cluster.state()).unwrap_or_else(no_catalogue).into()
 }
 
-/// The partitions and groups with an incomplete or moving copy, as a list of maps; `None` if not known yet.
+/// The partitions and groups with an incomplete or moving copy; `None` if not known yet.
 pub(super) fn moves_reply(state: &ClusterState) -> Option<Value> {
     let catalogue = copies::catalogue(state)?;
     let name = |id: &NodeId| {

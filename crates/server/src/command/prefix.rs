@@ -21,10 +21,7 @@ pub(crate) fn pattern_error(prefix: &[u8], advice: &str) -> Option<Value> {
     Some(error(format!("ERR a prefix is not a pattern: instead of '{}', use {meant}{advice}", lossy(prefix))))
 }
 
-/// Checks the prefix of `KEYSPACE CREATE` and returns the options without `LITERAL`.
-///
-/// # Errors
-/// Fails if the prefix looks like a pattern and `LITERAL` is absent.
+/// Returns the options without `LITERAL`, which a prefix that looks like a pattern requires.
 pub(super) fn check_new_prefix(prefix: &[u8], options: &[Bytes]) -> Result<Vec<Bytes>, Value> {
     let rest: Vec<Bytes> =
         options.iter().filter(|word| !word.eq_ignore_ascii_case(b"literal")).cloned().collect();

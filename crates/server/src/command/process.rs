@@ -2,23 +2,19 @@
 
 use std::fs;
 
-/// Memory and CPU usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Process {
     pub resident_bytes: u64,
     /// The peak resident set size.
     pub peak_bytes: u64,
     pub threads: u64,
-    /// CPU time in user mode.
     pub user_seconds: f64,
-    /// CPU time in kernel mode.
     pub system_seconds: f64,
 }
 
 /// `USER_HZ`, which is 100 on all supported architectures.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Reads the current statistics.
 pub(crate) fn process() -> Process {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
@@ -45,14 +41,14 @@ fn parse(status: &str, stat: &str) -> Process {
     }
 }
 
-/// The machine's total memory in bytes.
+/// In bytes.
 pub(crate) fn total_memory() -> u64 {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")).unwrap_or_default();
     line.split_whitespace().next().and_then(|number| number.parse::<u64>().ok()).unwrap_or(0) << 10
 }
 
-/// The system name, release and architecture, such as `Linux 6.1.0 x86_64`.
+/// For example `Linux 6.1.0 x86_64`.
 pub(crate) fn operating_system() -> String {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let name = match std::env::consts::OS {

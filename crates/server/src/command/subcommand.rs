@@ -10,14 +10,11 @@ pub(crate) struct Subcommand {
     pub name: &'static str,
     /// The number of arguments, including both names. A negative value is a minimum.
     pub arity: i32,
-    /// The syntax line in `HELP`.
     pub usage: &'static str,
-    /// The description in `HELP`.
     pub about: &'static str,
     pub run: fn(&mut Call<'_>) -> Action,
 }
 
-/// Shorthand for a [`Subcommand`].
 pub(crate) const fn row(
     name: &'static str,
     arity: i32,
@@ -28,7 +25,6 @@ pub(crate) const fn row(
     Subcommand { name, arity, usage, about, run }
 }
 
-/// A command with subcommands.
 pub(crate) struct Container {
     /// In lowercase.
     pub name: &'static str,
@@ -39,7 +35,6 @@ pub(crate) struct Container {
 }
 
 impl Container {
-    /// Runs the subcommand named by the second argument.
     pub fn run(&self, call: &mut Call<'_>) -> Action {
         let Some(requested) = call.arguments.get(1) else { return wrong_arity(self.name).into() };
         if requested.eq_ignore_ascii_case(b"help") {

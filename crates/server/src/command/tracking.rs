@@ -27,7 +27,6 @@ pub(super) fn tracking(call: &mut Call<'_>) -> Action {
     }
 }
 
-/// The options after `ON` or `OFF`.
 #[derive(Default)]
 struct Options {
     redirect: Option<u64>,
@@ -70,7 +69,6 @@ impl Options {
         Ok(options)
     }
 
-    /// The tracking mode that results from these options, given the previous mode.
     fn mode(self, before: Option<&TrackingMode>) -> Result<TrackingMode, Value> {
         let Options { prefixes, broadcasts, opt_in, opt_out, .. } = self;
         if !prefixes.is_empty() && !broadcasts {
@@ -109,8 +107,7 @@ fn mode_switch_error(modes: &str) -> Value {
     ))
 }
 
-/// Adds `added` to the `existing` broadcast prefixes. Prefixes must not overlap; giving none selects all
-/// keys.
+/// Prefixes must not overlap; giving none selects all keys.
 fn add_prefixes(existing: Vec<Bytes>, added: Vec<Bytes>) -> Result<TrackingMode, Value> {
     if existing.len() + added.len() > MAX_PREFIXES
         || added.iter().any(|prefix| prefix.len() > MAX_PREFIX_BYTES)

@@ -11,7 +11,6 @@ use super::{Address, Config, Redirect, ScanScope};
 use crate::base::aliases::CONFIG_FIELDS;
 use crate::config::profile::Profile;
 
-/// A configuration field.
 #[derive(Debug)]
 pub struct Field {
     /// The name in the file, including its section: `timing.heartbeat` is `CONSORT_TIMING_HEARTBEAT` in the
@@ -25,7 +24,6 @@ pub struct Field {
     pub(super) set: fn(&mut Draft, &str) -> Option<()>,
     /// Formats the value as TOML.
     pub(super) get: fn(&Config) -> String,
-    /// Whether the value must be hidden from output.
     pub secret: bool,
 }
 
@@ -46,7 +44,6 @@ impl Field {
     }
 }
 
-/// The environment variable for a field name.
 pub(super) fn env_name(name: &str) -> String {
     format!("CONSORT_{}", name.replace('.', "_").to_ascii_uppercase())
 }
@@ -523,7 +520,6 @@ fn duration(text: &str, low_ms: u64, high_ms: u64) -> Option<std::time::Duration
     Some(duration)
 }
 
-/// Validates a log filter: comma-separated levels or `target=level` directives.
 fn parse_log_filter(text: &str) -> Option<String> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let level = |text: &str| LEVELS.contains(&text.to_ascii_lowercase().as_str());
@@ -554,7 +550,6 @@ fn select_profiles(text: &str) -> Option<BTreeMap<u32, Profile>> {
     Some(profiles)
 }
 
-/// See [`Config::to_toml`].
 pub(super) fn print(config: &Config, explained: bool, secrets: bool) -> String {
     let mut out = String::new();
     let mut section = "";
@@ -614,7 +609,6 @@ pub(super) fn reference(defaults: &Config) -> String {
     out
 }
 
-/// Fields whose defaults depend on other fields.
 #[cfg(test)]
 const DERIVED_DEFAULTS: [&str; 4] = ["name", "replication_factor", "listen.client", "listen.peer"];
 
@@ -660,7 +654,6 @@ the data folder is created, and `partitions` when the cluster is founded. `NODE 
 ## Fields
 ";
 
-/// Wraps the text into TOML comment lines of at most 100 characters.
 fn wrap_comment(text: &str) -> String {
     let mut out = String::from("#");
     let mut width = 1;

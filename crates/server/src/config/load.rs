@@ -22,7 +22,6 @@ pub struct Sources<'a> {
     pub flags: &'a [(String, String)],
 }
 
-/// A valid configuration.
 #[derive(Clone, Debug)]
 pub struct Loaded {
     pub config: Config,
@@ -45,10 +44,7 @@ impl std::error::Error for ConfigError {}
 /// Variables that the binary reads itself and that are not fields.
 const OTHER_VARIABLES: [&str; 1] = ["CONSORT_CONFIG"];
 
-/// Reads and validates a configuration.
-///
-/// # Errors
-/// Returns all problems found, not only the first.
+/// Reads and validates a configuration, reporting all problems at once.
 pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigError> {
     let mut draft = Draft {
         config: defaults(),
@@ -122,11 +118,9 @@ fn defaults() -> Config {
     }
 }
 
-/// Fills in the defaults that depend on other fields.
 fn apply_derived_defaults(draft: Draft) -> Config {
     let mut config = draft.config;
     if config.nodes.is_empty() {
-        // Default to a single-node cluster.
         let name = draft.node.clone().unwrap_or_else(|| "n1".into());
         let client = draft.listen_client.clone().unwrap_or_else(|| Address::loopback(7000));
         let peer = draft.listen_peer.clone().unwrap_or_else(|| Address::loopback(17000));

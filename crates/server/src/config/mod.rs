@@ -29,16 +29,14 @@ pub(crate) use nodes::MAX_WEIGHT;
 /// whose machine has vanished would wait forever, and be handed elements.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(300);
 
-/// A host name or IP address, and a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
-    /// A host name or an IP address (an IPv6 address without brackets).
+    /// An IPv6 address has no brackets.
     pub host: String,
     pub port: u16,
 }
 
 impl Address {
-    /// An address on the loopback interface.
     pub fn loopback(port: u16) -> Address {
         Address { host: "127.0.0.1".into(), port }
     }
@@ -69,19 +67,15 @@ impl fmt::Display for Address {
     }
 }
 
-/// A node's entry in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
     /// Unique in the cluster.
     pub name: String,
-    /// The address for clients. It is advertised verbatim to cluster clients, so they must be able to reach
-    /// it.
+    /// Advertised verbatim to cluster clients, so they must be able to reach it.
     pub client: Address,
-    /// The address for peers.
     pub peer: Address,
     /// The failure domain. May be empty.
     pub zone: String,
-    /// The node's relative share of partitions and leaderships.
     pub weight: u32,
 }
 
@@ -97,14 +91,12 @@ pub struct Development {
 /// A node's configuration. Each field is documented for operators in [`field::FIELDS`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The cluster name. The handshake rejects peers with a different one.
     pub cluster: String,
     /// The name of this node, which is one of `nodes`.
     pub node: String,
     /// The founders, including this node, or only this node if it joined later. Sorted by name, because the
     /// initial placement depends on the order and must not vary between files.
     pub nodes: Vec<NodeConfig>,
-    /// The data folder.
     pub data: PathBuf,
     pub listen_client: Address,
     pub listen_peer: Address,
@@ -114,13 +106,9 @@ pub struct Config {
     pub partitions: u32,
     /// The initial number of replicas of each partition.
     pub replication_factor: usize,
-    /// The number of worker threads.
     pub workers: usize,
-    /// The password for `AUTH`, if any.
     pub password: Option<String>,
-    /// Which connections are redirected to a slot's leader instead of having their requests forwarded.
     pub redirect: Redirect,
-    /// Which keys `DBSIZE`, `KEYS` and `SCAN` cover.
     pub scan_scope: ScanScope,
     /// The profile for each database number. All numbers refer to the same database.
     pub select_profiles: BTreeMap<u32, Profile>,
@@ -128,7 +116,6 @@ pub struct Config {
     pub hot_reads: u32,
     /// Whether reads may rely on this node's monotonic clock.
     pub lease_reads: bool,
-    /// The shared secret that authenticates peers, if any.
     pub peer_secret: Option<String>,
     pub limits: Limits,
     pub timing: Timing,
@@ -147,12 +134,10 @@ pub enum Redirect {
     Never,
     /// Connections that have sent `CLUSTER SLOTS`, `CLUSTER SHARDS`, `READONLY`, `READWRITE` or `ASKING`.
     Aware,
-    /// All connections, as in Redis Cluster.
     Always,
 }
 
 impl Redirect {
-    /// The variants and their names in the configuration.
     pub const NAMES: [(&'static str, Redirect); 3] =
         [("never", Redirect::Never), ("aware", Redirect::Aware), ("always", Redirect::Always)];
 
@@ -179,7 +164,6 @@ impl ScanScope {
         [ScanScope::Cluster, ScanScope::Node].into_iter().find(|scope| scope.name() == name)
     }
 
-    /// The name in the configuration.
     pub fn name(self) -> &'static str {
         match self {
             ScanScope::Cluster => "cluster",
@@ -188,29 +172,23 @@ impl ScanScope {
     }
 }
 
-/// Limits on the resources that clients use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The maximum number of connections. Further ones get `ERR max number of clients reached`.
     pub max_clients: usize,
-    /// The maximum length of a bulk string.
     pub bulk_bytes: usize,
-    /// The maximum length of a request.
     pub request_bytes: usize,
     /// The unsent reply bytes at which a slow client is disconnected.
     pub output_buffer_bytes: usize,
-    /// The maximum number of commands in flight per connection. Further ones are not read.
+    /// Commands per connection.
     pub in_flight: usize,
     /// Connections idle for this long are closed; zero means never.
     pub idle_timeout: Duration,
 }
 
-/// Timeouts and intervals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// The minimum time without a leader before an election.
     pub election_timeout: Duration,
-    /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
     /// The time after which a command fails as refused or unknown.
     pub request_timeout: Duration,
@@ -220,48 +198,40 @@ pub struct Timing {
     pub ship_interval: Duration,
 }
 
-/// Log storage settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Storage {
     /// A partition takes a snapshot when its log exceeds this size.
     pub snapshot_log_bytes: u64,
-    /// The size of a log segment.
     pub segment_bytes: u64,
 }
 
-/// Settings for node replacement and moves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Membership {
     /// A node that is silent for this long is replaced; zero means never.
     pub replace_after: Duration,
-    /// The maximum number of concurrent moves.
     pub moves_at_once: u32,
     /// The rate limit of each move; 0 means unlimited.
     pub move_bytes_per_second: u64,
 }
 
-/// Retention of `IDEMPOTENT` tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tokens {
     pub retention: Duration,
-    /// The maximum number of tokens per partition.
+    /// Per partition.
     pub limit: usize,
 }
 
 /// Limits on the hints stored for unreachable replicas in keyspaces with `SLOPPY yes`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hints {
-    /// The maximum size for each group.
+    /// Per group.
     pub bytes: u64,
-    /// How long hints are stored for a silent replica.
+    /// How long new hints are accepted for a silent replica.
     pub window: Duration,
 }
 
 impl Config {
-    /// Checks that this configuration can found a cluster. It does not apply to nodes that join or restart.
-    ///
-    /// # Errors
-    /// Fails if the replication factor exceeds the number of nodes.
+    /// Checks that there are enough nodes to found a cluster. Does not apply to nodes that join or restart.
     pub fn check_founding(&self) -> Result<(), String> {
         let (factor, nodes) = (self.replication_factor, self.nodes.len());
         match factor > nodes {
@@ -272,10 +242,6 @@ impl Config {
         }
     }
 
-    /// This node's entry in [`Config::nodes`].
-    ///
-    /// # Panics
-    /// Never for a validated configuration.
     pub fn myself(&self) -> &NodeConfig {
         self.nodes
             .iter()

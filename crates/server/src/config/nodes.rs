@@ -9,7 +9,6 @@ pub const ACCEPTS: &str = "name=client-address/peer-address for each node, separ
 
 const KEYS: [&str; 5] = ["name", "client", "peer", "zone", "weight"];
 
-/// Parses the one-line form.
 pub fn parse_line(text: &str) -> Option<Vec<NodeConfig>> {
     text.split(',').filter(|part| !part.trim().is_empty()).map(parse_one).collect()
 }
@@ -26,7 +25,6 @@ fn parse_one(text: &str) -> Option<NodeConfig> {
     })
 }
 
-/// Parses `[[nodes]]`. Each problem names the entry, the field, the value and what is accepted.
 pub fn parse_table(value: &toml::Value, problems: &mut Vec<String>) -> Vec<NodeConfig> {
     let Some(entries) = value.as_array() else {
         match value.as_str().and_then(parse_line) {
@@ -104,7 +102,6 @@ fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -
 
 pub const MAX_WEIGHT: i64 = 1000;
 
-/// Whether the text is a valid zone name.
 pub fn is_valid_zone(text: &str) -> bool {
     text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }

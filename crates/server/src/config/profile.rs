@@ -16,12 +16,10 @@ use consort_replication::model::replica_set::{Level, Quorum};
 pub struct Profile {
     pub consistency: Option<Consistency>,
     pub acknowledgement: Option<Acknowledgement>,
-    /// Read and write quorums for leaderless keyspaces.
     pub quorum: Quorum,
 }
 
 impl Profile {
-    /// The rules that describe this profile.
     pub fn rules(&self) -> impl Iterator<Item = String> {
         let to_rule_value = |name: String| name.to_ascii_lowercase().replace(' ', ":");
         let consistency =
@@ -34,15 +32,11 @@ impl Profile {
         [consistency, acknowledgement, read, write].into_iter().flatten()
     }
 
-    /// The quorum override, if any.
     pub fn quorum(&self) -> Option<Quorum> {
         (self.quorum != Quorum::default()).then_some(self.quorum)
     }
 
     /// Applies one rule.
-    ///
-    /// # Errors
-    /// Explains why the rule is invalid.
     pub fn set(&mut self, rule: &[u8]) -> Result<(), String> {
         let text = std::str::from_utf8(rule).map_err(|_| "Syntax error")?;
         let (name, value) = text.split_once('=').ok_or("Syntax error")?;
@@ -111,7 +105,6 @@ pub fn parse_ack_level(words: &[Bytes]) -> Result<(Acknowledgement, usize), &'st
     Ok((Acknowledgement::SemiSync(copies), 2))
 }
 
-/// Formats a level as it is written after `ACK`.
 pub fn format_ack_level(level: Acknowledgement) -> String {
     match level {
         Acknowledgement::Async => "async".into(),

@@ -42,7 +42,6 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// The inverse of [`parse_bytes`].
 pub fn format_bytes(bytes: u64) -> String {
     match bytes {
         _ if bytes > 0 && bytes.is_multiple_of(1 << 30) => format!("{}GiB", bytes >> 30),

@@ -3,7 +3,6 @@
 use super::units::{format_bytes, format_duration};
 use super::{Config, load, redact};
 
-/// Appends errors to `problems` and likely mistakes to `warnings`.
 pub fn validate(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<String>) {
     check_nodes(config, problems);
     check_replication(config, problems, warnings);

@@ -23,37 +23,30 @@ use crate::base::small_file::SmallFile;
 use crate::base::sync::Mutex;
 use crate::datadir::identity::hexadecimal;
 
-/// The fixed size of the file.
 const FILE_BYTES: usize = 256;
 
-/// The file's contents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Position {
-    /// The catalogue's epoch.
     #[serde(with = "hexadecimal")]
     epoch: u64,
     /// The index of the log entry that produced this epoch.
     #[serde(with = "hexadecimal")]
     index: u64,
-    /// That entry's term.
     #[serde(with = "hexadecimal")]
     term: u64,
 }
 
-/// The last applied catalogue position, as stored in the data folder.
 #[derive(Debug)]
 pub struct CatalogueCheckpoint {
     at_start: Position,
     state: Mutex<State>,
 }
 
-/// Progress since startup.
 #[derive(Debug)]
 struct State {
     file: SmallFile,
     /// The catalogue whose keyspaces the file covers.
     catalogue: Option<Arc<Catalogue>>,
-    /// The position on disk.
     written: Position,
     /// The newest position, possibly not yet written.
     latest: Position,
@@ -64,10 +57,6 @@ pub fn path(data: &Path) -> PathBuf {
 }
 
 impl CatalogueCheckpoint {
-    /// Loads the checkpoint at startup.
-    ///
-    /// # Errors
-    /// Fails, naming the file, if it is unreadable or damaged.
     pub fn open(data: &Path) -> Result<CatalogueCheckpoint, String> {
         let file = path(data);
         let at_start = match fs::read_to_string(&file) {
@@ -99,9 +88,6 @@ impl CatalogueCheckpoint {
     }
 
     /// Records that the node is about to use `catalogue`, produced by the log entry at `index` and `term`.
-    ///
-    /// # Errors
-    /// Fails, naming the file, if it cannot be written.
     pub fn record(&self, catalogue: &Arc<Catalogue>, (index, term): (u64, u64)) -> Result<(), String> {
         let mut state = self.state.lock();
         if catalogue.epoch < state.latest.epoch {
@@ -123,9 +109,6 @@ impl CatalogueCheckpoint {
     }
 
     /// Makes the latest recorded position durable.
-    ///
-    /// # Errors
-    /// Fails, naming the file, if it cannot be written.
     pub fn flush(&self) -> Result<(), String> {
         self.write(&mut self.state.lock())
     }

@@ -25,7 +25,6 @@ use crate::datadir::identity::{Identity, derived_id, replace_file};
 use crate::datadir::roster::{MemberList, Roster};
 use crate::datadir::{catalogue_checkpoint, shard_folder, shard_marker, unclean_shutdown};
 
-/// The initial catalogue of the founders listed in `config`.
 pub fn founding_catalogue(config: &Config) -> Catalogue {
     let member = |node: &crate::config::NodeConfig| {
         let member = Member {
@@ -52,7 +51,6 @@ fn founding_path(config: &Config) -> std::path::PathBuf {
     config.data.join("founding.toml")
 }
 
-/// Reads a founder's initial placement.
 pub fn read_founding(config: &Config) -> Result<Placement, String> {
     let path = founding_path(config);
     let text =
@@ -137,7 +135,6 @@ fn write_states(config: &Config, index: usize, writes: Vec<Write>) -> Result<(),
     Ok(())
 }
 
-/// Removes the shard folders, the boot record and the catalogue checkpoint.
 fn remove_data(config: &Config) -> Result<(), String> {
     for file in [unclean_shutdown::path(&config.data), catalogue_checkpoint::path(&config.data)] {
         if let Err(error) = fs::remove_file(&file)

@@ -25,7 +25,6 @@ use serde::{Deserialize, Serialize};
 use crate::base::random;
 use crate::config::{Address, Config, NodeConfig};
 
-/// The start mode, which determines whether the data folder may be formatted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum StartMode {
     /// The data folder must already be formatted.
@@ -45,12 +44,10 @@ pub enum StartMode {
 /// The contents of `node.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The version of the data folder's layout, one above the cluster version; see
-    /// [`Identity::cluster_version`].
+    /// The data folder's layout version, one above the cluster version.
     pub version: u32,
     pub cluster: String,
     pub name: String,
-    /// The node's id.
     #[serde(with = "hexadecimal")]
     pub node: u64,
     /// Random for each formatting of the folder.
@@ -58,13 +55,12 @@ pub struct Identity {
     pub format: u64,
     /// The initial number of partitions.
     pub partitions: u32,
-    /// The number of worker threads, each of which has its own log.
+    /// Each worker has its own log.
     pub workers: u32,
     /// The initial number of replicas of each partition.
     pub replication_factor: u32,
     /// The name, zone and weight of each founder, sorted ([`founder`]).
     pub nodes: Vec<String>,
-    /// The wall clock time of formatting.
     pub created_ms: u64,
     /// Whether formatting is unfinished. A start that finds this set must finish it.
     pub rebuilding: bool,
@@ -82,12 +78,10 @@ impl Identity {
         Version((self.version - 1) as u16)
     }
 
-    /// The same identity in a cluster of this version.
     pub fn with_cluster_version(self, version: Version) -> Identity {
         Identity { version: layout_version(version), ..self }
     }
 
-    /// A fresh identity for the node that `config` describes.
     pub fn new(config: &Config, node: NodeId, now_ms: u64) -> Identity {
         Identity {
             version: layout_version(Version::OLDEST),
@@ -105,18 +99,11 @@ impl Identity {
         }
     }
 
-    /// Reads `node.toml` in `folder`; `None` if there is none.
-    ///
-    /// # Errors
-    /// Fails, naming the file, if it cannot be read or parsed.
+    /// `None` if `folder` has no `node.toml`.
     pub fn load(folder: &Path) -> Result<Option<Identity>, String> {
         Identity::read(path(folder))
     }
 
-    /// Reads the identity of a pending join request, if there is one.
-    ///
-    /// # Errors
-    /// As for [`Identity::load`].
     pub fn load_pending(folder: &Path) -> Result<Option<Identity>, String> {
         Identity::read(pending_path(folder))
     }
@@ -141,23 +128,16 @@ impl Identity {
     }
 
     /// Durably writes `node.toml`.
-    ///
-    /// # Errors
-    /// Fails, naming the file, on a disk error.
     pub fn save(&self, folder: &Path) -> Result<(), String> {
         self.write(&path(folder))
     }
 
     /// Durably stores the identity of a pending join request. The existing `node.toml` stays valid until the
     /// node is admitted.
-    ///
-    /// # Errors
-    /// As for [`Identity::save`].
     pub fn save_pending(&self, folder: &Path) -> Result<(), String> {
         self.write(&pending_path(folder))
     }
 
-    /// Removes the identity of a pending join request.
     pub fn remove_pending(folder: &Path) {
         let _ = fs::remove_file(pending_path(folder));
     }
@@ -167,10 +147,7 @@ impl Identity {
         replace_file(path, text.as_bytes())
     }
 
-    /// Checks the identity against the configuration.
-    ///
-    /// # Errors
-    /// Fails, naming the field and both values, if a setting that is fixed at formatting differs.
+    /// Fails if a setting that is fixed at formatting differs from the configuration.
     pub fn check(&self, config: &Config) -> Result<(), String> {
         let differs = |field: &str, stored: &dyn std::fmt::Display, configured: &dyn std::fmt::Display| {
             Err(format!(
@@ -207,15 +184,11 @@ pub struct FoundingParams {
     pub cluster: String,
     pub partitions: u32,
     pub replication_factor: u32,
-    /// The founders, sorted.
     pub nodes: Vec<String>,
 }
 
 impl FoundingParams {
-    /// Checks that two nodes have the same parameters.
-    ///
-    /// # Errors
-    /// Names the first field that differs, and both values.
+    /// The error names the first field that differs.
     pub fn check_same(&self, other: &FoundingParams) -> Result<(), String> {
         let fields = |params: &FoundingParams| {
             [
@@ -234,7 +207,6 @@ impl FoundingParams {
     }
 }
 
-/// The founders listed in `config`, sorted.
 fn founders(config: &Config) -> Vec<String> {
     let mut founders: Vec<String> = config.nodes.iter().map(founder).collect();
     founders.sort();
@@ -277,11 +249,7 @@ pub fn derived_id(cluster: &str, name: &str) -> NodeId {
     NodeId((hash ^ (hash >> 31)).max(1))
 }
 
-/// Atomically replaces a file, so that a crash leaves either the old or the new contents: writes a temporary
-/// file, syncs it, renames it and syncs the folder.
-///
-/// # Errors
-/// Fails, naming the file, on a disk error.
+/// Replaces a file durably. A crash leaves either the old or the new contents.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
     let write = || -> io::Result<()> {
         let temporary = path.with_extension("new");
@@ -295,11 +263,8 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
     write().map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
-/// Like [`replace_file`], for a text that is padded to a fixed `length` of less than a sector. If no
-/// temporary file can be written, as on a full disk, the existing file is overwritten in place.
-///
-/// # Errors
-/// Fails, naming the file, on a disk error.
+/// Like [`replace_file`], for a text padded to a fixed `length` of less than a sector. If no temporary file
+/// can be written, as on a full disk, the file is overwritten in place.
 pub fn replace_in_place(path: &Path, text: &str, length: usize) -> Result<(), String> {
     let text = format!("{text}{}", "#".repeat(length.saturating_sub(text.len())));
     replace_file(path, text.as_bytes()).or_else(|reason| {
@@ -317,18 +282,10 @@ pub mod hexadecimal {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    /// Serialises a number.
-    ///
-    /// # Errors
-    /// Returns the serializer's error.
     pub fn serialize<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&format!("{number:016x}"))
     }
 
-    /// Deserialises a number.
-    ///
-    /// # Errors
-    /// Fails if it is not a 64-bit hexadecimal number.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
         let text = String::deserialize(deserializer)?;
         u64::from_str_radix(&text, 16).map_err(D::Error::custom)

@@ -18,17 +18,14 @@ use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
 use crate::datadir::identity::Identity;
 use crate::datadir::roster::Roster;
 
-/// An open data folder.
 #[derive(Debug)]
 pub struct DataFolder {
     pub identity: Identity,
-    /// The known peers.
     pub roster: Roster,
     /// The cluster's initial placement, if this node is a founder.
     pub founding: Option<Placement>,
     /// The number of times the node may have lost unsynced writes ([`crate::datadir::unclean_shutdown`]).
     pub losses: u64,
-    /// The last catalogue that the node applied.
     pub checkpoint: CatalogueCheckpoint,
     /// Keeps other processes out of the folder.
     pub lock: FolderLock,

@@ -11,11 +11,8 @@ use std::{fs, io};
 const UNREPLICATED: &str = "unreplicated";
 const OLD_FILES: &str = "before-rebuild-";
 
-/// Assumes that a folder last used by the first release has unreplicated writes, until the running node
-/// finds otherwise.
-///
-/// # Errors
-/// Fails if the folder cannot be written.
+/// Assumes that a folder last used by the first release has unreplicated writes, until the running node finds
+/// otherwise.
 pub fn mark_untracked(data: &Path) -> Result<(), String> {
     let failed = |error| format!("cannot write {}: {error}", data.join(UNREPLICATED).display());
     crate::datadir::unclean_shutdown::after_first_release(data, || create_marker(data).map_err(failed))
@@ -28,9 +25,6 @@ fn create_marker(data: &Path) -> io::Result<()> {
 }
 
 /// Refuses to rebuild a node that may hold the only copy of some writes.
-///
-/// # Errors
-/// The message explains how to proceed.
 pub fn check_replicated(data: &Path) -> Result<(), String> {
     if !data.join(UNREPLICATED).exists() {
         return Ok(());
@@ -98,7 +92,6 @@ fn entries(folder: &Path, matches: impl Fn(&str) -> bool) -> io::Result<Vec<Path
     Ok(found)
 }
 
-/// The folders that hold the files from before a rebuild.
 pub fn old_files(data: &Path) -> Vec<PathBuf> {
     entries(data, |name| name.starts_with(OLD_FILES)).unwrap_or_default()
 }

@@ -18,18 +18,14 @@ use crate::base::sync::Mutex;
 use crate::config::Config;
 use crate::datadir::identity::{Identity, derived_id, hexadecimal, replace_file};
 
-/// The last known state of a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerRecord {
-    /// The node id.
     #[serde(with = "hexadecimal")]
     pub node: u64,
     /// The format id, or 0 before the first handshake.
     #[serde(with = "hexadecimal")]
     pub format: u64,
-    /// The address for clients.
     pub client: String,
-    /// The address for peers.
     pub peer: String,
 }
 
@@ -47,8 +43,7 @@ pub struct MemberList {
 }
 
 impl MemberList {
-    /// The member list of a catalogue.
-    pub fn of(catalogue: &Catalogue) -> MemberList {
+    pub fn from_catalogue(catalogue: &Catalogue) -> MemberList {
         let record = |(id, member): (&NodeId, &consort_replication::catalogue::Member)| {
             let (client, peer) = (member.client.clone(), member.peer.clone());
             (member.name.clone(), PeerRecord { node: id.0, format: member.format, client, peer })
@@ -71,7 +66,6 @@ impl MemberList {
         self
     }
 
-    /// The founders listed in a configuration.
     pub fn founders(config: &Config) -> MemberList {
         let record = |node: &crate::config::NodeConfig| {
             let id = derived_id(&config.cluster, &node.name).0;
@@ -96,33 +90,24 @@ pub struct Roster {
     is_unsaved: AtomicBool,
 }
 
-/// The result of a successful identity check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// The peer matches its record.
     Recognized,
     /// This is the first handshake with the peer.
     New,
 }
 
-/// Why a peer's identity was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IdentityMismatch {
-    /// The peer is not a known member.
     Unknown(String),
     /// The peer's disk was wiped, so it must not continue under this identity.
     Wiped(String),
-    /// The peer was removed or replaced.
     Removed(String),
     /// The local roster could not be written.
     Disk(String),
 }
 
 impl Roster {
-    /// Loads the roster from the data folder, or starts an empty one.
-    ///
-    /// # Errors
-    /// Fails, naming the file, if it cannot be read or parsed.
     pub fn load(folder: &Path) -> Result<Roster, String> {
         let roster = Roster::empty(folder);
         let path = &roster.path;
@@ -136,7 +121,7 @@ impl Roster {
         Ok(Roster { content: Mutex::new(content), ..roster })
     }
 
-    /// Creates an empty roster, ignoring any file in the data folder.
+    /// Ignores any existing file.
     pub fn empty(folder: &Path) -> Roster {
         let path = folder.join("peers.toml");
         Roster { path, content: Mutex::default(), is_unsaved: AtomicBool::new(false) }
@@ -147,9 +132,6 @@ impl Roster {
     }
 
     /// Durably replaces the member list.
-    ///
-    /// # Errors
-    /// Returns I/O errors.
     pub fn replace(&self, next: MemberList) -> Result<(), String> {
         let mut content = self.content.lock();
         self.save(&next)?;
@@ -158,9 +140,6 @@ impl Roster {
     }
 
     /// Checks a peer's identity. A newly learned format id is durable when this returns.
-    ///
-    /// # Errors
-    /// Fails if the identity contradicts the roster.
     pub fn admit(&self, peer: &Identity) -> Result<Admission, IdentityMismatch> {
         let mut content = self.content.lock();
         let (name, id) = (&peer.name, hexadecimal_text(peer.node));
@@ -200,7 +179,7 @@ impl Roster {
         if catalogue.epoch <= content.epoch {
             return;
         }
-        let next = MemberList::of(catalogue).with_formats_of(&content);
+        let next = MemberList::from_catalogue(catalogue).with_formats_of(&content);
         let same = MemberList { epoch: content.epoch, ..next.clone() } == *content;
         // Most catalogue changes do not affect members and need no write.
         if !same {
@@ -223,7 +202,6 @@ impl Roster {
         true
     }
 
-    /// Retries a failed write.
     pub fn retry_save(&self) {
         let content = self.content.lock();
         if self.is_unsaved.load(Ordering::Relaxed) && self.save(&content).is_ok() {

@@ -17,10 +17,8 @@ use crate::datadir::shard_folder;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Marker {
-    /// The format id of the data folder.
     #[serde(with = "hexadecimal")]
     format: u64,
-    /// The shard index.
     shard: u32,
 }
 
@@ -28,9 +26,6 @@ struct Marker {
 const NAMES: [&str; 2] = ["shard.toml", "shard.new"];
 
 /// Durably creates every shard's folder and marker.
-///
-/// # Errors
-/// Returns I/O errors with the name of the file.
 pub fn write(config: &Config, identity: &Identity) -> Result<(), String> {
     for shard in 0..identity.workers {
         let folder = shard_folder(&config.data, shard as usize);
@@ -48,9 +43,6 @@ pub fn write(config: &Config, identity: &Identity) -> Result<(), String> {
 }
 
 /// Checks that every shard's folder belongs to `identity`.
-///
-/// # Errors
-/// The message names the offending folder and the remedy.
 pub fn check(config: &Config, identity: &Identity) -> Result<(), String> {
     for shard in 0..identity.workers {
         let folder = shard_folder(&config.data, shard as usize);
@@ -92,9 +84,6 @@ fn check_one(folder: &Path, expected: &Marker) -> Result<(), String> {
 }
 
 /// Whether the folder is missing or holds only a marker, as after interrupted formatting.
-///
-/// # Errors
-/// Fails, naming the folder, if it cannot be read.
 pub fn is_unused(folder: &Path) -> Result<bool, String> {
     let read = || -> io::Result<bool> {
         for entry in fs::read_dir(folder)? {

@@ -20,10 +20,8 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Files here survive until the next reboot, regardless of disk failures.
 const TMPFS_DIR: &str = "/dev/shm";
 
-/// The fixed length of the file.
 const FILE_BYTES: usize = 256;
 
-/// The contents of `boot.toml`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct BootRecord {
     /// The boot id of the current or last run. Empty if that run's writes cannot be trusted.
@@ -44,7 +42,6 @@ impl BootRecord {
     }
 }
 
-/// The path of `boot.toml`.
 pub fn path(data: &Path) -> PathBuf {
     data.join("boot.toml")
 }
@@ -65,11 +62,8 @@ fn boot_id() -> String {
 }
 
 /// If the first release was the last to use this folder, calls `migrate` and records that it ran.
-///
-/// # Errors
-/// Fails if `migrate` fails or the file cannot be written.
 pub fn after_first_release(data: &Path, migrate: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
-    // `begin` reports a damaged file; a rebuild does not need it.
+    // `record_start` reports a damaged file; a rebuild does not need it.
     let before =
         fs::read_to_string(path(data)).ok().and_then(|text| toml::from_str::<BootRecord>(&text).ok());
     let Some(before) = before.filter(|before| !before.tracks_writes) else { return Ok(()) };
@@ -78,9 +72,6 @@ pub fn after_first_release(data: &Path, migrate: impl FnOnce() -> Result<(), Str
 }
 
 /// Durably records a start and returns the number of times this node may have lost unsynced writes.
-///
-/// # Errors
-/// Fails, naming the file, if it is damaged or cannot be read or written.
 pub fn record_start(data: &Path) -> Result<u64, String> {
     record_start_on(data, boot_id())
 }
@@ -113,11 +104,7 @@ fn record_start_on(data: &Path, current_boot: String) -> Result<u64, String> {
     Ok(losses)
 }
 
-/// Records a clean shutdown, with everything synced.
-///
-/// # Errors
-/// Fails, naming the file, if it cannot be written. The next start may then assume a loss that did not
-/// happen.
+/// Everything must have been synced. If this fails, the next start may assume a loss that did not happen.
 pub fn record_clean_shutdown(data: &Path, losses: u64) -> Result<(), String> {
     write(data, &BootRecord::new(boot_id(), true, losses))
 }

@@ -17,13 +17,11 @@ pub struct ActiveVersion {
 }
 
 impl ActiveVersion {
-    /// The version that the data folder records.
-    pub fn of(identity: &Identity) -> ActiveVersion {
+    pub fn from_identity(identity: &Identity) -> ActiveVersion {
         let active = AtomicU16::new(identity.cluster_version().0);
         ActiveVersion { active, saved: Mutex::new(identity.clone()) }
     }
 
-    /// The active version.
     pub fn get(&self) -> Version {
         Version(self.active.load(Ordering::Acquire))
     }
@@ -39,9 +37,6 @@ impl ActiveVersion {
     }
 
     /// Writes the active version to `node.toml` unless it is already there.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn save(&self, folder: &Path) -> Result<(), String> {
         let mut saved = self.saved.lock();
         if saved.cluster_version() < self.get() {
@@ -52,19 +47,12 @@ impl ActiveVersion {
         Ok(())
     }
 
-    /// Checks that a node whose binary supports up to `newest` may be part of the cluster.
-    ///
-    /// # Errors
-    /// Its binary is too old.
     pub fn admits(&self, name: &str, newest: Version) -> Result<(), String> {
         check_binary(self.get(), name, newest)
     }
 }
 
-/// See [`ActiveVersion::admits`].
-///
-/// # Errors
-/// The binary is too old.
+/// Checks that a node whose binary supports up to `newest` may be part of the cluster.
 pub fn check_binary(active: Version, name: &str, newest: Version) -> Result<(), String> {
     if newest >= active {
         return Ok(());

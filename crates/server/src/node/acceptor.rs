@@ -13,19 +13,13 @@ use crate::node::workers::Workers;
 use crate::state::Shared;
 use crate::worker::inbox::Accepted;
 
-/// The listen backlog.
 const BACKLOG: u32 = 1024;
-/// How long to pause after a failed accept, such as when file descriptors run out.
+/// Accepting fails when file descriptors run out, for example.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How often the counters are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// The number of samples between sweeps for idle connections.
 const SAMPLES_PER_SWEEP: u32 = 10;
 
-/// Binds a listener.
-///
-/// # Errors
-/// Fails if the address cannot be bound. The message names the address and its setting.
+/// `setting` names the address in error messages.
 pub async fn listen(address: &Address, setting: &str) -> Result<TcpListener, String> {
     let describe = |error: io::Error| format!("cannot listen at {address} ({setting}): {error}");
     let resolved = tokio::net::lookup_host((address.host.as_str(), address.port)).await.map_err(describe)?;
@@ -46,7 +40,6 @@ fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Accepts clients and peers until cancelled.
 pub async fn accept(node: &Shared, workers: &mut Workers, clients: &TcpListener, peers: &TcpListener) {
     let mut preauth = PreAuthLimiter::default();
     let mut was_failing = false;
@@ -94,7 +87,6 @@ fn accept_client(node: &Shared, workers: &mut Workers, stream: TcpStream, peer: 
     }
 }
 
-/// The number of samples between checks of keyspace availability.
 const SAMPLES_PER_AVAILABILITY_CHECK: u32 = 5;
 
 /// Samples the counters and closes idle connections until cancelled.

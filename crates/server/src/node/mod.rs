@@ -30,13 +30,9 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// Runs a node until `shutdown` completes or a client sends `SHUTDOWN`, then transfers leadership, answers
-/// the requests in flight and returns. It must run on a tokio runtime with I/O and time enabled. The node
-/// also starts threads of its own.
-///
-/// # Errors
-/// Fails if the data folder, the addresses or the peers prevent the node from starting, or if the running
-/// node hits a fatal error.
+/// Runs a node until `shutdown` completes or a client sends `SHUTDOWN`, then transfers leadership and answers
+/// the requests in flight. Needs a tokio runtime with I/O and time enabled, and also starts threads of its
+/// own.
 pub async fn run(
     config: Config,
     start: StartMode,
@@ -47,8 +43,8 @@ pub async fn run(
         opened = startup::open(&config, start) => opened.map_err(Failure)?,
         () = &mut shutdown => return Ok(()),
     };
-    let clients = acceptor::listen(&config.listen_client, "listen_client").await.map_err(Failure)?;
-    let peers = acceptor::listen(&config.listen_peer, "listen_peer").await.map_err(Failure)?;
+    let clients = acceptor::listen(&config.listen_client, "listen.client").await.map_err(Failure)?;
+    let peers = acceptor::listen(&config.listen_peer, "listen.peer").await.map_err(Failure)?;
     let node = Arc::new(Shared::new(config, opened));
     let mut workers = Workers::start(&node).await.map_err(Failure)?;
     http::start(&node.context).map_err(Failure)?;

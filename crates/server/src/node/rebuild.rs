@@ -14,7 +14,6 @@ use crate::state::{Shared, copies};
 /// A write that no other replica holds after this long is recorded on disk.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maintains both safeguards for as long as it is awaited.
 pub async fn watch(node: &Shared) {
     let data = &node.context.config.data;
     let mut old_files = old_files(data);

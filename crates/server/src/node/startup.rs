@@ -11,10 +11,6 @@ use crate::datadir::roster::Roster;
 use crate::datadir::{DataFolder, format, rebuild, shard_marker, unclean_shutdown};
 use crate::peer::join;
 
-/// Opens the configured data folder, formatting it if `start` allows.
-///
-/// # Errors
-/// Fails, with advice for the operator, if the folder's state does not match `start`.
 pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, String> {
     let folder = &config.data;
     let lock = FolderLock::acquire(folder).map_err(|error| format!("{}: {error}", folder.display()))?;

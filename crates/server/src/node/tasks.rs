@@ -17,20 +17,15 @@ use crate::peer::{link, script_exchange};
 use crate::state::{Shared, or_fail};
 use crate::worker::Worker;
 
-/// How often a node checks that its record in the catalogue is current.
 const INTRODUCE_INTERVAL: Duration = Duration::from_millis(500);
-/// The delay before a failed catalogue query is retried.
 const CATALOGUE_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// How often the catalogue checkpoint is flushed.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long clients may cache keys whose changes this node cannot observe.
 const TRACKING_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of one catalogue query.
 const CATALOGUE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a starting node waits before it falls back to its checkpoint. Other nodes may be starting too.
 const CATALOGUE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Starts the tasks on `worker`'s thread.
 pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     let node = &worker.node;
     local.spawn_local(or_fail(node.clone(), link::run_links(worker.clone())));
@@ -46,13 +41,10 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     });
 }
 
-/// Fetches the current epoch from the catalogue's leader. The node serves no keys until its own catalogue
-/// replica reaches that epoch: a stale or empty replica may lack a keyspace, whose keys would then be read
-/// and written in the wrong place.
-///
-/// If the catalogue has no majority, the node falls back to its checkpoint
-/// ([`crate::datadir::catalogue_checkpoint`]) after a grace period, and so behaves like a node that never
-/// stopped.
+/// Fetches the current epoch from the catalogue's leader. No keys are served until the local replica reaches
+/// it: a stale one may lack a keyspace, whose keys would then be read and written in the wrong place. Without
+/// a catalogue majority, the node falls back to its [checkpoint](crate::datadir::catalogue_checkpoint) after
+/// a grace period.
 async fn fetch_startup_epoch(worker: Rc<Worker>) {
     let get = || {
         let command = consort_data::Command::lookup(b"get")?;
@@ -86,7 +78,6 @@ async fn fetch_startup_epoch(worker: Rc<Worker>) {
     }
 }
 
-/// Periodically flushes the catalogue checkpoint.
 async fn flush_checkpoint_periodically(node: Arc<Shared>) {
     loop {
         tokio::time::sleep(CHECKPOINT_INTERVAL).await;
@@ -105,7 +96,6 @@ async fn flush_checkpoint_periodically(node: Arc<Shared>) {
     }
 }
 
-/// Periodically invalidates client caches for keys whose changes this node cannot observe.
 async fn sweep_tracking(worker: Rc<Worker>) {
     let context = &worker.node.context;
     loop {

@@ -28,12 +28,10 @@ use crate::worker::{Worker, log_writer};
 
 /// How long a stopping node tries to transfer its leaderships.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long it then waits for the last replies to reach its clients.
+/// How long a stopping node waits for the last replies to reach its clients.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a stopping node polls its progress.
 const STOP_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The threads of a node's workers.
 #[derive(Debug)]
 pub struct Workers {
     node: Arc<Shared>,
@@ -44,10 +42,6 @@ pub struct Workers {
 }
 
 impl Workers {
-    /// Starts every worker, which opens its log, recovers its partitions and runs its shard.
-    ///
-    /// # Errors
-    /// Fails, naming the file, if a log cannot be opened.
     pub async fn start(node: &Arc<Shared>) -> Result<Workers, String> {
         // A worker sends no heartbeats while it runs a script.
         consort_data::script::set_clock(
@@ -93,9 +87,6 @@ impl Workers {
     }
 
     /// Transfers leadership, drains clients and stops the threads.
-    ///
-    /// # Errors
-    /// Fails if a thread did not exit cleanly.
     pub async fn stop(self) -> Result<(), String> {
         let node = self.node.clone();
         let alone = self.node.context.cluster.state().nodes.len() == 1;
@@ -145,7 +136,6 @@ async fn wait_for(limit: Duration, condition: impl Fn() -> bool) -> bool {
     true
 }
 
-/// The body of a worker thread.
 fn run_worker(
     index: usize,
     node: &Arc<Shared>,
@@ -175,7 +165,6 @@ fn run_worker(
     worker.publish_now();
 }
 
-/// Spawns the task that serves an accepted connection.
 fn start_connection(worker: &Rc<Worker>, accepted: Accepted) {
     let worker = worker.clone();
     match accepted {
@@ -230,7 +219,6 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
     Shard::new(options, node.first_placement.clone(), held, recovered, node.clock.now())
 }
 
-/// A founder's initial catalogue.
 fn founding_catalogue(node: &Shared) -> Option<Arc<Catalogue>> {
     let placement = (!node.identity.joined).then_some(&node.first_placement)?;
     // Names, zones and weights are those from which the placement was computed; addresses may have

@@ -11,7 +11,6 @@ use crate::peer::handshake;
 use crate::peer::handshake::{JoinRequest, Joined, Rebuilds};
 use crate::worker::Worker;
 
-/// Admits a joining node, if the catalogue accepts it.
 pub async fn admit(worker: &Worker, stream: &mut TcpStream, request: JoinRequest) {
     let node = &worker.node;
     let id = NodeId(request.node);
@@ -55,7 +54,7 @@ pub async fn admit(worker: &Worker, stream: &mut TcpStream, request: JoinRequest
     };
     let joined = change_catalogue(worker, &change).await.map(|catalogue| Joined {
         layout: node.identity.founding_params(),
-        members: MemberList::of(&catalogue),
+        members: MemberList::from_catalogue(&catalogue),
     });
     tracing::info!(node = request.name, id = %format!("{:016x}", id.0), refused = joined.as_ref().err(), "handled a join request");
     if let Err(rejection) = handshake::answer_join(stream, joined).await {

@@ -14,13 +14,11 @@ use consort_resp::Value;
 
 use crate::worker::Worker;
 
-/// The interval for polling the catalogue for a change.
 const CATALOGUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a new connection waits for a starting node to load the catalogue before its commands get an
 /// error.
 const CATALOGUE_LOAD_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// Waits briefly for the catalogue and the users to be loaded.
 pub async fn wait_for_catalogue(worker: &Worker) {
     let deadline = Instant::now() + CATALOGUE_LOAD_TIMEOUT;
     while !(worker.is_catalogue_loaded() && worker.node.context.users.is_serving())
@@ -30,11 +28,8 @@ pub async fn wait_for_catalogue(worker: &Worker) {
     }
 }
 
-/// Changes the catalogue. `build` makes the change from the current catalogue, and is called
-/// again after a conflict. Returns the local catalogue, normally including the change.
-///
-/// # Errors
-/// Returns the prefixed error text for the client, which may come from `build`.
+/// `build` makes the change from the current catalogue, and is called again after a conflict. Returns the
+/// local catalogue, normally including the change, or the prefixed error text for the client.
 pub async fn change_catalogue(
     worker: &Worker,
     build: &dyn Fn(&Catalogue) -> Result<Change, String>,
@@ -83,9 +78,6 @@ pub async fn change_catalogue(
 }
 
 /// The current catalogue, confirmed by its leader. The local copy may be stale.
-///
-/// # Errors
-/// As for [`change_catalogue`].
 pub async fn confirmed_catalogue(worker: &Worker) -> Result<Arc<Catalogue>, String> {
     change_catalogue(worker, &|_| Ok(Change::Users(BTreeMap::new()))).await
 }

@@ -33,15 +33,13 @@ use crate::state::clients::{Client, ExportProgress};
 use crate::state::session::ReplconfOptions;
 use crate::worker::Worker;
 
-/// No values are requested while this many bytes are unsent.
 const UNSENT_BYTES: usize = 1 << 20;
 /// How often the catalogue is confirmed, to discover new groups.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
-/// The interval between pings to an idle replica.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A replica that is silent for this long is disconnected, like Redis' `repl-timeout`.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum number of offsets awaiting acknowledgement.
+/// The maximum number of checkpoints.
 const MAX_UNACKNOWLEDGED: usize = 1000;
 
 /// A replica to be served once its earlier commands are answered.
@@ -55,12 +53,10 @@ pub struct RedisReplica {
     pub patterns: Vec<Bytes>,
 }
 
-/// Parses a decimal port or offset.
 pub fn number(digits: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Serves a replica until either side ends the export.
 pub async fn serve(
     worker: &Rc<Worker>,
     client: &Client,
@@ -99,13 +95,12 @@ async fn confirmed_placement(worker: Rc<Worker>, pause: Duration) -> Result<(Arc
     Ok((worker.node.context.cluster.state().placement.clone(), at))
 }
 
-/// A response that an export waits for.
 enum Response {
     Group(PartitionId, Reply),
     Catalogue(Option<(Arc<Placement>, Time)>),
 }
 
-/// Runs the export. Returns `Ok` if the replica asked only for the snapshot and has it.
+/// Returns `Ok` if the replica asked only for the snapshot and has it.
 async fn run_export(
     worker: &Rc<Worker>,
     client: &Client,
@@ -183,7 +178,6 @@ async fn run_export(
     }
 }
 
-/// Fails if the export must end because of shutdown, an ACL change or a timeout.
 fn check_continue(
     worker: &Worker,
     client: &Client,

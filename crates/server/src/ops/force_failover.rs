@@ -22,13 +22,9 @@ use consort_resp::Value;
 use crate::ops::catalogue::{change_catalogue, confirmed_catalogue};
 use crate::worker::Worker;
 
-/// How long a live node may take to report the peers that it has heard from.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs the command.
-///
-/// # Errors
-/// Returns the prefixed error text for the client, which names any groups that were not failed over.
+/// The error is the prefixed text for the client, and names any groups that were not failed over.
 pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<(), String> {
     let catalogue = confirmed_catalogue(worker).await?;
     let name = |id: &NodeId| match catalogue.members.get(id) {
@@ -107,10 +103,8 @@ pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<()
     }
 }
 
-/// The members that no live node has heard from recently.
-///
-/// # Errors
-/// Returns a node that was heard from recently but does not answer.
+/// The members that no live node has heard from recently. Fails with a node that was heard from recently but
+/// does not answer.
 async fn dead_members(worker: &Rc<Worker>, catalogue: &Catalogue) -> Result<BTreeSet<NodeId>, NodeId> {
     let myself = worker.node.identity.node();
     let live = live_peers_of(worker, myself).await?;

@@ -14,14 +14,12 @@ use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
 
 use crate::base::aliases::map;
-use crate::worker::Worker;
-use crate::worker::partial;
+use crate::worker::{Worker, partial};
 
 /// Replayed writes are removed from the list in batches of this size, because each removal rewrites the rest
 /// of the list.
 const DISCARD_BATCH: usize = 1000;
 
-/// What to do with the lost writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LostAction {
     List,
@@ -38,7 +36,6 @@ impl LostAction {
     }
 }
 
-/// A lost write, as reported by the node that keeps it.
 #[derive(Clone, Debug, PartialEq)]
 struct ReportedWrite {
     partition: PartitionId,
@@ -52,7 +49,6 @@ struct ReportedWrite {
     before: Option<Vec<Watch>>,
 }
 
-/// Runs `KEYSPACE LOST`.
 pub async fn run(worker: &Rc<Worker>, keyspace: u16, key: Option<Bytes>, action: LostAction) -> Reply {
     let (mut writes, unreachable) = match collect(worker, keyspace).await {
         Ok(found) => found,
@@ -181,11 +177,11 @@ fn list(worker: &Rc<Worker>, writes: &[ReportedWrite], unreachable: &[NodeId]) -
 
 /// Removes `writes` from the nodes that keep them. Returns the number of distinct writes.
 async fn discard(worker: &Rc<Worker>, writes: &[ReportedWrite]) -> Result<i64, Reply> {
-    let mut kept: BTreeMap<(PartitionId, NodeId), Vec<(u64, u64)>> = BTreeMap::new();
+    let mut entries_by_node: BTreeMap<(PartitionId, NodeId), Vec<(u64, u64)>> = BTreeMap::new();
     for write in writes {
-        kept.entry((write.partition, write.node)).or_default().push((write.index, write.term));
+        entries_by_node.entry((write.partition, write.node)).or_default().push((write.index, write.term));
     }
-    for (lists_changed, ((partition, node), entries)) in kept.into_iter().enumerate() {
+    for (lists_changed, ((partition, node), entries)) in entries_by_node.into_iter().enumerate() {
         let call = Call::Admin(Admin::ForgetLost { node, entries });
         match worker.request(partition, call, worker.deadline()).await {
             Reply::Done(_) => {}
@@ -199,7 +195,6 @@ async fn discard(worker: &Rc<Worker>, writes: &[ReportedWrite]) -> Result<i64, R
     Ok(positions.collect::<BTreeSet<_>>().len() as i64)
 }
 
-/// Removes replayed writes from the list. Returns an error message on failure.
 async fn discard_replayed(worker: &Rc<Worker>, done: &mut Vec<ReportedWrite>) -> Option<String> {
     match discard(worker, &std::mem::take(done)).await {
         Err(Reply::Refused(text) | Reply::Unknown(text)) => {
@@ -254,7 +249,7 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable
     for (partition, (keys, writes)) in group_by_keys(writes) {
         let mut distinct = writes.clone();
         distinct.dedup_by_key(|write| (write.term, write.index));
-        let number = distinct.len() as i64;
+        let count = distinct.len() as i64;
         // Each key's fingerprint before the first write to it.
         let original_state = |key: &Bytes| {
             let first = distinct.iter().find(|write| write.keys.contains(key));
@@ -266,7 +261,7 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable
         };
         let watches: Option<Vec<Watch>> = keys.iter().map(original_state).collect();
         let Some(watches) = watches.filter(|watches| !watches.is_empty()) else {
-            unclear += number;
+            unclear += count;
             continue;
         };
         let parsed = distinct.iter().flat_map(|write| &write.commands).map(|arguments| {
@@ -274,7 +269,7 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable
             Some((command, arguments.clone()))
         });
         let Some(commands) = parsed.collect::<Option<Vec<_>>>() else {
-            unclear += number;
+            unclear += count;
             continue;
         };
         let placement = worker.placement();
@@ -285,7 +280,7 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable
         }
         let call = Call::Transaction { commands, watches };
         match worker.request(partition, call, worker.deadline()).await {
-            Reply::Done(Value::NullArray) => changed += number,
+            Reply::Done(Value::NullArray) => changed += count,
             Reply::Done(answer) => {
                 if let Some(error) = error_in(&answer) {
                     // If other commands of the transaction succeeded, the next replay finds the keys changed,
@@ -293,7 +288,7 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable
                     failed.push(error.to_owned());
                     continue;
                 }
-                replayed += number;
+                replayed += count;
                 done.extend(writes);
                 if done.len() >= DISCARD_BATCH {
                     failed.extend(discard_replayed(worker, &mut done).await);

@@ -24,21 +24,15 @@ use crate::ops::catalogue::{change_catalogue, confirmed_catalogue, wait_until_ap
 use crate::worker::partial::failed_after;
 use crate::worker::{Routed, Worker};
 
-/// Keys examined per `SCAN` call.
 const SCAN_COUNT: &str = "2000";
-/// Keys per `DEL` command.
 const DELETE_BATCH: usize = 256;
 
 /// A partition, and the placement from which it was chosen.
 type Target = (PartitionId, Routed);
 
 /// Applies a catalogue change unless it would hide keys, deleting a keyspace's keys before it is dropped. If
-/// the change affects keyspaces, every reachable node has applied it when this returns. `build_change` builds
-/// the change from the current catalogue.
-///
-/// # Errors
-/// Names a key that would be hidden, or says why the change failed and how many keys were already deleted.
-/// Also fails if the keyspace was created but hides a concurrently written key.
+/// the change affects keyspaces, every reachable node has applied it when this returns. Also fails if the
+/// keyspace was created but hides a concurrently written key.
 pub async fn change(
     worker: &Rc<Worker>,
     change: &Change,
@@ -133,8 +127,8 @@ async fn prepare(
     if planted::has(planted::Mutant::DroppedKeysStay) {
         return Ok(());
     }
-    let known = || worker.node.context.cluster.state().catalogue.clone();
-    let Some(catalogue) = known() else { return Ok(()) };
+    let local_catalogue = || worker.node.context.cluster.state().catalogue.clone();
+    let Some(catalogue) = local_catalogue() else { return Ok(()) };
     match change {
         // Its keys currently belong to the enclosing keyspace. A duplicate prefix is refused by the
         // catalogue.
@@ -148,14 +142,14 @@ async fn prepare(
         }
         // The empty prefix is refused by the catalogue.
         Change::DropKeyspace { prefix } if enclosing == 0 && !prefix.is_empty() => {
-            let since = |catalogue: &Catalogue| Some(catalogue.keyspaces.get(prefix)?.created_epoch);
-            let Some(dropped) = since(&catalogue) else { return Ok(()) };
+            let created_epoch = |catalogue: &Catalogue| Some(catalogue.keyspaces.get(prefix)?.created_epoch);
+            let Some(dropped) = created_epoch(&catalogue) else { return Ok(()) };
             for_each_page(worker, enclosing, prefix, async |target, keys| {
                 for batch in keys.chunks(DELETE_BATCH) {
                     // Recheck the catalogue: a nested keyspace may have been created, whose keys must stay,
                     // or this one may have been dropped and recreated.
                     let catalogue = confirmed_catalogue(worker).await?;
-                    if since(&catalogue) != Some(dropped) {
+                    if created_epoch(&catalogue) != Some(dropped) {
                         return Err("ERR the keyspace was dropped concurrently".into());
                     }
                     let is_own =
@@ -197,11 +191,11 @@ async fn for_each_page(
 ) -> Result<(), String> {
     let command = Command::lookup(b"scan").expect("SCAN is a command");
     let cursor = |location: KeyLocation| Bytes::from(consort_data::route::scan_cursor(location).to_string());
-    let mut at = cursor(KeyLocation { keyspace, slot: 0 });
+    let mut position = cursor(KeyLocation { keyspace, slot: 0 });
     loop {
         let text = |word: &'static str| Bytes::from_static(word.as_bytes());
         let (pattern, count) = (pattern(prefix), text(SCAN_COUNT));
-        let arguments = vec![text("SCAN"), at, text("MATCH"), pattern, text("COUNT"), count];
+        let arguments = vec![text("SCAN"), position, text("MATCH"), pattern, text("COUNT"), count];
         // Route each page afresh, since partitions may split during the scan.
         let (placement, routed) = (worker.placement(), worker.routed());
         let Ok(Route::Location(location)) = consort_data::route(command, &arguments, &*placement, 0) else {
@@ -220,12 +214,12 @@ async fn for_each_page(
         if !on_page(target, keys.collect()).await? {
             return Ok(());
         }
-        at = next.clone();
-        if at.as_ref() == b"0" {
+        position = next.clone();
+        if position.as_ref() == b"0" {
             // A partition that was never split returns cursor 0 at its own end.
             let after = placement.location_after(target.0).filter(|location| location.keyspace == keyspace);
             let Some(location) = after else { return Ok(()) };
-            at = cursor(location);
+            position = cursor(location);
         }
     }
 }
@@ -260,7 +254,6 @@ fn unexpected_reply(reply: &Value) -> String {
     }
 }
 
-/// The glob pattern that matches exactly the keys with `prefix`.
 pub fn pattern(prefix: &[u8]) -> Bytes {
     let special = |byte: &u8| matches!(byte, b'*' | b'?' | b'[' | b']' | b'\\' | b'^' | b'-');
     let escape = |byte: &u8| special(byte).then_some(b'\\');

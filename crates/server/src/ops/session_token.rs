@@ -21,13 +21,10 @@ use sha2::Sha256;
 use crate::config::Config;
 use crate::worker::Worker;
 
-/// The maximum length of a token.
 const MAX_TOKEN_BYTES: usize = 1 << 20;
-/// The version of the token format.
 const VERSION: u8 = 2;
-/// The retry delay while a group changes its leader.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// The length of the truncated MAC. An attacker has to guess it online, with one request per attempt.
+/// An attacker has to guess the MAC online, with one request per attempt.
 const MAC_BYTES: usize = 8;
 
 /// The MAC key: the cluster's name and its peer secret, if any. Without a secret, anyone who knows the name
@@ -43,18 +40,16 @@ fn mac(key: &[u8], bytes: &[u8]) -> Hmac<Sha256> {
     mac
 }
 
-/// A decoded session token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Token {
     /// The partition count at the node that issued the token.
     pub partition_count: u32,
     /// The number of keyspaces that had been given their own groups by then.
     pub keyspaces: u16,
-    /// The session position in each group.
     pub positions: BTreeMap<PartitionId, SessionPosition>,
 }
 
-/// Decodes a token. Returns `None` if it is malformed or was not made with `key`.
+/// Returns `None` if the token is malformed or was not made with `key`.
 pub fn parse(token: &[u8], key: &[u8]) -> Option<Token> {
     let mut positions = BTreeMap::new();
     if token.is_empty() {
@@ -81,7 +76,6 @@ pub fn parse(token: &[u8], key: &[u8]) -> Option<Token> {
     Some(Token { partition_count, keyspaces, positions })
 }
 
-/// Encodes a token for the client.
 fn encode(token: &Token, key: &[u8]) -> String {
     let Token { partition_count, keyspaces, positions: seen } = token;
     if seen.is_empty() {
@@ -102,9 +96,6 @@ fn encode(token: &Token, key: &[u8]) -> String {
 }
 
 /// Builds a session's token, and queries the groups whose replies reported no position.
-///
-/// # Errors
-/// Returns the error reply for the client.
 pub async fn token(worker: &Worker, mut history: SessionHistory) -> Reply {
     let deadline = worker.deadline();
     let untracked = std::mem::take(&mut history.untracked);

@@ -16,20 +16,14 @@ use crate::ops::catalogue::{change_catalogue, wait_until_applied};
 use crate::peer::link;
 use crate::worker::Worker;
 
-/// The subcommands of `NODE UPGRADE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Upgrade {
-    /// Reports the active version and the version of each member.
     Status,
     /// Activates this binary's version.
     Finalize,
 }
 
 impl Upgrade {
-    /// Runs the subcommand.
-    ///
-    /// # Errors
-    /// The error reply, with its prefix.
     pub async fn run(self, worker: &Rc<Worker>) -> Result<Value, String> {
         let answers = probe_members(worker).await;
         let supported: BTreeMap<NodeId, Version> =

@@ -12,7 +12,6 @@ use consort_replication::contract::wire::Message;
 
 use crate::base::planted;
 
-/// The length of a frame header.
 pub const HEADER_BYTES: usize = 12;
 /// The first byte of a frame that holds a pub/sub message instead of a [`Message`].
 pub const PUBLISH_TAG: u8 = 0xca;
@@ -20,7 +19,6 @@ pub const PUBLISH_TAG: u8 = 0xca;
 /// more than the copy, because the kernel zeroes it.
 const COPY_BYTES: usize = 64 << 10;
 
-/// Appends a message with its frame header.
 pub fn put_frame(message: &Message, bytes: &mut BytesMut) {
     let start = bytes.len();
     bytes.extend_from_slice(&[0; HEADER_BYTES]);
@@ -29,7 +27,6 @@ pub fn put_frame(message: &Message, bytes: &mut BytesMut) {
     bytes[start..start + HEADER_BYTES].copy_from_slice(&header);
 }
 
-/// Builds the frame header for a message.
 pub fn header(message: &[u8]) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&(message.len() as u32).to_le_bytes());

@@ -16,9 +16,8 @@ use crate::datadir::roster::Roster;
 use crate::peer::handshake::{JoinRequest, Joined, Rebuilds, Rejection};
 use crate::peer::{handshake, link};
 
-/// The delay between attempts to join.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a joining node waits for the reply. The catalogue may be electing a leader.
+/// Allows for the catalogue electing a leader.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates an identity and has the cluster admit it, for a new node or (`rebuilds`) one that lost its disk.
@@ -113,14 +112,12 @@ async fn request_admission(
     }
 }
 
-/// Whether a refusal is temporary.
 fn is_temporary(reason: &str) -> bool {
     ["TRYAGAIN", "CLUSTERDOWN", "TIMEOUT", "UNKNOWN", "DISKFULL"]
         .iter()
         .any(|prefix| reason.starts_with(prefix))
 }
 
-/// Sends a join request to the member at `address`.
 async fn request_join(
     address: &Address,
     request: JoinRequest,

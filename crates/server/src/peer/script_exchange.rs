@@ -28,7 +28,6 @@ use crate::state::scripts::{Name, Origin, Scripts};
 
 /// The first byte of a peer frame that holds a [`Message`].
 pub const FRAME_TAG: u8 = 0xcb;
-/// A request that has no response after this time is sent again.
 const RESEND_INTERVAL: Duration = Duration::from_millis(250);
 /// Names in one `Fetch`. With 64 KB for a script, this bounds the response to 1 MB.
 const FETCH_NAMES: usize = 16;
@@ -39,14 +38,11 @@ const COPY_PEERS: usize = 3;
 /// Messages are dropped while this much is queued for a peer.
 const QUEUED_BYTES: usize = 8 << 20;
 
-/// A request to a peer. Postcard numbers the variants, so new ones go last.
+/// Postcard numbers the variants, so new ones go last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Cache this script.
     Load(Vec<u8>),
-    /// Empty the cache.
     Flush,
-    /// Send these scripts.
     Fetch(Vec<Name>),
     /// Send the loaded scripts whose names follow this one.
     Page(Name),
@@ -62,7 +58,6 @@ enum Message {
 
 type Waiters = BTreeMap<u64, UnboundedSender<(NodeId, Response)>>;
 
-/// This node's requests that wait for responses.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     count: AtomicU64,
@@ -136,7 +131,7 @@ async fn copy_from(sink: &impl Sink, peer: NodeId) -> bool {
     }
 }
 
-/// Handles a frame from a peer, without its tag.
+/// `frame` excludes the tag.
 pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
     let scripts = &sink.node().context.scripts;
     match postcard::from_bytes(frame) {

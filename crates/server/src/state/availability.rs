@@ -10,7 +10,6 @@ use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, Side
 use crate::base::sync::Mutex;
 use crate::state::cluster_view::ClusterState;
 
-/// The number of events retained.
 const MAX_EVENTS: usize = 100;
 
 /// A keyspace's availability on this node's side of any network partition.
@@ -24,15 +23,13 @@ pub struct Availability {
     pub since_ms: u64,
 }
 
-/// An entry in the availability log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// The time on the monotonic clock.
+    /// On the monotonic clock.
     pub at_ms: u64,
     pub text: String,
 }
 
-/// The current availability of each keyspace, and the recent events.
 #[derive(Debug, Default)]
 pub struct AvailabilityLog {
     inner: Mutex<Inner>,
@@ -49,7 +46,6 @@ struct Inner {
 }
 
 impl AvailabilityLog {
-    /// Samples the cluster state and records any changes.
     pub fn sample(&self, state: &ClusterState, now_ms: u64) {
         let Some(catalogue) = &state.catalogue else { return };
         let unreachable: BTreeSet<NodeId> = state.unreachable().map(|(node, _)| node).collect();
@@ -79,12 +75,11 @@ impl AvailabilityLog {
         inner.record_availability(catalogue, state, now_ms);
     }
 
-    /// A keyspace's availability at the last sample.
     pub fn availability(&self, prefix: &[u8]) -> Option<Availability> {
         self.inner.lock().availability.get(prefix).cloned()
     }
 
-    /// The retained events, newest first.
+    /// Newest first.
     pub fn events(&self) -> Vec<Event> {
         self.inner.lock().events.iter().rev().cloned().collect()
     }
@@ -189,7 +184,6 @@ pub fn local_availability<'a>(
     })
 }
 
-/// A member's name, for messages.
 pub fn name(catalogue: &Catalogue, node: NodeId) -> &str {
     catalogue.members.get(&node).map_or("?", |member| member.name.as_str())
 }

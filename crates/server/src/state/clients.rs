@@ -16,16 +16,11 @@ use crate::base::sync::Mutex;
 use crate::state::acl::{Credential, DEFAULT, Users};
 use crate::state::session::Session;
 
-/// The names that identify a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Names {
-    /// The authenticated user.
     pub user: Bytes,
-    /// `CLIENT SETNAME`.
     pub name: String,
-    /// `CLIENT SETINFO LIB-NAME`.
     pub library: String,
-    /// `CLIENT SETINFO LIB-VER`.
     pub library_version: String,
 }
 
@@ -43,23 +38,19 @@ impl Default for Names {
 /// The state of a connection that other connections can see. Mutable fields are atomic or locked.
 #[derive(Debug)]
 pub struct Client {
-    /// The value of `CLIENT ID`; never reused.
+    /// Never reused.
     pub id: u64,
     pub peer: SocketAddr,
     pub local: SocketAddr,
     /// The number of commands queued after `MULTI`; -1 outside a transaction.
     pub queued: AtomicI64,
-    /// The number of watched keys.
     pub watched: AtomicUsize,
-    /// Reply bytes waiting to be sent.
     pub output_bytes: AtomicUsize,
-    /// Bytes read but not yet parsed.
     pub input_bytes: AtomicUsize,
     /// Subscription counts: channels, patterns, shard channels and `MONITOR`.
     pub(crate) subscription_counts: [AtomicUsize; 4],
     /// The number of messages in flight to the connection's worker.
     pub(crate) pending_deliveries: AtomicUsize,
-    /// The worker that owns the connection.
     pub(crate) worker: AtomicUsize,
     /// The client that receives this one's invalidations: 0 for itself, -1 if tracking is off.
     pub(crate) tracking_redirect: AtomicI64,
@@ -76,7 +67,6 @@ pub struct Client {
     unconfirmed: Mutex<Option<Credential>>,
     killed: AtomicBool,
     kill: Notify,
-    /// Whether the client is in a blocking command.
     blocked: AtomicBool,
     /// A pending `CLIENT UNBLOCK`: 0 for none, otherwise 1 plus the [`Unblock`] value.
     unblock: AtomicUsize,
@@ -87,12 +77,10 @@ pub struct Client {
     export_progress: Mutex<Option<ExportProgress>>,
 }
 
-/// How `CLIENT UNBLOCK` ends a wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unblock {
     /// As if the timeout had expired.
     Timeout,
-    /// With an error.
     Error,
 }
 
@@ -137,7 +125,6 @@ impl Client {
         }
     }
 
-    /// The export progress, if the client is a Redis replica (`PSYNC`).
     pub(crate) fn export_progress(&self) -> Option<ExportProgress> {
         *self.export_progress.lock()
     }
@@ -153,7 +140,6 @@ impl Client {
         self.blocked.store(blocked, Ordering::Release);
     }
 
-    /// Whether the client is in a blocking command.
     pub fn is_blocked(&self) -> bool {
         self.blocked.load(Ordering::Acquire)
     }
@@ -162,22 +148,18 @@ impl Client {
         if self.protocol.load(Ordering::Relaxed) == 3 { Protocol::Resp3 } else { Protocol::Resp2 }
     }
 
-    /// Whether the client has any pub/sub subscription.
     pub fn is_subscribed(&self) -> bool {
         self.subscription_counts[..3].iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
-    /// Whether the client is in `MONITOR` mode.
     pub fn is_monitor(&self) -> bool {
         self.subscription_counts[3].load(Ordering::Relaxed) > 0
     }
 
-    /// Whether `CLIENT TRACKING` is on.
     pub fn is_tracking(&self) -> bool {
         self.tracking_redirect.load(Ordering::Relaxed) >= 0
     }
 
-    /// Marks the start or end of a long-running command.
     pub(crate) fn set_waiting(&self, waiting: bool) {
         self.mark_active();
         self.waiting.store(waiting, Ordering::Release);
@@ -191,7 +173,7 @@ impl Client {
         !waiting && now_ms.saturating_sub(self.last_ms()) > timeout_ms
     }
 
-    /// Unblocks the client and returns whether it was blocked.
+    /// Returns whether the client was blocked.
     pub fn unblock(&self, mode: Unblock) -> bool {
         if !self.is_blocked() {
             return false;
@@ -201,7 +183,6 @@ impl Client {
         true
     }
 
-    /// Completes when another client unblocks this one.
     pub(crate) async fn unblocked(&self) -> Unblock {
         loop {
             match self.unblock.load(Ordering::Acquire) {
@@ -212,7 +193,6 @@ impl Client {
         }
     }
 
-    /// Asks the connection to close.
     pub fn kill(&self) {
         self.killed.store(true, Ordering::Release);
         self.kill.notify_one();
@@ -332,7 +312,6 @@ impl Client {
     }
 }
 
-/// The registry of connections.
 #[derive(Debug, Default)]
 pub struct Clients {
     next: AtomicU64,
@@ -357,12 +336,11 @@ impl Clients {
         self.len() == 0
     }
 
-    /// The number of blocked clients.
     pub fn blocked(&self) -> usize {
         self.all.lock().values().filter(|client| client.is_blocked()).count()
     }
 
-    /// A snapshot of all clients in id order, so that the caller does not hold the lock.
+    /// In id order.
     pub fn all(&self) -> Vec<Arc<Client>> {
         self.all.lock().values().cloned().collect()
     }
@@ -379,7 +357,6 @@ impl Clients {
 /// A Redis replica's progress, for `INFO`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ExportProgress {
-    /// The replica's listening port.
     pub port: u16,
     /// The number of values and deletions sent.
     pub keys: u64,

@@ -23,36 +23,24 @@ use crate::state::pubsub::{ChannelKind, Channels, Topic};
 use crate::state::scripts::Scripts;
 use crate::state::tracking::Tracking;
 
-/// The node state available to commands, shared by all connections.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// The startup configuration.
     pub config: Arc<Config>,
-    /// The settings that `CONFIG SET` can change.
     pub settings: Arc<Settings>,
     pub clients: Arc<Clients>,
     pub stats: Arc<Stats>,
     pub cluster: Arc<ClusterView>,
     pub users: Arc<Users>,
-    /// Faults injected into peer links.
     pub link_faults: Arc<LinkFaults>,
-    /// The history of keyspace availability, as seen from this node.
     pub availability: Arc<AvailabilityLog>,
-    /// Imports from external sources.
     pub imports: Arc<Imports>,
-    /// Pub/sub subscriptions.
     pub channels: Arc<Channels>,
-    /// The keyspace events that shards emit.
     pub notification_filter: Arc<SharedNotificationFilter>,
-    /// Client-side caching state.
     pub tracking: Arc<Tracking>,
-    /// The script cache.
     pub scripts: Arc<Scripts>,
-    /// The cluster's function libraries.
     pub functions: Arc<Functions>,
     /// The wall clock time at process start.
     pub started_ms: u64,
-    /// The monotonic time at process start.
     pub started: std::time::Instant,
     /// Random for each process; shown as `run_id` in `INFO`.
     pub incarnation: u64,
@@ -85,7 +73,6 @@ impl Context {
         }
     }
 
-    /// Loads the users and passwords from the catalogue.
     pub fn follow_users(&self, catalogue: &Catalogue) {
         let before = self.users.version();
         self.users.load_records(&catalogue.users);
@@ -121,16 +108,13 @@ impl Context {
     }
 }
 
-/// The `CLUSTER` replies for one version of the view.
 #[derive(Debug)]
 pub struct ClusterReplies {
     pub version: u64,
-    /// `CLUSTER SLOTS`, pre-encoded because thousands of clients may ask at once after a failover.
+    /// `slots` and `shards` are pre-encoded, because thousands of clients may ask at once after a failover.
     pub slots: Value,
     /// `CLUSTER SLOTS` for clients that read from replicas.
     pub slots_with_all_replicas: Value,
-    /// `CLUSTER SHARDS`, pre-encoded.
     pub shards: Value,
-    /// `CLUSTER NODES`
     pub nodes: Bytes,
 }

@@ -11,7 +11,6 @@ use consort_core::NodeId;
 
 use crate::base::sync::Mutex;
 
-/// The faults injected between this node and one peer.
 #[derive(Debug, Default)]
 pub struct LinkFault {
     drops_outgoing: AtomicBool,
@@ -29,7 +28,6 @@ impl LinkFault {
         self.drops_incoming.load(Ordering::Relaxed)
     }
 
-    /// The delay of incoming messages.
     pub fn delay_ms(&self) -> u32 {
         self.delay_ms.load(Ordering::Relaxed)
     }
@@ -40,12 +38,10 @@ impl LinkFault {
         self.drops_incoming.fetch_or(incoming, Ordering::Relaxed);
     }
 
-    /// Sets the delay of incoming messages.
     pub fn delay(&self, milliseconds: u32) {
         self.delay_ms.store(milliseconds, Ordering::Relaxed);
     }
 
-    /// Clears all faults.
     pub fn heal(&self) {
         self.drops_outgoing.store(false, Ordering::Relaxed);
         self.drops_incoming.store(false, Ordering::Relaxed);
@@ -53,7 +49,6 @@ impl LinkFault {
     }
 }
 
-/// The injected faults by peer.
 #[derive(Debug, Default)]
 pub struct LinkFaults {
     all: Mutex<BTreeMap<NodeId, Arc<LinkFault>>>,

@@ -22,7 +22,6 @@ pub trait Publisher: Debug {
 enum CountTarget {
     /// Nowhere: the script has already been given 0.
     Discard,
-    /// The count is the whole reply.
     Whole,
     /// At this index in a transaction's replies.
     At(usize),
@@ -36,7 +35,6 @@ pub struct DeferredPublish {
 }
 
 impl DeferredPublish {
-    /// The message of a `PUBLISH` command.
     pub fn one(publisher: Arc<dyn Publisher>, message: Publication) -> DeferredPublish {
         DeferredPublish { publisher, messages: vec![(CountTarget::Whole, message)] }
     }
@@ -141,7 +139,7 @@ mod tests {
         }
     }
 
-    fn said(text: &'static str) -> Publication {
+    fn publication(text: &'static str) -> Publication {
         Publication { sharded: false, channel: Bytes::from("c"), payload: Bytes::from(text) }
     }
 
@@ -155,7 +153,7 @@ mod tests {
     fn publish_waits_for_earlier_replies() {
         let received = Arc::<Recorder>::default();
         let mut pipeline = Pipeline::default();
-        let publish = |text| DeferredPublish::one(received.clone(), said(text));
+        let publish = |text| DeferredPublish::one(received.clone(), publication(text));
         pipeline.publish(NORMAL, Value::Null, publish("a"));
         assert_eq!(received.texts(), ["a"]);
         let write = pipeline.wait(NORMAL, Finisher::Plain, 1, true, 0);
@@ -173,7 +171,7 @@ mod tests {
         let received = Arc::<Recorder>::default();
         let mut pipeline = Pipeline::default();
         let script = pipeline.wait(NORMAL, Finisher::Script(received.clone()), 1, true, 0);
-        pipeline.publish(NORMAL, Value::Null, DeferredPublish::one(received.clone(), said("b")));
+        pipeline.publish(NORMAL, Value::Null, DeferredPublish::one(received.clone(), publication("b")));
         pipeline.abandon();
         assert!(received.texts().is_empty());
         pipeline.complete(script, 0, Reply::Done(of_script("a")));
@@ -188,7 +186,7 @@ mod tests {
         let publishes = || TransactionPublishes {
             publisher: received.clone(),
             scripts: vec![2],
-            messages: vec![(1, said("a")), (3, said("c"))],
+            messages: vec![(1, publication("a")), (3, publication("c"))],
         };
         let mut replies = vec![map.clone(), Value::Null, of_script("b"), Value::Null];
         let deferred = publishes().resolve(&mut replies);

@@ -17,11 +17,8 @@ use crate::state::clients::Client;
 /// The kind of a subscription. Each kind has its own namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ChannelKind {
-    /// `SUBSCRIBE`
     Channels = 0,
-    /// `PSUBSCRIBE`
     Patterns = 1,
-    /// `SSUBSCRIBE`
     Shards = 2,
     /// `MONITOR`, whose only name is the empty one.
     Monitor = 3,
@@ -39,17 +36,14 @@ impl ChannelKind {
     }
 }
 
-/// A published message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publication {
-    /// Whether the channel is a shard channel.
     pub sharded: bool,
     pub channel: Bytes,
     pub payload: Bytes,
 }
 
 impl Publication {
-    /// Encodes the message for a peer.
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u8(self.sharded.into());
         out.put_u32_le(self.channel.len() as u32);
@@ -57,7 +51,6 @@ impl Publication {
         out.extend_from_slice(&self.payload);
     }
 
-    /// Decodes a message from a peer; `None` if it is malformed.
     pub fn decode(mut bytes: Bytes) -> Option<Publication> {
         if bytes.len() < 5 {
             return None;
@@ -72,32 +65,25 @@ impl Publication {
     }
 }
 
-/// A subscribed connection.
 #[derive(Clone, Debug)]
 pub struct Subscriber {
-    /// The worker that owns the connection.
     pub worker: usize,
     pub client: Arc<Client>,
 }
 
-/// The subscriptions on this node.
 #[derive(Debug, Default)]
 pub struct Channels {
     topics: RwLock<TopicMap>,
-    /// Whether any connection is in `MONITOR` mode.
     has_monitors: AtomicBool,
 }
 
-/// A channel or pattern that can be subscribed to.
 pub type Topic = (ChannelKind, Bytes);
 
-/// The topic of `MONITOR`.
 pub const MONITOR_TOPIC: Topic = (ChannelKind::Monitor, Bytes::new());
 
 /// Subscribers are keyed by connection id, because each gets one delivery per topic.
 type TopicMap = BTreeMap<Topic, BTreeMap<u64, Subscriber>>;
 
-/// A message addressed to one subscriber.
 #[derive(Clone, Debug)]
 pub struct Push {
     pub subscriber: Subscriber,
@@ -107,7 +93,6 @@ pub struct Push {
 }
 
 impl Channels {
-    /// Returns one delivery for each subscription that matches the message.
     pub fn deliveries_for(&self, publication: &Publication) -> Vec<Push> {
         let topics = self.topics.read();
         let mut deliveries = Vec::new();
@@ -143,34 +128,31 @@ impl Channels {
         deliveries
     }
 
-    /// Whether any connection is in `MONITOR` mode. Checked for every command.
+    /// Checked for every command.
     pub fn has_monitors(&self) -> bool {
         self.has_monitors.load(Ordering::Relaxed)
     }
 
-    /// Returns a delivery of `line` for each `MONITOR` connection.
     pub fn monitor_deliveries(&self, line: String) -> Vec<Push> {
         let topics = self.topics.read();
-        let (name, line) = (MONITOR_TOPIC, Value::Simple(line.into()));
-        let subscribers = topics.get(&name).into_iter().flat_map(BTreeMap::values).cloned();
+        let (topic, line) = (MONITOR_TOPIC, Value::Simple(line.into()));
+        let subscribers = topics.get(&topic).into_iter().flat_map(BTreeMap::values).cloned();
         subscribers
-            .map(|subscriber| Push { subscriber, topic: Some(name.clone()), message: line.clone() })
+            .map(|subscriber| Push { subscriber, topic: Some(topic.clone()), message: line.clone() })
             .collect()
     }
 
-    /// Whether the connection is still subscribed to the topic.
-    pub fn is_subscribed(&self, name: &Topic, client: u64) -> bool {
+    pub fn is_subscribed(&self, topic: &Topic, client: u64) -> bool {
         let topics = self.topics.read();
-        topics.get(name).is_some_and(|subscriber_count| subscriber_count.contains_key(&client))
+        topics.get(topic).is_some_and(|subscribers| subscribers.contains_key(&client))
     }
 
-    /// The topics that a connection is subscribed to.
     pub fn topics_of(&self, client: u64) -> Vec<Topic> {
         let topics = self.topics.read();
         topics
             .iter()
-            .filter(|(_, subscriber_count)| subscriber_count.contains_key(&client))
-            .map(|(name, _)| name.clone())
+            .filter(|(_, subscribers)| subscribers.contains_key(&client))
+            .map(|(topic, _)| topic.clone())
             .collect()
     }
 
@@ -178,7 +160,7 @@ impl Channels {
     pub fn names(&self, kind: ChannelKind) -> Vec<(Bytes, usize)> {
         let topics = self.topics.read();
         let of_kind = topics.iter().filter(|((other, _), _)| *other == kind);
-        of_kind.map(|((_, name), subscriber_count)| (name.clone(), subscriber_count.len())).collect()
+        of_kind.map(|((_, name), subscribers)| (name.clone(), subscribers.len())).collect()
     }
 
     pub fn subscriber_count(&self, kind: ChannelKind, name: &Bytes) -> usize {
@@ -199,7 +181,7 @@ pub struct Subscriptions {
     channels: Arc<Channels>,
     subscriber: Subscriber,
     names: BTreeSet<Topic>,
-    /// The number of subscriptions of each kind.
+    /// Indexed by `ChannelKind`.
     counts: [usize; 4],
 }
 
@@ -237,7 +219,6 @@ impl Subscriptions {
         self.count(kind)
     }
 
-    /// The subscribed names of one kind.
     pub fn names(&self, kind: ChannelKind) -> Vec<Bytes> {
         self.names.iter().filter(|(other, _)| *other == kind).map(|(_, name)| name.clone()).collect()
     }

@@ -9,11 +9,9 @@ use consort_raft::group::Acknowledgement;
 
 use crate::state::cluster_view::ClusterState;
 
-/// The replication state of one keyspace.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LagReport {
     pub prefix: Bytes,
-    /// The keyspace's number.
     pub number: u16,
     pub acknowledgement: Acknowledgement,
     /// The number of groups with this node as primary. The fields below cover only these groups.
@@ -22,9 +20,8 @@ pub struct LagReport {
     pub min_in_sync: u64,
     /// Writes not yet held by every in-sync member.
     pub lag_records: u64,
-    /// The size of those writes.
     pub lag_bytes: u64,
-    /// The age of the oldest of those writes.
+    /// The age of the oldest lagging write.
     pub lag_ms: u64,
     /// The zones in which every group is certain to have a copy of its last acknowledged write.
     pub zones: Vec<String>,

@@ -28,13 +28,10 @@ pub type Name = Vec<u8>;
 /// The command that brought a script into the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// `SCRIPT LOAD`
     Load,
-    /// `EVAL`
     Eval,
 }
 
-/// The script cache.
 #[derive(Debug, Default)]
 pub struct Scripts {
     pools: Mutex<Pools>,
@@ -91,7 +88,6 @@ impl Scripts {
         find(&pools.loaded, Origin::Load).or_else(|| find(&pools.evaluated, Origin::Eval))
     }
 
-    /// Whether the script is cached. Ignores case.
     pub fn contains(&self, name: &[u8]) -> bool {
         self.get(name).is_some()
     }
@@ -119,15 +115,11 @@ impl Scripts {
         (loaded.texts.len() + evaluated.texts.len(), loaded.bytes + evaluated.bytes)
     }
 
-    /// Empties the cache.
     pub fn flush(&self) {
         *self.pools.lock() = Pools::default();
     }
 
-    /// Rewrites `EVALSHA` as `EVAL`, and caches the script of an `EVAL`. Other commands are unchanged.
-    ///
-    /// # Errors
-    /// `NOSCRIPT` if the script is not cached.
+    /// Rewrites `EVALSHA` as `EVAL`, or fails with `NOSCRIPT`, and caches the script of an `EVAL`.
     pub fn resolve_sha(
         &self,
         command: &'static Command,

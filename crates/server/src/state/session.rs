@@ -18,13 +18,10 @@ use crate::state::acl::{Credential, DEFAULT, User, Users};
 use crate::state::clients::{Client, Clients};
 use crate::state::tracking::TrackingState;
 
-/// The `CLIENT REPLY` setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReplyMode {
-    /// Replies are sent.
     #[default]
     On,
-    /// Replies are suppressed.
     Off,
     /// The replies to this command (`CLIENT REPLY SKIP` itself) and the next are suppressed.
     SkipNext,
@@ -54,16 +51,13 @@ impl Login {
     }
 }
 
-/// One client connection.
 #[derive(Debug)]
 pub struct Session {
-    /// The state shared with other threads: id, addresses, names, counters and the kill flag.
     pub client: Arc<Client>,
-    /// The protocol for replies. Change it with [`Session::set_protocol`].
+    /// Change it with [`Session::set_protocol`].
     pub protocol: Protocol,
-    /// Whether the connection may run commands.
     pub authenticated: bool,
-    /// The user whose permissions apply. Change it with [`Session::become_user`].
+    /// Change it with [`Session::become_user`].
     pub user: Arc<User>,
     /// The [version](Users::version) from which `user` was taken.
     users_version: u64,
@@ -81,9 +75,7 @@ pub struct Session {
     pub router: SessionRouter,
     /// The placement of the tokens given to `CLIENT SESSION RESUME`.
     pub(crate) resumed_at: Option<ResumedAt>,
-    /// The `CLIENT TRACKING` state.
     pub tracking: Option<TrackingState>,
-    /// What the client has announced about itself as a replica.
     pub replconf: ReplconfOptions,
     clients: Arc<Clients>,
 }
@@ -111,7 +103,6 @@ impl Session {
         }
     }
 
-    /// Records a successful login.
     pub fn become_user(&mut self, name: &Bytes, user: Arc<User>, password: &[u8]) {
         self.authenticated = true;
         self.login = Login { is_undecided: false, is_required: false, was_deferred: false, ..self.login };
@@ -129,7 +120,6 @@ impl Session {
         }
     }
 
-    /// Whether the last `AUTH` failed against users that may have been out of date.
     pub fn login_was_deferred(&self) -> bool {
         self.login.was_deferred
     }
@@ -184,13 +174,11 @@ impl Session {
         self.overrides.consistency.or(self.selected.consistency).or(self.user.profile().consistency)
     }
 
-    /// The acknowledgement override from the connection, its database or its user.
     pub fn acknowledgement(&self) -> Option<Acknowledgement> {
         let user = self.user.profile();
         self.overrides.acknowledgement.or(self.selected.acknowledgement).or(user.acknowledgement)
     }
 
-    /// The leaderless quorum override from the connection, its database or its user.
     pub fn quorum(&self) -> Option<Quorum> {
         self.overrides.or(&self.selected).or(self.user.profile()).quorum()
     }
@@ -214,14 +202,12 @@ impl Session {
         sends
     }
 
-    /// Sets the protocol, starting with the next reply.
     pub fn set_protocol(&mut self, protocol: Protocol) {
         self.protocol = protocol;
         let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
         self.client.protocol.store(number, Ordering::Relaxed);
     }
 
-    /// `READONLY` and `READWRITE`.
     pub fn set_readonly(&mut self, readonly: bool) {
         self.readonly = readonly;
         self.client.readonly.store(readonly, Ordering::Relaxed);
@@ -267,7 +253,6 @@ pub struct ResumedAt {
 }
 
 impl ResumedAt {
-    /// The later of this and a token's placement.
     pub fn advanced_to(self, partitions: u32, keyspaces: u16) -> ResumedAt {
         ResumedAt { partitions: self.partitions.max(partitions), keyspaces: self.keyspaces.max(keyspaces) }
     }

@@ -23,15 +23,11 @@ use crate::state::Context;
 use crate::state::acl::Stage;
 use crate::state::cluster_view::{ClusterView, NodeView};
 
-/// State shared by a node's threads.
 #[derive(Debug)]
 pub struct Shared {
-    /// The state available to commands.
     pub context: Context,
     pub identity: Identity,
-    /// The active cluster version.
     pub version: ActiveVersion,
-    /// The known members and their addresses.
     pub roster: Roster,
     /// How many times the node has lost unsynced data ([`crate::datadir::unclean_shutdown`]).
     pub losses: u64,
@@ -53,7 +49,6 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Creates the state from an open data folder.
     pub fn new(config: Config, opened: DataFolder) -> Shared {
         assert!(planted::is_known(), "CONSORT_PLANTED names an unknown bug");
         let DataFolder { identity, roster, founding, losses, checkpoint, lock } = opened;
@@ -75,7 +70,7 @@ impl Shared {
         Shared {
             losses,
             context,
-            version: ActiveVersion::of(&identity),
+            version: ActiveVersion::from_identity(&identity),
             identity,
             roster,
             latest_placement: RwLock::new(Arc::new(placement.clone())),
@@ -146,7 +141,6 @@ impl Shared {
         !self.identity.joined && self.checkpoint.epoch().is_none()
     }
 
-    /// The number of workers.
     pub fn workers(&self) -> usize {
         self.context.config.workers.max(1)
     }
@@ -167,12 +161,10 @@ impl Shared {
         self.stop.notify_one();
     }
 
-    /// Whether the requested shutdown skips the leadership transfer.
     pub fn stops_now(&self) -> bool {
         self.stop_now.load(Ordering::Acquire)
     }
 
-    /// Waits until shutdown is requested.
     pub async fn stop_requested(&self) {
         self.stop.notified().await;
     }
@@ -184,7 +176,6 @@ impl Shared {
         self.failed.notify_one();
     }
 
-    /// Waits for a fatal error and returns it.
     pub async fn failure(&self) -> String {
         loop {
             if let Some(reason) = self.failed() {
@@ -194,7 +185,6 @@ impl Shared {
         }
     }
 
-    /// The fatal error, if there was one.
     pub fn failed(&self) -> Option<String> {
         self.failure.lock().clone()
     }

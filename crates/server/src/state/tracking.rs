@@ -30,7 +30,6 @@ use crate::state::clients::{Client, Clients};
 use crate::state::cluster_view::ClusterState;
 use crate::state::pubsub::{ChannelKind, Push, Subscriber};
 
-/// The memory limit for tracked keys and their readers.
 const MAX_TRACKED_BYTES: usize = 64 << 20;
 /// The approximate overhead of a tracked key, and of each of its readers.
 const ENTRY_BYTES: usize = 64;
@@ -54,7 +53,6 @@ pub enum TrackingMode {
     Broadcast(Vec<Bytes>),
 }
 
-/// A connection's tracking state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrackingState {
     pub mode: TrackingMode,
@@ -92,7 +90,6 @@ impl TrackingState {
     }
 }
 
-/// The tracking table for all of this node's connections.
 #[derive(Debug, Default)]
 pub struct Tracking {
     notifications: Arc<SharedNotificationFilter>,
@@ -141,7 +138,6 @@ impl Tracking {
         Tracking { notifications, clients, table: Mutex::default() }
     }
 
-    /// Enables tracking for a connection.
     pub fn begin(&self, client: &Arc<Client>, options: &TrackingState) {
         let mut table = self.table.lock();
         table.trackers.insert(client.id, (client.clone(), options.redirect));
@@ -207,7 +203,6 @@ impl Tracking {
             .collect()
     }
 
-    /// Invalidates all keys for all connections.
     pub fn invalidate_all(&self) -> Vec<Push> {
         self.invalidate_table(&mut self.table.lock())
     }
@@ -278,7 +273,6 @@ impl Tracking {
 }
 
 impl Push {
-    /// A message that is delivered regardless of subscriptions.
     fn unconditional(client: Arc<Client>, message: Value) -> Push {
         let worker = client.worker.load(Ordering::Relaxed);
         Push { subscriber: Subscriber { worker, client }, topic: None, message }
@@ -293,7 +287,6 @@ pub fn observes(state: &ClusterState, partition: PartitionId) -> bool {
     partition.is_raft() && state.status(partition).is_some_and(is_member)
 }
 
-/// Whether this node observes the changes of all keys with `prefix`.
 fn observes_prefix(state: &ClusterState, prefix: &[u8]) -> bool {
     let Placement { partitions, prefixes, .. } = &*state.placement;
     let overlaps =

@@ -188,14 +188,14 @@ impl Worker {
     }
 
     /// Delivers a message to a subscriber, and disconnects it if its output buffer is over the limit.
-    fn deliver(&self, state: &mut State, delivery: Push) {
-        let Push { subscriber: Subscriber { client, .. }, topic: name, message } = delivery;
+    fn deliver(&self, state: &mut State, push: Push) {
+        let Push { subscriber: Subscriber { client, .. }, topic, message } = push;
         client.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
         // The client may have unsubscribed meanwhile, and would mistake the message for the reply to its next
         // command.
-        let is_invalidation = name.is_none();
-        let is_subscribed = match name {
-            Some(name) => self.node.context.channels.is_subscribed(&name, client.id),
+        let is_invalidation = topic.is_none();
+        let is_subscribed = match topic {
+            Some(topic) => self.node.context.channels.is_subscribed(&topic, client.id),
             None => client.protocol() == Protocol::Resp3,
         };
         if !is_subscribed {
@@ -280,7 +280,6 @@ impl Worker {
         state.log.push(&mut state.jobs);
     }
 
-    /// Sends the buffered deliveries to the other workers.
     fn flush_to_workers(&self, state: &mut State) {
         for (worker, batch) in state.for_workers.iter_mut().enumerate() {
             if !batch.requests.is_empty() {
@@ -326,7 +325,6 @@ impl Worker {
         }
     }
 
-    /// Publishes the status of this worker's replicas to the cluster view, if that is due.
     fn publish(&self, state: &mut State, now: Time) {
         let due = state.roles_changed || now.since(state.published) >= PUBLISH_INTERVAL;
         if state.dirty && due {

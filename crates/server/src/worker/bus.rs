@@ -28,7 +28,6 @@ const MAX_PENDING_MESSAGES: usize = 250_000;
 #[derive(Debug)]
 pub struct Bus {
     node: Arc<Shared>,
-    /// One per worker.
     pub inboxes: Vec<Arc<Inbox>>,
     pub peers: Peers,
     /// Per worker: whether its shard has transferred all its leaderships during shutdown.
@@ -45,7 +44,6 @@ impl Bus {
         }
     }
 
-    /// Sends a delivery to every worker.
     pub fn broadcast(&self, delivery: impl Fn() -> Delivery) {
         self.inboxes.iter().for_each(|inbox| inbox.push(delivery()));
     }
@@ -59,7 +57,6 @@ impl Bus {
         }
     }
 
-    /// Publishes keyspace notifications.
     pub fn publish_keyspace_events(&self, events: &[KeyspaceEvent]) {
         let filter = self.node.context.notification_filter.filter();
         for KeyspaceEvent { name, key } in events {
@@ -89,7 +86,6 @@ impl Bus {
         count
     }
 
-    /// Passes messages to their subscribers' workers.
     pub fn send_to_subscribers(&self, outgoing: Vec<Push>) {
         for outgoing in outgoing {
             // Bound the queue: one write may delete a million keys.
@@ -121,7 +117,6 @@ impl Sink for Worker {
         &self.bus.peers
     }
 
-    /// Routes a message to the shards that it concerns.
     fn on_message(&self, from: NodeId, incarnation: u64, message: Message) {
         let (node, inboxes) = (&self.node, &self.bus.inboxes);
         let send_to = |owner: usize, message: Message| {
@@ -151,7 +146,7 @@ impl Sink for Worker {
                 (0..inboxes.len()).for_each(|owner| send_to(owner, message.clone()))
             }
             Message::Forwarded { sequence, .. } => {
-                // the index of the requesting shard (`contract::options::Options::shard_index`)
+                // The low byte is the requesting shard's `Options::shard_index`.
                 let owner = (sequence & 0xff) as usize;
                 if owner < inboxes.len() {
                     send_to(owner, message);

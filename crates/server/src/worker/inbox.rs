@@ -36,7 +36,6 @@ pub struct KeysInSlot {
     pub limit: Option<usize>,
 }
 
-/// A connection that the node has accepted.
 #[derive(Debug)]
 pub enum Accepted {
     Client(TcpStream, Box<Session>),
@@ -44,26 +43,23 @@ pub enum Accepted {
     Peer(TcpStream, PreAuthPermit),
 }
 
-/// A message to a worker.
 #[derive(Debug)]
 pub enum Delivery {
-    /// An input for the shard.
     Input(Input),
-    /// Requests from other workers' connections.
     Requests(Vec<RemoteRequest>),
-    /// Replies to requests from this worker's connections.
     Replies(Vec<RemoteReply>),
     /// A query from another worker's connection; that worker assigned `id`.
-    KeysInSlot { worker: usize, id: u64, query: KeysInSlot },
-    /// A published message for a subscriber on this worker.
+    KeysInSlot {
+        worker: usize,
+        id: u64,
+        query: KeysInSlot,
+    },
     Published(Push),
-    /// A connection for the worker to serve.
     Connection(Accepted),
     /// Transfer leadership to other nodes.
     HandOver,
     /// Close each connection once its replies are sent.
     Drain,
-    /// Stop the worker.
     Finish,
 }
 
@@ -79,7 +75,6 @@ impl Inbox {
         self.notify.notify_one();
     }
 
-    /// Moves all of `deliveries` into the inbox under one lock.
     pub fn append(&self, deliveries: &mut Vec<Delivery>) {
         if !deliveries.is_empty() {
             self.queue.lock().append(deliveries);
@@ -92,7 +87,6 @@ impl Inbox {
         std::mem::swap(&mut *self.queue.lock(), into);
     }
 
-    /// Wakes the worker without delivering anything.
     pub fn wake(&self) {
         self.notify.notify_one();
     }

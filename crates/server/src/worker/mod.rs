@@ -47,7 +47,6 @@ pub struct ReplyTarget {
     /// The connection id.
     pub client: u64,
     pub pipeline: SharedPipeline,
-    /// The command's slot in the pipeline.
     pub slot: ReplySlot,
     pub part: u32,
     /// The memory that the command uses until it is answered, charged to its first part.
@@ -122,7 +121,7 @@ struct State {
 }
 
 impl State {
-    /// Registers a reply destination and returns the request id.
+    /// Returns the request id.
     fn register(&mut self, reply_to: ReplyTo) -> u64 {
         if let ReplyTo::Connection(target) = &reply_to {
             self.in_flight.requests += 1;
@@ -138,7 +137,6 @@ pub type StartConnection = fn(&Rc<Worker>, Accepted);
 /// A worker's shard and connections, confined to one thread.
 #[derive(Debug)]
 pub struct Worker {
-    /// The index among the node's workers.
     pub index: usize,
     pub node: Arc<Shared>,
     pub bus: Arc<Bus>,
@@ -149,13 +147,11 @@ pub struct Worker {
     pub scratch: RefCell<Box<[u8]>>,
     inbox: Arc<Inbox>,
     state: RefCell<State>,
-    /// Whether a batch is already scheduled.
     scheduled: Cell<bool>,
     draining: Cell<bool>,
     connections: RefCell<BTreeMap<u64, SharedPipeline>>,
 }
 
-/// The maximum size of one read from a client.
 const READ_BYTES: usize = 64 << 10;
 
 impl Worker {
@@ -211,12 +207,11 @@ impl Worker {
         self.placement.borrow().epoch >= self.node.startup_epoch.load(Ordering::Acquire)
     }
 
-    /// This worker's current placement.
     pub fn placement(&self) -> Arc<Placement> {
         self.placement.borrow().clone()
     }
 
-    /// The partition count in this worker's placement, which never decreases.
+    /// Never decreases.
     pub fn partition_count(&self) -> u32 {
         self.placement.borrow().partition_count()
     }
@@ -249,7 +244,6 @@ impl Worker {
         );
     }
 
-    /// The version of the placement currently used for routing.
     pub fn routed(&self) -> Routed {
         let placement = self.placement.borrow();
         Routed { partition_count: placement.partition_count(), keyspaces: placement.keyspaces_numbered }
@@ -310,7 +304,6 @@ impl Worker {
             .unwrap_or_else(|_| Reply::Unknown("the node stopped before the request was answered".into()))
     }
 
-    /// Whether that many more requests can be registered.
     pub fn has_room(&self, requests: usize) -> bool {
         self.state.borrow().reply_targets.has_room(requests)
     }
@@ -344,19 +337,16 @@ impl Worker {
         self.schedule();
     }
 
-    /// Whether connections should close once their commands are answered.
     pub fn is_draining(&self) -> bool {
         self.draining.get()
     }
 
-    /// Registers a new client connection and returns its pipeline.
     pub fn add_connection(&self, client: u64) -> SharedPipeline {
         let pipeline = Pipeline::shared();
         self.connections.borrow_mut().insert(client, pipeline.clone());
         pipeline
     }
 
-    /// Unregisters a closed connection.
     pub fn remove_connection(&self, client: u64) {
         self.connections.borrow_mut().remove(&client);
         self.node.context.tracking.end(client);
@@ -368,7 +358,6 @@ impl Worker {
         }
     }
 
-    /// The deadline for a command that arrives now.
     pub fn deadline(&self) -> Time {
         let timeout = Duration::from_millis(self.node.context.settings.request_timeout_ms.get());
         self.node.clock.time_of(Instant::now()) + timeout

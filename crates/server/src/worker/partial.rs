@@ -22,7 +22,6 @@ pub fn failed_after(effect: &str, error: &str) -> String {
     format!("UNKNOWN {effect}: {}", cause(error))
 }
 
-/// Joins the replies of a command that was split over partitions.
 pub fn join(gather: &Gather, replies: Vec<(Value, Outcome)>, is_write: bool) -> Value {
     let error_of = |(value, _): &(Value, Outcome)| match value {
         Value::Error(text) => Some(text.clone()),

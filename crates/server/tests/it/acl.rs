@@ -82,7 +82,6 @@ fn users_are_cluster_wide_and_survive_restarts() {
         "NOPERM User alice has no permissions to run the 'set' command"
     );
 
-    // Users survive a restart of all nodes.
     for node in 0..3 {
         cluster.nodes[node].kill();
     }

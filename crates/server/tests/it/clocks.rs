@@ -23,7 +23,6 @@ enum Control {
     Paused = 6,
 }
 
-/// Three nodes, and the files that control their clocks.
 struct Rig {
     cluster: Cluster,
     controls: Vec<File>,
@@ -85,7 +84,6 @@ impl Rig {
     }
 }
 
-/// Repeats a command until it succeeds.
 fn call_until_ok(client: &mut Client, command: &str) -> Value {
     eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
 }

@@ -8,7 +8,6 @@ use consort_server::StartMode;
 use crate::support::client::{Client, bulk, elements};
 use crate::support::{Cluster, eventually};
 
-/// Queries for a prefix and their expected replies, on any node and at any time.
 fn queries(prefix: &str) -> Vec<(String, Value)> {
     let pair = |one: &str, other: &str| [bulk(one), bulk(other)];
     let members: Vec<Value> = (0..500).map(|number| bulk(&format!("m{number}"))).collect();
@@ -96,7 +95,6 @@ fn collections_match_on_every_node_and_survive_a_full_crash() {
     assert_eq!(elements(&client.call("EXEC"))[0], flat, "flat in RESP2, even in a transaction");
 }
 
-/// Waits until `count` clients of a node are blocked.
 pub fn wait_until_blocked(cluster: &Cluster, node: usize, count: usize) {
     let mut client = cluster.client(node);
     eventually("clients to block", || {
@@ -183,7 +181,6 @@ fn disconnected_blocked_client_loses_no_element() {
     assert_eq!(pusher.call("ZCARD z"), Value::Integer(1), "disconnected clients pop nothing");
     assert_eq!(cluster.client(1).call("BZPOPMIN z 0"), Value::Array(["z", "a", "1"].map(bulk).into()));
 
-    // `CLIENT UNBLOCK`, as a timeout or with an error.
     for (how, expected) in [
         ("", Value::NullArray),
         (" ERROR", Value::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into())),

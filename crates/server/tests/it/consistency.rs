@@ -7,7 +7,6 @@ use consort_resp::Value;
 use crate::support::client::{bulk, elements, field};
 use crate::support::{Client, Cluster, eventually};
 
-/// Opens a connection with the given consistency level.
 fn client_at_level(cluster: &Cluster, node: usize, level: &str) -> Client {
     let mut client = cluster.client(node);
     assert_eq!(client.call(&format!("CLIENT CONSISTENCY {level}")), Value::OK);
@@ -33,7 +32,6 @@ fn token(client: &mut Client) -> String {
     }
 }
 
-/// The prefixes and options of the ordered keyspaces under test.
 const ORDERED: [(&str, &str); 3] =
     [("", ""), ("p:", "STRATEGY primary-replica ACK sync"), ("w:", "STRATEGY primary-replica ACK async")];
 
@@ -152,7 +150,6 @@ fn session_reads_writes_that_reported_no_position() {
     }
 }
 
-/// A pipeline's commands take effect in order, whichever replica serves the reads.
 #[test]
 fn pipelined_reads_and_writes_keep_their_order() {
     let cluster = Cluster::start(3, "");
@@ -281,7 +278,7 @@ fn leaderless_bounded_read_needs_a_read_quorum() {
     assert_eq!(client_at_level(&cluster, 1, "session").call("GET l:key"), bulk("last"));
 }
 
-/// The keyspaces of [`explained_is_what_happens`]: every strategy, with the options that affect availability.
+/// Every strategy, with the options that affect availability.
 const EXPLAINED: [(&str, &str); 9] = [
     ("r:", "STRATEGY raft"),
     ("s:", "STRATEGY raft READ session"),
@@ -305,7 +302,6 @@ fn explain(client: &mut Client, prefix: &str, fault: &str) -> (String, String) {
     (text("writes"), text("reads"))
 }
 
-/// Checks `KEYSPACE EXPLAIN` against reality with one node killed, and with two.
 #[test]
 fn explain_predicts_node_failures() {
     let mut cluster = Cluster::start(3, "");
@@ -405,7 +401,6 @@ fn explain_side(client: &mut Client, prefix: &str, fault: &str, side: usize) -> 
     all
 }
 
-/// Cuts every link between two sets of nodes.
 fn cut_links(cluster: &Cluster, one: &[usize], other: &[usize]) {
     for (side, unreachable) in [(one, other), (other, one)] {
         let names: Vec<String> = unreachable.iter().map(|node| format!("n{node}")).collect();
@@ -416,8 +411,7 @@ fn cut_links(cluster: &Cluster, one: &[usize], other: &[usize]) {
     }
 }
 
-/// Checks `KEYSPACE EXPLAIN ... PARTED` against reality on both sides and at each level, including that
-/// possibly stale reads are stale.
+/// Also checks that possibly stale reads are stale.
 #[test]
 fn explain_predicts_both_sides_of_a_network_partition() {
     let cluster = Cluster::start(3, "development.faults = \"yes\"\n");

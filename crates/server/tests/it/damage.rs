@@ -17,10 +17,8 @@ const SMALL: &str = "partitions = 2\n[storage]\nsnapshot_log_bytes = \"256KiB\"\
 /// An upper bound on the offset of a segment's first record.
 const HEADER_BYTES: usize = 512;
 
-/// The node whose disk is damaged.
 const VICTIM: usize = 2;
 
-/// Writes keys whose values identify the round.
 fn write_round(cluster: &Cluster, node: usize, round: usize) {
     let filler = "x".repeat(300);
     let commands: Vec<String> = (0..600).map(|key| format!("SET k{key} {round}.{key}.{filler}")).collect();
@@ -44,7 +42,6 @@ fn assert_round(cluster: &Cluster, node: usize, round: usize) {
     });
 }
 
-/// The files in `folder` whose names start with `prefix`, sorted.
 fn files(folder: &Path, prefix: &str) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = fs::read_dir(folder)
         .expect("the shard's folder exists")
@@ -129,7 +126,6 @@ fn damage_is_detected_at_startup_and_repaired_by_a_rebuild() {
             log.contains("wal-") || log.contains("snap-"),
             "{description}: the message names no file: {log}"
         );
-        // The other nodes keep serving.
         assert_round(&cluster, 1, round);
         cluster.nodes[VICTIM].start(StartMode::Rebuild(None));
         cluster.wait_until_serving(VICTIM);

@@ -49,7 +49,6 @@ fn run(client: &mut Client, command: &str) {
     run_all(client, &[command.to_owned()]);
 }
 
-/// Writes of all types to keys with the prefix.
 fn writes(prefix: &str, number: usize) -> Vec<String> {
     let key = number % 40;
     vec![
@@ -81,7 +80,6 @@ fn redis_follows_through_failovers_and_takes_over() {
     for prefix in PREFIXES {
         let strings: Vec<_> = (0..3000).map(|number| format!("SET {prefix}{number} {number:0200}")).collect();
         run_all(&mut client, &strings);
-        // Retry until the group exists.
         eventually("the group to exist", || {
             let reply = client.call(&format!("XGROUP CREATE {prefix}stream g 0 MKSTREAM"));
             matches!(reply, Value::Error(text) if text.starts_with("BUSYGROUP")).then_some(())

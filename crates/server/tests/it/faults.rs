@@ -45,7 +45,6 @@ fn no_acknowledged_write_is_lost_when_nodes_are_killed_under_load() {
         for victim in 0..3 {
             std::thread::sleep(std::time::Duration::from_millis(300));
             cluster.nodes[victim].kill();
-            // The other nodes keep serving.
             let mut client = cluster.client((victim + 1) % 3);
             eventually("a write in every partition without the dead node", || {
                 matches!(client.call("MSET a 1 b 2 c 3 d 4 e 5 f 6 g 7 h 8"), Value::Simple(_)).then_some(())

@@ -427,8 +427,8 @@ fn lag_is_measured_against_the_source_offset() {
     assert_eq!(client.call("KEYSPACE CREATE in: STRATEGY raft"), Value::OK);
     let import = format!("KEYSPACE IMPORT in: FROM redis://:{password}@127.0.0.1:{}", redis.port);
     assert_eq!(client.call(&import), Value::OK);
-    let mut wait_for = |what: &str, holds: &dyn Fn(&Value) -> bool| {
-        eventually(what, || holds(&client.call("KEYSPACE IMPORT in:")).then_some(()));
+    let mut wait_for = |description: &str, holds: &dyn Fn(&Value) -> bool| {
+        eventually(description, || holds(&client.call("KEYSPACE IMPORT in:")).then_some(()));
     };
     wait_for("no lag", &|status| field(status, "lag_bytes") == &Value::Integer(0));
 

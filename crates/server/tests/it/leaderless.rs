@@ -22,7 +22,6 @@ fn create(cluster: &Cluster, options: &str) {
     }
 }
 
-/// Retries until the command succeeds. A refused command has no effect.
 fn call_until_ok(client: &mut Client, command: &str) -> Value {
     eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
 }
@@ -157,7 +156,6 @@ fn invalid_quorums_and_conditional_writes_are_refused() {
     client.call("SET p:{x}one 1");
     client.call("SADD p:{x}two a");
     assert_eq!(client.call("EXEC"), Value::Array(vec![Value::OK, Value::Integer(1)]));
-    // `SCAN` works within each group and across groups.
     for key in 0..100 {
         assert_eq!(client.call(&format!("SET p:scan{key} 1")), Value::OK);
     }
@@ -220,7 +218,6 @@ fn fallback_nodes_store_hints_and_hand_them_off() {
             (info(&cluster, *node, "hints:", None)?.parse::<u64>().ok()? >= 100).then_some(())
         });
     }
-    // Hints survive a restart.
     cluster.nodes[others[1]].kill();
     cluster.nodes[others[1]].start(StartMode::Normal);
     // Kill the only replica that has all the writes.
@@ -285,7 +282,6 @@ fn fallback_node_that_becomes_a_replica_drains_its_hints() {
     }
 }
 
-/// New R and W values take effect once every replica knows them and holds all earlier acknowledged writes.
 #[test]
 fn quorum_change_takes_effect_once_all_replicas_have_it() {
     let mut cluster = Cluster::start(3, "");
@@ -329,7 +325,6 @@ fn quorum_change_takes_effect_once_all_replicas_have_it() {
     );
 }
 
-/// With `LOCAL-QUORUM` each zone serves on its own, and receives the other's writes once the network heals.
 #[test]
 fn local_quorum_keeps_each_zone_available() {
     let mut cluster = Cluster::prepare(4, "development.faults = \"yes\"\n");
@@ -370,7 +365,6 @@ fn local_quorum_keeps_each_zone_available() {
         }
         assert_eq!(cluster.client(reader).call("CLIENT QUORUM R QUORUM W QUORUM"), Value::OK);
     }
-    // A quorum larger than the zone is refused.
     let mut strict = cluster.client(0);
     assert_eq!(strict.call("CLIENT QUORUM R QUORUM W QUORUM"), Value::OK);
     let refused = error_of(&strict.call("SET p:strict 1"));

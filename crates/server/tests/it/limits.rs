@@ -7,7 +7,6 @@ use consort_resp::Value;
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually, request, request_of};
 
-/// Reads until the node closes the connection.
 fn read_until_closed(client: &mut Client) -> String {
     let mut output = Vec::new();
     let _ = client.stream.read_to_end(&mut output);
@@ -50,7 +49,6 @@ fn malformed_oversized_and_partial_input_affects_no_other_client() {
     assert_eq!(half.read().unwrap(), Value::OK, "a request may arrive slowly");
 }
 
-/// The first node's peer port.
 fn peer_port(cluster: &Cluster) -> u16 {
     let text = std::fs::read_to_string(cluster.nodes[0].data().join("../consort.toml")).unwrap();
     let port = text.lines().find_map(|line| line.strip_prefix("peer = \"127.0.0.1:")).unwrap();

@@ -34,7 +34,6 @@ fn settled(cluster: &Cluster, via: usize) -> Vec<(String, i64, i64)> {
     })
 }
 
-/// Writes a key, retrying while leadership moves.
 fn set(cluster: &Cluster, node: usize, key: &str, value: &str) {
     let mut client = cluster.client(node);
     eventually("a write", || {
@@ -54,7 +53,6 @@ fn assert_holds(cluster: &Cluster, node: usize, key: &str, value: &str) {
     });
 }
 
-/// Polls `CLUSTER SLOTS`, asserting that every reply covers all slots.
 fn poll_slots(stop: &AtomicBool, port: u16) -> u64 {
     let mut client = Client::connect(port).expect("a connection");
     let mut polls = 0;

@@ -13,7 +13,6 @@ fn create(cluster: &Cluster, options: &str) {
     for node in 0..cluster.nodes.len() {
         let mut client = cluster.client(node);
         call_until_ok(&mut client, &format!("SET m:ready{node} 1"));
-        // Wait until the node serves from its own replica instead of forwarding.
         eventually("the local replica to serve", || {
             let Value::Bulk(info) = client.call("INFO consort") else { panic!("INFO returns a string") };
             String::from_utf8_lossy(&info).contains("serves=1").then_some(())
@@ -21,12 +20,10 @@ fn create(cluster: &Cluster, options: &str) {
     }
 }
 
-/// Retries until the command succeeds. A refused command has no effect.
 fn call_until_ok(client: &mut Client, command: &str) -> Value {
     eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
 }
 
-/// Waits until each of `nodes` gives this reply.
 fn wait_for_reply(cluster: &Cluster, nodes: &[usize], query: &str, expected: &Value) {
     for &node in nodes {
         let mut client = cluster.client(node);
@@ -121,7 +118,6 @@ fn node_that_starts_alone_serves_merged_keyspaces() {
         String::from_utf8_lossy(&info).contains("goes_by_last_known:1")
     };
     assert!(serves_from_checkpoint(&mut client));
-    // Anything that needs a majority fails.
     assert!(client.call("GET a").is_error());
     assert!(client.call("KEYSPACE CREATE n: STRATEGY multi-primary").is_error());
     for node in 1..3 {
@@ -276,7 +272,6 @@ fn session_resumes_on_another_node() {
     assert_eq!(response, bulk("1"), "{:?}", other.call("INFO consort"));
 }
 
-/// Decrements the counter until it is exhausted, and returns the amount taken.
 fn take_all(cluster: &Cluster, node: usize, key: &str) -> i64 {
     let mut client = cluster.client(node);
     let mut taken = 0;
@@ -309,7 +304,6 @@ fn bounded_counter_stays_non_negative_and_can_be_fully_spent() {
             String::from_utf8_lossy(&info).contains("serves=1").then_some(())
         });
     }
-    // Increment on one node, then decrement on all nodes concurrently.
     assert_eq!(client.call("INCRBY b:stock 300"), Value::Integer(300));
     wait_for_reply(&cluster, &[0, 1, 2], "GET b:stock", &bulk("300"));
     let taken: i64 = std::thread::scope(|scope| {
@@ -353,7 +347,6 @@ fn bounded_counter_stays_non_negative_and_can_be_fully_spent() {
     wait_for_convergence(&cluster, &[0, 1, 2]);
 }
 
-/// A numeric field of the keyspace's `INFO` row.
 fn info_field(client: &mut Client, name: &str) -> i64 {
     let Value::Bulk(info) = client.call("INFO consort") else { panic!("INFO returns a string") };
     let info = String::from_utf8_lossy(&info).into_owned();

@@ -16,7 +16,6 @@ fn next(subscriber: &mut Client) -> (String, String) {
     (text(&words[2]), text(&words[3]))
 }
 
-/// Enables the notification classes `letters` and subscribes to all keyspace notifications.
 fn subscriber(cluster: &Cluster, node: usize, letters: &str) -> Client {
     let set = format!("CONFIG SET notify-keyspace-events {letters}");
     assert_eq!(cluster.client((node + 1) % cluster.nodes.len()).call(&set), Value::OK);

@@ -29,7 +29,6 @@ const REGRESSIONS: &[&[&str]] = &[
     &["SET p:{1}~s0 1", "BLPOP p:{1}~l0 0.02", "RPUSH p:{1}~l0 1"],
 ];
 
-/// Consecutive commands, and whether they get replies.
 #[derive(Clone)]
 struct Piece {
     commands: Vec<String>,
@@ -52,7 +51,6 @@ fn key_prefix() -> impl Strategy<Value = String> {
         .prop_map(|(prefix, slot)| format!("{prefix}{{{slot}}}{RUN}"))
 }
 
-/// A single-key command under that prefix.
 fn single_key_command(key_prefix: &str, which: usize, key: usize, value: usize) -> String {
     match which {
         0 => format!("SET {key_prefix}s{key} {value}"),
@@ -133,7 +131,6 @@ fn is_disturbed(answers: &[String]) -> bool {
     answers.iter().any(|answer| refusals.iter().any(|refusal| answer.contains(&format!("Error(\"{refusal}"))))
 }
 
-/// The commands that get replies.
 fn answered(program: &[Piece]) -> impl Iterator<Item = &String> {
     program.iter().filter(|piece| piece.is_answered).flat_map(|piece| &piece.commands)
 }
@@ -155,7 +152,6 @@ fn is_aborted_by_unread_refusal(program: &[Piece], answers: &[String], expected:
         && answers.iter().zip(expected).any(|(one, other)| is_aborted(one) && !is_aborted(other))
 }
 
-/// Runs a program, waiting for each reply.
 fn one_by_one(client: &mut Client, program: &[Piece], run: &str) -> Vec<String> {
     let mut answers = Vec::new();
     for piece in program {
@@ -259,7 +255,6 @@ fn pipelined_and_sequential_replies_match() {
     ran.unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// A pipeline that creates a keyspace or a user and then uses it.
 #[test]
 fn pipelined_command_sees_the_preceding_catalogue_change() {
     let cluster = Cluster::start(3, "");

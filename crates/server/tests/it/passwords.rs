@@ -31,7 +31,6 @@ fn call_until_ok(client: &mut Client, command: &str) {
     eventually(command, || (client.call(command) == Value::OK).then_some(()));
 }
 
-/// Waits until the node accepts the password and serves keys.
 fn login(cluster: &Cluster, node: usize, password: &str) -> Client {
     eventually("a login", || {
         let mut client = cluster.client(node);
@@ -40,7 +39,6 @@ fn login(cluster: &Cluster, node: usize, password: &str) -> Client {
     })
 }
 
-/// Sends every protected command at once, each on a connection without a password.
 #[track_caller]
 fn assert_refuses_anonymous(cluster: &Cluster, node: usize) {
     let mut clients = PROTECTED.map(|_| cluster.client(node));

@@ -23,7 +23,6 @@ fn create(cluster: &Cluster, prefix: &str, options: &str) {
     }
 }
 
-/// Stops the writers on drop, even if the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -139,7 +138,6 @@ fn switchover_refuses_and_loses_nothing() {
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // Stop the writer even if an assertion fails.
         let stopping = StopOnDrop(&stop);
         let writer = scope.spawn(|| {
             let mut client = Client::connect(ports[0]).expect("connect");
@@ -185,7 +183,6 @@ fn unacknowledgeable_write_is_refused_before_it_takes_effect() {
     create(&cluster, "a:", "ACK async");
     create(&cluster, "m:", "ACK sync MIN-IN-SYNC 2");
     let mut client = cluster.client(0);
-    // All three replicas are in sync.
     assert_eq!(client.call("SET a:w 1"), Value::OK);
     assert_eq!(client.call("WAIT 2 5000"), Value::Integer(2));
     assert_eq!(client.call("WAITAOF 1 2 5000"), Value::Array(vec![Value::Integer(1), Value::Integer(2)]));
@@ -257,18 +254,16 @@ fn unacknowledgeable_write_is_refused_before_it_takes_effect() {
         (cluster.client(0).call("SET m:w 6") == Value::OK).then_some(())
     });
     assert_eq!(cluster.client(1).call("GET m:w"), bulk("6"));
-    // Dropping the keyspace deletes its keys.
     assert_eq!(cluster.client(1).call("KEYSPACE DROP a: a:"), Value::OK);
     eventually("the keys to be gone", || (cluster.client(2).call("GET a:w") == Value::Null).then_some(()));
 }
 
-/// Writes 300 keys to a keyspace and returns how many writes were acknowledged.
-fn write_all(client: &mut Client, prefix: &str, value: &str) -> usize {
+/// Returns the number of acknowledged writes.
+fn write_keys(client: &mut Client, prefix: &str, value: &str) -> usize {
     let commands: Vec<String> = (0..300).map(|key| format!("SET {prefix}{key} {value}{key}")).collect();
     client.pipeline(&commands).iter().filter(|reply| **reply == Value::OK).count()
 }
 
-/// Counts the keys whose value is not the one written.
 fn wrong(client: &mut Client, prefix: &str, value: &str) -> usize {
     let commands: Vec<String> = (0..300).map(|key| format!("GET {prefix}{key}")).collect();
     let replies = client.pipeline(&commands);
@@ -283,11 +278,11 @@ fn relaxed_durability_survives_process_and_machine_crashes() {
     let info = cluster.client(0).call("KEYSPACE INFO r:");
     assert_eq!(field(&info, "durability"), &bulk("relaxed"));
     let mut client = cluster.client(0);
-    assert_eq!(write_all(&mut client, "r:", "a"), 300);
+    assert_eq!(write_keys(&mut client, "r:", "a"), 300);
     assert_eq!(client.call("WAIT 2 5000"), Value::Integer(2));
     assert_eq!(client.call("WAITAOF 1 2 5000"), Value::Array(vec![Value::Integer(1), Value::Integer(2)]));
     // Kill all processes at once: their writes are still in the page cache.
-    assert_eq!(write_all(&mut client, "r:", "b"), 300);
+    assert_eq!(write_keys(&mut client, "r:", "b"), 300);
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
     (0..3).for_each(|node| cluster.wait_until_serving(node));
@@ -297,7 +292,7 @@ fn relaxed_durability_survives_process_and_machine_crashes() {
         let info = cluster.client(0).call("KEYSPACE INFO r:");
         (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
     });
-    assert_eq!(write_all(&mut cluster.client(0), "r:", "c"), 300);
+    assert_eq!(write_keys(&mut cluster.client(0), "r:", "c"), 300);
     for victims in [&[0][..], &[0, 1, 2]] {
         victims.iter().for_each(|&node| cluster.nodes[node].kill());
         for &node in victims {
@@ -316,9 +311,8 @@ fn relaxed_durability_survives_process_and_machine_crashes() {
     }
     let text = std::fs::read_to_string(cluster.nodes[0].data().join("boot.toml")).unwrap();
     assert!(text.contains("losses = 2"), "{text}");
-    // Switching back to durable is an ordinary keyspace change.
     assert_eq!(cluster.client(1).call("KEYSPACE ALTER r: DURABILITY durable"), Value::OK);
-    eventually("writes to succeed", || (write_all(&mut cluster.client(2), "r:", "d") == 300).then_some(()));
+    eventually("writes to succeed", || (write_keys(&mut cluster.client(2), "r:", "d") == 300).then_some(()));
     assert_eq!(wrong(&mut cluster.client(0), "r:", "d"), 0);
     let wrong = cluster.client(1).call("KEYSPACE ALTER r: DURABILITY none");
     assert_eq!(error_of(&wrong), "ERR DURABILITY must be one of durable, relaxed");

@@ -7,7 +7,6 @@ use consort_resp::Value;
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually};
 
-/// Counts how often each reply occurs.
 fn histogram(client: &mut Client, command: &str, draws: usize) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     while counts.values().sum::<usize>() < draws {

@@ -9,7 +9,6 @@ use consort_resp::Value;
 use crate::support::client::{bulk, elements, field};
 use crate::support::{Client, Cluster, eventually};
 
-/// Reads a key repeatedly on a node until stopped.
 fn spawn_reader(
     cluster: &Cluster,
     node: usize,
@@ -30,7 +29,6 @@ fn spawn_reader(
     })
 }
 
-/// A member's name.
 fn name_of(catalogue: &Value, id: &Value) -> String {
     let members = elements(field(catalogue, "members"));
     let member = members.iter().find(|member| field(member, "id") == id).expect("a member");
@@ -50,8 +48,7 @@ fn read_replicas(client: &mut Client) -> (usize, Vec<String>) {
     (all.len(), ready.map(|replica| name_of(&catalogue, field(replica, "node"))).collect())
 }
 
-/// How many nodes `CLUSTER SLOTS` names for the first slots.
-fn nodes_of_slots(client: &mut Client) -> usize {
+fn first_range_node_count(client: &mut Client) -> usize {
     elements(&elements(&client.call("CLUSTER SLOTS"))[0]).len() - 2
 }
 
@@ -66,7 +63,7 @@ fn check_read_replicas(prefix: &str, options: &str) {
     let key = format!("{prefix}much-read");
     eventually("a write", || (client.call(&format!("SET {key} 0")) == Value::OK).then_some(()));
     assert_eq!(read_replicas(&mut client).0, 0);
-    assert_eq!(nodes_of_slots(&mut client), 3);
+    assert_eq!(first_range_node_count(&mut client), 3);
     let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let loads: Vec<JoinHandle<()>> =
         (0..5).map(|node| spawn_reader(&cluster, node, &key, &stop, &done)).collect();
@@ -76,7 +73,7 @@ fn check_read_replicas(prefix: &str, options: &str) {
     });
     if prefix.is_empty() {
         eventually("CLUSTER SLOTS to list the read replicas", || {
-            (nodes_of_slots(&mut client) == 5).then_some(())
+            (first_range_node_count(&mut client) == 5).then_some(())
         });
     }
     let Value::Bulk(text) = client.call("INFO") else { panic!("a text") };
@@ -101,7 +98,7 @@ fn check_read_replicas(prefix: &str, options: &str) {
     loads.into_iter().for_each(|load| load.join().expect("the reader does not panic"));
     eventually("the idle read replicas to be dropped", || (read_replicas(&mut client).0 == 0).then_some(()));
     eventually("CLUSTER SLOTS to list the original replicas", || {
-        (nodes_of_slots(&mut client) == 3).then_some(())
+        (first_range_node_count(&mut client) == 3).then_some(())
     });
     assert_eq!(client.call(&format!("GET {key}")), bulk("40"));
     eventually("the availability log to show both changes", || {

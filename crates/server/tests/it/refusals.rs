@@ -29,7 +29,6 @@ fn read(client: &mut Client, command: &str) -> Value {
     eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
 }
 
-/// Makes n0 and n1 drop all traffic with n2, or stop doing so.
 fn isolate(cluster: &Cluster, verb: &str) {
     for node in 0..2 {
         assert_eq!(cluster.client(node).call(&format!("CONSORT FAULT {verb} n2")), Value::OK);

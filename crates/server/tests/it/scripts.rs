@@ -60,7 +60,6 @@ fn script_runs_by_digest_in_a_transaction_and_with_a_token() {
         Value::Array(vec![Value::Integer(1), Value::Integer(0)])
     );
 
-    // In a transaction, and only once when sent twice with a token.
     let sets = "return redis.call('APPEND', KEYS[1], ARGV[1])";
     assert_eq!(one.call("MULTI"), Value::OK);
     for _ in 0..2 {

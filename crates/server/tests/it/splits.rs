@@ -32,7 +32,6 @@ fn count_up(port: u16, name: &str, stop: &AtomicBool) -> Vec<i64> {
     let mut client = Client::connect(port).expect("a connection");
     let mut counts = vec![0; 100];
     while !stop.load(Ordering::Relaxed) {
-        // Each key twice in a row.
         let commands = (0..counts.len()).flat_map(|key| [key, key]);
         let commands: Vec<String> = commands.map(|key| format!("INCR {name}:{key}")).collect();
         let replies = client.pipeline(&commands);
@@ -45,7 +44,6 @@ fn count_up(port: u16, name: &str, stop: &AtomicBool) -> Vec<i64> {
     counts
 }
 
-/// Stops the counters on drop, even if the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -54,7 +52,6 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Collects all keys with `SCAN`, asserting that none repeats.
 fn scan(client: &mut Client) -> BTreeSet<Vec<u8>> {
     let (mut found, mut cursor) = (BTreeSet::new(), "0".to_string());
     loop {
@@ -133,7 +130,6 @@ fn splits_under_load_lose_refuse_and_reorder_nothing() {
     assert_eq!(cluster.client(1).call("DBSIZE"), Value::Integer(0));
 }
 
-/// The keyspace's keys are scanned while partitions split.
 #[test]
 fn keyspace_is_dropped_completely_during_splits() {
     let cluster = Cluster::start(3, "partitions = 2");

@@ -1,4 +1,4 @@
-//! What metrics, `INFO`, the page and `CLUSTER PARTITIONS` report while a node is down.
+//! Metrics, `INFO`, the dashboard and `CLUSTER PARTITIONS` while a node is down.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -6,14 +6,13 @@ use crate::collections::wait_until_blocked;
 use crate::support::client::{Client, bulk, elements};
 use crate::support::{Cluster, eventually, request};
 
-/// The reply to a read of one stream.
 fn stream_reply(key: &str, entries: &[(&str, &str)]) -> Value {
     let entry =
         |(id, value): &(&str, &str)| Value::Array(vec![bulk(id), Value::Array(vec![bulk("f"), bulk(value)])]);
     Value::Array(vec![Value::Array(vec![bulk(key), Value::Array(entries.iter().map(entry).collect())])])
 }
 
-fn wait(cluster: &Cluster, node: usize, command: &str) -> Client {
+fn blocked_client(cluster: &Cluster, node: usize, command: &str) -> Client {
     let mut client = cluster.client(node);
     client.send(&request(command)).unwrap();
     wait_until_blocked(cluster, node, 1);
@@ -26,7 +25,7 @@ fn entry_wakes_all_readers_but_one_consumer_per_group() {
     let mut writer = cluster.client(0);
     eventually("the node to serve", || (writer.call("XADD s 1 f old") == bulk("1-0")).then_some(()));
     let mut readers: Vec<Client> =
-        (0..3).map(|node| wait(&cluster, node, "XREAD BLOCK 0 STREAMS other{s} s $ $")).collect();
+        (0..3).map(|node| blocked_client(&cluster, node, "XREAD BLOCK 0 STREAMS other{s} s $ $")).collect();
     // A blocking read is renewed after a second, and `$` must keep its original meaning.
     std::thread::sleep(std::time::Duration::from_millis(1500));
     assert_eq!(writer.call("XADD s 2 f new"), bulk("2-0"));
@@ -36,7 +35,8 @@ fn entry_wakes_all_readers_but_one_consumer_per_group() {
 
     assert_eq!(writer.call("XGROUP CREATE s g $"), Value::OK);
     let read_group = |consumer: usize| format!("XREADGROUP GROUP g c{consumer} COUNT 1 BLOCK 0 STREAMS s >");
-    let mut workers: Vec<Client> = (0..3).map(|node| wait(&cluster, node, &read_group(node))).collect();
+    let mut workers: Vec<Client> =
+        (0..3).map(|node| blocked_client(&cluster, node, &read_group(node))).collect();
     for id in 3..6 {
         assert_eq!(writer.call(&format!("XADD s {id} f v{id}")), bulk(&format!("{id}-0")));
     }
@@ -50,12 +50,11 @@ fn entry_wakes_all_readers_but_one_consumer_per_group() {
     ids.sort();
     assert_eq!(ids, ["3-0", "4-0", "5-0"].map(|id| format!("{:?}", bulk(id))));
 
-    let mut worker = wait(&cluster, 1, &read_group(1));
+    let mut worker = blocked_client(&cluster, 1, &read_group(1));
     assert_eq!(writer.call("XGROUP DESTROY s g"), Value::Integer(1));
     let Value::Error(reason) = worker.read().unwrap() else { panic!("the group is gone") };
     assert!(reason.starts_with("NOGROUP"), "{reason}");
 
-    // RESP3 replies with a map.
     writer.call("HELLO 3");
     let Value::Map(streams) = writer.call("XREAD COUNT 1 STREAMS s 0") else { panic!("a map") };
     assert_eq!(streams[0].0, bulk("s"));

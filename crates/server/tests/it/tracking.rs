@@ -5,7 +5,6 @@ use consort_resp::Value;
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually};
 
-/// Opens a RESP3 connection with tracking enabled.
 fn tracking_client(cluster: &Cluster, node: usize, options: &str) -> Client {
     let mut client = cluster.client(node);
     assert!(!client.call("HELLO 3").is_error());
@@ -30,7 +29,7 @@ fn assert_invalidated(client: &mut Client, key: &str) {
     assert!(keys.as_ref().is_none_or(|keys| *keys == [bulk(key)]), "expected {key}, got {keys:?}");
 }
 
-/// Runs a command, applying any invalidations that precede its reply to the cache `cache`.
+/// Applies any invalidations that precede the reply to `cache`.
 fn call_with_cache(client: &mut Client, cache: &mut [Option<Value>], command: &str) -> Value {
     client.send(format!("{command}\r\n").as_bytes()).expect("send");
     loop {

@@ -85,7 +85,6 @@ fn changed_watched_key_aborts_the_transaction() {
     assert_eq!(ours.call("EXEC"), Value::Array(Vec::new()), "the refused WATCH has no lasting effect");
 }
 
-/// Many clients increment a counter with `WATCH` and `EXEC` through all nodes, and no increment is lost.
 #[test]
 fn watch_makes_read_modify_write_atomic() {
     let cluster = Cluster::start(3, "");

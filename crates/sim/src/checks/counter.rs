@@ -7,7 +7,6 @@
 
 use super::{Interval, check_monotonic};
 
-/// The operations on one counter.
 #[derive(Debug, Default)]
 pub struct History {
     /// Acknowledged increments and their results.
@@ -16,28 +15,23 @@ pub struct History {
     pub unknown: Vec<u64>,
     /// Reads (an absent key counts as 0).
     pub reads: Vec<(Interval, u64)>,
-    /// The final value.
-    pub last: Option<u64>,
+    pub final_value: Option<u64>,
 }
 
-/// Checks one counter.
-///
-/// # Errors
-/// Describes the violation.
 pub fn check(history: &History) -> Result<(), String> {
     let mut values: Vec<u64> = history.increments.iter().map(|(_, value)| *value).collect();
     values.sort_unstable();
     if let Some(duplicate) = values.windows(2).find(|pair| pair[0] == pair[1]) {
         return Err(format!("two increments both returned {}", duplicate[0]));
     }
-    let mut seen: Vec<(Interval, u64, bool)> = Vec::new();
-    seen.extend(history.increments.iter().map(|&(interval, value)| (interval, value, true)));
-    seen.extend(history.reads.iter().map(|&(interval, value)| (interval, value, false)));
-    check_monotonic(&seen)?;
-    check_bounds(history, &seen)?;
+    let mut observations: Vec<(Interval, u64, bool)> = Vec::new();
+    observations.extend(history.increments.iter().map(|&(interval, value)| (interval, value, true)));
+    observations.extend(history.reads.iter().map(|&(interval, value)| (interval, value, false)));
+    check_monotonic(&observations)?;
+    check_bounds(history, &observations)?;
     let acknowledged = history.increments.len() as u64;
     let possible = acknowledged + history.unknown.len() as u64;
-    match history.last {
+    match history.final_value {
         Some(last) if last < acknowledged => {
             Err(format!("{acknowledged} increments were acknowledged but the counter ended at {last}"))
         }
@@ -50,11 +44,11 @@ pub fn check(history: &History) -> Result<(), String> {
 }
 
 /// No value may exceed the number of increments invoked before it was observed.
-fn check_bounds(history: &History, seen: &[(Interval, u64, bool)]) -> Result<(), String> {
+fn check_bounds(history: &History, observations: &[(Interval, u64, bool)]) -> Result<(), String> {
     let mut invocations: Vec<u64> = history.increments.iter().map(|(interval, _)| interval.invoked).collect();
     invocations.extend(&history.unknown);
     invocations.sort_unstable();
-    for (interval, value, _) in seen {
+    for (interval, value, _) in observations {
         let possible = invocations.partition_point(|&at| at <= interval.returned) as u64;
         if *value > possible {
             return Err(format!(
@@ -83,7 +77,7 @@ mod tests {
             increments: seen(increments),
             unknown: unknown.to_vec(),
             reads: seen(reads),
-            last: Some(last),
+            final_value: Some(last),
         }
     }
 

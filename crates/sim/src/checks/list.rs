@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 
 use super::{Interval, check_monotonic};
 
-/// The outcome of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// Done, with the resulting string length.
@@ -20,26 +19,19 @@ pub enum Outcome {
     Unknown,
 }
 
-/// The operations on one list.
 #[derive(Debug, Default)]
 pub struct History {
     /// Appends: interval, element (with its separator), outcome.
     pub appends: Vec<(Interval, String, Outcome)>,
     pub reads: Vec<(Interval, String)>,
-    /// The final value.
-    pub last: Option<String>,
+    pub final_value: Option<String>,
 }
 
-/// The terminator of each element.
 pub const SEPARATOR: char = ';';
 
-/// Checks one list.
-///
-/// # Errors
-/// Describes the violation.
 pub fn check(history: &History) -> Result<(), String> {
     let longest = history.reads.iter().map(|(_, value)| value).max_by_key(|value| value.len());
-    let Some(last) = history.last.as_ref().or(longest) else {
+    let Some(last) = history.final_value.as_ref().or(longest) else {
         return Ok(());
     };
     if let Some((interval, read)) = history.reads.iter().find(|(_, read)| !last.starts_with(read.as_str())) {
@@ -49,13 +41,15 @@ pub fn check(history: &History) -> Result<(), String> {
         ));
     }
     let ends = element_ends(last)?;
-    let mut seen: Vec<(Interval, u64, bool)> = Vec::new();
+    let mut observations: Vec<(Interval, u64, bool)> = Vec::new();
     for (interval, element, outcome) in &history.appends {
         let end = ends.get(element.as_str()).copied();
         match (outcome, end) {
-            (Outcome::Done(length), Some((end, _))) if *length == end => seen.push((*interval, end, true)),
+            (Outcome::Done(length), Some((end, _))) if *length == end => {
+                observations.push((*interval, end, true))
+            }
             (Outcome::Counted(count), Some((end, number))) if *count == number => {
-                seen.push((*interval, end, true));
+                observations.push((*interval, end, true));
             }
             (Outcome::Counted(count), Some((_, number))) => {
                 return Err(format!(
@@ -68,19 +62,21 @@ pub fn check(history: &History) -> Result<(), String> {
                 ));
             }
             // Without a final value, the longest read may be older than the append.
-            (Outcome::Done(_) | Outcome::Counted(_), None) if history.last.is_none() => {}
+            (Outcome::Done(_) | Outcome::Counted(_), None) if history.final_value.is_none() => {}
             (Outcome::Done(_) | Outcome::Counted(_), None) => {
                 return Err(format!("{element} was acknowledged at {} ns but is missing", interval.returned));
             }
             (Outcome::Refused, Some(_)) => {
                 return Err(format!("{element} was refused at {} ns but is present", interval.returned));
             }
-            (Outcome::Unknown, Some((end, _))) => seen.push((Interval::open(interval.invoked), end, true)),
+            (Outcome::Unknown, Some((end, _))) => {
+                observations.push((Interval::open(interval.invoked), end, true))
+            }
             (Outcome::Refused | Outcome::Unknown, None) => {}
         }
     }
-    seen.extend(history.reads.iter().map(|(interval, value)| (*interval, value.len() as u64, false)));
-    check_monotonic(&seen)
+    observations.extend(history.reads.iter().map(|(interval, value)| (*interval, value.len() as u64, false)));
+    check_monotonic(&observations)
 }
 
 /// Each element's end offset and position, counted from 1.
@@ -110,7 +106,7 @@ mod tests {
                 .iter()
                 .map(|&(from, to, value)| (Interval::new(from, to), value.to_owned()))
                 .collect(),
-            last: Some(last.to_owned()),
+            final_value: Some(last.to_owned()),
         }
     }
 

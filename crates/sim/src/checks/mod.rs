@@ -20,10 +20,8 @@ use crate::clock::TrueTime;
 use crate::counters::Counters;
 use crate::oracle::Violation;
 
-/// The time span of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interval {
-    /// When the client sent it.
     pub invoked: TrueTime,
     /// When the client got the reply, or [`TrueTime::MAX`] if the outcome is unknown.
     pub returned: TrueTime,
@@ -71,9 +69,6 @@ impl History {
         self.idempotence_violations.retain(|key, _| !keys.contains(key));
     }
 
-    /// Checks every key.
-    ///
-    /// # Errors
     /// Returns the violation of the first key that is not linearizable.
     pub fn check(&self, counters: &mut Counters) -> Result<(), Violation> {
         if let Some(text) = self.idempotence_violations.values().next() {
@@ -99,10 +94,6 @@ impl History {
         Ok(())
     }
 
-    /// Checks the session guarantees.
-    ///
-    /// # Errors
-    /// Returns the violation of the first key that breaks them.
     pub fn check_sessions(&self) -> Result<(), Violation> {
         for (key, history) in &self.sessions {
             session::check(history).map_err(|text| Violation::new("sessions", format!("{key}: {text}")))?;

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 
 use super::Interval;
 
-/// The operations on one queue.
 #[derive(Debug, Default)]
 pub struct History {
     /// Whether the queue is FIFO. A set may pop any element.
@@ -18,14 +17,9 @@ pub struct History {
     pub pushes: Vec<(Interval, u64)>,
     /// Popped elements, or `None` if the queue was empty. With an open interval the result is unknown.
     pub pops: Vec<(Interval, Option<u64>)>,
-    /// The final contents.
-    pub last: Option<Vec<u64>>,
+    pub final_contents: Option<Vec<u64>>,
 }
 
-/// Checks one queue.
-///
-/// # Errors
-/// Describes the violation.
 pub fn check(history: &History) -> Result<(), String> {
     let pushed: BTreeMap<u64, Interval> =
         history.pushes.iter().map(|(interval, element)| (*element, *interval)).collect();
@@ -34,7 +28,7 @@ pub fn check(history: &History) -> Result<(), String> {
     let mut removed_at: BTreeMap<u64, u64> = BTreeMap::new();
     let answered = || history.pops.iter().filter(|(interval, _)| interval.is_closed());
     let popped = answered().filter_map(|(interval, element)| Some((*interval, (*element)?)));
-    let left = history.last.iter().flatten().map(|element| (Interval::open(u64::MAX), *element));
+    let left = history.final_contents.iter().flatten().map(|element| (Interval::open(u64::MAX), *element));
     for (interval, element) in popped.chain(left) {
         match pushed.get(&element) {
             None => return Err(format!("{element} appeared but was never pushed")),
@@ -77,7 +71,7 @@ fn check_losses(history: &History, removed_at: &BTreeMap<u64, u64>) -> Result<()
         |(interval, element): &&(Interval, u64)| interval.is_closed() && !removed_at.contains_key(element);
     let lost: Vec<u64> = history.pushes.iter().filter(is_lost).map(|(_, element)| *element).collect();
     let unknown = history.pops.iter().filter(|(interval, _)| !interval.is_closed()).count();
-    match history.last.is_some() && lost.len() > unknown {
+    match history.final_contents.is_some() && lost.len() > unknown {
         true => Err(format!("{lost:?} are missing, with {unknown} pops of unknown outcome")),
         false => Ok(()),
     }
@@ -94,7 +88,7 @@ mod tests {
             is_ordered: true,
             pushes: pushes.iter().map(|&(from, to, element)| (Interval::new(from, to), element)).collect(),
             pops: pops.iter().map(|&(from, to, element)| (Interval::new(from, to), element)).collect(),
-            last: Some(last.to_vec()),
+            final_contents: Some(last.to_vec()),
         }
     }
 

@@ -8,34 +8,53 @@ use serde::{Deserialize, Serialize};
 
 use super::Interval;
 
-/// An operation with its interval.
 pub type Observed = (Interval, Operation);
 
 /// An operation and its result. A result of `None` is unknown, except in `Read`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Operation {
     /// `SET`, or a part of `MSET` or of a transaction.
-    Write { value: u64, lives_until: Option<u64> },
+    Write {
+        value: u64,
+        lives_until: Option<u64>,
+    },
     /// `SET ... NX`, and whether it set the key.
-    WriteIfAbsent { value: u64, lives_until: Option<u64>, set: Option<bool> },
+    WriteIfAbsent {
+        value: u64,
+        lives_until: Option<u64>,
+        set: Option<bool>,
+    },
     /// `GETSET`.
-    Swap { value: u64, old: Option<Option<u64>> },
+    Swap {
+        value: u64,
+        old: Option<Option<u64>>,
+    },
     /// A successful `WATCH`, `GET`, `MULTI`, `SET`, `EXEC` that read `expected`.
-    CompareAndSet { expected: Option<u64>, value: u64 },
-    /// `GET`.
-    Read { value: Option<u64> },
+    CompareAndSet {
+        expected: Option<u64>,
+        value: u64,
+    },
+    Read {
+        value: Option<u64>,
+    },
     /// `DEL`, and whether the key existed.
-    Delete { found: Option<bool> },
+    Delete {
+        found: Option<bool>,
+    },
     /// `PEXPIRE`, and whether the key existed.
-    Expire { lives_until: u64, found: Option<bool> },
+    Expire {
+        lives_until: u64,
+        found: Option<bool>,
+    },
     /// `PERSIST`, and whether the key existed and had a TTL.
-    Persist { found: Option<bool> },
+    Persist {
+        found: Option<bool>,
+    },
 }
 
 /// A value and, if it has a TTL, the earliest true time at which it may be found expired.
 type State = Option<(u64, Option<u64>)>;
 
-/// The sequential model.
 #[derive(Debug, Default)]
 struct Register;
 
@@ -125,7 +144,6 @@ fn step_from(state: State, operation: &Operation) -> Option<State> {
 }
 
 impl Operation {
-    /// The value that it writes.
     fn written(&self) -> Option<u64> {
         match self {
             Operation::Write { value, .. }
@@ -136,7 +154,6 @@ impl Operation {
         }
     }
 
-    /// The value that it read.
     fn observed(&self) -> Option<u64> {
         match self {
             Operation::Read { value } => *value,
@@ -146,7 +163,6 @@ impl Operation {
         }
     }
 
-    /// Whether it writes a value with a TTL.
     fn writes_ttl(&self) -> bool {
         match self {
             Operation::Write { lives_until, .. } | Operation::WriteIfAbsent { lives_until, .. } => {
@@ -168,13 +184,9 @@ impl Operation {
     }
 }
 
-/// The search budget for one key.
-const BUDGET: Budget = Budget { steps: 2_000_000, memory_bytes: 256 << 20 };
+const BUDGET_PER_KEY: Budget = Budget { steps: 2_000_000, memory_bytes: 256 << 20 };
 
-/// Checks one key. Returns `Ok(false)` if the search ran out of budget.
-///
-/// # Errors
-/// Describes the violation.
+/// Returns `Ok(false)` if the search ran out of budget.
 pub fn check(key: &str, history: &[Observed]) -> Result<bool, String> {
     let relevant = without_unobserved_writes(history);
     check_values_have_writers(&relevant)?;
@@ -194,7 +206,7 @@ pub fn check(key: &str, history: &[Observed]) -> Result<bool, String> {
             outcome,
         });
     }
-    match consort_check::check::<Register>(&checker_history, BUDGET) {
+    match consort_check::check::<Register>(&checker_history, BUDGET_PER_KEY) {
         Verdict::Valid => Ok(true),
         Verdict::Unknown { .. } => Ok(false),
         Verdict::Invalid(failure) => Err(failure.text),

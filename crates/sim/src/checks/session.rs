@@ -11,7 +11,6 @@ use consort_replication::model::consistency::Consistency;
 use super::Interval;
 use crate::clock::MILLISECOND;
 
-/// One operation of a session.
 #[derive(Clone, Copy, Debug)]
 pub struct Step {
     pub session: u64,
@@ -25,10 +24,6 @@ pub struct Step {
 /// The operations on one counter, in the order of their replies.
 pub type History = Vec<Step>;
 
-/// Checks one counter.
-///
-/// # Errors
-/// Describes the violation.
 pub fn check(history: &History) -> Result<(), String> {
     let increments = || history.iter().filter(|step| step.level.is_none());
     let acknowledged = increments().filter(|step| step.value.is_some());

@@ -9,70 +9,118 @@ use crate::checks::{History, Interval, counter, list, session};
 use crate::clock::MILLISECOND;
 use crate::oracle::Violation;
 
-/// One client operation.
 #[derive(Clone, Debug)]
 pub enum Intent {
-    /// `SET`, optionally with a TTL.
-    Set { key: String, value: u64, ttl_ms: Option<u64> },
+    Set {
+        key: String,
+        value: u64,
+        ttl_ms: Option<u64>,
+    },
     /// `SET ... NX`.
-    SetIfAbsent { key: String, value: u64, ttl_ms: Option<u64> },
-    /// `GET`.
-    Get { key: String },
-    /// `GETSET`.
-    GetSet { key: String, value: u64 },
-    /// `DEL`.
-    Delete { key: String },
-    /// `PEXPIRE`.
-    Expire { key: String, ttl_ms: u64 },
-    /// `PERSIST`.
-    Persist { key: String },
+    SetIfAbsent {
+        key: String,
+        value: u64,
+        ttl_ms: Option<u64>,
+    },
+    Get {
+        key: String,
+    },
+    GetSet {
+        key: String,
+        value: u64,
+    },
+    Delete {
+        key: String,
+    },
+    Expire {
+        key: String,
+        ttl_ms: u64,
+    },
+    Persist {
+        key: String,
+    },
     /// `MSET`, possibly across partitions.
-    MSet { pairs: Vec<(String, u64)> },
+    MSet {
+        pairs: Vec<(String, u64)>,
+    },
     /// `MGET`, possibly across partitions.
-    MGet { keys: Vec<String> },
-    /// `INCR`, optionally with an idempotency token.
-    Increment { key: String, token: Option<String> },
+    MGet {
+        keys: Vec<String>,
+    },
+    Increment {
+        key: String,
+        token: Option<String>,
+    },
     /// `INCRBY` or `DECRBY` of a bounded counter.
-    Change { key: String, amount: i64 },
-    /// `GET` of a counter.
-    ReadCounter { key: String },
-    /// `APPEND`, optionally with an idempotency token.
-    Append { key: String, element: String, token: Option<String> },
+    Change {
+        key: String,
+        amount: i64,
+    },
+    ReadCounter {
+        key: String,
+    },
+    Append {
+        key: String,
+        element: String,
+        token: Option<String>,
+    },
     /// `times` pipelined reads of a counter at a consistency level.
-    ReadAt { key: String, level: Consistency, times: usize },
-    /// `GET` of a list.
-    ReadList { key: String },
-    /// Adds an element to a queue, optionally with an idempotency token.
-    Push { key: String, element: u64, token: Option<String> },
-    /// Removes an element from a queue, optionally with an idempotency token.
-    Pop { key: String, token: Option<String> },
-    /// Reads a whole queue.
-    ReadQueue { key: String },
+    ReadAt {
+        key: String,
+        level: Consistency,
+        times: usize,
+    },
+    ReadList {
+        key: String,
+    },
+    Push {
+        key: String,
+        element: u64,
+        token: Option<String>,
+    },
+    Pop {
+        key: String,
+        token: Option<String>,
+    },
+    ReadQueue {
+        key: String,
+    },
     /// Atomically writes one value to two keys of a slot, by `MULTI ... EXEC` or `MSET`.
-    PairWrite { tag: String, value: u64, transaction: bool },
+    PairWrite {
+        tag: String,
+        value: u64,
+        transaction: bool,
+    },
     /// Atomically reads two keys of a slot, by `MULTI ... EXEC` or `MGET`.
-    PairRead { tag: String, transaction: bool },
+    PairRead {
+        tag: String,
+        transaction: bool,
+    },
     /// `WATCH`, then `GET`, then `MULTI`, `SET`, `EXEC`. Alternatively `GET` and then a script.
-    CompareAndSet { key: String, value: u64, step: Step },
+    CompareAndSet {
+        key: String,
+        value: u64,
+        step: Step,
+    },
     /// A pipelined `SET` and `GET` of a private key. The read must see the write.
-    Pipeline { key: String, value: u64 },
+    Pipeline {
+        key: String,
+        value: u64,
+    },
 }
 
-/// The next step of a compare-and-set.
 #[derive(Clone, Copy, Debug)]
 pub enum Step {
-    /// Watch the key.
     Watch,
-    /// Read the key.
     Read,
     /// Write the key if it still holds `expected`.
-    Write { expected: Option<u64> },
+    Write {
+        expected: Option<u64>,
+    },
 }
 
-/// The outcome of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It happened.
     Done,
     /// It did not happen and never will.
     Refused,
@@ -114,7 +162,6 @@ fn command(parts: &[&str]) -> Vec<Bytes> {
     parts.iter().map(|part| Bytes::copy_from_slice(part.as_bytes())).collect()
 }
 
-/// Appends a request to `out` in RESP.
 pub fn encode_request(arguments: &[Bytes], out: &mut BytesMut) {
     out.extend_from_slice(format!("*{}\r\n", arguments.len()).as_bytes());
     for argument in arguments {
@@ -155,11 +202,9 @@ impl KeyType {
     }
 }
 
-/// A compare-and-set script.
-const SWAP: &str = "if redis.call('GET', KEYS[1]) ~= (ARGV[2] or false) then return false end \
+const COMPARE_AND_SET_SCRIPT: &str = "if redis.call('GET', KEYS[1]) ~= (ARGV[2] or false) then return false end \
                     return redis.call('SET', KEYS[1], ARGV[1])";
 
-/// Whether compare-and-set on this key uses a script.
 fn uses_script(key: &str) -> bool {
     KeyType::from_key(key) != KeyType::Plain
 }
@@ -279,7 +324,7 @@ impl Intent {
             Intent::CompareAndSet { key, step: Step::Watch, .. } => vec![command(&["GET", key])],
             Intent::CompareAndSet { key, step: Step::Read, .. } => vec![command(&["GET", key])],
             Intent::CompareAndSet { key, value, step: Step::Write { expected } } if uses_script(key) => {
-                let mut arguments = command(&["EVAL", SWAP, "1", key, &value_text(*value)]);
+                let mut arguments = command(&["EVAL", COMPARE_AND_SET_SCRIPT, "1", key, &value_text(*value)]);
                 arguments.extend(expected.map(|expected| Bytes::from(value_text(expected))));
                 vec![arguments]
             }
@@ -334,7 +379,6 @@ impl Intent {
         }
     }
 
-    /// Its idempotency token.
     pub fn token(&self) -> Option<&String> {
         match self {
             Intent::Increment { token, .. }
@@ -356,7 +400,6 @@ impl Intent {
         }
     }
 
-    /// Whether it only reads.
     pub fn is_read(&self) -> bool {
         matches!(
             self,
@@ -370,10 +413,7 @@ impl Intent {
         )
     }
 
-    /// Records a counter operation in the session history.
-    ///
-    /// # Errors
-    /// Fails if a reply is not a number.
+    /// Records a counter operation in the session history. Fails if a reply is not a number.
     pub fn record_session(
         &self,
         session: u64,
@@ -572,21 +612,18 @@ impl Intent {
     }
 
     /// Records the final value of a key.
-    ///
-    /// # Errors
-    /// See [`Intent::record`].
     pub fn record_final(&self, reply: &Value, history: &mut History) -> Result<(), Violation> {
         match self {
             Intent::ReadCounter { key } => {
-                history.counters.entry(key.clone()).or_default().last = Some(counter_value(reply)?);
+                history.counters.entry(key.clone()).or_default().final_value = Some(counter_value(reply)?);
             }
             Intent::ReadList { key } => {
-                history.lists.entry(key.clone()).or_default().last = Some(list_text(reply)?);
+                history.lists.entry(key.clone()).or_default().final_value = Some(list_text(reply)?);
             }
             Intent::ReadQueue { key } => {
                 let Value::Array(elements) = reply else { return expect(reply, false) };
                 let elements = elements.iter().map(counter_value).collect::<Result<_, _>>()?;
-                history.queues.entry(key.clone()).or_default().last = Some(elements);
+                history.queues.entry(key.clone()).or_default().final_contents = Some(elements);
             }
             _ => {}
         }
@@ -624,7 +661,6 @@ fn popped(reply: &Value) -> Result<Option<u64>, Violation> {
     }
 }
 
-/// Concatenates a list's elements.
 fn list_text(reply: &Value) -> Result<String, Violation> {
     match reply {
         Value::Array(elements) => elements.iter().map(text).collect(),

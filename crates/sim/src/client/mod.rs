@@ -27,12 +27,10 @@ const TOKEN_RETRY_TIMEOUT: TrueTime = 20 * SECOND;
 /// new operation.
 const TOKEN_LIFETIME: TrueTime = 9 * MINUTE;
 
-/// An open connection to a node.
 #[derive(Debug)]
 pub struct Connection {
     /// Unique in the simulation.
     pub id: u64,
-    /// The node's index.
     pub node: usize,
     decoder: ValueDecoder,
     buffer: BytesMut,
@@ -44,7 +42,6 @@ impl Connection {
     }
 }
 
-/// The operation in progress.
 #[derive(Debug)]
 struct Operation {
     intent: Intent,
@@ -65,10 +62,8 @@ struct Operation {
     in_flight: bool,
 }
 
-/// A client's next action.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Wait for more input.
     Wait,
     /// Send these bytes and wait for the reply.
     Send(Bytes),
@@ -81,31 +76,24 @@ pub enum Next {
 /// State shared by all clients.
 #[derive(Debug)]
 pub struct Shared<'a> {
-    /// The current time.
     pub at: TrueTime,
     /// How early a key may expire, if that is bounded.
     pub expiry_tolerance_ms: Option<u64>,
-    /// Whether session guarantees are checked.
-    pub sessions: bool,
-    /// The recorded operations.
+    pub checks_sessions: bool,
     pub history: &'a mut History,
-    /// Coverage counters.
     pub counters: &'a mut Counters,
 }
 
-/// A simulated client.
 #[derive(Debug)]
 pub struct Client {
-    /// Its random number generator.
     pub random: Random,
-    /// Its connection, if open.
     pub connection: Option<Connection>,
     /// Numbers the attempts, so that stale timeouts can be ignored.
     pub attempt: u64,
     /// The session id. A session lasts as long as the client carries its position along.
     pub session: u64,
     /// The session's position as of the last reply.
-    pub memory: Option<SessionState>,
+    pub session_state: Option<SessionState>,
     /// For a client that never carries a session token: the node whose replica served all its requests, and
     /// that replica's id.
     pub pinned_to: Option<(NodeId, u64)>,
@@ -113,31 +101,27 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client without a connection.
     pub fn new(random: Random) -> Client {
         Client {
             random,
             connection: None,
             attempt: 0,
             session: 0,
-            memory: None,
+            session_state: None,
             pinned_to: None,
             running: None,
         }
     }
 
-    /// Whether no operation is in progress.
     pub fn is_idle(&self) -> bool {
         self.running.is_none()
     }
 
-    /// The node that the current operation must be sent to.
     pub fn required_node(&self) -> Option<usize> {
         self.running.as_ref().and_then(|running| running.node)
     }
 
-    /// Starts an operation, at `node` if given. With `retry_until_done` it is retried until done. `last`
-    /// means that no writes follow.
+    /// Starts an operation, at `node` if given. `is_final` means that no writes follow.
     pub fn begin(
         &mut self,
         intent: Intent,
@@ -166,9 +150,6 @@ impl Client {
     }
 
     /// Abandons a pending retry whose token may have been forgotten. Returns true if there was one.
-    ///
-    /// # Errors
-    /// See [`Client::on_bytes`].
     pub fn abandon_expired_retry(&mut self, shared: &mut Shared) -> Result<bool, Violation> {
         let too_old = |running: &mut Operation| {
             let was_sent = running.maybe_done || running.first_reply.is_some();
@@ -196,15 +177,10 @@ impl Client {
         Some(bytes.freeze())
     }
 
-    /// Describes the current operation for the trace.
     pub fn describe(&self) -> String {
         self.running.as_ref().map_or_else(String::new, |running| format!("{:?}", running.intent))
     }
 
-    /// Handles bytes from the node.
-    ///
-    /// # Errors
-    /// Fails if a reply violates a guarantee or is not valid RESP.
     pub fn on_bytes(&mut self, bytes: &[u8], shared: &mut Shared) -> Result<Next, Violation> {
         let Some(connection) = &mut self.connection else { return Ok(Next::Wait) };
         connection.buffer.extend_from_slice(bytes);
@@ -223,9 +199,6 @@ impl Client {
     }
 
     /// Handles a broken connection or a client timeout. Unanswered commands have an unknown outcome.
-    ///
-    /// # Errors
-    /// See [`Client::on_bytes`].
     pub fn on_connection_lost(&mut self, shared: &mut Shared) -> Result<Next, Violation> {
         self.connection = None;
         if !self.running.as_ref().is_some_and(|running| running.in_flight) {
@@ -295,7 +268,7 @@ impl Client {
         let interval = Interval::new(running.first_invoked, shared.at);
         let Operation { intent, replies, .. } = running;
         intent.record(interval, outcome, replies, shared.expiry_tolerance_ms, shared.history)?;
-        if shared.sessions {
+        if shared.checks_sessions {
             intent.record_session(self.session, interval, outcome, replies, shared.history)?;
         }
         match replies.last() {

@@ -9,7 +9,6 @@ use crate::clock::{SECOND, TrueTime};
 use crate::random::Random;
 use crate::scenario::milliseconds;
 
-/// The parameters of a simulation's clients.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Workload {
@@ -24,7 +23,6 @@ pub struct Workload {
     /// The relative frequency of each kind of operation: registers, expiring registers, counters, lists,
     /// pairs, multi-key, compare-and-set, pipelines.
     pub weights: [u32; 8],
-    /// Writes that carry a token, per mille.
     pub token_per_mille: u32,
     /// Queue operations, per mille. At 0 no random number is consumed for them.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -53,7 +51,6 @@ fn is_zero(number: &u32) -> bool {
 }
 
 impl Workload {
-    /// Generates a random workload.
     pub fn draw(random: &mut Random) -> Workload {
         let mut weights = [20, 14, 14, 14, 10, 10, 8, 6];
         for weight in &mut weights {

@@ -20,13 +20,11 @@ use consort_resp::{Limits, Protocol, RequestDecoder, Value};
 
 use crate::oracle::Violation;
 
-/// The deadline given to each request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A reply this far past its deadline counts as missing.
 const OVERDUE: Duration = Duration::from_secs(2);
 
-/// All connections of one process.
 #[derive(Debug, Default)]
 pub struct Frontend {
     connections: BTreeMap<u64, Connection>,
@@ -76,7 +74,6 @@ struct Slot {
     watched: Vec<Bytes>,
 }
 
-/// A request that the shard has not answered.
 #[derive(Debug)]
 struct Pending {
     connection: u64,
@@ -85,10 +82,8 @@ struct Pending {
     deadline: Time,
 }
 
-/// The output of handling client bytes or shard replies.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// Requests for the shard.
     pub requests: Vec<Request>,
     /// Reply bytes, by connection.
     pub answers: Vec<(u64, Bytes)>,
@@ -98,7 +93,7 @@ pub struct Effects {
 type Part = (PartitionId, Call);
 
 impl Frontend {
-    /// Registers a new connection to the node `here`. A plain client never sets a consistency level.
+    /// A plain client never sets a consistency level.
     pub fn connect(&mut self, connection: u64, here: NodeId, checks_sessions: bool, is_plain: bool) {
         // The server queries local replicas when a client requests its token. Simulated clients take their
         // session along without a query, so they need a position in every reply of a merged group.
@@ -121,7 +116,6 @@ impl Frontend {
         self.connections.insert(connection, fresh);
     }
 
-    /// Resumes a session on a connection.
     pub fn resume(&mut self, connection: u64, session: SessionState) {
         if let Some(open) = self.connections.get_mut(&connection) {
             open.resumed_at = session.partition_count;
@@ -129,13 +123,12 @@ impl Frontend {
         }
     }
 
-    /// The state of a connection's session.
     pub fn session(&self, connection: u64) -> Option<SessionState> {
         let open = self.connections.get(&connection)?;
         Some(SessionState { partition_count: open.partition_count, history: open.router.history().clone() })
     }
 
-    /// Closes a connection. Its requests keep running.
+    /// The connection's requests keep running.
     pub fn disconnect(&mut self, connection: u64) {
         self.connections.remove(&connection);
     }
@@ -144,10 +137,7 @@ impl Frontend {
         self.connections.keys().copied().collect()
     }
 
-    /// Handles bytes from a client.
-    ///
-    /// # Errors
-    /// Fails if the decoder rejects them, since simulated clients send only valid RESP.
+    /// Fails if the decoder rejects the bytes, since simulated clients send only valid RESP.
     pub fn on_bytes(
         &mut self,
         connection: u64,
@@ -266,9 +256,6 @@ impl Frontend {
         }
     }
 
-    /// Handles a reply from the shard.
-    ///
-    /// # Errors
     /// Fails if the reply is unsolicited or a duplicate, or if its text contradicts its kind.
     pub fn on_reply(
         &mut self,
@@ -309,10 +296,6 @@ impl Frontend {
         self.take_commands(pending.connection, now, placement, effects)
     }
 
-    /// Checks that no request is long past its deadline.
-    ///
-    /// # Errors
-    /// Reports the first overdue request.
     pub fn check_overdue(&self, now: Now) -> Result<(), Violation> {
         match self.pending.iter().find(|(_, pending)| pending.deadline + OVERDUE < now.time) {
             None => Ok(()),
@@ -326,7 +309,6 @@ impl Frontend {
         }
     }
 
-    /// Emits the completed replies at the front of the queue.
     fn flush(&mut self, connection: u64, effects: &mut Effects) {
         let Some(open) = self.connections.get_mut(&connection) else { return };
         let mut out = BytesMut::new();
@@ -359,7 +341,6 @@ impl Slot {
         (slot, parts)
     }
 
-    /// Combines the replies of all parts.
     fn join(&mut self) -> Value {
         let replies: Vec<Reply> = self.parts.drain(..).flatten().collect();
         let any_refused = replies.iter().any(|reply| matches!(reply, Reply::Refused(_)));
@@ -432,7 +413,6 @@ impl Connection {
     }
 }
 
-/// Routes a command to one or more partitions.
 fn route_command(
     command: &'static Command,
     arguments: Vec<Bytes>,

@@ -21,10 +21,8 @@ use store::Store;
 use crate::clock::{Clock, TrueTime, true_wall_ms};
 use crate::random::Random;
 
-/// The maximum number of inputs per batch.
 const MAX_BATCH_INPUTS: usize = 32;
 
-/// A simulated machine.
 #[derive(Debug)]
 pub struct Node {
     /// Its id, which changes when it loses its disk.
@@ -38,13 +36,10 @@ pub struct Node {
     /// Its disk, which outlives its processes.
     pub disk: MemoryDisk,
     pub clock: Clock,
-    /// The source of this node's random behaviour.
     pub random: Random,
     /// Numbers its processes, so that events for an earlier one can be ignored.
     pub generation: u64,
-    /// The process, if running.
     pub process: Option<Process>,
-    /// When its current pause ends.
     pub paused_until: TrueTime,
     /// The number of active faults that slow its disk.
     pub slow_faults: u32,
@@ -65,23 +60,17 @@ pub struct Node {
     pub down_faults: u32,
 }
 
-/// A running server process.
 #[derive(Debug)]
 pub struct Process {
     /// Sent to peers with every message.
     pub incarnation: u64,
-    /// The production shard.
     pub shard: Shard,
-    /// The production log.
     pub store: Store,
-    /// The client connections.
     pub frontend: Frontend,
     /// The placement used to route client requests.
     pub placement: Arc<Placement>,
     inbox: Vec<Input>,
-    /// Whether a step is scheduled.
     pub step_scheduled: bool,
-    /// The time of the next scheduled wake-up.
     pub wake_at: TrueTime,
     /// Numbers the scheduled wake-ups; only the latest is valid.
     pub wake_number: u64,
@@ -91,7 +80,6 @@ pub struct Process {
     pub wall_error_ms: i64,
     /// The last durable batch.
     pub synced: u64,
-    /// Whether a sync is in progress.
     pub syncing: bool,
     /// The deadline for syncing written batches; `None` means at once.
     pub sync_by: Option<TrueTime>,
@@ -101,21 +89,15 @@ pub struct Process {
     pub last_written: BTreeMap<PartitionId, u64>,
 }
 
-/// The parameters of a new process.
 pub struct StartOptions {
     /// The shard's options. Node, incarnation and seed are filled in at the start.
     pub options: Options,
-    /// The initial placement.
     pub placement: Arc<Placement>,
-    /// The journal's options.
     pub journal: consort_storage::journal::Options,
 }
 
 impl Node {
     /// Starts the process: recovers the log and creates the shard.
-    ///
-    /// # Errors
-    /// Fails if recovery fails.
     pub fn start(
         &mut self,
         at: TrueTime,
@@ -123,7 +105,7 @@ impl Node {
     ) -> Result<store::RecoverySummary, store::StoreError> {
         self.generation += 1;
         let open = || Store::open(&self.disk, start.journal.clone(), &start.placement);
-        let (mut store, mut recovered, found) = open()?;
+        let (mut store, mut recovered, summary) = open()?;
         if let Some(format) = &self.format {
             let write = |(partition, state): &(PartitionId, HardState)| Write::State {
                 partition: *partition,
@@ -139,10 +121,10 @@ impl Node {
             (store, recovered, _) = open()?;
             self.format = None;
         }
-        let held = recovered.iter().filter(|found| {
-            !consort_replication::contract::recovered::is_dropped(found) || found.partition == CATALOGUE
+        let held = recovered.iter().filter(|summary| {
+            !consort_replication::contract::recovered::is_dropped(summary) || summary.partition == CATALOGUE
         });
-        self.partitions = held.map(|found| found.partition).collect();
+        self.partitions = held.map(|summary| summary.partition).collect();
         self.clock.restart(at, Time(self.random.below(1 << 40)));
         let mut options = Options {
             node: self.id,
@@ -173,22 +155,19 @@ impl Node {
             reported_full: false,
             last_written: BTreeMap::new(),
         });
-        Ok(found)
+        Ok(summary)
     }
 
-    /// Reads both clocks.
     pub fn now(&self, at: TrueTime) -> Now {
         self.clock.now(at)
     }
 }
 
 impl Process {
-    /// Queues an input for the next step.
     pub fn enqueue(&mut self, input: Input) {
         self.inbox.push(input);
     }
 
-    /// Whether no inputs are queued.
     pub fn is_idle(&self) -> bool {
         self.inbox.is_empty()
     }

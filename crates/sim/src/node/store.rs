@@ -11,13 +11,12 @@ use consort_core::{Batch, Entry, PartitionId, SnapshotWrite};
 use consort_data::Table;
 use consort_replication::Placement;
 use consort_replication::contract::Input;
-use consort_replication::contract::recovered::Recovered;
-use consort_replication::contract::recovered::SnapshotContent;
+use consort_replication::contract::recovered::{Recovered, SnapshotContent};
 use consort_storage::journal::{Journal, Options};
 use consort_storage::memory::MemoryFile;
 use consort_storage::{AppendError, File, MemoryDisk, SnapshotError};
 
-/// A fatal storage error.
+/// A storage error, which is fatal to the process.
 #[derive(Debug)]
 pub struct StoreError(pub String);
 
@@ -27,18 +26,13 @@ impl<E: std::fmt::Display> From<E> for StoreError {
     }
 }
 
-/// A summary of a recovery.
 #[derive(Clone, Debug, Default)]
 pub struct RecoverySummary {
-    /// The number of log entries.
     pub entries: u64,
-    /// The number of snapshots.
     pub snapshots: u64,
-    /// The recovered entries of each group.
     pub groups: crate::oracle::copies::RecoveredGroups,
 }
 
-/// The journal of one process.
 #[derive(Debug)]
 pub struct Store {
     journal: Journal<MemoryDisk>,
@@ -54,10 +48,6 @@ pub struct Store {
 }
 
 impl Store {
-    /// Recovers the journal from the disk.
-    ///
-    /// # Errors
-    /// Fails if durable data cannot be read.
     pub fn open(
         disk: &MemoryDisk,
         options: Options,
@@ -89,9 +79,6 @@ impl Store {
     }
 
     /// Writes a batch without syncing it, or holds it back if the disk is full.
-    ///
-    /// # Errors
-    /// Any error is fatal to the process.
     pub fn write(&mut self, batch: Batch) -> Result<(), StoreError> {
         self.finish_direct_write()?;
         self.held_back.push_back(batch);
@@ -112,7 +99,6 @@ impl Store {
         self.write_held_back()
     }
 
-    /// Whether a direct write is in progress.
     pub fn has_direct_write(&self) -> bool {
         self.direct_write.is_some()
     }
@@ -143,9 +129,6 @@ impl Store {
     }
 
     /// Checks for free space, and writes the held-back batches if there is some.
-    ///
-    /// # Errors
-    /// Any error is fatal to the process.
     pub fn retry_held_back(&mut self) -> Result<(), StoreError> {
         self.finish_direct_write()?;
         if self.journal.try_reclaim()? {
@@ -159,20 +142,12 @@ impl Store {
         self.snapshot_failed || !self.held_back.is_empty() || self.journal.is_full()
     }
 
-    /// Makes all written batches durable.
-    ///
-    /// # Errors
-    /// Any error is fatal to the process.
     pub fn sync(&mut self) -> Result<(), StoreError> {
         self.finish_direct_write()?;
         self.journal.sync()?;
         Ok(())
     }
 
-    /// Reads entries back from the log.
-    ///
-    /// # Errors
-    /// Any error is fatal to the process.
     pub fn fetch(
         &mut self,
         partition: PartitionId,
@@ -185,9 +160,6 @@ impl Store {
     }
 
     /// Writes part of a snapshot and returns the resulting input for the shard, if any.
-    ///
-    /// # Errors
-    /// Any error is fatal to the process.
     pub fn snapshot(&mut self, write: SnapshotWrite) -> Result<Option<Input>, StoreError> {
         self.finish_direct_write()?;
         let (partition, snapshot) = write.file();

@@ -18,9 +18,7 @@ pub struct Copies {
 
 #[derive(Debug, Default)]
 struct EntryCopies {
-    /// The nodes that ever wrote it.
     ever_held_by: BTreeSet<NodeId>,
-    /// The nodes that still have it.
     held_by: BTreeSet<NodeId>,
     /// Whether at some point no in-sync member had it.
     gone: bool,
@@ -28,58 +26,57 @@ struct EntryCopies {
 }
 
 impl Copies {
-    /// Records that a node wrote an entry.
     pub fn on_written(&mut self, node: NodeId, partition: PartitionId, entry: &Entry) {
         // A term's first entry is tracked too: a retry may be answered once it is replicated.
         if partition.is_raft() {
             return;
         }
-        let copied = self.entries.entry((partition, entry.index, entry.term)).or_insert_with(|| {
+        let copies = self.entries.entry((partition, entry.index, entry.term)).or_insert_with(|| {
             let keys = consort_replication::model::payload::keys_written(&entry.payload);
             let keys = keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
             EntryCopies { keys, ..EntryCopies::default() }
         });
-        copied.ever_held_by.insert(node);
-        copied.held_by.insert(node);
+        copies.ever_held_by.insert(node);
+        copies.held_by.insert(node);
     }
 
     /// Records what a restarted node recovered, and marks entries that no current in-sync member has.
-    pub fn on_start(&mut self, node: NodeId, found: &RecoveredGroups, catalogue: &Catalogue) {
+    pub fn on_start(&mut self, node: NodeId, recovered: &RecoveredGroups, catalogue: &Catalogue) {
         let in_sync = |partition: &PartitionId| {
             catalogue.groups.get(partition).map_or(&[][..], |group| group.in_sync.as_slice())
         };
-        for (id, copied) in &mut self.entries {
-            if copied.held_by.contains(&node) && !found.contains(id) {
-                copied.held_by.remove(&node);
-                copied.gone |= !in_sync(&id.0).iter().any(|node| copied.held_by.contains(node));
+        for (id, copies) in &mut self.entries {
+            if copies.held_by.contains(&node) && !recovered.contains(id) {
+                copies.held_by.remove(&node);
+                copies.gone |= !in_sync(&id.0).iter().any(|node| copies.held_by.contains(node));
             }
         }
     }
 
     /// Whether all copies on in-sync members were lost in crashes.
     pub fn is_gone(&self, id: &EntryId) -> bool {
-        self.entries.get(id).is_some_and(|copied| copied.gone)
+        self.entries.get(id).is_some_and(|copies| copies.gone)
     }
 
     /// Whether the entry writes any keys. True for an unknown entry.
     pub fn writes_anything(&self, id: &EntryId) -> bool {
-        self.entries.get(id).is_none_or(|copied| !copied.keys.is_empty())
+        self.entries.get(id).is_none_or(|copies| !copies.keys.is_empty())
     }
 
     /// The nodes that ever wrote the entry.
     pub fn holders(&self, id: &EntryId) -> BTreeSet<NodeId> {
-        self.entries.get(id).map(|copied| copied.ever_held_by.clone()).unwrap_or_default()
+        self.entries.get(id).map(|copies| copies.ever_held_by.clone()).unwrap_or_default()
     }
 
     /// All entries ever written, with their keys.
     pub fn written(&self) -> impl Iterator<Item = (&EntryId, &[String])> {
-        self.entries.iter().map(|(id, copied)| (id, copied.keys.as_slice()))
+        self.entries.iter().map(|(id, copies)| (id, copies.keys.as_slice()))
     }
 
     /// The lost entries, with their keys. Clients may have read them even if they were never acknowledged.
     pub fn gone(&self) -> impl Iterator<Item = (&EntryId, &[String])> {
-        let gone = self.entries.iter().filter(|(_, copied)| copied.gone);
-        gone.map(|(id, copied)| (id, copied.keys.as_slice()))
+        let gone = self.entries.iter().filter(|(_, copies)| copies.gone);
+        gone.map(|(id, copies)| (id, copies.keys.as_slice()))
     }
 }
 

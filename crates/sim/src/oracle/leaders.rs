@@ -6,7 +6,6 @@ use consort_core::{NodeId, PartitionId};
 
 use super::Violation;
 
-/// The leader of every term so far.
 #[derive(Debug, Default)]
 pub struct Leaders {
     by_term: BTreeMap<(PartitionId, u64), (NodeId, u64)>,

@@ -58,12 +58,10 @@ impl Leases {
         Ok(())
     }
 
-    /// Records that a node does not lead this partition.
     pub fn on_not_leading(&mut self, partition: PartitionId, node: NodeId) {
         self.held.remove(&(partition, node));
     }
 
-    /// Discards a crashed node's leases.
     pub fn on_crash(&mut self, node: NodeId) {
         self.held.retain(|(_, holder), _| *holder != node);
     }

@@ -31,7 +31,6 @@ struct Applied {
     forced: Vec<ForcedLeader>,
 }
 
-/// A leader that was appointed by force.
 #[derive(Debug, Default)]
 struct ForcedLeader {
     term: u64,
@@ -120,7 +119,6 @@ impl Logs {
         forced.any(|forced| forced.voids(index, term))
     }
 
-    /// Records that a replica applied a void entry.
     pub fn on_void(&mut self, node: NodeId, partition: PartitionId, index: u64) {
         self.positions.insert((node, partition), Some(index));
         let applied = self.partitions.entry(partition).or_default();

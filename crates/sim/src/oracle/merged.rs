@@ -17,7 +17,6 @@ use consort_replication::causal::Causal;
 use super::Violation;
 use crate::clock::{SECOND, TrueTime};
 
-/// The oracle for merged keyspaces.
 #[derive(Debug, Default)]
 pub struct MergedOracle {
     /// The latest mutation logged for each dot. One that was not durable may be lost and its dot reused.
@@ -41,7 +40,6 @@ pub struct MergedOracle {
     verified: BTreeMap<(NodeId, PartitionId), (VersionVector, Digest)>,
 }
 
-/// A group's data on one node's disk.
 #[derive(Debug, Default)]
 struct OnDisk {
     vector: VersionVector,
@@ -83,15 +81,12 @@ impl MergedOracle {
 
     /// Checks that writes acknowledged since the last disk loss are on two disks, if they waited for more
     /// than one replica.
-    ///
-    /// # Errors
-    /// Reports a write with too few copies.
     pub fn check_disks(&self, partition: PartitionId) -> Result<(), Violation> {
         let disks: Vec<&OnDisk> =
             self.disks.iter().filter(|((_, group), _)| *group == partition).map(|(_, disk)| disk).collect();
         let Some(acknowledged) = self.acknowledged_up_to.get(&partition) else { return Ok(()) };
-        let nothing = VersionVector::new();
-        let at_loss = self.at_loss.0.get(&partition).unwrap_or(&nothing);
+        let empty = VersionVector::new();
+        let at_loss = self.at_loss.0.get(&partition).unwrap_or(&empty);
         for last in acknowledged.iter() {
             let mut counters: Vec<u64> = disks.iter().map(|disk| disk.vector.get(last.origin)).collect();
             counters.sort_unstable();
@@ -132,9 +127,6 @@ impl MergedOracle {
     }
 
     /// Records a mutation sent to another node.
-    ///
-    /// # Errors
-    /// See [`MergedOracle::on_logged`].
     pub fn on_sent(&mut self, partition: PartitionId, payload: &Bytes) -> Result<(), Violation> {
         self.on_logged(partition, payload)?;
         if let Ok(mutation) = CrdtMutation::decode(payload) {
@@ -199,15 +191,11 @@ impl MergedOracle {
         }
     }
 
-    /// The number of acknowledged writes.
     pub fn acknowledged(&self) -> usize {
         self.acknowledged.len()
     }
 
     /// Checks a replica's state against its applied mutations.
-    ///
-    /// # Errors
-    /// Describes the difference.
     pub fn check_replica(
         &mut self,
         node: NodeId,
@@ -286,9 +274,6 @@ impl MergedOracle {
     }
 
     /// Checks at the end that no mutation wrote the value of a refused write.
-    ///
-    /// # Errors
-    /// Reports the first such mutation.
     pub fn check_refused(&self, refused: &BTreeSet<Bytes>) -> Result<(), Violation> {
         for ((_, dot), payload) in &self.logged {
             let Ok(mutation) = CrdtMutation::decode(payload) else { continue };
@@ -308,9 +293,6 @@ impl MergedOracle {
 
     /// Checks at the end that a replica has every acknowledged write. `is_lost` selects the ids of lost
     /// replicas.
-    ///
-    /// # Errors
-    /// Reports the first missing write.
     pub fn check_acknowledged(
         &self,
         partition: PartitionId,

@@ -4,7 +4,7 @@
 //! Each is cheap and incremental. `leaders` checks for one leader per term; `logs` that applied entries agree
 //! everywhere and that each leader has them; `leases` that leases never overlap in true time; `digests` that
 //! equal indexes mean equal state; and `merged` checks merged replicas. `copies` tracks the entries lost with
-//! crashed machines. Client observations are checked at the end ([`crate::history`]).
+//! crashed machines. Client observations are checked at the end ([`crate::checks`]).
 
 pub mod copies;
 pub mod digests;
@@ -18,9 +18,7 @@ use std::fmt;
 /// A broken guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The oracle that found it.
     pub oracle: &'static str,
-    /// A description.
     pub text: String,
 }
 

@@ -16,8 +16,7 @@ const CHURN_STREAM: u64 = 1 << 20;
 /// One seed in this many runs for simulated hours, which costs about as much as ten other runs.
 const LONG_RUN_ONE_IN: u64 = 25;
 
-/// The acknowledgement levels of `primary-replica` keyspaces.
-const MODES: [Acknowledgement; 3] =
+const ACK_LEVELS: [Acknowledgement; 3] =
     [Acknowledgement::Async, Acknowledgement::SemiSync(1), Acknowledgement::Sync];
 
 const KINDS: [(Fault, u32); 23] = [
@@ -47,7 +46,6 @@ const KINDS: [(Fault, u32); 23] = [
 ];
 
 impl Scenario {
-    /// Generates the scenario for a seed.
     pub fn from_seed(seed: u64) -> Scenario {
         if seed.is_multiple_of(LONG_RUN_ONE_IN) {
             return Scenario::from_seed_focused(seed, Focus::Hours);
@@ -79,7 +77,6 @@ impl Scenario {
         self.faults.sort_by_key(|planned| planned.at);
     }
 
-    /// Generates the scenario for a seed and a focus.
     pub fn from_seed_focused(seed: u64, focus: Focus) -> Scenario {
         Scenario::draw_focused(focus, &mut Random::new(seed))
     }
@@ -249,7 +246,7 @@ impl Scenario {
                 scenario.faults = frequent_faults(&KINDS, (500, 3000), scenario.breaks_until, random);
             }
             Focus::Primary | Focus::Relaxed => {
-                let mode = *random.pick(&MODES);
+                let mode = *random.pick(&ACK_LEVELS);
                 scenario.acknowledgement = Some(mode);
                 if random.chance(300) {
                     scenario.add_churn(random);
@@ -275,9 +272,9 @@ impl Scenario {
                 }
             }
             Focus::Forced => {
-                const MODES: [Acknowledgement; 3] =
+                const ACK_LEVELS: [Acknowledgement; 3] =
                     [Acknowledgement::Async, Acknowledgement::SemiSync(1), Acknowledgement::Sync];
-                scenario.acknowledgement = Some(*random.pick(&MODES));
+                scenario.acknowledgement = Some(*random.pick(&ACK_LEVELS));
                 // With five nodes the catalogue keeps its majority when most replicas of a group are down.
                 (scenario.nodes, scenario.founders) = (5, 5);
                 scenario.replication_factor = 3;
@@ -434,7 +431,7 @@ impl Scenario {
             (Level::Count(1), Level::Quorum),
             (Level::Count(1), Level::Count(1)),
         ];
-        const MEANWHILE: [Fault; 6] = [
+        const CONCURRENT_FAULTS: [Fault; 6] = [
             Fault::LinkBad,
             Fault::LinkBad,
             Fault::CutRing,
@@ -444,7 +441,7 @@ impl Scenario {
         ];
         match random.below(8) {
             0 => {}
-            1 | 2 => self.acknowledgement = Some(*random.pick(&MODES[1..])),
+            1 | 2 => self.acknowledgement = Some(*random.pick(&ACK_LEVELS[1..])),
             3 | 4 => {
                 let ((read, write), conflict) = (*random.pick(&QUORUMS), Conflict::Lww);
                 self.leaderless = Some(Leaderless { replicas: 0, read, write, conflict, sloppy: false });
@@ -456,7 +453,7 @@ impl Scenario {
             self.partitions = 1;
         }
         self.snapshot_log_bytes = *random.pick(&[1 << 10, 8 << 10, 256 << 10]);
-        self.faults = frequent_faults(&MEANWHILE, (200, 2500), self.breaks_until, random);
+        self.faults = frequent_faults(&CONCURRENT_FAULTS, (200, 2500), self.breaks_until, random);
         self.faults.retain(|_| random.chance(500));
         if random.chance(300) {
             self.faults.extend(
@@ -474,7 +471,7 @@ impl Scenario {
 
     /// Puts the keys of a read workload in a `primary-replica` keyspace with a random acknowledgement level.
     fn use_primary_replica(&mut self, relaxed: bool, random: &mut Random) {
-        let mode = *random.pick(&MODES);
+        let mode = *random.pick(&ACK_LEVELS);
         (self.acknowledgement, self.relaxed) = (Some(mode), relaxed);
         self.faults.retain(|planned| match planned.fault {
             Fault::LyingSync | Fault::BitRot => false,
@@ -523,7 +520,7 @@ fn rare_bursts(until: TrueTime, wall_trusted: bool, random: &mut Random) -> Vec<
 
 /// A primary loses its replicas and then crashes. Replicas that have returned are promoted by force.
 fn forced_failovers(until: TrueTime, random: &mut Random) -> Vec<PlannedFault> {
-    const MEANWHILE: [Fault; 5] =
+    const CONCURRENT_FAULTS: [Fault; 5] =
         [Fault::LinkBad, Fault::Pause, Fault::DiskSlow, Fault::CutOneWay, Fault::Crash];
     let mut faults = Vec::new();
     let mut at = SECOND;
@@ -539,7 +536,7 @@ fn forced_failovers(until: TrueTime, random: &mut Random) -> Vec<PlannedFault> {
         if random.chance(400) {
             let lasts = random.between(100, 1500) * MILLISECOND;
             let at = at + random.between(0, 3000) * MILLISECOND;
-            faults.push(planned(*random.pick(&MEANWHILE), at, lasts, random));
+            faults.push(planned(*random.pick(&CONCURRENT_FAULTS), at, lasts, random));
         }
         at += random.between(2000, 7000) * MILLISECOND;
     }
@@ -550,7 +547,7 @@ fn forced_failovers(until: TrueTime, random: &mut Random) -> Vec<PlannedFault> {
 
 /// A split about every second, each with a few faults.
 fn splits_with_faults(until: TrueTime, random: &mut Random) -> Vec<PlannedFault> {
-    const MISHAPS: [Fault; 8] = [
+    const FAULTS: [Fault; 8] = [
         Fault::CrashAll,
         Fault::CrashAll,
         Fault::CrashSeveral,
@@ -568,7 +565,7 @@ fn splits_with_faults(until: TrueTime, random: &mut Random) -> Vec<PlannedFault>
             let lasts = random.between(20, 1500) * MILLISECOND;
             // The operator's request is submitted after a delay.
             let at = at + random.between(0, 400) * MILLISECOND;
-            faults.push(planned(*random.pick(&MISHAPS), at, lasts, random));
+            faults.push(planned(*random.pick(&FAULTS), at, lasts, random));
         }
         at += random.between(600, 2500) * MILLISECOND;
     }
@@ -597,7 +594,7 @@ fn frequent_faults(
 fn long_cuts(until: TrueTime, random: &mut Random) -> Vec<PlannedFault> {
     const CUTS: [Fault; 5] =
         [Fault::CutHalves, Fault::CutHalves, Fault::CutIsolated, Fault::CutOneWay, Fault::CrashSeveral];
-    const MEANWHILE: [Fault; 5] =
+    const CONCURRENT_FAULTS: [Fault; 5] =
         [Fault::CrashSeveral, Fault::CrashAll, Fault::CutIsolated, Fault::LinkBad, Fault::DiskSlow];
     let mut faults = Vec::new();
     let mut at = SECOND;
@@ -607,7 +604,7 @@ fn long_cuts(until: TrueTime, random: &mut Random) -> Vec<PlannedFault> {
         if random.chance(500) {
             let meanwhile = at + random.between(500, 3000) * MILLISECOND;
             let lasts = random.between(100, 1500) * MILLISECOND;
-            faults.push(planned(*random.pick(&MEANWHILE), meanwhile, lasts, random));
+            faults.push(planned(*random.pick(&CONCURRENT_FAULTS), meanwhile, lasts, random));
         }
         at += lasts;
         if random.chance(700) {
@@ -623,7 +620,7 @@ fn long_cuts(until: TrueTime, random: &mut Random) -> Vec<PlannedFault> {
 
 /// A membership change every few seconds, with faults while it is in progress.
 fn membership_changes(until: TrueTime, random: &mut Random) -> Vec<PlannedFault> {
-    const MEANWHILE: [Fault; 6] = [
+    const CONCURRENT_FAULTS: [Fault; 6] = [
         Fault::CutHalves,
         Fault::CutHalves,
         Fault::CutIsolated,
@@ -637,7 +634,7 @@ fn membership_changes(until: TrueTime, random: &mut Random) -> Vec<PlannedFault>
         faults.push(planned(Fault::Members, at, 0, random));
         for _ in 0..random.between(1, 2) {
             let lasts = random.between(400, 2000) * MILLISECOND;
-            let fault = *random.pick(&MEANWHILE);
+            let fault = *random.pick(&CONCURRENT_FAULTS);
             let at = at + random.between(1, 700) * MILLISECOND;
             faults.push(planned(fault, at, lasts, random));
         }

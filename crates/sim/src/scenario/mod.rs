@@ -23,15 +23,12 @@ use crate::network::Profile;
 /// A fault or an operator action. Its target is chosen when it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fault {
-    /// One node crashes.
     Crash,
     /// The leader of some partition crashes.
     CrashLeader,
     /// The next node to be elected crashes right afterwards.
     CrashNewLeader,
-    /// Several nodes crash at once.
     CrashSeveral,
-    /// All nodes crash at once.
     CrashAll,
     /// A network partition splits the nodes into two sets.
     CutHalves,
@@ -47,11 +44,9 @@ pub enum Fault {
     Pause,
     /// One node's syncs are slow.
     DiskSlow,
-    /// The disk of one node is full.
     DiskFull,
     /// A sync fails, which kills the process but not the machine.
     SyncFails,
-    /// A wall clock jumps.
     WallJump,
     /// One wall clock is minutes or hours off, then corrected.
     WallStep,
@@ -79,7 +74,6 @@ pub enum Fault {
     /// An operator changes the catalogue: adds, removes, drains, restores or reweights a node, moves a
     /// partition, or changes the replication factor.
     Members,
-    /// An operator splits a partition.
     Split,
     /// The clients pause, so that groups quiesce.
     Rest,
@@ -90,7 +84,6 @@ pub enum Fault {
     CrashSource,
     /// The destination of such a move crashes; after a split, the last replica in the list.
     CrashDestination,
-    /// The catalogue's leader crashes.
     CrashCatalogueLeader,
     /// All replicas of partition 0 except its leader crash.
     CrashOthers,
@@ -105,16 +98,12 @@ pub enum Fault {
     Finalize,
 }
 
-/// A scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlannedFault {
-    /// The kind of fault.
     pub fault: Fault,
-    /// When it begins.
     #[serde(with = "text::milliseconds")]
     pub at: TrueTime,
-    /// How long it lasts.
     #[serde(with = "text::milliseconds")]
     pub lasts: TrueTime,
     /// The target node, numbered from 1. By default it is random, preferring a leader where that makes sense.
@@ -128,7 +117,6 @@ pub struct PlannedFault {
     pub after_event: Option<u64>,
 }
 
-/// The Raft settings that a scenario chooses.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RaftSettings {
@@ -165,7 +153,6 @@ pub struct Scenario {
     /// The oracle that must report a violation. If `None`, the run must pass.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarm: Option<String>,
-    /// A planted bug.
     #[cfg(feature = "planted-bugs")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub planted: Option<consort_raft::Bug>,
@@ -178,16 +165,12 @@ pub struct Scenario {
     pub syncs_lie: bool,
     /// The seed for everything not specified here.
     pub chance: u64,
-    /// The number of nodes.
     pub nodes: usize,
     /// The number of founders, or 0 for all nodes. The others may join later.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub founders: usize,
-    /// The number of partitions.
     pub partitions: u32,
-    /// The number of replicas per partition.
     pub replication_factor: usize,
-    /// The number of clients.
     pub clients: usize,
     /// If set, all keys are in a `primary-replica` keyspace with this acknowledgement level. The default
     /// strategy is `raft`.
@@ -219,7 +202,6 @@ pub struct Scenario {
     pub hot_reads: u32,
     /// The log size in bytes that triggers a snapshot.
     pub snapshot_log_bytes: u64,
-    /// The size of a log segment.
     pub segment_bytes: u64,
     /// Wall clocks are accurate to the millisecond and never jump, so no key may expire early.
     pub wall_trusted: bool,
@@ -236,13 +218,9 @@ pub struct Scenario {
     /// node long before another.
     #[serde(with = "text::ranges")]
     pub sync_time: Vec<(TrueTime, TrueTime)>,
-    /// The clients' workload.
     pub workload: Workload,
-    /// The network between nodes.
     pub network: Profile,
-    /// The Raft settings.
     pub consensus: RaftSettings,
-    /// The fault schedule.
     #[serde(default)]
     pub faults: Vec<PlannedFault>,
 }
@@ -255,7 +233,6 @@ fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
 pub const RATE_ERROR_PPM: i64 = 24_000;
 
 impl Scenario {
-    /// Whether the keyspace uses sloppy quorums.
     pub fn is_sloppy(&self) -> bool {
         self.leaderless.is_some_and(|options| options.sloppy)
     }
@@ -269,17 +246,14 @@ impl Scenario {
         }
     }
 
-    /// Whether the scenario includes forced failovers.
     pub(crate) fn has_forced_failover(&self) -> bool {
         self.faults.iter().any(|planned| planned.fault == Fault::Force)
     }
 
-    /// The number of founders.
     pub(crate) fn founders(&self) -> usize {
         if self.founders == 0 { self.nodes } else { self.founders }
     }
 
-    /// The Raft options.
     pub(crate) fn raft(&self) -> consort_raft::Options {
         consort_raft::Options {
             max_append_bytes: self.consensus.max_append_bytes,

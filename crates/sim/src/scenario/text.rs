@@ -4,7 +4,6 @@ use std::fmt;
 
 use super::Scenario;
 
-/// The reason why a text is not a valid scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParseError(pub String);
 
@@ -22,15 +21,11 @@ const MAX_PARTITIONS: u32 = 64;
 const MAX_CLIENTS: usize = 64;
 
 impl Scenario {
-    /// Serialises the scenario. [`Scenario::from_text`] is the inverse.
     pub fn to_text(&self) -> String {
         toml::to_string(self).expect("a scenario always serialises to TOML")
     }
 
-    /// Parses and validates a scenario.
-    ///
-    /// # Errors
-    /// Returns the reason, with the line for syntax errors.
+    /// Parses and validates a scenario. Syntax errors include the line.
     pub fn from_text(text: &str) -> Result<Scenario, ParseError> {
         let scenario: Scenario = toml::from_str(text).map_err(|error| ParseError(error.to_string()))?;
         scenario.check()?;

@@ -9,7 +9,6 @@ use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::oracle::Violation;
 
 impl World {
-    /// Runs `act` on a client with access to the shared state.
     fn with_client<R>(
         &mut self,
         client: usize,
@@ -18,7 +17,7 @@ impl World {
         let mut shared = Shared {
             at: self.at,
             expiry_tolerance_ms: self.scenario.expiry_tolerance_ms(),
-            sessions: !self.scenario.workload.levels.is_empty(),
+            checks_sessions: !self.scenario.workload.levels.is_empty(),
             history: &mut self.history,
             counters: &mut self.counters,
         };
@@ -64,7 +63,9 @@ impl World {
             _ => return false,
         };
         let is_final = self.stage == Stage::Audit;
-        self.with_client(client, |this, shared| this.begin(intent, node, retry_until_done, is_final, shared));
+        self.with_client(client, |state, shared| {
+            state.begin(intent, node, retry_until_done, is_final, shared)
+        });
         true
     }
 
@@ -76,7 +77,7 @@ impl World {
         if is_winding_down && !self.scenario.workload.levels.is_empty() {
             // The later stages use fresh sessions.
             self.disconnect(client);
-            (self.clients[client].memory, self.clients[client].pinned_to) = (None, None);
+            (self.clients[client].session_state, self.clients[client].pinned_to) = (None, None);
         }
         if let Some(connection) = &self.clients[client].connection {
             let fits = required.is_none_or(|required| required == connection.node);
@@ -88,34 +89,35 @@ impl World {
         let node = required.unwrap_or_else(|| self.clients[client].random.index(self.nodes.len()));
         let id = self.next_connection;
         let is_plain = self.is_plain(client);
-        let here = self.nodes[node].id;
+        let node_id = self.nodes[node].id;
         let Some(process) = &mut self.nodes[node].process else { return false };
         self.next_connection += 1;
         let checks_sessions = !self.scenario.workload.levels.is_empty();
-        process.frontend.connect(id, here, checks_sessions, is_plain);
+        process.frontend.connect(id, node_id, checks_sessions, is_plain);
         if checks_sessions {
-            let this = &mut self.clients[client];
-            let session = this
-                .memory
+            let state = &mut self.clients[client];
+            let session = state
+                .session_state
                 .take()
                 .filter(|session| session.partition_count <= process.placement.partition_count());
-            let member = process.placement.replica_sets.values().find_map(|group| group.members.get(&here));
+            let member =
+                process.placement.replica_sets.values().find_map(|group| group.members.get(&node_id));
             let pinned_to =
-                member.filter(|member| is_plain && member.origin != 0).map(|member| (here, member.origin));
-            let was_pinned_to = std::mem::replace(&mut this.pinned_to, pinned_to);
+                member.filter(|member| is_plain && member.origin != 0).map(|member| (node_id, member.origin));
+            let was_pinned_to = std::mem::replace(&mut state.pinned_to, pinned_to);
             // Recorded positions came from other nodes and are known only to the old connection.
             let is_here = session.as_ref().is_none_or(|session| session.history.positions.is_empty());
             if pinned_to.is_some() && pinned_to == was_pinned_to && is_here {
                 self.counters.add("client.session_stayed");
-            } else if let Some(session) = session.filter(|_| !is_plain && this.random.chance(800)) {
+            } else if let Some(session) = session.filter(|_| !is_plain && state.random.chance(800)) {
                 self.counters.add("client.session_resumed");
                 process.frontend.resume(id, session);
             } else {
                 self.next_connection += 1;
-                this.session = self.next_connection;
+                state.session = self.next_connection;
             }
         }
-        self.owners.insert(id, client);
+        self.connection_clients.insert(id, client);
         self.clients[client].connection = Some(Connection::new(id, node));
         true
     }
@@ -128,7 +130,7 @@ impl World {
 
     fn disconnect(&mut self, client: usize) {
         let Some(connection) = self.clients[client].connection.take() else { return };
-        self.owners.remove(&connection.id);
+        self.connection_clients.remove(&connection.id);
         self.last_answer.remove(&connection.id);
         if let Some(process) = &mut self.nodes[connection.node].process {
             process.frontend.disconnect(connection.id);
@@ -196,9 +198,10 @@ impl World {
             let node = self.clients[client].connection.as_ref().map_or(0, |open| open.node);
             // If the node has crashed, the session's position is lost.
             let process = self.nodes[node].process.as_ref();
-            self.clients[client].memory = process.and_then(|process| process.frontend.session(connection));
+            self.clients[client].session_state =
+                process.and_then(|process| process.frontend.session(connection));
         }
-        let next = self.with_client(client, |this, shared| this.on_bytes(bytes, shared))?;
+        let next = self.with_client(client, |state, shared| state.on_bytes(bytes, shared))?;
         self.schedule_next(client, next);
         Ok(())
     }
@@ -225,7 +228,7 @@ impl World {
     fn abandon_attempt(&mut self, client: usize) -> Result<(), Violation> {
         self.log(|| format!("client {client} got no reply"));
         self.disconnect(client);
-        let next = self.with_client(client, |this, shared| this.on_connection_lost(shared))?;
+        let next = self.with_client(client, |state, shared| state.on_connection_lost(shared))?;
         self.schedule_next(client, next);
         Ok(())
     }

@@ -41,10 +41,10 @@ impl World {
                     group.leaderless.is_some_and(|options| {
                         // A replica that still uses earlier quorum sizes must also consult enough replicas.
                         let reads = group.former_quorums.iter().map(|(read, _)| read.required(copies));
-                        let least = reads.chain([options.read.required(copies)]).min();
+                        let min_required = reads.chain([options.read.required(copies)]).min();
                         options.is_strict(copies) == Some(true)
                             && !options.sloppy
-                            && least.is_some_and(|least| needed >= least)
+                            && min_required.is_some_and(|min_required| needed >= min_required)
                     })
                 });
                 if strict {
@@ -169,8 +169,8 @@ impl World {
                 self.counters.add("primary.lost_unlisted");
                 self.unlisted.insert(partition);
             }
-            ShardEvent::Acknowledged { partition, index, term, ack_level: demand } => {
-                self.on_acknowledged(node, partition, (index, term), demand)?;
+            ShardEvent::Acknowledged { partition, index, term, ack_level } => {
+                self.on_acknowledged(node, partition, (index, term), ack_level)?;
             }
             ShardEvent::Dropped { partition } => {
                 self.counters.add("catalogue.given_up");
@@ -235,7 +235,7 @@ impl World {
     /// Delivers the frontend's replies to clients and its requests to the shard.
     pub(super) fn on_frontend_effects(&mut self, node: usize, generation: u64, effects: Effects) {
         for (connection, bytes) in effects.answers {
-            if let Some(&client) = self.owners.get(&connection) {
+            if let Some(&client) = self.connection_clients.get(&connection) {
                 // A connection delivers its bytes in order.
                 let at = self.at + self.clients[client].random.between(20_000, 300_000);
                 let last = self.last_answer.entry(connection).or_default();

@@ -21,7 +21,6 @@ use super::{Event, World};
 use crate::clock::MILLISECOND;
 use crate::oracle::Violation;
 
-/// The state of the simulated Redis replica.
 #[derive(Debug, Default)]
 pub struct Follower {
     export: Option<Export>,
@@ -51,8 +50,8 @@ impl World {
         }
         // It stays with one node for some seconds, and so on one side of a network partition.
         if self.nodes[self.follower.node].process.is_none() || self.random.chance(5) {
-            let inside = self.member_nodes();
-            self.follower.node = *self.random.pick(&inside);
+            let members = self.member_nodes();
+            self.follower.node = *self.random.pick(&members);
         }
         let node = self.follower.node;
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));

@@ -11,22 +11,17 @@ use crate::oracle::Violation;
 use crate::random::Random;
 use crate::scenario::{Fault, PlannedFault, RATE_ERROR_PPM};
 
-/// The action that ends a fault.
 #[derive(Clone, Debug)]
 pub enum FaultEnd {
     /// Restart these nodes.
     Start(Vec<usize>),
     /// Remove a network effect.
     Network,
-    /// Restore a disk's speed.
     RestoreDiskSpeed(usize),
-    /// Restore a disk's free space.
     RestoreDiskSpace(usize),
-    /// Correct a wall clock.
     CorrectWallClock(usize),
     /// Cut the power of a machine whose disk ignores syncs.
     PowerCut(usize),
-    /// Restart a process with a corrupted disk.
     RestartCorrupted(usize),
 }
 
@@ -145,12 +140,12 @@ impl World {
     }
 
     pub(super) fn schedule_fault_end(&mut self, number: u64, after: TrueTime, end: FaultEnd) {
-        self.undos.insert(number, end);
+        self.fault_ends.insert(number, end);
         self.queue.push(self.at + after, Event::EndFault { number });
     }
 
     pub(super) fn on_fault_end(&mut self, number: u64) -> Result<(), Violation> {
-        match self.undos.remove(&number) {
+        match self.fault_ends.remove(&number) {
             Some(end) => self.end_fault(number, end),
             None => Ok(()),
         }
@@ -201,12 +196,11 @@ impl World {
         }
     }
 
-    /// Ends all faults now.
     pub(super) fn heal(&mut self) {
         self.network.heal();
         self.rest_until = 0;
         (self.crash_next_leader, self.crash_next_sender) = (None, None);
-        let numbers: Vec<u64> = self.undos.keys().copied().collect();
+        let numbers: Vec<u64> = self.fault_ends.keys().copied().collect();
         for number in numbers {
             self.queue.push(self.at, Event::EndFault { number });
         }
@@ -396,7 +390,6 @@ impl World {
         self.schedule_restart(node, lasts);
     }
 
-    /// Schedules the restart of a node that is down.
     pub(super) fn schedule_restart(&mut self, node: usize, after: TrueTime) {
         self.nodes[node].down_faults += 1;
         let number = self.next_fault;
@@ -435,7 +428,7 @@ impl World {
         let number = self.random.below(u64::from(self.scenario.partitions)) as u16;
         let (partition, replicas) = self.partition_or_group(number);
         let drawn = *self.random.pick(&replicas);
-        let to = self.target.map_or(drawn, |aim| self.nodes[aim].id);
+        let to = self.target.map_or(drawn, |target| self.nodes[target].id);
         self.target = None;
         let node = self.pick_leader();
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));

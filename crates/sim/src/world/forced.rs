@@ -63,11 +63,12 @@ impl World {
         node: usize,
         partition: PartitionId,
         term: u64,
-        last: u64,
+        last_index: u64,
     ) -> Result<(), Violation> {
         self.forced.remove(&partition);
         let Some(process) = &self.nodes[node].process else { return Ok(()) };
-        let log: Vec<Option<u64>> = (1..=last).map(|index| process.shard.term_at(partition, index)).collect();
+        let log: Vec<Option<u64>> =
+            (1..=last_index).map(|index| process.shard.term_at(partition, index)).collect();
         if log.iter().all(|entry_term| *entry_term == Some(term)) && self.logs.highest(partition) > 0 {
             let id = self.nodes[node].id.0;
             let text =

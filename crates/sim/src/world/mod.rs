@@ -54,50 +54,89 @@ use crate::story::Story;
 /// A scheduled event. One with a `generation` applies only to that process of the node.
 #[derive(Debug)]
 enum Event {
-    /// A message arrives.
-    Deliver { to: usize, identity: NodeId, from: NodeId, incarnation: u64, frame: Bytes },
+    Deliver {
+        to: usize,
+        identity: NodeId,
+        from: NodeId,
+        incarnation: u64,
+        frame: Bytes,
+    },
     /// A disk operation completes.
-    Completed { node: usize, generation: u64, input: Input },
+    Completed {
+        node: usize,
+        generation: u64,
+        input: Input,
+    },
     /// A sync of the batches up to `number` completes.
-    Synced { node: usize, generation: u64, number: u64, done: bool },
+    Synced {
+        node: usize,
+        generation: u64,
+        number: u64,
+        done: bool,
+    },
     /// A node processes its queued inputs.
-    Step { node: usize, generation: u64 },
+    Step {
+        node: usize,
+        generation: u64,
+    },
     /// A shard's timer fires.
-    Wake { node: usize, generation: u64, number: u64 },
+    Wake {
+        node: usize,
+        generation: u64,
+        number: u64,
+    },
     /// A client's bytes arrive.
-    ToNode { node: usize, generation: u64, connection: u64, bytes: Bytes },
+    ToNode {
+        node: usize,
+        generation: u64,
+        connection: u64,
+        bytes: Bytes,
+    },
     /// A node's bytes arrive.
-    ToClient { client: usize, connection: u64, bytes: Bytes },
-    /// A client notices that its connection is gone.
-    ConnectionLost { client: usize, connection: u64 },
+    ToClient {
+        client: usize,
+        connection: u64,
+        bytes: Bytes,
+    },
+    ConnectionLost {
+        client: usize,
+        connection: u64,
+    },
     /// A client starts an operation or connects to a node.
-    ClientTurn { client: usize },
-    /// A client's attempt times out.
-    Timeout { client: usize, attempt: u64 },
-    /// A newly elected node crashes.
-    CrashElected { node: usize, generation: u64, lasts: TrueTime },
-    /// A scheduled fault begins.
-    Fault { index: usize },
-    /// A fault ends.
-    EndFault { number: u64 },
+    ClientTurn {
+        client: usize,
+    },
+    Timeout {
+        client: usize,
+        attempt: u64,
+    },
+    CrashElected {
+        node: usize,
+        generation: u64,
+        lasts: TrueTime,
+    },
+    Fault {
+        index: usize,
+    },
+    EndFault {
+        number: u64,
+    },
     /// The simulated Redis replica polls its export.
     ExportTurn,
     /// Periodic checks and stage transitions.
     Tick,
 }
 
-/// A replica's move from one node to another.
 #[derive(Clone, Copy, Debug)]
 struct Move {
     source: NodeId,
     destination: NodeId,
     /// The number of events before it began.
-    begun: u64,
+    first_event: u64,
     /// The number of events at its latest step.
-    latest: u64,
+    last_event: u64,
 }
 
-/// A simulated cluster.
 #[derive(Debug)]
 pub struct World {
     scenario: Scenario,
@@ -120,8 +159,7 @@ pub struct World {
     next_unique: u64,
     /// The replicas that have quiesced since the clients stopped.
     quiesced: BTreeSet<(NodeId, PartitionId)>,
-    /// The client of each connection.
-    owners: BTreeMap<u64, usize>,
+    connection_clients: BTreeMap<u64, usize>,
     /// When the latest bytes on each connection reach the client.
     last_answer: BTreeMap<u64, TrueTime>,
     rest_until: TrueTime,
@@ -134,7 +172,7 @@ pub struct World {
     stage: Stage,
     stage_began: TrueTime,
     stage_ends: TrueTime,
-    undos: BTreeMap<u64, FaultEnd>,
+    fault_ends: BTreeMap<u64, FaultEnd>,
     next_fault: u64,
     /// Each partition's latest permanently committed membership, and its index.
     members: BTreeMap<PartitionId, (u64, Members)>,
@@ -170,21 +208,18 @@ pub struct World {
     history: History,
     follower: export::Follower,
     upgrade: upgrade::Upgrade,
-    /// Coverage counters.
     pub counters: Counters,
-    /// The event trace.
     pub story: Story,
 }
 
 impl World {
-    /// Builds the world for a scenario.
     pub fn new(scenario: Scenario, keep_story: bool) -> World {
-        let part = |part: u64| Random::for_stream(scenario.chance, part);
+        let stream = |stream: u64| Random::for_stream(scenario.chance, stream);
         let ids: Vec<NodeId> = (1..=scenario.nodes as u64).map(NodeId).collect();
         let operator = Operator::new(&scenario, &ids);
         let placement = operator.founding.placement();
         let new = |&id: &NodeId| {
-            let mut node = new_node(id, &scenario, part(NODE_STREAMS + id.0));
+            let mut node = new_node(id, &scenario, stream(NODE_STREAMS + id.0));
             operator.format(&mut node);
             node
         };
@@ -197,12 +232,12 @@ impl World {
         let members = members.collect();
         let placement = Arc::new(placement);
         let clients =
-            (0..scenario.clients as u64).map(|number| Client::new(part(CLIENT_STREAMS + number))).collect();
+            (0..scenario.clients as u64).map(|number| Client::new(stream(CLIENT_STREAMS + number))).collect();
         let world = World {
-            network: Network::new(scenario.network.clone(), part(NETWORK_STREAM).next()),
+            network: Network::new(scenario.network.clone(), stream(NETWORK_STREAM).next()),
             stage_began: 0,
             stage_ends: scenario.breaks_until,
-            random: part(WORLD_STREAM),
+            random: stream(WORLD_STREAM),
             target: None,
             at: 0,
             events: 0,
@@ -215,14 +250,14 @@ impl World {
             next_connection: 1,
             next_unique: 1,
             quiesced: BTreeSet::new(),
-            owners: BTreeMap::new(),
+            connection_clients: BTreeMap::new(),
             last_answer: BTreeMap::new(),
             rest_until: 0,
             crash_next_leader: None,
             crash_next_sender: None,
             tasks: VecDeque::new(),
             stage: Stage::Break,
-            undos: BTreeMap::new(),
+            fault_ends: BTreeMap::new(),
             next_fault: 1,
             members,
             proposed_members: BTreeMap::new(),
@@ -256,20 +291,16 @@ impl World {
         world
     }
 
-    /// The current virtual time.
     pub fn at(&self) -> TrueTime {
         self.at
     }
 
     /// The range of events spanning a requested move ([`crate::scenario::Fault::Move`]) or the first split.
     pub fn moved(&self) -> Option<std::ops::Range<u64>> {
-        self.moved.map(|moved| moved.begun..moved.latest)
+        self.moved.map(|moved| moved.first_event..moved.last_event)
     }
 
-    /// Runs the scenario to its end.
-    ///
-    /// # Errors
-    /// Returns the first violation.
+    /// Runs the scenario to its end or its first violation.
     pub fn run(&mut self) -> Result<(), Violation> {
         for node in 0..self.nodes.len() {
             if !self.nodes[node].outside {

@@ -62,8 +62,8 @@ impl World {
         }
         let start = StartOptions { options, placement: self.placement.clone(), journal };
         let started = self.nodes[node].start(self.at, start);
-        let found = match started {
-            Ok(found) => found,
+        let summary = match started {
+            Ok(summary) => summary,
             // A process may fail to start on a full disk, so retry later.
             Err(_) if self.nodes[node].full_faults > 0 => {
                 self.counters.add("disk.too_full_to_start");
@@ -83,15 +83,15 @@ impl World {
             }
         };
         let (id, generation) = (self.nodes[node].id, self.nodes[node].generation);
-        self.counters.add_many("log.recovered_entries", found.entries);
-        self.counters.add_many("log.recovered_snapshots", found.snapshots);
+        self.counters.add_many("log.recovered_entries", summary.entries);
+        self.counters.add_many("log.recovered_snapshots", summary.snapshots);
         self.story.mark(self.at, 1, id.0);
         self.log(|| {
-            format!("node {} starts (generation {generation}, {} entries recovered)", id.0, found.entries)
+            format!("node {} starts (generation {generation}, {} entries recovered)", id.0, summary.entries)
         });
         self.logs.on_start(id);
         if self.scenario.relaxed {
-            self.copies.on_start(id, &found.groups, self.operator.newest());
+            self.copies.on_start(id, &summary.groups, self.operator.newest());
         }
         for &partition in &self.nodes[node].partitions.clone() {
             self.digests.on_loaded(id, partition, self.logs.highest(partition));
@@ -120,7 +120,7 @@ impl World {
             format!("node {} crashes ({})", id.0, if power_lost { "power lost" } else { "process only" })
         });
         for connection in process.frontend.open_connections() {
-            if let Some(&client) = self.owners.get(&connection) {
+            if let Some(&client) = self.connection_clients.get(&connection) {
                 let at = self.at + self.clients[client].random.between(50_000, 2 * MILLISECOND);
                 self.queue.push(at, Event::ConnectionLost { client, connection });
             }
@@ -155,7 +155,6 @@ impl World {
         Ok(())
     }
 
-    /// Queues an input for a process and schedules a step.
     pub(super) fn enqueue(&mut self, node: usize, generation: u64, input: Input) {
         if let Some(process) = self.process(node, generation) {
             process.enqueue(input);

@@ -33,7 +33,6 @@ fn read_replicas(catalogue: &Catalogue) -> (usize, usize) {
     (all().filter(|reader| reader.ready).count(), all().count())
 }
 
-/// The operator's pending changes and the catalogues observed.
 #[derive(Debug)]
 pub(super) struct Operator {
     /// The initial catalogue.
@@ -57,7 +56,6 @@ fn member(id: NodeId, nodes: usize) -> Member {
     }
 }
 
-/// Puts all keys in a `primary-replica` keyspace.
 fn with_primary_replica(
     mut founding: Catalogue,
     acknowledgement: Acknowledgement,
@@ -73,7 +71,6 @@ fn with_primary_replica(
     Catalogue { epoch: founding.epoch, ..after }
 }
 
-/// Puts all keys in a `multi-primary` keyspace.
 fn with_multi_primary(mut founding: Catalogue, counters: Counters) -> Catalogue {
     let empty_prefix = bytes::Bytes::new();
     founding.keyspaces.remove(&empty_prefix);
@@ -85,7 +82,6 @@ fn with_multi_primary(mut founding: Catalogue, counters: Counters) -> Catalogue 
     Catalogue { epoch: founding.epoch, ..after }
 }
 
-/// Puts all keys in a `leaderless` keyspace.
 fn with_leaderless(mut founding: Catalogue, options: Leaderless) -> Catalogue {
     let empty_prefix = bytes::Bytes::new();
     founding.keyspaces.remove(&empty_prefix);
@@ -97,7 +93,6 @@ fn with_leaderless(mut founding: Catalogue, options: Leaderless) -> Catalogue {
 }
 
 impl Operator {
-    /// Builds the operator and the initial catalogue for a scenario.
     pub fn new(scenario: &Scenario, ids: &[NodeId]) -> Operator {
         let founders = scenario.founders();
         let members = ids[..founders].iter().map(|&id| (id, member(id, ids.len()))).collect();
@@ -216,21 +211,19 @@ impl Operator {
             }
         }
         let (_, group) = members.get(&CATALOGUE)?;
-        let everyone: BTreeSet<NodeId> = group.voters.iter().chain(&group.learners).copied().collect();
+        let all_members: BTreeSet<NodeId> = group.voters.iter().chain(&group.learners).copied().collect();
         let is_complete = group.voters == catalogue.voters
             && catalogue.voters == plan::catalogue_voters(catalogue)
-            && everyone == catalogue.members.keys().copied().collect();
+            && all_members == catalogue.members.keys().copied().collect();
         (!is_complete).then(|| format!("the catalogue has {group:?}: {catalogue:?}"))
     }
 }
 
 impl World {
-    /// The nodes that are in the cluster.
     pub(super) fn member_nodes(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|&node| !self.nodes[node].outside).collect()
     }
 
-    /// Requests a random catalogue change.
     pub(super) fn request_change(&mut self) {
         let (kind, weight) = (self.random.below(9), self.random.between(0, 3) as u32);
         let chosen = self.pick_node();
@@ -256,7 +249,7 @@ impl World {
             (0..=2, Some(waiting)) => {
                 let node = self.nodes[waiting].id;
                 self.nodes[waiting].outside = false;
-                self.undos.insert(self.next_fault, super::FaultEnd::Start(vec![waiting]));
+                self.fault_ends.insert(self.next_fault, super::FaultEnd::Start(vec![waiting]));
                 self.nodes[waiting].down_faults += 1;
                 self.queue.push(self.at, super::Event::EndFault { number: self.next_fault });
                 self.next_fault += 1;
@@ -355,7 +348,8 @@ impl World {
             // These are the victims of faults that crash a node during the split.
             let source = record.replicas[0];
             let destination = record.replicas.last().copied().unwrap_or(source);
-            self.moved = Some(Move { source, destination, begun: self.events, latest: self.events });
+            self.moved =
+                Some(Move { source, destination, first_event: self.events, last_event: self.events });
         }
         self.log(|| format!("operator requests {change:?}"));
         self.operator.pending.push(change);
@@ -395,14 +389,14 @@ impl World {
         let to = replicas.iter().map(|&node| if node == source { destination } else { node }).collect();
         let change = Change::Place(vec![(PartitionId(0), to)]);
         self.log(|| format!("operator requests {change:?}"));
-        self.moved = Some(Move { source, destination, begun: self.events, latest: self.events });
+        self.moved = Some(Move { source, destination, first_event: self.events, last_event: self.events });
         self.operator.pending.push(change);
     }
 
     /// Extends the move's range of events to the current one.
     pub(super) fn extend_move(&mut self) {
         if let Some(moved) = &mut self.moved {
-            moved.latest = self.events;
+            moved.last_event = self.events;
         }
     }
 
@@ -415,8 +409,8 @@ impl World {
         // The old id may itself still be waiting to join.
         let waits = |change: &Change| matches!(change, Change::Join { node, .. } if *node == old);
         let mut replaces = Some(old);
-        if let Some(place) = operator.pending.iter().position(waits)
-            && let Change::Join { replaces: before, .. } = operator.pending.remove(place)
+        if let Some(index) = operator.pending.iter().position(waits)
+            && let Change::Join { replaces: before, .. } = operator.pending.remove(index)
         {
             replaces = before;
         }
@@ -431,7 +425,7 @@ impl World {
         let operator = &mut self.operator;
         let newest = operator.newest().clone();
         // Drop changes that have taken effect or become invalid.
-        let open = |change: &Change| match change.apply(&newest) {
+        let is_open = |change: &Change| match change.apply(&newest) {
             Ok((_, touched)) => !touched.is_empty() || newest.epoch <= 1,
             Err(_) => newest.epoch <= 1 || matches!(change, Change::Join { .. }),
         };
@@ -443,7 +437,7 @@ impl World {
         let is_healed = self.stage != super::Stage::Break;
         operator
             .pending
-            .retain(|change| open(change) && (!is_healed || matches!(change, Change::Join { .. })));
+            .retain(|change| is_open(change) && (!is_healed || matches!(change, Change::Join { .. })));
         let Some(change) = operator.pending.first().cloned() else { return };
         operator.pending.rotate_left(1);
         let running: Vec<usize> =

@@ -12,7 +12,6 @@ use crate::oracle::Violation;
 use crate::scenario::Fault;
 
 impl World {
-    /// Records and checks an acknowledged write.
     pub(super) fn on_acknowledged(
         &mut self,
         node: usize,
@@ -128,10 +127,6 @@ impl World {
         Err(Violation::new("copies", text))
     }
 
-    /// Checks all merged replicas.
-    ///
-    /// # Errors
-    /// Fails if a replica's state does not match its applied mutations.
     pub(super) fn check_merged_replicas(&mut self) -> Result<(), Violation> {
         let groups: Vec<PartitionId> = self.operator.newest().replica_sets.keys().copied().collect();
         let newest = self.operator.newest().clone();
@@ -149,7 +144,6 @@ impl World {
         Ok(())
     }
 
-    /// The final checks of merged keyspaces.
     pub(super) fn check_merged(&mut self) -> Result<(), Violation> {
         self.check_merged_replicas()?;
         let catalogue = self.operator.newest().clone();
@@ -190,9 +184,6 @@ impl World {
     /// The final check of acknowledged writes. Each must be in the log, or else listed as lost, which is
     /// allowed only in `async` mode or after a forced failover. No write in the log may be listed. Returns
     /// the keys of the lost writes.
-    ///
-    /// # Errors
-    /// Describes the first write that breaks these rules.
     pub(super) fn check_acknowledged_writes(&mut self) -> Result<BTreeSet<String>, Violation> {
         let mut listed = BTreeSet::new();
         let mut keys = BTreeSet::new();

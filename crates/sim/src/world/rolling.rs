@@ -25,7 +25,6 @@ use crate::oracle::Violation;
 /// How long the operator lets a node wait for admission.
 const ADMISSION_TIMEOUT: TrueTime = 2 * SECOND;
 
-/// The state of the procedure.
 #[derive(Debug, Default)]
 pub(super) struct RollingRebuild {
     waits_for_moves: bool,
@@ -42,7 +41,6 @@ pub(super) struct RollingRebuild {
     held: BTreeMap<PartitionId, VersionVector>,
     /// The mutations that rebuilt nodes must hold once their copies count as complete.
     required: BTreeMap<(NodeId, PartitionId), VersionVector>,
-    /// How many nodes were rebuilt.
     pub rebuilt: usize,
 }
 
@@ -56,7 +54,6 @@ impl World {
         }
     }
 
-    /// Performs the operator's next step.
     pub(super) fn step_rolling_rebuild(&mut self) -> Result<(), Violation> {
         self.check_rebuilt_copies()?;
         let Some(&node) = self.rolling.queue.front() else { return Ok(()) };
@@ -122,8 +119,9 @@ impl World {
             let is_up = |&at: &usize| self.nodes[at].process.is_some() && !self.network.is_cut((at, seed));
             self.index_of.get(&other).is_some_and(is_up)
         };
-        let own = process.shard.status().into_iter().find(|status| status.partition == CATALOGUE);
-        let voting = own.and_then(|status| status.membership().cloned()).unwrap_or_default();
+        let catalogue_status =
+            process.shard.status().into_iter().find(|status| status.partition == CATALOGUE);
+        let voting = catalogue_status.and_then(|status| status.membership().cloned()).unwrap_or_default();
         if catalogue.blocks_rebuild_of(old, &voting, &is_reachable).is_some() {
             return self.counters.add("rolling.refused");
         }

@@ -7,7 +7,6 @@ use crate::client::intent::Intent;
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::oracle::Violation;
 
-/// The current stage of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// Faults are injected.
@@ -24,7 +23,6 @@ pub enum Stage {
     Converge,
     /// There is no load, and every replica must quiesce at some point.
     Rest,
-    /// The run has ended.
     Over,
 }
 

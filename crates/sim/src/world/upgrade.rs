@@ -15,7 +15,6 @@ use super::World;
 use crate::clock::TrueTime;
 use crate::oracle::Violation;
 
-/// The progress of the upgrade.
 #[derive(Debug, Default)]
 pub(super) struct Upgrade {
     /// The nodes, by index, that run the new binary.

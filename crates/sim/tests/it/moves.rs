@@ -1,11 +1,11 @@
-//! Repeats one partition move, each time crashing the source, the destination, the partition's leader
-//! or the catalogue's leader after a different event. Whatever the moment, no acknowledged write is
-//! lost, every slot has one owner, and the move completes or is undone. Splits are tested in the same
-//! way, crashing a follower, the leader, the catalogue's leader or all nodes.
+//! Repeats one partition move, each time crashing the source, the destination, the partition's leader or the
+//! catalogue's leader after a different event. Whatever the moment, no acknowledged write is lost, every slot
+//! has one owner, and the move completes or is undone. Splits are tested in the same way, crashing a
+//! follower, the leader, the catalogue's leader or all nodes.
 //!
-//! An event is the simulator's smallest step: a message delivery, a completed sync or an input batch.
-//! By default only a sample of the events is tested; `EVERY=1 cargo test --release -p sim --test
-//! moves -- --nocapture` tests them all.
+//! An event is the simulator's smallest step: a message delivery, a completed sync or an input batch. By
+//! default only a sample of the events is tested; `EVERY=1 cargo test --release -p consort-sim --test it --
+//! moves:: --ignored --nocapture` tests them all.
 
 use consort_sim::{Fault, Focus, PlannedFault, Scenario};
 

@@ -5,14 +5,11 @@ use consort_raft::Bug;
 use consort_replication::causal::Bug as MergedBug;
 use consort_sim::{Focus, Scenario, Violation};
 
-/// The kind of planted bug.
 #[derive(Clone, Copy, Debug)]
 enum Sabotage {
     /// Syncs return without making anything durable.
     SyncsLie,
-    /// A bug in Raft or the code around it.
     Consensus(Bug),
-    /// A bug in a merged replica.
     Merged(MergedBug),
 }
 
@@ -32,7 +29,6 @@ fn violation(seed: u64, focus: Option<Focus>, sabotage: Sabotage) -> Option<Viol
     consort_sim::run(&scenario(seed, focus, sabotage), false).violation
 }
 
-/// Asserts that one of these oracles reports a violation within `seeds` seeds.
 fn assert_detected(sabotage: Sabotage, seeds: u64, oracles: &[&str]) {
     assert_detected_in(None, sabotage, seeds, oracles);
 }
@@ -194,14 +190,12 @@ fn shrinking_preserves_the_failure() {
     assert_eq!(minimal.alarm.as_deref(), Some(before.oracle));
     assert!(minimal.faults.len() < long.faults.len() / 2, "{} faults are left", minimal.faults.len());
     assert!(minimal.clients < long.clients, "unneeded clients were not removed");
-    // The scenario round-trips through text.
     let again = Scenario::from_text(&minimal.to_text()).expect("the scenario parses");
     assert_eq!(consort_sim::run(&again, false).trace, outcome.trace);
     let sound = Scenario { planted: None, ..long };
     assert!(consort_sim::shrink(&sound, budget, |_, _| ()).is_none(), "a passing scenario cannot be shrunk");
 }
 
-/// Without a planted bug the seeds pass.
 #[test]
 #[ignore = "long: ./test simulator"]
 fn focused_seeds_pass() {

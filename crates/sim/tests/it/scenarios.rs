@@ -4,8 +4,8 @@
 //!
 //! Unspecified details derive from a scenario's `chance` seed, so after a change to the product the
 //! bug may appear only with another seed; a few hundred are tried. `ONLY=TokenLost CHANCES=5000 cargo
-//! test --release -p sim --test scenarios each -- --nocapture` prints the first that works, to be
-//! written into the file.
+//! test --release -p consort-sim --test it -- each_planted_bug --nocapture` prints the first that
+//! works, to be written into the file.
 
 use std::path::PathBuf;
 

@@ -17,7 +17,6 @@
 
 use bytes::Bytes;
 
-/// The format version that this build writes and reads.
 pub const VERSION: u32 = 1;
 
 pub(super) const SEGMENT_HEADER_BYTES: usize = 64;
@@ -26,14 +25,12 @@ pub(super) const FIRST_GROUP: u64 = 512;
 pub(super) const CLOSING_MARK: u64 = 128;
 pub(super) const GROUP_HEADER_BYTES: usize = 40;
 pub(super) const RECORD_HEADER_BYTES: usize = 32;
-/// Groups begin at multiples of this.
 pub(super) const ALIGNMENT: u64 = 8;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"CONSWAL\n";
 pub(super) const GROUP_MAGIC: u32 = u32::from_le_bytes(*b"GRP\x9c");
 pub(super) const MARK_MAGIC: u32 = u32::from_le_bytes(*b"MRK\x9c");
 
-/// An entry of a partition's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry<P = Bytes> {
     /// Index in the partition's log, consecutive from 1.
@@ -42,11 +39,9 @@ pub struct Entry<P = Bytes> {
     pub epoch: u64,
     /// A tag that is opaque to the log.
     pub kind: u8,
-    /// The entry's content.
     pub payload: P,
 }
 
-/// A log record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)] // the field names are self-explanatory
 pub enum Record<P = Bytes> {
@@ -63,7 +58,6 @@ pub enum Record<P = Bytes> {
 }
 
 impl<P> Record<P> {
-    /// The partition that the record belongs to.
     pub fn partition(&self) -> u32 {
         match self {
             Record::Append { partition, .. }
@@ -92,7 +86,6 @@ impl<P> Record<P> {
     }
 }
 
-/// On-disk record kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Kind {
@@ -146,7 +139,6 @@ pub(super) struct Location {
 }
 
 impl Location {
-    /// Creates the location of a record of `bytes` bytes.
     pub fn new(segment: u32, offset: u64, bytes: u64) -> Location {
         assert!(
             offset.is_multiple_of(ALIGNMENT) && offset / ALIGNMENT <= u64::from(u32::MAX),
@@ -197,7 +189,6 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("slice has eight bytes"))
 }
 
-/// Encoded size of a record with a payload of this length.
 pub(super) fn record_bytes(payload: usize) -> u64 {
     RECORD_HEADER_BYTES as u64 + (payload as u64).next_multiple_of(ALIGNMENT)
 }
@@ -383,7 +374,6 @@ pub(super) struct GroupEncoder {
 }
 
 impl GroupEncoder {
-    /// Starts a group at the given location.
     pub fn begin(&mut self, header: &GroupHeader, segment: u32, offset: u64) {
         self.buffer.clear();
         self.buffer.resize(GROUP_HEADER_BYTES, 0);
@@ -391,7 +381,6 @@ impl GroupEncoder {
         (self.segment, self.offset) = (segment, offset);
     }
 
-    /// Adds a record and returns its location.
     pub fn push(&mut self, header: &RecordHeader, payload: &[u8]) -> Location {
         let offset = self.offset + self.buffer.len() as u64;
         let location = Location::new(self.segment, offset, record_bytes(payload.len()));

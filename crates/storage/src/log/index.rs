@@ -15,14 +15,12 @@ pub(super) struct Partition {
     pub start: u64,
     /// Location of the record that set `start`.
     pub start_at: Option<Location>,
-    /// Location of the latest state.
     pub state_at: Option<Location>,
     /// Locations of the entries from `start + 1`.
     pub entries: VecDeque<Location>,
 }
 
 impl Partition {
-    /// The position of the last entry.
     pub fn last(&self) -> u64 {
         self.start + self.entries.len() as u64
     }
@@ -54,7 +52,6 @@ impl LiveCounts {
     }
 }
 
-/// The index of the whole log.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     pub partitions: BTreeMap<u32, Partition>,
@@ -62,7 +59,6 @@ pub(super) struct Index {
 }
 
 impl Index {
-    /// Creates an empty index for a log whose oldest segment is `first_segment`.
     pub fn new(first_segment: u32) -> Index {
         Index { partitions: BTreeMap::new(), live: LiveCounts { first_segment, segments: VecDeque::new() } }
     }
@@ -101,7 +97,6 @@ impl Index {
         self.partitions.get(&partition).map_or((0, 0), |indexed| (indexed.start, indexed.last()))
     }
 
-    /// Whether the record at `at` is live.
     pub fn is_live(&self, header: &RecordHeader, at: Location) -> bool {
         let Some(partition) = self.partitions.get(&header.partition) else { return false };
         match header.kind {

@@ -66,7 +66,6 @@ const SECTOR_BYTES: u64 = 512;
 /// metadata update per sync. For larger syncs, writing everything twice costs more than it saves.
 const PREZERO_MAX_SYNC_BYTES: u64 = 24 << 10;
 
-/// Tuning parameters of the log.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Length of a segment. One spare is kept in reserve, so the log takes at least twice this on disk. A
@@ -93,9 +92,7 @@ pub(crate) const BLOCK_BYTES: u64 = 4096;
 /// A range of a segment that the caller must write and make durable.
 #[derive(Debug)]
 pub struct PreparedWrite<F> {
-    /// The segment's id.
     pub segment: u32,
-    /// The segment's file.
     pub file: F,
     /// Block-aligned offset in the file.
     pub offset: u64,
@@ -115,7 +112,6 @@ struct LastBlock {
 /// A partition's recovered log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionLog<P = Bytes> {
-    /// The partition's id.
     pub partition: u32,
     /// The latest [`Record::State`].
     pub state: Option<Bytes>,
@@ -146,13 +142,11 @@ impl PartitionLog<Payloads> {
     }
 }
 
-/// An open log.
 #[derive(Debug)]
 pub struct Log<D: Disk> {
     options: Options,
     segments: Segments<D>,
     index: Index,
-    /// The sequence number of the next group.
     sequence: u64,
     /// All groups up to and including this one are durable.
     durable: u64,
@@ -174,7 +168,6 @@ pub struct Log<D: Disk> {
     rewrite: rewrite::Cursor,
     /// Bytes appended since the last [`Log::maintain`].
     unmaintained_bytes: u64,
-    /// Bytes appended since the last sync.
     unsynced_bytes: u64,
     /// Moving average of the bytes made durable per sync.
     bytes_per_sync: u64,
@@ -364,7 +357,6 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Whether everything appended is durable.
     pub(crate) fn is_durable(&self) -> bool {
         self.durable + 1 == self.sequence
     }
@@ -496,7 +488,6 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// Whether records of this kind carry an entry.
 fn is_entry(kind: Kind) -> bool {
     matches!(kind, Kind::Append | Kind::Rewrite)
 }

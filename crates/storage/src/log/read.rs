@@ -20,9 +20,6 @@ struct Window {
 impl<D: Disk> Log<D> {
     /// Reads the entries in `from..=to`, stopping once their payloads reach `max_bytes`. Returns at least one
     /// entry, or none if `from` is not in the log.
-    ///
-    /// # Errors
-    /// A record is unreadable or corrupt.
     pub fn read(
         &self,
         partition: u32,

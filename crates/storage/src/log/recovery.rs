@@ -81,18 +81,18 @@ impl Walk {
     /// Replays a segment's groups up to the first invalid one or sequence number `until`.
     fn replay_segment<F: File>(
         &mut self,
-        replay_segment: &mut Segment<F>,
+        segment: &mut Segment<F>,
         until: Option<u64>,
     ) -> Result<Option<Stop>, Failure> {
         self.groups.clear();
         let mut offset = FIRST_GROUP;
         let mut stop = None;
-        let mut reader = Reader::new(replay_segment);
+        let mut reader = Reader::new(segment);
         while until.is_none_or(|until| self.sequence < until) {
-            match self.replay_group(&mut reader, replay_segment.id, offset)? {
-                Ok(replay_group) => {
-                    self.groups.push((replay_group.sequence, offset));
-                    offset += GROUP_HEADER_BYTES as u64 + replay_group.length;
+            match self.replay_group(&mut reader, segment.id, offset)? {
+                Ok(group) => {
+                    self.groups.push((group.sequence, offset));
+                    offset += GROUP_HEADER_BYTES as u64 + group.length;
                 }
                 Err(at) => {
                     stop = Some(at);
@@ -100,7 +100,7 @@ impl Walk {
                 }
             }
         }
-        replay_segment.tail = offset;
+        segment.tail = offset;
         Ok(stop)
     }
 
@@ -108,33 +108,26 @@ impl Walk {
     fn replay_group<F: File>(
         &mut self,
         reader: &mut Reader<F>,
-        replay_segment: u32,
+        segment: u32,
         offset: u64,
     ) -> Result<Result<GroupHeader, Stop>, Failure> {
         let stop = |reason| Ok(Err(Stop { offset, reason }));
         let head_bytes = GROUP_HEADER_BYTES as u64;
         let Some(head) = reader.get(offset, head_bytes)? else { return stop("the segment ends here") };
-        let Some(replay_group) = format::decode_group_header(&head, GROUP_MAGIC, replay_segment, offset)
-        else {
+        let Some(group) = format::decode_group_header(&head, GROUP_MAGIC, segment, offset) else {
             return stop("the group's header is not valid");
         };
-        if replay_group.sequence != self.sequence || replay_group.generation < self.generation {
+        if group.sequence != self.sequence || group.generation < self.generation {
             return stop("the group is out of sequence");
         }
-        self.durable = self.durable.max(replay_group.durable);
-        let Some(body) = reader.get(offset + head_bytes, replay_group.length)? else {
+        self.durable = self.durable.max(group.durable);
+        let Some(body) = reader.get(offset + head_bytes, group.length)? else {
             return stop("the group is longer than its segment");
         };
-        let mut records = Vec::with_capacity(replay_group.records as usize);
-        let decoded = format::decode_group(
-            &replay_group,
-            &body,
-            replay_segment,
-            offset,
-            |header, location, payload| {
-                records.push((header, location, payload));
-            },
-        );
+        let mut records = Vec::with_capacity(group.records as usize);
+        let decoded = format::decode_group(&group, &body, segment, offset, |header, location, payload| {
+            records.push((header, location, payload));
+        });
         if let Err((offset, reason)) = decoded {
             return Ok(Err(Stop { offset, reason }));
         }
@@ -142,25 +135,23 @@ impl Walk {
             self.replay.apply(&header, location, &body, payload);
         }
         self.sequence += 1;
-        self.generation = replay_group.generation;
-        Ok(Ok(replay_group))
+        self.generation = group.generation;
+        Ok(Ok(group))
     }
 
     /// Scans the rest of a segment for headers and marks, and raises `durable` accordingly.
-    fn scan<F: File>(&mut self, replay_segment: &Segment<F>) -> Result<(), Failure> {
-        let mut reader = Reader::new(replay_segment);
-        let mut offset = replay_segment.tail;
+    fn scan<F: File>(&mut self, segment: &Segment<F>) -> Result<(), Failure> {
+        let mut reader = Reader::new(segment);
+        let mut offset = segment.tail;
         let head_bytes = GROUP_HEADER_BYTES as u64;
-        while offset + head_bytes <= replay_segment.length {
-            let size = CHUNK_BYTES.min(replay_segment.length - offset);
+        while offset + head_bytes <= segment.length {
+            let size = CHUNK_BYTES.min(segment.length - offset);
             let Some(chunk) = reader.get(offset, size)? else { break };
             let mut at = 0;
             while at + head_bytes <= size {
                 let head = &chunk[at as usize..];
                 for magic in [GROUP_MAGIC, MARK_MAGIC] {
-                    if let Some(header) =
-                        format::decode_group_header(head, magic, replay_segment.id, offset + at)
-                    {
+                    if let Some(header) = format::decode_group_header(head, magic, segment.id, offset + at) {
                         self.durable = self.durable.max(header.durable);
                     }
                 }
@@ -174,9 +165,6 @@ impl Walk {
 
 impl<D: Disk> Log<D> {
     /// Opens or creates the log in this folder, and returns its contents by partition.
-    ///
-    /// # Errors
-    /// The folder is damaged or has an unsupported version, or an I/O operation failed.
     pub fn open(disk: D, options: Options) -> Result<(Log<D>, Vec<PartitionLog<Payloads>>), OpenError> {
         assert!(
             options.segment_bytes >= 4096 && options.segment_bytes.is_multiple_of(4096),

@@ -34,19 +34,19 @@ struct Runs {
 }
 
 impl Runs {
-    /// Adds the entry whose payload is `read[payload]`. Its position must be vacant.
+    /// Adds the entry whose payload is `buffer[payload]`. Its position must be vacant.
     fn put(&mut self, header: &RecordHeader, buffer: &Bytes, payload: Range<usize>) {
-        let (this, bytes) = ((header.position, header.epoch, header.entry_kind), &buffer[payload.clone()]);
-        if this != self.next || bytes.len() > MAX_PACKED_BYTES {
+        let (tag, bytes) = ((header.position, header.epoch, header.entry_kind), &buffer[payload.clone()]);
+        if tag != self.next || bytes.len() > MAX_PACKED_BYTES {
             self.close();
         }
         if bytes.len() > MAX_PACKED_BYTES {
-            let own = if bytes.len() > MAX_COPIED_BYTES {
+            let owned = if bytes.len() > MAX_COPIED_BYTES {
                 buffer.slice(payload)
             } else {
                 Bytes::copy_from_slice(bytes)
             };
-            return self.insert(this, own.into());
+            return self.insert(tag, owned.into());
         }
         while !self.open.try_push(bytes) {
             self.close();
@@ -72,8 +72,8 @@ impl Runs {
         if let Some((&first, run)) = self.closed.range_mut(..position).next_back()
             && first + run.payload.count() > position
         {
-            let (others, epoch, kind) = (run.payload.split_off(position - first), run.epoch, run.kind);
-            self.insert((position, epoch, kind), others);
+            let (rest, epoch, kind) = (run.payload.split_off(position - first), run.epoch, run.kind);
+            self.insert((position, epoch, kind), rest);
         }
         self.closed.split_off(&position)
     }
@@ -135,7 +135,7 @@ pub(super) struct Replay {
 }
 
 impl Replay {
-    /// Replays the next record, whose payload is `read[payload]`.
+    /// Replays the next record, whose payload is `buffer[payload]`.
     pub fn apply(&mut self, header: &RecordHeader, at: Location, buffer: &Bytes, payload: Range<usize>) {
         if header.kind == Kind::Forget {
             self.partitions.remove(&header.partition);

@@ -33,12 +33,10 @@ const ZERO_SYNC_BYTES: u64 = 4 << 20;
 const ZERO_AHEAD_BYTES: u64 = 1 << 20;
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Returns a segment's file name.
 pub(super) fn name(segment: u32) -> String {
     format!("{PREFIX}{segment:08x}")
 }
 
-/// Parses the id from a segment's file name.
 pub(super) fn parse_id(name: &str) -> Option<u32> {
     let digits = name.strip_prefix(PREFIX)?;
     if digits.len() == 8 { u32::from_str_radix(digits, 16).ok() } else { None }
@@ -62,12 +60,10 @@ fn is_full(failure: &Failure) -> bool {
     failure.error.kind() == io::ErrorKind::StorageFull
 }
 
-/// A segment in use.
 #[derive(Debug)]
 pub(super) struct Segment<F> {
     pub id: u32,
     pub file: F,
-    /// The file's length.
     pub length: u64,
     /// Where the last group ends.
     pub tail: u64,
@@ -91,7 +87,6 @@ struct Spare<F> {
     written: u64,
 }
 
-/// All files of a log.
 #[derive(Debug)]
 pub(super) struct Segments<D: Disk> {
     disk: D,
@@ -152,12 +147,10 @@ impl<D: Disk> Segments<D> {
         &self.list[(id - self.list[0].id) as usize]
     }
 
-    /// The segment being written.
     pub fn newest(&self) -> &Segment<D::File> {
         self.list.back().expect("an open log has a segment")
     }
 
-    /// Bytes left in the newest segment.
     pub fn remaining_bytes(&self) -> u64 {
         self.list.back().map_or(0, |newest| newest.length - newest.tail)
     }
@@ -223,7 +216,6 @@ impl<D: Disk> Segments<D> {
         newest.tail = group.offset;
     }
 
-    /// Makes all groups durable.
     pub fn sync_newest(&self) -> Result<(), Failure> {
         let newest = self.newest();
         newest.file.sync().map_err(|error| Failure::during("sync", &newest.name())(error))

@@ -15,7 +15,6 @@ pub(super) const HEADER_BYTES: usize = 64;
 pub(super) const FRAME_BYTES: usize = 24;
 pub(super) const FOOTER_BYTES: usize = 16;
 
-/// The format version that this build writes and reads.
 pub const VERSION: u32 = 1;
 
 const MAGIC: [u8; 8] = *b"CONSNAP\n";
@@ -111,7 +110,6 @@ pub(super) fn decode_frame(head: &[u8; FRAME_BYTES]) -> Frame {
     Frame { crc: u32_at(head, 0), kind: u32_at(head, 4), length: u64_at(head, 8), sequence: u64_at(head, 16) }
 }
 
-/// Whether the frame's checksum matches.
 pub(super) fn is_intact(seed: u32, head: &[u8; FRAME_BYTES], content: &[u8]) -> bool {
     checksum(seed, &head[4..], &[content]) == u32_at(head, 0)
 }

@@ -30,16 +30,13 @@ const TEMP_SUFFIX: &str = ".tmp";
 /// to 45 ms when the interval was 8 MiB.
 const SYNC_BYTES: u64 = 1 << 20;
 
-/// A finished snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Finished {
-    /// The partition's id.
     pub partition: u32,
     /// Increases with each finished snapshot of the partition.
     pub order: u64,
 }
 
-/// Error writing a snapshot.
 #[derive(Debug)]
 pub enum SnapshotError {
     /// The disk is full. The unfinished file has been removed and the previous snapshot remains.
@@ -92,7 +89,6 @@ pub(crate) fn is_snapshot_file(name: &str) -> bool {
     parse_name(name.strip_suffix(TEMP_SUFFIX).unwrap_or(name)).is_some()
 }
 
-/// A file that is being written.
 #[derive(Debug)]
 struct Unfinished<F> {
     name: String,
@@ -129,7 +125,6 @@ impl<F: File> Unfinished<F> {
     }
 }
 
-/// The snapshot files of a folder.
 #[derive(Debug)]
 pub struct Snapshots<D: Disk> {
     disk: D,
@@ -140,9 +135,6 @@ pub struct Snapshots<D: Disk> {
 
 impl<D: Disk> Snapshots<D> {
     /// Lists the folder's snapshots and removes unfinished and superseded ones.
-    ///
-    /// # Errors
-    /// An I/O operation failed.
     pub fn open(disk: D) -> Result<Snapshots<D>, Failure> {
         // A killed process may have left an unsynced rename, which must be durable before older files are
         // removed.
@@ -168,7 +160,6 @@ impl<D: Disk> Snapshots<D> {
         Ok(Snapshots { disk, finished, unfinished: BTreeMap::new(), newest_unfinished })
     }
 
-    /// The finished snapshots, by partition.
     pub fn finished(&self) -> impl Iterator<Item = Finished> + '_ {
         self.finished.iter().map(|(partition, order)| Finished { partition: *partition, order: *order })
     }
@@ -180,13 +171,7 @@ impl<D: Disk> Snapshots<D> {
     }
 
     /// Writes the next chunk of a snapshot. Sequence 0 starts a new file. Returns `false` if the file no
-    /// longer exists, because the disk was full or the snapshot was aborted.
-    ///
-    /// # Errors
-    /// See [`SnapshotError`].
-    ///
-    /// # Panics
-    /// If a chunk was skipped.
+    /// longer exists, because the disk was full or the snapshot was aborted. Panics if a chunk was skipped.
     pub fn chunk(
         &mut self,
         partition: u32,
@@ -197,14 +182,8 @@ impl<D: Disk> Snapshots<D> {
         self.with_file(partition, snapshot, sequence, |file| file.frame(Kind::Chunk, &[bytes]))
     }
 
-    /// Completes a snapshot, makes it durable and removes the partition's previous one. Returns `false` in
-    /// the same cases as [`Snapshots::chunk`].
-    ///
-    /// # Errors
-    /// See [`SnapshotError`].
-    ///
-    /// # Panics
-    /// If a chunk was skipped.
+    /// Completes a snapshot, makes it durable and removes the partition's previous one. Returns `false` or
+    /// panics in the same cases as [`Snapshots::chunk`].
     pub fn finish(
         &mut self,
         partition: u32,
@@ -239,7 +218,6 @@ impl<D: Disk> Snapshots<D> {
         Ok(true)
     }
 
-    /// Discards an unfinished snapshot.
     pub fn abort(&mut self, partition: u32, snapshot: u64) {
         if let Some(file) = self.unfinished.remove(&(partition, snapshot)) {
             // If removal fails now, the next start removes the file.
@@ -247,7 +225,6 @@ impl<D: Disk> Snapshots<D> {
         }
     }
 
-    /// Discards all unfinished snapshots of a partition.
     pub fn abort_all(&mut self, partition: u32) {
         let range = (partition, 0)..=(partition, u64::MAX);
         let numbers: Vec<u64> = self.unfinished.range(range).map(|((_, snapshot), _)| *snapshot).collect();
@@ -255,9 +232,6 @@ impl<D: Disk> Snapshots<D> {
     }
 
     /// Durably removes a partition's finished snapshot.
-    ///
-    /// # Errors
-    /// An I/O operation failed.
     pub fn remove(&mut self, partition: u32) -> Result<(), Failure> {
         if let Some(order) = self.finished.remove(&partition) {
             let name = finished_name(Finished { partition, order });

@@ -73,8 +73,8 @@ fn files(disk: &MemoryDisk) -> Vec<(String, Vec<u8>)> {
     names.map(|name| (name.clone(), disk.content(&name).unwrap())).collect()
 }
 
-/// Run this only for a new version, and review the diff: `cargo test -p storage --test
-/// fixtures -- --ignored`.
+/// Run this only for a new version, and review the diff: `cargo test -p consort-storage --test it
+/// write_fixtures -- --ignored`.
 #[test]
 #[ignore = "writes the fixtures"]
 fn write_fixtures() {

@@ -4,8 +4,7 @@ use bytes::{Bytes, BytesMut};
 use consort_core::{Batch, Entry, EntryKind, PartitionId, SnapshotWrite, Write};
 use consort_data::{Cursor, MutationBuilder, Operation, Table};
 use consort_replication::contract::Input;
-use consort_replication::contract::recovered::Recovered;
-use consort_replication::contract::recovered::SnapshotContent;
+use consort_replication::contract::recovered::{Recovered, SnapshotContent};
 use consort_storage::journal::{Options, destroy};
 use consort_storage::{AppendError, Disk, Journal, MemoryDisk, OpenError, SnapshotError};
 

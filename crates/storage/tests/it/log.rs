@@ -28,7 +28,6 @@ fn state(partition: u32, bytes: &'static [u8]) -> Record {
     Record::State { partition, bytes: Bytes::from_static(bytes) }
 }
 
-/// Kills the process and reopens the log.
 fn reopen(disk: &MemoryDisk) -> (Log<MemoryDisk>, Vec<PartitionLog>) {
     disk.kill();
     open(disk)
@@ -219,7 +218,11 @@ fn multipart_group_is_atomic() {
         assert!(is_recovered || !is_durable, "{changes}, {seed}");
         let entries = if is_recovered { batch.len() + 1 } else { 1 };
         assert_eq!(found[0].entries.len(), entries, "{changes}, {seed}");
-        assert!(found[0].entries[1..].iter().all(|one| *one.payload == vec![one.position as u8; 100 << 10]));
+        assert!(
+            found[0].entries[1..]
+                .iter()
+                .all(|recovered| *recovered.payload == vec![recovered.position as u8; 100 << 10])
+        );
         outcomes[usize::from(is_recovered)] += 1;
     }
     assert!(outcomes.iter().all(|runs| *runs > 10), "both outcomes must occur: {outcomes:?}");

@@ -27,34 +27,28 @@ use crate::{prediction, record};
 /// The result of one check on one workload.
 #[derive(Clone, Debug)]
 pub struct Verdict {
-    /// The name of the property checked.
     pub check: String,
     pub workload: &'static str,
     pub finding: Finding,
-    /// The number of operations checked.
     pub operations: usize,
     /// The number of operations skipped because the guarantee does not cover them.
     pub exempt: usize,
-    /// How long the check took.
     pub milliseconds: u64,
     /// The counterexample, drawn as a timeline.
     pub picture: Option<String>,
     pub note: Option<String>,
 }
 
-/// A keyspace with its recorded data and verdicts.
 pub struct CheckedKeyspace {
     pub keyspace: Keyspace,
     pub recorder: Recorder,
     pub histories: SharedHistories,
     pub verdicts: Vec<Verdict>,
-    /// The ages of the values read.
     pub staleness: Staleness,
     /// The probability of a stale read: measured while no fault was active, and predicted from latencies.
     pub curve: Vec<Point>,
     /// The final keys and values of the `writes` workload.
     pub final_values: Vec<(String, String)>,
-    /// The writes that `KEYSPACE LOST` lists.
     pub lost: Vec<LostWrite>,
     /// The number of acknowledged writes of the `writes` workload that are listed as lost.
     pub listed_lost: usize,
@@ -66,15 +60,11 @@ pub struct CheckedKeyspace {
 
 /// The inputs to the checks, other than the histories.
 pub struct Evidence<'a> {
-    /// The injected faults.
     pub fault_records: &'a [FaultRecord],
-    /// The final state, or the error from reading it.
     pub settled: &'a Result<FinalState, String>,
-    /// The writes that `KEYSPACE LOST` lists.
     pub lost: &'a [LostWrite],
 }
 
-/// The budget of each search.
 const BUDGET: Budget = Budget { steps: 20_000_000, memory_bytes: 512 << 20 };
 /// Microseconds after which a write with relaxed durability must be on disk: one second, plus the time it
 /// takes to cut the power of all machines.
@@ -84,7 +74,6 @@ const RELAXED_SYNC_US: u64 = 2_000_000;
 /// observed next to a running compiler.
 pub const CLOCK_TOLERANCE_US: u64 = 150_000;
 
-/// Runs all checks on one keyspace.
 pub fn check_keyspace(
     keyspace: Keyspace,
     recorder: Recorder,
@@ -111,9 +100,9 @@ pub fn check_keyspace(
         &recorder.lock().all,
     ));
     let Checker { mut verdicts, exemption, .. } = checker;
-    if let Some(vain) = vacuous_verdict(&recorder.lock()) {
+    if let Some(vacuous) = vacuous_verdict(&recorder.lock()) {
         verdicts.retain(|verdict| !verdict.finding.is_valid());
-        verdicts.push(vain);
+        verdicts.push(vacuous);
     }
     let curve = locked.staleness.without_faults(evidence.fault_records).curve(keyspace.replicas);
     drop(locked);
@@ -187,7 +176,6 @@ impl Exemption {
         exemption
     }
 
-    /// Whether a write acknowledged at `at` may have been lost with a disk.
     pub fn may_be_lost_with_disk(&self, at: u64) -> bool {
         self.windows.iter().any(|(from, to)| (*from..=*to).contains(&at))
     }
@@ -206,7 +194,6 @@ impl Exemption {
     }
 }
 
-/// The keys of operations that started or ended at a time accepted by `within`.
 fn keys_active_during<'a, I, O>(
     history: &'a History<I, O>,
     within: &'a impl Fn(u64) -> bool,
@@ -232,7 +219,6 @@ struct Checker {
 }
 
 impl Checker {
-    /// Runs the checks that examine individual replies.
     fn check_replies(&mut self, keyspace: &Keyspace, histories: &Histories) -> Staleness {
         if let Some(freshness) = keyspace.freshness {
             return self.check_freshness(freshness, histories);
@@ -330,7 +316,6 @@ impl Checker {
         }
     }
 
-    /// Checks all session guarantees and causal convergence.
     fn check_sessions(&mut self, histories: &Histories) {
         let (check_sessions, exempt) = self.exemption.without(&histories.sessions);
         for guarantee in Guarantee::ALL {
@@ -417,7 +402,7 @@ impl Checker {
                 label: format!("{} {}", operation.key, describe(&operation.input, output)),
                 from: operation.invoked_at,
                 to,
-                blamed: Some(*index) == blamed,
+                highlighted: Some(*index) == blamed,
             }
         };
         let bars: Vec<Bar> = example.operations.iter().take(60).map(bar).collect();
@@ -538,7 +523,7 @@ impl Checker {
                         label: write.key.to_owned(),
                         from: write.sent_at,
                         to: Some(write.acknowledged_at),
-                        blamed: example.operations.last() == Some(index),
+                        highlighted: example.operations.last() == Some(index),
                     }
                 };
                 let bars: Vec<Bar> = example.operations.iter().map(bar).collect();
@@ -657,7 +642,7 @@ impl Checker {
                         label,
                         from,
                         to: Some(to - width / 10),
-                        blamed: is_lost,
+                        highlighted: is_lost,
                     });
                 }
             }
@@ -700,7 +685,6 @@ pub fn simple_verdict(check: &str, workload: &'static str, finding: Finding, ope
     Verdict { check, workload, finding, operations, exempt, milliseconds, picture: None, note: None }
 }
 
-/// The verdict on transient keyspaces, given their violations and how often the fault ran.
 pub fn transient_verdict(violations: &[String], times: usize) -> Verdict {
     let finding = match violations {
         [] => Finding::Valid,
@@ -709,7 +693,6 @@ pub fn transient_verdict(violations: &[String], times: usize) -> Verdict {
     simple_verdict("new keyspaces keep writes, and dropped keyspaces lose them", "keyspaces", finding, times)
 }
 
-/// The verdicts on the whole cluster after healing.
 pub fn cluster(
     recovered: &Result<Vec<ReplicaState>, String>,
     mismatches: u64,

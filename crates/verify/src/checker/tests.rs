@@ -8,7 +8,6 @@ use consort_resp::Value;
 use super::*;
 use crate::client::CommandOutcome;
 
-/// A keyspace that may lose writes in a failover, provided that it lists them.
 fn asynchronous() -> Keyspace {
     Keyspace {
         loss: Loss::Listed,
@@ -35,7 +34,6 @@ fn listed(key: &str) -> LostWrite {
     LostWrite { key: key.into(), value: "1".into(), group_term: "g/1".into() }
 }
 
-/// Checks `writes`, given the keys in the final state and the keys listed as lost.
 fn checked(writes: &[UniqueWrite], held: &[&str], lost: &[&str], faults: &[FaultRecord]) -> CheckedKeyspace {
     let (recorder, histories) = (Recorder::default(), SharedHistories::default());
     recorder.sample((0, 1), 0, true, &CommandOutcome::Done(Value::Null));

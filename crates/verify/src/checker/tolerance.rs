@@ -9,9 +9,9 @@ use consort_check::model::RegisterOutput;
 
 use crate::faults::FaultRecord;
 
-/// Microseconds until nodes use the current time again, once their clocks have caught up with it.
+/// How long nodes take to use the current time again, once their clocks have caught up with it.
 const CLOCK_RECOVERY_US: u64 = 1_000_000;
-/// Microseconds until a node notices that its disk has space again.
+/// How long a node takes to notice that its disk has space again.
 const DISK_RECOVERY_US: u64 = 2_000_000;
 
 /// Sets, on every `SET`, how early or late the key may expire given the faults during its lifetime.
@@ -33,7 +33,6 @@ pub fn assign(history: &mut History<ExpiringInput, RegisterOutput>, faults: &[Fa
     *history = updated;
 }
 
-/// The tolerance for a key that was set at `set_at`, due at `ends_at` and last read at `last_read`.
 fn key_tolerance(set_at: u64, ends_at: u64, last_read: u64, faults: &[FaultRecord]) -> Tolerance {
     let overlaps = |from: u64, to: u64| set_at <= to && from <= last_read;
     // A leader whose clock was set back continues from its previous time at half speed, until the clock

@@ -21,7 +21,6 @@ use crate::prediction;
 use crate::prediction::Prediction;
 use crate::proxy::LinkFault;
 
-/// The record of an injected fault.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct FaultRecord {
     /// When the fault began, in microseconds since the start of the run.
@@ -31,7 +30,6 @@ pub struct FaultRecord {
     pub kind: String,
     /// A human-readable description.
     pub what: String,
-    /// Additional information, such as an error.
     pub note: Option<String>,
     /// The wall clock's offset during the fault.
     pub jumped_us: u64,
@@ -45,14 +43,12 @@ pub struct FaultRecord {
 
 /// How long a node may take to recover, or a member to be removed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeouts of one admin command and of a batch of failover commands.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(8);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a link is cut before the node is killed. Too short to trigger failure detection.
 const KILL_AHEAD_WINDOW: Duration = Duration::from_millis(200);
 
-/// Injects faults and tracks the active ones.
 pub struct FaultInjector<'a> {
     /// `None` for an external cluster.
     pub cluster: Option<&'a mut Cluster>,
@@ -79,7 +75,6 @@ pub struct FaultInjector<'a> {
     /// The start time and the isolated nodes of a network partition during a move.
     partitioned: Option<(u64, Vec<usize>)>,
     transient: Option<TransientKeyspaces>,
-    /// Violations observed in transient keyspaces.
     pub transient_violations: Vec<String>,
 }
 
@@ -124,13 +119,11 @@ impl<'a> FaultInjector<'a> {
         self.started.elapsed().as_micros() as u64
     }
 
-    /// Describes the active faults for the progress line.
     pub fn describe_active(&self) -> String {
         let texts: Vec<String> = self.active.iter().map(|active| active.planned.fault.to_string()).collect();
         texts.join("; ")
     }
 
-    /// Starts and ends the faults that are due, and reports each through `log`.
     pub async fn step(&mut self, plan: &mut Vec<Planned>, log: &mut dyn FnMut(String)) {
         let now = self.now() / 1000;
         // Transient keyspaces need a responsive cluster to finish, so they end last.
@@ -174,7 +167,6 @@ impl<'a> FaultInjector<'a> {
         self.restart_exited(log).await;
     }
 
-    /// Pauses or resumes the nodes affected by [`Fault::Stutter`].
     async fn stutter(&mut self) {
         let now = self.now() / 1000;
         let Some(cluster) = &mut self.cluster else { return };
@@ -188,7 +180,6 @@ impl<'a> FaultInjector<'a> {
         }
     }
 
-    /// Undoes all faults.
     pub async fn heal(&mut self, log: &mut dyn FnMut(String)) {
         while let Some(active) = self.active.pop() {
             self.end(active, log).await;
@@ -248,7 +239,6 @@ impl<'a> FaultInjector<'a> {
         self.records.push(FaultRecord { from, to, kind, what, note, jumped_us, drifted_us, until, foretold });
     }
 
-    /// Fetches the `KEYSPACE EXPLAIN` prediction of an upcoming fault for each keyspace.
     async fn predict(&self, fault: &Fault) -> Vec<Prediction> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
         let names: Vec<String> = cluster.nodes.iter().map(|node| node.name.clone()).collect();
@@ -312,7 +302,6 @@ impl<'a> FaultInjector<'a> {
         }
     }
 
-    /// Changes a node's outbound links, inbound links, or both.
     fn change_links(&mut self, node: usize, outbound: bool, inbound: bool, change: &dyn Fn(&mut LinkFault)) {
         let Some(cluster) = &mut self.cluster else { return };
         let name = cluster.nodes[node].name.clone();
@@ -687,7 +676,6 @@ impl<'a> FaultInjector<'a> {
         cluster.spawn(node, mode)
     }
 
-    /// Sends an admin command to each running node until one accepts it.
     async fn send_admin_to_any(&self, command: &[&str]) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         let mut last = "no node is running".to_owned();

@@ -38,7 +38,7 @@ const MOVE_BACK_TIMEOUT: Duration = Duration::from_millis(4_000);
 /// [`Fault::CutMove`]: how long a leader is isolated during a membership change.
 const NETWORK_PARTITION_MS: u64 = 2_000;
 
-/// Waits until a node other than `away` becomes a leader in a new term, and returns that node.
+/// Waits until a node other than `isolated` leads in a new term.
 async fn newly_elected(cluster: &Cluster, isolated: usize) -> Option<usize> {
     let mut before: Option<BTreeMap<u64, u64>> = None;
     let deadline = Instant::now() + ELECTION_WAIT;
@@ -128,7 +128,6 @@ impl FaultInjector<'_> {
         self.isolated = Some((next, rounds + 1));
     }
 
-    /// Starts [`Fault::WipeOverlap`].
     pub(super) async fn wipe_overlap(&mut self, isolation: Duration) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         let statuses = cluster.statuses().await;
@@ -161,7 +160,6 @@ impl FaultInjector<'_> {
         self.start(wiped, StartMode::Rebuild).await
     }
 
-    /// Sets the delay of all links.
     pub(super) fn delay_all(&mut self, milliseconds: u64) {
         for node in 0..self.cluster.as_ref().map_or(0, |cluster| cluster.nodes.len()) {
             self.change_links(node, true, false, &|link| link.delay = Duration::from_millis(milliseconds));
@@ -181,7 +179,6 @@ impl FaultInjector<'_> {
         self.cluster.as_ref().map_or(0, |cluster| cluster.nodes.len())
     }
 
-    /// Undoes [`Fault::Overlap`].
     pub(super) fn end_rounds(&mut self) {
         self.delay_all(0);
         self.slow_all(0);
@@ -190,7 +187,6 @@ impl FaultInjector<'_> {
         }
     }
 
-    /// Advances [`Fault::KillSlow`].
     pub(super) async fn kill_slow(&mut self) {
         let now = self.now() / 1000;
         let found = self.active.iter().find_map(|active| match active.planned.fault {
@@ -239,7 +235,6 @@ impl FaultInjector<'_> {
         self.start_lagging(sender);
     }
 
-    /// Reconnects the lagging node to all others.
     pub(super) fn end_lagging(&mut self) {
         if let Some((node, _)) = self.lagging.take() {
             self.change_links(node, true, true, &|link| link.bytes_per_second = 0);
@@ -299,14 +294,12 @@ impl FaultInjector<'_> {
         }
     }
 
-    /// Heals the network partition of [`Fault::CutMove`].
     pub(super) fn end_network_partition(&mut self) {
         if let Some((_, side)) = self.partitioned.take() {
             self.cut(&|a, b| side.contains(&a) != side.contains(&b), false);
         }
     }
 
-    /// Starts [`Fault::MoveBack`].
     pub(super) async fn move_back(&mut self, node: usize, late_ms: u64) -> Result<(), String> {
         let behind = (node + 1) % self.nodes();
         let had = self.partitions_on(node).await;
@@ -334,7 +327,6 @@ impl FaultInjector<'_> {
         Ok(())
     }
 
-    /// Drains these nodes.
     pub(super) async fn drain(&self, nodes: &[usize]) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         for node in nodes.iter().map(|node| &cluster.nodes[*node]) {
@@ -343,13 +335,11 @@ impl FaultInjector<'_> {
         Ok(())
     }
 
-    /// Reactivates a drained node. Has no effect if it is already active.
     pub(super) async fn reactivate(&self, node: usize) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         retry_admin(&cluster.nodes[node].client, &["NODE", "ACTIVATE", &cluster.nodes[node].name]).await
     }
 
-    /// The partitions that have a replica on `node`.
     async fn partitions_on(&self, node: usize) -> BTreeSet<u64> {
         let Some(cluster) = &self.cluster else { return BTreeSet::new() };
         let status = cluster.nodes[node].status().await;

@@ -13,9 +13,7 @@ use tokio::time::Instant;
 
 /// The number of concurrent keyspaces, so that catalogue changes race.
 const CONCURRENCY: usize = 2;
-/// Keys per keyspace.
 const KEYS: usize = 6;
-/// The timeout of one request, and how long an admin command is retried.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long keys may stay visible after their keyspace is dropped. An isolated node learns of the drop only
@@ -33,7 +31,6 @@ pub(super) struct TransientResult {
     pub violations: Vec<String>,
 }
 
-/// Background tasks that create and drop keyspaces until they are stopped.
 pub(super) struct TransientKeyspaces {
     stop: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<TransientResult>>,
@@ -143,7 +140,6 @@ impl Keyspace<'_> {
         }
     }
 
-    /// Checks that no key of the dropped keyspace remains.
     async fn check_dropped(&self) -> Result<(), String> {
         for number in 0..KEYS {
             let key = format!("{}{number}", self.prefix);

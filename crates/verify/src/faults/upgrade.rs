@@ -11,7 +11,6 @@ const FINALIZE: [&str; 3] = ["NODE", "UPGRADE", "FINALIZE"];
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 impl FaultInjector<'_> {
-    /// Stops a node gracefully and restarts it with the other binary.
     pub(super) async fn swap(&mut self, node: usize, upgrades: bool) -> Result<(), String> {
         self.wait_recovered().await?;
         let Some(cluster) = &mut self.cluster else { return Ok(()) };

@@ -4,10 +4,8 @@ use serde::Serialize;
 
 use crate::record::{Sample, SampleOutcome};
 
-/// The bucket width of the availability chart, in microseconds.
 pub const BUCKET_US: u64 = 500_000;
 
-/// Request outcomes over time.
 #[derive(Clone, Debug)]
 pub struct Availability {
     /// Per bucket: the numbers of done, refused and unknown operations.
@@ -36,7 +34,6 @@ impl Availability {
         Availability { buckets, writes, samples }
     }
 
-    /// The fraction of all operations that succeeded.
     pub fn success_rate(&self) -> f64 {
         share(&self.samples)
     }
@@ -75,7 +72,7 @@ pub struct Latency {
 }
 
 impl Latency {
-    /// Computes the latency of the successful writes, or of the reads if `writes` is false.
+    /// Covers the reads if `writes` is false.
     pub fn new(samples: &[Sample], writes: bool) -> Latency {
         let chosen = samples
             .iter()

@@ -166,7 +166,6 @@ fn availability(page: &mut String, run: &Run) {
     }
 }
 
-/// A bar chart of outcomes over time, with faults shaded.
 fn chart(availability: &Availability, faults: &[FaultRecord], length: u64) -> String {
     let (width, height, bottom) = (1100.0, 120.0, 18.0);
     let steps = &availability.buckets;
@@ -221,7 +220,6 @@ fn chart(availability: &Availability, faults: &[FaultRecord], length: u64) -> St
     svg
 }
 
-/// Renders the staleness curves of the keyspaces that have one.
 fn stale(page: &mut String, run: &Run) {
     let curves: Vec<&CheckedKeyspace> =
         run.keyspaces.iter().filter(|checked| !checked.curve.is_empty()).collect();
@@ -273,7 +271,7 @@ fn statistics(page: &mut String, run: &Run) {
             format_count(writes.count as u64),
             format_micros(writes.p50),
             format_micros(writes.p99),
-            checked.staleness.stale(),
+            checked.staleness.stale_count(),
             format_count(checked.staleness.ages.len() as u64),
             format_micros(checked.staleness.quantile(1.0)),
             checked.listed_lost,
@@ -318,7 +316,6 @@ fn faults(page: &mut String, run: &Run) {
     page.push_str("</table></div>");
 }
 
-/// Formats a duration for display.
 fn format_micros(microseconds: u64) -> String {
     match microseconds {
         0 => "0".into(),
@@ -328,7 +325,6 @@ fn format_micros(microseconds: u64) -> String {
     }
 }
 
-/// Formats a number with thousands separators.
 fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();

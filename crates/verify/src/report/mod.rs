@@ -20,34 +20,26 @@ use crate::keyspaces::Freshness;
 use crate::plan::Planned;
 use crate::staleness;
 
-/// The results of a run.
 pub struct Run {
     /// The command line that reproduces the run.
     pub command: String,
-    /// The seed of the fault plan and the workload.
     pub seed: u64,
     /// The version of the binary under test.
     pub version: String,
-    /// The duration of the workload, in microseconds.
     pub length_us: u64,
     pub plan: Vec<Planned>,
-    /// The faults that were injected.
     pub faults: Vec<FaultRecord>,
     /// The tests that were skipped, with reasons.
     pub skipped: Vec<String>,
     pub keyspaces: Vec<CheckedKeyspace>,
-    /// Verdicts on the cluster as a whole.
     pub cluster: Vec<Verdict>,
-    /// How long the checks took, in milliseconds.
     pub check_time_ms: u64,
-    /// How long the cluster took to recover after all faults were undone, in milliseconds.
+    /// Counted from when all faults were undone.
     pub recovery_time_ms: u64,
-    /// The replicas' final states.
     pub replicas: Vec<consort_check::convergent::ReplicaState>,
 }
 
 impl Run {
-    /// All verdicts, each with its keyspace's name.
     pub fn verdicts(&self) -> impl Iterator<Item = (String, &Verdict)> {
         let keyspace_verdicts = self
             .keyspaces
@@ -68,7 +60,6 @@ impl Run {
         matches!(self.count(), (1.., 0, 0))
     }
 
-    /// A short summary of the outcome.
     pub fn summary(&self) -> String {
         match self.count() {
             (0, 0, 0) => "nothing could be checked".to_owned(),
@@ -85,7 +76,6 @@ impl Run {
         self.keyspaces.iter().map(|checked| checked.recorder.lock().all.len()).sum()
     }
 
-    /// The number of injected faults of each kind.
     pub fn fault_kinds(&self) -> std::collections::BTreeMap<&str, usize> {
         let mut fault_kinds = std::collections::BTreeMap::new();
         for fault in &self.faults {
@@ -96,12 +86,10 @@ impl Run {
 }
 
 impl CheckedKeyspace {
-    /// The keyspace's display name.
     pub fn name(&self) -> String {
         self.keyspace.name()
     }
 
-    /// The keyspace's name, made safe for use as a file name.
     fn file_name(&self) -> String {
         let letters = |letter: char| if letter.is_ascii_alphanumeric() { letter } else { '_' };
         match self.keyspace.prefix.as_str() {
@@ -111,10 +99,7 @@ impl CheckedKeyspace {
     }
 }
 
-/// Writes `report.html`, `report.json`, `plan.json` and the histories into `folder`.
-///
-/// # Errors
-/// A file cannot be written.
+/// Writes `report.html`, `report.json`, `plan.json` and the histories.
 pub fn write(run: &Run, folder: &Path) -> Result<(), String> {
     let put = |name: &str, text: &str| {
         // Skip a history with only a header: the workload did not run, and `consort check` would report it as
@@ -254,7 +239,7 @@ fn keyspace(checked: &CheckedKeyspace, run: &Run) -> Json {
         "write_latency_us": Latency::new(&samples.all, true),
         "staleness": {
             "reads": staleness.ages.len(),
-            "stale": staleness.stale(),
+            "stale": staleness.stale_count(),
             "p99_us": staleness.quantile(0.99),
             "max_us": staleness.quantile(1.0),
         },

@@ -27,12 +27,9 @@ use crate::plan::Rng;
 use crate::record::Recorder;
 use crate::staleness::Measurements;
 
-/// All histories of a keyspace.
 #[derive(Debug, Default)]
 pub struct Histories {
-    /// Registers: read, write, compare-and-set.
     pub registers: History<RegisterInput, RegisterOutput>,
-    /// Register reads and writes by sessions that move between nodes.
     pub sessions: History<RegisterInput, RegisterOutput>,
     /// Append-only lists.
     pub lists: History<StringsInput, StringsOutput>,
@@ -49,7 +46,6 @@ pub struct Histories {
     pub impossible_replies: Vec<String>,
 }
 
-/// A write of a unique value to a unique key.
 #[derive(Clone, Debug)]
 pub struct UniqueWrite {
     pub key: String,
@@ -63,7 +59,6 @@ pub struct UniqueWrite {
     pub on_all_replicas: bool,
 }
 
-/// The histories of a keyspace, shared by its processes.
 #[derive(Clone, Debug, Default)]
 pub struct SharedHistories(Arc<Mutex<Histories>>);
 
@@ -83,9 +78,7 @@ pub enum WorkloadKind {
     Counters,
     Transactions,
     Expiring,
-    /// A unique key and value for each write.
     UniqueWrites,
-    /// Additions to sets.
     Sets,
     /// Reads on another node shortly after a write.
     Staleness,
@@ -104,7 +97,6 @@ impl WorkloadKind {
         WorkloadKind::Staleness,
     ];
 
-    /// The name used on the command line and in the report.
     pub fn name(self) -> &'static str {
         match self {
             WorkloadKind::Registers => "registers",
@@ -125,7 +117,6 @@ impl WorkloadKind {
         found.ok_or_else(|| format!("accepted: {names}"))
     }
 
-    /// Whether this workload can be checked on `keyspace`.
     pub fn applies_to(self, keyspace: &Keyspace) -> bool {
         // With weak reads, only session guarantees and the final state can be checked.
         let allows_weak_reads = matches!(
@@ -146,7 +137,6 @@ impl WorkloadKind {
         }
     }
 
-    /// The number of processes in a cluster of `nodes` nodes.
     fn processes(self, nodes: u64) -> u64 {
         match self {
             // Plus a reader pinned to each node, to catch stale reads on an isolated node.
@@ -160,7 +150,6 @@ impl WorkloadKind {
     }
 }
 
-/// The number of processes that write registers.
 const WRITERS: u64 = 4;
 /// The number of processes that write unique keys and fail over between nodes.
 const UNIQUE_WRITERS: u64 = 2;
@@ -172,7 +161,6 @@ const READER_CONNECTIONS: usize = 12;
 #[derive(Clone)]
 pub struct Load {
     pub target: Arc<Target>,
-    /// The prefix of all keys.
     pub prefix: String,
     pub histories: SharedHistories,
     pub recorder: Recorder,
@@ -200,12 +188,10 @@ pub struct Load {
 }
 
 impl Load {
-    /// The total number of processes for these workloads.
     pub fn processes(kinds: &[WorkloadKind], nodes: usize) -> u64 {
         kinds.iter().map(|kind| kind.processes(nodes as u64)).sum()
     }
 
-    /// Starts all processes, numbered from `first`.
     pub fn start(&self, first: u64) -> Vec<tokio::task::JoinHandle<()>> {
         let mut number = first;
         let mut tasks = Vec::new();
@@ -235,7 +221,6 @@ impl Load {
     }
 }
 
-/// One process of a workload.
 struct Worker {
     load: Load,
     process: Process,
@@ -314,12 +299,10 @@ impl Worker {
         format!("{}{kind}:{generation}:{}", self.load.prefix, self.rng.below(active_keys))
     }
 
-    /// A value that no other operation writes.
     fn unique(&self) -> String {
         format!("{}.{}", self.process.number, self.iteration)
     }
 
-    /// Adds an operation to a history.
     fn record<I, O>(
         &self,
         history: impl FnOnce(&mut Histories) -> &mut History<I, O>,
@@ -345,7 +328,6 @@ impl Worker {
     }
 }
 
-/// Converts an outcome for the durability check.
 fn durable_outcome(outcome: &CommandOutcome) -> consort_check::durable::WriteOutcome {
     match outcome {
         CommandOutcome::Done(_) => consort_check::durable::WriteOutcome::Acknowledged,
@@ -354,7 +336,6 @@ fn durable_outcome(outcome: &CommandOutcome) -> consort_check::durable::WriteOut
     }
 }
 
-/// Parses a bulk string or nil.
 fn optional(value: Value) -> Result<Option<String>, Value> {
     match value {
         Value::Null | Value::NullArray => Ok(None),
@@ -370,7 +351,6 @@ fn integer(value: Value) -> Result<i64, Value> {
     }
 }
 
-/// The final state, read after healing.
 #[derive(Debug, Default)]
 pub struct FinalState {
     /// The values of the unique keys that exist.
@@ -379,10 +359,6 @@ pub struct FinalState {
     pub sums: BTreeMap<String, i64>,
 }
 
-/// Reads the final state of the workloads' keys.
-///
-/// # Errors
-/// It cannot be read although all faults are healed.
 pub async fn read_final_state(
     target: &Arc<Target>,
     prefix: &str,
@@ -391,15 +367,10 @@ pub async fn read_final_state(
     written::read_final_state(target, prefix, histories).await
 }
 
-/// All keys that were written.
 pub fn keys(prefix: &str, histories: &SharedHistories) -> Vec<String> {
     written::keys(prefix, &histories.lock())
 }
 
-/// Deletes keys.
-///
-/// # Errors
-/// The cluster refuses; the remaining keys are left in place.
 pub async fn delete(target: &Arc<Target>, keys: &[String]) -> Result<(), String> {
     written::delete(target, keys).await
 }

@@ -12,7 +12,6 @@ const KEYS: u64 = 16;
 const LATENCY_ONE_IN: u64 = 4;
 
 impl Worker {
-    /// Writes on one node and reads on another after a short pause.
     pub(super) async fn staleness(&mut self, nodes: &mut [Client]) {
         if nodes.len() < 2 {
             return;
@@ -68,7 +67,6 @@ impl Worker {
         self.load.histories.lock().staleness.latencies.push(LatencySample { at, writes, reads });
     }
 
-    /// Sets the read and write quorums of this connection.
     async fn set_quorum(&mut self, node: &mut Client, quorum: &str) -> bool {
         matches!(node.request(&["CLIENT", "QUORUM", "R", quorum, "W", quorum]).await, CommandOutcome::Done(_))
     }

@@ -15,15 +15,12 @@ use crate::client::{Client, CommandOutcome, TimedOutcome};
 
 /// Added to the process number to start a new session when the old session's position is lost.
 const NEW_SESSION_OFFSET: u64 = 1_000_000;
-/// How long a write with an idempotency token is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The delay before a completed idempotent write is replayed. Its leader may have changed by then.
 const REPLAY_DELAY: Duration = Duration::from_secs(8);
-/// The maximum number of pending replays.
 const MAX_REPLAYS: usize = 64;
 
-/// A completed idempotent write and its reply, scheduled for replay.
 pub(super) struct Replay {
     due: tokio::time::Instant,
     words: Vec<String>,
@@ -48,7 +45,6 @@ fn parse_string(value: Value) -> Result<StringsOutput, Value> {
     }
 }
 
-/// The size of each list element.
 const ELEMENT_BYTES: usize = 14;
 /// The hash field that holds a counter.
 const FIELD: &str = "n";
@@ -183,7 +179,6 @@ impl Worker {
         self.record(|histories| &mut histories.sessions, key, input, timed, parse_written);
     }
 
-    /// A session that carries its position from node to node.
     pub(super) async fn carried_session(&mut self, node_clients: &mut [Client]) {
         let key = self.key("s", 3, 600);
         let node = &mut node_clients[self.rng.below(node_clients.len() as u64) as usize];
@@ -315,7 +310,6 @@ impl Worker {
         }
     }
 
-    /// Retries an idempotent command until its outcome is known.
     async fn retry_until_known(&mut self, command: &[&str]) -> TimedOutcome {
         let mut timed = self.process.request(command, true).await;
         let deadline = tokio::time::Instant::now() + RETRY_TIMEOUT;
@@ -331,7 +325,6 @@ impl Worker {
         timed
     }
 
-    /// Runs a transaction over a few strings in one slot.
     pub(super) async fn transactions(&mut self) {
         let slot = self.key("t", 2, 160);
         let count = self.rng.between(1, 3) as usize;
@@ -395,7 +388,6 @@ impl Worker {
     }
 }
 
-/// Builds a completed operation, for the final reads.
 pub(super) fn done<I, O>(
     key: String,
     process: u64,

@@ -16,9 +16,7 @@ use crate::client::{Client, CommandOutcome, Target};
 
 /// The names of the strings that transactions use in each slot.
 pub(super) const NAMES: [&str; 3] = ["a", "b", "c"];
-/// Members per set.
 const SET_SIZE: u64 = 20_000;
-/// The maximum number of keys per `MGET` or `DEL`.
 const BATCH_SIZE: usize = 200;
 /// The number of slots over which the unique keys are spread.
 const SLOTS: u64 = 16;
@@ -26,7 +24,6 @@ const SLOTS: u64 = 16;
 const PROBE_EVERY: u64 = 4;
 /// If writes can be lost, one in this many acknowledged writes is followed by `WAIT`.
 const WAIT_ONE_IN: u64 = 4;
-/// The timeout of `WAIT`.
 const WAIT_TIMEOUT_MS: &str = "500";
 /// How long a final read is retried before the data counts as unreadable.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -88,16 +85,16 @@ impl Worker {
     pub(super) async fn sets(&mut self) {
         let number = 2 * self.iteration + self.index;
         let (set, member) = (format!("{}m:{}", self.load.prefix, number / SET_SIZE), number % SET_SIZE);
-        let times = self.process.request(&["SADD", &set, &member.to_string()], true).await;
+        let timed = self.process.request(&["SADD", &set, &member.to_string()], true).await;
         let mut all = self.load.histories.lock();
-        if let CommandOutcome::Done(added) = &times.outcome
+        if let CommandOutcome::Done(added) = &timed.outcome
             && *added != Value::Integer(1)
         {
             all.impossible_replies.push(format!(
                 "key {set:?}: member {member} was added only once, but SADD returned {added:?}"
             ));
         }
-        all.members.push((set, member as u32, durable_outcome(&times.outcome), times.to));
+        all.members.push((set, member as u32, durable_outcome(&timed.outcome), timed.to));
     }
 }
 
@@ -181,7 +178,6 @@ pub(super) async fn read_final_state(
     Ok(state)
 }
 
-/// A client that retries until it gets a reply.
 struct RetryingClient {
     target: Arc<Target>,
     client: Client,
@@ -231,7 +227,6 @@ fn batches(keys: &[String]) -> Vec<Vec<&str>> {
     slots.values().flat_map(|keys| keys.chunks(BATCH_SIZE)).map(<[_]>::to_vec).collect()
 }
 
-/// All keys that were written.
 pub(super) fn keys(prefix: &str, all: &Histories) -> Vec<String> {
     let mut keys: BTreeSet<String> = BTreeSet::new();
     keys.extend(all.unique_writes.iter().map(|write| write.key.clone()));
@@ -248,10 +243,6 @@ pub(super) fn keys(prefix: &str, all: &Histories) -> Vec<String> {
     keys.into_iter().collect()
 }
 
-/// Deletes keys.
-///
-/// # Errors
-/// The cluster refuses; the remaining keys are left in place.
 pub(super) async fn delete(target: &Arc<Target>, keys: &[String]) -> Result<(), String> {
     let mut reader = RetryingClient { target: target.clone(), client: Client::new(target, 0) };
     for keys in batches(keys) {

@@ -71,7 +71,6 @@ fn read_write() -> Interest {
     Interest::READABLE | Interest::WRITABLE
 }
 
-/// The log thread.
 fn sync_batches(mut log: Log, batches: &Receiver<Arc<[u8]>>, synced: &Sender<()>, waker: &Waker) {
     for batch in batches {
         if let Err(error) = log.append(&batch) {
@@ -130,7 +129,6 @@ struct Leader {
     table: HashMap<Bytes, Bytes, Xxh3DefaultBuilder>,
     next_batch: Batch,
     in_flight: Option<Batch>,
-    /// The number of batches sent.
     sent: u64,
     buffer: Vec<u8>,
 }

@@ -16,7 +16,6 @@ use std::path::{Path, PathBuf};
 
 const LOG_BYTES: u64 = 64 << 20;
 
-/// The arguments of a limit server process.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
     /// The loopback port to listen on.
@@ -30,10 +29,6 @@ pub struct Arguments {
     followers: Vec<u16>,
 }
 
-/// Runs a process of the limit server until it is killed.
-///
-/// # Errors
-/// A socket or the log failed.
 pub fn run(arguments: &Arguments) -> Result<(), String> {
     let log = Log::create(&arguments.log).map_err(|error| format!("{}: {error}", arguments.log.display()))?;
     let outcome = match arguments.followers.as_slice() {
@@ -43,7 +38,6 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     outcome.map_err(|error| format!("limit server: {error}"))
 }
 
-/// A preallocated circular log file.
 struct Log {
     file: File,
     position: u64,

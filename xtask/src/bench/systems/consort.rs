@@ -18,7 +18,6 @@ use super::{Route, System, Target, loopback, start_all};
 
 const NODES: usize = 3;
 
-/// Starts a cluster from the binary at `program`, with `settings` added to each node's configuration.
 pub fn start(
     supervisor: &Supervisor,
     name: &'static str,
@@ -89,7 +88,6 @@ pub fn create_keyspace(addresses: &[SocketAddr], options: &[&str]) -> Result<(),
     }
 }
 
-/// Starts a node that joins through `peer`.
 pub fn join(
     supervisor: &Supervisor,
     name: &str,

@@ -8,7 +8,6 @@ use super::super::keys::keys_of;
 use super::super::wire::resp::Client;
 use super::{System, Target, loopback, start_all};
 
-/// Starts a leader and two followers.
 pub fn start(supervisor: &Supervisor, keys: u32) -> Result<System, String> {
     let program =
         env::current_exe().map_err(|error| format!("cannot find the current executable: {error}"))?;

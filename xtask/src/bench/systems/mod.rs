@@ -49,11 +49,8 @@ pub enum Route {
     Any,
 }
 
-/// A running system.
 pub struct System {
-    /// The name shown in tables.
     pub name: &'static str,
-    /// A short description of its guarantees.
     pub guarantee: &'static str,
     servers: Vec<Server>,
     /// The commands that restart the servers, in the order of `servers`. Empty if they are never restarted.
@@ -120,18 +117,13 @@ impl Keyspace {
     }
 }
 
-/// An address to connect to, and the keys to use there.
 struct Target {
     address: SocketAddr,
     keys: Vec<Key>,
 }
 
 impl System {
-    /// Starts Consort from the binary at `program`, with `settings` added to each node's configuration, and
-    /// waits until it serves.
-    ///
-    /// # Errors
-    /// The cluster cannot be started. The message includes its logs.
+    /// Waits until the cluster serves. `settings` is added to each node's configuration.
     pub fn consort(
         supervisor: &Supervisor,
         name: &'static str,
@@ -149,10 +141,6 @@ impl System {
         Ok(System { guarantee, ..system })
     }
 
-    /// Starts a comparison system and waits until it serves.
-    ///
-    /// # Errors
-    /// It is not installed or cannot be started. The message includes its logs.
     pub fn peer(supervisor: &Supervisor, peer: Peer, route: Route, keys: u32) -> Result<Self, String> {
         match peer {
             Peer::Etcd => etcd::start(supervisor, route, keys),
@@ -195,68 +183,43 @@ impl System {
         Plan { address: target.address, wire, keys }
     }
 
-    /// The ids of the system's processes.
     pub fn processes(&self) -> Vec<u32> {
         self.servers.iter().map(Server::id).collect()
     }
 
-    /// The total CPU time of all processes so far.
-    ///
-    /// # Errors
-    /// A process has exited.
     pub fn cpu_time(&self) -> Result<Duration, String> {
         self.servers.iter().map(|server| process::cpu_time(server.id())).sum()
     }
 
-    /// The resident memory of each process, in bytes.
-    ///
-    /// # Errors
-    /// A process has exited.
     pub fn resident_bytes(&self) -> Result<Vec<u64>, String> {
         self.servers.iter().map(|server| process::resident_bytes(server.id())).collect()
     }
 
-    /// Checks that all processes are still running.
-    ///
-    /// # Errors
-    /// A process has exited. The message includes the end of its log.
     pub fn check(&mut self) -> Result<(), String> {
         self.servers.iter_mut().try_for_each(Server::check)
     }
 
     /// Refreshes the slot map for [`Route::Leader`], as cluster clients do.
-    ///
-    /// # Errors
-    /// The first target cannot be queried. The targets are then unchanged.
     pub fn follow_leaders(&mut self, keys: u32) -> Result<(), String> {
         let targets = consort::follow_leaders(&self.addresses(), keys)?;
         self.targets = targets;
         Ok(())
     }
 
-    /// The targets' client addresses.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.targets.iter().map(|target| target.address).collect()
     }
 
-    /// Whether a node can be rebuilt from an empty disk.
     pub fn can_rebuild(&self) -> bool {
         self.rebuild.is_some()
     }
 
-    /// Isolates the last Consort node from its peers. Clients can still reach it.
-    ///
-    /// # Errors
-    /// The system was started without [`FAULT_SETTINGS`].
+    /// Cuts the last node off from its peers, but not from clients. Needs [`FAULT_SETTINGS`].
     pub fn isolate_last(&self) -> Result<(), String> {
         (0..self.servers.len() - 1)
             .try_for_each(|other| self.send_fault_to_last(&["CUT", &format!("n{other}")]))
     }
 
-    /// Ends the isolation of the last node.
-    ///
-    /// # Errors
-    /// The system was started without [`FAULT_SETTINGS`].
     pub fn heal_last(&self) -> Result<(), String> {
         self.send_fault_to_last(&["HEAL"])
     }
@@ -272,9 +235,6 @@ impl System {
     }
 
     /// Kills the last process and restarts it with an empty disk.
-    ///
-    /// # Errors
-    /// The system does not support this, or the process cannot be started.
     pub fn rebuild_last(&mut self, supervisor: &Supervisor) -> Result<(), String> {
         let command = self.rebuild.as_mut().ok_or("this system cannot rebuild a node")?;
         drop(self.servers.pop());
@@ -282,28 +242,17 @@ impl System {
         Ok(())
     }
 
-    /// Starts the `index`th additional node, which joins the cluster.
-    ///
-    /// # Errors
-    /// The system does not support this, or the node cannot be started.
     pub fn join(&mut self, supervisor: &Supervisor, program: &Path, index: usize) -> Result<(), String> {
         let peer = self.peer.ok_or("this system cannot add a node")?;
         self.servers.push(consort::join(supervisor, self.name, program, index, peer)?);
         Ok(())
     }
 
-    /// Stops all processes gracefully, one after another.
-    ///
-    /// # Errors
-    /// A process fails or does not exit.
     pub fn stop(&mut self) -> Result<(), String> {
         self.servers.drain(..).try_for_each(Server::stop)
     }
 
     /// Kills all processes and restarts them.
-    ///
-    /// # Errors
-    /// A process cannot be started.
     pub fn restart(&mut self, supervisor: &Supervisor) -> Result<(), String> {
         self.servers.clear();
         for (index, command) in self.commands.iter_mut().enumerate() {
@@ -317,7 +266,6 @@ fn loopback(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
-/// Starts all `commands` under names that begin with `name`.
 fn start_all(supervisor: &Supervisor, name: &str, commands: &mut [Command]) -> Result<Vec<Server>, String> {
     commands
         .iter_mut()

@@ -7,7 +7,6 @@ use super::super::keys::keys_of;
 use super::super::wire::resp::Client;
 use super::{System, Target, loopback, start_all};
 
-/// Starts a primary and `replicas` replicas, all with `appendfsync` set to `sync`.
 pub fn start(
     supervisor: &Supervisor,
     name: &'static str,

@@ -80,7 +80,6 @@ impl Wire for Etcd {
     }
 }
 
-/// Extracts the gRPC message from a response body.
 fn message(body: &[u8]) -> Result<&[u8], String> {
     if body.is_empty() {
         return Err("the call failed".into());
@@ -103,7 +102,6 @@ enum Field<'a> {
     Bytes(&'a [u8]),
 }
 
-/// Finds the first field with number `wanted`.
 fn field(mut message: &[u8], wanted: u64) -> Option<Field<'_>> {
     while !message.is_empty() {
         let tag = varint(&mut message)?;
@@ -137,10 +135,6 @@ fn varint(message: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Whether the member at `address` is the leader.
-///
-/// # Errors
-/// The member does not reply, or has no leader.
 pub fn is_leader(address: SocketAddr) -> Result<bool, String> {
     let body = call(address, "/etcdserverpb.Maintenance/Status")?;
     let message = message(&body)?;

@@ -30,7 +30,6 @@ const SETTING_INITIAL_WINDOW_SIZE: u16 = 4;
 const MAX_WINDOW: u32 = (1 << 31) - 1;
 const INITIAL_WINDOW: u32 = 65_535;
 
-/// A connection and its open streams.
 pub struct Http2 {
     /// The number of requests sent. The next stream id is twice this, plus one.
     sent: u64,
@@ -66,10 +65,6 @@ impl Http2 {
         frame(WINDOW_UPDATE, 0, 0, &(MAX_WINDOW - INITIAL_WINDOW).to_be_bytes(), out);
     }
 
-    /// Encodes a request with a body.
-    ///
-    /// # Errors
-    /// The send window or the stream ids are exhausted.
     pub fn request(&mut self, headers: &[u8], body: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
         let stream = u32::try_from(self.sent * 2 + 1).map_err(|_| "no streams left".to_string())?;
         self.window -= body.len() as i64;
@@ -85,9 +80,6 @@ impl Http2 {
 
     /// Consumes all complete frames from `input`. When the server closes a stream, its body is appended to
     /// `closed`; it is empty if the call failed.
-    ///
-    /// # Errors
-    /// The server violated the protocol or is closing the connection.
     pub fn receive(
         &mut self,
         input: &mut BytesMut,

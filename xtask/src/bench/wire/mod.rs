@@ -21,7 +21,6 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// The name shown in tables.
     pub fn name(self) -> &'static str {
         match self {
             Operation::Set => "SET",
@@ -30,7 +29,6 @@ impl Operation {
     }
 }
 
-/// The result of one operation.
 pub type OpResult = Result<(), String>;
 
 /// The client side of a protocol, for one connection and one kind of operation. It does no I/O: it appends
@@ -39,17 +37,10 @@ pub trait Wire {
     /// Writes the connection preface.
     fn open(&mut self, out: &mut Vec<u8>);
 
-    /// Encodes a request.
-    ///
-    /// # Errors
-    /// The protocol does not allow another request now.
     fn request(&mut self, key: &Key, value: &[u8], out: &mut Vec<u8>) -> Result<(), String>;
 
     /// Consumes all complete replies from `input`. Protocol-level responses, such as acknowledgements, go to
     /// `out`.
-    ///
-    /// # Errors
-    /// The server violated the protocol or is closing the connection.
     fn receive(
         &mut self,
         input: &mut BytesMut,

@@ -13,7 +13,6 @@ use crate::bench::keys::{Key, VALUE_BYTES};
 /// A RESP2 connection. Replies arrive in request order.
 pub struct Resp {
     operation: Operation,
-    /// The number of replicas to `WAIT` for after each write.
     wait_replicas: usize,
     /// Whether the next reply belongs to a `WAIT`.
     waiting: bool,
@@ -89,10 +88,6 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to `address`.
-    ///
-    /// # Errors
-    /// The connection fails.
     pub fn connect(address: SocketAddr) -> Result<Self, String> {
         let stream = TcpStream::connect(address).map_err(|error| format!("{address}: {error}"))?;
         let timeout = Some(Duration::from_secs(30));
@@ -101,10 +96,6 @@ impl Client {
         Ok(Client { stream, decoder: ValueDecoder::new(Limits::default()), input: BytesMut::new() })
     }
 
-    /// Sends commands in one pipeline and returns their replies.
-    ///
-    /// # Errors
-    /// The connection failed.
     pub fn pipeline<A: AsRef<[u8]>>(&mut self, commands: &[Vec<A>]) -> Result<Vec<Value>, String> {
         let mut out = BytesMut::new();
         for command in commands {
@@ -114,10 +105,7 @@ impl Client {
         commands.iter().map(|_| self.reply()).collect()
     }
 
-    /// Sends a command and returns its reply.
-    ///
-    /// # Errors
-    /// The connection failed, or the reply is an error.
+    /// An error reply becomes an `Err`.
     pub fn call(&mut self, command: &[&str]) -> Result<Value, String> {
         match self.pipeline(&[command.to_vec()])?.pop() {
             Some(Value::Error(text)) => Err(format!("{}: {text}", command.join(" "))),
@@ -126,10 +114,6 @@ impl Client {
         }
     }
 
-    /// Returns the text of `INFO`.
-    ///
-    /// # Errors
-    /// The connection failed, or the reply is not a string.
     pub fn info(&mut self) -> Result<String, String> {
         match self.call(&["INFO"])? {
             Value::Bulk(info) | Value::Verbatim(_, info) => Ok(String::from_utf8_lossy(&info).into_owned()),

@@ -18,26 +18,19 @@ pub struct Cluster {
     nodes: Vec<Node>,
 }
 
-/// A node from `nodes.json`.
 #[derive(Clone, Debug)]
 pub struct Node {
     pub client: SocketAddr,
 }
 
 impl Cluster {
-    /// Starts a cluster for tests without faults, and waits until it is ready. The election timeout is long,
-    /// because a busy machine would otherwise cause elections and legitimate refusals.
-    ///
-    /// # Panics
-    /// The cluster does not become ready. The message includes its logs.
+    /// For tests without faults. The election timeout is long, or a busy machine would cause elections and
+    /// refusals.
     pub fn start(test: &str) -> Self {
         Self::start_with(test, &["--set", "timing.election_timeout=2s"])
     }
 
-    /// Starts a cluster with default settings, for tests that expect failovers.
-    ///
-    /// # Panics
-    /// The cluster does not become ready. The message includes its logs.
+    /// Keeps the default election timeout.
     pub fn start_for_faults(test: &str) -> Self {
         Self::start_with(test, &[])
     }
@@ -48,7 +41,6 @@ impl Cluster {
         fs::create_dir_all(&folder).unwrap();
         let output = File::create(folder.join("dev.log")).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
-        // Do not inherit settings from the shell that runs the tests.
         for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CONSORT_")) {
             command.env_remove(name);
         }
@@ -75,13 +67,11 @@ impl Cluster {
         &self.nodes
     }
 
-    /// The nodes' client addresses, separated by commas.
     pub fn addresses(&self) -> String {
         let addresses: Vec<String> = self.nodes.iter().map(|node| node.client.to_string()).collect();
         addresses.join(",")
     }
 
-    /// The nodes' dashboard URLs, separated by commas.
     pub fn dashboard_urls(&self) -> String {
         let page = |node: &Node| format!("http://127.0.0.1:{}/", node.client.port() + 2000);
         self.nodes.iter().map(page).collect::<Vec<String>>().join(",")
@@ -91,12 +81,10 @@ impl Cluster {
         &self.folder
     }
 
-    /// Kills a node with `SIGKILL`.
     pub fn kill(&self, node: usize) {
         signal("KILL", &[process_ids(&self.folder)[node]]);
     }
 
-    /// The last lines of every log.
     pub fn logs(&self) -> String {
         let node_logs = (1..=NODES).map(|number| self.folder.join(format!("n{number}")).join("log"));
         let logs = std::iter::once(self.folder.join("dev.log")).chain(node_logs);
@@ -152,7 +140,6 @@ fn process_ids(folder: &Path) -> Vec<u32> {
     read_nodes_json(folder).iter().filter_map(|entry| u32::try_from(entry["pid"].as_u64()?).ok()).collect()
 }
 
-/// Whether process `id` is still a node of the cluster in `folder`.
 fn is_node_of(id: u32, folder: &Path) -> bool {
     let command = fs::read(format!("/proc/{id}/cmdline")).unwrap_or_default();
     String::from_utf8_lossy(&command).contains(&*folder.to_string_lossy())

@@ -89,7 +89,6 @@ fn shares(address: SocketAddr) -> BTreeMap<String, [i64; 4]> {
         .collect()
 }
 
-/// The ports of the slot leaders, from `CLUSTER SLOTS`.
 fn leaders(address: SocketAddr) -> Vec<u16> {
     let rows: Vec<Vec<Value>> = request(address, &["CLUSTER", "SLOTS"])
         .and_then(|reply| Ok(redis::from_redis_value(reply)?))
@@ -101,8 +100,7 @@ fn leaders(address: SocketAddr) -> Vec<u16> {
     rows.iter().map(port).collect()
 }
 
-/// Takes a cluster through moves and then a failover while a client is running. Calls `failover` just before
-/// requests are allowed to fail.
+/// Runs moves and then a failover. Calls `failover` just before requests may fail.
 fn disturb(cluster: &Cluster, joined: &Joined, failover: impl FnOnce()) {
     let [n1, _, n3] = [0, 1, 2].map(|node| cluster.nodes()[node].client);
     let settled = |row: &[i64; 4]| row[2] == 0 && row[3] == 0;
@@ -130,9 +128,8 @@ fn disturb(cluster: &Cluster, joined: &Joined, failover: impl FnOnce()) {
     thread::sleep(Duration::from_secs(1));
 }
 
-/// Runs a script that prints `client_thread` once it has started, and exits when its stdin closes. A `strict`
-/// cluster redirects every connection, like Redis Cluster; otherwise only connections that have requested the
-/// slot map are redirected.
+/// The script prints `going` once started and exits when its stdin closes. A `strict` cluster redirects every
+/// connection, like Redis Cluster, not only those that requested the slot map.
 fn with_script(test: &str, strict: bool, mut command: Command) {
     let cluster = Cluster::start_for_faults(test);
     for node in cluster.nodes().iter().filter(|_| strict) {
@@ -186,8 +183,8 @@ fn ioredis_cluster_through_moves_and_a_failover() {
     }
 }
 
-/// Writes a key and reads it back. `possible` holds the values that the key may have.
-fn step(
+/// `possible` holds the values that the key may have.
+fn write_and_read_back(
     client: &mut ClusterConnection,
     key: &str,
     possible: &mut Vec<Option<u64>>,
@@ -201,7 +198,6 @@ fn step(
     Ok(())
 }
 
-/// Stops the client on drop, even if the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -229,7 +225,9 @@ fn redis_crate_cluster_through_moves_and_a_failover() {
             while !ended.load(SeqCst) {
                 number += 1;
                 let which = number as usize % keys.len();
-                if let Err(error) = step(&mut connection, &keys[which], &mut possible[which], number) {
+                if let Err(error) =
+                    write_and_read_back(&mut connection, &keys[which], &mut possible[which], number)
+                {
                     let may_fail = failover.load(SeqCst);
                     assert!(may_fail, "{} failed while partitions moved: {error}", keys[which]);
                     failed += 1;
@@ -238,7 +236,8 @@ fn redis_crate_cluster_through_moves_and_a_failover() {
                 thread::sleep(Duration::from_millis(1));
             }
             for (key, possible) in keys.iter().zip(&mut possible) {
-                step(&mut connection, key, possible, number + 1).expect("each key can be written again");
+                write_and_read_back(&mut connection, key, possible, number + 1)
+                    .expect("each key can be written again");
             }
             println!("{number} written and read, {failed} failed");
         });

@@ -21,7 +21,7 @@ fn connect(cluster: &Cluster, node: usize, protocol: u8) -> Connection {
     client.get_connection_with_timeout(Duration::from_secs(30)).unwrap()
 }
 
-/// Exercises each command family. The keys of a multi-key command share a hash tag.
+/// The keys of a multi-key command share a hash tag.
 fn families(r: &mut impl ConnectionLike) {
     strings(r);
     bits(r);

@@ -8,14 +8,13 @@ use crate::clients::tools;
 
 fn with_tools(test: &str, run: impl FnOnce(&Cluster)) {
     for program in ["redis-cli", "redis-benchmark"] {
-        if let Err(missing) = tools::need(program) {
+        if let Err(missing) = tools::require_program(program) {
             return tools::skip(test, &missing);
         }
     }
     run(&Cluster::start(test));
 }
 
-/// A command that runs `program` against the node with index `node`.
 fn tool(program: &str, cluster: &Cluster, node: usize, arguments: &[&str]) -> Command {
     let address = cluster.nodes()[node].client;
     let mut command = Command::new(program);
@@ -28,7 +27,6 @@ fn cli(cluster: &Cluster, node: usize, arguments: &[&str]) -> String {
     printed.trim_end().to_string()
 }
 
-/// Runs `redis-cli` with `input` on its standard input.
 fn cli_with_input(cluster: &Cluster, arguments: &[&str], input: &[u8]) -> String {
     let mut command = tool("redis-cli", cluster, 0, arguments);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -91,7 +89,6 @@ fn redis_cli_on_many_keys() {
     });
 }
 
-/// Runs redis-benchmark and checks that every test reports a rate and no error occurs.
 fn benchmark(cluster: &Cluster, arguments: &[&str]) {
     let tests = ["-t", "set,get,incr,mset", "-n", "5000", "-c", "50", "--csv"];
     let mut command = tool("redis-benchmark", cluster, 0, &tests);

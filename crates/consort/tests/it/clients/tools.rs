@@ -10,48 +10,33 @@ use crate::clients::cluster::Cluster;
 /// The reason why a test cannot run here.
 pub struct Missing(String);
 
-/// Reports a test as skipped.
-///
-/// # Panics
-/// If `CONSORT_REQUIRE_CLIENTS` is set.
+/// Panics instead if `CONSORT_REQUIRE_CLIENTS` is set.
 pub fn skip(test: &str, missing: &Missing) {
     let required = env::var_os("CONSORT_REQUIRE_CLIENTS").is_some_and(|value| !value.is_empty());
     assert!(!required, "{test} cannot run: {}", missing.0);
     eprintln!("skipped: {test}: {}", missing.0);
 }
 
-/// The repository's folder of client scripts for `language`.
 pub fn scripts(language: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../clients").join(language)
 }
 
-/// Checks that a program is installed.
-///
-/// # Errors
-/// It cannot be run.
-pub fn need(program: &str) -> Result<(), Missing> {
+pub fn require_program(program: &str) -> Result<(), Missing> {
     match Command::new(program).arg("--version").output() {
         Ok(_) => Ok(()),
         Err(error) => Err(Missing(format!("{program}: {error}"))),
     }
 }
 
-/// The name of an installed Chromium.
-///
-/// # Errors
-/// None is installed.
 pub fn browser() -> Result<String, Missing> {
     let names = ["chromium", "chromium-browser", "google-chrome"];
-    let found = names.iter().find(|name| need(name).is_ok());
+    let found = names.iter().find(|name| require_program(name).is_ok());
     found.map(|name| (*name).to_owned()).ok_or_else(|| Missing("no Chromium".into()))
 }
 
-/// The interpreter of a virtual environment with only the required Python packages.
-///
-/// # Errors
-/// Python is missing, or the packages cannot be installed.
+/// The interpreter of a virtual environment with only the required packages.
 pub fn python() -> Result<PathBuf, Missing> {
-    need("python3")?;
+    require_program("python3")?;
     let requirements = fs::read_to_string(scripts("python").join("requirements.txt")).unwrap();
     ensure_installed("python", &requirements, |folder| {
         run_installer(Command::new("python3").args(["-m", "venv"]).arg(folder))?;
@@ -62,13 +47,9 @@ pub fn python() -> Result<PathBuf, Missing> {
     .map(|folder| folder.join("bin/python"))
 }
 
-/// A `node_modules` folder with ioredis.
-///
-/// # Errors
-/// npm is missing, or ioredis cannot be installed.
 pub fn node_modules() -> Result<PathBuf, Missing> {
-    need("node")?;
-    need("npm")?;
+    require_program("node")?;
+    require_program("npm")?;
     let requirements = fs::read_to_string(scripts("node").join("package-lock.json")).unwrap();
     ensure_installed("node", &requirements, |folder| {
         fs::create_dir_all(folder).map_err(|error| Missing(error.to_string()))?;
@@ -80,7 +61,6 @@ pub fn node_modules() -> Result<PathBuf, Missing> {
     .map(|folder| folder.join("node_modules"))
 }
 
-/// Installs into a subfolder of the target folder, unless the same requirements are already installed there.
 /// A file lock serializes concurrent test processes.
 fn ensure_installed(
     name: &str,
@@ -106,15 +86,10 @@ fn run_installer(command: &mut Command) -> Result<(), Missing> {
     if output.status.success() { Ok(()) } else { Err(Missing(format!("{name}: {}", text(&output)))) }
 }
 
-/// A program's stdout followed by its stderr.
 pub fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
-/// Runs a script against a cluster, and prints and returns its output.
-///
-/// # Panics
-/// If the script fails.
 pub fn run(command: &mut Command, cluster: &Cluster) -> String {
     let output = command
         .env("CLIENT_TEST_NODES", cluster.addresses())

@@ -11,7 +11,6 @@ use super::harness::{Dev, Folder, eventually, free_base_port, send, signal};
 const HOSTILE: &str = "a\nforged\x1b[2J\u{9b},ack=none\"<b>";
 const SHOWN: &str = r"a\nforged\x1b[2J\u009b";
 
-/// Runs the binary and returns its stdout and stderr.
 fn consort(arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_consort")).args(arguments).output().expect("it starts");
     String::from_utf8([output.stdout, output.stderr].concat()).expect("it is UTF-8")

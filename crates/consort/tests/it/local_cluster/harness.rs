@@ -12,7 +12,6 @@ use serde::Deserialize;
 /// The timeout of all waits. A healthy run needs a small fraction of it, even on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A temporary folder, removed on drop.
 pub struct Folder(PathBuf);
 
 impl Folder {
@@ -45,7 +44,6 @@ pub struct NodeEntry {
 }
 
 impl NodeEntry {
-    /// Restarts the node with its printed restart command.
     pub fn restart(&self) -> Restarted {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("exec {}", self.restart)]);
@@ -58,7 +56,6 @@ impl NodeEntry {
 pub struct Restarted(Child);
 
 impl Restarted {
-    /// The process id.
     pub fn id(&self) -> u32 {
         self.0.id()
     }
@@ -95,19 +92,16 @@ impl Dev {
         Dev::run(&mut Dev::command(folder, base_port, nodes), folder)
     }
 
-    /// Spawns a prepared command.
     pub fn run(command: &mut Command, folder: &Folder) -> Dev {
         let child = command.stdout(Stdio::null()).spawn().expect("starts");
         Dev { child, nodes_json: folder.path().join("nodes.json") }
     }
 
-    /// The contents of `nodes.json`, if it exists.
     pub fn nodes(&self) -> Option<Vec<NodeEntry>> {
         let text = std::fs::read_to_string(&self.nodes_json).ok()?;
         Some(serde_json::from_str(&text).expect("nodes.json is never partial"))
     }
 
-    /// Waits for `nodes.json`.
     pub fn wait_until_ready(&self) -> Vec<NodeEntry> {
         eventually("nodes.json is written", || self.nodes_json.exists());
         self.nodes().expect("nodes.json exists")
@@ -133,16 +127,11 @@ impl Drop for Dev {
     }
 }
 
-/// Sends a signal to one process.
 pub fn signal(name: &str, pid: u32) {
     let status = Command::new("kill").args([name, &pid.to_string()]).status().expect("kill is installed");
     assert!(status.success());
 }
 
-/// Waits until a condition holds.
-///
-/// # Panics
-/// On timeout.
 pub fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {

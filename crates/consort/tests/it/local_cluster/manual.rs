@@ -29,7 +29,7 @@ fn tutorial_runs_as_shown() {
 }
 
 fn run_page(name: &str) {
-    if let Err(missing) = ["redis-cli", "curl"].into_iter().try_for_each(tools::need) {
+    if let Err(missing) = ["redis-cli", "curl"].into_iter().try_for_each(tools::require_program) {
         return tools::skip(name, &missing);
     }
     let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name)).unwrap();

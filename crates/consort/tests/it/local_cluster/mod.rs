@@ -9,7 +9,6 @@ mod verify;
 
 use harness::{Dev, Folder, NodeEntry, eventually, free_base_port, send, signal};
 
-/// Retries a command, through any elections, until it gets the expected reply.
 fn retry_until(port: u16, command: &[&str], expected: &str) {
     eventually(&format!("{command:?} on port {port} returns {expected}"), || {
         send(port, command).is_some_and(|reply| reply == expected)

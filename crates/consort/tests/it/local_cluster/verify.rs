@@ -15,7 +15,7 @@ fn verify(node: &str, out: &Path) -> Command {
     command
 }
 
-/// Writes keys through `node` until `is_over` is set, then deletes them.
+/// Deletes its keys at the end.
 fn write_until(is_over: &AtomicBool, node: &str) {
     let mut stream = BufReader::new(TcpStream::connect(node).expect("it listens"));
     let mut send_line = |command: String| {

@@ -31,7 +31,6 @@ pub struct Cluster {
     children: [Option<Child>; NODES],
 }
 
-/// Retries until `attempt` succeeds. On timeout, panics with its last error.
 pub fn eventually<T>(description: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + Duration::from_secs(90);
     loop {
@@ -54,7 +53,6 @@ pub fn node_named(wanted: &str) -> usize {
 }
 
 impl Cluster {
-    /// Creates a cluster with empty folders, without starting it.
     pub fn new(binary: &Path) -> Cluster {
         static COUNT: AtomicU32 = AtomicU32::new(1);
         let (process, number) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
@@ -73,7 +71,6 @@ impl Cluster {
         cluster
     }
 
-    /// Creates a cluster from an archive of folders, without starting it.
     pub fn unpack(binary: &Path, archive: &Path) -> Cluster {
         let cluster = Cluster::new(binary);
         let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(&cluster.folder).status();
@@ -108,7 +105,6 @@ impl Cluster {
         self.children[node] = Some(child.expect("the binary starts"));
     }
 
-    /// Starts the nodes that are not running.
     pub fn start_all(&mut self) {
         for node in 0..NODES {
             if !self.is_running(node) {
@@ -121,7 +117,6 @@ impl Cluster {
         self.children[node].is_some()
     }
 
-    /// Sends `SIGKILL`.
     pub fn kill(&mut self, node: usize) {
         if let Some(mut child) = self.children[node].take() {
             let _ = child.kill();
@@ -141,7 +136,6 @@ impl Cluster {
         Ok(connection)
     }
 
-    /// Sends one command on a new connection.
     pub fn request(&self, node: usize, command: &str) -> Result<Value, String> {
         request(&mut self.connect(node)?, command)
     }
@@ -155,7 +149,6 @@ pub fn request(connection: &mut redis::Connection, command: &str) -> Result<Valu
     cmd.query(connection).map_err(|error| format!("{} {command}: {error}", error.code().unwrap_or("-")))
 }
 
-/// Formats a reply as one line.
 pub fn text(value: &Value) -> String {
     let list = |items: Vec<String>| format!("[{}]", items.join(" "));
     match value {
@@ -181,7 +174,6 @@ fn sorted(items: impl Iterator<Item = String>) -> Vec<String> {
     items
 }
 
-/// A field of a map reply.
 pub fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
     let found = value.as_map_iter().and_then(|mut pairs| pairs.find(|(key, _)| text(key) == name));
     found.unwrap_or_else(|| panic!("no field {name} in {value:?}")).1

@@ -6,10 +6,8 @@ use crate::releases::cluster::{Cluster, NODES, eventually, field, name, node_nam
 
 /// In the fixture, this key exists only on the node that wrote it and in a hint.
 pub const HINTED_KEY: &str = "sloppy:hinted";
-/// The file in the archive that names the node that accepted the hinted write.
 pub const HINT_WRITER_FILE: &str = "hint-writer";
 
-/// The fixture's keyspaces: prefix, and strategy with options.
 pub const KEYSPACES: [(&str, &str); 11] = [
     ("raft:", "raft READ session"),
     ("sync:", "primary-replica ACK sync"),
@@ -24,7 +22,6 @@ pub const KEYSPACES: [(&str, &str); 11] = [
     ("sloppy:", "leaderless R 2 W 2 SLOPPY yes"),
 ];
 
-/// Runs a command and returns its line of the recording.
 pub fn line(connection: &mut redis::Connection, command: &str) -> Result<String, String> {
     let reply = match request(connection, command)? {
         Value::Array(keys) if command.starts_with("KEYS ") => Value::Set(keys),
@@ -37,8 +34,7 @@ pub fn line(connection: &mut redis::Connection, command: &str) -> Result<String,
     Ok(format!("{command} => {}", text(&reply)))
 }
 
-/// Starts the cluster and checks that stored hints are delivered: the writer stays down until the other
-/// replicas have the key.
+/// The writer stays down until the other replicas have the key, so only the hint can deliver it.
 pub fn start_and_expect_hints(cluster: &mut Cluster) {
     let writer = node_named(&std::fs::read_to_string(cluster.folder.join(HINT_WRITER_FILE)).unwrap());
     (0..NODES).filter(|node| *node != writer).for_each(|node| cluster.start(node, &[]));
@@ -49,7 +45,6 @@ pub fn start_and_expect_hints(cluster: &mut Cluster) {
     cluster.start_all();
 }
 
-/// Asserts that every command returns its recorded reply on every node.
 pub fn expect(cluster: &Cluster, recording: &[String]) {
     for node in 0..NODES {
         let mut connection = eventually("a connection", || cluster.connect(node));
@@ -64,7 +59,6 @@ pub fn expect(cluster: &Cluster, recording: &[String]) {
     }
 }
 
-/// Asserts that every keyspace accepts a write on top of its stored data.
 pub fn expect_writable(cluster: &Cluster) {
     for (prefix, _) in KEYSPACES {
         let counter = eventually("a write", || cluster.request(0, &format!("INCRBY {prefix}counter 1")));

@@ -94,7 +94,6 @@ fn start_import_and_move(cluster: &Cluster) {
     }
 }
 
-/// The union of the interfaces of all running nodes.
 fn list(cluster: &Cluster) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for node in (0..NODES).filter(|node| cluster.is_running(*node)) {
@@ -132,7 +131,6 @@ fn replies(connection: &mut redis::Connection, found: &mut BTreeSet<String>) {
     }
 }
 
-/// Collects the paths of the map fields in a reply.
 fn fields(path: &str, value: &Value, found: &mut BTreeSet<String>) {
     match value {
         Value::Map(pairs) => {

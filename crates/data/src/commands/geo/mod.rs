@@ -124,7 +124,6 @@ fn radius_search(
     }
 }
 
-/// The centre of a search.
 #[derive(Clone, Copy, Debug)]
 enum Center {
     Coordinates(Point),
@@ -154,7 +153,6 @@ enum Syntax {
     RadiusRead,
 }
 
-/// A parsed search.
 #[derive(Debug)]
 struct Query<'a> {
     center: Option<Center>,

@@ -5,10 +5,8 @@ use super::point::{BITS, Cell, Point};
 use crate::collection::score;
 use crate::view::{FoundCollection, Scored};
 
-/// Half the length of the equator.
 const HALF_EQUATOR_M: f64 = 20_037_726.37;
 
-/// The shape of a search area.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Shape {
     /// The radius.
@@ -24,7 +22,6 @@ pub(super) struct Area {
     pub shape: Shape,
 }
 
-/// A member within the area.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hit<'a> {
     pub scored: Scored<'a>,
@@ -73,7 +70,7 @@ impl Area {
         let radius = self.radius_m();
         let (across, up) = self.center.reach(radius);
         let Point { longitude, latitude } = self.center;
-        // For each direction: whether the area extends beyond the cell widened by `beside` cells.
+        // For each direction: whether the area extends beyond the cell widened by `margin` cells.
         let overhangs = |cell: Cell, margin: f64| {
             let ([west, east], [south, north]) = (cell.longitudes(), cell.latitudes());
             let (wide, high) = ((east - west) * margin, (north - south) * margin);

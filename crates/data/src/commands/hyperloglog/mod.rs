@@ -24,21 +24,23 @@ pub(crate) fn is_hyperloglog(value: &[u8]) -> bool {
 
 pub(crate) fn pfadd(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let key = &arguments[1];
-    let marks = arguments[2..].iter().map(|element| Observation::from_element(element));
+    let observations = arguments[2..].iter().map(|element| Observation::from_element(element));
     let Some(found) = context.string(key)? else {
         let mut sketch = Sketch::new();
-        for mark in marks {
-            sketch.raise(mark);
+        for observation in observations {
+            sketch.raise(observation);
         }
         context.set(key, &sketch.write(), None);
         return Ok(Value::Integer(1));
     };
     let bytes = found.bytes();
     if sketch::is_dense(&bytes)? && !context.merges() {
-        return Ok(Value::Integer(add_in_place(context, key, bytes.into_owned(), &found, marks).into()));
+        return Ok(Value::Integer(
+            add_in_place(context, key, bytes.into_owned(), &found, observations).into(),
+        ));
     }
     let mut sketch = read(context, key, &found)?;
-    let is_changed = marks.filter(|mark| sketch.raise(*mark)).count() > 0;
+    let is_changed = observations.filter(|observation| sketch.raise(*observation)).count() > 0;
     if is_changed {
         context.set(key, &sketch.write(), found.expire_at_ms);
     }
@@ -51,9 +53,10 @@ fn add_in_place(
     key: &Bytes,
     mut bytes: Vec<u8>,
     found: &FoundString<'_>,
-    marks: impl Iterator<Item = Observation>,
+    observations: impl Iterator<Item = Observation>,
 ) -> bool {
-    let mut changed: Vec<_> = marks.filter_map(|mark| mark.raise_in_dense(&mut bytes)).collect();
+    let mut changed: Vec<_> =
+        observations.filter_map(|observation| observation.raise_in_dense(&mut bytes)).collect();
     if changed.is_empty() {
         return false;
     }

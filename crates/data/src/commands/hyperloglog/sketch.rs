@@ -36,7 +36,6 @@ const SPARSE: u8 = 1;
 /// A flag in the last byte of the header.
 pub(super) const COUNT_IS_STALE: u8 = 0x80;
 
-/// An element's register and run length.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Observation {
     register: usize,
@@ -44,7 +43,6 @@ pub(super) struct Observation {
 }
 
 impl Observation {
-    /// Hashes an element.
     pub fn from_element(element: &[u8]) -> Observation {
         const SEED: u64 = 0xadc8_3b19;
         let hash = murmur(element, SEED);
@@ -81,10 +79,7 @@ pub(super) struct Sketch {
     is_dense: bool,
 }
 
-/// Whether the string uses the dense encoding.
-///
-/// # Errors
-/// The string is not a HyperLogLog.
+/// Fails if the string is not a HyperLogLog.
 pub(super) fn is_dense(bytes: &[u8]) -> Result<bool, Value> {
     match bytes.get(..HEADER_BYTES) {
         Some([b'H', b'Y', b'L', b'L', SPARSE, ..]) => Ok(false),
@@ -94,15 +89,10 @@ pub(super) fn is_dense(bytes: &[u8]) -> Result<bool, Value> {
 }
 
 impl Sketch {
-    /// An empty sketch.
     pub fn new() -> Sketch {
         Sketch { registers: vec![0; REGISTERS], is_dense: false }
     }
 
-    /// Decodes a string.
-    ///
-    /// # Errors
-    /// The string is not a valid HyperLogLog.
     pub fn read(bytes: &[u8]) -> Result<Sketch, Value> {
         let is_dense = is_dense(bytes)?;
         let written = &bytes[HEADER_BYTES..];
@@ -121,7 +111,6 @@ impl Sketch {
         is_higher
     }
 
-    /// Merges `other` into this sketch.
     pub fn join(&mut self, other: &Sketch) {
         for (register, other) in self.registers.iter_mut().zip(&other.registers) {
             *register = (*register).max(*other);
@@ -145,7 +134,6 @@ impl Sketch {
         (ALPHA * all * all / sum).round() as u64
     }
 
-    /// Encodes the sketch as a string.
     pub fn write(&self) -> Vec<u8> {
         let sparse = if self.is_dense { None } else { self.write_sparse() };
         let mut bytes = Vec::with_capacity(DENSE_BYTES);

@@ -34,7 +34,6 @@ fn dense_sketch_is_updated_in_place() {
     assert_eq!(run("PFMERGE other k k"), run("PFMERGE other k"));
 }
 
-/// A replica of a merged keyspace.
 struct Replica {
     origin: u64,
     table: MergedTable,
@@ -54,19 +53,19 @@ impl Replica {
         let prepared = prepare_merged(command, &arguments, &self.table, dot, &Stamp::default());
         let vector =
             [(1, self.seen[0]), (2, self.seen[1])].into_iter().filter(|(_, seen)| *seen > 0).collect();
-        let merge = CrdtMutation {
+        let mutation = CrdtMutation {
             dot,
             time: HybridTime { ms: counter, logical: 0 },
             vector,
             changes: prepared.changes,
         };
-        self.apply(&merge);
-        (prepared.reply, Some(merge))
+        self.apply(&mutation);
+        (prepared.reply, Some(mutation))
     }
 
-    fn apply(&mut self, merge: &CrdtMutation) {
-        self.table.apply(merge);
-        self.seen[merge.dot.origin as usize - 1] = merge.dot.counter;
+    fn apply(&mut self, mutation: &CrdtMutation) {
+        self.table.apply(mutation);
+        self.seen[mutation.dot.origin as usize - 1] = mutation.dot.counter;
     }
 }
 

@@ -43,7 +43,6 @@ fn nan_to_zero(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
-/// A command's input sets and options.
 struct Operands<'a> {
     sets: Vec<Option<FoundCollection<'a>>>,
     weights: Vec<f64>,
@@ -52,7 +51,6 @@ struct Operands<'a> {
     limit: usize,
 }
 
-/// The use that a command makes of the result.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Reply,

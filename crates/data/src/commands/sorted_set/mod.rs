@@ -320,7 +320,6 @@ fn member(scored: &Scored<'_>) -> Value {
     Value::Bulk(Bytes::copy_from_slice(scored.member))
 }
 
-/// Builds a reply from members, optionally with scores.
 fn members(found: &[Scored<'_>], with_scores: bool) -> Value {
     match with_scores {
         false => Value::Array(found.iter().map(member).collect()),

@@ -18,7 +18,6 @@ enum RangeKind {
     Member,
 }
 
-/// A bound of a lexicographical range.
 #[derive(Clone, Copy, Debug)]
 enum LexBound<'a> {
     /// `-`
@@ -55,7 +54,6 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// Iterates over the members in the range.
     fn members_in(
         self,
         found: &FoundCollection<'a>,
@@ -128,7 +126,6 @@ fn parse_lex_bound(argument: &Bytes) -> Result<LexBound<'_>> {
 }
 
 impl LexBound<'_> {
-    /// Whether the member satisfies this bound.
     fn allows(self, member: &[u8], is_upper: bool) -> bool {
         match (self, is_upper) {
             (LexBound::Lowest, false) | (LexBound::Highest, true) => true,
@@ -157,7 +154,6 @@ impl LexBound<'_> {
     }
 }
 
-/// The options of `ZRANGE` and related commands.
 #[derive(Debug)]
 struct Options {
     by: RangeKind,
@@ -207,12 +203,12 @@ impl Options {
     }
 
     fn select<'a>(&self, selection: Selection<'a>, found: &FoundCollection<'a>) -> Vec<Scored<'a>> {
-        let new = selection.members_in(found, self.backwards);
+        let in_range = selection.members_in(found, self.backwards);
         match self.limit {
-            None => new.collect(),
+            None => in_range.collect(),
             Some((offset, _)) if offset < 0 => Vec::new(),
-            Some((offset, count)) if count < 0 => new.skip(offset as usize).collect(),
-            Some((offset, count)) => new.skip(offset as usize).take(count as usize).collect(),
+            Some((offset, count)) if count < 0 => in_range.skip(offset as usize).collect(),
+            Some((offset, count)) => in_range.skip(offset as usize).take(count as usize).collect(),
         }
     }
 }

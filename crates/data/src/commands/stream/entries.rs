@@ -20,7 +20,7 @@ const DEFAULT_TRIM_LIMIT: usize = 100 * TRIM_BATCH;
 /// The entries that trimming retains.
 #[derive(Clone, Copy, Debug)]
 enum TrimThreshold {
-    /// The newest so many entries.
+    /// At most this many of the newest entries.
     MaxLen(u64),
     /// Entries with at least this id.
     MinId(Id),
@@ -32,7 +32,6 @@ struct Trim {
     threshold: TrimThreshold,
     /// `~`: some extra entries may remain.
     is_approximate: bool,
-    /// The maximum number of entries to remove.
     max_removed: usize,
 }
 

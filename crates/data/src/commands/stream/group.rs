@@ -88,7 +88,6 @@ impl<'a, 'k> GroupEdit<'a, 'k> {
     }
 }
 
-/// Removes an entry from a group's pending list. Returns true if it was pending.
 pub(super) fn release(edit: &mut Edit<'_, '_>, group: u64, id: Id) -> bool {
     let name = stream::pending(group, id);
     let Some(delivery) = edit.get(&name).map(Delivery::unpack) else { return false };
@@ -238,7 +237,6 @@ impl<'k> Start<'k> {
         }
     }
 
-    /// Builds the group record with this starting position.
     fn to_group(&self, number: u64, stream: Option<&Stream<'_>>, is_new: bool) -> Result<Group> {
         let last = match &self.after[..] {
             // As in Redis, only `SETID` accepts these.

@@ -4,14 +4,13 @@ use super::Result;
 use crate::collection::stream::Id;
 use crate::errors;
 
-/// Parses an id; `sequence` is the default sequence number.
-pub(super) fn parse(argument: &[u8], sequence: u64) -> Result<Id> {
-    read(argument, sequence).ok_or(errors::STREAM_ID)
+pub(super) fn parse(argument: &[u8], default_sequence: u64) -> Result<Id> {
+    read(argument, default_sequence).ok_or(errors::STREAM_ID)
 }
 
-fn read(argument: &[u8], sequence: u64) -> Option<Id> {
+fn read(argument: &[u8], default_sequence: u64) -> Option<Id> {
     match argument.iter().position(|byte| *byte == b'-') {
-        None => Some(Id::new(parse_u64(argument)?, sequence)),
+        None => Some(Id::new(parse_u64(argument)?, default_sequence)),
         Some(dash) => Some(Id::new(parse_u64(&argument[..dash])?, parse_u64(&argument[dash + 1..])?)),
     }
 }

@@ -1,7 +1,7 @@
 //! Stream commands.
 //!
 //! [`Stream`] is a read-only view of a stream. Changes go through [`Edit`](super::edit::Edit), and changes to
-//! consumer groups through [`Reading`](group::Reading). [`collection::stream`](crate::collection::stream)
+//! consumer groups through [`GroupEdit`](group::GroupEdit). [`collection::stream`](crate::collection::stream)
 //! describes the element layout.
 //!
 //! Intentional differences from Redis:
@@ -14,7 +14,7 @@
 //!   write little.
 //!
 //! Submodules: `entries` (`XADD`, `XRANGE`, `XTRIM`), `group`, `read` (`XREAD`, `XREADGROUP`), `pending`
-//! (`XCLAIM`), `info`.
+//! (`XCLAIM`), `references` (`XDELEX`, `XACKDEL`), `info`.
 
 mod entries;
 mod group;
@@ -47,7 +47,6 @@ const MAX_DELIVERIES: usize = 10_000;
 /// An entry's id and its packed fields and values.
 type Entry<'a> = (Id, &'a [u8]);
 
-/// A read-only view of a stream.
 #[derive(Clone, Debug)]
 pub(crate) struct Stream<'a> {
     found: FoundCollection<'a>,
@@ -86,7 +85,6 @@ impl<'a> Stream<'a> {
         elements.map(|element| (Id::from_name(element.name), element.value))
     }
 
-    /// The number of entries after `id`.
     pub fn count_after(&self, id: Id) -> usize {
         id.next().map_or(0, |next| self.found.count_between(&stream::entry(next), &[u8::MAX]))
     }
@@ -188,7 +186,6 @@ fn id_value(id: Id) -> Value {
     Value::bulk(id.to_string())
 }
 
-/// Converts an entry to its reply form.
 fn entry_value((id, packed): Entry<'_>) -> Value {
     let fields = block::elements(packed).flat_map(|field| [bulk(field.name), bulk(field.value)]);
     Value::Array(vec![id_value(id), Value::Array(fields.collect())])

@@ -108,7 +108,6 @@ impl<'k> PendingFilter<'k> {
     }
 }
 
-/// The options of `XCLAIM`.
 #[derive(Default)]
 struct ClaimOptions {
     at_ms: Option<u64>,
@@ -125,11 +124,11 @@ impl ClaimOptions {
         while let Some(option) = options.next() {
             let has_value = ["IDLE", "TIME", "RETRYCOUNT", "LASTID"].iter().any(|word| is_word(option, word));
             if has_value && options.as_slice().is_empty() {
-                return Err(errors::unknown_claim(option));
+                return Err(errors::unknown_claim_option(option));
             }
             let mut next = |name: &str| {
                 let number = options.next().and_then(|number| parse_integer(number));
-                number.ok_or_else(|| errors::invalid_claim(&format!("{name} option"), "xclaim"))
+                number.ok_or_else(|| errors::invalid_claim_argument(&format!("{name} option"), "xclaim"))
             };
             match () {
                 () if is_word(option, "FORCE") => claim.force = true,
@@ -150,7 +149,7 @@ impl ClaimOptions {
                 () if is_word(option, "LASTID") => {
                     claim.last = Some(id::parse(options.next().ok_or(errors::SYNTAX)?, 0)?);
                 }
-                () => return Err(errors::unknown_claim(option)),
+                () => return Err(errors::unknown_claim_option(option)),
             }
         }
         Ok(claim)
@@ -164,11 +163,9 @@ struct Claimer<'a, 'k> {
     now_ms: u64,
     idle_ms: u64,
     claim: ClaimOptions,
-    /// The entries claimed so far.
     claimed: Vec<Entry<'a>>,
 }
 
-/// The result of trying to claim an entry.
 #[derive(PartialEq)]
 enum Outcome {
     Claimed,
@@ -180,21 +177,22 @@ enum Outcome {
 
 impl<'a> Claimer<'a, '_> {
     fn try_claim(&mut self, id: Id) -> Outcome {
-        let former = self.group.delivery(id);
+        let previous = self.group.delivery(id);
         let Some(packed) = self.group.stream.entry(id) else {
             return if self.group.release(id) { Outcome::Deleted } else { Outcome::Skipped };
         };
-        let times = match former {
+        let delivery_count = match previous {
             None if !self.claim.force => return Outcome::Skipped,
             None => 1,
-            Some(former) if self.now_ms.saturating_sub(former.at_ms) < self.idle_ms => {
+            Some(previous) if self.now_ms.saturating_sub(previous.at_ms) < self.idle_ms => {
                 return Outcome::Skipped;
             }
-            Some(former) => former.count,
+            Some(previous) => previous.count,
         };
-        let times = self.claim.retry_count.unwrap_or(times.saturating_add((!self.claim.only_ids).into()));
+        let delivery_count =
+            self.claim.retry_count.unwrap_or(delivery_count.saturating_add((!self.claim.only_ids).into()));
         let at_ms = self.claim.at_ms.unwrap_or(self.now_ms);
-        self.group.deliver(id, Delivery { consumer: self.consumer, at_ms, count: times });
+        self.group.deliver(id, Delivery { consumer: self.consumer, at_ms, count: delivery_count });
         self.claimed.push((id, packed));
         Outcome::Claimed
     }
@@ -213,10 +211,9 @@ impl<'a> Claimer<'a, '_> {
     }
 }
 
-/// Parses `min-idle-time`.
 fn idle_ms(context: &Context<'_>, argument: &Bytes) -> Result<u64> {
-    let idle_ms =
-        parse_integer(argument).ok_or_else(|| errors::invalid_claim("min-idle-time", context.name))?;
+    let idle_ms = parse_integer(argument)
+        .ok_or_else(|| errors::invalid_claim_argument("min-idle-time", context.name))?;
     Ok(idle_ms.max(0) as u64)
 }
 

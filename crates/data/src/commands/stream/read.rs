@@ -1,5 +1,5 @@
 //! `XREAD` and `XREADGROUP`. With `BLOCK`, each makes a single attempt here; waiters are woken when they may
-//! find something ([`news`]).
+//! find something ([`ready_waiters`]).
 //!
 //! `XREAD` consumes nothing, so a new entry wakes all of its waiters; for a group, one waiter is woken per
 //! entry. `$` means the stream's last id when the command arrived, so the server resolves it with
@@ -20,7 +20,6 @@ use crate::route::ArgumentIndexes;
 use crate::view::{Found, View};
 use crate::{Command, Table, errors};
 
-/// The parsed arguments of `XREAD` or `XREADGROUP`.
 pub(crate) struct ReadArguments<'k> {
     /// The maximum number of entries per stream.
     count: usize,
@@ -212,7 +211,6 @@ fn new_entries<'a>(
     Some(entries.into_iter().map(|(id, packed)| (id, Some(packed))).collect())
 }
 
-/// Redelivers the consumer's pending entries after an id.
 fn redeliver_pending<'a>(
     context: &Context<'_>,
     group: &mut GroupEdit<'a, '_>,

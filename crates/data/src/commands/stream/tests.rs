@@ -7,7 +7,6 @@ use super::*;
 use crate::crdt::{Dot, MergedTable};
 use crate::{Command, Mutation, Pending, Stamp, Table, View, answer, errors, prepare, prepare_merged};
 
-/// A table with pending writes.
 #[derive(Default)]
 struct Fixture {
     table: Table,
@@ -321,12 +320,17 @@ fn waiters_wake_only_for_new_entries() {
     };
     assert_eq!(waits("XREAD STREAMS s 0"), None);
     assert_eq!(waits("XREAD BLOCK x STREAMS s 0"), None, "the handler reports the error");
-    let [of_two, of_group] = ["XREAD BLOCK 5 STREAMS s t 1-1 0", "XREADGROUP GROUP g c BLOCK 0 STREAMS s >"]
-        .map(|line| waits(line).expect("the command blocks"));
-    assert_eq!((of_two.timeout_ms, of_group.timeout_ms, of_two.keys.len()), (Some(5), None, 2));
+    let [two_streams, group_read] =
+        ["XREAD BLOCK 5 STREAMS s t 1-1 0", "XREADGROUP GROUP g c BLOCK 0 STREAMS s >"]
+            .map(|line| waits(line).expect("the command blocks"));
+    assert_eq!((two_streams.timeout_ms, group_read.timeout_ms, two_streams.keys.len()), (Some(5), None, 2));
     let results = |fixture: &Fixture| {
-        [(b"s", &of_two.positions[0]), (b"t", &of_two.positions[1]), (b"s", &of_group.positions[0])]
-            .map(|(key, known)| ready_waiters(&fixture.table, key, known, 9))
+        [
+            (b"s", &two_streams.positions[0]),
+            (b"t", &two_streams.positions[1]),
+            (b"s", &group_read.positions[0]),
+        ]
+        .map(|(key, position)| ready_waiters(&fixture.table, key, position, 9))
     };
     assert_eq!(results(&fixture), [0, 0, 9], "there is no such group");
     fixture.expect(&[("XADD s 1-1 f v", "1-1"), ("XGROUP CREATE s g $", "OK")]);

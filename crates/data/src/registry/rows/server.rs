@@ -5,7 +5,7 @@ use crate::registry::{Argument as A, ArgumentKind, Command, Join, Spread};
 
 const FLUSH_MODE: &[A] =
     &[A::one_of("flush-type", &[A::word("async", "ASYNC"), A::word("sync", "SYNC")]).optional()];
-const ALWAYS: &str = "loading stale";
+const ALWAYS_ALLOWED: &str = "loading stale";
 const ADMIN: &str = "admin noscript loading stale";
 const STRING: ArgumentKind = ArgumentKind::String;
 
@@ -28,11 +28,11 @@ pub(crate) const ROWS: &[Command] = &[
         .docs("server", "6.0.0", "O(1)", "Manages users and their permissions.")
         .subcommands(ACL),
     Command::server("command", -1)
-        .flags(ALWAYS, "connection")
+        .flags(ALWAYS_ALLOWED, "connection")
         .docs("server", "2.8.13", "O(N) with N commands", "Describes the commands.")
         .subcommands(COMMAND),
     Command::server("info", -1)
-        .flags(ALWAYS, "dangerous")
+        .flags(ALWAYS_ALLOWED, "dangerous")
         .docs("server", "1.0.0", "O(1)", "Returns server information and statistics.")
         .arguments(&[A::new("section", STRING).optional().multiple()]),
     Command::server("config", -2)
@@ -128,7 +128,7 @@ const MEMORY: &[Command] = &[
     row("memory|doctor", 2, "", "", "4.0.0", "Summarizes memory usage."),
     row("memory|purge", 2, "", "", "4.0.0", "Does nothing: the allocator releases memory automatically."),
     row("memory|stats", 2, "", "", "4.0.0", "Returns memory statistics."),
-    Command::read("memory|help", 2, inspect::memory).flags(ALWAYS, "").docs(
+    Command::read("memory|help", 2, inspect::memory).flags(ALWAYS_ALLOWED, "").docs(
         "server",
         "4.0.0",
         "O(1)",
@@ -149,7 +149,7 @@ const ACL: &[Command] = &[
     row("acl|dryrun", -4, ADMIN, "", "7.0.0", "Checks whether a user may run a command."),
     row("acl|genpass", -2, "noscript loading stale", "", "6.0.0", "Generates a password."),
     row("acl|getuser", 3, ADMIN, "", "6.0.0", "Returns the rules of a user."),
-    row("acl|help", 2, ALWAYS, "", "6.0.0", "Lists the subcommands."),
+    row("acl|help", 2, ALWAYS_ALLOWED, "", "6.0.0", "Lists the subcommands."),
     row("acl|list", 2, ADMIN, "", "6.0.0", "Lists the users and their rules."),
     row("acl|log", -2, ADMIN, "", "6.0.0", "Lists recent access denials."),
     row("acl|setuser", -3, ADMIN, "", "6.0.0", "Creates or modifies a user."),
@@ -158,12 +158,12 @@ const ACL: &[Command] = &[
 ];
 
 const COMMAND: &[Command] = &[
-    row("command|count", 2, ALWAYS, "connection", "2.8.13", "Returns the number of commands."),
-    row("command|docs", -2, ALWAYS, "connection", "7.0.0", "Returns command documentation."),
+    row("command|count", 2, ALWAYS_ALLOWED, "connection", "2.8.13", "Returns the number of commands."),
+    row("command|docs", -2, ALWAYS_ALLOWED, "connection", "7.0.0", "Returns command documentation."),
     row(
         "command|getkeys",
         -3,
-        ALWAYS,
+        ALWAYS_ALLOWED,
         "connection",
         "2.8.13",
         "Extracts the keys from a command's arguments.",
@@ -171,19 +171,19 @@ const COMMAND: &[Command] = &[
     row(
         "command|getkeysandflags",
         -3,
-        ALWAYS,
+        ALWAYS_ALLOWED,
         "connection",
         "7.0.0",
         "Extracts the keys and their access flags from a command's arguments.",
     ),
-    row("command|help", 2, ALWAYS, "connection", "5.0.0", "Lists the subcommands."),
-    row("command|info", -2, ALWAYS, "connection", "2.8.13", "Describes commands."),
-    row("command|list", -2, ALWAYS, "connection", "7.0.0", "Lists the command names."),
+    row("command|help", 2, ALWAYS_ALLOWED, "connection", "5.0.0", "Lists the subcommands."),
+    row("command|info", -2, ALWAYS_ALLOWED, "connection", "2.8.13", "Describes commands."),
+    row("command|list", -2, ALWAYS_ALLOWED, "connection", "7.0.0", "Lists the command names."),
 ];
 
 const CONFIG: &[Command] = &[
     row("config|get", -3, ADMIN, "", "2.0.0", "Reads settings."),
-    row("config|help", 2, ALWAYS, "", "5.0.0", "Lists the subcommands."),
+    row("config|help", 2, ALWAYS_ALLOWED, "", "5.0.0", "Lists the subcommands."),
     row("config|resetstat", 2, ADMIN, "", "2.0.0", "Resets the INFO counters."),
     row("config|set", -4, ADMIN, "", "2.0.0", "Changes settings."),
 ];
@@ -191,7 +191,7 @@ const CONFIG: &[Command] = &[
 const CLUSTER: &[Command] = &[
     row("cluster|countkeysinslot", 3, "stale", "", "3.0.0", "Counts the keys in a slot."),
     row("cluster|getkeysinslot", 4, "stale", "", "3.0.0", "Returns keys in a slot."),
-    row("cluster|help", 2, ALWAYS, "", "5.0.0", "Lists the subcommands."),
+    row("cluster|help", 2, ALWAYS_ALLOWED, "", "5.0.0", "Lists the subcommands."),
     row("cluster|info", 2, "stale", "", "3.0.0", "Returns the cluster state."),
     row(
         "cluster|partitions",
@@ -220,7 +220,7 @@ const CLUSTER: &[Command] = &[
 ];
 
 const LATENCY: &[Command] = &[
-    row("latency|help", 2, ALWAYS, "", "2.8.13", "Lists the subcommands."),
+    row("latency|help", 2, ALWAYS_ALLOWED, "", "2.8.13", "Lists the subcommands."),
     row("latency|latest", 2, ADMIN, "", "2.8.13", "Returns an empty list: latency events are not recorded."),
     row("latency|reset", -2, ADMIN, "", "2.8.13", "Does nothing: latency events are not recorded."),
 ];
@@ -234,7 +234,7 @@ const SLOWLOG: &[Command] = &[
         "2.2.12",
         "Returns an empty list: slow commands are not recorded.",
     ),
-    row("slowlog|help", 2, ALWAYS, "", "6.2.0", "Lists the subcommands."),
+    row("slowlog|help", 2, ALWAYS_ALLOWED, "", "6.2.0", "Lists the subcommands."),
     row(
         "slowlog|len",
         2,
@@ -263,7 +263,7 @@ const CONSORT: &[Command] = &[
         "0.1.0",
         "Disconnects this node from other nodes; for test clusters only.",
     ),
-    row("consort|help", 2, ALWAYS, "", "0.1.0", "Lists the subcommands."),
+    row("consort|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
     row("consort|status", 2, ADMIN, "", "0.1.0", "Returns nodes, partitions and counters."),
     row("consort|transfer", 4, ADMIN, "", "0.1.0", "Transfers a partition's leadership to a node."),
 ];
@@ -274,7 +274,7 @@ const KEYSPACE: &[Command] = &[
     row("keyspace|drop", 4, ADMIN, "", "0.1.0", "Drops a keyspace and the keys in it."),
     row("keyspace|explain", -3, ADMIN, "", "0.1.0", "Explains the effect of a fault on a keyspace."),
     row("keyspace|failover", -3, ADMIN, "", "0.1.0", "Switches a keyspace over to other primaries."),
-    row("keyspace|help", 2, ALWAYS, "", "0.1.0", "Lists the subcommands."),
+    row("keyspace|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
     row(
         "keyspace|import",
         -3,
@@ -292,7 +292,7 @@ const KEYSPACE: &[Command] = &[
 const NODE: &[Command] = &[
     row("node|activate", 3, ADMIN, "", "0.1.0", "Returns a node to service."),
     row("node|drain", 3, ADMIN, "", "0.1.0", "Moves all of a node's partitions to other nodes."),
-    row("node|help", 2, ALWAYS, "", "0.1.0", "Lists the subcommands."),
+    row("node|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
     row("node|list", 2, ADMIN, "", "0.1.0", "Lists the cluster members."),
     row("node|moves", 2, ADMIN, "", "0.1.0", "Lists the partition moves in progress."),
     row("node|remove", -3, ADMIN, "", "0.1.0", "Removes a node from the cluster."),

@@ -26,7 +26,6 @@ use crate::collection::{CollectionRef, Content, Element, End, Kind, Order, Tree,
 use crate::crdt::CrdtKind;
 use crate::crdt::view::{Scratch, visible_value};
 
-/// A member of a sorted set.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Scored<'a> {
     pub member: &'a [u8],
@@ -34,12 +33,10 @@ pub(crate) struct Scored<'a> {
 }
 
 impl<'a> Scored<'a> {
-    /// Decodes a sorted-set element.
     pub fn from_element(element: &Element<'a>) -> Self {
         Scored { member: element.name, score: score::decode(element.value) }
     }
 
-    /// Whether this member sorts before `other`.
     fn is_before(&self, other: &Self) -> bool {
         (score::encode(self.score), self.member) < (score::encode(other.score), other.member)
     }
@@ -59,7 +56,6 @@ impl<'a> Scored<'a> {
 #[derive(Debug)]
 pub(super) struct Changes {
     pub kind: Kind,
-    /// Latest write to each element.
     elements: HashTable<ElementWrite>,
     /// Number of written elements that are not deletions.
     present: usize,
@@ -67,7 +63,6 @@ pub(super) struct Changes {
     in_order: BTreeSet<Bytes>,
     /// Every write, as log position, element name and change in length.
     writes: VecDeque<(u64, Bytes, i8)>,
-    /// Net change in length.
     len_delta: i64,
     /// Bounds left by pops, in list or score order. Lower layers have no remaining elements before the first
     /// key, or at or after the second, except those that this layer writes itself.
@@ -77,7 +72,6 @@ pub(super) struct Changes {
 /// The latest write to an element.
 #[derive(Debug)]
 struct ElementWrite {
-    /// Hash of `name`.
     hash: u64,
     name: Bytes,
     /// Log position of the write.
@@ -128,10 +122,10 @@ impl Changes {
     pub fn forget(&mut self, position: u64) {
         while let Some((_, name, delta)) = self.writes.pop_front_if(|(at, ..)| *at <= position) {
             self.len_delta -= i64::from(delta);
-            let is_applied = |writes: &ElementWrite| writes.name == name && writes.position <= position;
+            let is_applied = |write: &ElementWrite| write.name == name && write.position <= position;
             if let Ok(found) = self.elements.find_entry(xxh3_64(&name), is_applied) {
-                let (writes, _) = found.remove();
-                self.unindex(&writes);
+                let (write, _) = found.remove();
+                self.unindex(&write);
             }
         }
     }
@@ -148,14 +142,14 @@ impl Changes {
         self.len_delta += i64::from(delta);
         self.writes.push_back((position, name.clone(), delta));
         self.present += usize::from(value.is_some());
-        let writes = ElementWrite { hash: xxh3_64(&name), name, position, value };
-        let is_same = |other: &ElementWrite| other.name == writes.name;
-        match self.elements.entry(writes.hash, is_same, |other| other.hash) {
+        let write = ElementWrite { hash: xxh3_64(&name), name, position, value };
+        let is_same = |other: &ElementWrite| other.name == write.name;
+        match self.elements.entry(write.hash, is_same, |other| other.hash) {
             Entry::Occupied(mut found) => {
-                let previous = std::mem::replace(found.get_mut(), writes);
+                let previous = std::mem::replace(found.get_mut(), write);
                 self.unindex(&previous);
             }
-            Entry::Vacant(place) => drop(place.insert(writes)),
+            Entry::Vacant(place) => drop(place.insert(write)),
         }
     }
 
@@ -170,7 +164,7 @@ impl Changes {
 
     fn find(&self, name: &[u8]) -> Option<&ElementWrite> {
         let hash = xxh3_64(name);
-        self.elements.find(hash, |writes| writes.hash == hash && writes.name == name)
+        self.elements.find(hash, |write| write.hash == hash && write.name == name)
     }
 
     /// Iterates over the present elements in arbitrary order.
@@ -201,7 +195,6 @@ impl Changes {
 /// A collection as seen by a command, including pending writes.
 #[derive(Clone, Debug)]
 pub struct FoundCollection<'a> {
-    /// The collection's type.
     pub kind: Kind,
     base: CollectionRef<'a>,
     /// Set if the base values are encoded CRDT elements: their kind, and scratch space for rendered values.
@@ -228,7 +221,6 @@ impl<'a> FoundCollection<'a> {
         FoundCollection::new(CollectionRef::packed(kind, &[]), kind, None, None)
     }
 
-    /// Renders a base element as clients see it.
     fn render(&self, element: Element<'a>) -> Element<'a> {
         match self.crdt {
             None => element,
@@ -238,7 +230,6 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// Renders base elements as clients see them.
     fn render_all(&self, elements: Boxed<'a, Element<'a>>) -> Boxed<'a, Element<'a>> {
         match self.crdt {
             None => elements,
@@ -249,7 +240,6 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// Adds a layer of writes on top.
     pub(super) fn push_layer(&mut self, changes: &'a Changes) {
         if !changes.is_empty() {
             let free = self.layers.iter_mut().find(|layer| layer.is_none());
@@ -265,7 +255,6 @@ impl<'a> FoundCollection<'a> {
         self.layers[0].is_none()
     }
 
-    /// The number of elements.
     pub fn len(&self) -> usize {
         let added: i64 = self.layers().map(|layer| layer.len_delta).sum();
         (self.base.len() as i64 + added).max(0) as usize
@@ -276,15 +265,14 @@ impl<'a> FoundCollection<'a> {
         self.base.bytes()
     }
 
-    /// Whether the collection has no elements.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     pub(crate) fn get(&self, name: &[u8]) -> Option<&'a [u8]> {
         for layer in self.layers().rev() {
-            if let Some(written_elements) = layer.find(name) {
-                return written_elements.value.as_deref();
+            if let Some(write) = layer.find(name) {
+                return write.value.as_deref();
             }
         }
         self.base.get(name).map(|value| self.render(Element { name: &[], value }).value)
@@ -335,7 +323,6 @@ impl<'a> FoundCollection<'a> {
         content
     }
 
-    /// Iterates over a list from last to first.
     pub(crate) fn elements_reversed(&self) -> Boxed<'a, Element<'a>> {
         self.elements_back(None)
     }
@@ -374,7 +361,6 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// Iterates over a list starting at `index`.
     pub(crate) fn elements_from(&self, index: usize) -> Boxed<'a, Element<'a>> {
         match self.name_tree() {
             None => Box::new(self.elements().skip(index)),
@@ -386,7 +372,6 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// Returns the list element at `index`.
     pub(crate) fn element_at(&self, index: usize) -> Option<Element<'a>> {
         // Fast path for the last element, which is the common case.
         if !self.has_no_layers() && index + 1 == self.len() {
@@ -431,7 +416,6 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// Iterates over a sorted set in ascending or descending order.
     pub(crate) fn scored(&self, backwards: bool) -> Boxed<'a, Scored<'a>> {
         self.scored_from(None, backwards)
     }
@@ -443,7 +427,6 @@ impl<'a> FoundCollection<'a> {
         Box::new(self.scored_from(Some(rank_name), backwards).skip_while(is_outside))
     }
 
-    /// Iterates from the member with the given rank.
     pub(crate) fn scored_at_rank(&self, rank: usize, backwards: bool) -> Boxed<'a, Scored<'a>> {
         let from_end = || self.len().saturating_sub(rank + 1);
         match self.score_tree() {
@@ -488,7 +471,6 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// Builds a rank index over `tree` and the pending writes.
     fn ranks(&self, tree: &'a Tree) -> Ranks<'a> {
         let (mut shadowed, mut written_elements) = (Vec::new(), Vec::new());
         for (index, layer) in self.layers().enumerate() {
@@ -616,7 +598,6 @@ fn sort_key(kind: Kind, name: &Bytes, value: &[u8]) -> Bytes {
     }
 }
 
-/// Decodes a key of the score index.
 fn decode_rank_name(name: &[u8]) -> Scored<'_> {
     let (score, member) = name.split_at(score::SCORE_BYTES);
     Scored { member, score: score::decode(score) }

@@ -22,12 +22,10 @@ impl<'a> Ranks<'a> {
         Ranks { tree, shadowed, written }
     }
 
-    /// Counts the elements before `name`.
     pub fn rank_of(&self, name: &[u8]) -> usize {
         self.base_rank_of(name) + count_before(&self.written, name)
     }
 
-    /// Returns the name of the element with the given rank.
     pub fn name_at(&self, rank: usize) -> Option<Bytes> {
         let written = self.written.partition_point(|name| self.rank_of(name) < rank);
         if let Some(name) = self.written.get(written).filter(|name| self.rank_of(name) == rank) {

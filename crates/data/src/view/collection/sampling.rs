@@ -48,7 +48,6 @@ impl<'a, 'f> Sampler<'a, 'f> {
         found.elements().nth(rank)
     }
 
-    /// Whether a full scan is cheaper than `count` draws.
     pub fn is_scan_cheaper(&self, count: u64) -> bool {
         let max_draws = match self.found.base.content {
             Content::Packed(_) => 1,

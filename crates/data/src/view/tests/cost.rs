@@ -10,7 +10,6 @@ use crate::{Command, Stamp, prepare};
 
 const MANY: usize = 20_000;
 
-/// A store with a long sorted set, list and set.
 fn store() -> Store {
     let mut store = Store::new();
     let join_all = |element: &dyn Fn(usize) -> String| (0..MANY).map(element).collect::<String>();

@@ -17,7 +17,6 @@ use crate::{Command, Prepared, Stamp, answer, fingerprint, prepare, prepare_tran
 
 const KEYS: [&str; 4] = ["a", "b", "{a}", "long"];
 
-/// A key's value as seen by a command.
 #[derive(Debug, PartialEq)]
 enum State {
     String(Bytes, Option<u64>),
@@ -397,7 +396,6 @@ fn unindexed_writes_are_found_and_discarded() {
     }
 }
 
-/// A continuously written key must not accumulate applied writes.
 #[test]
 fn busy_key_retains_only_pending_patches() {
     let table = Table::new();
@@ -463,7 +461,7 @@ impl Store {
 }
 
 /// Commands whose outcome depends on the previous value. `@` stands for the key.
-const COMMANDS: [&str; 24] = [
+const COMMAND_TEMPLATES: [&str; 24] = [
     "INCR @",
     "DECRBY @ 7",
     "INCRBYFLOAT @ 0.5",
@@ -495,16 +493,16 @@ proptest! {
     /// next was prepared.
     #[test]
     fn pending_writes_make_no_difference(
-        steps in proptest::collection::vec((0..COMMANDS.len(), 0..3usize, 0..12usize, 0..9u64), 1..120),
+        steps in proptest::collection::vec((0..COMMAND_TEMPLATES.len(), 0..3usize, 0..12usize, 0..9u64), 1..120),
     ) {
         let (mut plain, mut lagging) = (Store::new(), Store::new());
         let mut pending = Pending::default();
         let mut log = std::collections::VecDeque::new();
         for (index, (command, key, left, tick)) in steps.iter().enumerate() {
             // Make flushes rare, because they leave nothing to check.
-            let command = if COMMANDS[*command] == "FLUSHALL" && index % 8 != 0 { 0 } else { *command };
+            let command = if COMMAND_TEMPLATES[*command] == "FLUSHALL" && index % 8 != 0 { 0 } else { *command };
             let key = ["a", "b", "c"][*key];
-            let words = COMMANDS[command].replace('@', key);
+            let words = COMMAND_TEMPLATES[command].replace('@', key);
             plain.now_ms += tick;
             lagging.now_ms += tick;
             let reply = {

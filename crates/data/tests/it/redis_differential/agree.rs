@@ -11,7 +11,6 @@ pub fn via_resp2(value: &Value) -> Value {
     round_trip(value, consort_resp::Protocol::Resp2)
 }
 
-/// Returns the reply as a client of `protocol` would decode it.
 pub fn round_trip(value: &Value, protocol: consort_resp::Protocol) -> Value {
     let mut bytes = BytesMut::new();
     consort_resp::encode(value, protocol, &mut bytes);
@@ -48,7 +47,6 @@ pub fn same_numbers(one: &Value, other: &Value) -> bool {
     }
 }
 
-/// Normalises the formatting of every number in a reply.
 fn normalize_numbers(value: &Value) -> Value {
     match (value, number(value)) {
         (Value::Array(values), _) => Value::Array(values.iter().map(normalize_numbers).collect()),
@@ -58,7 +56,6 @@ fn normalize_numbers(value: &Value) -> Value {
     }
 }
 
-/// Whether the command requests a particular result order.
 fn is_ordered(arguments: &[Bytes]) -> bool {
     let orders = ["asc", "desc", "count"];
     arguments.iter().any(|word| orders.iter().any(|order| word.eq_ignore_ascii_case(order.as_bytes())))
@@ -68,7 +65,7 @@ fn is_ordered(arguments: &[Bytes]) -> bool {
 const IGNORED_FIELDS: &[&[u8]] =
     &[b"radix-tree-keys", b"radix-tree-nodes", b"lag", b"idle", b"inactive", b"seen-time", b"active-time"];
 
-/// Compares stream replies, ignoring [`IGNORED_FIELDS`] fields and small time differences.
+/// Compares stream replies, ignoring [`IGNORED_FIELDS`] and small time differences.
 pub fn same_streams(one: &Value, other: &Value) -> bool {
     let comparable = |value: &Value| -> Option<Vec<Value>> {
         let Value::Array(elements) = value else { return None };
@@ -127,7 +124,7 @@ pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value) -> bool {
         "geosearch" | "georadius" | "georadius_ro" | "georadiusbymember_ro" if !is_ordered(arguments) => {
             return same_in_any_order(1);
         }
-        // Set order differs between implementations, and any key outside `EVEN` may hold a set.
+        // Set order differs between implementations, and any key outside `EQUAL_SCORES` may hold a set.
         "sort"
             if arguments.iter().any(|word| word == "nosort")
                 && !EQUAL_SCORES.iter().any(|key| arguments[1] == key) =>

@@ -87,9 +87,9 @@ fn examples_match_redis_exactly() {
         redis.request_line("MULTI");
         redis.request_line(line);
         let theirs = redis.request_line("EXEC");
-        let mine = Value::Array(vec![via_resp2(&ours.run(&words(line)))]);
-        if mine != theirs {
-            differences.push(format!("{line}: ours {mine:?}, Redis {theirs:?}"));
+        let actual = Value::Array(vec![via_resp2(&ours.run(&words(line)))]);
+        if actual != theirs {
+            differences.push(format!("{line}: ours {actual:?}, Redis {theirs:?}"));
         }
     }
     assert!(differences.is_empty(), "{differences:#?}");

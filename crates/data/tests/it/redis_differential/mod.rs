@@ -53,10 +53,10 @@ fn resync(redis: &mut Redis, arguments: &[Bytes], ours: &Value, theirs: &Value) 
     if let ("hincrbyfloat", Value::Bulk(sum), true) = (command(arguments).name, ours, ours != theirs) {
         redis.request(&[Bytes::from("HSET"), arguments[1].clone(), arguments[2].clone(), sum.clone()]);
     }
-    let row = command(arguments);
-    if matches!(row.name, "xreadgroup" | "xclaim" | "xautoclaim") && !theirs.is_error() {
+    let spec = command(arguments);
+    if matches!(spec.name, "xreadgroup" | "xclaim" | "xautoclaim") && !theirs.is_error() {
         let (group, consumer) = (&arguments[2], &arguments[3]);
-        for index in consort_data::route::keys_of(row, arguments).expect("command succeeded") {
+        for index in consort_data::route::keys_of(spec, arguments).expect("command succeeded") {
             let [word, subcommand] = ["XGROUP", "CREATECONSUMER"].map(Bytes::from);
             redis.request(&[word, subcommand, arguments[index].clone(), group.clone(), consumer.clone()]);
         }
@@ -91,14 +91,14 @@ fn compare_transaction(ours: &mut Ours, redis: &mut Redis, random: &mut Random) 
     let mut commands = Vec::new();
     for _ in 0..random.below(6) + 1 {
         let arguments = generate_for(ours, random);
-        let row = command(&arguments);
+        let spec = command(&arguments);
         // A command that cannot be queued aborts the whole transaction, and the server crate handles that.
-        let queued =
-            row.check_arity(&arguments).is_ok() && consort_data::route::common_slot(row, &arguments).is_ok();
+        let queued = spec.check_arity(&arguments).is_ok()
+            && consort_data::route::common_slot(spec, &arguments).is_ok();
         if queued
-            && !matches!(row.name, "incrbyfloat" | "hincrbyfloat" | "scan" | "flushall" | "xgroup" | "xinfo")
+            && !matches!(spec.name, "incrbyfloat" | "hincrbyfloat" | "scan" | "flushall" | "xgroup" | "xinfo")
         {
-            commands.push((row, arguments));
+            commands.push((spec, arguments));
         }
     }
     redis.request_line("MULTI");
@@ -123,7 +123,7 @@ fn compare_transaction(ours: &mut Ours, redis: &mut Redis, random: &mut Random) 
 fn compare_state(ours: &mut Ours, redis: &mut Redis) {
     ours.apply_all_but(0);
     for key in ALL_KEYS.iter().copied().flatten() {
-        let whole = match redis.request(&["TYPE", key].map(Bytes::from)) {
+        let read_command = match redis.request(&["TYPE", key].map(Bytes::from)) {
             Value::Simple(name) if name == "hash" => vec!["HGETALL", key],
             Value::Simple(name) if name == "list" => vec!["LRANGE", key, "0", "-1"],
             Value::Simple(name) if name == "set" => vec!["SMEMBERS", key],
@@ -132,7 +132,7 @@ fn compare_state(ours: &mut Ours, redis: &mut Redis) {
             _ => vec!["GET", key],
         };
         let arguments: Vec<_> =
-            whole.into_iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+            read_command.into_iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
         let (actual, theirs) = (ours.run(&arguments), redis.request(&arguments));
         assert!(
             agree(&arguments, &actual, &theirs),
@@ -176,7 +176,6 @@ fn compare_state(ours: &mut Ours, redis: &mut Redis) {
     assert_eq!(ours.merged.digest(), ours.merged.recompute_digest());
 }
 
-/// Returns all keys of a complete `SCAN`.
 fn scan(options: &str, mut run: impl FnMut(&[Bytes]) -> Value) -> BTreeSet<String> {
     let (mut keys, mut arguments) = (BTreeSet::new(), words(&format!("SCAN 0 {options}")));
     loop {
@@ -234,7 +233,6 @@ fn compare(is_merged: bool, seeds: std::ops::Range<u64>) {
     }
 }
 
-/// Compares the command metadata that clients read.
 #[test]
 fn command_table_matches_redis() {
     let Some(mut redis) = Redis::start() else {
@@ -244,8 +242,8 @@ fn command_table_matches_redis() {
     let mut compared = 0;
     for command in Command::all() {
         compared += usize::from(compare_spec(&mut redis, command));
-        for row in command.subcommands {
-            compared += usize::from(compare_spec(&mut redis, row));
+        for subcommand in command.subcommands {
+            compared += usize::from(compare_spec(&mut redis, subcommand));
         }
     }
     assert!(compared > 100, "only {compared} commands compared");

@@ -52,9 +52,9 @@ impl Ours {
         if !prepared.changes.is_empty() {
             let vector = [(dot.origin, self.position)].into_iter().collect();
             let time = HybridTime { ms: now_ms, logical: 0 };
-            let merge = CrdtMutation { dot, time, vector, changes: prepared.changes };
-            let merge = CrdtMutation::decode(&merge.encode()).expect("mutation was just encoded");
-            self.merged.apply(&merge);
+            let mutation = CrdtMutation { dot, time, vector, changes: prepared.changes };
+            let mutation = CrdtMutation::decode(&mutation.encode()).expect("mutation was just encoded");
+            self.merged.apply(&mutation);
             self.position += 1;
         }
         prepared.reply
@@ -97,7 +97,6 @@ impl Ours {
         self.prepare(|view, stamp| consort_data::prepare_transaction(commands, &[], view, stamp))
     }
 
-    /// Applies all but the last `left` mutations.
     pub fn apply_all_but(&mut self, left: usize) {
         while self.log.len() > left {
             let Some((position, mutation)) = self.log.pop_front() else { break };

@@ -59,7 +59,6 @@ impl Redis {
         }
     }
 
-    /// Opens another connection to the same server.
     pub fn connect(&self) -> Redis {
         Redis::from_stream(TcpStream::connect(("127.0.0.1", self.port)).expect("connect to Redis"), self.port)
     }
@@ -71,7 +70,6 @@ impl Redis {
         self.read()
     }
 
-    /// Reads the next reply or message.
     pub fn read(&mut self) -> Value {
         let mut chunk = [0; 65536];
         loop {

@@ -8,10 +8,8 @@ use super::counters::Counters;
 use super::world::{Event, MS, NODES, World};
 use crate::*;
 
-/// The fault intensity of a run.
 #[derive(Debug)]
 pub struct Chaos {
-    /// Whether faults are being injected.
     enabled: bool,
     /// The maximum interval between two actions.
     pause_us: u64,
@@ -24,9 +22,7 @@ pub struct Chaos {
     pause: u64,
     /// The probability in percent that a new leader crashes.
     crash_new_leader: u64,
-    /// The target of the last requested transfer.
     transfer_to: Option<u64>,
-    /// Since when each link has been down.
     unreachable_since: BTreeMap<(u64, u64), u64>,
 }
 
@@ -48,7 +44,6 @@ impl Chaos {
         }
     }
 
-    /// The delay after which a new leader crashes, if it does.
     pub fn crashes_new_leader(&self, random: &mut Random) -> Option<u64> {
         let doomed = self.enabled && random.below(100) < self.crash_new_leader;
         doomed.then(|| random.below(3 * MS))
@@ -60,7 +55,6 @@ impl Chaos {
 }
 
 impl World {
-    /// The safety phase.
     pub fn inject_faults(&mut self) {
         let end = self.real + 4_000 * MS;
         self.run_until(end, |_| false);
@@ -105,7 +99,6 @@ impl World {
         1 + self.random.below(NODES)
     }
 
-    /// A node that considers itself leader, or any node if there is none.
     fn leader_or_any(&mut self) -> u64 {
         let leaders: Vec<u64> =
             self.nodes.values().filter(|node| node.leads()).map(|node| node.id.0).collect();
@@ -295,7 +288,6 @@ impl World {
         self.nodes.get_mut(&id).expect("a node").slow_disk = slow;
     }
 
-    /// Either idles so that the group quiesces, or makes a node campaign.
     fn idle_or_campaign(&mut self) {
         if self.random.below(2) == 0 {
             let end = self.real + 600 * MS;
@@ -337,7 +329,6 @@ impl World {
         self.schedule(20 * MS, Event::Liveness);
     }
 
-    /// Starts the liveness phase: no more faults occur.
     pub fn heal(&mut self) {
         self.log(|| "everything heals".to_string());
         self.chaos.enabled = false;
@@ -353,8 +344,6 @@ impl World {
         }
     }
 
-    /// Requires that a proposal commits, a follower's read is answered, and the group quiesces with equal
-    /// logs.
     pub fn require_progress(&mut self) {
         let proposals = self.next_payload;
         let commit = self.oracle.committed_count();

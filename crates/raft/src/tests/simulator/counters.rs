@@ -10,7 +10,6 @@ macro_rules! counters {
                 $(self.$name += other.$name;)*
             }
 
-            /// Asserts that every event occurred at least once.
             pub fn require_not_idle(&self) {
                 $(assert!(self.$name > 0, "{} never happened", stringify!($name));)*
             }

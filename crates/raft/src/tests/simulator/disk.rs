@@ -20,22 +20,13 @@ pub struct Disk {
     pub snapshot: Snapshot,
 }
 
-/// The action to take once a batch is durable.
 #[derive(Debug)]
 pub enum OnDurable {
     Nothing,
-    /// A local snapshot is durable, so the log may be trimmed.
-    Compact {
-        index: u64,
-    },
-    /// A snapshot from the leader is durable.
-    Restore {
-        from: NodeId,
-        snapshot: Snapshot,
-    },
+    Compact { index: u64 },
+    Restore { from: NodeId, snapshot: Snapshot },
 }
 
-/// A batch that is not durable yet.
 #[derive(Debug)]
 pub struct Batch {
     pub writes: Vec<Write>,
@@ -83,7 +74,6 @@ impl Disk {
         index <= self.snapshot.meta.index || self.log.get(&index).is_some_and(|entry| entry.term == term)
     }
 
-    /// Up to `max_count` consecutive entries in `from..=to`.
     pub fn read(&self, from: u64, to: u64, max_count: usize) -> Vec<Entry> {
         let range = self.log.range(from..=to).take(max_count);
         let consecutive = (from..).zip(range).take_while(|(next, (index, _))| next == *index);

@@ -22,7 +22,6 @@ use world::World;
 
 use crate::Bug;
 
-/// Runs one seed through both phases.
 fn run(seed: u64, bug: Option<Bug>) -> Counters {
     let mut world = World::new(seed, bug);
     world.inject_faults();
@@ -58,7 +57,6 @@ fn safe_under_faults_and_live_after_healing() {
     sum.require_not_idle();
 }
 
-/// The first of `seeds` that detects `bug`.
 fn first_detecting_seed(bug: Bug, seeds: std::ops::Range<u64>) -> Option<u64> {
     seeds.into_iter().find(|&seed| std::panic::catch_unwind(|| run(seed, Some(bug))).is_err())
 }

@@ -8,16 +8,9 @@ use super::disk::Snapshot;
 
 #[derive(Clone, Debug)]
 pub enum Packet {
-    /// An encoded Raft message.
     Raft(crate::Message),
-    /// A whole snapshot.
-    Snapshot {
-        term: u64,
-        snapshot: Snapshot,
-    },
-    SnapshotAck {
-        index: u64,
-    },
+    Snapshot { term: u64, snapshot: Snapshot },
+    SnapshotAck { index: u64 },
 }
 
 /// Network faults. Probabilities are per thousand.

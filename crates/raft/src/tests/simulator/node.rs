@@ -7,7 +7,6 @@ use consort_core::Random;
 use super::disk::{Disk, Queue};
 use crate::*;
 
-/// A clock with an arbitrary offset and a slight drift.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// Local nanoseconds per million real ones.
@@ -56,7 +55,6 @@ pub struct Node {
     pub leader_contact_at: u64,
     /// Until this time the node receives nothing, while its clock keeps running.
     pub paused_until: u64,
-    /// The time of the next tick.
     pub wake_at: u64,
 }
 
@@ -87,7 +85,6 @@ impl Node {
         }
     }
 
-    /// Starts from the durable state. `rate` is the clock rate in local nanoseconds per million real ones.
     pub fn start(&mut self, real: u64, options: Options, rate: u64, random: &mut Random) {
         self.incarnation += 1;
         self.clock = Clock { rate, real_base: real, local_base: random.below(1 << 40) };

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use super::node::Node;
 use crate::*;
 
-/// An entry that was committed at some point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Committed {
     term: u64,
@@ -86,7 +85,6 @@ impl Oracle {
         }
     }
 
-    /// Checks that a newly committed entry is durable on the required majorities.
     pub fn check_durable(&self, index: u64, leader: &Raft, nodes: &BTreeMap<u64, Node>) {
         let Some(term) = leader.meta_at(index).map(|meta| meta.term) else { return };
         let membership = leader.membership();

@@ -6,7 +6,6 @@ use super::world::{MS, World};
 use crate::*;
 
 impl World {
-    /// Starts a local snapshot. The log is trimmed once it is durable.
     pub fn begin_snapshot(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).expect("a node");
         let Some(raft) = &mut node.raft else { return };
@@ -84,7 +83,6 @@ impl World {
         }
     }
 
-    /// Aborts snapshot transfers that were not acknowledged in time.
     pub fn expire_snapshots(&mut self, id: u64) {
         let real = self.real;
         let node = self.nodes.get_mut(&id).expect("a node");

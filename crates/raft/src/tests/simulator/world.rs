@@ -41,13 +41,10 @@ pub enum Event {
         to: u64,
         entries: Option<Vec<Entry>>,
     },
-    /// The next random action or fault.
     Chaos,
-    /// Crashes a newly elected leader.
     Crash {
         node: u64,
     },
-    /// Resumes a paused replica.
     Resume {
         node: u64,
     },
@@ -132,7 +129,6 @@ impl World {
         }
     }
 
-    /// Processes events until time `end` or until `done` returns true.
     pub fn run_until(&mut self, end: u64, mut done: impl FnMut(&World) -> bool) -> bool {
         while !done(self) {
             let Some((&key, _)) = self.queue.first_key_value() else { return false };
@@ -150,7 +146,6 @@ impl World {
         true
     }
 
-    /// The replica that an event is addressed to.
     fn receiver(event: &Event) -> Option<u64> {
         match event {
             Event::Deliver { to, .. } => Some(*to),
@@ -390,7 +385,6 @@ impl World {
         self.start_disk_write(id);
     }
 
-    /// Starts writing some or all of the queued batches.
     fn start_disk_write(&mut self, id: u64) {
         let slow = self.nodes[&id].slow_disk;
         let max_latency_us = if slow { 80_000 } else { 2_000 };

@@ -23,7 +23,6 @@ use crate::model::version::Version;
 /// A partition or group whose copies are not all complete and on their desired nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
-    /// The partition or group.
     pub partition: PartitionId,
     /// The nodes with a complete copy, as far as the catalogue knows. A replaced node may be among them.
     pub from: Vec<NodeId>,
@@ -32,7 +31,6 @@ pub struct Move {
 }
 
 impl Move {
-    /// Returns the desired nodes that have no complete copy.
     pub fn incomplete(&self) -> impl Iterator<Item = NodeId> {
         self.to.iter().copied().filter(|node| !self.from.contains(node))
     }
@@ -182,7 +180,6 @@ impl Catalogue {
         others().all(is_settled) && complete >= majority.min(staying).max(1)
     }
 
-    /// Names a partition or group for use in messages.
     pub fn describe(&self, partition: PartitionId) -> String {
         let number = partition.keyspace();
         let keyspace =

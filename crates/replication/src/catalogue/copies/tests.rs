@@ -44,8 +44,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Creates nodes numbered from 1, with replication factor 3 and one keyspace whose copies are all
-    /// complete.
+    /// Nodes numbered from 1, replication factor 3, and one keyspace whose copies are all complete.
     fn new(nodes: u64, policy: Policy) -> Cluster {
         let settings = Settings {
             replication_factor: 3,
@@ -76,7 +75,6 @@ impl Cluster {
         self.apply(Change::Join { node, member: member(10 + number), replaces });
     }
 
-    /// Runs the controller until it has nothing to do.
     fn run(&mut self, requests: &[ReconfigurationRequest]) {
         loop {
             let record = &self.catalogue.partitions[0];

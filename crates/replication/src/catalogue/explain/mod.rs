@@ -18,17 +18,14 @@ use super::Catalogue;
 use crate::model::policy::{Keyspace, Policy};
 use crate::model::replica_set::{Leaderless, Level, ReplicaSet};
 
-/// A hypothetical fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
     None,
-    /// These nodes are down.
     Down(BTreeSet<NodeId>),
     /// A network partition into these two sides. A node on neither side is isolated from all others.
     Partitioned(BTreeSet<NodeId>, BTreeSet<NodeId>),
 }
 
-/// The predicted outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Answer {
     Accepted,
@@ -61,10 +58,6 @@ impl Answers {
             Some(((_, last), same)) if *same == answer && last.wrapping_add(1) == slots.0 => *last = slots.1,
             _ => self.0.push((slots, answer)),
         }
-    }
-
-    pub fn by_slots(&self) -> &[((u16, u16), Answer)] {
-        &self.0
     }
 
     pub fn worst(&self) -> Option<Answer> {
@@ -107,7 +100,6 @@ fn by_reason(texts: impl Iterator<Item = ((u16, u16), String)>) -> Vec<(String, 
     reasons.into_iter().map(|(text, ranges)| (text, format_ranges(ranges))).collect()
 }
 
-/// The availability of a keyspace on one side of a fault.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Side {
     pub nodes: Vec<NodeId>,
@@ -119,11 +111,9 @@ pub struct Side {
     pub levels: Vec<(&'static str, Answers)>,
     /// Whether keyspaces, members and placement can be changed.
     pub catalogue: bool,
-    /// The reasons for any reduced availability.
     pub reasons: Vec<String>,
 }
 
-/// The predicted effect of a fault on a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
     /// A one-line PACELC classification.
@@ -134,7 +124,6 @@ pub struct Explanation {
     pub lost: String,
 }
 
-/// The availability of one group on one side.
 struct GroupAvailability {
     writes: Answer,
     reads: Answer,
@@ -252,7 +241,6 @@ fn count_on_side(replicas: &[NodeId], side: &BTreeSet<NodeId>) -> usize {
     replicas.iter().filter(|node| side.contains(node)).count()
 }
 
-/// Returns true if a caught-up read replica is on this side.
 fn has_read_replica_on(catalogue: &Catalogue, partition: PartitionId, side: &BTreeSet<NodeId>) -> bool {
     let mut readers = catalogue.read_replicas.get(&partition).into_iter().flatten();
     readers.any(|reader| reader.ready && side.contains(&reader.node))
@@ -268,12 +256,12 @@ fn raft(
     let needed = majority(replicas.len());
     if here >= needed {
         let leads = leader.is_some_and(|node| side.contains(&node));
-        let done = if leads { Answer::Accepted } else { Answer::AcceptedAfterFailover };
+        let answer = if leads { Answer::Accepted } else { Answer::AcceptedAfterFailover };
         let any = Some(Answer::Accepted);
         return GroupAvailability {
-            writes: done,
-            reads: done,
-            levels: [Some(done), Some(done), any, any],
+            writes: answer,
+            reads: answer,
+            levels: [Some(answer), Some(answer), any, any],
             reason: None,
         };
     }

@@ -50,7 +50,6 @@ fn nodes(numbers: &[u64]) -> BTreeSet<NodeId> {
     numbers.iter().map(|number| NodeId(*number)).collect()
 }
 
-/// Returns, for each side, the outcomes of writes, default reads and reads at each level.
 fn outcomes(catalogue: &Catalogue, fault: &Fault) -> Vec<(Answer, Answer, String)> {
     let explained = explain(catalogue, b"k:", fault).expect("the keyspace exists");
     let summarize = |side: &Side| {

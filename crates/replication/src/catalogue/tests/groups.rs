@@ -23,7 +23,6 @@ fn groups_are_created_per_partition_and_dropped_with_the_keyspace() {
         assert_eq!(group.replicas, partition.replicas);
         assert_eq!((group.term, group.version, group.in_sync.len()), (1, 1, 3));
     }
-    // The records round-trip.
     let mut table = Table::new();
     assert!(commit(
         &mut table,

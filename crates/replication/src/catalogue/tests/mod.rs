@@ -96,7 +96,6 @@ fn run(catalogue: &mut Catalogue, silent: &BTreeSet<NodeId>) -> usize {
     panic!("the controller did not converge");
 }
 
-/// Asserts the invariants that hold after every change.
 fn assert_invariants(catalogue: &Catalogue) {
     let mut next = 0u32;
     let placement = catalogue.placement();
@@ -113,7 +112,6 @@ fn assert_invariants(catalogue: &Catalogue) {
     assert!(!catalogue.voters.is_empty() && catalogue.voters.len() <= CATALOGUE_VOTERS);
 }
 
-/// Returns the nodes eligible to hold partitions.
 fn eligible(catalogue: &Catalogue) -> Vec<(NodeId, &Member)> {
     let active = |member: &Member| member.state == MemberState::Active && member.weight > 0;
     let eligible = catalogue.members.iter().filter(|(_, member)| active(member));
@@ -140,7 +138,7 @@ fn can_pass_to(catalogue: &Catalogue, from: NodeId, to: NodeId) -> bool {
     reached.contains(&to)
 }
 
-/// Asserts the properties of a converged placement. Balance is required only where zones permit it.
+/// Balance is required only where zones permit it.
 fn assert_converged(catalogue: &Catalogue) {
     let nodes = eligible(catalogue);
     let copies = (catalogue.settings.replication_factor as usize).min(nodes.len());
@@ -194,7 +192,6 @@ fn assert_converged(catalogue: &Catalogue) {
     }
 }
 
-/// Nodes join, leave, are drained, are replaced and fall silent.
 fn churn(seed: u64, partitions: u32, copies: u32, zones: u64, weighted: bool) {
     let mut random = Random::new(seed);
     let mut number = 0;
@@ -230,7 +227,6 @@ fn churn(seed: u64, partitions: u32, copies: u32, zones: u64, weighted: bool) {
                 continue;
             }
         };
-        // A change that would leave too few nodes is refused and has no effect.
         if let Ok((after, touched)) = change.apply(&catalogue)
             && !touched.is_empty()
         {
@@ -262,7 +258,6 @@ fn leaders_do_not_alternate_while_a_move_is_pending() {
 }
 
 proptest! {
-    // New cases on each run; PROPTEST_CASES sets how many.
     #[test]
     fn placement_stays_complete_balanced_and_spread_under_churn(
         seed in any::<u64>(),
@@ -414,7 +409,6 @@ fn late_or_duplicate_report_changes_nothing() {
     assert_eq!(record(&catalogue).replicas, ids(&[4, 1, 3]), "an unplanned membership is recorded too");
 }
 
-/// Round-trips the catalogue through its records.
 fn round_trip(catalogue: &Catalogue) -> Catalogue {
     let mut table = Table::new();
     let found = Change::Found(Box::new(catalogue.clone()));
@@ -429,7 +423,6 @@ fn refused(catalogue: &Catalogue, change: &Change) -> String {
     }
 }
 
-/// Completes the current split with a report from the child's leader.
 fn finish_split(catalogue: &Catalogue) -> Catalogue {
     let split = catalogue.split.expect("a split is in progress");
     let voters = catalogue.partitions[split.parent.0 as usize].replicas.clone();

@@ -49,7 +49,6 @@ fn partition_and_its_child_can_be_split() {
     assert_eq!(round_trip(&twice), twice, "the catalogue survives a round trip through its records");
 }
 
-/// The controller's splits must give partitions of similar size and a balanced placement.
 #[test]
 fn partitions_split_until_the_target_count() {
     let mut catalogue = genesis((1..=5).map(|number| member(number, number, 1)), 3, 3);
@@ -67,7 +66,6 @@ fn partitions_split_until_the_target_count() {
     assert!(widths.iter().max() <= widths.iter().min().map(|least| least * 2 + 1).as_ref(), "{widths:?}");
 }
 
-/// A partition with one slot cannot be split.
 #[test]
 fn partition_count_is_limited_to_slot_count() {
     let mut catalogue = genesis([member(1, 1, 1)], 16383, 1);

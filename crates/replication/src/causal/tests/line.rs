@@ -18,7 +18,7 @@ struct SlowLink {
     in_flight: VecDeque<(Time, Message)>,
     free_at: Time,
     /// The longest delivery delay so far.
-    longest: Duration,
+    longest_delay: Duration,
     bytes: usize,
 }
 
@@ -35,8 +35,8 @@ fn bytes_of(message: &Message) -> usize {
 
 impl SlowLink {
     fn new(bytes_per_second: u64) -> SlowLink {
-        let (longest, in_flight) = (Duration::ZERO, VecDeque::new());
-        SlowLink { bytes_per_second, in_flight, free_at: Time(0), longest, bytes: 0 }
+        let (longest_delay, in_flight) = (Duration::ZERO, VecDeque::new());
+        SlowLink { bytes_per_second, in_flight, free_at: Time(0), longest_delay, bytes: 0 }
     }
 
     fn send(&mut self, message: Message, now: Time) {
@@ -44,7 +44,7 @@ impl SlowLink {
         self.bytes += bytes;
         let transmit_time = Duration::from_secs(1) * bytes as u32 / self.bytes_per_second as u32;
         self.free_at = self.free_at.max(now) + transmit_time;
-        self.longest = self.longest.max(self.free_at.since(now));
+        self.longest_delay = self.longest_delay.max(self.free_at.since(now));
         self.in_flight.push_back((self.free_at, message));
     }
 }
@@ -55,8 +55,8 @@ struct World {
     now: Now,
 }
 
-const ONE: (NodeId, u64) = (NodeId(1), 1);
-const OTHER: (NodeId, u64) = (NodeId(2), 2);
+const FIRST: (NodeId, u64) = (NodeId(1), 1);
+const SECOND: (NodeId, u64) = (NodeId(2), 2);
 
 impl World {
     fn new(recent_bytes: usize, first_members: &[(NodeId, u64)], bytes_per_second: u64) -> World {
@@ -65,7 +65,7 @@ impl World {
             let options = Options { recent_bytes, ..Options::new(origin) };
             Causal::new(options, members, Recovered::default(), now).expect("an empty replica starts")
         };
-        let replicas = [replica(ONE, first_members), replica(OTHER, &[ONE, OTHER])];
+        let replicas = [replica(FIRST, first_members), replica(SECOND, &[FIRST, SECOND])];
         World { replicas, link: SlowLink::new(bytes_per_second), now }
     }
 
@@ -73,7 +73,7 @@ impl World {
         self.now = Now { time: self.now.time + STEP, wall_ms: self.now.wall_ms + STEP.as_millis() as u64 };
         let (now, [one, other]) = (self.now, &mut self.replicas);
         while let Some((_, message)) = self.link.in_flight.pop_front_if(|(at, _)| *at <= now.time) {
-            other.receive(ONE.0, message, now);
+            other.receive(FIRST.0, message, now);
         }
         for (_, message) in one.finish(now).send.into_iter().filter(|_| !is_cut) {
             self.link.send(message, now.time);
@@ -85,12 +85,12 @@ impl World {
             other.state_is_durable();
         }
         for (_, message) in effects.send.into_iter().filter(|_| !is_cut) {
-            one.receive(OTHER.0, message, now);
+            one.receive(SECOND.0, message, now);
         }
     }
 
     /// Writes a lot of data on the first replica while the link is cut.
-    fn write_much(&mut self) {
+    fn write_backlog(&mut self) {
         let value = "x".repeat(VALUE_BYTES);
         for number in 0..VALUES {
             write(&mut self.replicas[0], &format!("SET k{number} {value}"), self.now);
@@ -129,11 +129,11 @@ fn max_delay(bytes_per_second: u64) -> Duration {
 #[test]
 fn state_transfer_on_slow_link_barely_delays_other_messages() {
     for bytes_per_second in LINK_SPEEDS {
-        let mut world = World::new(4 << 20, &[ONE], bytes_per_second);
-        world.write_much();
-        world.replicas[0].set_members(&[ONE, OTHER]);
+        let mut world = World::new(4 << 20, &[FIRST], bytes_per_second);
+        world.write_backlog();
+        world.replicas[0].set_members(&[FIRST, SECOND]);
         let took = world.heal();
-        let longest = world.link.longest;
+        let longest = world.link.longest_delay;
         assert!(world.replicas[1].repairs() > 0, "the repair uses a full state");
         assert!(longest <= max_delay(bytes_per_second), "{bytes_per_second}: {longest:?} of {took:?}");
     }
@@ -142,11 +142,11 @@ fn state_transfer_on_slow_link_barely_delays_other_messages() {
 #[test]
 fn delta_on_slow_link_barely_delays_other_messages() {
     for bytes_per_second in LINK_SPEEDS {
-        let mut world = World::new(0, &[ONE, OTHER], bytes_per_second);
+        let mut world = World::new(0, &[FIRST, SECOND], bytes_per_second);
         (0..100).for_each(|_| world.step(false));
-        world.write_much();
+        world.write_backlog();
         let took = world.heal();
-        let longest = world.link.longest;
+        let longest = world.link.longest_delay;
         assert!(world.replicas[1].repairs() > 0, "the repair uses a delta");
         assert!(longest <= max_delay(bytes_per_second), "{bytes_per_second}: {longest:?} of {took:?}");
     }
@@ -156,9 +156,9 @@ fn delta_on_slow_link_barely_delays_other_messages() {
 fn in_flight_mutations_are_rarely_resent_on_slow_link() {
     // Skip the slowest link, on which one batch takes ten seconds.
     for &bytes_per_second in &LINK_SPEEDS[1..] {
-        let mut world = World::new(4 << 20, &[ONE, OTHER], bytes_per_second);
+        let mut world = World::new(4 << 20, &[FIRST, SECOND], bytes_per_second);
         (0..100).for_each(|_| world.step(false));
-        world.write_much();
+        world.write_backlog();
         world.heal();
         assert!(world.link.bytes <= 4 * VALUES * VALUE_BYTES, "{bytes_per_second}: {}", world.link.bytes);
     }

@@ -22,8 +22,8 @@ fn run(seed: u64, bug: Option<Bug>) -> Counters {
 }
 
 /// `CAUSAL_SEEDS=from..to` overrides the default seeds.
-fn seeds(usual: std::ops::Range<u64>) -> std::ops::Range<u64> {
-    let Ok(wanted) = std::env::var("CAUSAL_SEEDS") else { return usual };
+fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
+    let Ok(wanted) = std::env::var("CAUSAL_SEEDS") else { return default };
     let (from, to) = wanted.split_once("..").expect("CAUSAL_SEEDS=from..to");
     from.parse().expect("a number")..to.parse().expect("a number")
 }
@@ -41,7 +41,7 @@ fn replicas_stay_causal_and_converge() {
     sum.require_not_idle();
 }
 
-fn finds(bug: Bug) -> Option<u64> {
+fn first_failing_seed(bug: Bug) -> Option<u64> {
     (0..500).find(|&seed| std::panic::catch_unwind(|| run(seed, Some(bug))).is_err())
 }
 
@@ -49,7 +49,7 @@ macro_rules! planted {
     ($($name:ident: $bug:ident,)*) => {$(
         #[test]
         fn $name() {
-            let found = finds(Bug::$bug);
+            let found = first_failing_seed(Bug::$bug);
             println!("{:?} found by seed {found:?}", Bug::$bug);
             assert!(found.is_some(), "{:?} was not found", Bug::$bug);
         }
@@ -75,10 +75,9 @@ planted! {
 struct Pair {
     replicas: [super::Causal; 2],
     file: Option<super::StateFile>,
-    at: u64,
+    now_ms: u64,
 }
 
-/// Executes a client's write.
 fn write(replica: &mut super::Causal, text: &str, now: consort_core::Now) {
     let arguments: Vec<bytes::Bytes> =
         text.split(' ').map(|word| bytes::Bytes::copy_from_slice(word.as_bytes())).collect();
@@ -91,17 +90,20 @@ fn write(replica: &mut super::Causal, text: &str, now: consort_core::Now) {
 
 impl Pair {
     fn now(&self) -> consort_core::Now {
-        consort_core::Now { time: consort_core::Time(self.at * 1_000_000), wall_ms: 1_000_000 + self.at }
+        consort_core::Now {
+            time: consort_core::Time(self.now_ms * 1_000_000),
+            wall_ms: 1_000_000 + self.now_ms,
+        }
     }
 
-    fn write(&mut self, at: usize, text: &str) {
+    fn write(&mut self, now_ms: usize, text: &str) {
         let now = self.now();
-        write(&mut self.replicas[at], text, now);
+        write(&mut self.replicas[now_ms], text, now);
     }
 
     fn settle(&mut self) {
         for _ in 0..60 {
-            self.at += 50;
+            self.now_ms += 50;
             let now = self.now();
             let files = exchange(&mut self.replicas, now, |_, _, _| true);
             self.file = files.into_iter().next().or(self.file.take());
@@ -118,7 +120,7 @@ fn keeps_write_made_during_transfer(bug: Option<Bug>) -> bool {
             .expect("an empty replica starts")
     };
     let (one, other) = ((consort_core::NodeId(1), 1), (consort_core::NodeId(2), 2));
-    let mut pair = Pair { replicas: [replica(1, &[one]), replica(2, &[one, other])], file: None, at: 0 };
+    let mut pair = Pair { replicas: [replica(1, &[one]), replica(2, &[one, other])], file: None, now_ms: 0 };
     pair.write(0, "SET old 1");
     // Without peers, it retains nothing.
     pair.settle();
@@ -230,7 +232,7 @@ fn local_writes_stay_retained_after_restart_from_a_received_state() {
     let mut pair = Pair {
         replicas: [replica(1, &[one], nothing()), replica(2, &[other], nothing())],
         file: None,
-        at: 0,
+        now_ms: 0,
     };
     pair.write(0, "SET old 1");
     pair.settle();
@@ -238,7 +240,7 @@ fn local_writes_stay_retained_after_restart_from_a_received_state() {
     pair.write(1, "SET mine 1");
     // No mutations get through.
     for _ in 0..60 {
-        pair.at += 50;
+        pair.now_ms += 50;
         let now = pair.now();
         let delivers = |_, _, message: &super::Message| !matches!(message, super::Message::Mutations(_));
         let files = exchange(&mut pair.replicas, now, delivers);
@@ -247,8 +249,8 @@ fn local_writes_stay_retained_after_restart_from_a_received_state() {
     let super::StateFile { chunks, meta, .. } = pair.file.take().expect("a state has arrived");
     let mut state = super::state::State::default();
     chunks.iter().for_each(|chunk| state.load(chunk).expect("the chunk is valid"));
-    let again = super::Recovered { state: Some((state, meta)), log: Vec::new() };
-    pair.replicas[1] = replica(2, &[one, other], again);
+    let restarted = super::Recovered { state: Some((state, meta)), log: Vec::new() };
+    pair.replicas[1] = replica(2, &[one, other], restarted);
     assert!(pair.replicas[1].retained() > 0, "the write that the peer lacks is retained");
     pair.settle();
     assert_eq!(pair.replicas[0].vector().get(2), 1, "the write reaches the peer");
@@ -420,21 +422,21 @@ fn peers_lacking_the_same_writes_share_one_delta() {
         write(&mut replicas[0], &format!("SET other{number} 1"), now());
         exchange(&mut replicas, now(), |from, to, _| from != ALONE && to != ALONE);
     }
-    let given = std::cell::RefCell::new(std::collections::BTreeMap::<usize, Vec<(u64, *const u8)>>::new());
+    let sent_pieces =
+        std::cell::RefCell::new(std::collections::BTreeMap::<usize, Vec<(u64, *const u8)>>::new());
     for _ in 0..100 {
         exchange(&mut replicas, now(), |from, to, message| {
-            if let super::Message::Piece {
-                body: super::PieceBody::Delta { delta_id: list, bytes, .. }, ..
-            } = message
+            if let super::Message::Piece { body: super::PieceBody::Delta { delta_id, bytes, .. }, .. } =
+                message
                 && from == ALONE
             {
-                given.borrow_mut().entry(to).or_default().push((*list, bytes.as_ptr()));
+                sent_pieces.borrow_mut().entry(to).or_default().push((*delta_id, bytes.as_ptr()));
             }
             true
         });
     }
-    let given = given.into_inner();
-    assert!(given[&0].len() == 1 && given[&0] == given[&1], "{given:?}");
+    let sent_pieces = sent_pieces.into_inner();
+    assert!(sent_pieces[&0].len() == 1 && sent_pieces[&0] == sent_pieces[&1], "{sent_pieces:?}");
     let digests = replicas.each_ref().map(|replica| replica.table().digest());
     assert!(digests[0] == digests[1] && digests[1] == digests[2], "the replicas converge");
 }
@@ -497,8 +499,8 @@ fn incompletely_logged_delta_is_ignored_on_recovery() {
     assert!(log.len() > 5, "several pieces and an end marker");
     log.pop();
     let later = consort_core::Now { time: consort_core::Time(0), wall_ms: 2_000_000 };
-    let mut again = start(2, log.clone(), later);
-    assert!(again.table().is_empty() && *again.vector() == consort_data::crdt::VersionVector::new());
-    log.extend(take(&mut again));
-    assert_eq!(start(2, log, later).table().digest(), again.table().digest());
+    let mut restarted = start(2, log.clone(), later);
+    assert!(restarted.table().is_empty() && *restarted.vector() == consort_data::crdt::VersionVector::new());
+    log.extend(take(&mut restarted));
+    assert_eq!(start(2, log, later).table().digest(), restarted.table().digest());
 }

@@ -112,7 +112,7 @@ struct Node {
 pub struct World {
     random: Random,
     bug: Option<Bug>,
-    at: u64,
+    now_ns: u64,
     nodes: Vec<Node>,
     /// In-flight messages with sender and receiver, by arrival time and sequence number.
     network: BTreeMap<(u64, u64), (usize, usize, Message)>,
@@ -122,7 +122,6 @@ pub struct World {
     /// Every mutation that was ever durable or sent, by dot.
     seen: BTreeMap<Dot, Bytes>,
     acknowledged: Vec<Dot>,
-    /// The replicas that the catalogue has excluded.
     excluded: Vec<usize>,
     /// Nodes that receive nothing, with the time from which their own messages are lost too, and the end of
     /// the isolation.
@@ -130,7 +129,6 @@ pub struct World {
     broken: bool,
     /// While faults are on, one in this many messages is lost.
     loss_one_in: u64,
-    /// See `Options::recent_bytes`.
     recent_bytes: usize,
     pub counters: Counters,
 }
@@ -143,7 +141,7 @@ impl World {
         let mut world = World {
             random,
             bug,
-            at: 1000 * MILLISECOND,
+            now_ns: 1000 * MILLISECOND,
             nodes: Vec::new(),
             network: BTreeMap::new(),
             next_message: 0,
@@ -187,8 +185,8 @@ impl World {
     }
 
     fn now(&self, node: usize) -> Now {
-        let wall_ms = (self.at / MILLISECOND) as i64 + self.nodes[node].skew_ms;
-        Now { time: Time(self.at), wall_ms: wall_ms.max(1) as u64 }
+        let wall_ms = (self.now_ns / MILLISECOND) as i64 + self.nodes[node].skew_ms;
+        Now { time: Time(self.now_ns), wall_ms: wall_ms.max(1) as u64 }
     }
 
     fn start(&mut self, node: usize, count: usize) {
@@ -218,9 +216,9 @@ impl World {
     }
 
     pub fn break_things(&mut self) {
-        let end = self.at + (2000 + self.random.below(4000)) * MILLISECOND;
-        while self.at < end {
-            self.at += self.random.below(4 * MILLISECOND);
+        let end = self.now_ns + (2000 + self.random.below(4000)) * MILLISECOND;
+        while self.now_ns < end {
+            self.now_ns += self.random.below(4 * MILLISECOND);
             self.step();
             match self.random.below(400) {
                 0..3 => self.crash(),
@@ -279,21 +277,21 @@ impl World {
         self.broadcast_members();
         (self.broken, self.loss_one_in) = (true, 2);
         self.write();
-        let end = self.at + 2_000 * MILLISECOND;
-        while self.at < end {
-            self.at += MILLISECOND;
+        let end = self.now_ns + 2_000 * MILLISECOND;
+        while self.now_ns < end {
+            self.now_ns += MILLISECOND;
             self.step();
         }
         self.broken = false;
-        let end = self.at + 20_000 * MILLISECOND;
+        let end = self.now_ns + 20_000 * MILLISECOND;
         while !self.living().all(Causal::is_quiesced) || !self.network.is_empty() {
-            self.at += MILLISECOND;
+            self.now_ns += MILLISECOND;
             self.step();
-            assert!(self.at < end, "the replicas did not quiesce: {}", self.describe());
+            assert!(self.now_ns < end, "the replicas did not quiesce: {}", self.describe());
         }
-        let (sent_before, end) = (self.next_message, self.at + 60_000 * MILLISECOND);
-        while self.at < end {
-            self.at += 500 * MILLISECOND;
+        let (sent_before, end) = (self.next_message, self.now_ns + 60_000 * MILLISECOND);
+        while self.now_ns < end {
+            self.now_ns += 500 * MILLISECOND;
             self.step();
         }
         assert_eq!(self.next_message, sent_before, "quiesced replicas sent messages: {}", self.describe());
@@ -307,21 +305,21 @@ impl World {
             self.nodes[node].skew_ms = 0;
             self.nodes[node].dead_until = 0;
         }
-        let end = self.at + 30_000 * MILLISECOND;
+        let end = self.now_ns + 30_000 * MILLISECOND;
         loop {
             // The replicas eventually learn which nodes are gone.
-            if self.at % (500 * MILLISECOND) < MILLISECOND {
+            if self.now_ns % (500 * MILLISECOND) < MILLISECOND {
                 self.broadcast_members();
             }
             self.reactivate();
-            self.at += MILLISECOND;
+            self.now_ns += MILLISECOND;
             self.step();
             if self.is_settled() {
                 break;
             }
-            assert!(self.at < end, "the replicas did not converge: {}", self.describe());
+            assert!(self.now_ns < end, "the replicas did not converge: {}", self.describe());
         }
-        self.counters.simulated_ms = self.at / MILLISECOND - 1000;
+        self.counters.simulated_ms = self.now_ns / MILLISECOND - 1000;
         let living: Vec<&Causal> = self.living().collect();
         let digest = living[0].table().digest();
         for replica in &living {
@@ -355,11 +353,11 @@ impl World {
     }
 
     fn describe(&self) -> String {
-        let one = |replica: &Causal| {
+        let describe_replica = |replica: &Causal| {
             let (durable, vector, buffered) = (replica.durable(), replica.vector(), replica.buffered());
             format!("{durable:?} of {vector:?}, base {:?} ({buffered} buffered)", replica.retained.base)
         };
-        let all = self.living().map(one).collect::<Vec<_>>().join("\n");
+        let all = self.living().map(describe_replica).collect::<Vec<_>>().join("\n");
         format!("{all}\naway: {:?}", self.excluded)
     }
 
@@ -367,17 +365,16 @@ impl World {
         self.random.below(self.nodes.len() as u64) as usize
     }
 
-    /// Runs all events that are due.
     fn step(&mut self) {
-        let (at, broken) = (self.at, self.broken);
-        self.isolated.retain(|(.., until)| broken && *until > at);
+        let (now_ns, broken) = (self.now_ns, self.broken);
+        self.isolated.retain(|(.., until)| broken && *until > now_ns);
         while let Some(entry) = self.network.first_entry()
-            && entry.key().0 <= self.at
+            && entry.key().0 <= self.now_ns
         {
             let (from, to, message) = entry.remove();
-            let at = self.at;
+            let now_ns = self.now_ns;
             let is_isolated =
-                self.isolated.iter().any(|(node, mute, _)| *node == to || (*node == from && *mute <= at));
+                self.isolated.iter().any(|(node, mute, _)| *node == to || (*node == from && *mute <= now_ns));
             if is_isolated || self.cut.contains(&(from, to)) {
                 self.counters.cut_messages += 1;
                 continue;
@@ -389,38 +386,39 @@ impl World {
             }
         }
         for node in 0..self.nodes.len() {
-            let at = self.at;
+            let now_ns = self.now_ns;
             if self.nodes[node].replica.is_none() {
-                if !self.nodes[node].gone && self.nodes[node].dead_until <= at {
+                if !self.nodes[node].gone && self.nodes[node].dead_until <= now_ns {
                     self.start(node, self.nodes.len());
                 }
                 continue;
             }
             let done: Vec<(u64, u64)> =
-                self.nodes[node].syncs.extract_if(.., |(due, _)| *due <= at).collect();
+                self.nodes[node].syncs.extract_if(.., |(due, _)| *due <= now_ns).collect();
             if let Some(index) = done.into_iter().map(|(_, index)| index).max() {
                 self.synced(node, index);
             }
             self.advance_snapshot(node);
             let replica = self.nodes[node].replica.as_ref();
-            if replica.is_some_and(|replica| replica.wake_at() <= Time(at)) {
+            if replica.is_some_and(|replica| replica.wake_at() <= Time(now_ns)) {
                 self.finish_batch(node);
             }
         }
     }
 
     fn synced(&mut self, node: usize, index: u64) {
-        let place = self.nodes[node].disk.partition_point(|(at, _)| *at <= index);
-        self.nodes[node].synced = self.nodes[node].synced.max(place);
+        let synced_len = self.nodes[node].disk.partition_point(|(now_ns, _)| *now_ns <= index);
+        self.nodes[node].synced = self.nodes[node].synced.max(synced_len);
         let synced: Vec<Bytes> =
-            self.nodes[node].disk[..place].iter().map(|(_, bytes)| bytes.clone()).collect();
+            self.nodes[node].disk[..synced_len].iter().map(|(_, bytes)| bytes.clone()).collect();
         for bytes in synced {
             self.record_mutation(&bytes);
         }
         if let Some(replica) = &mut self.nodes[node].replica {
             replica.persisted(index);
         }
-        let done: Vec<(u64, Dot)> = self.nodes[node].waiting.extract_if(.., |(at, _)| *at <= index).collect();
+        let done: Vec<(u64, Dot)> =
+            self.nodes[node].waiting.extract_if(.., |(now_ns, _)| *now_ns <= index).collect();
         self.counters.acknowledged += done.len() as u64;
         self.acknowledged.extend(done.into_iter().map(|(_, dot)| dot));
         self.finish_batch(node);
@@ -428,12 +426,11 @@ impl World {
 
     /// Asserts that a mutation that may survive has a unique dot.
     fn record_mutation(&mut self, bytes: &Bytes) {
-        let Some(merge) = mutation(bytes) else { return };
-        let known = self.seen.entry(merge.dot).or_insert_with(|| bytes.clone());
-        assert_eq!(known, bytes, "two mutations share the dot {:?}", merge.dot);
+        let Some(decoded) = mutation(bytes) else { return };
+        let known = self.seen.entry(decoded.dot).or_insert_with(|| bytes.clone());
+        assert_eq!(known, bytes, "two mutations share the dot {:?}", decoded.dot);
     }
 
-    /// Finishes a node's batch.
     fn finish_batch(&mut self, node: usize) {
         let now = self.now(node);
         let Some(replica) = &mut self.nodes[node].replica else { return };
@@ -452,11 +449,11 @@ impl World {
         }
         if let Some(file) = state {
             self.nodes[node].snapshot = None;
-            let due = self.at + self.random.below(400 * MILLISECOND);
+            let due = self.now_ns + self.random.below(400 * MILLISECOND);
             self.nodes[node].pending_state = Some((due, true, file));
         }
         if let Some((last, _)) = persist.last() {
-            let due = self.at + self.random.below(20 * MILLISECOND);
+            let due = self.now_ns + self.random.below(20 * MILLISECOND);
             self.nodes[node].syncs.push((due, *last));
         }
         self.nodes[node].disk.extend(persist);
@@ -483,7 +480,7 @@ impl World {
         self.counters.doubled_messages += copies - 1;
         for _ in 0..copies {
             let spread = if self.broken { 60 } else { 3 };
-            let due = self.at + MILLISECOND / 2 + self.random.below(spread * MILLISECOND);
+            let due = self.now_ns + MILLISECOND / 2 + self.random.below(spread * MILLISECOND);
             self.next_message += 1;
             self.network.insert((due, self.next_message), (from, to, message.clone()));
         }
@@ -507,7 +504,7 @@ impl World {
         self.nodes[node].syncs.clear();
         (self.nodes[node].snapshot, self.nodes[node].pending_state) = (None, None);
         self.nodes[node].waiting.clear();
-        self.nodes[node].dead_until = self.at + self.random.below(800 * MILLISECOND);
+        self.nodes[node].dead_until = self.now_ns + self.random.below(800 * MILLISECOND);
     }
 
     /// Destroys a node. Its data is lost, so only the acknowledged writes that other replicas hold are still
@@ -560,7 +557,7 @@ impl World {
             self.excluded.push(node);
             self.counters.excluded += 1;
             // Isolate it for a random time while the others continue.
-            let mute = self.at + self.random.below(400) * MILLISECOND;
+            let mute = self.now_ns + self.random.below(400) * MILLISECOND;
             let until = mute + self.random.below(3000) * MILLISECOND;
             self.isolated.push((node, mute, until));
             for _ in 0..self.random.below(8) {
@@ -598,25 +595,27 @@ impl World {
 
     /// May advance a snapshot by one chunk, and completes a pending snapshot write that is due.
     fn advance_snapshot(&mut self, node: usize) {
-        let (at, lazy) = (self.at, self.random.below(4) > 0);
-        let here = &mut self.nodes[node];
-        let Some(replica) = &mut here.replica else { return };
-        if let Some((snapshot, chunks)) = here.snapshot.as_mut().filter(|_| !lazy) {
+        let (now_ns, lazy) = (self.now_ns, self.random.below(4) > 0);
+        let state = &mut self.nodes[node];
+        let Some(replica) = &mut state.replica else { return };
+        if let Some((snapshot, chunks)) = state.snapshot.as_mut().filter(|_| !lazy) {
             if let Some(chunk) = replica.snapshot_chunk(snapshot) {
                 chunks.push(chunk);
             } else if let Some(meta) = replica.snapshot_end(snapshot)
-                && here.pending_state.is_none()
+                && state.pending_state.is_none()
             {
                 let file = StateFile { chunks: std::mem::take(chunks), meta, index: snapshot.index() };
-                here.snapshot = None;
-                here.pending_state = Some((at, false, file));
+                state.snapshot = None;
+                state.pending_state = Some((now_ns, false, file));
             }
         }
-        let Some((_, is_received, file)) = here.pending_state.take_if(|(due, ..)| *due <= at) else { return };
-        let trimmed = here.disk.partition_point(|(index, _)| *index <= file.index);
-        let gone: Vec<(u64, Bytes)> = here.disk.drain(..trimmed).collect();
-        here.synced = here.synced.saturating_sub(trimmed);
-        here.state = Some((file.chunks, file.meta));
+        let Some((_, is_received, file)) = state.pending_state.take_if(|(due, ..)| *due <= now_ns) else {
+            return;
+        };
+        let trimmed = state.disk.partition_point(|(index, _)| *index <= file.index);
+        let gone: Vec<(u64, Bytes)> = state.disk.drain(..trimmed).collect();
+        state.synced = state.synced.saturating_sub(trimmed);
+        state.state = Some((file.chunks, file.meta));
         match is_received {
             true => replica.state_is_durable(),
             false => self.counters.snapshots += 1,
@@ -625,7 +624,6 @@ impl World {
         self.finish_batch(node);
     }
 
-    /// Runs a random client command on a random node.
     fn write(&mut self) {
         let node = self.random_node();
         let now = self.now(node);
@@ -682,12 +680,16 @@ impl World {
         for key in (0..4).map(|key| Bytes::from(format!("h{key}"))) {
             let expiries: Vec<(HybridTime, u64)> = all
                 .iter()
-                .flat_map(|merge| merge.changes.iter().map(|change| (merge.time, change)))
+                .flat_map(|decoded| decoded.changes.iter().map(|change| (decoded.time, change)))
                 .filter_map(|(time, change)| match change {
-                    Change::Put { key: of, crdt_kind: CrdtKind::Expiry, value, .. } if *of == key => Some((
-                        time,
-                        u64::from_le_bytes(value[..].try_into().expect("an expiry time has 8 bytes")),
-                    )),
+                    Change::Put { key: changed_key, crdt_kind: CrdtKind::Expiry, value, .. }
+                        if *changed_key == key =>
+                    {
+                        Some((
+                            time,
+                            u64::from_le_bytes(value[..].try_into().expect("an expiry time has 8 bytes")),
+                        ))
+                    }
                     _ => None,
                 })
                 // The highest bit marks the absence of an expiry.
@@ -728,43 +730,43 @@ impl World {
             }
         }
         let own = self.nodes[node].disk.iter().filter_map(|(_, bytes)| mutation(bytes));
-        let own: BTreeMap<Dot, CrdtMutation> = own.map(|merge| (merge.dot, merge)).collect();
+        let own: BTreeMap<Dot, CrdtMutation> = own.map(|decoded| (decoded.dot, decoded)).collect();
         let mut all: Vec<CrdtMutation> = Vec::new();
         for last in replica.vector().iter() {
             for counter in 1..=last.counter {
                 let dot = Dot { counter, ..last };
                 let known = own.get(&dot).cloned().or_else(|| mutation(self.seen.get(&dot)?));
-                let merge = known.unwrap_or_else(|| panic!("{dot:?} is applied but was never written"));
-                let has_causes = replica.vector().includes(&merge.vector);
+                let decoded = known.unwrap_or_else(|| panic!("{dot:?} is applied but was never written"));
+                let has_causes = replica.vector().includes(&decoded.vector);
                 assert!(has_causes, "{dot:?} was applied before its dependencies");
-                all.push(merge);
+                all.push(decoded);
             }
         }
-        all.sort_by_key(|merge| (merge.time, merge.dot));
+        all.sort_by_key(|decoded| (decoded.time, decoded.dot));
         let (mut table, mut applied) = (MergedTable::new(), VersionVector::new());
-        for merge in &all {
+        for decoded in &all {
             assert!(
-                applied.includes(&merge.vector),
+                applied.includes(&decoded.vector),
                 "{:?} has an earlier timestamp than its dependencies",
-                merge.dot
+                decoded.dot
             );
-            applied.raise(merge.dot.origin, merge.dot.counter);
-            table.apply(merge);
+            applied.raise(decoded.dot.origin, decoded.dot.counter);
+            table.apply(decoded);
         }
         require_same(&table, replica.table(), "the state depends on the order of application");
         self.check_expiry(replica, &all);
         // The retained log must cover everything outside its base.
         let (mut table, mut base) = (MergedTable::new(), replica.retained.base.clone());
         // A peer that holds the base also holds its dependencies.
-        for merge in all.iter().filter(|merge| replica.retained.base.covers(merge.dot)) {
-            base.merge(&merge.vector);
+        for decoded in all.iter().filter(|decoded| replica.retained.base.covers(decoded.dot)) {
+            base.merge(&decoded.vector);
         }
         let base = &base;
-        all.iter().filter(|merge| base.covers(merge.dot)).for_each(|merge| table.apply(merge));
-        let steps = replica.retained.all_entries(u64::MAX);
-        let steps = consort_data::crdt::resolve(steps, &table, |_, _| base, &Vec::new)
+        all.iter().filter(|decoded| base.covers(decoded.dot)).for_each(|decoded| table.apply(decoded));
+        let entries = replica.retained.all_entries(u64::MAX);
+        let entries = consort_data::crdt::resolve(entries, &table, |_, _| base, &Vec::new)
             .expect("the context of each removal is known");
-        table.apply_entries(&steps, |_, _| base);
+        table.apply_entries(&entries, |_, _| base);
         require_same(&table, replica.table(), "the retained log is incomplete");
     }
 }
@@ -777,7 +779,7 @@ fn require_same(expected: &MergedTable, found: &MergedTable, description: &str) 
     {
         let elements = |table: &MergedTable| {
             let mut elements = table.elements(key.as_bytes());
-            elements.sort_by_key(|(facet, name, _)| (*facet, name.clone()));
+            elements.sort_by_key(|(crdt_kind, name, _)| (*crdt_kind, name.clone()));
             elements
         };
         let (expected, found) = (elements(expected), elements(found));

@@ -20,7 +20,6 @@ use crate::model::placement::Placement;
 use crate::model::replica_set::Quorum;
 use crate::model::request::{Call, RequestOptions};
 
-/// The settings of a connection that affect its requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SessionSettings {
     /// The connection's node. Its merged replicas need not report positions, because they serve all requests.
@@ -42,7 +41,6 @@ pub struct SessionHistory {
 }
 
 impl SessionHistory {
-    /// Merges `position` into the group's position.
     pub fn advance(&mut self, partition: PartitionId, position: SessionPosition) {
         let position = match self.positions.remove(&partition) {
             Some(previous) => previous.merge(position),
@@ -52,16 +50,13 @@ impl SessionHistory {
     }
 }
 
-/// How the requests of one command are served.
 #[derive(Debug)]
 pub struct Plan {
-    /// The options of each request, without an acknowledgement level.
+    /// One per request, without an acknowledgement level.
     pub options: Vec<RequestOptions>,
-    /// Whether all requests are weak reads.
     pub is_weak: bool,
 }
 
-/// The routing state of one connection.
 #[derive(Debug, Default)]
 pub struct SessionRouter {
     history: SessionHistory,
@@ -69,7 +64,6 @@ pub struct SessionRouter {
     awaiting_position: BTreeSet<PartitionId>,
     /// The group last added to `history.untracked`, which saves a lookup for most requests.
     last_untracked: Option<PartitionId>,
-    /// All commands in flight are weak reads.
     weak_reads_only: bool,
 }
 
@@ -167,7 +161,6 @@ impl SessionRouter {
         }
     }
 
-    /// Records that `calls` are submitted as planned.
     pub fn record(&mut self, calls: &[(PartitionId, Call)], plan: &Plan) {
         self.weak_reads_only = plan.is_weak;
         if plan.is_weak {
@@ -194,7 +187,6 @@ impl SessionRouter {
         }
     }
 
-    /// Handles the session position in a reply.
     pub fn on_position(&mut self, partition: PartitionId, position: SessionPosition) {
         self.history.advance(partition, position);
         if self.awaiting_position.remove(&partition) {

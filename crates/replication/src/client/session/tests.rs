@@ -30,7 +30,6 @@ fn call(words: &str) -> Call {
     Call::Command { command, arguments, token: None }
 }
 
-/// Plans and records a read of these groups on an idle connection.
 fn read(router: &mut SessionRouter, level: Option<Consistency>, groups: &[PartitionId]) -> Plan {
     let calls: Vec<_> = groups.iter().map(|group| (*group, call("get k"))).collect();
     let plan = router.plan(&placement(), &at(level), &calls, false, false).expect("nothing is in flight");

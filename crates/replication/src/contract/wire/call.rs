@@ -292,7 +292,6 @@ fn escape(value: &Value) -> Option<Value> {
     }
 }
 
-/// The inverse of [`escape`].
 fn unescape(value: Value) -> Value {
     match value {
         Value::Push(members) if members.is_empty() => Value::NullArray,
@@ -307,7 +306,6 @@ fn unescape(value: Value) -> Value {
     }
 }
 
-/// Decodes a value; `None` unless `bytes` hold exactly one.
 pub(crate) fn decode_value(bytes: &[u8]) -> Option<Value> {
     // An older encoding, which existing logs may contain.
     if bytes.is_empty() {

@@ -61,37 +61,37 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
             put_vector(out, base);
             put_mutations(out, mutations);
         }
-        Message::HintAck { vector, accepts_more: takes } => {
+        Message::HintAck { vector, accepts_more } => {
             out.put_u8(kind::HINT_ACK);
             put_vector(out, vector);
-            put_flag(out, *takes);
+            put_flag(out, *accepts_more);
         }
         Message::Progress(ReplicaProgress {
             vector,
             base,
-            compacted: folded,
+            compacted,
             digest,
-            applied_version: knows,
-            wants_report: asks,
+            applied_version,
+            wants_report,
         }) => {
             out.put_u8(kind::PROGRESS);
-            [vector, base, folded].into_iter().for_each(|vector| put_vector(out, vector));
+            [vector, base, compacted].into_iter().for_each(|vector| put_vector(out, vector));
             put_option(out, *digest, |out, digest| out.put_u128_le(digest));
-            put_number(out, *knows);
-            put_flag(out, *asks);
+            put_number(out, *applied_version);
+            put_flag(out, *wants_report);
         }
         Message::RepairRequest(RepairRequest { id, vector, kind: repair_kind }) => {
             match repair_kind {
-                RepairKind::Delta { delta_id: list, received: have } => {
+                RepairKind::Delta { delta_id, received } => {
                     out.put_u8(kind::REQUEST_DELTA);
-                    out.put_u64_le(*list);
-                    put_number(out, u64::from(*have));
+                    out.put_u64_le(*delta_id);
+                    put_number(out, u64::from(*received));
                 }
-                RepairKind::State { from, read_id: reading, received: have } => {
+                RepairKind::State { from, read_id, received } => {
                     out.put_u8(kind::REQUEST_STATE);
                     put_cursor(out, *from);
-                    out.put_u64_le(*reading);
-                    put_number(out, *have);
+                    out.put_u64_le(*read_id);
+                    put_number(out, *received);
                 }
             }
             out.put_u64_le(*id);
@@ -99,33 +99,24 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
         }
         Message::Piece { id, body } => {
             match body {
-                PieceBody::Delta { delta_id: list, number, total: of, vector, bytes } => {
+                PieceBody::Delta { delta_id, number, total, vector, bytes } => {
                     out.put_u8(kind::DELTA);
-                    out.put_u64_le(*list);
+                    out.put_u64_le(*delta_id);
                     put_number(out, u64::from(*number));
-                    put_number(out, u64::from(*of));
+                    put_number(out, u64::from(*total));
                     put_vector(out, vector);
                     put_bytes(out, bytes);
                 }
-                PieceBody::Slice {
-                    from,
-                    next,
-                    vector,
-                    latest,
-                    read_id: reading,
-                    offset,
-                    total: of,
-                    bytes,
-                } => {
+                PieceBody::Slice { from, next, vector, latest, read_id, offset, total, bytes } => {
                     out.put_u8(kind::SLICE);
                     put_cursor(out, *from);
                     put_option(out, *next, put_cursor);
                     put_vector(out, vector);
                     out.put_u64_le(latest.ms);
                     put_number(out, u64::from(latest.logical));
-                    out.put_u64_le(*reading);
+                    out.put_u64_le(*read_id);
                     put_number(out, *offset);
-                    put_number(out, *of);
+                    put_number(out, *total);
                     put_bytes(out, bytes);
                 }
                 PieceBody::NotRetained => out.put_u8(kind::GONE),

@@ -13,7 +13,6 @@ use consort_core::{NodeId, PartitionId};
 
 use super::Malformed;
 
-/// The exclusive upper bound of a number.
 const NUMBER_LIMIT: u64 = 1 << 62;
 
 pub(super) fn put_number(out: &mut BytesMut, mut number: u64) {
@@ -53,7 +52,6 @@ pub(super) fn put_option<T>(out: &mut BytesMut, value: Option<T>, put: impl FnOn
     }
 }
 
-/// Reads fields from the front of a frame.
 pub(super) struct Reader {
     frame: Bytes,
     offset: usize,
@@ -113,7 +111,6 @@ impl Reader {
         }
     }
 
-    /// Reads a bytes field as a slice of the frame.
     pub fn bytes(&mut self) -> Result<Bytes, Malformed> {
         let length = usize::try_from(self.number()?).map_err(|_| Malformed("number too large"))?;
         let end = self.offset.checked_add(length).filter(|&end| end <= self.frame.len());

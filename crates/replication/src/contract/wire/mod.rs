@@ -21,10 +21,8 @@ use consort_core::{NodeId, PartitionId};
 use consort_raft::group::{Acknowledgement, Reconfiguration, ReconfigurationRequest};
 use fields::{Reader, put_bytes, put_cursor, put_number, put_option};
 
-/// A message between the shards of two nodes.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Message {
-    /// A Raft message of one partition.
     Raft {
         partition: PartitionId,
         message: consort_raft::Message,
@@ -67,7 +65,6 @@ pub enum Message {
         position: Bytes,
     },
     SnapshotChunk(Box<SnapshotChunk>),
-    /// The receiver's progress in a snapshot, from which the sender continues.
     SnapshotAck(SnapshotAck),
     /// The sender's digest of a partition at this index, for the receiver to compare with its own.
     Digest {
@@ -75,11 +72,8 @@ pub enum Message {
         index: u64,
         digest: u128,
     },
-    /// A partition leader's membership report to the controller.
     Members(crate::catalogue::Report),
-    /// A replica's reconfiguration request to the controller.
     Reconfigure(ReconfigurationRequest),
-    /// A message between merged replicas.
     Causal {
         partition: PartitionId,
         message: Box<crate::causal::Message>,
@@ -90,38 +84,30 @@ pub enum Message {
 #[derive(Clone, Debug, PartialEq)]
 pub struct SnapshotChunk {
     pub partition: PartitionId,
-    /// The sender's term.
     pub term: u64,
-    /// The snapshot's log position and membership.
     pub meta: consort_raft::SnapshotMeta,
     /// Where this slice begins.
     pub from: consort_data::Cursor,
     /// Where the next slice begins; `None` if this is the last.
     pub next: Option<consort_data::Cursor>,
-    /// The encoded slice.
     pub bytes: Bytes,
 }
 
-/// The receiver's reply to a chunk.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SnapshotAck {
     pub partition: PartitionId,
-    /// The receiver's term.
     pub term: u64,
-    /// The index of the snapshot.
     pub index: u64,
     /// Where the next chunk should begin; `None` once the whole snapshot is durable.
     pub next: Option<consort_data::Cursor>,
 }
 
-/// The reason why a frame could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
-/// The maximum message size: a log entry holding the largest request, plus framing.
+/// A log entry holding the largest request, plus framing.
 pub const MAX_MESSAGE_BYTES: usize = (1 << 30) + (2 << 20);
 
-/// The version byte that all frames begin with.
 const VERSION: u8 = 1;
 
 mod tag {
@@ -139,7 +125,7 @@ mod tag {
     pub const FORWARDED_WITH_POSITION: u8 = 14;
 }
 
-/// Appends the encoding of `message` to `out`. The transport adds the length prefix.
+/// The transport adds the length prefix.
 pub fn encode(message: &Message, out: &mut BytesMut) {
     out.put_u8(VERSION);
     match message {
@@ -223,12 +209,12 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
             put_number(out, u64::from(partition.0));
             causal::put_message(out, message);
         }
-        Message::Reconfigure(ReconfigurationRequest { partition, version, from, reconfiguration: wish }) => {
+        Message::Reconfigure(ReconfigurationRequest { partition, version, from, reconfiguration }) => {
             out.put_u8(tag::RECONFIGURE);
             put_number(out, u64::from(partition.0));
             put_number(out, *version);
             out.put_u64_le(from.0);
-            let (kind, nodes): (u8, &[NodeId]) = match wish {
+            let (kind, nodes): (u8, &[NodeId]) = match reconfiguration {
                 Reconfiguration::Suspect => (0, &[]),
                 Reconfiguration::Remove(nodes) => (1, nodes),
                 Reconfiguration::Admit(node) => (2, std::slice::from_ref(node)),
@@ -244,8 +230,8 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
                 Reconfiguration::ConfirmQuorums => (14, &[]),
                 Reconfiguration::ReadLoad(reads) => (15, &[NodeId(u64::from(*reads))]),
                 Reconfiguration::Ready => (16, &[]),
-                Reconfiguration::Release { shard: lane, shard_count: lanes } => {
-                    (13, &[NodeId(u64::from(*lane) << 8 | u64::from(*lanes))])
+                Reconfiguration::Release { shard, shard_count } => {
+                    (13, &[NodeId(u64::from(*shard) << 8 | u64::from(*shard_count))])
                 }
             };
             out.put_u8(kind);
@@ -254,11 +240,7 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
     }
 }
 
-/// Decodes a message. Its payloads are slices of `bytes`.
-///
-/// # Errors
-/// Fails if the bytes are malformed. Never panics, and never allocates more than a small multiple of the
-/// input.
+/// Payloads are slices of `bytes`. Never panics, and never allocates more than a small multiple of the input.
 pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
     let mut reader = Reader::new(bytes);
     if reader.byte()? != VERSION {

@@ -33,8 +33,8 @@ mod kind {
     pub const LOG_END_OK: u8 = 21;
     pub const GRANTED_IN_DOUBT: u8 = 22;
     /// From a replica outside the in-sync set. The configuration version that it knows comes first.
-    pub const APPEND_OK_VOUCHED: u8 = 23;
-    pub const HELD_VOUCHED: u8 = 24;
+    pub const APPEND_OK_WITH_VERSION: u8 = 23;
+    pub const HELD_WITH_VERSION: u8 = 24;
 }
 
 pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
@@ -53,7 +53,7 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
             (kind::APPEND_OK, &[*round, *match_index])
         }
         Message::AppendOk { round, match_index, version, .. } => {
-            (kind::APPEND_OK_VOUCHED, &[*version, *round, *match_index])
+            (kind::APPEND_OK_WITH_VERSION, &[*version, *round, *match_index])
         }
         Message::AppendReject { round, prev_index, hint_index, hint_term, .. } => {
             (kind::APPEND_REJECT, &[*round, *prev_index, *hint_index, *hint_term])
@@ -69,7 +69,7 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
         Message::Removed { index, .. } => (kind::REMOVED, &[*index]),
         Message::Ahead { last_index, last_term, .. } => (kind::AHEAD, &[*last_index, *last_term]),
         Message::Held { round, index, version: 0, .. } => (kind::HELD, &[*round, *index]),
-        Message::Held { round, index, version, .. } => (kind::HELD_VOUCHED, &[*version, *round, *index]),
+        Message::Held { round, index, version, .. } => (kind::HELD_WITH_VERSION, &[*version, *round, *index]),
         Message::LogEnd { batch, .. } => (kind::LOG_END, &[*batch]),
         Message::LogEndOk { batch, index, .. } => (kind::LOG_END_OK, &[*batch, *index]),
         Message::GrantedInDoubt { .. } => (kind::GRANTED_IN_DOUBT, &[]),
@@ -83,8 +83,8 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
         Message::Vote { transfer: flag, .. }
         | Message::AppendReject { disk_full: flag, .. }
         | Message::Heartbeat { quiesced: flag, .. } => put_flag(out, *flag),
-        Message::HeartbeatOk { quiesced: quiet, disk_full, .. } => {
-            put_flag(out, *quiet);
+        Message::HeartbeatOk { quiesced, disk_full, .. } => {
+            put_flag(out, *quiesced);
             put_flag(out, *disk_full);
         }
         Message::Append { entries, .. } => put_entries(out, entries),
@@ -123,7 +123,7 @@ pub(super) fn message(reader: &mut Reader) -> Result<Message, Malformed> {
             let admitted = reader.number()?;
             append(reader, term, admitted)?
         }
-        kind::APPEND_OK | kind::APPEND_OK_VOUCHED => {
+        kind::APPEND_OK | kind::APPEND_OK_WITH_VERSION => {
             let version = if kind == kind::APPEND_OK { 0 } else { reader.number()? };
             Message::AppendOk { term, version, round: reader.number()?, match_index: reader.number()? }
         }
@@ -158,7 +158,7 @@ pub(super) fn message(reader: &mut Reader) -> Result<Message, Malformed> {
         kind::WAKE => Message::Wake { term },
         kind::REMOVED => Message::Removed { term, index: reader.number()? },
         kind::AHEAD => Message::Ahead { term, last_index: reader.number()?, last_term: reader.number()? },
-        kind::HELD | kind::HELD_VOUCHED => {
+        kind::HELD | kind::HELD_WITH_VERSION => {
             let version = if kind == kind::HELD { 0 } else { reader.number()? };
             Message::Held { term, version, round: reader.number()?, index: reader.number()? }
         }

@@ -18,7 +18,6 @@ fn encoded(message: &Message) -> Bytes {
     out.freeze()
 }
 
-/// Small numbers, and some near the limit.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![0u64..300, 0u64..(1 << 60)]
 }
@@ -77,18 +76,14 @@ fn consensus() -> impl Strategy<Value = raft::Message> {
             version
         }),
         (term(), number(), number()).prop_map(|(term, batch, index)| M::ReadIndexOk { term, batch, index }),
-        (term(), number(), number(), any::<bool>()).prop_map(|(term, round, commit, quiet)| M::Heartbeat {
-            term,
-            round,
-            commit,
-            quiesced: quiet
-        }),
+        (term(), number(), number(), any::<bool>())
+            .prop_map(|(term, round, commit, quiesced)| M::Heartbeat { term, round, commit, quiesced }),
         (term(), number(), number(), any::<bool>(), any::<bool>()).prop_map(
-            |(term, round, commit, quiet, disk_full)| M::HeartbeatOk {
+            |(term, round, commit, quiesced, disk_full)| M::HeartbeatOk {
                 term,
                 round,
                 commit,
-                quiesced: quiet,
+                quiesced,
                 disk_full
             }
         ),
@@ -143,13 +138,12 @@ fn reconfiguration() -> impl Strategy<Value = Reconfiguration> {
         Just(Reconfiguration::ConfirmQuorums),
         any::<u32>().prop_map(Reconfiguration::ReadLoad),
         Just(Reconfiguration::Ready),
-        any::<(u8, u8)>()
-            .prop_map(|(lane, lanes)| Reconfiguration::Release { shard: lane, shard_count: lanes }),
+        any::<(u8, u8)>().prop_map(|(shard, shard_count)| Reconfiguration::Release { shard, shard_count }),
     ]
 }
 
 fn round() -> impl Strategy<Value = Round> {
-    any::<(u64, u64)>().prop_map(|(life, number)| Round { incarnation: life, number })
+    any::<(u64, u64)>().prop_map(|(incarnation, number)| Round { incarnation, number })
 }
 
 fn vector() -> impl Strategy<Value = VersionVector> {
@@ -169,37 +163,37 @@ fn causal() -> impl Strategy<Value = causal::Message> {
     use crate::causal::{DigestRange, Message as M, PieceBody, RepairKind, RepairRequest, ReplicaProgress};
     let repair_kind = prop_oneof![
         (any::<u64>(), any::<u32>())
-            .prop_map(|(list, have)| RepairKind::Delta { delta_id: list, received: have }),
-        (cursor(), any::<u64>(), number()).prop_map(|(from, reading, have)| RepairKind::State {
+            .prop_map(|(delta_id, received)| RepairKind::Delta { delta_id, received }),
+        (cursor(), any::<u64>(), number()).prop_map(|(from, read_id, received)| RepairKind::State {
             from,
-            read_id: reading,
-            received: have
+            read_id,
+            received
         }),
     ];
     let time = (any::<u64>(), any::<u32>()).prop_map(|(ms, logical)| HybridTime { ms, logical });
     let body = prop_oneof![
         (any::<u64>(), any::<(u32, u32)>(), vector(), payload()).prop_map(
-            |(list, (number, of), vector, bytes)| {
-                PieceBody::Delta { delta_id: list, number, total: of, vector, bytes }
+            |(delta_id, (number, total), vector, bytes)| {
+                PieceBody::Delta { delta_id, number, total, vector, bytes }
             }
         ),
         (cursor(), prop::option::of(cursor()), vector(), time, (any::<u64>(), number(), number()), payload())
-            .prop_map(|(from, next, vector, latest, (reading, offset, of), bytes)| {
-                PieceBody::Slice { from, next, vector, latest, read_id: reading, offset, total: of, bytes }
+            .prop_map(|(from, next, vector, latest, (read_id, offset, total), bytes)| {
+                PieceBody::Slice { from, next, vector, latest, read_id, offset, total, bytes }
             }),
         Just(PieceBody::NotRetained),
     ];
     prop_oneof![
         prop::collection::vec(payload(), 0..4).prop_map(M::Mutations),
         ((vector(), vector(), vector()), any::<Option<u128>>(), number(), any::<bool>()).prop_map(
-            |((vector, base, folded), digest, knows, asks)| {
+            |((vector, base, compacted), digest, applied_version, wants_report)| {
                 M::Progress(ReplicaProgress {
                     vector,
                     base,
-                    compacted: folded,
+                    compacted,
                     digest,
-                    applied_version: knows,
-                    wants_report: asks,
+                    applied_version,
+                    wants_report,
                 })
             }
         ),
@@ -223,7 +217,7 @@ fn causal() -> impl Strategy<Value = causal::Message> {
         (payload(), any::<i128>()).prop_map(|(key, amount)| M::EscrowRequest { key, amount }),
         (vector(), prop::collection::vec(payload(), 0..4))
             .prop_map(|(base, mutations)| M::Hint { base, mutations }),
-        (vector(), any::<bool>()).prop_map(|(vector, takes)| M::HintAck { vector, accepts_more: takes }),
+        (vector(), any::<bool>()).prop_map(|(vector, accepts_more)| M::HintAck { vector, accepts_more }),
     ]
 }
 
@@ -236,26 +230,33 @@ fn message() -> impl Strategy<Value = Message> {
         (any::<u32>(), number())
             .prop_map(|(stalled_ms, wall_ms)| Message::NodeHeartbeat { stalled_ms, wall_ms }),
         (partition(), any::<u64>(), number(), number(), any::<(u64, u32, u32)>(), payload()).prop_map(
-            |(partition, receiver_incarnation, sequence, generation, (origin, deadline_ms, layout), call)| {
+            |(
+                partition,
+                receiver_incarnation,
+                sequence,
+                generation,
+                (connection, deadline_ms, routing_counts),
+                call,
+            )| {
                 Message::Forward {
                     partition,
                     receiver_incarnation,
                     sequence,
                     generation,
-                    connection: origin,
+                    connection,
                     deadline_ms,
-                    routing_counts: layout,
+                    routing_counts,
                     call,
                 }
             }
         ),
         (number(), any::<u64>(), any::<u8>(), payload(), payload()).prop_map(
-            |(sequence, sender_incarnation, outcome, value, seen)| Message::Forwarded {
+            |(sequence, sender_incarnation, outcome, value, position)| Message::Forwarded {
                 sequence,
                 sender_incarnation,
                 outcome,
                 value,
-                position: seen
+                position
             }
         ),
         (partition(), number(), meta(), table_cursor(), prop::option::of(table_cursor()), payload())
@@ -293,7 +294,6 @@ proptest! {
         prop_assert_eq!(decode(encoded(&message)), Ok(message));
     }
 
-    /// A truncated frame never decodes as a complete message.
     #[test]
     fn truncated_frames_are_rejected(message in message(), cut in any::<prop::sample::Index>()) {
         let bytes = encoded(&message);
@@ -528,7 +528,6 @@ fn payloads_are_slices_of_the_frame() {
     assert!(frame.as_ptr_range().contains(&entries[0].payload.as_ptr()));
 }
 
-/// Random bytes and mutated messages either fail to decode, or decode to a message that round-trips.
 #[test]
 fn decoding_survives_arbitrary_input() {
     let mut random = Random::new(1);

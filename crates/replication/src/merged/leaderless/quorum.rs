@@ -33,7 +33,6 @@ use crate::model::request::{Call, Reply};
 
 /// The interval at which a query is repeated to peers that have not replied or hold mutations missing here.
 const QUERY_RETRY: Duration = Duration::from_millis(25);
-/// A peer that has sent nothing for this long is unreachable.
 const REACHABLE_FOR: Duration = Duration::from_millis(1500);
 
 /// A required number of replicas, including this one.
@@ -46,13 +45,10 @@ pub(crate) struct QuorumSize {
     pub for_write: bool,
 }
 
-/// Requests waiting for a quorum round.
 #[derive(Debug, Default)]
 pub(crate) struct Rounds {
-    /// The requests for the next round.
     next: Vec<PendingRequest>,
     in_flight: BTreeMap<u64, Round>,
-    /// The number of rounds started.
     pub started: u64,
     /// All writes acknowledged before this local time are applied here.
     as_of: Option<Time>,
@@ -84,7 +80,6 @@ impl Rounds {
         self.in_flight.values().map(|round| round.retry_at).min().unwrap_or(Time::NEVER)
     }
 
-    /// Refuses all waiting requests.
     pub fn fail_pending(&mut self, outbox: &mut Outbox) {
         let in_flight = std::mem::take(&mut self.in_flight).into_values().flat_map(|round| round.requests);
         for pending in in_flight.chain(self.next.drain(..)) {
@@ -101,7 +96,6 @@ impl Rounds {
         self.next = in_flight.chain(next).collect();
     }
 
-    /// Invalidates the cached reachability after a membership change.
     pub fn invalidate_reachability(&mut self) {
         self.reachable = None;
     }
@@ -112,7 +106,7 @@ impl Rounds {
     }
 }
 
-/// Returns true for a conditional write, whose condition may hold on several replicas at once.
+/// A write's condition may hold on several replicas at once.
 fn is_conditional_write(command: &Command, arguments: &[bytes::Bytes]) -> bool {
     const CONDITIONS: [&str; 8] = ["nx", "xx", "ifeq", "ifne", "ifdeq", "ifdne", "lbound", "ubound"];
     let is_condition = |word: &bytes::Bytes| {
@@ -135,7 +129,6 @@ fn is_write(call: &Call) -> bool {
     matches!(call, Call::Command { .. } | Call::Transaction { .. }) && !is_read_only(call)
 }
 
-/// Returns an error message if a `leaderless` keyspace does not support the call.
 fn refusal(call: &Call) -> Option<&'static str> {
     let is_conditional = match call {
         Call::Command { command, arguments, .. } => is_conditional_write(command, arguments),
@@ -153,7 +146,6 @@ fn refusal(call: &Call) -> Option<&'static str> {
     )
 }
 
-/// Returns the number of replicas that `level` currently requires for the coordinator `me`.
 pub(crate) fn needed(
     replica_set: &ReplicaSet,
     zones: &BTreeMap<NodeId, u16>,
@@ -173,7 +165,6 @@ pub(crate) fn needed(
     }
 }
 
-/// Returns true if a fallback node counts towards a quorum of the coordinator `me`.
 pub(crate) fn counts_as_fallback(
     zones: &BTreeMap<NodeId, u16>,
     me: NodeId,
@@ -183,7 +174,6 @@ pub(crate) fn counts_as_fallback(
     !needed.local || zones.get(&node) == zones.get(&me)
 }
 
-/// Returns true if a replica counts towards a quorum of the coordinator `me`.
 pub(crate) fn counts(
     replica_set: &ReplicaSet,
     zones: &BTreeMap<NodeId, u16>,
@@ -213,7 +203,6 @@ impl Replica {
             && counts_as_fallback(&self.zones, self.options.node, node, needed)
     }
 
-    /// Returns the quorum options currently in force.
     pub(crate) fn in_force(&self) -> Option<Leaderless> {
         if planted!(self.options, crate::causal::Bug::QuorumsAtOnce) {
             return self.replica_set.leaderless;
@@ -221,13 +210,12 @@ impl Replica {
         self.replica_set.effective_options()
     }
 
-    /// Returns the write quorum of a request, or `None` if the keyspace is not `leaderless`.
+    /// `None` if the keyspace is not `leaderless`.
     pub(crate) fn write_level(&self, quorum: Option<Quorum>) -> Option<Level> {
         let options = self.in_force()?;
         Some(quorum.and_then(|quorum| quorum.write).unwrap_or(options.write))
     }
 
-    /// Handles a client request, queueing it for a quorum round if necessary.
     pub(crate) fn handle_leaderless(
         &mut self,
         options: Leaderless,
@@ -303,16 +291,15 @@ impl Replica {
             && self.rounds.as_of.is_some_and(|as_of| now.time.since(as_of) <= max_age)
     }
 
-    /// Returns the number of reachable nodes that count towards the quorum, including this one.
+    /// Includes this node.
     fn reachable(&self, needed: QuorumSize, now: Now) -> usize {
         let Some(causal) = &self.causal else { return 0 };
-        let heard =
+        let is_reachable =
             |node: &NodeId| self.counts(*node, needed) && causal.is_peer_live(*node, REACHABLE_FOR, now);
         let others = self.replica_set.members.keys().filter(|node| **node != self.options.node);
-        1 + others.filter(|node| heard(node)).count() + self.fallback_count(needed)
+        1 + others.filter(|node| is_reachable(node)).count() + self.fallback_count(needed)
     }
 
-    /// Returns the number of fallback nodes that count towards the quorum.
     fn fallback_count(&self, needed: QuorumSize) -> usize {
         let Some(causal) = &self.causal else { return 0 };
         causal.fallbacks().filter(|node| self.is_fallback(*node, needed)).count()

@@ -23,12 +23,9 @@ use crate::merged::Replica;
 const SILENT_AFTER: Duration = Duration::from_millis(1000);
 /// A fallback node that sends nothing for this long is skipped.
 const FALLBACK_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a skipped node is not chosen again.
 const SKIP_FOR: Duration = Duration::from_secs(10);
-/// The interval at which the need for fallback nodes is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The state of fallback node selection.
 #[derive(Debug, Default)]
 pub(crate) struct FallbackSelection {
     check_at: Time,
@@ -58,7 +55,6 @@ impl Replica {
         self.replica_set.leaderless.is_some_and(|options| options.sloppy)
     }
 
-    /// Detects silent replicas and updates the set of fallback nodes.
     pub(crate) fn choose_fallbacks(&mut self, now: Now) {
         let is_needed = self.is_sloppy() && self.is_serving();
         let me = self.options.node;

@@ -32,7 +32,6 @@ pub(crate) const OWN_CLOCK_AFTER: Duration = Duration::from_secs(10);
 /// Skew must last this long to raise the alarm; one delayed heartbeat does not.
 const ALARM_AFTER: Duration = Duration::from_secs(2);
 
-/// The state of a node's clock, for `INFO` and metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClockStatus {
     /// Whether cluster time has been established since the start.
@@ -49,7 +48,6 @@ pub struct ClockStatus {
     pub timestamps_ahead_ms: u64,
 }
 
-/// Derives cluster time from the local clock and the peers' heartbeats.
 #[derive(Debug)]
 pub(crate) struct ClusterClock {
     /// The latest raw reading of the local clocks.
@@ -112,12 +110,10 @@ impl ClusterClock {
         self.local
     }
 
-    /// Records that a peer has sent a message.
     pub fn note_contact(&mut self) {
         self.first_contact_at.get_or_insert(self.local.time);
     }
 
-    /// Whether cluster time has been established since the start.
     pub fn is_settled(&self) -> bool {
         self.basis != Basis::Unsettled
     }

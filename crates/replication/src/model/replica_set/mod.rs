@@ -33,7 +33,6 @@ pub enum Conflict {
 }
 
 impl Conflict {
-    /// The name used in `KEYSPACE CREATE ... CONFLICT`.
     pub fn name(self) -> &'static str {
         match self {
             Conflict::Lww => "lww",
@@ -42,10 +41,8 @@ impl Conflict {
     }
 }
 
-/// The semantics of counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Counters {
-    /// The sum of all increments and decrements.
     #[default]
     Sum,
     /// A sum that never falls below zero: a decrement needs escrow ([`consort_data::crdt::bounded`]).
@@ -53,7 +50,6 @@ pub enum Counters {
 }
 
 impl Counters {
-    /// The name used in `KEYSPACE CREATE ... COUNTERS`.
     pub fn name(self) -> &'static str {
         match self {
             Counters::Sum => "sum",
@@ -71,32 +67,24 @@ pub enum Replicas {
     AllZones,
 }
 
-/// The options of a `multi-primary` keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MultiPrimary {
-    /// How concurrently written values are resolved.
     pub conflict: Conflict,
-    /// The number of nodes that hold the keyspace.
     pub replicas: Replicas,
-    /// The semantics of counters.
     pub counters: Counters,
 }
 
 /// The number of replicas that a `leaderless` request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Level {
-    /// A fixed number.
     Count(u32),
-    /// A majority.
     Quorum,
-    /// All replicas.
     All,
     /// A majority of the replicas in the coordinating replica's zone.
     LocalQuorum,
 }
 
 impl Level {
-    /// Parses a number, `ONE`, `QUORUM`, `ALL` or `LOCAL-QUORUM`, ignoring case.
     pub fn parse(word: &[u8]) -> Option<Level> {
         let word = std::str::from_utf8(word).ok()?.to_ascii_lowercase();
         match word.as_str() {
@@ -108,7 +96,6 @@ impl Level {
         }
     }
 
-    /// The name that `parse` accepts.
     pub fn name(self) -> String {
         match self {
             Level::Count(count) => count.to_string(),
@@ -127,7 +114,6 @@ impl Level {
         }
     }
 
-    /// Encodes the level as a number; see [`Level::from_rank`].
     pub(crate) fn rank(self) -> u32 {
         match self {
             Level::Count(count) => count,
@@ -137,7 +123,6 @@ impl Level {
         }
     }
 
-    /// The inverse of [`Level::rank`].
     pub(crate) fn from_rank(rank: u32) -> Level {
         match u32::MAX - rank {
             0 => Level::Quorum,
@@ -151,9 +136,7 @@ impl Level {
 /// A client's override of its `leaderless` keyspace's quorums (`CLIENT QUORUM`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quorum {
-    /// The replicas consulted by a read and before a write.
     pub read: Option<Level>,
-    /// The replicas that must hold a write durably before it is acknowledged.
     pub write: Option<Level>,
 }
 
@@ -166,7 +149,6 @@ pub struct Leaderless {
     pub read: Level,
     /// W: the replicas that must hold a write durably before it is acknowledged.
     pub write: Level,
-    /// How concurrently written values are resolved.
     pub conflict: Conflict,
     /// Whether fallback nodes count towards quorums in place of unreachable replicas.
     #[serde(default)]
@@ -174,7 +156,6 @@ pub struct Leaderless {
 }
 
 impl Leaderless {
-    /// N, given the cluster's replication factor.
     pub fn copies(&self, replication_factor: u32) -> usize {
         if self.replicas == 0 { replication_factor as usize } else { self.replicas as usize }
     }
@@ -193,14 +174,12 @@ impl Leaderless {
 /// only one replica. It never lowers a quorum.
 const WITH_FALLBACKS: (Level, Level) = (Level::Count(0), Level::Count(1));
 
-/// A member of a `multi-primary` or `leaderless` replica set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaSetMember {
     /// The replica id that names its mutations; 0 if none is assigned yet.
     pub origin: u64,
     /// The random number with which the replica claimed that id.
     pub claim: u64,
-    /// Whether it is being removed.
     pub leaving: bool,
     /// Whether peers have stopped waiting for it, because it was silent until its retained log was as large
     /// as the state.
@@ -224,7 +203,6 @@ impl ReplicaSetMember {
 pub struct ReplicaSet {
     /// Increases with every change.
     pub version: u64,
-    /// The members, by node.
     pub members: BTreeMap<NodeId, ReplicaSetMember>,
     /// The number of replica ids assigned so far. Ids are never reused.
     pub last_origin: u64,
@@ -248,13 +226,11 @@ pub struct ReplicaSet {
 }
 
 impl ReplicaSet {
-    /// The initial replica set of a `multi-primary` keyspace.
     pub fn founding(nodes: &[NodeId], counters: Counters) -> ReplicaSet {
         let bounded = counters == Counters::Bounded;
         ReplicaSet { bounded, ..ReplicaSet::new(nodes, (0, consort_data::slot::SLOTS - 1), None) }
     }
 
-    /// The initial replica set of a `leaderless` group.
     pub fn founding_leaderless(nodes: &[NodeId], slots: (u16, u16), options: Leaderless) -> ReplicaSet {
         ReplicaSet::new(nodes, slots, Some(options))
     }
@@ -423,7 +399,6 @@ impl ReplicaSet {
         })
     }
 
-    /// Records that the replica on `node` has caught up.
     pub(crate) fn join(&mut self, node: NodeId) {
         if let Some(member) =
             self.members.get_mut(&node).filter(|member| member.origin != 0 && !member.leaving)
@@ -484,7 +459,6 @@ impl ReplicaSet {
         }
     }
 
-    /// Makes the replica on `node` active again.
     pub(crate) fn reactivate(&mut self, node: NodeId) {
         if let Some(member) = self.members.get_mut(&node) {
             member.excluded = false;

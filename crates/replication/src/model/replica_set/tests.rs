@@ -58,7 +58,6 @@ const QUORUMS: Leaderless = Leaderless {
     sloppy: false,
 };
 
-/// A `leaderless` group of three joined replicas.
 fn leaderless_group() -> ([NodeId; 4], ReplicaSet) {
     let nodes = [NodeId(1), NodeId(2), NodeId(3), NodeId(4)];
     let mut replica_set = ReplicaSet::founding_leaderless(&nodes[..3], (0, 99), QUORUMS);
@@ -67,7 +66,6 @@ fn leaderless_group() -> ([NodeId; 4], ReplicaSet) {
     (nodes, replica_set)
 }
 
-/// Quorums under the old and the new options must intersect.
 #[test]
 fn new_quorums_apply_once_all_replicas_have_settled() {
     let (_, mut replica_set) = leaderless_group();
@@ -132,7 +130,7 @@ fn disabling_sloppy_quorum_waits_for_hints() {
 #[test]
 fn leaving_replica_waits_until_enough_others_hold_its_data() {
     let nodes = [1, 2, 3, 4, 5].map(NodeId);
-    let go = |read, write| {
+    let needed_to_leave = |read, write| {
         let mut replica_set =
             ReplicaSet::founding_leaderless(&nodes, (0, 99), Leaderless { read, write, ..QUORUMS });
         nodes.iter().for_each(|node| replica_set.claim(*node, node.0));
@@ -144,11 +142,11 @@ fn leaving_replica_waits_until_enough_others_hold_its_data() {
         assert_eq!(replica_set.staying(nodes[0]).collect::<Vec<_>>(), nodes[2..]);
         replica_set.needed_to_leave(nodes[0])
     };
-    assert_eq!(go(Level::Quorum, Level::Quorum), Some(2));
-    assert_eq!(go(Level::Count(1), Level::All), Some(3));
-    assert_eq!(go(Level::All, Level::Count(1)), Some(1));
+    assert_eq!(needed_to_leave(Level::Quorum, Level::Quorum), Some(2));
+    assert_eq!(needed_to_leave(Level::Count(1), Level::All), Some(3));
+    assert_eq!(needed_to_leave(Level::All, Level::Count(1)), Some(1));
     assert_eq!(
-        go(Level::LocalQuorum, Level::Quorum),
+        needed_to_leave(Level::LocalQuorum, Level::Quorum),
         Some(3),
         "a read may consult any single replica of a zone"
     );

@@ -62,13 +62,11 @@ pub(crate) struct Forwards {
     next: u64,
     sent: BTreeMap<u64, Sent>,
     streams: BTreeMap<PartitionId, Stream>,
-    /// Load estimates for other nodes.
     pub loads: Loads,
     /// The hedge time and sequence number of each read that may be hedged.
     hedges: BTreeSet<(Time, u64)>,
     /// The hedging budget, in hundredths of a request.
     budget: u32,
-    /// The time of the next deadline sweep.
     pub next_sweep: Time,
 }
 
@@ -79,7 +77,6 @@ struct Stream {
     flows: BTreeMap<u64, Flow>,
     /// Waiting requests, by arrival number.
     queue: BTreeMap<u64, Work>,
-    /// When the waiting requests are retried.
     retry_at: Time,
     /// Whether a request of this generation was sent back.
     sent_back: bool,
@@ -87,7 +84,6 @@ struct Stream {
     hint: Option<NodeId>,
     /// The last node that sent a request back without naming a leader.
     node_to_avoid: Option<NodeId>,
-    /// When a request was last sent back.
     hinted_at: Time,
 }
 
@@ -96,9 +92,7 @@ struct Stream {
 struct Flow {
     in_flight: usize,
     waiting: usize,
-    /// The target of the in-flight requests.
     to: NodeId,
-    /// The generation of the in-flight requests.
     generation: u64,
     /// The number of requests sent since the flow was last idle.
     sent_count: u64,
@@ -109,7 +103,7 @@ struct Flow {
     /// The time of the last reply or reroute.
     progress_at: Time,
     /// The session position from the flow's replies so far.
-    seen: Option<SessionPosition>,
+    position: Option<SessionPosition>,
     /// The arrival number of the latest answered request. A delayed earlier one must not see a newer state.
     answered: u64,
 }
@@ -120,14 +114,12 @@ struct Sent {
     to: NodeId,
     at: Time,
     work: Work,
-    /// When to hedge this read.
     hedge_at: Time,
     /// The sequence number of the same read at another replica. The first reply wins.
     twin: Option<u64>,
 }
 
 impl Stream {
-    /// When the waiting requests may be retried.
     fn due_at(&self) -> Time {
         if self.queue.is_empty() { Time::NEVER } else { self.retry_at }
     }
@@ -214,7 +206,6 @@ impl Forwards {
         stream.map_or((None, None), |stream| (stream.hint, stream.node_to_avoid))
     }
 
-    /// Queues a request in arrival order.
     pub fn wait(&mut self, partition: PartitionId, work: Work, now: Time) {
         self.next_sweep = self.next_sweep.min(sweep_at(work.deadline, now));
         // Later reads must not see an older state than this one.
@@ -278,13 +269,13 @@ impl Forwards {
         sequence
     }
 
-    /// Handles a reply. A request that was sent back is queued for a retry.
+    /// A request that was sent back is queued for a retry.
     pub fn on_forwarded(
         &mut self,
         from: NodeId,
         sequence: u64,
         outcome: u8,
-        (value, seen): (&Bytes, &Bytes),
+        (value, position): (&Bytes, &Bytes),
         now: Time,
         outbox: &mut Outbox,
     ) {
@@ -334,13 +325,13 @@ impl Forwards {
             }
             _ => Reply::Unknown(text()),
         };
-        let seen = SessionPosition::decode(seen);
+        let position = SessionPosition::decode(position);
         if let Some(flow) = stream.flows.get_mut(&work.connection) {
             flow.answered = flow.answered.max(work.arrival);
-            flow.seen = merge_positions(flow.seen.take(), seen.clone());
+            flow.position = merge_positions(flow.position.take(), position.clone());
         }
-        if let (Requester::Local { id, .. }, Some(seen)) = (work.requester, seen) {
-            outbox.positions.insert(id, seen);
+        if let (Requester::Local { id, .. }, Some(position)) = (work.requester, position) {
+            outbox.positions.insert(id, position);
         }
         stream.ended(work.connection, now);
         outbox.answers.push((work.requester, reply));
@@ -390,7 +381,7 @@ impl Forwards {
         });
     }
 
-    /// Answers requests past their deadline, using `why` to describe the partition's state.
+    /// Answers requests past their deadline. `why` describes a partition's state.
     pub fn sweep(&mut self, now: Time, why: &dyn Fn(PartitionId) -> String, outbox: &mut Outbox) {
         for (&partition, stream) in &mut self.streams {
             let late: Vec<Work> =
@@ -460,11 +451,11 @@ impl Forwards {
                 continue;
             }
             let work = sent.work.clone();
-            let instead = other(partition, target, &mut self.loads);
+            let alternative = other(partition, target, &mut self.loads);
             // If all replicas are overloaded, extra requests would make it worse.
-            let instead =
-                instead.filter(|&(to, _)| (self.budget >= 100 && alone) || self.loads.cost(to, now) < waited);
-            let Some((to, receiver_incarnation)) = instead else {
+            let alternative = alternative
+                .filter(|&(to, _)| (self.budget >= 100 && alone) || self.loads.cost(to, now) < waited);
+            let Some((to, receiver_incarnation)) = alternative else {
                 // The overload may end soon, and the target may be down for good.
                 self.reschedule_hedge(first, now + waited.max(STUCK_AFTER));
                 continue;
@@ -530,7 +521,7 @@ impl Forwards {
                 outbox.event(Event::Rerouted { partition });
                 (flow.to, flow.generation, flow.progress_at) = (to, current, now);
             }
-            work.options.position = merge_positions(work.options.position.take(), flow.seen.clone());
+            work.options.position = merge_positions(work.options.position.take(), flow.position.clone());
             let generation = flow.generation;
             // Back off: if all replicas were equally slow, reads would otherwise move between them and never
             // be answered.
@@ -556,9 +547,9 @@ impl Forwards {
             for mut work in ready {
                 // Earlier replies may have advanced the session position. The leader of an ordered group
                 // covers it anyway.
-                let seen = stream.flows.get(&work.connection).and_then(|flow| flow.seen.clone());
-                if work.weak_level().is_some() || matches!(seen, Some(SessionPosition::Vector(_))) {
-                    work.options.position = merge_positions(work.options.position.take(), seen);
+                let position = stream.flows.get(&work.connection).and_then(|flow| flow.position.clone());
+                if work.weak_level().is_some() || matches!(position, Some(SessionPosition::Vector(_))) {
+                    work.options.position = merge_positions(work.options.position.take(), position);
                 }
                 stream.dequeued(work.connection);
                 due.push((partition, work));
@@ -574,7 +565,6 @@ impl Forwards {
         }
     }
 
-    /// The earliest deadline of any unanswered request.
     fn first_deadline(&self) -> Option<Time> {
         let sent = self.sent.values().map(|sent| sent.work.deadline);
         let waiting = self.streams.values().flat_map(|stream| stream.queue.values());
@@ -587,7 +577,6 @@ impl Forwards {
     }
 }
 
-/// Merges two session positions.
 pub(super) fn merge_positions(
     one: Option<SessionPosition>,
     other: Option<SessionPosition>,
@@ -598,8 +587,7 @@ pub(super) fn merge_positions(
     }
 }
 
-/// Decodes a forwarded request; `None` if it is invalid. `connection` is its connection on the forwarding
-/// node.
+/// `connection` is the request's connection on the forwarding node.
 pub(super) fn decode_forward(
     mut requester: Requester,
     partition: PartitionId,
@@ -611,8 +599,8 @@ pub(super) fn decode_forward(
     let deadline = now + Duration::from_millis(u64::from(deadline_ms));
     let (call, request_options) = decode_call(call)?;
     let (partition_count, keyspaces) = (partition_count & 0xffff, (partition_count >> 16) as u16);
-    if let Requester::Remote { node, position_group: tells, .. } = &mut requester {
-        *tells = request_options.wants_position.then_some(partition);
+    if let Requester::Remote { node, position_group, .. } = &mut requester {
+        *position_group = request_options.wants_position.then_some(partition);
         // Connection ids are unique only per node.
         connection ^= node.0.rotate_left(32);
     }
@@ -629,7 +617,6 @@ pub(super) fn decode_forward(
     })
 }
 
-/// Builds the message that forwards `work`.
 fn message(
     partition: PartitionId,
     work: &Work,
@@ -649,17 +636,16 @@ fn message(
     }
 }
 
-/// Packs the router's partition and keyspace counts for the wire. There are at most 16384 partitions.
+/// There are at most 16384 partitions.
 fn pack_routing(partition_count: u32, keyspaces: u16) -> u32 {
     u32::from(keyspaces) << 16 | partition_count.min(0xffff)
 }
 
-/// Sends a reply to the node that forwarded the request.
 pub(super) fn answer(
     node: NodeId,
     (incarnation, sequence): (u64, u64),
     reply: &Reply,
-    seen: Option<SessionPosition>,
+    position: Option<SessionPosition>,
     outbox: &mut Outbox,
 ) {
     let (outcome, value) = match reply {
@@ -678,14 +664,13 @@ pub(super) fn answer(
         Reply::Refused(text) => (REFUSED, Bytes::copy_from_slice(text.as_bytes())),
         Reply::Unknown(text) => (UNKNOWN, Bytes::copy_from_slice(text.as_bytes())),
     };
-    let seen = seen.map(|seen| seen.encode()).unwrap_or_default();
+    let position = position.map(|position| position.encode()).unwrap_or_default();
     outbox.send(
         node,
-        Message::Forwarded { sequence, sender_incarnation: incarnation, outcome, value, position: seen },
+        Message::Forwarded { sequence, sender_incarnation: incarnation, outcome, value, position },
     );
 }
 
-/// Replies that the request was not run because this node is not the leader, naming the leader if known.
 pub(super) fn answer_not_leader(
     node: NodeId,
     incarnation: u64,
@@ -698,10 +683,10 @@ pub(super) fn answer_not_leader(
         value.put_u64_le(leader.0);
     }
     let value = value.freeze();
-    let (outcome, seen) = (NOT_LEADER, Bytes::new());
+    let (outcome, position) = (NOT_LEADER, Bytes::new());
     outbox.send(
         node,
-        Message::Forwarded { sequence, sender_incarnation: incarnation, outcome, value, position: seen },
+        Message::Forwarded { sequence, sender_incarnation: incarnation, outcome, value, position },
     );
 }
 

@@ -4,8 +4,7 @@ use super::*;
 use crate::contract::Output;
 use crate::contract::wire::call::encode_value;
 use crate::model::consistency::Consistency;
-use crate::model::request::RequestOptions;
-use crate::model::request::{Call, RequestId};
+use crate::model::request::{Call, RequestId, RequestOptions};
 
 const PARTITION: PartitionId = PartitionId(0);
 const OLD: NodeId = NodeId(1);
@@ -40,7 +39,6 @@ fn one_in_flight() -> (Forwards, Peers, Outbox) {
     (forwards, peers, outbox)
 }
 
-/// The generations of the forwards sent so far.
 fn generations(outbox: &Outbox) -> Vec<u64> {
     let generation = |output: &Output| match output {
         Output::Send { message: Message::Forward { generation, .. }, .. } => Some(*generation),
@@ -110,7 +108,6 @@ fn in_flight_requests_of_a_connection_share_a_generation() {
     assert_eq!(generations(&outbox), [0, 0, 1, 0]);
 }
 
-/// A weak read.
 fn read(connection: u64, arrival: u64) -> Work {
     let options = RequestOptions {
         consistency: Some(Consistency::Session),
@@ -123,14 +120,12 @@ fn read(connection: u64, arrival: u64) -> Work {
     Work { call, options, ordered: false, ..write(connection, arrival) }
 }
 
-/// Forwards one read from each of `count` connections to `OLD`.
 fn reads(forwards: &mut Forwards, peers: &Peers, count: u64, outbox: &mut Outbox) {
     for number in 1..=count {
         forwards.forward(PARTITION, read(number, number), OLD, peers, Time(0), outbox);
     }
 }
 
-/// The destinations of the forwards sent so far.
 fn destinations(outbox: &Outbox) -> Vec<NodeId> {
     let to = |output: &Output| match output {
         Output::Send { to, message: Message::Forward { .. } } => Some(*to),

@@ -53,18 +53,17 @@ impl GroupCommit {
         }
     }
 
-    /// Records that this connection proposed a write.
     pub fn on_write(&mut self, connection: u64) {
         self.commit_delay.on_write(connection);
     }
 
-    /// Refreshes a partition's backlog. `None` means that the replica is gone.
+    /// `None` means that the replica is gone.
     pub fn update_backlog(&mut self, partition: PartitionId, replica: Option<&Replica>) {
         self.writes.update_backlog(partition, replica.map(Replica::commit_backlog).unwrap_or_default());
         self.shipments.update_backlog(partition, replica.map(Replica::shipping_backlog).unwrap_or_default());
     }
 
-    /// Called at the end of an input batch. Returns the holds for writes and for shipments, and adds
+    /// Called at the end of an input batch. Returns the deferrals for writes and for shipments, and adds
     /// partitions with something to release to `touched`.
     pub fn begin(&mut self, touched: &mut BTreeSet<PartitionId>, now: Time) -> (Deferral, Deferral) {
         let writes = self.writes.decide(self.commit_delay.until(now), touched, now);
@@ -84,7 +83,6 @@ impl GroupCommit {
         self.shipments.set_due(Some(self.next_ship_at), now);
     }
 
-    /// See [`CommitDelay::delays_writes`].
     pub fn delays_writes(&self) -> bool {
         self.commit_delay.delays_writes()
     }
@@ -95,7 +93,6 @@ impl GroupCommit {
     }
 }
 
-/// One batching stage: commit or asynchronous shipping.
 #[derive(Debug)]
 struct Stage {
     max_delay: Duration,

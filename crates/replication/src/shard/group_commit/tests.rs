@@ -39,7 +39,7 @@ fn run(
     depth: u64,
     next: &dyn Fn(u64, u64, u64) -> (u64, u64),
 ) -> Outcome {
-    let (mut gather, mut random, mut outcome) =
+    let (mut batcher, mut random, mut outcome) =
         (group_commit(commit_delay), Random::new(7), Outcome::default());
     let mut arrivals: BTreeSet<_> =
         (0..clients).map(|connection| (next(connection, 0, random.draw()).1, connection)).collect();
@@ -57,7 +57,7 @@ fn run(
             synced_at = u64::MAX;
         }
         for (since, connection) in arrivals.extract_if(..(now + 1, 0), |_| true) {
-            gather.on_write(connection);
+            batcher.on_write(connection);
             batched.push((since, connection));
         }
         let backlog = |queued: &[_], batched: &[_]| Backlog {
@@ -65,23 +65,23 @@ fn run(
             unsent: depth * batched.len() as u64,
             unnotified: 0,
         };
-        gather.writes.update_backlog(P, backlog(&queued, &batched));
-        if gather.begin(&mut BTreeSet::new(), at(now)).0 == Deferral::Nothing {
+        batcher.writes.update_backlog(P, backlog(&queued, &batched));
+        if batcher.begin(&mut BTreeSet::new(), at(now)).0 == Deferral::Nothing {
             queued.append(&mut batched);
         }
-        gather.writes.update_backlog(P, backlog(&queued, &batched));
-        gather.end(at(now));
+        batcher.writes.update_backlog(P, backlog(&queued, &batched));
+        batcher.end(at(now));
         if syncing.is_empty() && !queued.is_empty() {
             (syncing, synced_at) = (std::mem::take(&mut queued), now + SYNC_US);
             outcome.syncs += 1;
         }
         assert!(
-            batched.is_empty() || gather.wake_at() != Time::NEVER,
+            batched.is_empty() || batcher.wake_at() != Time::NEVER,
             "batched writes have no release timer"
         );
-        assert!(gather.wake_at() > at(now) || immediate_wake_at.replace(now) != Some(now), "busy loop");
+        assert!(batcher.wake_at() > at(now) || immediate_wake_at.replace(now) != Some(now), "busy loop");
         now =
-            arrivals.first().map_or(u64::MAX, |first| first.0).min(synced_at).min(gather.wake_at().0 / 1000);
+            arrivals.first().map_or(u64::MAX, |first| first.0).min(synced_at).min(batcher.wake_at().0 / 1000);
     }
     outcome
 }
@@ -144,28 +144,28 @@ fn commit_delay_is_retried_when_the_workload_changes() {
 
 #[test]
 fn writes_are_released_once_earlier_ones_commit() {
-    let mut gather = group_commit(Duration::ZERO);
-    gather.writes.update_backlog(P, Backlog { in_flight: 2, unsent: 1, unnotified: 0 });
-    assert_eq!(gather.begin(&mut BTreeSet::new(), at(5)).0, Deferral::Entries);
-    gather.writes.update_backlog(P, Backlog { in_flight: 0, unsent: 1, unnotified: 0 });
-    gather.end(at(5));
-    assert_eq!(gather.wake_at(), at(5));
+    let mut batcher = group_commit(Duration::ZERO);
+    batcher.writes.update_backlog(P, Backlog { in_flight: 2, unsent: 1, unnotified: 0 });
+    assert_eq!(batcher.begin(&mut BTreeSet::new(), at(5)).0, Deferral::Entries);
+    batcher.writes.update_backlog(P, Backlog { in_flight: 0, unsent: 1, unnotified: 0 });
+    batcher.end(at(5));
+    assert_eq!(batcher.wake_at(), at(5));
 }
 
 #[test]
 fn first_shipment_is_immediate_and_later_ones_wait_for_the_interval() {
     for held in [Backlog { unsent: 1, ..Backlog::default() }, Backlog { unnotified: 1, ..Backlog::default() }]
     {
-        let (mut gather, mut touched) = (group_commit(Duration::ZERO), BTreeSet::new());
-        assert_eq!(gather.begin(&mut touched, at(5)).1, Deferral::Nothing);
-        gather.shipments.update_backlog(P, Backlog { in_flight: 1, ..Backlog::default() });
-        gather.end(at(5));
-        assert_eq!(gather.wake_at(), Time::NEVER);
-        gather.shipments.update_backlog(P, held);
-        assert_eq!(gather.begin(&mut touched, at(900)).1, Deferral::EntriesAndCommit);
-        gather.end(at(900));
-        assert_eq!((gather.wake_at(), touched.len()), (at(5) + Options::SHIP_INTERVAL, 0));
-        assert_eq!(gather.begin(&mut touched, gather.wake_at()).1, Deferral::Nothing);
+        let (mut batcher, mut touched) = (group_commit(Duration::ZERO), BTreeSet::new());
+        assert_eq!(batcher.begin(&mut touched, at(5)).1, Deferral::Nothing);
+        batcher.shipments.update_backlog(P, Backlog { in_flight: 1, ..Backlog::default() });
+        batcher.end(at(5));
+        assert_eq!(batcher.wake_at(), Time::NEVER);
+        batcher.shipments.update_backlog(P, held);
+        assert_eq!(batcher.begin(&mut touched, at(900)).1, Deferral::EntriesAndCommit);
+        batcher.end(at(900));
+        assert_eq!((batcher.wake_at(), touched.len()), (at(5) + Options::SHIP_INTERVAL, 0));
+        assert_eq!(batcher.begin(&mut touched, batcher.wake_at()).1, Deferral::Nothing);
         assert!(touched.contains(&P));
     }
 }

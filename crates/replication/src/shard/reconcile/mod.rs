@@ -16,20 +16,17 @@ use consort_raft::group::{Configuration, Group};
 
 use super::replica::Replica;
 use super::{Shard, splits};
-use crate::catalogue;
 use crate::catalogue::Catalogue;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::recovered::Recovered;
 use crate::model::placement::{PartitionPlacement, Placement};
-use crate::ordered;
+use crate::{catalogue, ordered};
 
 /// The most election timeouts that a starting node waits for the current catalogue.
 const CATALOGUE_WAIT_ELECTIONS: u32 = 4;
-/// How often to retry dropping replicas that could not be dropped yet.
 const DROP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The shard's view of the catalogue and the remains of dropped replicas.
 #[derive(Debug)]
 pub(super) struct Reconciler {
     /// Set only on the shard that holds the catalogue.
@@ -44,9 +41,7 @@ pub(super) struct Reconciler {
     /// Replicas whose drop is not yet durable, with the number of its log batch (0 until the batch is
     /// emitted). They are not reopened before then.
     dropping: BTreeMap<PartitionId, u64>,
-    /// When to retry opening and dropping replicas.
     retry_at: Time,
-    /// The epoch applied by each of the node's other shards, by shard index.
     shard_epochs: BTreeMap<u8, u64>,
 }
 
@@ -84,7 +79,6 @@ impl Reconciler {
         self.dropped.contains_key(&partition)
     }
 
-    /// Schedules another attempt to drop replicas.
     pub fn schedule_retry(&mut self, now: Now) {
         self.retry_at = self.retry_at.min(now.time + DROP_RETRY_INTERVAL);
     }
@@ -132,7 +126,6 @@ impl Shard {
         self.reconciler.catalogue.as_ref()
     }
 
-    /// Records that another shard of this node has applied `epoch`.
     pub(super) fn record_shard_epoch(&mut self, shard_index: u8, epoch: u64) {
         self.reconciler.shard_epochs.insert(shard_index, epoch);
     }
@@ -147,7 +140,6 @@ impl Shard {
         others.min().unwrap_or(u64::MAX).min(self.placement.epoch)
     }
 
-    /// Updates the set of peers from a placement.
     pub(super) fn update_peers(&mut self, placement: &Placement, now: Now) {
         let node = self.options.node;
         if placement.members.is_empty() {
@@ -176,7 +168,6 @@ impl Shard {
         self.peers.replace(&others, &near, now.time);
     }
 
-    /// Applies a new placement.
     pub(super) fn set_placement(&mut self, placement: Arc<Placement>, now: Now) {
         self.update_peers(&placement, now);
         let has_catalogue = !placement.catalogue.is_empty();
@@ -336,7 +327,6 @@ impl Shard {
         self.outbox.persist(partition, &mut vec![Write::Forget { partition }], None);
     }
 
-    /// Creates an ordered replica that knows the state of the node's disk and links.
     pub(super) fn new_ordered(
         &mut self,
         recovered: Recovered,
@@ -398,7 +388,6 @@ impl Shard {
         self.reconciler.dropping.insert(partition, 0);
     }
 
-    /// Assigns pending drops to the log batch just emitted.
     pub(super) fn assign_drops_to_batch(&mut self) {
         let number = self.barrier.last_number();
         self.reconciler.dropping.values_mut().filter(|batch| **batch == 0).for_each(|batch| *batch = number);
@@ -420,7 +409,6 @@ impl Shard {
         }
     }
 
-    /// Retries loading the catalogue, and opening and dropping replicas, when due.
     pub(super) fn retry_reconciliation(&mut self, now: Now) {
         if self.reconciler.reload_at <= now.time {
             self.reconciler.reload_at = Time::NEVER;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 use consort_resp::Value;
 
 use super::*;
@@ -9,7 +10,6 @@ use crate::contract::Input;
 use crate::contract::options::Options;
 use crate::contract::wire::Message;
 use crate::model::request::{Admin, Call, Reply, Request, RequestId};
-use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
 const HERE: NodeId = NodeId(1);
 /// An intended voter of the catalogue.
@@ -52,7 +52,6 @@ fn reconfiguration() -> ReconfigurationRequest {
     }
 }
 
-/// The recipients of the matching messages.
 fn recipients(outputs: &[Output], predicate: impl Fn(&Message) -> bool) -> Vec<NodeId> {
     let to = |output: &Output| match output {
         Output::Send { to, message } if predicate(message) => Some(*to),
@@ -93,8 +92,11 @@ fn message_to_self_does_not_make_the_node_a_peer() {
     // Distant peers get heartbeats less often.
     let later = (1..=16).map(|seconds| Now { time: NOW.time + Duration::from_secs(seconds), ..NOW });
     let outputs: Vec<Output> = later.flat_map(|now| step(&mut shard, now, vec![Input::Wake])).collect();
-    let told = recipients(&outputs, |message| matches!(message, Message::NodeHeartbeat { .. }));
-    assert!(told.contains(&VOTER) && !told.contains(&HERE), "{told:?}");
+    let heartbeat_targets = recipients(&outputs, |message| matches!(message, Message::NodeHeartbeat { .. }));
+    assert!(
+        heartbeat_targets.contains(&VOTER) && !heartbeat_targets.contains(&HERE),
+        "{heartbeat_targets:?}"
+    );
 }
 
 #[test]

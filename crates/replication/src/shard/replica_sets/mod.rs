@@ -8,12 +8,11 @@ use consort_core::{NodeId, Now, PartitionId, Time};
 use super::Shard;
 use super::forward::merge_positions;
 use super::replica::Replica;
-use crate::causal;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Requester, Work};
-use crate::merged;
 use crate::model::consistency::Consistency;
 use crate::model::placement::Placement;
+use crate::{causal, merged};
 
 impl Shard {
     /// Adds the local replica's position to a request that is forwarded because that replica is not serving
@@ -26,8 +25,8 @@ impl Shard {
         }
         work.options.position = merge_positions(work.options.position.take(), replica.session_position());
         work.options.wants_position = true;
-        if let Requester::Local { position_group: tells, .. } = &mut work.requester {
-            *tells = Some(partition);
+        if let Requester::Local { position_group, .. } = &mut work.requester {
+            *position_group = Some(partition);
         }
         work
     }
@@ -43,7 +42,6 @@ impl Shard {
         self.with_merged(partition, |replica| replica.receive(from, message, now));
     }
 
-    /// Opens and drops merged replicas to match the catalogue.
     pub(super) fn reconcile_merged(&mut self, placement: &Placement) {
         let node = self.options.node;
         let is_obsolete = |(partition, replica): &(PartitionId, &merged::Replica)| {
@@ -78,7 +76,6 @@ impl Shard {
         }
     }
 
-    /// Deletes a replica that is no longer a member or whose keyspace was dropped.
     fn drop_merged(&mut self, partition: PartitionId) {
         if let Some(replica) = self.replicas.merged_mut(partition) {
             replica.fail_pending(&mut self.outbox);

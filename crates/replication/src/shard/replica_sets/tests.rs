@@ -51,7 +51,6 @@ impl Node {
         self.run([input])
     }
 
-    /// Like `step`, for a batch of inputs.
     fn run(&mut self, inputs: impl IntoIterator<Item = Input>) -> Vec<Output> {
         let now = Now { time: Time(1_000_000_000), wall_ms: 1000 };
         let mut outputs = Vec::new();
@@ -104,7 +103,6 @@ impl Node {
         member
     }
 
-    /// Makes the group a `primary-replica` group with this configuration.
     fn appoint(&mut self, term: u64, primary: NodeId, in_sync: &[NodeId]) -> Vec<Output> {
         self.epoch += 1;
         let mut placement = Placement::round_robin(&[CONTROLLER], 1, 1);

@@ -23,7 +23,6 @@ use crate::ordered::split::{Destination, destination_of, refuse_after_split};
 pub(super) struct PendingChildren {
     /// The recovered logs of children whose initial state exists only in their parent's log.
     awaiting_split: BTreeMap<PartitionId, Recovered>,
-    /// The parent of each started child.
     parents: BTreeMap<PartitionId, PartitionId>,
 }
 
@@ -31,8 +30,7 @@ impl PendingChildren {
     /// Removes the children from `recovered`: partitions whose log starts after index 0 without a snapshot.
     /// Each parent's log is marked committed up to the split, since the split was applied here before.
     ///
-    /// # Panics
-    /// Panics if a child has no parent. Storage checks this beforehand.
+    /// Panics if a child has no parent, which storage checks beforehand.
     pub fn recover(recovered: &mut BTreeMap<PartitionId, Recovered>) -> PendingChildren {
         let is_pending_child = |found: &Recovered| found.log_start > 0 && found.snapshot.is_none();
         let children: Vec<_> =
@@ -53,7 +51,6 @@ impl PendingChildren {
         PendingChildren { awaiting_split, parents: BTreeMap::new() }
     }
 
-    /// Whether the partition waits for its parent to replay the split.
     pub fn awaits(&self, partition: PartitionId) -> bool {
         self.awaiting_split.contains_key(&partition)
     }
@@ -68,7 +65,7 @@ pub(super) fn child_placement(placement: &Placement, partition: PartitionId) -> 
 }
 
 impl Shard {
-    /// Starts the replicas of children created by newly applied splits. Returns true if there were any.
+    /// Returns true if any child was started.
     pub(super) fn start_children(&mut self, now: Now) -> bool {
         let children = std::mem::take(&mut self.outbox.children);
         let any = !children.is_empty();
@@ -103,7 +100,6 @@ impl Shard {
         any
     }
 
-    /// Records that a partition has its own snapshot.
     pub(super) fn mark_child_durable(&mut self, partition: PartitionId) {
         if let Some(parent) = self.pending_children.parents.remove(&partition) {
             self.with_ordered(parent, |replica, _| replica.child_is_durable(partition));

@@ -49,7 +49,6 @@ fn parsed(text: &str) -> (&'static Command, Vec<Bytes>) {
 struct Node {
     shard: Shard,
     now: Time,
-    /// The contents of the log on disk.
     disk: BTreeMap<PartitionId, Recovered>,
     /// Snapshot writes complete only while this is set.
     writes_snapshots: bool,
@@ -139,12 +138,10 @@ impl Node {
         }
     }
 
-    /// Submits a command routed with the given partition count.
     fn submit(&mut self, partition: PartitionId, partition_count: u32, text: &str) -> u64 {
         self.submit_with_keyspaces(partition, partition_count, 0, text)
     }
 
-    /// Like `submit`, also giving the number of keyspaces with their own groups.
     fn submit_with_keyspaces(
         &mut self,
         partition: PartitionId,
@@ -199,7 +196,6 @@ impl Node {
         status.expect("partition is open").log_start
     }
 
-    /// The index of the split entry in the parent's log on disk.
     fn split_at(&self) -> u64 {
         self.disk[&PARENT].split_index(CHILD).expect("split is in the log")
     }

@@ -30,13 +30,11 @@ struct Cluster {
     zones: BTreeMap<NodeId, u16>,
     replica_set: ReplicaSet,
     now: Now,
-    /// How far each node's wall clock is ahead.
     ahead_ms: BTreeMap<NodeId, i64>,
     epoch: u64,
     cut: BTreeSet<(NodeId, NodeId)>,
     requests: u64,
     replies: BTreeMap<RequestId, Reply>,
-    /// The session positions returned with replies.
     positions: BTreeMap<RequestId, SessionPosition>,
     /// Each replica's persisted state and log.
     disks: BTreeMap<NodeId, (Option<Bytes>, Vec<Entry>)>,
@@ -84,7 +82,6 @@ impl Cluster {
         cluster
     }
 
-    /// Sends the current replica set to all nodes.
     fn place(&mut self) {
         self.epoch += 1;
         self.replica_set.version = self.epoch;
@@ -127,7 +124,7 @@ impl Cluster {
         shard.finish(now, &mut outputs);
         for output in outputs {
             match output {
-                Output::Send { message: Message::Reconfigure(submit), .. } => self.decide(submit),
+                Output::Send { message: Message::Reconfigure(request), .. } => self.decide(request),
                 Output::Send { to, message } if !self.cut.contains(&(id, to)) => {
                     if let Some((_, inputs)) = self.nodes.get_mut(&to) {
                         let incarnation = self.incarnations[&id];
@@ -162,9 +159,9 @@ impl Cluster {
         }
     }
 
-    fn decide(&mut self, ReconfigurationRequest { from, reconfiguration: wish, .. }: ReconfigurationRequest) {
+    fn decide(&mut self, ReconfigurationRequest { from, reconfiguration, .. }: ReconfigurationRequest) {
         let before = self.replica_set.clone();
-        match wish {
+        match reconfiguration {
             Reconfiguration::Claim(claim) => self.replica_set.claim(from, claim),
             Reconfiguration::Join => self.replica_set.join(from),
             Reconfiguration::Release { .. } => drop(self.released.insert(from)),
@@ -184,7 +181,6 @@ impl Cluster {
         self.nodes.remove(&node);
     }
 
-    /// Restarts a node from its disk.
     fn start(&mut self, node: NodeId) {
         let incarnation = self.incarnations[&node] + 100;
         self.incarnations.insert(node, incarnation);
@@ -197,7 +193,6 @@ impl Cluster {
         self.place();
     }
 
-    /// Cuts all links to and from these nodes.
     fn cut_off(&mut self, nodes: &[NodeId]) {
         for &node in nodes {
             self.cut.extend(self.nodes.keys().flat_map(|other| [(node, *other), (*other, node)]));
@@ -208,7 +203,6 @@ impl Cluster {
         self.nodes.get_mut(&node).expect("node is running").1.push_back(Input::Disk { full });
     }
 
-    /// Submits a request on connection `origin` of `node`.
     fn submit(&mut self, node: NodeId, connection: u64, call: Call) -> RequestId {
         self.submit_with(node, connection, call, RequestOptions::default())
     }
@@ -237,7 +231,6 @@ impl Cluster {
         id
     }
 
-    /// Asserts that every replica gives this reply.
     fn assert_everywhere(&mut self, command_line: &str, answer: &str) {
         for node in [ONE, TWO, THREE] {
             assert_eq!(self.execute(node, command_line, 50), answer, "{command_line} at {node:?}");
@@ -275,7 +268,6 @@ fn call(command_line: &str) -> Call {
     Call::Command { command, arguments, token: None }
 }
 
-/// A transaction of one command.
 fn transaction(command_line: &str) -> Call {
     let Call::Command { command, arguments, .. } = call(command_line) else { panic!("expected a command") };
     Call::Transaction { commands: vec![(command, arguments)], watches: Vec::new() }
@@ -290,7 +282,6 @@ fn bulk(text: &str) -> Value {
     Value::Bulk(Bytes::copy_from_slice(text.as_bytes()))
 }
 
-/// A `multi-primary` set of three replicas.
 fn multi_primary() -> ReplicaSet {
     ReplicaSet::founding(&[ONE, TWO, THREE], Counters::Sum)
 }

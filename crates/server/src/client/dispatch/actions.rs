@@ -158,7 +158,6 @@ impl Dispatch {
     }
 }
 
-/// Converts the result of a catalogue change to a reply.
 fn change_reply(changed: Result<Value, String>) -> Reply {
     match changed {
         Ok(value) => Reply::Done(value),

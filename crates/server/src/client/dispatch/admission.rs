@@ -68,7 +68,6 @@ impl Dispatch {
         is_connection_command || (is_operator && NODE_COMMANDS.contains(&command.name))
     }
 
-    /// Checks the user's rules.
     pub(super) fn permit(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Value> {
         let in_transaction = self.transaction.is_open();
         command::check_permission(
@@ -102,7 +101,6 @@ impl Dispatch {
         }
     }
 
-    /// Refuses a command before it runs.
     pub(super) fn refuse(&mut self, command: &Command, arguments: &[Bytes], error: Value) {
         match (command.name, &error) {
             // As in Redis. Left open, the transaction would queue the commands behind it.
@@ -148,7 +146,6 @@ fn subscribes(command: &Command) -> bool {
     matches!(command.name, "subscribe" | "psubscribe" | "ssubscribe" | "monitor")
 }
 
-/// Whether the command is one of these subcommands of `CLIENT`.
 fn is_client_subcommand(command: &Command, arguments: &[Bytes], subcommands: &[&str]) -> bool {
     let is_listed = |verb: &Bytes| subcommands.iter().any(|name| verb.eq_ignore_ascii_case(name.as_bytes()));
     command.name == "client" && arguments.get(1).is_some_and(is_listed)

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use consort_core::PartitionId;
 
-/// The written groups of keyspaces that have their own.
+/// The written groups, excluding `raft` partitions.
 #[derive(Debug, Default)]
 pub(super) struct WrittenGroups(BTreeMap<PartitionId, FirstWrite>);
 
@@ -19,7 +19,6 @@ struct FirstWrite {
     reported: Rc<Cell<bool>>,
 }
 
-/// A written group for `WAIT` to query.
 #[derive(Clone, Debug)]
 pub(super) struct WaitTarget {
     pub group: PartitionId,
@@ -36,7 +35,6 @@ impl WaitTarget {
 }
 
 impl WrittenGroups {
-    /// Records a write to a group.
     pub fn record(&mut self, group: PartitionId, term: u64) {
         let new = || FirstWrite { term, reported: Rc::default() };
         let first = self.0.entry(group).or_insert_with(new);
@@ -46,7 +44,6 @@ impl WrittenGroups {
         }
     }
 
-    /// The groups that a `WAIT` must query.
     pub fn wait_targets(&self) -> Vec<WaitTarget> {
         let targets = self.0.iter().map(|(group, first)| WaitTarget {
             group: *group,

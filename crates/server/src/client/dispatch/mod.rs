@@ -43,7 +43,7 @@ use crate::worker::replies::{ENCODE_BYTES, ReplyStyle, SharedPipeline};
 /// The limit on one connection's in-flight commands and their expected replies. The last command accepted may
 /// exceed it.
 const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
-/// No command is accepted while a connection has this many unsent reply bytes.
+/// The initial `Dispatch::max_reply_bytes`.
 pub const REPLY_BYTES: usize = ENCODE_BYTES;
 /// The overhead of an in-flight command, besides its arguments.
 const COMMAND_OVERHEAD_BYTES: usize = 64;
@@ -56,11 +56,8 @@ const BUSY: Value =
 enum Deferred {
     /// Record the fingerprints returned for `WATCH`.
     Watch(PendingWatch),
-    /// Start `WAIT`.
     Wait(ReplyStyle, WaitRequest),
-    /// Start a blocking command.
     Block(ReplyStyle, BlockedCommand, usize),
-    /// Submit requests to partitions.
     Submit(Submission),
     /// Start a long-running action. A catalogue change affects the routing of later commands and can hide the
     /// keys of earlier ones.
@@ -69,7 +66,6 @@ enum Deferred {
     Run(Vec<Bytes>),
 }
 
-/// Runs the commands of one connection.
 #[derive(Debug)]
 pub struct Dispatch {
     worker: Rc<Worker>,
@@ -80,12 +76,10 @@ pub struct Dispatch {
     /// The deferred steps in order. There can be several, because the request of a `WATCH` may itself be
     /// deferred.
     deferred: VecDeque<Deferred>,
-    /// Whether more commands are buffered behind the current one.
     has_more_input: bool,
     /// A read that any replica may serve, or a blocking command, is in flight. Later commands must not
     /// overtake it.
     exclusive: bool,
-    /// Whether the current command is a blocking one.
     blocked: bool,
     closing: bool,
     /// If set, the connection switches to exporting to this Redis replica instead of closing.
@@ -95,9 +89,7 @@ pub struct Dispatch {
     in_flight_limit: usize,
     /// The partition count with which the in-flight commands were routed.
     partition_count: u32,
-    /// The written groups of keyspaces that have their own.
     written: WrittenGroups,
-    /// Whether any `raft` partition was written to.
     wrote_partitions: bool,
     /// The random state for commands that choose at random.
     seed: u64,
@@ -161,23 +153,20 @@ impl Dispatch {
         self.closing
     }
 
-    /// Whether the node is shutting down.
     pub fn is_draining(&self) -> bool {
         self.worker.is_draining()
     }
 
-    /// Whether a command is waiting for earlier ones to be answered.
     pub fn has_deferred(&self) -> bool {
         !self.deferred.is_empty()
     }
 
-    /// Whether the current command is a blocking one. The client may disconnect long before it ends.
+    /// The client may disconnect long before a blocking command ends.
     pub fn is_blocked(&self) -> bool {
         self.blocked
     }
 
-    /// Whether the only command in flight is a read that any replica may serve, or a blocking command. No
-    /// other is accepted until it is answered.
+    /// Whether the command in flight must be answered before another is accepted.
     pub fn is_exclusive(&self) -> bool {
         self.exclusive
     }
@@ -224,7 +213,7 @@ impl Dispatch {
         }
     }
 
-    /// Runs the next deferred step. All earlier commands must have been answered.
+    /// All earlier commands must have been answered.
     fn run_deferred(&mut self) {
         match self.deferred.pop_front() {
             Some(Deferred::Watch(watching)) => {
@@ -268,12 +257,10 @@ impl Dispatch {
         self.session.client.input_bytes.store(unread, Relaxed);
     }
 
-    /// Records the number of unsent reply bytes.
     pub fn note_unsent(&self, bytes: usize) {
         self.session.client.output_bytes.store(bytes, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Runs a command. `has_more_input` is whether further commands are already buffered.
     pub fn run(&mut self, mut arguments: Vec<Bytes>, has_more_input: bool) {
         self.commands += 1;
         self.has_more_input = has_more_input;
@@ -344,7 +331,6 @@ impl Dispatch {
         }
     }
 
-    /// The deadline for a request submitted now.
     fn deadline(&self) -> Time {
         match self.turn_ms {
             Some(_) => self.turn_deadline,
@@ -352,7 +338,7 @@ impl Dispatch {
         }
     }
 
-    /// The reply mode of the current command. Call exactly once per command, after it ran.
+    /// Call exactly once per command, after it ran.
     fn reply_mode(&mut self) -> ReplyStyle {
         ReplyStyle { protocol: self.session.protocol, silent: !self.session.sends_reply() }
     }
@@ -372,7 +358,6 @@ impl Dispatch {
     }
 }
 
-/// The approximate memory used by a command.
 fn command_bytes(arguments: &[Bytes]) -> usize {
     arguments.iter().map(|argument| argument.len() + 32).sum::<usize>() + COMMAND_OVERHEAD_BYTES
 }
@@ -380,8 +365,8 @@ fn command_bytes(arguments: &[Bytes]) -> usize {
 /// Redis' error for an unknown command, with the name and the first arguments, each truncated to 128 bytes.
 fn unknown_command(arguments: &[Bytes]) -> Value {
     let text = |bytes: &Bytes| {
-        let shown = &bytes[..bytes.len().min(128)];
-        String::from_utf8_lossy(shown).replace(['\r', '\n'], " ")
+        let truncated = &bytes[..bytes.len().min(128)];
+        String::from_utf8_lossy(truncated).replace(['\r', '\n'], " ")
     };
     let name = arguments.first().map(text).unwrap_or_default();
     let mut beginning = String::new();

@@ -98,8 +98,9 @@ impl Dispatch {
             };
         };
         let bytes: usize = execution.commands.iter().map(|(_, arguments)| command_bytes(arguments)).sum();
-        let tells = execution.commands.iter().any(|(command, arguments)| returns_values(command, arguments));
-        let bytes = bytes + self.expected_reply_bytes(tells);
+        let has_large_reply =
+            execution.commands.iter().any(|(command, arguments)| returns_values(command, arguments));
+        let bytes = bytes + self.expected_reply_bytes(has_large_reply);
         let is_write = execution.commands.iter().any(|(command, _)| command.kind == Kind::Write);
         let call = Call::Transaction { commands: execution.commands, watches: execution.watches };
         let partition = self.worker.placement().group_at(location);

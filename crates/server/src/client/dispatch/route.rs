@@ -15,11 +15,9 @@ use crate::config::Redirect;
 use crate::state::acl;
 use crate::worker::replies::{Finisher, ReplyStyle};
 
-/// The maximum length of an idempotency token.
 const MAX_TOKEN_BYTES: usize = 64;
 
 impl Dispatch {
-    /// Routes a command to the partitions of its keys.
     pub(super) fn route(
         &mut self,
         command: &'static Command,
@@ -167,7 +165,6 @@ impl Dispatch {
         self.route(command, arguments, Some(token));
     }
 
-    /// Runs a blocking command.
     pub(super) fn block(&mut self, command: &'static Command, arguments: Vec<Bytes>, blocking: Blocking) {
         let placement = self.worker.placement();
         let route = match consort_data::route(command, &arguments, &*placement, self.seed) {
@@ -228,7 +225,7 @@ fn idempotency_token(token: &Bytes, command: &Command, arguments: &[Bytes]) -> B
     Bytes::copy_from_slice(&hash.finalize())
 }
 
-/// Whether the partition belongs to a dropped keyspace. Keyspace numbers are sequential and never reused.
+/// Relies on keyspace numbers being sequential and never reused.
 fn is_dropped(placement: &Placement, partition: PartitionId) -> bool {
     (1..=placement.keyspaces_numbered).contains(&partition.keyspace()) && !placement.has(partition)
 }

@@ -15,10 +15,8 @@ use crate::config::ScanScope;
 use crate::state::acl;
 
 impl Dispatch {
-    /// The partitions to query for a command that is routed to every partition.
-    ///
-    /// # Errors
-    /// Fails if `CONFLICTS LOG` is given a pattern, for which it would list nothing.
+    /// The partitions to query for a command routed to every partition. Fails if `CONFLICTS LOG` is given a
+    /// pattern, for which it would list nothing.
     pub(super) fn partitions_for(
         &self,
         command: &Command,
@@ -43,7 +41,7 @@ impl Dispatch {
         })
     }
 
-    /// Returns a filter for the partitions that `DBSIZE`, `KEYS` and `SCAN` cover on this connection.
+    /// Selects the partitions that `DBSIZE`, `KEYS` and `SCAN` cover on this connection.
     pub(super) fn scan_filter<'p>(
         &self,
         placement: &'p Placement,

@@ -23,8 +23,8 @@ use crate::worker::replies::{Finisher, ReplyStyle};
 pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Value, String> {
     let (reply, functions) = (Cell::new(Value::OK), worker.node.context.functions.clone());
     let build = |catalogue: &Catalogue| {
-        let (build, answer) = edit.change(catalogue, &functions)?;
-        reply.set(answer);
+        let (build, edit_reply) = edit.change(catalogue, &functions)?;
+        reply.set(edit_reply);
         Ok(build)
     };
     let catalogue = change_catalogue(worker, &build).await?;
@@ -33,13 +33,11 @@ pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Valu
     Ok(reply.into_inner())
 }
 
-/// Broadcasts `SCRIPT LOAD` or `SCRIPT FLUSH` to all reachable nodes before replying.
 pub(super) async fn broadcast(worker: Rc<Worker>, update: Request, reply: Value) -> Reply {
     script_exchange::broadcast(&*worker, update).await;
     Reply::Done(reply)
 }
 
-/// The arguments that are SHA1 digests of scripts.
 fn digests_in(arguments: &[Bytes]) -> &[Bytes] {
     let is = |word: &Bytes, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
     let command = match arguments {
@@ -77,11 +75,7 @@ impl Dispatch {
         });
     }
 
-    /// Expands a call by digest or function name into a full `EVAL`, with a key that routes it. Other
-    /// commands are unchanged.
-    ///
-    /// # Errors
-    /// Fails if the script or function does not exist.
+    /// Expands a call by digest or function name into a full `EVAL`, with a key that routes it.
     pub(super) fn expand_script(
         &self,
         command: &'static Command,

@@ -15,7 +15,6 @@ use crate::state::tracking::TrackingState;
 use crate::worker::replies::Finisher;
 use crate::worker::{ReplyTarget, Routed};
 
-/// The partition requests of one command.
 #[derive(Debug)]
 pub(super) struct Submission {
     calls: Vec<(PartitionId, Call)>,
@@ -44,10 +43,8 @@ impl Dispatch {
         ordered
     }
 
-    /// Records a write for `WAIT`, and returns the acknowledgement level to request for it.
-    ///
-    /// # Errors
-    /// Fails if a `raft` partition cannot provide the session's level.
+    /// Records a write for `WAIT` and returns the acknowledgement level to request. Fails if a `raft`
+    /// partition cannot provide the session's level.
     fn record_write(&mut self, partition: PartitionId) -> Result<Option<Acknowledgement>, Value> {
         let ack_level = self.session.acknowledgement();
         if !partition.is_raft() {
@@ -69,11 +66,7 @@ impl Dispatch {
         Ok(None)
     }
 
-    /// Records a request that an ordered group's leader serves without session positions, and returns its
-    /// options.
-    ///
-    /// # Errors
-    /// As for [`Dispatch::record_write`].
+    /// Records a request that an ordered group's leader serves without session positions.
     pub(super) fn route_to_leader(
         &mut self,
         partition: PartitionId,
@@ -114,7 +107,6 @@ impl Dispatch {
         self.submit_requests(submission);
     }
 
-    /// Passes the positions from recent replies to the session.
     pub(super) fn collect_positions(&mut self) {
         for (partition, position) in std::mem::take(&mut self.pipeline.borrow_mut().session_positions) {
             self.session.router.on_position(partition, position);
@@ -212,7 +204,6 @@ impl Dispatch {
         }
     }
 
-    /// The expected size of the next reply, counted only if it returns values.
     pub(super) fn expected_reply_bytes(&self, returns_values: bool) -> usize {
         if returns_values { self.pipeline.borrow().expected_reply_bytes() } else { 0 }
     }

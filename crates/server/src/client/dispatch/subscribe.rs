@@ -28,18 +28,15 @@ const ALLOWED_WHILE_SUBSCRIBED: [&str; 9] = [
     "reset",
 ];
 
-/// The error for a script that may publish, if its user lacks access to all channels.
 pub(super) const NO_CHANNELS: Value = Value::Error(std::borrow::Cow::Borrowed(
     "NOPERM No permissions to access a channel: a script that contains PUBLISH requires access to all \
      channels",
 ));
 
-/// Whether the command is `PUBLISH` or `SPUBLISH`.
 pub(super) fn is_publish(command: &Command) -> bool {
     matches!(command.name, "publish" | "spublish")
 }
 
-/// The message of a `PUBLISH` or `SPUBLISH`.
 pub(super) fn publication_of(command: &Command, arguments: &[Bytes]) -> Publication {
     // Copy them, so that a slow subscriber does not pin the whole read buffer.
     let [channel, text] = [1, 2].map(|at| Bytes::copy_from_slice(&arguments[at]));
@@ -47,7 +44,6 @@ pub(super) fn publication_of(command: &Command, arguments: &[Bytes]) -> Publicat
 }
 
 impl Dispatch {
-    /// Sends a command to the `MONITOR` connections.
     pub(super) fn notify_monitors(&self, command: &'static Command, arguments: &[Bytes]) {
         let from = self.session.client.peer.to_string();
         if let Some(line) = monitor::line(wall_clock_ms(), &from, command, arguments) {
@@ -55,7 +51,7 @@ impl Dispatch {
         }
     }
 
-    /// Handles pub/sub commands and subscriber mode. Returns false if the command needs normal dispatch.
+    /// Returns false if the command needs normal dispatch.
     pub(super) fn run_pubsub(&mut self, command: &'static Command, arguments: &[Bytes]) -> bool {
         let is_subscriber = self.subscriptions.has_any() && self.session.protocol == Protocol::Resp2;
         if is_subscriber && !ALLOWED_WHILE_SUBSCRIBED.contains(&command.name) {
@@ -104,7 +100,6 @@ impl Dispatch {
         true
     }
 
-    /// Publishes to subscribers on all nodes.
     pub(super) fn publisher(&self) -> Arc<dyn Publisher> {
         self.worker.bus.clone()
     }
@@ -135,7 +130,7 @@ impl Dispatch {
         }
     }
 
-    /// Sends the confirmation for one name, regardless of `CLIENT REPLY`.
+    /// Ignores `CLIENT REPLY`.
     fn confirm_subscription(&mut self, word: &'static str, name: Value, count: usize) {
         let reply_mode = ReplyStyle { protocol: self.session.protocol, silent: false };
         let message = Value::Push(vec![Value::bulk(word), name, Value::Integer(count as i64)]);

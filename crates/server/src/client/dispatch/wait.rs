@@ -14,11 +14,10 @@ use crate::base::clock::monotonic_ms;
 use crate::worker::Worker;
 use crate::worker::replies::{Finisher, ReplyStyle, SharedPipeline};
 
-/// The arguments of `WAIT` or `WAITAOF`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WaitRequest {
     copies: i64,
-    /// In milliseconds; 0 means no timeout.
+    /// 0 means no timeout.
     timeout_ms: i64,
     /// Whether the command is `WAITAOF`.
     durable: bool,
@@ -35,9 +34,8 @@ impl WaitRequest {
 }
 
 /// The minimum, over the groups, of the in-sync members that hold the connection's writes: those of the given
-/// term, or up to the session position in a merged group. Returns 0 if any group's term has ended. A single
-/// request has a limited duration, so this polls until there are enough copies or the timeout expires.
-/// `known` receives each round's result.
+/// term, or up to the session position in a merged group. Returns 0 if any group's term has ended. Polls,
+/// because a single request has a limited duration; `progress` receives each round's result.
 async fn count_copies(
     worker: &Worker,
     groups: &[(WaitTarget, Option<SessionPosition>)],
@@ -85,14 +83,12 @@ async fn count_copies(
     }
 }
 
-/// Completes when the client disconnects.
 async fn abandoned(pipeline: &SharedPipeline) {
     while !pipeline.borrow().is_abandoned() {
         tokio::time::sleep(std::time::Duration::from_millis(WAIT_STEP_MS)).await;
     }
 }
 
-/// The interval at which `WAIT` polls the primaries.
 const WAIT_STEP_MS: u64 = 500;
 
 impl Dispatch {

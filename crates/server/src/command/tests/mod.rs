@@ -526,7 +526,6 @@ fn node_commands_resolve_and_change_members() {
     assert_eq!(field(&fixture.reply("CONSORT CATALOGUE"), "epoch"), &Value::Integer(1));
 }
 
-/// The action that creates a `multi-primary` keyspace.
 fn create_multi_primary(conflict: Conflict, replicas: Replicas, counters: Counters) -> Action {
     let options = MultiPrimary { conflict, replicas, counters };
     let policy = Policy::MultiPrimary { number: 0, options };

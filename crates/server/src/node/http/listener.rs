@@ -11,7 +11,6 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::base::preauth::{PreAuthLimiter, PreAuthPermit};
 
-/// Accepts connections, evicting old ones at the limit.
 pub struct LimitedListener {
     listener: TcpListener,
     limiter: PreAuthLimiter,
@@ -50,7 +49,6 @@ impl Listener for LimitedListener {
 }
 
 impl LimitedConnection {
-    /// Returns the stream, or an error once the connection is evicted.
     fn stream(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TcpStream>> {
         match self.permit.poll_evicted(cx) {
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),

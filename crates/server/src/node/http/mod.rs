@@ -22,18 +22,14 @@ use serde_json::{Value, json};
 use self::listener::LimitedListener;
 use crate::base::clock::{monotonic_ms, wall_clock_ms};
 use crate::command::info::section;
-use crate::state::Context;
 use crate::state::availability::{current_fault, explain, local_availability};
 use crate::state::cluster_view::ClusterState;
-use crate::state::copies;
+use crate::state::{Context, copies};
 
 /// Markup, style and script are in one file, so the page needs one request and no build step.
 const PAGE: &str = include_str!("page.html");
 
 /// Starts the admin thread if `admin.listen` is set. It runs until the process exits.
-///
-/// # Errors
-/// Fails if the address cannot be bound.
 pub fn start(context: &Context) -> Result<(), String> {
     let Some(address) = context.config.listen_admin.clone() else { return Ok(()) };
     let fail = |error: std::io::Error| format!("admin.listen: cannot listen on {address}: {error}");
@@ -103,7 +99,6 @@ fn health_serving(context: &Context) -> Response {
     }
 }
 
-/// Renders the `INFO` numbers and labelled per-group and per-keyspace metrics in the Prometheus format.
 fn metrics(context: &Context) -> Response {
     let state = context.cluster.state();
     let mut out = String::new();
@@ -180,7 +175,6 @@ fn lag_entries(status: &consort_replication::contract::status::PartitionStatus) 
     status.replica_lag.iter().map(|(_, entries)| *entries).max().unwrap_or(0)
 }
 
-/// The reported quantiles and their labels.
 const QUANTILES: [(&str, f64); 3] = [("0.5", 0.5), ("0.99", 0.99), ("1", 1.0)];
 
 /// Formats a prefix as a label value. The format has its own escapes for line feeds and backslashes. Prefixes
@@ -207,7 +201,6 @@ fn availability<'a>(
     local_availability(catalogue, state).filter_map(row).collect()
 }
 
-/// The data behind the status page.
 fn state(context: &Context) -> Value {
     let state = context.cluster.state();
     let (rates, stats) = (context.stats.rates(), &context.stats);
@@ -266,7 +259,7 @@ fn state(context: &Context) -> Value {
             json!({ "at_ms": wall_clock_ms().saturating_sub(ago_ms), "what": event.text })
         })
         .collect();
-    let hints: u64 = state.hints.values().flatten().map(|held| held.hints).sum();
+    let hints: u64 = state.hints.values().flatten().map(|status| status.hints).sum();
     json!({
         "node": context.config.node, "cluster": context.config.cluster, "ready": true, "control": control,
         "epoch": catalogue.epoch, "fault": fault_text,
@@ -281,7 +274,6 @@ fn state(context: &Context) -> Value {
     })
 }
 
-/// Summarises a latency histogram in milliseconds; null if it is empty.
 fn latency_summary(histogram: &Histogram) -> Value {
     let ms = |fraction: f64| histogram.quantile(fraction).as_secs_f64() * 1000.0;
     match histogram.count() {

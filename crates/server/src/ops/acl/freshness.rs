@@ -22,7 +22,6 @@ const SERVING_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a founder without a password waits for the other live founders to publish theirs.
 const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs for the life of the node.
 pub async fn track(worker: Rc<Worker>) {
     let (node, users) = (&worker.node, &worker.node.context.users);
     let catalogue = wait_for(|| node.own_catalogue()).await;

@@ -18,20 +18,15 @@ pub fn is_unpublished(node: &Shared, catalogue: &Catalogue) -> bool {
     catalogue.version >= Version::V2 && wanted() != catalogue.passwords
 }
 
-/// Writes this node's password to the catalogue. Returns an epoch that has it.
-///
-/// # Errors
-/// As for [`change_catalogue`].
+/// Returns a catalogue epoch that has this node's password.
 async fn publish(worker: &Worker) -> Result<u64, String> {
     let (users, id) = (&worker.node.context.users, worker.node.identity.node());
     let change = |catalogue: &Catalogue| Ok(Change::Passwords(users.passwords().wanted(id, catalogue)));
     Ok(change_catalogue(worker, &change).await?.epoch)
 }
 
-/// Completes `CONFIG SET requirepass`: returns once every reachable node knows of the change.
-///
-/// # Errors
-/// This node has the password, but the other nodes may still be open.
+/// Completes `CONFIG SET requirepass`: returns once every reachable node knows of the change. After an error,
+/// the other nodes may still be open.
 pub async fn announce(worker: &Worker) -> Result<(), String> {
     let passwords = worker.node.context.users.passwords();
     match publish(worker).await {

@@ -20,7 +20,6 @@ use crate::state::acl::passwords;
 const TIMEOUT: Duration = Duration::from_secs(2);
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Records whether each member that has answered requires a password.
 #[derive(Debug, Default)]
 pub struct Prober {
     needs_password: BTreeMap<NodeId, bool>,

@@ -18,17 +18,14 @@ use crate::ops::prefix_scan;
 /// The offset added to an expiry. Real times before the year 2969 are smaller than this, and later ones are
 /// clamped.
 const DEFERRAL_MS: u64 = 1000 * 365 * 24 * 3600 * 1000;
-/// The number of keys scanned per step.
 const SCAN_COUNT: &str = "1000";
-/// The delay before a refused step is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The deferred expiry to write for a key that expires at `at_ms`.
 pub fn deferred(at_ms: u64) -> Bytes {
     Bytes::from((at_ms.min(DEFERRAL_MS - 1) + DEFERRAL_MS).to_string())
 }
 
-/// The real time of a deferred expiry; `None` if it was not written by an import.
+/// `None` if the expiry was not written by an import.
 fn real_expiry(written_ms: i64) -> Option<u64> {
     (written_ms as u64).checked_sub(DEFERRAL_MS).filter(|_| written_ms > 0)
 }

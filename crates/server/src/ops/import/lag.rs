@@ -19,9 +19,9 @@ pub async fn watch(import: &Import) -> Infallible {
     let mut link = None;
     loop {
         let mut pause = POLL_INTERVAL;
-        let history = import.progress.lock().replication_id.clone();
-        if let Some(history) = history {
-            let polled = timeout(QUERY_TIMEOUT, poll(import, link.take(), &history)).await;
+        let replication_id = import.progress.lock().replication_id.clone();
+        if let Some(replication_id) = replication_id {
+            let polled = timeout(QUERY_TIMEOUT, poll(import, link.take(), &replication_id)).await;
             let offset;
             (link, offset) = polled.ok().and_then(Result::ok).unzip();
             import.update(|progress| progress.source_offset = offset);
@@ -36,12 +36,12 @@ pub async fn watch(import: &Import) -> Infallible {
 async fn poll(
     import: &Import,
     link: Option<SourceLink>,
-    history: &str,
+    replication_id: &str,
 ) -> Result<(SourceLink, u64), Interruption> {
     let mut link = match link {
         Some(link) => link,
         None => SourceLink::open(&import.source).await?,
     };
-    let offset = link.offset(history).await?;
+    let offset = link.offset(replication_id).await?;
     Ok((link, offset))
 }

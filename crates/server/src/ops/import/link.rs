@@ -12,19 +12,14 @@ use super::Interruption;
 use super::read_timeout::TimeoutReader;
 use crate::state::imports::{Source, source};
 
-/// The interval between acknowledgements to the source.
 pub const ACK_INTERVAL: Duration = Duration::from_secs(1);
 /// A source that is silent for this long is considered lost. Redis pings its replicas every 10 s.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout for a query to the source.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum length of a handshake line.
 const MAX_LINE_BYTES: u64 = 64 << 10;
 
-/// The buffered stream from the source.
 pub type SourceReader = BufReader<TimeoutReader<OwnedReadHalf>>;
 
-/// An authenticated connection to the source.
 pub struct SourceLink {
     pub reader: SourceReader,
     pub writer: OwnedWriteHalf,
@@ -32,9 +27,6 @@ pub struct SourceLink {
 
 impl SourceLink {
     /// Connects and logs in.
-    ///
-    /// # Errors
-    /// Fails if the source is unreachable or rejects the login.
     pub async fn open(source: &Source) -> Result<SourceLink, Interruption> {
         let stream = TcpStream::connect((source.host.as_str(), source.port)).await?;
         let (reader, writer) = stream.into_split();
@@ -56,10 +48,7 @@ impl SourceLink {
         Ok(link)
     }
 
-    /// Sends a command and returns the first line of the reply.
-    ///
-    /// # Errors
-    /// See [`line`].
+    /// Returns the first line of the reply.
     pub async fn request(&mut self, words: &[&str]) -> Result<String, Interruption> {
         let mut out = BytesMut::new();
         encode_request(words, &mut out);
@@ -67,10 +56,6 @@ impl SourceLink {
         read_line(&mut self.reader).await
     }
 
-    /// Sends an `INFO` command and returns its text.
-    ///
-    /// # Errors
-    /// Fails if the connection breaks or the source refuses the command.
     async fn info(&mut self, words: &[&str]) -> Result<String, Interruption> {
         let (mut decoder, mut buffer) = (ValueDecoder::new(Limits::default()), BytesMut::new());
         encode_request(words, &mut buffer);
@@ -104,18 +89,12 @@ impl SourceLink {
 
     /// Whether the source is a node of a Redis Cluster, which replicates only its own shard. A Consort node
     /// also reports cluster mode, but exports all keys.
-    ///
-    /// # Errors
-    /// Fails if `INFO` fails.
     pub async fn is_shard(&mut self) -> Result<bool, Interruption> {
         let info = self.info(&["INFO"]).await?;
         Ok(field(&info, "cluster_enabled") == Some("1") && field(&info, "consort_version").is_none())
     }
 
-    /// The source's current replication offset.
-    ///
-    /// # Errors
-    /// Fails if `INFO` fails, lacks the offset, or reports a replication ID other than `replication_id`.
+    /// The source's current replication offset. Fails if it reports a different replication ID.
     pub async fn offset(&mut self, replication_id: &str) -> Result<u64, Interruption> {
         let info = self.info(&["INFO", "replication"]).await?;
         if field(&info, "master_replid").is_some_and(|other| other != replication_id) {
@@ -133,9 +112,6 @@ fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Reads a line without its terminator, skipping empty lines, which are heartbeats.
-///
-/// # Errors
-/// Fails if the connection breaks.
 pub async fn read_line(reader: &mut SourceReader) -> Result<String, Interruption> {
     loop {
         let mut bytes = Vec::new();
@@ -175,9 +151,6 @@ pub async fn with_heartbeats<T>(
 
 /// The source's current offset, which covers every write that it has acknowledged. Uses a separate
 /// connection, because a source does not reply to its replicas.
-///
-/// # Errors
-/// Returns why the offset is unavailable.
 pub async fn source_offset(source: &Source, replication_id: &str) -> Result<u64, String> {
     let query = async { SourceLink::open(source).await?.offset(replication_id).await };
     let reason = match tokio::time::timeout(QUERY_TIMEOUT, query).await {

@@ -48,7 +48,6 @@ use crate::state::Shared;
 use crate::state::imports::{Import, Phase, STOP_POLL_INTERVAL};
 
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
-/// The buffer space for one read.
 const READ_BYTES: usize = 64 << 10;
 
 const CLUSTER_SOURCE: &str = "the source is a node of a Redis Cluster and would deliver only its own shard: \
@@ -59,9 +58,7 @@ const CLUSTER_SOURCE: &str = "the source is a node of a Redis Cluster and would 
 pub(crate) enum Interruption {
     /// The connection broke and should be reopened.
     Broken(String),
-    /// A stop was requested.
     Stopped,
-    /// A permanent error.
     Failed(String),
 }
 
@@ -80,8 +77,7 @@ impl From<rdb::Error> for Interruption {
     }
 }
 
-/// The position in the source's stream: the replication ID, the offset after the last command, and the state
-/// needed to translate the next.
+/// A position in the source's stream. `offset` is the end of the last command.
 struct Position {
     replication_id: String,
     offset: u64,
@@ -102,7 +98,6 @@ pub async fn start(node: Arc<Shared>, import: Arc<Import>) -> Reply {
     Reply::Done(Value::OK)
 }
 
-/// Runs an import to its end.
 async fn run(node: Arc<Shared>, import: Arc<Import>) {
     let mut target = Target::new(node, import.clone());
     let mut position = None;
@@ -157,7 +152,6 @@ async fn stopped_early(import: &Import) {
     }
 }
 
-/// Follows the source on one connection.
 async fn follow(
     import: &Arc<Import>,
     target: &mut Target,
@@ -246,12 +240,10 @@ struct Collections {
 /// The position of a list's first element, with equal room on both sides.
 const FIRST_POSITION: u64 = 1 << 63;
 
-/// The limits on the parts and, approximately, the bytes of one command.
+/// The byte limit is approximate.
 const MAX_COMMAND_PARTS: usize = 1000;
 const MAX_COMMAND_BYTES: usize = 1 << 20;
-/// The number of collections that triggers a write.
 const MAX_PENDING_COLLECTIONS: usize = 512;
-/// The number of bytes that triggers a write.
 const MAX_PENDING_BYTES: usize = 4 << 20;
 
 /// Splits parts into chunks for one command each. Chunks have an even length, so that pairs stay together.
@@ -401,7 +393,6 @@ async fn load(
     Ok(translator)
 }
 
-/// Applies the source's command stream.
 async fn apply_stream(
     import: &Import,
     target: &mut Target,

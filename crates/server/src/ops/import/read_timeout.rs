@@ -13,7 +13,6 @@ use tokio::time::{Sleep, sleep};
 pub struct TimeoutReader<R> {
     input: R,
     timeout: Duration,
-    /// Set while a read is pending.
     timer: Option<Pin<Box<Sleep>>>,
 }
 

@@ -17,17 +17,12 @@ use tokio::net::TcpStream;
 use super::{Import, Interruption};
 use crate::state::{Shared, acl};
 
-/// The number of commands that fills a batch.
 const BATCH_COMMANDS: usize = 512;
-/// The number of bytes that fills a batch.
 const BATCH_BYTES: usize = 4 << 20;
-/// The buffer space for one read.
 const READ_BYTES: usize = 64 << 10;
-/// The initial and maximum backoff before resending.
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The batching writer of an import.
 pub struct Target {
     node: Arc<Shared>,
     import: Arc<Import>,
@@ -37,12 +32,9 @@ pub struct Target {
     bytes: usize,
 }
 
-/// The outcome of a command.
 enum Outcome {
     Done,
-    /// A temporary error; resend the command.
     Retry(String),
-    /// A permanent error.
     Rejected(String),
 }
 
@@ -52,9 +44,6 @@ impl Target {
     }
 
     /// Queues a command, ordered after earlier commands on any of its keys.
-    ///
-    /// # Errors
-    /// As for [`Target::flush`], or if the command exceeds this node's size limits.
     pub async fn write(&mut self, arguments: Vec<Bytes>, keys: &[Bytes]) -> Result<(), Interruption> {
         let limits = &self.node.context.config.limits;
         let bulk_bytes = self.node.context.settings.bulk_bytes.get() as usize;
@@ -72,11 +61,8 @@ impl Target {
         Ok(())
     }
 
-    /// Checks that the keyspace still exists. Call it before writing, because the keys would otherwise land
-    /// in the enclosing keyspace.
-    ///
-    /// # Errors
-    /// Fails if the import's keyspace was dropped.
+    /// Fails if the keyspace was dropped. Call it before writing, because the keys would otherwise land in
+    /// the enclosing keyspace.
     pub fn check_keyspace(&self) -> Result<(), Interruption> {
         match &self.node.context.cluster.state().catalogue {
             Some(catalogue) if !self.import.has_keyspace(catalogue) => Err(Interruption::Failed(
@@ -88,10 +74,8 @@ impl Target {
         }
     }
 
-    /// Sends the queued commands and retries until all are acknowledged.
-    ///
-    /// # Errors
-    /// Fails if a command is permanently rejected, the keyspace was dropped, or a stop was requested.
+    /// Sends the queued commands and retries until all are acknowledged, one is permanently rejected, or the
+    /// import ends.
     pub async fn flush(&mut self) -> Result<(), Interruption> {
         let mut rest = std::mem::take(&mut self.batch);
         self.keys.clear();
@@ -136,10 +120,7 @@ impl Target {
         Ok(())
     }
 
-    /// Sends commands and returns their replies.
-    ///
-    /// # Errors
-    /// Fails if the connection to this node fails, which leaves their outcomes unknown.
+    /// An error leaves the outcomes of all commands unknown.
     pub async fn request(&mut self, commands: &[Vec<Bytes>]) -> Result<Vec<Value>, String> {
         let answers = self.try_request(commands).await;
         if answers.is_err() {

@@ -79,7 +79,6 @@ impl SkippedType {
 /// A command and its keys.
 pub type Translated = (Vec<Bytes>, Vec<Bytes>);
 
-/// Translation state for one source, starting at its snapshot.
 #[derive(Default)]
 pub struct Translator {
     /// The database selected on the source, if known. A primary sends `SELECT` at once; a replica only relays
@@ -89,10 +88,8 @@ pub struct Translator {
 }
 
 impl Translator {
-    /// Records that a key with the prefix holds an unsupported type.
-    ///
-    /// # Errors
-    /// Fails if the import does not skip such keys, or if there are too many.
+    /// Records that a key with the prefix holds an unsupported type. Fails if the import does not skip such
+    /// keys, or if there are too many.
     pub fn skip_key(
         &mut self,
         import: &Import,
@@ -120,9 +117,6 @@ impl Translator {
     }
 
     /// Returns the commands to run locally. Those that are not idempotent carry `token`.
-    ///
-    /// # Errors
-    /// Fails if the command cannot be replicated.
     pub fn translate(
         &mut self,
         import: &Import,
@@ -292,7 +286,6 @@ impl Translator {
         Ok(Some((arguments, keys)))
     }
 
-    /// Handles an unsupported command.
     fn translate_unsupported(
         &mut self,
         import: &Import,
@@ -344,7 +337,7 @@ fn number<T: std::str::FromStr>(word: Option<&Bytes>) -> Option<T> {
 /// Rewrites a command as supported commands without conditions.
 fn normalize(name: &str, mut arguments: Vec<Bytes>) -> Vec<Vec<Bytes>> {
     let word = |word: &'static str| Bytes::from_static(word.as_bytes());
-    let until = |unit: &str, number: &Bytes| expiry_of(unit, number).unwrap_or_else(|| number.clone());
+    let expiry_at = |unit: &str, number: &Bytes| expiry_of(unit, number).unwrap_or_else(|| number.clone());
     match (name, arguments.len()) {
         ("set", 4..) => {
             let options = arguments.split_off(3);
@@ -352,7 +345,7 @@ fn normalize(name: &str, mut arguments: Vec<Bytes>) -> Vec<Vec<Bytes>> {
         }
         // Sources before version 7 replicate these unchanged.
         ("setex" | "psetex", 4) => {
-            let at = until(if name == "setex" { "ex" } else { "px" }, &arguments[2]);
+            let at = expiry_at(if name == "setex" { "ex" } else { "px" }, &arguments[2]);
             arguments = vec![word("SET"), arguments[1].clone(), arguments[3].clone(), word("PXAT"), at];
         }
         ("expire" | "pexpire" | "expireat" | "pexpireat", 3..) => {
@@ -362,14 +355,14 @@ fn normalize(name: &str, mut arguments: Vec<Bytes>) -> Vec<Vec<Bytes>> {
                 "expireat" => "exat",
                 _ => "pxat",
             };
-            arguments = vec![word("PEXPIREAT"), arguments[1].clone(), until(unit, &arguments[2])];
+            arguments = vec![word("PEXPIREAT"), arguments[1].clone(), expiry_at(unit, &arguments[2])];
         }
         ("restore", 4..) => {
             let has =
                 |word: &str| arguments[4..].iter().any(|option| option.eq_ignore_ascii_case(word.as_bytes()));
             let at = match &arguments[2][..] {
                 b"0" => arguments[2].clone(),
-                _ => until(if has("absttl") { "pxat" } else { "px" }, &arguments[2]),
+                _ => expiry_at(if has("absttl") { "pxat" } else { "px" }, &arguments[2]),
             };
             arguments[2] = at;
             arguments.truncate(4);
@@ -415,7 +408,6 @@ fn normalize(name: &str, mut arguments: Vec<Bytes>) -> Vec<Vec<Bytes>> {
     vec![arguments]
 }
 
-/// Extracts the expiry from the options of `SET` or a similar command.
 fn expiry_option(options: &[Bytes]) -> Vec<Bytes> {
     let mut options = options.iter();
     while let Some(option) = options.next() {
@@ -434,7 +426,7 @@ fn expiry_option(options: &[Bytes]) -> Vec<Bytes> {
     Vec::new()
 }
 
-/// The postponed absolute expiry to write for the given one.
+/// The deferred absolute expiry to write.
 fn expiry_of(unit: &str, text: &Bytes) -> Option<Bytes> {
     let number: i64 = number(Some(text))?;
     let at_ms = match unit {
@@ -451,7 +443,6 @@ mod tests {
     use super::*;
     use crate::state::imports::{Imports, Source};
 
-    /// Feeds commands to a translator in order.
     struct Harness(Translator, std::sync::Arc<Import>);
 
     impl Harness {

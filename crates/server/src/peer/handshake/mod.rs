@@ -38,7 +38,6 @@ use crate::peer::link::Peers;
 use crate::state::Shared;
 
 const MAGIC: &[u8; 8] = b"consort\0";
-/// The range of peer protocol versions that this binary supports.
 const VERSIONS: (u16, u16) = (Version::OLDEST.0 + PROTOCOL_OFFSET, Version::NEWEST.0 + PROTOCOL_OFFSET);
 /// Cluster version 1 is peer protocol 18.
 const PROTOCOL_OFFSET: u16 = 17;
@@ -46,10 +45,8 @@ const MAX_FRAME_BYTES: usize = 64 << 10;
 /// The limit for frames with the member list, which are accepted only from a node that this one dialed.
 const MAX_MEMBERS_FRAME_BYTES: usize = 16 << 20;
 
-/// A node's introduction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The contents of the sender's `node.toml`.
     pub identity: Identity,
     /// Random for each start of the sender.
     pub incarnation: u64,
@@ -67,7 +64,6 @@ pub struct Hello {
     pub newest: Version,
 }
 
-/// A request to join the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
     pub cluster: String,
@@ -75,9 +71,7 @@ pub struct JoinRequest {
     pub node: u64,
     /// The format id of the node's data folder.
     pub format: u64,
-    /// The address for clients.
     pub client: String,
-    /// The address for peers.
     pub peer: String,
     pub zone: String,
     pub weight: u32,
@@ -92,7 +86,6 @@ pub struct JoinRequest {
 /// that lack the third.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rebuilds {
-    /// The node is new.
     No,
     /// The former member's data is gone.
     Lost,
@@ -103,17 +96,13 @@ pub enum Rebuilds {
 /// The reply to an admitted node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
-    /// The founding parameters that identify the cluster.
     pub layout: FoundingParams,
     pub members: MemberList,
 }
 
-/// The outcome of an accepted handshake.
 #[derive(Debug)]
 pub enum Incoming {
-    /// A member opened a link.
     Peer(Box<Hello>),
-    /// A member only refreshed its member list.
     MembersOnly,
     /// An authenticated node asks to join. Reply with [`answer_join`].
     Join(Box<JoinRequest>),
@@ -140,16 +129,13 @@ enum Frame {
     },
 }
 
-/// Why a handshake failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rejection {
     /// A network error, worth retrying.
     Network(String),
-    /// This node refused the peer.
     WeRefused(String),
     /// The peer is unknown, but may be a member that this node has not learned of yet.
     UnknownPeer(String),
-    /// The peer refused this node.
     TheyRefused(String),
     /// The peer knows this node with a different disk, so this node must stop.
     WeAreWiped(String),
@@ -173,7 +159,6 @@ impl From<io::Error> for Rejection {
     }
 }
 
-/// This node's introduction.
 fn hello(node: &Shared) -> Hello {
     let mut nonce = [0; 32];
     random::fill(&mut nonce);
@@ -184,10 +169,7 @@ fn hello(node: &Shared) -> Hello {
 }
 
 /// Performs the dialer's side of the handshake with the node named `expected`, and learns of any new members.
-/// With `members_only`, that is the connection's only purpose. Returns the peer's introduction.
-///
-/// # Errors
-/// See [`Rejection`].
+/// With `members_only`, that is the connection's only purpose.
 pub async fn dial(
     stream: &mut TcpStream,
     node: &Shared,
@@ -229,10 +211,6 @@ pub async fn dial(
     }
 }
 
-/// Performs the acceptor's side of the handshake.
-///
-/// # Errors
-/// See [`Rejection`].
 pub async fn accept(stream: &mut TcpStream, node: &Shared) -> Result<Incoming, Rejection> {
     let secret = node.context.config.peer_secret.as_deref();
     let theirs = match read(stream).await? {
@@ -265,10 +243,6 @@ pub async fn accept(stream: &mut TcpStream, node: &Shared) -> Result<Incoming, R
     Ok(if theirs.members_only { Incoming::MembersOnly } else { Incoming::Peer(Box::new(theirs)) })
 }
 
-/// Asks the node at the other end of `stream` to admit this one.
-///
-/// # Errors
-/// See [`Rejection`].
 pub async fn join(
     stream: &mut TcpStream,
     request: JoinRequest,
@@ -321,10 +295,6 @@ async fn accept_join(
     }
 }
 
-/// Sends the result of a join request.
-///
-/// # Errors
-/// Fails on a network error.
 pub async fn answer_join(stream: &mut TcpStream, answer: Result<Joined, String>) -> Result<(), Rejection> {
     match answer {
         Ok(joined) => write(stream, &Frame::Joined(Box::new(joined))).await,

@@ -81,7 +81,6 @@ fn proof_is_bound_to_secret_purpose_and_transcript() {
     assert!(check_proof(None, ProofPurpose::Dialer, b"", b"").is_ok());
 }
 
-/// The node of this name among n1, n2 and n3.
 fn node(folder: &Folder, name: &str, secret: Option<&str>) -> Shared {
     let mut config: Config = crate::testing::three_nodes();
     config.node = name.into();
@@ -231,9 +230,9 @@ async fn joining_requires_the_secret_and_the_cluster_name() {
     ] {
         let (mut dialer, mut acceptor) = connection().await;
         let joining = join(&mut dialer, request.clone(), secret);
-        let (asked, answered) = tokio::join!(joining, accept(&mut acceptor, &node));
+        let (asked, accepted) = tokio::join!(joining, accept(&mut acceptor, &node));
         assert_eq!(asked.unwrap_err(), Rejection::TheyRefused(refusal.into()));
-        assert_eq!(answered.unwrap_err(), Rejection::WeRefused(refusal.into()));
+        assert_eq!(accepted.unwrap_err(), Rejection::WeRefused(refusal.into()));
     }
     let (mut dialer, mut acceptor) = connection().await;
     let answering = async {

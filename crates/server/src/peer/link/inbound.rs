@@ -22,15 +22,12 @@ use crate::peer::handshake::{Hello, Incoming, JoinRequest, Rejection};
 use crate::peer::{Sink, handshake, script_exchange};
 use crate::state::pubsub::Publication;
 
-/// The size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
 /// The minimum interval between member list refreshes triggered by unknown peers.
 const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Accepts an inbound peer connection and reads from it until it breaks.
-///
-/// Returns at once with a join request, which the caller must answer on the returned stream while it holds
-/// the permit.
+/// Reads from an inbound peer connection until it breaks. Returns at once with a join request, which the
+/// caller must answer on the returned stream while it holds the permit.
 pub async fn receive<S: Sink>(
     sink: &Rc<S>,
     stream: StdStream,

@@ -23,6 +23,8 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
+pub use self::inbound::receive;
+pub use self::outbound::{probe_version, run_links};
 use crate::base::stats::Stats;
 use crate::base::sync::{Mutex, RwLock};
 use crate::config::Address;
@@ -33,9 +35,6 @@ use crate::state::Shared;
 use crate::state::link_faults::{LinkFault, LinkFaults};
 use crate::state::pubsub::Publication;
 
-pub use self::inbound::receive;
-pub use self::outbound::{probe_version, run_links};
-
 /// The queue limit per peer, not counting large replies.
 const QUEUE_BYTES: usize = 256 << 20;
 /// A message above this size is queued only while there is room for many others. A reply above it goes to the
@@ -43,14 +42,12 @@ const QUEUE_BYTES: usize = 256 << 20;
 const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 /// The limit on large replies queued per peer; any more would arrive too late to be useful.
 const LOW_PRIORITY_QUEUE_BYTES: usize = 512 << 20;
-/// A buffer that grew beyond this is freed after use.
 const MAX_RETAINED_BYTES: usize = 1 << 20;
 /// The timeout for connecting and completing the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection is considered broken if sent data stays unacknowledged for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The outbound link to one peer.
 #[derive(Debug)]
 pub struct Link {
     pub id: NodeId,
@@ -69,10 +66,8 @@ pub struct Link {
     fault: Arc<LinkFault>,
 }
 
-/// Data queued for one peer.
 #[derive(Debug, Default)]
 struct Queue {
-    /// Ordinary frames, in order.
     frames: BytesMut,
     /// Low-priority frames: large replies to forwarded requests, and pub/sub messages. Ordinary frames are
     /// sent between them, so that heartbeats are not held up.
@@ -97,14 +92,12 @@ impl Link {
         }
     }
 
-    /// Every address at which the peer may be reachable.
     fn candidates(&self) -> Vec<Address> {
         let mut addresses = self.addresses.lock().clone();
         addresses.extend(self.announced.lock().clone().filter(|announced| !addresses.contains(announced)));
         addresses
     }
 
-    /// The address to try on this attempt.
     fn address(&self, attempt: usize) -> Option<Address> {
         let mut addresses = self.candidates();
         attempt.checked_rem(addresses.len()).map(|turn| addresses.swap_remove(turn))
@@ -136,7 +129,7 @@ impl Link {
         true
     }
 
-    /// Queues a low-priority frame. Returns false if the queue was full.
+    /// Returns false if the queue was full.
     fn push_low_priority(&self, frame: BytesMut, max_queued_bytes: usize) -> bool {
         let mut queue = self.queue.lock();
         let queued: usize = queue.low_priority.iter().map(BytesMut::len).sum();
@@ -169,13 +162,11 @@ impl Link {
         queue.low_priority.pop_front()
     }
 
-    /// Discards everything that is queued.
     fn reset(&self) {
         *self.queue.lock() = Queue::default();
     }
 }
 
-/// Clears a buffer for reuse, or frees it if it has grown too large.
 fn recycle(buffer: &mut BytesMut) {
     if buffer.capacity() > MAX_RETAINED_BYTES {
         *buffer = BytesMut::new();
@@ -184,7 +175,6 @@ fn recycle(buffer: &mut BytesMut) {
     }
 }
 
-/// The links to all peers, by current node id.
 #[derive(Debug, Default)]
 pub struct Peers {
     links: RwLock<Vec<(NodeId, Arc<Link>)>>,
@@ -192,7 +182,6 @@ pub struct Peers {
     /// Wakes [`run_links`] when the members change.
     changed: Notify,
     faults: Arc<LinkFaults>,
-    /// Set while the member list is being refreshed.
     refreshing_members: AtomicBool,
     pub(super) script_requests: script_exchange::Pending,
 }
@@ -225,12 +214,10 @@ impl Peers {
         self.links.read().iter().map(|(_, link)| link.clone()).collect()
     }
 
-    /// Whether `id` is another member of the cluster.
     fn has(&self, id: NodeId) -> bool {
         self.links.read().iter().any(|(known, _)| *known == id)
     }
 
-    /// Records the address that a member announced.
     fn record_address(&self, hello: &Hello) {
         let address = Address::parse(&hello.peer);
         if let Some((_, link)) = self.links.read().iter().find(|(id, _)| *id == hello.identity.node()) {
@@ -238,7 +225,6 @@ impl Peers {
         }
     }
 
-    /// Sets the other members, given as (id, name, addresses).
     fn set_members(&self, members: Vec<(NodeId, String, Vec<Address>)>) {
         let mut links = self.links.write();
         let mut next = Vec::with_capacity(members.len());
@@ -342,7 +328,6 @@ impl Outbox {
         }
     }
 
-    /// Passes all buffered messages to their links.
     pub fn flush(&mut self, stats: &Stats) {
         for (_, link, bytes) in &mut self.links {
             if !bytes.is_empty() && !link.push(bytes, stats) {
@@ -356,7 +341,6 @@ fn hexadecimal(id: NodeId) -> String {
     format!("{:016x}", id.0)
 }
 
-/// Opens a connection to a peer port.
 pub(super) async fn open(address: &Address) -> io::Result<TcpStream> {
     let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
     configure_socket(&stream)?;

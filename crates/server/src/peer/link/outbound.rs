@@ -18,7 +18,6 @@ use crate::peer::handshake::{Hello, Rejection};
 use crate::peer::{Sink, handshake};
 use crate::state::or_fail;
 
-/// The initial and maximum backoff between connection attempts.
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -78,7 +77,6 @@ fn jittered(backoff: Duration) -> Duration {
     backoff.mul_f64(0.75 + 0.5 * (random::number() >> 11) as f64 / (1u64 << 53) as f64)
 }
 
-/// Dials a peer and completes the handshake.
 pub(super) async fn connect(
     sink: &impl Sink,
     link: &Link,
@@ -107,9 +105,6 @@ pub(super) async fn connect(
 }
 
 /// Performs a fresh handshake to learn the newest cluster version that a peer supports.
-///
-/// # Errors
-/// Fails if the peer responds at none of its addresses.
 pub async fn probe_version(sink: &impl Sink, link: &Link) -> Result<Version, String> {
     let mut reason = String::new();
     let addresses = link.candidates().len();

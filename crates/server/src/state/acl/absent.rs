@@ -1,7 +1,6 @@
 //! Commands and categories that Redis or Valkey have and Consort lacks. ACL rules migrated from those servers
 //! may name them. Such a rule has no effect, but is kept in case the command is added later.
 
-/// The categories of Redis.
 pub const CATEGORIES: &str = "admin bitmap blocking connection dangerous fast geo hash hyperloglog keyspace list pubsub \
     read scripting set slow sortedset stream string transaction write";
 
@@ -20,12 +19,10 @@ const SUBCOMMANDS: &str = "acl|load acl|save client|pause client|unpause cluster
     cluster|saveconfig cluster|set-config-epoch cluster|setslot cluster|slot-stats cluster|syncslots config|rewrite \
     latency|doctor latency|graph latency|histogram latency|history memory|malloc-stats script|debug";
 
-/// Whether `name` is a Redis category.
 pub fn has_category(name: &str) -> bool {
     CATEGORIES.split_ascii_whitespace().any(|known| known == name)
 }
 
-/// Whether `name` is a command or subcommand that only Redis or Valkey has.
 pub fn has_command(name: &str) -> bool {
     COMMANDS.split_ascii_whitespace().chain(SUBCOMMANDS.split_ascii_whitespace()).any(|known| known == name)
 }

@@ -36,7 +36,6 @@ pub const INTERNAL_USER: &[u8] = b"\0myself";
 /// How long `ACL SETUSER` and `DELUSER` wait for the other nodes, so that a login there sees the change.
 pub const PROPAGATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// Whether the command is refused on an unauthenticated connection.
 pub fn needs_authentication(command: &Command) -> bool {
     !matches!(command.name, "auth" | "hello" | "quit" | "reset")
 }
@@ -52,12 +51,10 @@ pub enum Stage {
     Serving,
 }
 
-/// The maximum number of `ACL LOG` entries.
 const MAX_LOG_ENTRIES: usize = 128;
 /// Similar denials within this time share one entry, as in Redis.
 const LOG_GROUPING_MS: u64 = 60_000;
 
-/// The users known to this node.
 #[derive(Debug)]
 pub struct Users {
     version: AtomicU64,
@@ -74,7 +71,6 @@ pub struct Users {
     log: Mutex<Log>,
 }
 
-/// A user name and the password that came with it, if any.
 #[derive(Debug)]
 pub struct Credential {
     name: Bytes,
@@ -82,12 +78,10 @@ pub struct Credential {
 }
 
 impl Credential {
-    /// Keeps only a hash of the password.
     pub fn new(name: &[u8], password: Option<&[u8]>) -> Credential {
         Credential { name: Bytes::copy_from_slice(name), hash: password.map(hash_password) }
     }
 
-    /// Whether `users` accept it.
     pub fn is_valid(&self, users: &Users) -> bool {
         users
             .find(&self.name)
@@ -95,7 +89,6 @@ impl Credential {
     }
 }
 
-/// The log of denials.
 #[derive(Debug, Default)]
 struct Log {
     next_id: u64,
@@ -106,26 +99,21 @@ struct Log {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
     pub id: u64,
-    /// The number of occurrences.
     pub count: u64,
-    /// `command`, `key` or `auth`.
+    /// `command`, `key`, `channel` or `auth`.
     pub reason: &'static str,
     /// `toplevel` or `multi`.
     pub context: &'static str,
     /// The denied command or key, or the user name of a failed login.
     pub object: Bytes,
-    /// The user who was denied.
     pub user: Bytes,
     /// The connection, as `CLIENT LIST` shows it.
     pub client: String,
-    /// The wall time of the first occurrence, in milliseconds.
     pub created_ms: u64,
-    /// The wall time of the latest occurrence, in milliseconds.
     pub updated_ms: u64,
 }
 
 impl Users {
-    /// Creates the users of a node with this configured password.
     pub fn new(password: Option<&str>) -> Users {
         let passwords =
             Passwords { own: password.map(|own| hash_password(own.as_bytes())), ..Passwords::default() };
@@ -145,7 +133,6 @@ impl Users {
         }
     }
 
-    /// The password of [`INTERNAL_USER`].
     pub fn internal_password(&self) -> &[u8] {
         &self.internal_password
     }
@@ -166,7 +153,6 @@ impl Users {
         self.stage.load(Ordering::Acquire) >= Stage::Known as u8
     }
 
-    /// Whether the node has finished starting, as far as users are concerned.
     pub(crate) fn is_serving(&self) -> bool {
         self.stage.load(Ordering::Acquire) == Stage::Serving as u8
     }
@@ -175,7 +161,6 @@ impl Users {
         self.stage.store(stage as u8, Ordering::Release);
     }
 
-    /// Looks up a user by name.
     pub fn find(&self, name: &[u8]) -> Option<Arc<User>> {
         let all = self.all.read();
         match all.get(name) {
@@ -188,19 +173,17 @@ impl Users {
         }
     }
 
-    /// The user `default`.
     pub fn default_user(&self) -> Arc<User> {
         self.find(DEFAULT).expect("the default user always exists")
     }
 
-    /// All users, sorted by name.
+    /// Sorted by name.
     pub fn all(&self) -> Vec<(Bytes, Arc<User>)> {
         let mut all = self.all.read().clone();
         all.entry(Bytes::from_static(DEFAULT)).or_insert_with(|| self.fallback.read().clone());
         all.into_iter().collect()
     }
 
-    /// Whether the catalogue has a record for `default`.
     pub fn has_default_record(&self) -> bool {
         self.all.read().contains_key(DEFAULT)
     }
@@ -218,7 +201,6 @@ impl Users {
         });
     }
 
-    /// The configured passwords.
     pub(crate) fn passwords(&self) -> Passwords {
         self.passwords.lock().clone()
     }
@@ -256,7 +238,6 @@ impl Users {
         }
     }
 
-    /// Sets [`Users::is_current`].
     pub fn set_current(&self, is_current: bool) {
         if self.current.swap(is_current, Ordering::AcqRel) != is_current {
             self.version.fetch_add(1, Ordering::AcqRel);
@@ -271,7 +252,6 @@ impl Users {
         user.accepts_password(&hash).then_some(user)
     }
 
-    /// Adds a denial to the log.
     pub fn log_denial(&self, denial: LogEntry) {
         let mut log = self.log.lock();
         let now_ms = denial.updated_ms;
@@ -292,12 +272,11 @@ impl Users {
         log.entries.truncate(MAX_LOG_ENTRIES);
     }
 
-    /// The logged denials, newest first.
+    /// Newest first.
     pub fn log(&self) -> Vec<LogEntry> {
         self.log.lock().entries.iter().cloned().collect()
     }
 
-    /// Clears the log.
     pub fn reset_log(&self) {
         self.log.lock().entries.clear();
     }

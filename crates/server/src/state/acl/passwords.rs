@@ -37,7 +37,6 @@ impl Passwords {
         self.is_locked && self.published.is_empty()
     }
 
-    /// The default user.
     pub fn default_user(&self) -> User {
         User::unlimited(match self.own {
             Some(own) => Some(BTreeSet::from([own])),

@@ -15,14 +15,13 @@ use consort_data::script::{KeyRule, ScriptEnvelope, is_script_command};
 
 use super::absent;
 
-/// One set of permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permissions {
     keys: Vec<KeyPattern>,
     channels: Vec<Bytes>,
     /// The command rules in order, starting with `+@all` or `-@all`.
     command_rules: Vec<(bool, String)>,
-    /// The resulting bit set of allowed commands.
+    /// A bit set, indexed as in `CommandBits`.
     allowed: Vec<u64>,
     /// Whether all commands and keys are allowed.
     unlimited: bool,
@@ -35,14 +34,10 @@ struct KeyPattern {
     pattern: Bytes,
 }
 
-/// The reason for a denial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Denied {
-    /// The command is not allowed.
     Command(&'static str),
-    /// Access to this key is not allowed.
     Key(Bytes),
-    /// Access to this channel or channel pattern is not allowed.
     Channel(Bytes),
 }
 
@@ -96,7 +91,6 @@ pub fn categories() -> BTreeSet<&'static str> {
     own.chain(absent::CATEGORIES.split_ascii_whitespace()).collect()
 }
 
-/// The commands and subcommands of a category.
 pub fn commands_of(category: &str) -> Vec<&'static str> {
     let is_in = |row: &&Command| row.category_names().contains(&category);
     rows().map(|(_, row)| row).filter(is_in).map(|row| row.name).collect()
@@ -138,7 +132,6 @@ pub(super) fn channels_of<'a>(command: &Command, arguments: &'a [Bytes]) -> Opti
     }
 }
 
-/// Whether the command runs a script, which can call any key command.
 fn runs_script(command: &Command) -> bool {
     matches!(command.name, "eval" | "eval_ro" | "evalsha" | "evalsha_ro" | "fcall" | "fcall_ro")
 }
@@ -154,7 +147,6 @@ fn script_command_bits() -> impl Iterator<Item = usize> {
 }
 
 impl Permissions {
-    /// A set that allows nothing.
     pub fn none() -> Permissions {
         let (keys, channels, command_rules) = (Vec::new(), Vec::new(), Vec::new());
         let allowed = vec![0; bits().count.div_ceil(64)];
@@ -165,9 +157,6 @@ impl Permissions {
 
     /// Parses the rules inside a selector's parentheses. With `lenient`, rules for commands unknown to this
     /// version are ignored.
-    ///
-    /// # Errors
-    /// Fails if a rule is invalid or not allowed in a selector.
     pub fn parse_selector(rules: &[u8], lenient: bool) -> Result<Permissions, String> {
         let mut permissions = Permissions::none();
         for word in rules.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()) {
@@ -193,7 +182,6 @@ impl Permissions {
         words
     }
 
-    /// The command rules as text.
     pub fn commands_text(&self) -> String {
         let words: Vec<String> = self
             .command_rules
@@ -203,27 +191,21 @@ impl Permissions {
         words.join(" ")
     }
 
-    /// The key rules as text.
     pub fn keys_text(&self) -> Bytes {
         let words: Vec<Vec<u8>> = self.keys.iter().map(KeyPattern::text).collect();
         Bytes::from(words.join(&b' '))
     }
 
-    /// The channel rules as text.
     pub fn channels_text(&self) -> Bytes {
         let words: Vec<Vec<u8>> = self.channels.iter().map(|pattern| [b"&", &pattern[..]].concat()).collect();
         Bytes::from(words.join(&b' '))
     }
 
-    /// Whether all commands and keys are allowed.
     pub fn is_unlimited(&self) -> bool {
         self.unlimited
     }
 
-    /// Checks a command with its keys and channels.
-    ///
-    /// # Errors
-    /// Returns the denied command, key or channel. A command whose keys cannot be determined is refused
+    /// Checks a command with its keys and channels. A command whose keys cannot be determined is refused
     /// elsewhere.
     pub fn permits(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Denied> {
         let (bit, name) = bit_of(command, arguments);
@@ -270,7 +252,6 @@ impl Permissions {
         keys.into_iter().enumerate().find(|(nth, index)| is_denied(*nth, *index)).map(|(_, index)| index)
     }
 
-    /// Whether this set allows the script.
     pub fn permits_script(&self, command: &Command, arguments: &[Bytes]) -> bool {
         script_command_bits().all(|bit| self.has(bit)) && self.denied_key(command, arguments).is_none()
     }
@@ -284,12 +265,10 @@ impl Permissions {
         (!self.keys.iter().any(KeyPattern::is_all)).then(|| self.keys.iter().map(rule).collect())
     }
 
-    /// The patterns of the keys that may be read.
     pub fn readable(&self) -> impl Iterator<Item = Bytes> {
         self.keys.iter().filter(|allowed| allowed.reads).map(|allowed| allowed.pattern.clone())
     }
 
-    /// Whether all keys with this prefix may be read.
     fn can_read_prefix(&self, prefix: &[u8]) -> bool {
         self.keys.iter().filter(|allowed| allowed.reads).any(|allowed| {
             let literal = allowed.pattern.strip_suffix(b"*");
@@ -299,7 +278,6 @@ impl Permissions {
         })
     }
 
-    /// Whether publishing to any channel is allowed.
     pub fn permits_all_channels(&self) -> bool {
         let publish =
             [&b"publish"[..], b"spublish"].map(|name| Command::lookup(name).expect("the command exists"));
@@ -326,10 +304,8 @@ impl Permissions {
         self.allowed[bit / 64] & (1 << (bit % 64)) != 0
     }
 
-    /// Applies one rule. Returns false if it is not about commands, keys or channels.
-    ///
-    /// # Errors
-    /// Returns why the rule is invalid, in Redis's wording where there is one.
+    /// Returns false if the rule is not about commands, keys or channels. Errors use Redis's wording where
+    /// there is one.
     pub fn apply_rule(&mut self, rule: &[u8]) -> Result<bool, String> {
         match &rule.to_ascii_lowercase()[..] {
             b"allkeys" => self.keys = vec![KeyPattern::all()],

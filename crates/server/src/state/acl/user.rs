@@ -17,10 +17,8 @@ use sha2::{Digest, Sha256};
 use super::permissions::{Denied, Permissions, channels_of};
 use crate::config::profile::Profile;
 
-/// A password's SHA-256.
 type Hash = [u8; 32];
 
-/// An ACL user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     /// Random id that distinguishes this user from a later one with the same name. 0 for `default`, which
@@ -39,13 +37,11 @@ pub struct User {
 const ID_PREFIX: &[u8] = b"made=";
 const MAX_SELECTORS: usize = 100;
 
-/// Hashes a password for storage.
 pub fn hash_password(password: &[u8]) -> Hash {
     Sha256::digest(password).into()
 }
 
 impl User {
-    /// Creates a user with no permissions.
     pub fn new() -> User {
         User {
             id: 0,
@@ -77,7 +73,6 @@ impl User {
         }
     }
 
-    /// Creates a user with all permissions and the given password.
     pub fn unlimited_with_password(password: &[u8]) -> User {
         let mut user = User::new();
         for word in [&b"on"[..], b"~*", b"&*", b"+@all"] {
@@ -137,7 +132,6 @@ impl User {
         Bytes::from(words.join(&b' '))
     }
 
-    /// Flags such as `on` and `nopass`.
     pub fn flags(&self) -> Vec<&'static str> {
         let on = if self.enabled { "on" } else { "off" };
         if self.no_password { vec![on, "nopass"] } else { vec![on] }
@@ -153,7 +147,6 @@ impl User {
         std::iter::once(&self.root).chain(&self.selectors)
     }
 
-    /// The default request options for this user's connections.
     pub fn profile(&self) -> &Profile {
         &self.profile
     }
@@ -163,7 +156,6 @@ impl User {
         self.enabled && self.no_password
     }
 
-    /// Whether a password with this hash authenticates the user.
     pub fn accepts_password(&self, hash: &Hash) -> bool {
         let is_match = self.passwords.iter().fold(false, |found, known| {
             let differences = known.iter().zip(hash).fold(0, |all, (ours, theirs)| all | (ours ^ theirs));
@@ -172,15 +164,11 @@ impl User {
         self.enabled && (self.no_password || is_match)
     }
 
-    /// Whether the user may run every command on every key.
     pub fn is_unlimited(&self) -> bool {
         self.permissions().any(Permissions::is_unlimited)
     }
 
-    /// Checks that the user may run this command.
-    ///
-    /// # Errors
-    /// Returns the reason for the denial. A command whose keys cannot be determined is refused elsewhere.
+    /// A command whose keys cannot be determined is refused elsewhere.
     pub fn permits(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Denied> {
         if !super::needs_authentication(command) {
             return Ok(());
@@ -223,10 +211,8 @@ impl User {
         self.permissions().any(Permissions::permits_all_channels)
     }
 
-    /// Applies one rule. A selector with its parentheses counts as one rule (see [`rules`]).
-    ///
-    /// # Errors
-    /// Returns why the rule is invalid, in Redis' wording where it has one.
+    /// Applies one rule; a selector with its parentheses counts as one ([`parse_rules`]). Errors use Redis'
+    /// wording where it has one.
     pub fn set(&mut self, rule: &[u8]) -> Result<(), String> {
         self.apply(rule, false)
     }
@@ -297,16 +283,13 @@ impl Default for User {
 
 /// Groups words into rules. A selector spans the words from its opening parenthesis to the first word that
 /// ends in a closing one, as in Redis.
-///
-/// # Errors
-/// Fails if a selector is not closed.
 pub fn parse_rules<W: AsRef<[u8]>>(words: &[W]) -> Result<Vec<Vec<u8>>, String> {
     join_selectors(words, |word| word.ends_with(b")"))
 }
 
-/// Like [`rules`], for a [record](User::record). A stored selector always ends with a command rule, so a
-/// parenthesis that ends a pattern belongs to the pattern. Otherwise the following rules would leak into the
-/// root permissions.
+/// Like [`parse_rules`], for a [record](User::record). A stored selector always ends with a command rule, so
+/// a parenthesis that ends a pattern belongs to the pattern. Otherwise the following rules would leak into
+/// the root permissions.
 fn parse_record_rules(words: &[&[u8]]) -> Result<Vec<Vec<u8>>, String> {
     let is_pattern =
         |word: &[u8]| matches!(word.strip_prefix(b"(").unwrap_or(word).first(), Some(b'~' | b'%' | b'&'));

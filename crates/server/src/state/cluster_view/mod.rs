@@ -23,24 +23,18 @@ use consort_replication::model::cluster_clock::ClockStatus;
 use crate::base::sync::Mutex;
 use crate::config::Address;
 
-/// A node as seen from this one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
     pub id: NodeId,
-    /// The name from the node's configuration.
     pub name: String,
-    /// The address for clients.
     pub client: Address,
-    /// The address for peers.
     pub peer: Address,
     /// Whether there is a link to the node. Always true for this node.
     pub alive: bool,
 }
 
-/// A snapshot of the cluster view.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterState {
-    /// This node.
     pub myself: NodeId,
     /// All nodes with a known id, sorted by id.
     pub nodes: Vec<NodeView>,
@@ -86,7 +80,6 @@ impl ClusterState {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// Whether the node is this one or has a link to it.
     pub fn is_alive(&self, id: NodeId) -> bool {
         id == self.myself || self.node(id).is_some_and(|node| node.alive)
     }
@@ -108,7 +101,6 @@ impl ClusterState {
         ClockStatus { timestamps_ahead_ms: ahead_ms, ..self.clocks.get(&0).copied().unwrap_or_default() }
     }
 
-    /// The status of the local replica.
     pub fn status(&self, partition: PartitionId) -> Option<&PartitionStatus> {
         match partition.is_raft() {
             true => self.partitions.get(partition.0 as usize)?.as_ref(),
@@ -145,7 +137,6 @@ impl ClusterState {
         all.filter(|(other, _)| *other == node).map(|(_, entries)| entries).sum()
     }
 
-    /// Whether a majority of the partition's members is reachable.
     fn has_majority(&self, partition: PartitionId) -> bool {
         let members = self.members(partition);
         members.iter().filter(|member| self.is_alive(**member)).count() > members.len() / 2
@@ -181,7 +172,6 @@ impl ClusterState {
         }
     }
 
-    /// Describes the slots of a partition or group for messages.
     pub fn describe_slots(&self, partition: PartitionId) -> String {
         let group = self.placement.groups.get(&partition).map(|group| &group.configuration);
         let group = group.map(|range| (range.first_slot, range.last_slot));
@@ -237,7 +227,6 @@ impl ClusterState {
         ranges
     }
 
-    /// The partitions that this node leads.
     pub fn led_partitions(&self) -> impl Iterator<Item = &PartitionStatus> {
         self.statuses().filter(|status| status.role == consort_core::Role::Leader)
     }
@@ -251,13 +240,11 @@ impl ClusterState {
         all
     }
 
-    /// The status of every local replica.
     pub fn statuses(&self) -> impl Iterator<Item = &PartitionStatus> {
         self.partitions.iter().flatten().chain(self.groups.values())
     }
 }
 
-/// The cluster view shared by all threads.
 #[derive(Debug, Default)]
 pub struct ClusterView {
     state: Mutex<Arc<ClusterState>>,
@@ -287,7 +274,6 @@ impl ClusterView {
         ClusterView { state: Mutex::new(Arc::new(state)) }
     }
 
-    /// The current snapshot.
     pub fn state(&self) -> Arc<ClusterState> {
         self.state.lock().clone()
     }
@@ -321,7 +307,6 @@ impl ClusterView {
         });
     }
 
-    /// Records the hints that a worker stores for unreachable replicas.
     pub fn set_hints(&self, worker: usize, hints: Vec<HintsStatus>) {
         if self.state.lock().hints.get(&worker).map_or(&[][..], |known| &known[..]) != hints {
             self.change(|state| {
@@ -331,7 +316,6 @@ impl ClusterView {
         }
     }
 
-    /// Records the nodes that are silent for a worker.
     pub fn set_silent(&self, worker: usize, silent: BTreeMap<NodeId, Duration>) {
         self.change(|state| {
             state.silent.insert(worker, silent);
@@ -356,7 +340,6 @@ impl ClusterView {
         }
     }
 
-    /// Removes the status of a dropped replica.
     pub fn clear_status(&self, partition: PartitionId) {
         self.change(|state| match state.partitions.get_mut(partition.0 as usize) {
             _ if !partition.is_raft() => {
@@ -368,7 +351,6 @@ impl ClusterView {
         });
     }
 
-    /// Records that the link to a node went up or down.
     pub fn set_alive(&self, node: NodeId, alive: bool) {
         self.change(|state| {
             match alive {
@@ -382,7 +364,6 @@ impl ClusterView {
         });
     }
 
-    /// Installs a new catalogue with its members and placement.
     pub fn set_catalogue(
         &self,
         catalogue: Arc<Catalogue>,

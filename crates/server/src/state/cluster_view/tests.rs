@@ -20,7 +20,6 @@ pub(crate) fn three_nodes(partitions: u32) -> ClusterView {
     ClusterView::new(NodeId(1), ids.map(node).to_vec(), placement)
 }
 
-/// The catalogue of these three nodes.
 pub(crate) fn catalogue(partitions: u32) -> Arc<Catalogue> {
     use consort_replication::catalogue::{Member, MemberState, Settings};
     let member = |number: u64| Member {
@@ -38,7 +37,6 @@ pub(crate) fn catalogue(partitions: u32) -> Arc<Catalogue> {
     Arc::new(Catalogue::genesis(members, partitions, settings))
 }
 
-/// Installs a catalogue with these nodes.
 pub(crate) fn load_catalogue(view: &ClusterView, nodes: Vec<NodeView>) {
     let catalogue = catalogue(view.state().placement.partitions.len() as u32);
     let placement = Arc::new(catalogue.placement());

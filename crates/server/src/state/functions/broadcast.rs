@@ -15,7 +15,6 @@ use crate::base::sync::Mutex;
 /// Enough for a `RESTORE ... FLUSH` that replaces the maximum of 100 libraries by 100 others.
 const MAX_CHANGES: usize = 200;
 
-/// The latest change of one library.
 #[derive(Debug)]
 struct LibraryChange {
     name: Bytes,

@@ -19,7 +19,6 @@ use consort_resp::Value;
 
 use crate::base::sync::RwLock;
 
-/// This node's function libraries.
 #[derive(Debug, Default)]
 pub struct Functions {
     registry: RwLock<Arc<Registry>>,
@@ -33,7 +32,6 @@ pub struct Registry {
     functions: BTreeMap<Bytes, Callable>,
 }
 
-/// The data needed to rewrite a call to a function.
 #[derive(Debug)]
 struct Callable {
     read_only: bool,
@@ -71,24 +69,20 @@ impl Registry {
         self.libraries.values()
     }
 
-    /// The number of functions.
     pub fn function_count(&self) -> usize {
         self.functions.len()
     }
 
-    /// Serialises all libraries for `FUNCTION RESTORE`.
     pub fn dump(&self) -> Bytes {
         payload::dump(self.libraries.values().map(|(_, text)| text))
     }
 }
 
 impl Functions {
-    /// The current snapshot.
     pub fn registry(&self) -> Arc<Registry> {
         self.registry.read().clone()
     }
 
-    /// Updates the libraries from the catalogue.
     pub fn follow(&self, texts: &BTreeMap<Bytes, Bytes>) {
         let before = self.registry();
         let registry = before.libraries.iter().map(|(name, (_, text))| (name, text));
@@ -105,9 +99,6 @@ impl Functions {
     }
 
     /// Rewrites `FCALL` to `EVAL`.
-    ///
-    /// # Errors
-    /// Fails if the function does not exist, or may write and is called with `FCALL_RO`.
     pub fn expand(
         &self,
         command: &'static Command,
@@ -131,22 +122,12 @@ impl Functions {
 /// An edit to the libraries, applied to the catalogue that is current at each attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Edit {
-    /// Adds a library. With `replaces`, it overwrites one of the same name.
-    Load {
-        text: Bytes,
-        replaces: bool,
-    },
+    Load { text: Bytes, replaces: bool },
     Delete(Bytes),
-    /// Deletes all libraries.
     Flush,
-    /// Adds the libraries of a dump.
-    Restore {
-        texts: Vec<Bytes>,
-        policy: RestorePolicy,
-    },
+    Restore { texts: Vec<Bytes>, policy: RestorePolicy },
 }
 
-/// How `FUNCTION RESTORE` treats existing libraries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestorePolicy {
     /// Keep them, and fail on a name conflict.
@@ -159,9 +140,6 @@ pub enum RestorePolicy {
 
 impl Edit {
     /// Parses the payload of `FUNCTION RESTORE`.
-    ///
-    /// # Errors
-    /// Fails if it is malformed or too large.
     pub fn restore(bytes: &[u8], policy: RestorePolicy) -> Result<Edit, Value> {
         let texts = payload::read(bytes)
             .ok_or_else(|| Value::error("ERR DUMP payload version or checksum are wrong"))?;
@@ -169,10 +147,8 @@ impl Edit {
         Ok(Edit::Restore { texts, policy })
     }
 
-    /// Returns the catalogue change and the reply to send once it is applied.
-    ///
-    /// # Errors
-    /// Returns the prefixed error text for the client.
+    /// Returns the catalogue change and the reply to send once it is applied, or the prefixed error text for
+    /// the client.
     pub fn change(&self, catalogue: &Catalogue, functions: &Functions) -> Result<(Change, Value), String> {
         let mut texts = catalogue.libraries.clone();
         let mut answer = Value::OK;
@@ -205,7 +181,6 @@ impl Edit {
     }
 }
 
-/// Adds a library and returns its name.
 fn add(
     texts: &mut BTreeMap<Bytes, Bytes>,
     text: &Bytes,

@@ -4,7 +4,6 @@
 use bytes::{BufMut, Bytes};
 use consort_data::rdb::{checksum, take_string};
 
-/// The opcode that precedes each library.
 const LIBRARY_OPCODE: u8 = 0xf5;
 /// The first RDB version with libraries, for the widest compatibility.
 const VERSION: u16 = 10;
@@ -13,7 +12,6 @@ const MAX_LIBRARY_BYTES: usize = 1 << 20;
 /// The trailer: the version, and a checksum of everything before the checksum.
 const TRAILER_BYTES: usize = 2 + 8;
 
-/// Serialises library sources.
 pub fn dump<'t>(texts: impl Iterator<Item = &'t Bytes>) -> Bytes {
     let mut out = Vec::new();
     for text in texts {

@@ -11,19 +11,15 @@ use bytes::Bytes;
 use consort_replication::catalogue::Catalogue;
 use consort_resp::Value;
 
+pub use self::source::Source;
 use crate::base::clock::monotonic_ms;
 use crate::base::sync::Mutex;
 use crate::base::{aliases, random};
 
-pub use self::source::Source;
-
-/// How often the stop flag is checked.
 pub const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The phase of an import.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
-    /// Connecting to the source.
     #[default]
     Connecting,
     /// Loading the source's snapshot.
@@ -32,13 +28,10 @@ pub enum Phase {
     Following,
     /// No longer following the source; restoring the keys' real expiry times.
     Ending,
-    /// Ended by `STOP`.
     Stopped,
-    /// Ended by an error.
     Failed,
 }
 
-/// The progress of an import.
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
     pub phase: Phase,
@@ -57,7 +50,6 @@ pub struct Progress {
     /// Whether `STOP` ended the import with all of the source's writes.
     pub is_complete: bool,
     pub received_ms: u64,
-    /// Why the import is currently stalled, and why it failed.
     pub stall_reason: Option<String>,
     pub failure: Option<String>,
 }
@@ -67,7 +59,7 @@ pub struct Progress {
 pub struct Import {
     pub prefix: Bytes,
     /// The epoch in which the keyspace was created, to tell it from a later one with the same prefix.
-    since: u64,
+    created_epoch: u64,
     pub source: Source,
     pub skip_other_types: bool,
     /// A random id, used in idempotency tokens.
@@ -84,7 +76,6 @@ impl PartialEq for Import {
     }
 }
 
-/// The imports of a node, by prefix.
 #[derive(Debug, Default)]
 pub struct Imports(Mutex<BTreeMap<Bytes, Arc<Import>>>);
 
@@ -93,16 +84,13 @@ impl Imports {
         self.0.lock().get(prefix).cloned()
     }
 
-    /// Registers an import, to be run, into the keyspace created in epoch `since`. With
-    /// `skip_other_types`, keys of unsupported types are skipped.
-    ///
-    /// # Errors
-    /// Fails if a running import has an overlapping prefix. Updates would be applied twice, and the first
-    /// import to end would expire keys that the other may still have to extend.
+    /// Registers an import into the keyspace created in epoch `created_epoch`. Fails if a running import has
+    /// an overlapping prefix: updates would be applied twice, and the first import to end would expire keys
+    /// that the other may still have to extend.
     pub fn begin(
         &self,
         prefix: Bytes,
-        since: u64,
+        created_epoch: u64,
         source: Source,
         skip_other_types: bool,
     ) -> Result<Arc<Import>, String> {
@@ -119,7 +107,7 @@ impl Imports {
         }
         let import = Arc::new(Import {
             prefix: prefix.clone(),
-            since,
+            created_epoch,
             source,
             skip_other_types,
             id: random::number(),
@@ -141,9 +129,11 @@ impl Import {
         matches!(self.progress.lock().phase, Phase::Stopped | Phase::Failed)
     }
 
-    /// Whether the import's keyspace still exists.
     pub fn has_keyspace(&self, catalogue: &Catalogue) -> bool {
-        catalogue.keyspaces.get(&self.prefix).is_some_and(|keyspace| keyspace.created_epoch == self.since)
+        catalogue
+            .keyspaces
+            .get(&self.prefix)
+            .is_some_and(|keyspace| keyspace.created_epoch == self.created_epoch)
     }
 
     pub fn is_finish_requested(&self) -> bool {
@@ -171,11 +161,10 @@ impl Import {
         }
     }
 
-    /// The reply to `KEYSPACE IMPORT <prefix>`.
     pub fn status(&self) -> Value {
         let progress = self.progress.lock().clone();
         let text = |text: &str| Value::bulk(text.to_owned());
-        let id = |id: u64| Value::Integer(id as i64);
+        let integer = |integer: u64| Value::Integer(integer as i64);
         let phase = match progress.phase {
             Phase::Connecting => "connecting",
             Phase::Loading => "loading",
@@ -195,18 +184,18 @@ impl Import {
         let fields = [
             ("source", text(&self.source.redacted())),
             ("phase", text(phase)),
-            ("keys_loaded", id(progress.keys)),
-            ("keys_elsewhere", id(progress.ignored_keys)),
-            ("keys_left_out", id(progress.skipped_keys)),
-            ("commands_done", id(progress.commands)),
-            ("commands_elsewhere", id(progress.ignored_commands)),
-            ("offset_read", id(progress.read)),
-            ("offset_done", id(progress.applied)),
-            ("silent_ms", id(if progress.received_ms == 0 { 0 } else { silent_ms })),
+            ("keys_loaded", integer(progress.keys)),
+            ("keys_elsewhere", integer(progress.ignored_keys)),
+            ("keys_left_out", integer(progress.skipped_keys)),
+            ("commands_done", integer(progress.commands)),
+            ("commands_elsewhere", integer(progress.ignored_commands)),
+            ("offset_read", integer(progress.read)),
+            ("offset_done", integer(progress.applied)),
+            ("silent_ms", integer(if progress.received_ms == 0 { 0 } else { silent_ms })),
             ("waiting_for", text(&waiting)),
             ("error", text(progress.failure.as_deref().unwrap_or_default())),
-            ("offset_source", source_offset.map_or(Value::Null, id)),
-            ("lag_bytes", lag_bytes.map_or(Value::Null, id)),
+            ("offset_source", source_offset.map_or(Value::Null, integer)),
+            ("lag_bytes", lag_bytes.map_or(Value::Null, integer)),
             (
                 "complete",
                 text(if progress.is_complete && progress.phase == Phase::Stopped { "yes" } else { "no" }),

@@ -11,10 +11,6 @@ pub struct Source {
 }
 
 impl Source {
-    /// Parses a source URL.
-    ///
-    /// # Errors
-    /// Fails if the URL is malformed.
     pub fn parse(text: &str) -> Result<Source, String> {
         let invalid = || "the source must be redis://[user:password@]host[:port][/database]".to_owned();
         let rest = text.strip_prefix("redis://").ok_or_else(invalid)?;
@@ -39,7 +35,8 @@ impl Source {
 
     /// The URL without its credentials.
     pub fn redacted(&self) -> String {
-        format!("redis://{}:{}/{}", self.host, self.port, self.database)
+        let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
+        format!("redis://{host}:{}/{}", self.port, self.database)
     }
 
     /// The `AUTH` command, if there are credentials.
@@ -85,7 +82,7 @@ mod tests {
         let source = Source::parse("redis://u:p@w@[::1]:7000/3").unwrap();
         assert_eq!(source.login(), Some(vec!["AUTH", "u", "p@w"]));
         assert_eq!((source.host.as_str(), source.port, source.database), ("::1", 7000, 3));
-        assert_eq!(source.redacted(), "redis://::1:7000/3");
+        assert_eq!(source.redacted(), "redis://[::1]:7000/3");
         for invalid in ["host", "redis://", "redis://:1", "redis://h:x", "redis://h/x", "rediss://h"] {
             assert!(Source::parse(invalid).is_err(), "{invalid}");
         }

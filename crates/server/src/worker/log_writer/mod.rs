@@ -56,12 +56,9 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(50);
 /// The exit code of a process that can no longer trust its disk (`EX_IOERR`).
 const EXIT_CODE: i32 = 74;
 
-/// A job for the log writer.
 #[derive(Debug)]
 pub enum Job {
-    /// Make a batch durable, in order.
     Persist(Batch),
-    /// Read entries from the log.
     Fetch {
         partition: PartitionId,
         from: u64,
@@ -70,7 +67,6 @@ pub enum Job {
         /// An approximate limit.
         max_bytes: usize,
     },
-    /// Write a snapshot chunk.
     Snapshot(SnapshotWrite),
 }
 
@@ -112,7 +108,6 @@ struct SharedQueue {
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// The worker's handle to its log writer.
 #[derive(Clone, Debug)]
 pub struct LogHandle {
     shared: Arc<SharedQueue>,
@@ -131,9 +126,6 @@ impl LogHandle {
 
     /// A descriptor that becomes readable when [`LogHandle::take_written`] has a result; `None` without
     /// asynchronous writes.
-    ///
-    /// # Errors
-    /// Fails if the process has too many open files.
     pub fn completion_fd(&self) -> io::Result<Option<OwnedFd>> {
         self.writer.direct.lock().as_ref().map(DirectWriter::event).transpose()
     }
@@ -168,10 +160,8 @@ impl LogHandle {
         true
     }
 
-    /// Finishes the queued jobs and joins the thread.
-    ///
-    /// # Errors
-    /// Fails if the thread panicked, which leaves the state of the disk unknown.
+    /// Finishes the queued jobs and joins the thread. Fails if the thread panicked, which leaves the state of
+    /// the disk unknown.
     pub fn stop(&self) -> Result<(), String> {
         let mut queue = self.shared.queue.lock();
         queue.stopping = true;
@@ -188,9 +178,6 @@ impl LogHandle {
 }
 
 /// Opens a worker's log, starts its thread, and returns the recovered replicas.
-///
-/// # Errors
-/// Fails, naming the file, if the folder cannot be opened or is damaged.
 pub fn open(
     node: Arc<Shared>,
     inbox: Arc<Inbox>,
@@ -364,7 +351,6 @@ impl Queue {
         shared.wakeup.notify_one();
     }
 
-    /// Schedules housekeeping for `at`, unless it is due earlier.
     fn schedule_housekeeping(&mut self, at: Instant, shared: &SharedQueue) {
         if self.housekeeping_at.is_none_or(|before| at < before) {
             self.housekeeping_at = Some(at);
@@ -399,7 +385,6 @@ fn batch_bytes(batch: &Batch) -> u64 {
     batch.writes.iter().map(record_bytes).sum()
 }
 
-/// The approximate size of a record in the log.
 fn record_bytes(write: &Write) -> u64 {
     match write {
         Write::Append { entry, .. } => entry.payload.len() as u64 + 32,

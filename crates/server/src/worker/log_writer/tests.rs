@@ -54,7 +54,6 @@ fn reported(log: &LogThread<MemoryDisk>) -> Vec<String> {
     deliveries.iter().map(|delivery| format!("{delivery:?}")).collect()
 }
 
-/// Opens a log in a folder and returns its handle and the inbox that it reports to.
 fn opened(folder: &Folder) -> (LogHandle, Arc<Inbox>) {
     let inbox = Arc::<Inbox>::default();
     let (handle, _) = open(node(folder), inbox.clone(), 0, &folder.path().join("log")).unwrap();
@@ -111,7 +110,7 @@ fn kernel_thread_and_worker_write_one_log() {
 
 /// Runs in its own process, because other tests could not open files meanwhile.
 #[test]
-fn a_log_goes_on_in_another_segment_though_no_more_files_can_be_opened() {
+fn log_continues_in_a_new_segment_without_free_descriptors() {
     const ALONE: &str = "CONSORT_TEST_ALONE";
     if std::env::var_os(ALONE).is_none() {
         // The harness names the thread after the test.
@@ -151,10 +150,10 @@ fn soon_batch_syncs_at_once_unless_recently_synced() {
         log.batches.push_back(Batch { urgency, ..batch(number, 10) });
         log.shared.queue.lock().unwritten = 1;
         log.commit();
-        let told = reported(&log);
+        let reports = reported(&log);
         // Make the last sync always look recent.
         log.shared.queue.lock().synced_at = Some(Instant::now() + Duration::from_secs(3600));
-        told
+        reports
     };
     assert_eq!(write(1, Urgency::Soon), ["Input(Persisted { number: 1 })"]);
     assert_eq!(write(2, Urgency::Soon), [""; 0], "the sync is deferred");

@@ -12,7 +12,6 @@ use consort_storage::{AppendError, Disk, File as _, SnapshotError};
 use super::{HOUSEKEEPING_INTERVAL, Job, RELAXED_BYTES, SharedQueue, Turn, Writer, exit_process};
 use crate::worker::inbox::{Delivery, Inbox};
 
-/// How often a full disk is retried.
 pub(super) const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs a log thread and exits the process if it panics: a node that no longer writes must not appear alive.

@@ -33,7 +33,6 @@ use crate::base::stats::Stats;
 use crate::state::publish::{DeferredPublish, Publisher, TransactionPublishes};
 use crate::worker::partial::join;
 
-/// A pipeline shared by its connection and the worker.
 pub type SharedPipeline = Rc<RefCell<Pipeline>>;
 
 /// A command's position in its connection's reply queue.
@@ -57,23 +56,25 @@ const TOO_LARGE: Value = Value::Error(std::borrow::Cow::Borrowed(
 /// How to turn the reply of a shard, or of several, into the client's reply.
 #[derive(Debug)]
 pub enum Finisher {
-    /// Use the reply as it is.
     Plain,
-    /// Join the replies of the parts.
     Gather(Gather),
     /// `SCAN` of one partition. When that is exhausted, the cursor continues at `next` (`None` ends the
     /// scan).
-    Scan { next: Option<consort_data::KeyLocation> },
+    Scan {
+        next: Option<consort_data::KeyLocation>,
+    },
     /// `EXEC`. `local` holds the replies that the server produced itself, by ascending index; `publishes`
     /// holds the messages to publish.
-    Transaction { local: Vec<(usize, Value)>, publishes: Option<Box<TransactionPublishes>> },
+    Transaction {
+        local: Vec<(usize, Value)>,
+        publishes: Option<Box<TransactionPublishes>>,
+    },
     /// A script, which may publish messages.
     Script(Arc<dyn Publisher>),
     /// `WATCH`: the reply is kept for the connection ([`Pipeline::take_fingerprints`]).
     Watch,
 }
 
-/// How to write a command's reply.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplyStyle {
     /// The connection's protocol when the command arrived.
@@ -86,10 +87,14 @@ pub struct ReplyStyle {
 enum State {
     /// Complete, but waiting for earlier replies.
     Ready(Value),
-    /// Waiting for several parts.
-    Waiting { gather: Gather, replies: Vec<Option<(Value, Outcome)>>, missing: u32 },
-    /// Waiting for the only part.
-    WaitingForOne { finisher: Finisher },
+    Waiting {
+        gather: Gather,
+        replies: Vec<Option<(Value, Outcome)>>,
+        missing: u32,
+    },
+    WaitingForOne {
+        finisher: Finisher,
+    },
 }
 
 #[derive(Debug)]
@@ -110,7 +115,6 @@ struct Entry {
     state: State,
 }
 
-/// The outcome of a request, for statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Done,
@@ -141,12 +145,10 @@ pub struct Pipeline {
     waker: Option<Waker>,
     /// The client's socket, while it is connected.
     client: Option<OwnedWriteHalf>,
-    /// The connection is waiting only for input.
     awaits_input: bool,
     /// The worker will send the output at the end of its batch.
     worker_sends: bool,
     abandoned: bool,
-    /// The number of commands submitted to partitions so far.
     submitted: u32,
     /// Latency samples not yet added to the statistics, as (is a write, duration).
     latencies: Vec<(bool, Duration)>,
@@ -158,17 +160,15 @@ pub struct Pipeline {
 const SAMPLE_EVERY: u32 = 16;
 
 impl Pipeline {
-    /// Creates an empty pipeline with no socket attached.
     pub fn shared() -> SharedPipeline {
         Rc::default()
     }
 
-    /// Sets the socket to which output is written.
     pub fn attach(&mut self, client: OwnedWriteHalf) {
         self.client = Some(client);
     }
 
-    /// Detaches the socket. Dropping the returned half shuts down writing.
+    /// Dropping the returned half shuts down writing.
     pub fn detach(&mut self) -> Option<OwnedWriteHalf> {
         self.client.take()
     }
@@ -390,9 +390,6 @@ impl Pipeline {
     }
 
     /// Sends the output, encoding more as it drains. Ready once nothing is left to send.
-    ///
-    /// # Errors
-    /// Returns socket errors.
     pub fn poll_send(&mut self, cx: &mut Context<'_>, stats: &Stats) -> Poll<std::io::Result<()>> {
         self.send_with(stats, |client, output| Pin::new(client).poll_write(cx, output))
     }
@@ -440,7 +437,6 @@ impl Pipeline {
         Poll::Ready(Ok(()))
     }
 
-    /// Wakes the connection's task.
     pub fn wake(&self) {
         if let Some(waker) = &self.waker {
             waker.wake_by_ref();
@@ -461,17 +457,15 @@ impl Pipeline {
         self.awaits_input = true;
     }
 
-    /// The number of commands awaiting a reply.
     pub fn in_flight(&self) -> usize {
         self.in_flight
     }
 
-    /// The total number of per-partition requests of those commands.
+    /// The number of per-partition requests in flight.
     pub fn in_flight_parts(&self) -> usize {
         self.in_flight_parts
     }
 
-    /// The memory held by those commands.
     pub fn in_flight_bytes(&self) -> usize {
         self.in_flight_bytes
     }
@@ -482,7 +476,6 @@ impl Pipeline {
         self.recent_max_reply.unwrap_or(FIRST_REPLY_BYTES)
     }
 
-    /// Total bytes sent to the client.
     pub fn sent(&self) -> u64 {
         self.sent
     }
@@ -509,12 +502,10 @@ impl Pipeline {
         self.entries.is_empty()
     }
 
-    /// Takes the partition's reply to the last `WATCH`.
     pub fn take_fingerprints(&mut self) -> Option<Value> {
         self.fingerprints.take()
     }
 
-    /// Whether the connection is gone.
     pub fn is_abandoned(&self) -> bool {
         self.abandoned
     }
@@ -537,7 +528,6 @@ impl Pipeline {
 }
 
 impl Entry {
-    /// Whether this command may still publish messages.
     fn may_publish(&self) -> bool {
         let finisher = match &self.state {
             State::WaitingForOne { finisher } => finisher,

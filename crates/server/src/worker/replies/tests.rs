@@ -207,11 +207,10 @@ fn encoding_keeps_pace_with_the_client() {
     assert_eq!((text(&mut pipeline).as_str(), pipeline.len(), pipeline.reply_bytes()), (":7\r\n", 0, 0));
 }
 
-/// Counts how often a connection is woken.
 #[derive(Default)]
-struct Woken(std::sync::atomic::AtomicUsize);
+struct WakeCounter(std::sync::atomic::AtomicUsize);
 
-impl std::task::Wake for Woken {
+impl std::task::Wake for WakeCounter {
     fn wake(self: std::sync::Arc<Self>) {
         self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     }
@@ -225,7 +224,7 @@ async fn worker_sends_for_idle_connections_and_wakes_busy_ones() {
     let (stream, _) = listener.accept().await.unwrap();
     stream.writable().await.unwrap();
     let (_reader, writer) = stream.into_split();
-    let (stats, woken) = (Stats::default(), std::sync::Arc::<Woken>::default());
+    let (stats, woken) = (Stats::default(), std::sync::Arc::<WakeCounter>::default());
     let times_woken = || woken.0.load(std::sync::atomic::Ordering::Relaxed);
     let waker = Waker::from(woken.clone());
     let mut pipeline = Pipeline::default();

@@ -15,7 +15,6 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to a port on loopback.
     pub fn connect(port: u16) -> io::Result<Client> {
         let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_nodelay(true)?;
@@ -24,7 +23,6 @@ impl Client {
         Ok(Client { stream, decoder: ValueDecoder::new(Limits::default()), buffer: BytesMut::new() })
     }
 
-    /// Reads the next reply. The end of the stream is an error.
     pub fn read(&mut self) -> io::Result<Value> {
         loop {
             let decoded = self.decoder.decode(&mut self.buffer);
@@ -49,21 +47,15 @@ impl Client {
         has_data
     }
 
-    /// Sends raw bytes.
     pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes)
     }
 
-    /// Sends a command and reads its reply.
     pub fn try_call(&mut self, text: &str) -> io::Result<Value> {
         self.send(&request(text))?;
         self.read()
     }
 
-    /// Sends a command and reads its reply.
-    ///
-    /// # Panics
-    /// If the connection fails.
     pub fn call(&mut self, text: &str) -> Value {
         self.try_call(text).unwrap_or_else(|error| panic!("{text}: {error}"))
     }
@@ -73,10 +65,6 @@ impl Client {
         self.send(&request_of(words)).and_then(|()| self.read()).expect("the connection is open")
     }
 
-    /// Sends all commands at once, then reads all replies.
-    ///
-    /// # Panics
-    /// If the connection fails.
     pub fn pipeline(&mut self, commands: &[String]) -> Vec<Value> {
         let bytes: Vec<u8> = commands.iter().flat_map(|command| request(command)).collect();
         self.send(&bytes).expect("the connection is open");
@@ -89,9 +77,6 @@ pub fn bulk(text: &str) -> Value {
 }
 
 /// A field of a map, or of its flat RESP2 form.
-///
-/// # Panics
-/// If there is no such field.
 pub fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
     let named = |key: &Value| matches!(key, Value::Bulk(bytes) if bytes.as_ref() == name.as_bytes());
     let found = match value {
@@ -102,10 +87,6 @@ pub fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
     found.unwrap_or_else(|| panic!("no field {name} in {value:?}"))
 }
 
-/// The elements of an array.
-///
-/// # Panics
-/// If the value is not an array.
 pub fn elements(value: &Value) -> &[Value] {
     match value {
         Value::Array(elements) => elements,

@@ -12,10 +12,6 @@ pub use process::Cluster;
 /// The timeout for any wait. It is long because the machine may be busy; no test depends on its value.
 pub const LIMIT: Duration = Duration::from_secs(60);
 
-/// Retries until `attempt` returns a value.
-///
-/// # Panics
-/// If that takes longer than [`LIMIT`].
 pub fn eventually<T>(description: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
@@ -27,13 +23,11 @@ pub fn eventually<T>(description: &str, mut attempt: impl FnMut() -> Option<T>) 
     }
 }
 
-/// Encodes `text` as a request, splitting it at spaces.
 pub fn request(text: &str) -> Vec<u8> {
     let words: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
     request_of(&words)
 }
 
-/// Encodes a request.
 pub fn request_of(words: &[&[u8]]) -> Vec<u8> {
     let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
     for word in words {

@@ -13,7 +13,6 @@ use consort_server::config::{Address, Sources, load};
 use super::client::{elements, field};
 use super::{Client, eventually};
 
-/// Environment variables that configure a child.
 const CONFIG: &str = "CLUSTER_TEST_CONFIG";
 const START: &str = "CLUSTER_TEST_START";
 
@@ -51,7 +50,6 @@ pub fn run() {
     }
 }
 
-/// A node's ports and folder, and its process while it runs.
 pub struct Node {
     pub name: String,
     pub port: u16,
@@ -59,12 +57,10 @@ pub struct Node {
     folder: PathBuf,
     config: PathBuf,
     child: Option<Child>,
-    /// Added to the environment of its process.
     pub environment: Vec<(&'static str, PathBuf)>,
 }
 
 impl Node {
-    /// Starts the process.
     pub fn start(&mut self, start: StartMode) {
         assert!(self.child.is_none(), "the node is already running");
         let start = match start {
@@ -91,7 +87,6 @@ impl Node {
         self.child.as_ref().expect("the node is running").id()
     }
 
-    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
@@ -99,17 +94,14 @@ impl Node {
         }
     }
 
-    /// Sends SIGTERM.
     pub fn terminate(&mut self) {
         self.signal("-TERM");
     }
 
-    /// Suspends the process until it is resumed or killed.
     pub fn pause(&self) {
         self.signal("-STOP");
     }
 
-    /// Resumes a paused process.
     pub fn resume(&self) {
         self.signal("-CONT");
     }
@@ -126,24 +118,20 @@ impl Node {
         eventually("the process to exit", || child.try_wait().expect("wait for the process"))
     }
 
-    /// The data folder.
     pub fn data(&self) -> PathBuf {
         self.folder.join("data")
     }
 
-    /// The node's log so far.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
-    /// Replaces text in the node's configuration file.
     pub fn reconfigure(&self, from: &str, to: &str) {
         let text = fs::read_to_string(&self.config).expect("read the configuration");
         assert!(text.contains(from), "{from} is not in {text}");
         fs::write(&self.config, text.replace(from, to)).expect("write the configuration");
     }
 
-    /// Reverses the node list in the configuration file.
     pub fn reverse_nodes(&self) {
         let text = fs::read_to_string(&self.config).expect("read the configuration");
         let mut parts: Vec<&str> = text.split("[[nodes]]").collect();
@@ -233,13 +221,12 @@ impl Cluster {
         index
     }
 
-    /// Starts a node that joins through another.
     pub fn join(&mut self, node: usize, through: usize) {
         let seed = Address::loopback(self.nodes[through].peer);
         self.nodes[node].start(StartMode::Join(seed));
     }
 
-    /// Starts a new cluster and waits until it serves. `extra` is added to each node's configuration.
+    /// Waits until the cluster serves.
     pub fn start(count: usize, extra: &str) -> Cluster {
         let mut cluster = Cluster::prepare(count, extra);
         for node in &mut cluster.nodes {
@@ -273,7 +260,6 @@ impl Cluster {
         cluster
     }
 
-    /// Waits until a node serves every partition.
     pub fn wait_until_serving(&mut self, node: usize) {
         let description = format!("node {node} serving every partition; see {}", self.folder.display());
         eventually(&description, || {
@@ -309,13 +295,11 @@ impl Cluster {
         });
     }
 
-    /// The role and term of each of a node's replicas. They change with every leader change.
     pub fn roles_and_terms(&self, node: usize) -> Vec<[Value; 2]> {
         let role_and_term = |replica: &Value| ["role", "term"].map(|name| field(replica, name).clone());
         self.replicas(node).iter().map(role_and_term).collect()
     }
 
-    /// The status of each of a node's replicas.
     fn replicas(&self, node: usize) -> Vec<Value> {
         let status = self.client(node).call("CONSORT STATUS");
         let all = ["partitions", "groups"].into_iter().flat_map(|name| elements(field(&status, name)));

@@ -60,7 +60,6 @@ impl Redis {
         redis
     }
 
-    /// Sends a signal, such as `STOP`, to the process.
     pub fn signal(&self, name: &str) {
         let sent = Command::new("sh").args(["-c", &format!("kill -{name} {}", self.process.id())]).status();
         assert!(sent.expect("a shell").success());
@@ -108,7 +107,6 @@ pub fn content(client: &mut Client, prefix: &str) -> BTreeMap<Vec<u8>, (Value, b
     keys.into_iter().map(entry).collect()
 }
 
-/// Sorts an unordered reply, in chunks of `step`.
 fn sorted(reply: Value, step: usize) -> Value {
     let Value::Array(elements) = reply else { return reply };
     let mut parts: Vec<Vec<Value>> = elements.chunks(step).map(<[Value]>::to_vec).collect();

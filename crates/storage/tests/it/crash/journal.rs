@@ -6,8 +6,7 @@ use std::io::ErrorKind;
 use bytes::Bytes;
 use consort_core::{Batch, Entry, EntryKind, PartitionId, Random, SnapshotWrite, Write};
 use consort_data::Table;
-use consort_replication::contract::recovered::Recovered;
-use consort_replication::contract::recovered::SnapshotContent;
+use consort_replication::contract::recovered::{Recovered, SnapshotContent};
 use consort_storage::journal::Options;
 use consort_storage::{AppendError, File, Journal, MemoryDisk, PreparedWrite, SnapshotError};
 

@@ -9,7 +9,6 @@ use consort_storage::{AppendError, Disk, Log, MemoryDisk, Record};
 
 use crate::crash::{Coverage, payload};
 
-/// Reference model of a log.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Model(pub BTreeMap<u32, PartitionLog>);
 

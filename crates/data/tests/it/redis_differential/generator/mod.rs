@@ -53,14 +53,12 @@ pub const STREAMS: &[&str] = &["{c}x", "{c}x2", "x3"];
 pub const GROUPS: &[&str] = &["g", "g", "g", "h", ""];
 pub const CONSUMERS: &[&str] = &["one", "two", "three"];
 
-/// Strings used as bitmaps.
 pub const BITMAPS: &[&str] = &["{b}m", "{b}m2", "m3"];
 pub const WIDTHS: &[&str] =
     &["i8", "u8", "i16", "u1", "i1", "u63", "i64", "u5", "i13", "u64", "i65", "u0", "x", "I8", ""];
 pub const OFFSETS: &[&str] =
     &["0", "1", "7", "8", "#0", "#1", "#3", "100", "-1", "#-1", "4294967296", "#x", "x", ""];
 
-/// Geospatial sorted sets.
 pub const GEO_SETS: &[&str] = &["{g}g", "{g}g2", "g3"];
 
 /// Destinations of geospatial searches, sometimes with distances as scores.
@@ -166,7 +164,6 @@ pub const OPTIONS: &[&str] = &[
     "BYTE", "bit", "REPLACE", "DB", "what",
 ];
 
-/// The distribution of one command argument.
 #[derive(Clone, Copy)]
 pub enum ArgSpec {
     Key,
@@ -197,13 +194,11 @@ pub enum ArgSpec {
     GeoMember,
     /// One of these words, or nothing.
     Maybe(&'static [&'static str]),
-    /// One of these words.
     OneOf(&'static [&'static str]),
     /// A new stream id, usually greater than all earlier ones.
     NewId,
     /// A recent stream id, or one close to it.
     Id,
-    /// A recent stream id as a range bound.
     IdBound,
     /// A database index, excluding those that only Redis has.
     Database,
@@ -714,7 +709,6 @@ pub fn draw(random: &mut Random, spec: ArgSpec, out: &mut Vec<Bytes>) {
     }
 }
 
-/// Names of all generated commands.
 pub fn names() -> impl Iterator<Item = &'static str> {
     SHAPES.iter().chain(streams::SHAPES).map(|(name, _)| *name)
 }

@@ -30,13 +30,11 @@ use crate::contract::recovered::Recovered;
 use crate::contract::wire;
 use crate::model::replica_set::ReplicaSet;
 
-/// The interval at which members are polled for their vectors.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The polling interval during a handoff.
 const HANDOFF_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A member that lacks a hint for this long is not getting it from its peers.
 const HANDOFF_DELAY: Duration = Duration::from_secs(1);
-/// The size of one handoff batch; together with [`HANDOFF_POLL_INTERVAL`] it limits the rate.
+/// With [`HANDOFF_POLL_INTERVAL`], this limits the handoff rate.
 const HANDOFF_BATCH_BYTES: usize = 512 << 10;
 /// A member that has sent nothing for this long no longer relies on this node.
 const SENDER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,13 +49,11 @@ pub(crate) fn hint_incarnation(incarnation: u64) -> u64 {
     incarnation.rotate_left(1) ^ 0x6869_6e74
 }
 
-/// The status of a node's hints for one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HintsStatus {
     pub group: PartitionId,
     /// The number of mutations that some member lacks.
     pub hints: u64,
-    /// Their total size.
     pub bytes: u64,
     /// The size at which no more hints are accepted.
     pub limit: u64,
@@ -69,7 +65,6 @@ pub struct HintsStatus {
     pub refused: u64,
 }
 
-/// A stored mutation.
 #[derive(Debug)]
 struct Hint {
     index: u64,
@@ -78,7 +73,6 @@ struct Hint {
     since: Time,
 }
 
-/// A member's last reported progress.
 #[derive(Debug)]
 struct Member {
     origin: u64,
@@ -86,24 +80,19 @@ struct Member {
     /// Whether it has replied since the last handoff batch.
     has_answered: bool,
     last_message_at: Option<Time>,
-    /// Since when it has lacked hints without progress, and whether a handoff to it is in progress.
+    /// Since when it has lacked hints without progress.
     lacking_since: Option<Time>,
     in_handoff: bool,
-    /// The time of the last read repair sent to it.
     repaired_at: Option<Time>,
 }
 
-/// A member that sends hints to this node.
 #[derive(Debug, Default)]
 struct HintSender {
     last_message_at: Time,
-    /// The vector last acknowledged to it.
     acknowledged: VersionVector,
-    /// Whether an acknowledgement is due.
     ack_due: bool,
 }
 
-/// A fallback node's hints for one group.
 #[derive(Debug)]
 pub(crate) struct Hints {
     group: PartitionId,
@@ -120,7 +109,6 @@ pub(crate) struct Hints {
     bytes: u64,
     /// The size of the whole log.
     log_bytes: u64,
-    /// Mutations that arrived before their dependencies.
     buffered: BTreeMap<(u64, u64), Bytes>,
     buffered_bytes: usize,
     last_index: u64,
@@ -141,7 +129,6 @@ pub(crate) struct Hints {
 }
 
 impl Hints {
-    /// Creates the store from its recovered log, which may be empty.
     pub fn new(options: Options, recovered: Recovered, group: PartitionId, now: Now) -> Hints {
         let last_index = recovered.log_start + recovered.entries.count();
         let mut hints = Hints {
@@ -186,7 +173,6 @@ impl Hints {
         hints
     }
 
-    /// Updates the active members from the replica set.
     pub fn set_members(&mut self, replica_set: &ReplicaSet) {
         let is_active = |node: NodeId, origin: u64| {
             replica_set.members.get(&node).is_some_and(|entry| {
@@ -211,7 +197,6 @@ impl Hints {
         self.disk_full = full;
     }
 
-    /// Makes a leaving node refuse new hints.
     pub fn set_refusing(&mut self, refuses: bool) {
         self.is_refusing = refuses;
     }
@@ -220,7 +205,6 @@ impl Hints {
         self.hints.is_empty() && self.unpersisted.is_empty()
     }
 
-    /// Handles a member's message.
     pub fn receive(&mut self, from: NodeId, message: Message, now: Now, outbox: &mut Outbox) {
         match message {
             Message::Hint { base, mutations } => {
@@ -236,12 +220,12 @@ impl Hints {
             {
                 let Some(member) = self.members.get_mut(&from) else { return };
                 (member.last_message_at, member.has_answered) = (Some(now.time), true);
-                let is_more = !member.durable.includes(&vector);
+                let has_advanced = !member.durable.includes(&vector);
                 member.durable.merge(&vector);
                 let lacks = !member.durable.includes(&self.durable);
                 if !lacks {
                     (member.lacking_since, member.in_handoff) = (None, false);
-                } else if is_more && !member.in_handoff {
+                } else if has_advanced && !member.in_handoff {
                     member.lacking_since = Some(now.time);
                 } else {
                     member.lacking_since.get_or_insert(now.time);
@@ -302,10 +286,10 @@ impl Hints {
         if self.is_next(&mutation) {
             return self.push(mutation.dot, bytes, now);
         }
-        let name = (mutation.dot.origin, mutation.dot.counter);
-        if self.buffered_bytes + bytes.len() <= MAX_BUFFERED_BYTES && !self.buffered.contains_key(&name) {
+        let key = (mutation.dot.origin, mutation.dot.counter);
+        if self.buffered_bytes + bytes.len() <= MAX_BUFFERED_BYTES && !self.buffered.contains_key(&key) {
             self.buffered_bytes += bytes.len();
-            self.buffered.insert(name, bytes);
+            self.buffered.insert(key, bytes);
         }
     }
 
@@ -314,11 +298,10 @@ impl Hints {
             && self.vector.includes(&mutation.vector)
     }
 
-    /// Stores the buffered mutations whose dependencies have arrived.
     fn drain_buffered(&mut self, now: Now) {
-        let mut is_more = true;
-        while is_more {
-            is_more = false;
+        let mut progressed = true;
+        while progressed {
+            progressed = false;
             let mut after = 0;
             // Visit the first remaining mutation of each origin replica.
             while let Some((&(origin, counter), bytes)) = self.buffered.range((after, 0)..).next() {
@@ -332,7 +315,7 @@ impl Hints {
                 self.buffered_bytes -= bytes.len();
                 if !is_known {
                     self.push(dot, bytes, now);
-                    is_more = true;
+                    progressed = true;
                 }
             }
         }
@@ -350,7 +333,6 @@ impl Hints {
         self.hints.push_back(Hint { index, dot, bytes, since: now.time });
     }
 
-    /// Records that the writes up to `token` are durable.
     pub fn persisted(&mut self, token: PersistToken) {
         self.persisted = self.persisted.max(token.0);
         while let Some((_, dot)) = self.unpersisted.pop_front_if(|(index, _)| *index <= self.persisted) {
@@ -363,14 +345,12 @@ impl Hints {
         self.hints.is_empty() && self.senders.is_empty() && self.idle_since + SENDER_TIMEOUT <= now.time
     }
 
-    /// Returns when to call [`Hints::finish`].
     pub fn wake_at(&self) -> Time {
         let senders = self.senders.values().map(|sender| sender.last_message_at + SENDER_TIMEOUT).min();
         let idle_at = if self.hints.is_empty() { self.idle_since + SENDER_TIMEOUT } else { self.poll_at };
         idle_at.min(senders.unwrap_or(Time::NEVER))
     }
 
-    /// Ends a batch.
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
         self.last_batch_at = now.time;
         self.senders.retain(|_, sender| sender.last_message_at + SENDER_TIMEOUT > now.time);
@@ -430,7 +410,6 @@ impl Hints {
         }
     }
 
-    /// Sends lagging members their next batch of hints.
     fn hand_over(&mut self, now: Now, outbox: &mut Outbox) {
         let is_late = |member: &Member| {
             member.in_handoff || member.lacking_since.is_some_and(|since| since + HANDOFF_DELAY <= now.time)
@@ -476,7 +455,6 @@ impl Hints {
         }
     }
 
-    /// Returns the dots of the durable hints.
     pub fn dots(&self) -> impl Iterator<Item = Dot> {
         self.hints.iter().filter(|hint| hint.index <= self.persisted).map(|hint| hint.dot)
     }

@@ -44,7 +44,6 @@ fn mutation(origin: u64, counter: u64, after: &[(u64, u64)]) -> Bytes {
     CrdtMutation { dot: Dot { origin, counter }, time, vector: vector(after), changes: Vec::new() }.encode()
 }
 
-/// The messages and events that the hint store emitted.
 #[derive(Debug, Default)]
 struct Emitted {
     sent: Vec<(NodeId, Message)>,
@@ -99,7 +98,6 @@ fn hint(hints: &mut Hints, base: &[(u64, u64)], mutations: Vec<Bytes>, now: Now)
     receive(hints, MEMBERS[0], Message::Hint { base: vector(base), mutations }, now);
 }
 
-/// Delivers a member's reply to a poll.
 fn report(hints: &mut Hints, node: NodeId, holds: &[(u64, u64)], now: Now) {
     let round = Round { incarnation: hint_incarnation(7), number: 1 };
     receive(hints, node, Message::QuorumReply { round, vector: vector(holds) }, now);

@@ -12,7 +12,6 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 mod streams;
 
-/// The maximum length of a string that is read into memory.
 const MAX_STRING_BYTES: u64 = 512 << 20;
 /// Strings are read in chunks of this size, so that a corrupt length cannot allocate much more than the input
 /// provides.
@@ -20,33 +19,44 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// The limits on the parts and bytes of a collection in one item. A packed node is never split.
 const MAX_PARTS: usize = 10_000;
 const MAX_PARTS_BYTES: usize = 1 << 20;
-/// Describes an unsupported hash with field expiry.
 pub const EXPIRING_HASH: &str = "a hash with field expiry";
 
-/// An item of a snapshot.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Item {
     /// The database that the command stream starts in.
     StreamDatabase(u64),
-    /// A string key, with its expiry in wall clock milliseconds.
-    String { key: Bytes, value: Bytes, expires_at_ms: Option<u64> },
+    String {
+        key: Bytes,
+        value: Bytes,
+        expires_at_ms: Option<u64>,
+    },
     /// A collection key and its first parts. These alternate between fields and values for a hash, members
     /// and scores for a sorted set, and element names and values for a stream.
-    Collection { key: Bytes, kind: Kind, parts: Vec<Bytes>, expires_at_ms: Option<u64> },
+    Collection {
+        key: Bytes,
+        kind: Kind,
+        parts: Vec<Bytes>,
+        expires_at_ms: Option<u64>,
+    },
     /// Further parts of the last collection.
-    More { key: Bytes, kind: Kind, parts: Vec<Bytes> },
+    More {
+        key: Bytes,
+        kind: Kind,
+        parts: Vec<Bytes>,
+    },
     /// A key of an unsupported type, with a description of the type.
-    Unsupported { key: Bytes, kind: &'static str },
+    Unsupported {
+        key: Bytes,
+        kind: &'static str,
+    },
     /// A key of another database, or without the prefix.
     Ignored,
 }
 
-/// Reads one snapshot.
 pub struct RdbReader<R> {
     input: R,
     /// Valkey and Redis have assigned some type codes differently since the fork.
     is_valkey: bool,
-    /// The database and prefix to import.
     wanted_database: u64,
     prefix: Bytes,
     /// The database of the next keys.
@@ -55,7 +65,6 @@ pub struct RdbReader<R> {
     rest: Option<Remainder>,
 }
 
-/// The unread remainder of a collection.
 struct Remainder {
     key: Bytes,
     kind: Kind,
@@ -65,12 +74,9 @@ struct Remainder {
     count: u64,
 }
 
-/// An error in reading a snapshot.
 #[derive(Debug)]
 pub enum Error {
-    /// The connection failed.
     Broken(std::io::Error),
-    /// The snapshot is invalid or uses an unknown encoding.
     Malformed(String),
 }
 
@@ -107,9 +113,6 @@ mod opcode {
 
 impl<R: AsyncRead + Unpin> RdbReader<R> {
     /// Reads the header. Only keys in `database` with `prefix` are yielded.
-    ///
-    /// # Errors
-    /// Fails if the header is not that of a supported version.
     pub async fn begin(mut input: R, database: u64, prefix: Bytes) -> Result<RdbReader<R>, Error> {
         let mut header = [0; 9];
         input.read_exact(&mut header).await?;
@@ -124,10 +127,6 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
         }
     }
 
-    /// The next item; `None` at the end.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn next(&mut self) -> Result<Option<Item>, Error> {
         if let Some(rest) = self.rest.take() {
             let (key, kind) = (rest.key.clone(), rest.kind);
@@ -225,7 +224,6 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
         Ok(parts)
     }
 
-    /// Skips a string or a collection.
     async fn skip_value(&mut self, code: u8) -> Result<(), Error> {
         let count = if is_counted(code) { self.length().await? } else { 1 };
         if kind_of(code) == Some(Kind::Stream) {
@@ -310,13 +308,12 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
         Ok(())
     }
 
-    /// Skips a module id and the module's data.
     async fn skip_module(&mut self) -> Result<(), Error> {
         self.length().await?;
         self.skip_module_data().await
     }
 
-    /// Skips module data, which is self-describing and so needs no knowledge of the module.
+    /// Module data is self-describing, so this needs no knowledge of the module.
     async fn skip_module_data(&mut self) -> Result<(), Error> {
         loop {
             match self.length().await? {
@@ -437,7 +434,6 @@ fn score(score: f64) -> Result<Bytes, Error> {
     }
 }
 
-/// Decompresses LZF.
 fn decompress(packed: &[u8], length: u64) -> Result<Bytes, Error> {
     if length > MAX_STRING_BYTES {
         return malformed(format!("a packed string of {length} bytes"));

@@ -17,14 +17,13 @@ const WITH_ACTIVE_TIMES: u8 = 21;
 const WITH_PRODUCERS: u8 = 26;
 const WITH_RETURNED: u8 = 27;
 
-/// Entry flags: deleted, and having the same fields as the node's master entry.
+/// Entry flags. "Same" refers to the node's master entry.
 const IS_DELETED: i64 = 1;
 const HAS_SAME_FIELDS: i64 = 2;
 
 const MALFORMED_NODE: &str = "a malformed stream node";
 
 impl<R: AsyncRead + Unpin> RdbReader<R> {
-    /// Reads the entries of one node.
     pub(super) async fn stream_node(&mut self) -> Result<Vec<Bytes>, Error> {
         let (first, node) = (self.string().await?, self.string().await?);
         let parts = unpack_parts(crate::ops::import::rdb::packed::listpack, &node)?;
@@ -129,7 +128,6 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
         self.skip_lengths(2).await
     }
 
-    /// Skips a list of entry ids.
     async fn skip_ids(&mut self) -> Result<(), Error> {
         let count = self.length().await?;
         self.skip(count.saturating_mul(16)).await
