@@ -180,7 +180,9 @@ fn root_imports(line: &str, depth: usize) -> Vec<&str> {
     for root in ["crate::".to_owned(), "super::".repeat(depth)] {
         for (at, _) in code.match_indices(&root) {
             let rest = &code[at + root.len()..];
-            names.push(rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default());
+            let paths = rest.strip_prefix('{').map_or(vec![rest], |list| list.split(", ").collect());
+            let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+            names.extend(paths.into_iter().filter_map(|path| path.split(is_separator).next()));
         }
     }
     names
@@ -219,7 +221,7 @@ fn folders_import_only_lower_layers() {
 fn imports_from_the_crate_root_are_recognized() {
     assert_eq!(root_imports("use crate::node::Node; // crate::peer", 2), ["node"]);
     assert_eq!(root_imports("use super::super::shard::Shard;", 2), ["shard"]);
-    assert_eq!(root_imports("use crate::{Shard, model};", 2), [""]);
+    assert_eq!(root_imports("use crate::{Shard, model};", 2), ["Shard", "model"]);
     assert!(root_imports("use super::Replica;", 2).is_empty());
 }
 
