@@ -6,11 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::finding::Finding;
 
-/// A replica's reported state after writes have stopped.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReplicaState {
     pub group: String,
-    /// The node that holds the replica.
     pub replica: String,
     pub digest: String,
 }

@@ -11,7 +11,6 @@ use crate::history::{History, Outcome};
 use crate::linearizable::operation_line;
 use crate::model::{Counter, CounterInput, CounterOutput};
 
-/// A session's observations of one counter.
 #[derive(Default)]
 struct SessionState {
     /// The highest sum observed. `at` is the operation that returned it.
@@ -21,8 +20,7 @@ struct SessionState {
     own: i64,
 }
 
-/// Checks that within each session (a process of the history) sums never decrease, include the session's own
-/// additions, and do not exceed the total added.
+/// Within each process, sums never decrease, include its own additions and stay within the total added.
 pub fn monotonic(history: &History<CounterInput, CounterOutput>) -> Finding {
     let operations = history.operations();
     let mut order: Vec<usize> = (0..operations.len()).collect();

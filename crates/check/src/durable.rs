@@ -9,7 +9,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The outcome of a write; see [`Outcome`](crate::Outcome).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteOutcome {
@@ -28,7 +27,6 @@ pub struct Report {
     pub listed: Vec<(String, String)>,
     /// Acknowledged, but absent, and not listed: lost silently.
     pub missing: Vec<(String, String)>,
-    /// Refused, but present.
     pub refused_present: Vec<(String, String)>,
     /// Present more than once: a retry was applied twice.
     pub repeated: Vec<(String, String)>,
@@ -76,9 +74,8 @@ impl fmt::Display for Report {
     }
 }
 
-/// Compares the writes that clients sent (key, value and outcome, with values unique per key) with the final
-/// values in `final_values` and with those that the system lists as lost. A value sent twice counts as
-/// acknowledged if either attempt was, and otherwise as unknown if either attempt was.
+/// Writes are (key, value, outcome), with values unique per key; `listed` are those reported as lost. A value
+/// sent twice is acknowledged if either attempt was, else unknown if either was.
 pub fn durable<'a>(
     writes: impl IntoIterator<Item = (&'a str, &'a str, WriteOutcome)>,
     final_values: impl IntoIterator<Item = (&'a str, &'a str)>,

@@ -151,7 +151,6 @@ fn violation(
 ) -> Finding {
     let line = |index: &usize| {
         let operation = &history.operations()[*index];
-        // Format these as register operations.
         let input = match &operation.input {
             ExpiringInput::Get => RegisterInput::Read,
             ExpiringInput::Set { value, .. } => RegisterInput::Write(Some(value.clone())),

@@ -15,12 +15,10 @@ use std::collections::BTreeMap;
 
 use crate::finding::Finding;
 
-/// An acknowledged write.
 #[derive(Clone, Copy, Debug)]
 pub struct Write<'a> {
     /// Identifies the write's log: a partition, or a subset of one.
     pub log: &'a str,
-    /// The key, for messages.
     pub key: &'a str,
     pub sent_at: u64,
     pub acknowledged_at: u64,
@@ -97,7 +95,6 @@ mod tests {
         assert!(fenced(&[first, write("a", 3, 5, None), late]).is_valid());
         // Two terms, each with its own failover.
         assert!(fenced(&[first, write("a", 3, 4, None), write("a", 5, 6, Some("8"))]).is_valid());
-        // A different log.
         assert!(fenced(&[first, write("b", 3, 4, None), late]).is_valid());
         // Nothing was lost earlier, so the surviving writes may precede all lost ones.
         assert!(fenced(&[write("a", 1, 2, None), write("a", 3, 4, None), late]).is_valid());

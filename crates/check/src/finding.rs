@@ -19,7 +19,6 @@ pub struct Counterexample {
 pub enum Finding {
     Valid,
     Invalid(Box<Counterexample>),
-    /// The check was inconclusive, for the given reason.
     Unknown(String),
 }
 

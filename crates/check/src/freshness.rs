@@ -57,8 +57,8 @@ impl Writes {
         }
     }
 
-    /// Returns the acknowledgement time and history index of the first acknowledged write among those invoked
-    /// after `time`, or among all if it is `None`.
+    /// Acknowledgement time and index of the first write acknowledged among those invoked after `time`, if
+    /// given.
     fn first_after(&self, time: Option<u64>) -> Option<(u64, usize)> {
         let from = time.map_or(0, |time| self.writes.partition_point(|(invoked, ..)| *invoked <= time));
         self.earliest.get(from).map(|&earliest| (self.writes[earliest].1, self.writes[earliest].2))

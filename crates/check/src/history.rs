@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The outcome of an operation, as seen by its client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome<O> {
@@ -15,12 +14,11 @@ pub enum Outcome<O> {
     Unknown,
 }
 
-/// One operation of one client on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<I, O> {
     /// The client. Session-based checks group operations by it, while the others use only times.
     pub process: u64,
-    /// The key. Keys are independent of one another.
+    /// Keys are independent of one another.
     pub key: String,
     pub input: I,
     /// Invocation time, in any unit shared by all operations. An operation precedes another if it
@@ -49,8 +47,7 @@ impl<I, O> History<I, O> {
         History::default()
     }
 
-    /// Records an invocation. Until [`done`](Self::done) or [`refused`](Self::refused) is called its outcome
-    /// is unknown.
+    /// The outcome is unknown until [`done`](Self::done) or [`refused`](Self::refused) is called.
     pub fn invoke(&mut self, process: u64, key: impl Into<String>, input: I, at: u64) -> OperationId {
         let outcome = Outcome::Unknown;
         self.push(Operation { process, key: key.into(), input, invoked_at: at, outcome })

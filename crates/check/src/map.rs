@@ -4,8 +4,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 
 pub(crate) type Map<K, V> = hashbrown::HashMap<K, V, BuildHasherDefault<MixHasher>>;
 
-/// A multiplicative hasher with a final mix. Keys are internally generated indexes and fingerprints, so
-/// adversarial collisions are not a concern.
+/// Keys are internal indexes and fingerprints, so adversarial collisions are not a concern.
 #[derive(Default)]
 pub(crate) struct MixHasher(u64);
 
@@ -27,7 +26,7 @@ impl Hasher for MixHasher {
     }
 }
 
-/// The SplitMix64 finalizer, in which every input bit affects every output bit.
+/// The SplitMix64 finalizer.
 pub(crate) fn mix(word: u64) -> u64 {
     let mut mixed = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -7,15 +7,12 @@ use std::fmt::Write;
 pub struct Bar {
     pub row: String,
     pub label: String,
-    /// Start time, in any unit.
     pub from: u64,
-    /// End time, or `None` if unknown.
+    /// `None` if unknown.
     pub to: Option<u64>,
-    /// Whether to highlight this operation as the violation.
     pub highlighted: bool,
 }
 
-/// A period during which a fault was active.
 #[derive(Clone, Debug)]
 pub struct Shade {
     pub label: String,
@@ -137,7 +134,6 @@ impl Rows {
     }
 }
 
-/// Escapes text for XML.
 pub fn escape(text: &str) -> String {
     // XML cannot represent most control characters.
     let printable = |letter: char| match letter.is_control() && letter != '\n' {

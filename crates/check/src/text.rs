@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// The Mersenne prime 2^61 - 1.
 const MODULUS: u64 = (1 << 61) - 1;
 /// Arbitrary bases of the two hashes.
 const BASES: [u64; 2] = [1_142_618_453_977_610_531, 2_003_417_190_465_871_873];
@@ -20,7 +19,6 @@ const BASES: [u64; 2] = [1_142_618_453_977_610_531, 2_003_417_190_465_871_873];
 /// Interval in bytes at which prefix fingerprints are cached.
 const STRIDE: usize = 128;
 
-/// A composable hash that identifies a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint {
     hashes: [u64; 2],
@@ -32,7 +30,6 @@ pub struct Fingerprint {
 impl Fingerprint {
     const EMPTY: Fingerprint = Fingerprint { hashes: [0; 2], powers: [1; 2], length: 0 };
 
-    /// The fingerprint of this text followed by `bytes`.
     fn extend(self, bytes: &[u8]) -> Self {
         bytes.iter().fold(self, |before, &byte| {
             // Add one, so that zero bytes affect the hash.
@@ -41,7 +38,6 @@ impl Fingerprint {
         })
     }
 
-    /// The fingerprint of this text followed by `other`.
     #[must_use]
     pub fn append(self, other: Fingerprint) -> Fingerprint {
         let hash = |i: usize| add(multiply(self.hashes[i], other.powers[i]), other.hashes[i]);
@@ -58,21 +54,19 @@ impl Fingerprint {
     }
 }
 
-/// Modular addition of two reduced numbers.
+/// The operands must be reduced.
 fn add(a: u64, b: u64) -> u64 {
     let sum = a + b;
     if sum >= MODULUS { sum - MODULUS } else { sum }
 }
 
-/// Modular multiplication of two reduced numbers. Since 2^61 is congruent to 1, the high bits are added to
-/// the low bits.
+/// The operands must be reduced. Since 2^61 is congruent to 1, the high bits are added to the low.
 fn multiply(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
     add((product & u128::from(MODULUS)) as u64, (product >> 61) as u64)
 }
 
-/// A value that a client wrote or read. Equality, order (an arbitrary one) and hash are those of the
-/// fingerprint.
+/// A value that a client wrote or read. Equality, (arbitrary) order and hash use the fingerprint.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub struct Text {

@@ -32,13 +32,11 @@ impl fmt::Display for InvalidHistory {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
     Write(usize),
-    /// The register's initial, empty state.
     Initial,
     /// A value that was never written, or only by a refused operation.
     ThinAir,
 }
 
-/// An index of a history's writes by key and value.
 pub(crate) struct Values<'a> {
     pub operations: &'a [RegisterOperation],
     /// For each operation, a dense id of its key.
@@ -48,8 +46,7 @@ pub(crate) struct Values<'a> {
 }
 
 impl<'a> Values<'a> {
-    /// Fails if two writes to a key have the same value, or an operation is neither a read nor a write of a
-    /// value.
+    /// Fails if two writes to a key have the same value, or on anything but reads and writes of values.
     pub fn new(history: &'a Registers) -> Result<Self, InvalidHistory> {
         let operations = history.operations();
         let mut numbers: Map<&str, u32> = Map::default();
@@ -79,7 +76,7 @@ impl<'a> Values<'a> {
         Ok(Values { operations, keys, key_count: numbers.len(), writes })
     }
 
-    /// Returns the source of a read's value, or `None` if the operation is not a completed read.
+    /// `None` if the operation is not a completed read.
     pub fn source(&self, index: usize) -> Option<Source> {
         let operation = &self.operations[index];
         let Outcome::Done { output: RegisterOutput::Value(value), .. } = &operation.outcome else {

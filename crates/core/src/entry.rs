@@ -27,16 +27,15 @@ impl EntryKind {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The position in the log, starting at 1.
+    /// Starts at 1.
     pub index: u64,
-    /// The term of the leader that created the entry.
     pub term: u64,
     pub kind: EntryKind,
     pub payload: Bytes,
 }
 
 impl Entry {
-    /// The size counted against limits: the payload plus a fixed overhead, so that empty entries count too.
+    /// The size counted against limits. The fixed overhead makes empty entries count too.
     pub fn size(&self) -> usize {
         self.payload.len() + 24
     }

@@ -41,7 +41,7 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Builds a histogram from bucket counts. The maximum is estimated from the last non-empty bucket.
+    /// The maximum is estimated from the last non-empty bucket.
     pub fn from_counts(counts: [u64; BUCKETS]) -> Histogram {
         let last = counts.iter().rposition(|count| *count > 0);
         let longest = last.map_or(Duration::ZERO, |bucket| Duration::from_micros(upper_bound(bucket)));
@@ -85,20 +85,19 @@ impl Histogram {
 pub struct RecentHistogram {
     current: Histogram,
     previous: Histogram,
-    /// The start of the current window, in microseconds on the caller's clock.
+    /// In microseconds on the caller's clock.
     window_start: u64,
 }
 
 const WINDOW_MICROS: u64 = 60_000_000;
 
 impl RecentHistogram {
-    /// Adds a sample taken at `now`, in microseconds.
+    /// `now` is in microseconds.
     pub fn add(&mut self, time: Duration, now: u64) {
         self.rotate(now);
         self.current.add(time);
     }
 
-    /// Returns the recent samples, or `None` if there are none.
     pub fn snapshot(&self) -> Option<Histogram> {
         let mut snapshot = self.current.clone();
         snapshot.merge(&self.previous);

@@ -22,7 +22,6 @@ enum Repr {
     Many(u64, Bytes),
 }
 
-/// Packs short payloads into [`Payloads`], using a preallocated buffer.
 #[derive(Debug, Default)]
 pub struct Packer {
     buffer: BytesMut,
@@ -44,12 +43,11 @@ impl Packer {
         true
     }
 
-    /// The number of payloads added since the last [`Packer::take`].
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// Takes the payloads added so far, if any. The rest of the buffer remains usable.
+    /// The rest of the buffer remains usable.
     pub fn take(&mut self) -> Option<Payloads> {
         let count = std::mem::take(&mut self.count);
         (count > 0).then(|| Payloads(Repr::Many(count, self.buffer.split().freeze())))
@@ -63,7 +61,7 @@ impl From<Bytes> for Payloads {
 }
 
 impl Payloads {
-    /// The number of payloads, at least one.
+    /// At least one.
     pub fn count(&self) -> u64 {
         match self.0 {
             Repr::One(_) => 1,
@@ -86,12 +84,12 @@ impl Payloads {
         })
     }
 
-    /// Iterates over the payloads as `Bytes`, each of which keeps the whole buffer alive.
+    /// Each payload keeps the whole buffer alive.
     pub fn shared(&self) -> impl Iterator<Item = Bytes> {
         self.slices().map(|payload| self.bytes().slice_ref(payload))
     }
 
-    /// Keeps the first `kept` payloads and returns the rest. Neither part may be empty.
+    /// Neither part may be empty.
     pub fn split_off(&mut self, kept: u64) -> Payloads {
         assert!(0 < kept && kept < self.count(), "{kept} of {}", self.count());
         let length: usize =
@@ -105,7 +103,6 @@ impl Payloads {
 /// Consecutive entries of one term and kind.
 #[derive(Clone, Debug)]
 pub struct Run {
-    /// The index of the first entry.
     pub first: u64,
     pub term: u64,
     pub kind: EntryKind,
@@ -113,12 +110,10 @@ pub struct Run {
 }
 
 impl Run {
-    /// The index of the last entry.
     pub fn last(&self) -> u64 {
         self.first + self.payloads.count() - 1
     }
 
-    /// The approximate size in memory.
     pub fn bytes(&self) -> usize {
         self.payloads.bytes().len()
     }
@@ -161,17 +156,15 @@ impl Packed {
         self.runs.iter().flat_map(Run::entries)
     }
 
-    /// Iterates over the entries, freeing each run once it is consumed.
+    /// Frees each run once it is consumed.
     pub fn into_entries(self) -> impl Iterator<Item = Entry> {
         self.runs.into_iter().flat_map(|run| run.entries().collect::<Vec<_>>())
     }
 
-    /// The index of the last entry.
     pub fn last(&self) -> Option<u64> {
         self.runs.last().map(Run::last)
     }
 
-    /// The payloads at `indexes`, each with its run.
     pub fn slices(&self, indexes: Range<u64>) -> impl Iterator<Item = (&Run, &[u8])> {
         let runs = &self.runs[self.runs.partition_point(|run| run.last() < indexes.start)..];
         let before = runs.first().map_or(0, |run| indexes.start.saturating_sub(run.first));

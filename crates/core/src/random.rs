@@ -19,7 +19,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, or 0 if `bound` is 0. The modulo bias for huge bounds does not matter here.
+    /// 0 if `bound` is 0. The modulo bias for huge bounds does not matter here.
     pub fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.draw() % bound }
     }
@@ -28,7 +28,6 @@ impl Random {
         self.below(n) == 0
     }
 
-    /// A duration in `[0, bound)`, or zero if `bound` is zero.
     pub fn duration_below(&mut self, bound: Duration) -> Duration {
         Duration::from_nanos(self.below((bound.as_nanos() as u64).max(1)))
     }

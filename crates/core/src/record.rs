@@ -18,8 +18,7 @@ pub struct Watch {
 /// The maximum time until an [`Urgency::Relaxed`] batch becomes durable.
 pub const RELAXED_SYNC: Duration = Duration::from_secs(1);
 
-/// How soon records should be durable. This affects only latency: outputs that depend on durability are held
-/// back however long it takes.
+/// Affects only latency: outputs that depend on durability are held back however long it takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
     /// A request is waiting for the batch.
@@ -42,11 +41,9 @@ pub struct Batch {
     pub notify_written: bool,
 }
 
-/// A record for the write-ahead log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write {
-    /// Appends an entry. An index at or below the partition's last index first truncates the log from that
-    /// index.
+    /// An index at or below the partition's last index first truncates the log from that index.
     Append { partition: PartitionId, entry: Entry },
     /// The partition's hard state (term, vote, commit). The latest record wins.
     State { partition: PartitionId, state: Bytes },
@@ -56,8 +53,7 @@ pub enum Write {
     Trim { partition: PartitionId, index: u64 },
     /// Discards all state of a partition that is no longer held here.
     Forget { partition: PartitionId },
-    /// Replaces the lost writes stored for the partition. They become durable before any other record of the
-    /// same batch.
+    /// Replaces the partition's lost writes. They become durable before any other record of the batch.
     Lost { partition: PartitionId, entries: Vec<Lost> },
 }
 
@@ -66,9 +62,8 @@ pub enum Write {
 pub struct Lost {
     /// Its index in the old log.
     pub index: u64,
-    /// The term in which it was written.
     pub term: u64,
-    /// Whether the write was acknowledged to the client; `None` if unknown, as after a restart.
+    /// `None` if unknown, as after a restart.
     pub acknowledged: Option<bool>,
     /// The wall-clock time at which the loss was detected.
     pub found_ms: u64,
@@ -82,18 +77,30 @@ pub struct Lost {
 #[derive(Clone, Debug)]
 pub enum SnapshotWrite {
     /// A slice of the table (`Table::slice`). Sequence numbers start at 0.
-    Chunk { partition: PartitionId, snapshot: u64, sequence: u64, bytes: Bytes },
+    Chunk {
+        partition: PartitionId,
+        snapshot: u64,
+        sequence: u64,
+        bytes: Bytes,
+    },
     /// Completes the file with the snapshot's metadata, which is opaque to storage.
-    Finish { partition: PartitionId, snapshot: u64, sequence: u64, meta: Bytes },
-    /// Deletes the unfinished file.
-    Abort { partition: PartitionId, snapshot: u64 },
-    /// Deletes all the partition's files, finished or not. The replica was dropped, and its log is durably
-    /// empty.
-    Discard { partition: PartitionId },
+    Finish {
+        partition: PartitionId,
+        snapshot: u64,
+        sequence: u64,
+        meta: Bytes,
+    },
+    Abort {
+        partition: PartitionId,
+        snapshot: u64,
+    },
+    /// Deletes all files, finished or not, of a dropped replica whose log is durably empty.
+    Discard {
+        partition: PartitionId,
+    },
 }
 
 impl SnapshotWrite {
-    /// Returns the partition and snapshot number of the affected file.
     pub fn file(&self) -> (PartitionId, u64) {
         match *self {
             SnapshotWrite::Chunk { partition, snapshot, .. }

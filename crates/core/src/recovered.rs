@@ -6,7 +6,7 @@ use crate::{Entry, Lost, Packed, PartitionId};
 
 /// The state machine that recovery loads snapshots into. Storage does not interpret chunks or entries.
 pub trait SnapshotState {
-    /// Adds one chunk of a snapshot, or returns the reason why it is malformed.
+    /// Adds one chunk, or returns why it is malformed.
     fn load(&mut self, chunk: &[u8]) -> Result<(), &'static str>;
 
     /// The partition that `entry` creates, if it is a split.
@@ -25,7 +25,6 @@ pub struct Recovered<S> {
     /// The index after which the log begins.
     pub log_start: u64,
     pub entries: Packed,
-    /// The stored lost writes ([`Write::Lost`](crate::Write::Lost)).
     pub lost: Vec<Lost>,
 }
 
@@ -42,7 +41,6 @@ impl<S: SnapshotState> Recovered<S> {
         }
     }
 
-    /// The index of the log entry that splits off `child`, if any.
     pub fn split_index(&self, child: PartitionId) -> Option<u64> {
         // Groups of other keyspaces are never split.
         if !self.partition.is_raft() {

@@ -3,15 +3,14 @@
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A point on this node's monotonic clock, in nanoseconds from an arbitrary start. Not comparable across
-/// nodes.
+/// Nanoseconds on this node's monotonic clock, from an arbitrary start. Not comparable across nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
 impl Time {
     pub const NEVER: Time = Time(u64::MAX);
 
-    /// The time elapsed since `earlier`, saturating at zero.
+    /// Saturates at zero.
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -31,11 +30,9 @@ impl Sub<Duration> for Time {
     }
 }
 
-/// Both clocks of a node at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// The monotonic clock, for deadlines and leases. It must count suspend. Only its *rate* is trusted,
-    /// within a stated bound.
+    /// Monotonic, for deadlines and leases. It must count suspend. Only its rate is trusted, within a bound.
     pub time: Time,
     /// Milliseconds since the Unix epoch, for timestamps and expiry. The worker passes the local wall clock,
     /// which may jump; the shard replaces it with cluster time.
@@ -49,7 +46,6 @@ impl Now {
     }
 }
 
-/// The skew that is normal between the clocks of nodes.
 const NORMAL_SKEW_MS: u64 = 1000;
 
 /// The clock that commands use. It follows the wall clock but never goes back, which would revive expired
@@ -65,7 +61,6 @@ pub struct CommandClock {
 }
 
 impl CommandClock {
-    /// A clock that continues from `latest_ms`.
     pub fn after(latest_ms: u64, now: Time) -> CommandClock {
         CommandClock { latest_ms, anchor: (latest_ms, now) }
     }

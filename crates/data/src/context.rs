@@ -14,8 +14,7 @@ use crate::table::Position;
 use crate::view::{Found, FoundCollection, FoundString, Pending, View};
 use crate::{crdt, errors};
 
-/// A command's implementation: reads keys and records changes. An `Err` is the error reply and discards the
-/// changes.
+/// An `Err` is the error reply and discards the changes.
 pub(crate) type Handler = fn(&mut Context<'_>, &[Bytes]) -> Result<Value, Value>;
 
 /// The size limit for a collection, which is replicated in one piece, and for the strings of a reply, which a
@@ -43,13 +42,12 @@ impl Key<'_> {
 }
 
 pub(crate) struct Increment<'a> {
-    /// The collection type, or `None` for a string.
+    /// `None` for a string.
     pub kind: Option<Kind>,
     pub name: &'a [u8],
     /// The resulting value.
     pub value: &'a [u8],
     pub amount: Decimal,
-    /// Whether the element did not exist before.
     pub is_new: bool,
 }
 
@@ -66,15 +64,13 @@ pub(crate) struct Context<'a> {
     /// The offset added to absolute expiries: [`View::ahead_ms`].
     pub ahead_ms: u64,
     pub seed: u64,
-    /// The command name, for error messages.
+    /// For error messages.
     pub name: &'static str,
     changes: MutationBuilder,
-    /// Set if changes were dropped because of the size limit.
     changes_overflowed: bool,
     expired: Vec<Bytes>,
     /// The mutation's dot, in a merged keyspace.
     dot: Option<Dot>,
-    /// The reply bytes accounted for by [`Context::has_room`].
     reply_bytes: Cell<usize>,
 }
 
@@ -104,14 +100,13 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Accounts for `bytes` more of the reply. If this returns false, the command fails whatever the handler
-    /// returns. For commands that can return the same data repeatedly.
+    /// Counts `bytes` more of the reply. If this returns false, the command fails whatever it returns.
     pub fn has_room(&self, bytes: usize) -> bool {
         self.reply_bytes.set(self.reply_bytes.get().saturating_add(bytes));
         self.reply_bytes.get() <= MAX_BYTES
     }
 
-    /// Counts parts of the reply before any of them is copied. Fails if the reply would be too large.
+    /// Counts parts of the reply before any of them is copied.
     pub fn reserve(&self, sizes: impl IntoIterator<Item = usize>) -> Result<(), Value> {
         let fits = sizes.into_iter().all(|bytes| self.has_room(bytes));
         if fits { Ok(()) } else { Err(errors::REPLY_TOO_LARGE) }
@@ -126,7 +121,6 @@ impl<'a> Context<'a> {
         Some(found)
     }
 
-    /// Looks up a string. Fails with `WRONGTYPE`.
     pub fn string(&mut self, key: &Bytes) -> Result<Option<FoundString<'a>>, Value> {
         match self.find(key) {
             None => Ok(None),
@@ -139,7 +133,7 @@ impl<'a> Context<'a> {
         self.now_ms.saturating_sub(self.ahead_ms)
     }
 
-    /// Looks up a collection. Fails with `WRONGTYPE`, or for a stream in a merged keyspace.
+    /// Also fails for a stream in a merged keyspace.
     pub fn collection(&mut self, key: &Bytes, kind: Kind) -> Result<Option<FoundCollection<'a>>, Value> {
         if kind == Kind::Stream && self.merged().is_some() {
             return Err(errors::NO_MERGED_STREAMS);
@@ -151,8 +145,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Iterates over the applied keys from `position` on, including expired ones. Pending writes are not
-    /// visible.
+    /// Includes expired keys, but not pending writes.
     pub fn keys_from(&self, position: Position) -> Box<dyn Iterator<Item = (Position, Key<'a>)> + 'a> {
         let now_ms = self.now_ms;
         match self.view.merged() {
@@ -178,7 +171,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// The number of keys, including expired ones.
+    /// Includes expired keys.
     pub fn key_count(&self) -> usize {
         self.view.merged().map_or_else(|| self.view.table.len(), MergedTable::len)
     }
@@ -201,7 +194,6 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Whether the applied state or pending writes may contain keys.
     pub fn may_hold_keys(&self) -> bool {
         let has_keys =
             self.view.merged().map_or(self.key_count() > 0, |table| table.all_keys().next().is_some());
@@ -213,8 +205,7 @@ impl<'a> Context<'a> {
         self.expired.push(key);
     }
 
-    /// Records a change. Stops buffering beyond the size limit, because a short command can repeat a long key
-    /// many times.
+    /// Stops buffering beyond the size limit, because a short command can repeat a long key many times.
     fn change(&mut self, operation: &Operation<'_>) {
         match self.changes.len() > MAX_BYTES {
             true => self.changes_overflowed = true,
@@ -230,26 +221,24 @@ impl<'a> Context<'a> {
         self.change(&Operation::SetRange { key, offset, bytes });
     }
 
-    /// Sets an element. `is_new` must be true if the collection, including this command's changes, has no
-    /// element of this name.
+    /// `is_new` must be true if the collection, with this command's changes, lacks this name.
     pub fn set_element(&mut self, key: &[u8], kind: Kind, element: Element<'_>, is_new: bool) {
         let Element { name, value } = element;
         self.change(&Operation::SetElement { key, kind, name, value, is_new });
     }
 
-    /// Removes an existing element, which must not be the only one.
+    /// The element must exist, and must not be the only one.
     pub fn remove_element(&mut self, key: &[u8], kind: Kind, element: Element<'_>, at_end: Option<End>) {
         let Element { name, value } = element;
         let score = if kind == Kind::SortedSet && at_end.is_some() { value } else { &[] };
         self.change(&Operation::RemoveElement { key, kind, name, at_end, score });
     }
 
-    /// Replaces a key with a collection; `content` holds at least one packed element.
+    /// `content` holds at least one packed element.
     pub fn set_collection(&mut self, key: &[u8], kind: Kind, content: &[u8], expire_at_ms: Option<u64>) {
         self.change(&Operation::SetCollection { key, kind, content, expire_at_ms });
     }
 
-    /// Copies the value and expiry of `found` to `key`.
     pub fn set_found(&mut self, key: &[u8], found: &Found<'_>) {
         match found {
             Found::String(string) => self.set(key, &string.bytes(), string.expire_at_ms),
@@ -259,8 +248,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Records an increment of a string or an element. Fails if the amount is too large for a merged
-    /// keyspace.
+    /// Fails if the amount is too large for a merged keyspace.
     pub fn increase(
         &mut self,
         key: &[u8],
@@ -280,8 +268,7 @@ impl<'a> Context<'a> {
         Ok(())
     }
 
-    /// A member's score after adding `amount` to `before`. In a merged keyspace this is the exact sum of all
-    /// increments, from which floating-point addition can differ.
+    /// In a merged keyspace, the exact sum of all increments, from which floating-point addition can differ.
     pub fn increased_score(&self, key: &[u8], member: &[u8], before: Option<f64>, amount: Decimal) -> f64 {
         let plus = |amount: Decimal| before.map_or(amount.to_f64(), |before| before + amount.to_f64());
         let (Some(table), Some(dot), Some(units)) = (self.merged(), self.dot, amount.units()) else {
@@ -299,13 +286,11 @@ impl<'a> Context<'a> {
         score(&element).unwrap_or_default()
     }
 
-    /// The CRDT state, in a merged keyspace.
     pub fn merged(&self) -> Option<&'a MergedTable> {
         self.view.merged()
     }
 
-    /// All concurrently written strings of a key, including the visible one. Empty outside merged keyspaces,
-    /// or if this transaction wrote the value.
+    /// Includes the visible value. Empty outside merged keyspaces, or if this transaction wrote the key.
     pub fn siblings(&self, key: &[u8]) -> Vec<Bytes> {
         let written_in_transaction = self.transaction.is_some_and(|pending| pending.changes_value(key));
         let element = self
@@ -320,7 +305,7 @@ impl<'a> Context<'a> {
         self.dot.is_some()
     }
 
-    /// Makes a list position unique: in a merged keyspace, other replicas may choose the same one.
+    /// In a merged keyspace, other replicas may choose the same list position.
     pub fn unique_position(&self, mut position: Vec<u8>) -> Vec<u8> {
         if let Some(dot) = self.dot {
             position.extend_from_slice(&dot.origin.to_be_bytes());
@@ -334,7 +319,7 @@ impl<'a> Context<'a> {
         self.change(&Operation::Delete { key });
     }
 
-    /// Sets the expiry of a key, which must exist (see `mutation`).
+    /// The key must exist (see `mutation`).
     pub fn expire(&mut self, key: &[u8], expire_at_ms: Option<u64>) {
         self.change(&Operation::Expire { key, expire_at_ms });
     }
@@ -343,8 +328,7 @@ impl<'a> Context<'a> {
         self.change(&Operation::Flush);
     }
 
-    /// Runs the handler. Returns the reply, the mutation (starting with the deletion of expired keys) and the
-    /// expired keys.
+    /// Returns the reply, the mutation (which first deletes the expired keys) and the expired keys.
     pub fn run(mut self, handler: Handler, arguments: &[Bytes]) -> (Value, Option<Mutation>, Vec<Bytes>) {
         let mut result = handler(&mut self, arguments);
         if result.as_ref().is_ok_and(|reply| !self.has_room(0) || bytes_in(reply) > MAX_BYTES) {
@@ -376,7 +360,6 @@ fn merged_key<'a>(table: &MergedTable, key: &'a [u8], now_ms: u64) -> Key<'a> {
     Key { key, expire_at_ms: table.visible_expire_at_ms(key, now_ms) }
 }
 
-/// The total length of the strings in a reply.
 pub(crate) fn bytes_in(reply: &Value) -> usize {
     match reply {
         Value::Bulk(bytes) => bytes.len(),
@@ -388,7 +371,7 @@ pub(crate) fn bytes_in(reply: &Value) -> usize {
     }
 }
 
-/// The memory usage of a reply, including per-value overhead.
+/// Includes per-value overhead.
 pub(crate) fn memory_of(reply: &Value) -> usize {
     let inner = match reply {
         Value::Bulk(bytes) => bytes.len(),

@@ -20,7 +20,6 @@ use crate::collection::{CollectionRef, Content, Kind};
 use crate::table::{Digest, Malformed};
 use crate::varint::{self, Reader};
 
-/// The version of the encoding, in the high nibble of the tag.
 const VERSION: u8 = 0x10;
 const HAS_EXPIRY: u8 = 0x01;
 const TYPE_MASK: u8 = 0x0e;
@@ -30,13 +29,12 @@ const TYPE_STRING: u8 = 0x00;
 /// In memory only: the entry's key and value are stored outside its leaf.
 pub(crate) const OUT_OF_LINE: u8 = 0x80;
 
-/// Entries whose key and value together exceed this size are stored out of line.
+/// Key and value together.
 const MAX_INLINE_BYTES: usize = 1024;
 
 /// Entries whose key and value together exceed this size are digested in chunks of this size.
 pub(crate) const DIGEST_CHUNK_BYTES: usize = 4096;
 
-/// A borrowed value in a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueRef<'a> {
     String(&'a [u8]),
@@ -51,7 +49,6 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// The size of the value's content in bytes.
     pub fn bytes(&self) -> usize {
         match self {
             ValueRef::String(bytes) => bytes.len(),
@@ -78,7 +75,7 @@ impl<'a> ValueRef<'a> {
 pub struct Entry<'a> {
     pub key: &'a [u8],
     pub value: ValueRef<'a>,
-    /// The expiry, in wall-clock milliseconds.
+    /// In wall-clock milliseconds.
     pub expire_at_ms: Option<u64>,
 }
 
@@ -91,7 +88,6 @@ impl<'a> Entry<'a> {
         self.key.len() + self.value.bytes() > MAX_INLINE_BYTES
     }
 
-    /// Whether the entry is large enough to be digested in chunks.
     pub(crate) fn is_long(&self) -> bool {
         self.key.len() + self.value.bytes() > DIGEST_CHUNK_BYTES
     }
@@ -186,7 +182,6 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// The digest of a short entry, from its encoding.
 pub(crate) fn encoding_digest(encoding: &[u8]) -> Digest {
     xxh3_128(encoding)
 }

@@ -188,7 +188,6 @@ const fn text(text: &'static str) -> Value {
     Value::Error(std::borrow::Cow::Borrowed(text))
 }
 
-/// For example `EX 0`.
 pub(crate) fn invalid_expire_time(command: &str) -> Value {
     Value::error(format!("ERR invalid expire time in '{command}' command"))
 }
@@ -202,20 +201,17 @@ pub(crate) fn unknown_subcommand(subcommand: &[u8], container: &str) -> Value {
     Value::error(format!("ERR unknown subcommand '{shown}'. Try {container} HELP."))
 }
 
-/// Invalid options for a subcommand of `XGROUP` or `XINFO`.
 pub(crate) fn wrong_options(subcommand: &[u8], container: &str) -> Value {
     let (problem, shown) = ("unknown subcommand or wrong number of arguments for", sanitized(subcommand));
     Value::error(format!("ERR {problem} '{shown}'. Try {container} HELP."))
 }
 
-/// The numbers of streams and ids differ.
 pub(crate) fn unbalanced_streams(command: &str) -> Value {
     let special = if command == "xreadgroup" { '>' } else { '$' };
     let end = format!("list of streams: for each stream key an ID or '{special}' must be specified.");
     Value::error(format!("ERR Unbalanced '{command}' {end}"))
 }
 
-/// A non-numeric argument to an option of `XCLAIM` or `XAUTOCLAIM`.
 pub(crate) fn invalid_claim_argument(option: &str, command: &str) -> Value {
     Value::error(format!("ERR Invalid {option} argument for {}", command.to_ascii_uppercase()))
 }
@@ -234,13 +230,11 @@ pub(crate) fn no_group(key: &[u8], group: &[u8]) -> Value {
     Value::error(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 
-/// An unknown `EXPIRE` option.
 pub(crate) fn unsupported_option(option: &[u8]) -> Value {
     Value::error(format!("ERR Unsupported option {}", sanitized(option)))
 }
 
-/// Sanitizes client input for an error message: truncated, cut at the first NUL as in Redis, and without line
-/// breaks.
+/// Truncates client input, cuts it at the first NUL as Redis does, and removes line breaks.
 fn sanitized(bytes: &[u8]) -> String {
     let cut = &bytes[..bytes.len().min(128)];
     let cut = cut.split(|&byte| byte == 0).next().unwrap_or_default();

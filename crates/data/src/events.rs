@@ -14,7 +14,6 @@ use crate::{Command, Mutation, Operation, Stamp, View, route};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyspaceEvent {
-    /// The event name, such as `set` or `expired`.
     pub name: &'static str,
     pub key: Bytes,
 }
@@ -62,7 +61,6 @@ impl NotificationFilter {
         ('n', NotificationFilter::NEW),
     ];
 
-    /// Parses the flag letters. Returns `None` if one is unknown.
     pub fn parse(letters: &str) -> Option<NotificationFilter> {
         letters.chars().try_fold(NotificationFilter::default(), |NotificationFilter(bits), letter| {
             let found =
@@ -81,7 +79,6 @@ impl NotificationFilter {
         has_all.then_some('A').into_iter().chain(others.map(|(letter, _)| *letter)).collect()
     }
 
-    /// Whether any flag of `any` is set.
     pub fn has(self, any: NotificationFilter) -> bool {
         self.0 & any.0 != 0
     }
@@ -92,7 +89,7 @@ impl NotificationFilter {
             || self.0 < NotificationFilter::MISSED.0
     }
 
-    /// The raw bits, for sharing between threads.
+    /// For sharing between threads.
     pub fn bits(self) -> u32 {
         self.0
     }
@@ -102,7 +99,6 @@ impl NotificationFilter {
     }
 }
 
-/// The effect of a mutation on one key.
 struct Change<'a> {
     key: &'a [u8],
     is_written: bool,
@@ -113,7 +109,7 @@ struct Change<'a> {
     expiry: Option<Option<u64>>,
 }
 
-/// The effects of a mutation, one per key, in order of first occurrence.
+/// One per key, in order of first occurrence.
 fn changes_of(mutation: &Mutation) -> Vec<Change<'_>> {
     let (mut changes, mut indexes) = (Vec::new(), BTreeMap::new());
     for operation in mutation.operations().filter_map(Result::ok) {
@@ -155,7 +151,6 @@ impl EventSink {
     }
 }
 
-/// The events of a command that produced `mutation` over `view` and its transaction's earlier writes.
 pub(crate) fn for_command(
     (command, arguments): (&Command, &[Bytes]),
     mutation: Option<&Mutation>,
@@ -242,7 +237,6 @@ fn emit_change(sink: &mut EventSink, command: &Command, arguments: &[Bytes], cha
     }
 }
 
-/// The event name for a command; usually the command's own name.
 fn event_name(command: &Command, arguments: &[Bytes]) -> &'static str {
     let is_word = |word: &Bytes, one: &str| word.eq_ignore_ascii_case(one.as_bytes());
     // `LMPOP` and `ZMPOP` name the end after their keys.

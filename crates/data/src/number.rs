@@ -14,7 +14,7 @@ pub(crate) fn parse_integer(bytes: &[u8]) -> Option<i64> {
     std::str::from_utf8(bytes).ok()?.parse().ok()
 }
 
-/// The decimal places of a [`Decimal`]; as many as Redis prints.
+/// As many decimal places as Redis prints.
 const PLACES: u32 = 17;
 const ONE: i128 = 10i128.pow(PLACES);
 
@@ -31,11 +31,9 @@ pub(crate) struct Decimal {
 }
 
 impl Decimal {
-    /// The value of a missing key.
     pub const ZERO: Decimal = Decimal { exact: Some(0), float: 0.0 };
 
-    /// Accepts `12`, `-1.5`, `3e5` and `inf`; rejects whitespace, NaN, hexadecimal and numbers outside the
-    /// range of `f64`.
+    /// Accepts `12`, `-1.5`, `3e5` and `inf`, but not whitespace, NaN, hexadecimal or numbers beyond `f64`.
     pub fn parse(bytes: &[u8]) -> Option<Decimal> {
         let text = std::str::from_utf8(bytes).ok()?;
         // `parse` accepts the same syntax as strtod except hexadecimal. NaN is rejected below.
@@ -74,7 +72,7 @@ impl Decimal {
         self.float
     }
 
-    /// The sum; `None` if it is not finite.
+    /// `None` if the sum is not finite.
     pub fn add(self, other: Decimal) -> Option<Decimal> {
         let float = self.float + other.float;
         let exact = match (self.exact, other.exact) {
@@ -97,8 +95,7 @@ impl Decimal {
     }
 }
 
-/// The number in units of 10^-17, rounded half to even; `None` if it does not fit. `text` is a finite decimal
-/// number.
+/// Converts a finite decimal to units of 10^-17, rounded half to even; `None` if it does not fit.
 fn parse_exact(text: &str) -> Option<i128> {
     let (mantissa, exponent) = match text.split_once(['e', 'E']) {
         Some((mantissa, exponent)) => (mantissa, exponent.parse::<i32>().ok()?),

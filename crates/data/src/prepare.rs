@@ -31,7 +31,7 @@ const MAX_MUTATION_BYTES: usize = 4 * MAX_BYTES;
 #[derive(Clone, Debug)]
 pub struct Prepared {
     pub reply: Value,
-    /// The change; `None` if the command changes nothing (`SETNX` on a present key, an error).
+    /// `None` if the command changes nothing.
     pub mutation: Option<Mutation>,
     /// The [selected](Stamp::notify) keyspace events, to publish once the mutation has taken effect.
     pub events: Vec<KeyspaceEvent>,
@@ -42,8 +42,7 @@ impl Prepared {
         Prepared { reply, mutation: None, events: Vec::new() }
     }
 
-    /// Validates the mutation before it is proposed. A committed mutation that cannot be decoded would crash
-    /// the leader and each of its successors.
+    /// A committed mutation that cannot be decoded would crash the leader and each of its successors.
     fn checked(self) -> Prepared {
         match &self.mutation {
             Some(mutation) if mutation.check().is_err() => Prepared::reply_only(errors::UNDECODABLE_MUTATION),
@@ -54,7 +53,7 @@ impl Prepared {
 
 #[derive(Clone, Debug)]
 pub struct Answer {
-    /// The reply, in which expired keys count as absent.
+    /// Expired keys count as absent.
     pub reply: Value,
     /// Expired keys that are still in the table. The reply is valid only once their deletion is committed, so
     /// that all replicas agree on when a key disappeared. [`Answer::expire`] builds that mutation.
@@ -62,7 +61,6 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// The mutation that deletes the expired keys, if there are any.
     pub fn expire(&self) -> Option<Mutation> {
         delete_all(&self.expired).finish()
     }
@@ -108,8 +106,7 @@ pub fn prepare_transaction(
     })
 }
 
-/// Runs the commands of a transaction. Once the replies exceed `retained_bytes`, further large ones are only
-/// measured and then dropped.
+/// Once the replies exceed `retained_bytes`, further large ones are only measured and then dropped.
 fn run_all(
     transaction: &mut Transaction<'_>,
     commands: &[(&'static Command, Vec<Bytes>)],
@@ -135,19 +132,15 @@ fn run_all(
 pub(crate) struct Transaction<'a> {
     view: &'a View<'a>,
     stamp: &'a Stamp,
-    /// The commands' mutations, in order.
     changes: Vec<Mutation>,
     events: Vec<KeyspaceEvent>,
-    /// The same mutations, indexed for later commands to read.
+    /// `changes`, indexed for later commands to read.
     pending: Pending,
-    /// The total size of the mutations and of the replies.
     changed_bytes: usize,
     reply_bytes: usize,
     /// The limit on `changed_bytes`; lower while a script runs, since a short script can write a lot.
     max_changed_bytes: usize,
-    /// The number of commands run.
     count: u64,
-    /// The number of scripts started.
     scripts: u64,
 }
 
@@ -168,7 +161,7 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Runs `work` and combines the mutations. If a size limit was exceeded, nothing changes.
+    /// If `work` exceeds a size limit, nothing changes.
     fn finish(mut self, work: impl FnOnce(&mut Self) -> Result<Value, Value>) -> Prepared {
         match work(&mut self) {
             Err(reply) => Prepared::reply_only(reply),
@@ -203,8 +196,7 @@ impl<'a> Transaction<'a> {
         self.stamp.time_ms.saturating_sub(self.view.ahead_ms)
     }
 
-    /// Runs the next command. Its own errors are returned as replies; `Err` means that the combined replies
-    /// or changes exceed their limit.
+    /// A command's own errors are replies; `Err` means that the combined replies or changes are too large.
     pub fn run(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Value, Value> {
         if let Err(error) = check_allowed_in_transaction(command, arguments) {
             return Ok(error);
@@ -238,7 +230,7 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Runs a script, rolling back its changes if it fails.
+    /// Rolls back the script's changes if it fails.
     fn run_script(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Value, Value> {
         if !script::is_script_command(command) {
             return Ok(Value::error(format!("ERR '{}' is not a command on keys", command.name)));
@@ -261,8 +253,7 @@ impl<'a> Transaction<'a> {
     }
 }
 
-/// Prepares a write command in a [merged keyspace](crate::crdt) as the mutation `dot`. Expired keys are
-/// removed only if the command recreates them.
+/// Expired keys are removed only if the command recreates them.
 pub fn prepare_merged(
     command: &Command,
     arguments: &[Bytes],
@@ -275,7 +266,7 @@ pub fn prepare_merged(
     crdt::Prepared::new(prepared, table, dot, stamp.time_ms)
 }
 
-/// Prepares `MULTI ... EXEC` in a merged keyspace. The mutation replicates atomically.
+/// The mutation replicates atomically.
 pub fn prepare_merged_transaction(
     commands: &[(&'static Command, Vec<Bytes>)],
     watches: &[Watch],
@@ -294,7 +285,7 @@ pub fn answer(command: &Command, arguments: &[Bytes], view: &View<'_>, seed: u64
     Answer { reply, expired }
 }
 
-/// The fingerprint of a key's current state, for `WATCH`; 0 if absent or expired.
+/// For `WATCH`; 0 if the key is absent or expired.
 pub fn fingerprint(key: &[u8], view: &View<'_>) -> u128 {
     fingerprint_at(key, view, view.now_ms)
 }
@@ -319,7 +310,7 @@ fn fingerprint_at(key: &[u8], view: &View<'_>, now_ms: u64) -> u128 {
     }
 }
 
-/// The command's handler. Server commands have none and get one that fails.
+/// Server commands have no handler and get one that fails.
 fn handler_of(command: &Command) -> Handler {
     command
         .handler

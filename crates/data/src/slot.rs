@@ -5,21 +5,19 @@ use memchr::memchr;
 
 pub const SLOTS: u16 = 16384;
 
-/// Processes 16 bytes per step: slots are computed for every command, and again on every replica that applies
-/// it.
+/// 16 bytes per step: every command computes slots, and so does every replica that applies it.
 static CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
-/// The slot of `key`. If there is text between the first `{` and the next `}`, only that is hashed.
+/// If there is text between the first `{` and the next `}`, only that is hashed.
 pub fn key_slot(key: &[u8]) -> u16 {
     crc16(hash_tag(key)) % SLOTS
 }
 
-/// Whether the key has a hash tag, so that appending to it cannot change its slot.
+/// Appending to a key with a hash tag cannot change its slot.
 pub fn has_tag(key: &[u8]) -> bool {
     hash_tag(key).len() < key.len()
 }
 
-/// The part of `key` that determines its slot.
 fn hash_tag(key: &[u8]) -> &[u8] {
     let Some(open) = memchr(b'{', key) else { return key };
     let tail = &key[open + 1..];

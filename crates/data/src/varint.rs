@@ -26,7 +26,6 @@ fn put_long(out: &mut impl BufMut, mut number: u64) {
     out.put_slice(&bytes[..=length]);
 }
 
-/// Encoded length of `number`.
 pub(crate) fn length(number: u64) -> usize {
     (u64::BITS - (number | 1).leading_zeros()).div_ceil(7) as usize
 }

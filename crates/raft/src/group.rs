@@ -65,8 +65,8 @@ pub struct PrimaryReplica {
     /// A member that lags for longer than this leaves the in-sync set.
     pub max_lag_ms: u64,
     /// Counts a copy towards acknowledgement as soon as it would survive a process crash; it reaches the disk
-    /// within [`RELAXED_SYNC`](crate::contract::RELAXED_SYNC). Stored in the record's version byte
-    /// ([`crate::catalogue::Record`]).
+    /// within [`RELAXED_SYNC`](consort_core::RELAXED_SYNC). Stored in the record's version byte
+    /// (the catalogue's `Record`).
     #[serde(skip)]
     pub relaxed: bool,
     /// The number of groups to create; 0 creates one per partition. With one group, a command's keys need not
@@ -119,7 +119,7 @@ pub struct Configuration {
     pub guaranteed: Acknowledgement,
     /// With relaxed durability: members removed from the in-sync set at the request of the primary, which may
     /// not have learnt of the decision yet. If its machine crashed in between, they may hold acknowledged
-    /// writes that it lost. Stored under its own record version ([`crate::catalogue::Record`]).
+    /// writes that it lost. Stored under its own record version (the catalogue's `Record`).
     #[serde(skip)]
     pub dismissed: Vec<NodeId>,
 }

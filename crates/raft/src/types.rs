@@ -50,7 +50,7 @@ impl Membership {
         members
     }
 
-    /// The payload of an [`EntryKind::Membership`] entry.
+    /// The payload of an `EntryKind::Membership` entry.
     pub fn encode(&self) -> Bytes {
         encode(self)
     }

@@ -2,13 +2,11 @@
 
 use std::io::Write;
 
-/// Buffer size that fits any output of [`format_double`].
 pub const DOUBLE_BYTES: usize = 32;
 
-/// Formats `value` into `out` and returns the text. It uses the fewest digits that round-trip (at most 17),
-/// in plain notation if that is short and with an exponent otherwise. Whole numbers have no decimal point,
-/// and the special values are `inf`, `-inf` and `nan`. This matches Redis 7.2 and later (`1.5`, `0.000001`,
-/// `1e-7`, `1e+21`).
+/// Matches Redis 7.2 and later: the fewest digits that round-trip (at most 17), in plain notation if that is
+/// short (`1.5`, `0.000001`, `1e-7`, `1e+21`). Whole numbers have no decimal point; the special values are
+/// `inf`, `-inf` and `nan`.
 pub fn format_double(value: f64, out: &mut [u8; DOUBLE_BYTES]) -> &str {
     let mut writer = Writer { out, length: 0 };
     if value.is_nan() {

@@ -12,7 +12,6 @@ use crate::double::{DOUBLE_BYTES, format_double};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
-    /// The default for new connections.
     #[default]
     Resp2,
     /// Selected by `HELLO 3`.
@@ -49,7 +48,7 @@ pub fn encode(value: &Value, protocol: Protocol, out: &mut BytesMut) {
     }
 }
 
-/// Appends a command as a client sends it: an array of bulk strings.
+/// Appends an array of bulk strings.
 pub fn encode_request(arguments: &[impl AsRef<[u8]>], out: &mut BytesMut) {
     length(b'*', arguments.len(), out);
     for argument in arguments {
@@ -64,8 +63,7 @@ fn list(kind: u8, items: &[Value], protocol: Protocol, out: &mut BytesMut) {
     }
 }
 
-/// Writes a header with the number of pairs, then the pairs. With `arrays`, each pair is its own two-element
-/// array.
+/// With `arrays`, each pair is its own two-element array.
 fn pairs(kind: u8, items: &[(Value, Value)], arrays: bool, protocol: Protocol, out: &mut BytesMut) {
     length(kind, items.len(), out);
     for (key, value) in items {
@@ -90,7 +88,6 @@ fn double(number: f64, resp3: bool, out: &mut BytesMut) {
     if resp3 { line(b',', text, out) } else { blob(b'$', &[text.as_bytes()], out) }
 }
 
-/// Writes a type byte, the text and CRLF.
 fn line(kind: u8, text: &str, out: &mut BytesMut) {
     out.reserve(text.len() + 3);
     out.put_u8(kind);
@@ -104,7 +101,6 @@ fn line(kind: u8, text: &str, out: &mut BytesMut) {
     out.put_slice(b"\r\n");
 }
 
-/// Writes a length header, the concatenated `parts` and CRLF.
 fn blob(kind: u8, parts: &[&[u8]], out: &mut BytesMut) {
     let bytes = parts.iter().map(|part| part.len()).sum();
     length(kind, bytes, out);
@@ -120,7 +116,6 @@ fn length(kind: u8, length: usize, out: &mut BytesMut) {
     header(kind, i64::try_from(length).unwrap_or(i64::MAX), out);
 }
 
-/// Writes a type byte, a number and CRLF.
 fn header(kind: u8, number: i64, out: &mut BytesMut) {
     // Filled from the end. It fits the type, a sign, 19 digits and CRLF.
     let mut text = [0_u8; 24];

@@ -26,8 +26,7 @@ impl fmt::Display for Escaped<'_> {
     }
 }
 
-/// Displays a message as one printable line. Backslashes are kept, so names that are already [`Escaped`] pass
-/// through unchanged.
+/// Displays a message as one line. Backslashes are kept, so [`Escaped`] names pass through unchanged.
 #[derive(Clone, Copy, Debug)]
 pub struct Printable<'a>(pub &'a str);
 
@@ -38,7 +37,7 @@ impl fmt::Display for Printable<'_> {
 }
 
 impl Value {
-    /// Makes an error's text printable. As in Redis, CR and LF become spaces.
+    /// As in Redis, CR and LF become spaces.
     pub fn escape_error(&mut self) {
         if let Value::Error(text) = self
             && text.contains(needs_escape)

@@ -6,8 +6,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-/// Splits `line` (without its terminator) into words, or returns `None` if quotes are unbalanced. Unquoted
-/// words are slices of the line.
+/// `line` has no terminator. `None` if quotes are unbalanced. Unquoted words are slices of `line`.
 pub(crate) fn split_words(line: &Bytes) -> Option<Vec<Bytes>> {
     let text = line.split(|&byte| byte == 0).next().unwrap_or_default();
     let mut words = Vec::new();
@@ -30,8 +29,7 @@ pub(crate) fn split_words(line: &Bytes) -> Option<Vec<Bytes>> {
     }
 }
 
-/// Parses a word that starts at `start` and has an opening quote at `quote`. Returns the word and the
-/// position after it.
+/// Returns the word and the position after it.
 fn quoted_word(text: &[u8], start: usize, quote: usize) -> Option<(Bytes, usize)> {
     let mut word = BytesMut::from(&text[start..quote]);
     let end = if text[quote] == b'"' {
@@ -58,7 +56,7 @@ fn double_quoted(text: &[u8], mut at: usize, word: &mut BytesMut) -> Option<usiz
     }
 }
 
-/// Decodes the escape after a backslash into `word`, and returns the number of bytes consumed.
+/// `text` starts after the backslash. Returns the number of bytes consumed.
 fn escape(text: &[u8], word: &mut BytesMut) -> Option<usize> {
     if let [b'x', high, low, ..] = text
         && let (Some(high), Some(low)) = (hex(*high), hex(*low))
@@ -98,12 +96,12 @@ fn hex(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
-/// C's `isspace` in the default locale, which defines the separators between words.
+/// C's `isspace` in the default locale.
 fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | 0x0b | 0x0c | b'\r')
 }
 
-/// Whether the byte ends an unquoted word. Vertical tab and form feed do not.
+/// Vertical tab and form feed do not end an unquoted word.
 fn ends_word(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r')
 }

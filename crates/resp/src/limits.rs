@@ -2,18 +2,16 @@
 
 use std::fmt;
 
-/// Limits on one request. A connection that exceeds one gets an error and is closed, without affecting
-/// others.
+/// Limits on one request. A connection that exceeds one gets an error and is closed.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Maximum length of a bulk string in bytes (Redis: `proto-max-bulk-len`, 512 MiB).
+    /// Redis: `proto-max-bulk-len`, 512 MiB.
     pub bulk_bytes: usize,
-    /// Maximum number of arguments per command. The default matches Redis.
+    /// The default matches Redis.
     pub arguments: usize,
-    /// Maximum length of an inline command in bytes (Redis: 64 KiB). It also limits length headers, and
-    /// simple strings and errors in [`ValueDecoder`](crate::ValueDecoder).
+    /// Redis: 64 KiB. Also limits length headers, and simple strings and errors in replies.
     pub inline_bytes: usize,
-    /// Maximum total size in bytes of a request, or of a value in [`ValueDecoder`](crate::ValueDecoder).
+    /// Also limits a whole value in [`ValueDecoder`](crate::ValueDecoder).
     pub request_bytes: usize,
     /// Maximum nesting depth ([`ValueDecoder`](crate::ValueDecoder) only).
     pub nesting: usize,
@@ -40,7 +38,6 @@ impl ProtocolError {
         ProtocolError(format!("Protocol error: {reason}"))
     }
 
-    /// Creates Redis's error for an unexpected byte: `expected '$', got 'x'`.
     pub(crate) fn unexpected(expected: char, got: u8) -> Self {
         ProtocolError::new(format_args!("expected '{expected}', got '{}'", printable(got)))
     }
@@ -54,8 +51,7 @@ impl fmt::Display for ProtocolError {
 
 impl std::error::Error for ProtocolError {}
 
-/// Formats a byte for an error message. As in Redis, CR and LF become spaces. Other unprintable bytes are
-/// escaped.
+/// As in Redis, CR and LF become spaces.
 pub(crate) fn printable(byte: u8) -> String {
     match byte {
         b'\r' | b'\n' => " ".to_owned(),
@@ -64,12 +60,8 @@ pub(crate) fn printable(byte: u8) -> String {
     }
 }
 
-/// Returns the bytes to reserve when `received` bytes are buffered and `missing` payload bytes are
-/// outstanding.
-///
-/// A length that the peer merely claims must not cost memory. The result never exceeds what was already
-/// received (or one small read), so memory at most doubles, and a long payload is still copied only a
-/// logarithmic number of times.
+/// The bytes to reserve for an incomplete payload. A length that the peer merely claims must not cost memory,
+/// so the buffer at most doubles, which still copies a payload only a logarithmic number of times.
 pub(crate) fn reservation(missing: usize, received: usize) -> usize {
     const SMALL_READ_BYTES: usize = 16 << 10;
     missing.min(received.max(SMALL_READ_BYTES))

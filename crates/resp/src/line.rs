@@ -11,13 +11,11 @@ pub(crate) enum Line {
     /// The position of the CR, which is followed by LF.
     EndsAt(usize),
     Incomplete,
-    /// No terminator within the limit.
     TooLong,
     BareCr,
 }
 
-/// Finds the end of the line that begins at `start`, skipping the bytes before `resume_at`, which were
-/// already searched.
+/// The line begins at `start`; the bytes before `resume_at` were already searched.
 pub(crate) fn find(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: usize) -> Line {
     let from = start.max(*resume_at);
     let window_end = bytes.len().min(start.saturating_add(max_len).saturating_add(1));
@@ -44,7 +42,6 @@ pub(crate) enum Length {
     /// The number, and the position after the line.
     Parsed(i64, usize),
     Incomplete,
-    /// No terminator within the limit.
     TooLong,
     /// Not a number in Redis's canonical form.
     Invalid,
@@ -53,8 +50,7 @@ pub(crate) enum Length {
 /// Parses the length header whose type byte is at `start`.
 #[inline]
 pub(crate) fn length(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: usize) -> Length {
-    // Fast path: nearly every header is a few digits that have already arrived, so parse it in one pass. Nine
-    // digits cannot overflow.
+    // Fast path: nearly every header is a few digits that have arrived. Nine digits cannot overflow.
     let digits = bytes.get(start + 1..).unwrap_or_default();
     let mut value = 0_i64;
     let mut count = 0;
@@ -69,7 +65,6 @@ pub(crate) fn length(bytes: &[u8], start: usize, resume_at: &mut usize, max_len:
     length_by_line(bytes, start, resume_at, max_len)
 }
 
-/// Slow path of [`length`]: finds the line, then parses it.
 #[cold]
 fn length_by_line(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: usize) -> Length {
     match find(bytes, start, resume_at, max_len) {
@@ -83,8 +78,7 @@ fn length_by_line(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: us
     }
 }
 
-/// Parses a decimal `i64` in the only form that Redis accepts: no plus sign, leading zeros, whitespace or
-/// `-0`.
+/// Accepts only Redis's form: no plus sign, leading zeros, whitespace or `-0`.
 pub(crate) fn integer(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text.split_first()? {
         (b'-', rest) => (true, rest),

@@ -4,7 +4,6 @@ use crate::Printable;
 
 pub const HIDDEN: &str = "(not shown)";
 
-/// Whether a text mentions a setting that holds a secret.
 pub fn mentions_secret(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     ["passw", "requirepass", "secret"].iter().any(|word| text.contains(word))

@@ -18,15 +18,13 @@ const MAX_PREALLOCATED: usize = 16;
 #[derive(Debug)]
 pub struct ValueDecoder {
     limits: Limits,
-    /// The aggregates that are open, outermost first.
+    /// Outermost first.
     open: Vec<Aggregate>,
     /// Kind and length of a string whose header was consumed. Its payload is at the front of the buffer.
     blob: Option<(BlobKind, usize)>,
-    /// Offset up to which the current line has been searched for its end.
     searched: usize,
     /// Bytes of the outermost value consumed so far.
     consumed_bytes: usize,
-    /// The first protocol error, which every later call returns.
     failure: Option<ProtocolError>,
 }
 
@@ -67,17 +65,14 @@ impl ValueDecoder {
         ValueDecoder { limits, open: Vec::new(), blob: None, searched: 0, consumed_bytes: 0, failure: None }
     }
 
-    /// Bytes allocated for unfinished aggregates, excluding string data shared with the buffer.
+    /// Excludes string data shared with the buffer.
     pub fn allocated_bytes(&self) -> usize {
         let elements: usize = self.open.iter().map(|aggregate| aggregate.elements.capacity()).sum();
         elements * size_of::<Value>() + self.open.capacity() * size_of::<Aggregate>()
     }
 
-    /// Decodes the next value from `buffer`, or returns `None` if more input is needed. Between calls, the
-    /// caller may only append to the buffer.
-    ///
-    /// # Errors
-    /// The input is not valid RESP or exceeds a limit. Every later call returns the same error.
+    /// `None` if more input is needed. Between calls, the caller may only append to `buffer`. After an error,
+    /// every call returns the same error.
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<Value>, ProtocolError> {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
@@ -108,8 +103,7 @@ impl ValueDecoder {
         }
     }
 
-    /// Adds a complete value to the innermost open aggregate. Returns the outermost value once it is
-    /// complete.
+    /// Adds `value` to the innermost open aggregate. Returns the outermost value once it is complete.
     fn put(&mut self, mut value: Value) -> Option<Value> {
         while let Some(mut aggregate) = self.open.pop() {
             aggregate.missing -= 1;
@@ -126,7 +120,6 @@ impl ValueDecoder {
         Some(value)
     }
 
-    /// Counts consumed or announced bytes against the size limit.
     fn charge(&mut self, bytes: usize) -> Result<(), ProtocolError> {
         self.consumed_bytes = self.consumed_bytes.saturating_add(bytes);
         if self.consumed_bytes > self.limits.request_bytes {
@@ -135,7 +128,6 @@ impl ValueDecoder {
         Ok(())
     }
 
-    /// Parses the line at the front of the buffer: a simple value or a header.
     fn line(&mut self, buffer: &mut BytesMut) -> Result<Step, ProtocolError> {
         let Some(&kind) = buffer.first() else { return Ok(Step::Incomplete) };
         if !b"+-:$*_#,(!=%~>|".contains(&kind) {
@@ -230,7 +222,7 @@ impl ValueDecoder {
 }
 
 impl Aggregate {
-    /// Converts the elements to a value, or returns `None` for an attribute.
+    /// `None` for an attribute.
     fn finish(self) -> Option<Value> {
         match self.kind {
             AggregateKind::Array => Some(Value::Array(self.elements)),

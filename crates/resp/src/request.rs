@@ -15,29 +15,25 @@ use crate::limits::reservation;
 use crate::line::{self, Length};
 use crate::{Limits, ProtocolError};
 
-/// Maximum number of arguments before authentication, as in Redis.
+/// The limit in Redis.
 pub const UNAUTHENTICATED_ARGUMENTS: usize = 10;
-/// Maximum bulk string length in bytes before authentication, as in Redis.
+/// The limit in Redis.
 pub const UNAUTHENTICATED_BULK_BYTES: usize = 16384;
 
-/// A span list with a larger capacity is freed instead of reused.
 const MAX_RETAINED_SPANS: usize = 1024;
 
 #[derive(Debug)]
 pub struct RequestDecoder {
     limits: Limits,
     authenticated: bool,
-    /// Progress within the current array, or `None` between requests.
+    /// `None` between requests.
     array: Option<PartialArray>,
     /// Start and end offsets of the arguments parsed so far.
     spans: Vec<(usize, usize)>,
-    /// Offset up to which the current line has been searched for its end.
     searched: usize,
-    /// The first protocol error, which every later call returns.
     failure: Option<ProtocolError>,
 }
 
-/// An array whose header has been parsed.
 #[derive(Clone, Copy, Debug)]
 struct PartialArray {
     /// Offset of the first unparsed byte.
@@ -48,8 +44,7 @@ struct PartialArray {
 }
 
 impl RequestDecoder {
-    /// Creates a decoder for one connection. It starts as authenticated; see
-    /// [`set_authenticated`](Self::set_authenticated).
+    /// The decoder starts as authenticated.
     pub fn new(limits: Limits) -> Self {
         RequestDecoder {
             limits,
@@ -61,27 +56,22 @@ impl RequestDecoder {
         }
     }
 
-    /// Replaces the limits for all lengths parsed from now on.
     pub fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
     }
 
-    /// Sets whether the client is authenticated. If not, [`UNAUTHENTICATED_ARGUMENTS`] and
-    /// [`UNAUTHENTICATED_BULK_BYTES`] apply, so that it cannot make the server hold much memory.
+    /// Lower limits apply before authentication, so that a client cannot make the server hold much memory.
     pub fn set_authenticated(&mut self, authenticated: bool) {
         self.authenticated = authenticated;
     }
 
-    /// Bytes that the decoder has allocated, excluding the buffer.
+    /// Excludes the buffer.
     pub fn allocated_bytes(&self) -> usize {
         self.spans.capacity() * size_of::<(usize, usize)>()
     }
 
-    /// Decodes the next command from `buffer` without copying its arguments, or returns `None` if more input
-    /// is needed. Empty commands are skipped. Between calls, the caller may only append to the buffer.
-    ///
-    /// # Errors
-    /// The input is not valid RESP or exceeds a limit. Every later call returns the same error.
+    /// `None` if more input is needed. Skips empty commands. Between calls, the caller may only append to
+    /// `buffer`. After an error, every call returns the same error.
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
@@ -115,7 +105,7 @@ impl RequestDecoder {
         }
     }
 
-    /// Parses the `*<count>` line. A count of zero or less is an empty command.
+    /// A count of zero or less is an empty command.
     fn open_array(&mut self, buffer: &[u8]) -> Result<Option<PartialArray>, ProtocolError> {
         match line::length(buffer, 0, &mut self.searched, self.limits.inline_bytes) {
             Length::Parsed(count, position) => {
@@ -134,7 +124,6 @@ impl RequestDecoder {
         }
     }
 
-    /// Parses arguments until the array is complete or the input runs out.
     fn read_arguments(
         &mut self,
         mut array: PartialArray,
@@ -162,7 +151,7 @@ impl RequestDecoder {
         Ok(Some(self.take_arguments(request)))
     }
 
-    /// Returns the current bulk string's length and payload offset, or `None` if its header is incomplete.
+    /// The length and payload offset, or `None` if the header is incomplete.
     #[inline]
     fn bulk_header(
         &mut self,
@@ -201,7 +190,6 @@ impl RequestDecoder {
         }
     }
 
-    /// Splits the request that ends at `end` off the buffer, and resets the state.
     fn finish(&mut self, buffer: &mut BytesMut, end: usize) -> BytesMut {
         self.array = None;
         self.searched = 0;
@@ -225,7 +213,6 @@ impl RequestDecoder {
         arguments
     }
 
-    /// Parses an inline command. A blank line yields no words.
     fn inline_command(&mut self, buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         let max_len = self.limits.inline_bytes;
         let window_end = buffer.len().min(max_len.saturating_add(1));

@@ -7,8 +7,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::{Protocol, encode};
 
-/// A RESP3 value. When encoded as RESP2, types that it lacks are converted as in Redis: a map becomes a flat
-/// array, a double becomes a bulk string, and so on.
+/// A RESP3 value. Types that RESP2 lacks are encoded for it as in Redis.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// `+OK`
@@ -27,8 +26,7 @@ pub enum Value {
     Array(Vec<Value>),
     /// `%1 ...`
     Map(Vec<(Value, Value)>),
-    /// Ordered pairs: an array of two-element arrays in RESP3, a flat array in RESP2 (`ZRANGE ...
-    /// WITHSCORES`).
+    /// An array of two-element arrays in RESP3, a flat array in RESP2 (`ZRANGE ... WITHSCORES`).
     Pairs(Vec<(Value, Value)>),
     /// Results by key: a map in RESP3, an array of two-element arrays in RESP2 (`XREAD`).
     Keyed(Vec<(Value, Value)>),
@@ -51,7 +49,7 @@ pub enum Value {
 impl Value {
     pub const OK: Value = Value::Simple(Cow::Borrowed("OK"));
 
-    /// Creates an error. `text` must include the prefix.
+    /// `text` must include the prefix.
     pub fn error(text: impl Into<Cow<'static, str>>) -> Value {
         Value::Error(text.into())
     }

@@ -13,10 +13,8 @@ pub const MILLISECOND: TrueTime = 1_000_000;
 pub const SECOND: TrueTime = 1_000_000_000;
 pub const MINUTE: TrueTime = 60 * SECOND;
 
-/// The correct wall time at the start of the simulation.
 const WALL_START_MS: u64 = 1_800_000_000_000;
 
-/// The reading of a correct wall clock.
 pub fn true_wall_ms(at: TrueTime) -> u64 {
     WALL_START_MS + at / MILLISECOND
 }
@@ -47,8 +45,7 @@ impl Clock {
         Time(self.anchor_local + (elapsed + gained).max(0) as u64)
     }
 
-    /// The first true time at or after `from` at which the monotonic clock reaches `local`, at its current
-    /// rate.
+    /// The first true time from `from` on at which the monotonic clock reaches `local` at its current rate.
     pub fn true_at(&self, local: Time, from: TrueTime) -> TrueTime {
         // A time beyond the end of any run counts as never.
         if local.0 > u64::MAX / 4 {
@@ -64,14 +61,12 @@ impl Clock {
         at
     }
 
-    /// Changes the monotonic clock's rate from `at` on, without a jump.
     pub fn set_rate(&mut self, at: TrueTime, rate_ppm: i64) {
         self.anchor_local = self.local(at).0;
         self.anchor_true = at;
         self.rate_ppm = rate_ppm;
     }
 
-    /// Stops the monotonic clock from `at` until `until`.
     pub fn freeze(&mut self, at: TrueTime, until: TrueTime) {
         self.anchor_local = self.local(at).0;
         self.anchor_true = self.anchor_true.max(until);

@@ -109,7 +109,6 @@ impl Counters {
         }
     }
 
-    /// The counters in [`EXPECTED`] that are still zero.
     pub fn missing(&self) -> Vec<&'static str> {
         EXPECTED.iter().copied().filter(|name| self.get(name) == 0).collect()
     }

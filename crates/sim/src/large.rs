@@ -30,11 +30,11 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct TrafficCounts {
     pub messages: u64,
     pub bytes: u64,
-    /// How many of the messages were heartbeats.
+    /// Included in `messages`.
     pub heartbeats: u64,
     /// Catalogue changes, each counted when first seen.
     pub changes: u64,
-    /// Catalogue loads, summed over all nodes.
+    /// Summed over all nodes.
     pub catalogue_loads: u64,
 }
 
@@ -125,7 +125,6 @@ impl LargeCluster {
         self.queue.push(Reverse((self.now + after, self.next_sequence, node)));
     }
 
-    /// Starts another node and requests its admission.
     pub fn join(&mut self) -> NodeId {
         let number = self.nodes.last_key_value().map_or(1, |(node, _)| node.0 + 1);
         let node = NodeId(number);
@@ -134,7 +133,6 @@ impl LargeCluster {
         node
     }
 
-    /// Kills a node permanently.
     pub fn kill(&mut self, node: NodeId) {
         self.nodes.remove(&node);
         let others: Vec<NodeId> = self.nodes.keys().copied().collect();
@@ -160,12 +158,10 @@ impl LargeCluster {
         self.schedule(node, Duration::ZERO, Input::Request(request));
     }
 
-    /// The newest catalogue that any node has loaded.
     pub fn catalogue(&self) -> &Catalogue {
         &self.newest
     }
 
-    /// The number of nodes that have the newest catalogue.
     pub fn up_to_date_nodes(&self) -> usize {
         let is_up_to_date = |node: &&Process| {
             node.shard.catalogue().is_some_and(|catalogue| catalogue.epoch == self.newest.epoch)
@@ -173,7 +169,6 @@ impl LargeCluster {
         self.nodes.values().filter(is_up_to_date).count()
     }
 
-    /// The number of partitions that have a leader.
     pub fn led_partitions(&self) -> usize {
         let count_led = |(id, node): (&NodeId, &Process)| {
             let statuses = node.shard.status();
@@ -185,7 +180,6 @@ impl LargeCluster {
         self.nodes.iter().map(count_led).sum()
     }
 
-    /// Advances time and returns the traffic.
     pub fn run_for(&mut self, time: Duration) -> TrafficCounts {
         self.counts = TrafficCounts::default();
         let until = self.now + time;

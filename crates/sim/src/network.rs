@@ -15,13 +15,13 @@ use crate::scenario::milliseconds;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Profile {
-    /// The minimum one-way delay.
+    /// One-way.
     #[serde(with = "milliseconds")]
     pub delay_min: TrueTime,
-    /// The normal maximum one-way delay.
+    /// One-way, except for late messages.
     #[serde(with = "milliseconds")]
     pub delay_max: TrueTime,
-    /// Messages that take up to twenty times as long, per mille.
+    /// Late messages take up to twenty times as long.
     pub late_per_mille: u32,
     pub loss_per_mille: u32,
     pub duplicate_per_mille: u32,
@@ -41,7 +41,7 @@ impl Profile {
         }
     }
 
-    /// Generates a random profile, from fast and clean to slow and lossy.
+    /// From fast and clean to slow and lossy.
     pub fn draw(random: &mut Random) -> Profile {
         let delay_min = random.between(20_000, 400_000);
         Profile {
@@ -55,10 +55,8 @@ impl Profile {
     }
 }
 
-/// A directed link between two nodes, by their indexes.
 pub type Link = (usize, usize);
 
-/// A fault on some links.
 #[derive(Clone, Debug)]
 pub enum Effect {
     Cut(Vec<Link>),
@@ -87,18 +85,16 @@ struct LinkState {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delivery {
-    /// When it arrives, if it does.
+    /// `None` if it is lost.
     pub arrival: Option<TrueTime>,
     /// When a second copy arrives.
     pub copy: Option<TrueTime>,
-    /// It was lost because the link is cut.
     pub cut: bool,
     /// It arrives before one that was sent earlier.
     pub overtakes: bool,
 }
 
 impl Network {
-    /// A network without faults, whose random behaviour is determined by `seed`.
     pub fn new(profile: Profile, seed: u64) -> Network {
         Network { profile, effects: BTreeMap::new(), seed, links: BTreeMap::new() }
     }
@@ -111,7 +107,7 @@ impl Network {
         self.effects.remove(&id);
     }
 
-    /// Removes all faults, and also the baseline loss and late messages, which would only slow down progress.
+    /// Also removes the baseline loss and late messages, which would only slow down progress.
     pub fn heal(&mut self) {
         self.effects.clear();
         self.profile.loss_per_mille = 0;
@@ -171,7 +167,7 @@ impl Profile {
     }
 }
 
-/// The links between two sets of nodes, in both directions.
+/// In both directions.
 pub fn links_between(left: &[usize], right: &[usize]) -> Vec<Link> {
     let pairs = left.iter().flat_map(|&l| right.iter().map(move |&r| (l, r)));
     pairs.flat_map(|(l, r)| [(l, r), (r, l)]).collect()

@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 
 use crate::clock::TrueTime;
 
-/// Scheduled events. The heap holds only keys, so the events themselves are never moved while they wait.
+/// The heap holds only keys, so events are never moved while they wait.
 #[derive(Debug)]
 pub struct Queue<E> {
     heap: BinaryHeap<Reverse<(TrueTime, u64, u32)>>,

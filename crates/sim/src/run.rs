@@ -21,8 +21,7 @@ pub struct Outcome {
     pub story: Vec<String>,
 }
 
-/// Runs a scenario; a panic counts as a violation. `story` keeps the event trace, which slows the run but
-/// does not change it.
+/// A panic counts as a violation. `story` keeps the event trace, which slows the run but does not change it.
 pub fn run(scenario: &Scenario, story: bool) -> Outcome {
     let mut world = World::new(scenario.clone(), story);
     let ended = catch_unwind(AssertUnwindSafe(|| world.run()));

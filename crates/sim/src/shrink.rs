@@ -26,8 +26,8 @@ impl Default for ShrinkBudget {
     }
 }
 
-/// Returns a minimal scenario with the same failure, naming the oracle in [`Scenario::alarm`], or `None` if
-/// the scenario passes. After each run, `progress` receives the number of runs so far and of faults left.
+/// Returns a minimal scenario with the same failure, named in [`Scenario::alarm`], or `None` if it passes.
+/// `progress` receives the number of runs so far and of faults left.
 pub fn shrink(
     scenario: &Scenario,
     budget: ShrinkBudget,
@@ -105,7 +105,6 @@ impl Search<'_> {
         self.accept(candidate)
     }
 
-    /// Removes faults in groups of a half, a quarter and so on, down to one.
     fn remove_faults(&mut self) {
         let mut size = self.best.faults.len().div_ceil(2);
         while size > 0 && !self.is_exhausted() {
@@ -154,7 +153,6 @@ impl Search<'_> {
         }
     }
 
-    /// Ends the fault phase soon after the last fault begins.
     fn end_early(&mut self) {
         let last = self.best.faults.iter().map(|planned| planned.at).max().unwrap_or(0);
         for after in [0, SECOND / 2, 2 * SECOND, 6 * SECOND] {
@@ -165,7 +163,6 @@ impl Search<'_> {
         }
     }
 
-    /// Shortens a fault and rounds its start time.
     fn shorten(&mut self, index: usize) {
         if index >= self.best.faults.len() {
             return;

@@ -2,8 +2,7 @@
 
 use crate::clock::{MILLISECOND, TrueTime};
 
-/// The trace of one simulation. Lines are built only on request, since a failing seed can simply be run
-/// again.
+/// Lines are built only on request, since a failing seed can be run again.
 #[derive(Debug)]
 pub struct Story {
     keep: bool,
@@ -16,7 +15,6 @@ impl Story {
         Story { keep, lines: Vec::new(), hash: 0x5151_5151 }
     }
 
-    /// Appends a line. `line` is called only if lines are kept.
     pub fn log(&mut self, at: TrueTime, line: impl FnOnce() -> String) {
         if self.keep {
             let micros = (at % MILLISECOND) / 1000;
@@ -24,7 +22,6 @@ impl Story {
         }
     }
 
-    /// Mixes an event into the hash.
     pub fn mark(&mut self, at: TrueTime, kind: u64, detail: u64) {
         for part in [at, kind, detail] {
             self.hash = (self.hash ^ part).wrapping_mul(0x9fb2_1c65_1e98_df25).rotate_left(29);

@@ -60,7 +60,6 @@ fn bare_disk(folder: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Generates entries for the partitions in round-robin order.
 #[derive(Default)]
 struct Source {
     position: u64,

@@ -77,10 +77,8 @@ fn check(result: libc::c_long) -> io::Result<libc::c_long> {
 
 #[allow(unsafe_code)]
 impl DirectWriter {
-    /// Creates a writer for the log that `file` belongs to. Nothing else may write to `file` during the call.
-    ///
-    /// # Errors
-    /// `ErrorKind::Unsupported` if submitting a write would block, or any error from the system.
+    /// Nothing else may write to `file` during the call. Fails with `ErrorKind::Unsupported` if submitting a
+    /// write would block.
     pub fn new(file: &impl File) -> io::Result<DirectWriter> {
         file.open_direct()?;
         let event = new_eventfd()?;
@@ -94,8 +92,7 @@ impl DirectWriter {
         Ok(writer)
     }
 
-    /// Rewrites the file's last block unchanged. This is the only way to detect kernel support, which Linux
-    /// before 4.13 lacks.
+    /// Rewrites the last block unchanged: the only way to detect kernel support (Linux 4.13 and later).
     fn probe(&mut self, file: &impl File) -> io::Result<()> {
         let offset = (file.length()? / BLOCK as u64).saturating_sub(1) * BLOCK as u64;
         let mut bytes = vec![0; BLOCK];
@@ -108,19 +105,14 @@ impl DirectWriter {
         }
     }
 
-    /// Returns a descriptor that is signalled whenever a write completes. It does not need to be read.
+    /// Signalled whenever a write completes. It does not need to be read.
     pub fn event(&self) -> io::Result<OwnedFd> {
         self.event.try_clone()
     }
 
-    /// Submits a durable write.
-    ///
-    /// # Errors
-    /// `ErrorKind::StorageFull` if the process has too many open files, in which case nothing was submitted.
-    /// After any other error the state of the disk is unknown.
-    ///
-    /// # Panics
-    /// If the previous write has not been seen to complete, or the write is not block-aligned.
+    /// The write must be block-aligned, and the previous one must have been seen to complete.
+    /// `ErrorKind::StorageFull` means too many open files, and that nothing was submitted. After any other
+    /// error the state of the disk is unknown.
     pub fn submit(&mut self, write: &PreparedWrite<impl File>) -> io::Result<()> {
         let PreparedWrite { segment, file, offset, bytes } = write;
         assert!(self.in_flight_bytes == 0, "one write at a time");
@@ -156,11 +148,8 @@ impl DirectWriter {
         Ok(())
     }
 
-    /// Returns whether the last write has completed. If `block` is set, blocks until it has.
-    ///
-    /// # Errors
-    /// `ErrorKind::StorageFull` if the write did not fit. After any other error the state of the disk is
-    /// unknown.
+    /// `ErrorKind::StorageFull` means that the write did not fit. After any other error the state of the disk
+    /// is unknown.
     pub fn is_done(&mut self, block: bool) -> io::Result<bool> {
         if self.in_flight_bytes == 0 {
             return Ok(true);

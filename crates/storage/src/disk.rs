@@ -6,34 +6,31 @@ use std::{fs, io};
 /// A folder of files. Every call is synchronous, so it must run on a thread that may block.
 pub trait Disk: std::fmt::Debug {
     type File: File;
-    /// Opens a file for reading and writing. With `create`, a missing file is created.
     fn open(&self, name: &str, create: bool) -> io::Result<Self::File>;
     fn list(&self) -> io::Result<Vec<String>>;
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Renames a file, replacing any existing `to`.
+    /// Replaces any existing `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Makes creations, removals and renames durable.
     fn sync_folder(&self) -> io::Result<()>;
 }
 
-/// An open file. Clones refer to the same file.
+/// Clones refer to the same file.
 pub trait File: std::fmt::Debug + Send + Clone {
-    /// Reads up to `buffer.len()` bytes from `offset`; fewer only at the end of the file.
+    /// Reads fewer than `buffer.len()` bytes only at the end of the file.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes the content durable (`fdatasync`).
     fn sync(&self) -> io::Result<()>;
-    /// Preallocates space, including any holes, so that writes below `length` need no new blocks. Fails with
-    /// `ErrorKind::StorageFull` if there is not enough.
+    /// Fills holes too, so that writes below `length` need no new blocks. Fails with `ErrorKind::StorageFull`
+    /// if space is short.
     fn allocate(&self, length: u64) -> io::Result<()>;
     fn length(&self) -> io::Result<u64>;
-    /// Truncates or extends the file.
     fn set_length(&self, length: u64) -> io::Result<()>;
     /// Hints that the range should be loaded into the page cache.
     fn prefetch(&self, _offset: u64, _length: u64) {}
-    /// Reopens the file for asynchronous direct I/O ([`crate::DirectWriter`]), or fails with
-    /// `ErrorKind::Unsupported`.
+    /// Reopens the file for a [`crate::DirectWriter`], or fails with `ErrorKind::Unsupported`.
     fn open_direct(&self) -> io::Result<fs::File> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -58,7 +55,6 @@ impl<D: Disk> Disk for Arc<D> {
     }
 }
 
-/// Fills `buffer` from `offset`, or fails with `ErrorKind::UnexpectedEof`.
 pub(crate) fn read_exact_at(file: &impl File, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
     let mut filled = 0;
     while filled < buffer.len() {

@@ -34,7 +34,6 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Returns a closure for `map_err` that adds the operation and file name.
     pub(crate) fn during(operation: &'static str, file: &str) -> impl FnOnce(io::Error) -> Failure {
         move |error| Failure { operation, file: file.to_owned(), error }
     }
@@ -57,7 +56,6 @@ pub enum OpenError {
     Failed(Failure),
     /// A file is corrupt or missing.
     Corrupt(Damage),
-    /// A file has an unsupported format version.
     Version {
         file: String,
         found: u32,
@@ -66,7 +64,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Whether the cause is a full disk, in which case the folder is intact.
+    /// If so, the folder is intact.
     pub fn is_full(&self) -> bool {
         matches!(self, OpenError::Failed(failure) if failure.error.kind() == io::ErrorKind::StorageFull)
     }

@@ -46,8 +46,7 @@ pub struct Journal<D: Disk> {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Opens and recovers the folder. `empty_state` creates the empty state into which a partition's snapshot
-    /// is loaded.
+    /// Recovers the folder, loading each partition's snapshot into an `empty_state`.
     pub fn open<S: SnapshotState>(
         disk: D,
         options: Options,
@@ -118,7 +117,7 @@ impl<D: Disk> Journal<D> {
     ///
     /// # Errors
     /// [`AppendError::Full`] if nothing, or only the first part, was written. The worker keeps this batch and
-    /// later ones, notifies the shard with [`Input::Disk`], and retries once [`Journal::try_reclaim`] finds
+    /// later ones, notifies the shard with `Input::Disk`, and retries once [`Journal::try_reclaim`] finds
     /// space. This is rare if it checks [`Journal::is_full`] after each batch and reports promptly. Any other
     /// error is fatal.
     pub fn append(&mut self, batch: &Batch) -> Result<(), AppendError> {
@@ -134,8 +133,8 @@ impl<D: Disk> Journal<D> {
                 Write::Lost { partition, entries } => {
                     let stored = lost::write(&self.disk, partition.0, entries).map_err(AppendError::from);
                     if let Err(AppendError::Full) = stored {
-                        // Free the spares so that a retry may succeed. All later writes, including votes,
-                        // wait for this one, and they fit in the newest segment.
+                        // Free the spares for a retry: all later writes, including votes, wait for this one,
+                        // and they fit in the newest segment.
                         self.log.release_spares(true).map_err(AppendError::Failed)?;
                     }
                     stored?;
@@ -172,13 +171,9 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Encodes batches as one atomic group for the caller to write, bypassing the usual sync. They count as
-    /// appended once the caller has made them durable and called [`Journal::complete_write`]. No other method
-    /// may be called in between. If this returns `None`, or the caller's write finds the disk full, nothing
-    /// was appended and the batches must go through [`Journal::append`].
-    ///
-    /// # Errors
-    /// All errors are fatal.
+    /// Encodes batches as one atomic group for the caller to write and make durable. They count as appended
+    /// after [`Journal::complete_write`]; no other method may be called in between. On `None`, or if the
+    /// caller's write finds the disk full, they must go through [`Journal::append`]. All errors are fatal.
     pub fn prepare_write<'a>(
         &mut self,
         batches: impl Iterator<Item = &'a Batch> + Clone,
@@ -194,20 +189,16 @@ impl<D: Disk> Journal<D> {
         Ok(prepared)
     }
 
-    /// Confirms that the output of [`Journal::prepare_write`] is durable. Returns the number of the last
-    /// batch.
+    /// Confirms that the prepared write is durable. Returns the number of its last batch.
     pub fn complete_write(&mut self) -> u64 {
         self.log.complete_write();
         self.last_batch = self.last_prepared;
         self.last_batch
     }
 
-    /// Periodic housekeeping for callers that bypass [`Journal::append`]: prepares space and releases
-    /// unneeded segments. With `is_idle`, also records on disk that the last batch is durable, which the next
-    /// batch would otherwise do.
-    ///
-    /// # Errors
-    /// All errors are fatal.
+    /// For callers that bypass [`Journal::append`]: prepares space and releases unneeded segments. With
+    /// `is_idle`, also records on disk that the last batch is durable, as the next batch would. All errors
+    /// are fatal.
     pub fn housekeeping(&mut self, is_idle: bool) -> Result<(), AppendError> {
         self.log.warm_cache();
         self.maintain()?;
@@ -219,10 +210,7 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Prepares space for later batches, in proportion to the bytes written since the last call.
-    ///
-    /// # Errors
-    /// All errors are fatal.
+    /// Prepares space in proportion to the bytes written since the last call. All errors are fatal.
     pub fn maintain(&mut self) -> Result<(), AppendError> {
         match self.log.maintain() {
             Ok(_) | Err(AppendError::Full) => Ok(()),
@@ -230,8 +218,7 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// The active segment file. It may be synced concurrently with appends, leaving less work for
-    /// [`Journal::sync`].
+    /// May be synced concurrently with appends, leaving less work for [`Journal::sync`].
     pub fn newest_file(&self) -> D::File {
         self.log.newest_file()
     }
@@ -241,10 +228,7 @@ impl<D: Disk> Journal<D> {
         self.log.remaining_bytes()
     }
 
-    /// Makes all batches durable. Returns the number of the last one, or 0 if there is none.
-    ///
-    /// # Errors
-    /// All errors are fatal.
+    /// Returns the number of the last batch, or 0 if there is none. All errors are fatal.
     pub fn sync(&mut self) -> Result<u64, Failure> {
         self.log.flush()?;
         for partition in std::mem::take(&mut self.forgetting) {
@@ -255,11 +239,8 @@ impl<D: Disk> Journal<D> {
         Ok(self.last_batch)
     }
 
-    /// Reads the entries in `from..=to` for [`Input::Fetched`], stopping once their payloads reach
-    /// `max_bytes`. Returns at least one unless they are no longer in the log.
-    ///
-    /// # Errors
-    /// A record is unreadable or corrupt. This is fatal.
+    /// Reads `from..=to` until the payloads reach `max_bytes`: at least one entry, unless they are no longer
+    /// in the log. All errors are fatal.
     pub fn fetch(
         &self,
         partition: PartitionId,
@@ -271,12 +252,9 @@ impl<D: Disk> Journal<D> {
         entries.into_iter().map(|entry| raft_entry(partition.0, entry).map_err(ReadError::from)).collect()
     }
 
-    /// Performs one snapshot write and returns the input that acknowledges it to the shard. Returns `None`
-    /// for an abort, or if the file has been abandoned.
-    ///
-    /// # Errors
-    /// [`SnapshotError::Full`] if the disk is full: the unfinished file is removed and its remaining chunks
-    /// are ignored. Any other error is fatal.
+    /// Returns the acknowledgement for the shard; `None` for an abort or an abandoned file. On
+    /// [`SnapshotError::Full`] the unfinished file is removed and its remaining chunks are ignored. Any other
+    /// error is fatal.
     pub fn snapshot(&mut self, write: SnapshotWrite) -> Result<Option<SnapshotProgress>, SnapshotError> {
         let written = self.write_snapshot(write);
         if let Err(SnapshotError::Full) = written {
@@ -316,8 +294,7 @@ impl<D: Disk> Journal<D> {
         Ok(written.then_some(SnapshotProgress { partition, snapshot, sequence }))
     }
 
-    /// Ensures that recovery does not mistake a snapshot finished now for one from before the partition was
-    /// forgotten.
+    /// Keeps recovery from taking a snapshot finished now for one from before the `Forget`.
     fn revive(&mut self, partition: u32) -> Result<(), SnapshotError> {
         if self.forgetting.contains(&partition) {
             self.sync().map_err(SnapshotError::Failed)?;
@@ -340,15 +317,12 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Whether the disk is full, for [`Input::Disk`]. Small writes still fit for a while ([`Log::is_full`]).
+    /// Small writes still fit for a while ([`Log::is_full`]).
     pub fn is_full(&self) -> bool {
         self.log.is_full()
     }
 
-    /// Checks again for free space, and returns true if there is some.
-    ///
-    /// # Errors
-    /// All errors are fatal.
+    /// Returns true if there is free space again. All errors are fatal.
     pub fn try_reclaim(&mut self) -> Result<bool, Failure> {
         self.log.try_reclaim()
     }
@@ -371,8 +345,7 @@ pub fn destroy<D: Disk>(disk: &D) -> Result<(), Failure> {
     sync()
 }
 
-/// Returns the batch's number, asserting that numbers never decrease: a durable batch implies that all
-/// earlier ones are durable.
+/// Numbers never decrease: a durable batch implies that all earlier ones are durable.
 fn number_after(last: u64, batch: &Batch) -> u64 {
     let number = batch.number;
     assert!(number >= last, "batch {number} is written after batch {last}");
@@ -383,7 +356,7 @@ fn is_forget<P>(record: &Record<P>) -> bool {
     matches!(record, Record::Forget { .. })
 }
 
-/// Returns the length of the longest prefix in which no record follows a `Forget` of its partition.
+/// The longest prefix in which no record follows a `Forget` of its partition.
 fn atomic_prefix_len<P>(records: &[Record<P>]) -> usize {
     let mut forgotten = BTreeSet::new();
     let follows_forget = |record: &Record<P>| {
@@ -396,7 +369,7 @@ fn atomic_prefix_len<P>(records: &[Record<P>]) -> usize {
     records.iter().position(follows_forget).unwrap_or(records.len())
 }
 
-/// Converts a write to a log record, or returns `None` if it is stored outside the log.
+/// `None` if the write is stored outside the log.
 fn record(write: &Write) -> Option<Record<&[u8]>> {
     Some(match write {
         Write::Append { partition, entry } => {
@@ -435,7 +408,7 @@ fn recovered<S: SnapshotState>(found: PartitionLog<Payloads>) -> Result<Recovere
     Ok(Recovered { state, log_start: start, entries, ..Recovered::empty(PartitionId(partition)) })
 }
 
-/// Loads a snapshot and returns its number, metadata and content.
+/// Returns the snapshot's number, metadata and content.
 fn load<D: Disk, S: SnapshotState>(
     disk: &D,
     finished: Finished,

@@ -25,7 +25,7 @@ const TEMP_SUFFIX: &str = ".tmp";
 const MAGIC: &[u8; 6] = b"CLOST\x01";
 const HEAD_BYTES: usize = 26;
 
-/// Whether `name` is a lost-writes file, finished or temporary.
+/// Includes temporary files.
 pub(crate) fn is_lost_file(name: &str) -> bool {
     partition_of(name).is_some()
 }
@@ -112,10 +112,8 @@ fn decode(mut bytes: Bytes) -> Option<Vec<Lost>> {
     Some(entries)
 }
 
-/// Durably replaces the partition's lost writes with `entries`.
-///
-/// # Errors
-/// [`io::ErrorKind::StorageFull`] if nothing was stored for lack of space. Any other error is fatal.
+/// Durably replaces the partition's lost writes. On [`io::ErrorKind::StorageFull`] nothing was stored; any
+/// other error is fatal.
 pub(crate) fn write<D: Disk>(disk: &D, partition: u32, entries: &[Lost]) -> Result<(), Failure> {
     if entries.is_empty() {
         return remove(disk, partition);
@@ -136,8 +134,7 @@ pub(crate) fn write<D: Disk>(disk: &D, partition: u32, entries: &[Lost]) -> Resu
     disk.sync_folder().map_err(Failure::during("sync", "folder"))
 }
 
-/// Reads all lost writes, by partition. Removes temporary files left by a crash, whose entries are still in
-/// the log.
+/// Removes temporary files left by a crash, whose entries are still in the log.
 pub(crate) fn read_all<D: Disk>(disk: &D) -> Result<Vec<(u32, Vec<Lost>)>, OpenError> {
     let mut found = Vec::new();
     let mut names = disk.list().map_err(Failure::during("list", "folder"))?;
@@ -160,9 +157,6 @@ pub(crate) fn read_all<D: Disk>(disk: &D) -> Result<Vec<(u32, Vec<Lost>)>, OpenE
     Ok(found)
 }
 
-/// Removes the partition's lost writes.
-///
-/// # Errors
 /// All errors are fatal.
 pub(crate) fn remove<D: Disk>(disk: &D, partition: u32) -> Result<(), Failure> {
     // Remove by name, because listing the folder would need a free file descriptor.

@@ -22,7 +22,7 @@ pub const SECTOR_BYTES: usize = 512;
 
 type Sector = Box<[u8; SECTOR_BYTES]>;
 
-/// An in-memory disk. Clones share the same state.
+/// Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk(Arc<Mutex<Inner>>);
 
@@ -56,7 +56,6 @@ struct Faults {
     stop_after: Option<u64>,
 }
 
-/// Operation counts since the disk was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub writes: u64,
@@ -170,7 +169,6 @@ fn apply(names: &mut BTreeMap<String, usize>, operation: &Operation) {
 }
 
 impl Inner {
-    /// Counts one change against `stop_after`, and fails once that is exhausted.
     fn count_change(&mut self) -> io::Result<()> {
         match &mut self.faults.stop_after {
             Some(0) => Err(io::Error::other("the process was stopped here")),
@@ -193,8 +191,7 @@ impl Inner {
         self.names.get(name).copied().ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
     }
 
-    /// Frees the content of files that no crash can restore. Unlike on Unix, open handles do not keep them
-    /// alive.
+    /// Unlike on Unix, open handles do not keep a file alive once no crash can restore it.
     fn free_unnamed(&mut self) {
         let mut named = vec![false; self.nodes.len()];
         for node in self.names.values().chain(self.durable_names.values()) {
@@ -205,7 +202,6 @@ impl Inner {
         }
     }
 
-    /// Accounts for a file changing from `old` to `new` bytes.
     fn charge_resize(&mut self, old: usize, new: usize) -> io::Result<()> {
         if let Some(free_bytes) = &mut self.faults.free_bytes {
             let (old, new) = (old as u64, new as u64);
@@ -216,8 +212,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Charges a copy-on-write overwrite against the free space. Returns the bytes that fit: all, or a whole
-    /// number of sectors.
+    /// Returns the bytes that fit: all, or with copy-on-write a whole number of sectors.
     fn charge_overwrite(&mut self, bytes: usize) -> usize {
         match &mut self.faults.free_bytes {
             Some(free_bytes) if self.faults.copies_on_write => {
@@ -284,7 +279,7 @@ impl MemoryDisk {
         self.lock().faults.copies_on_write = copies;
     }
 
-    /// Makes syncs fail. The data that they covered is lost at the next crash.
+    /// The data that a failed sync covered is lost at the next crash.
     pub fn fail_syncs(&self, fail: bool) {
         self.lock().faults.sync_fails = fail;
     }
@@ -328,13 +323,12 @@ impl MemoryDisk {
         Some(format!("{name} at offset {offset}"))
     }
 
-    /// Allows this many more changes (writes, syncs and folder operations), then fails all others until the
-    /// next crash. This simulates a process that stops mid-operation.
+    /// Simulates a process that stops mid-operation: after this many more writes, syncs and folder
+    /// operations, all others fail until the next crash.
     pub fn stop_after(&self, changes: u64) {
         self.lock().faults.stop_after = Some(changes);
     }
 
-    /// Whether the limit set by [`MemoryDisk::stop_after`] has been reached.
     pub fn is_stopped(&self) -> bool {
         self.lock().faults.stop_after == Some(0)
     }

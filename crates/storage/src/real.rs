@@ -15,11 +15,9 @@ use crate::disk::{Disk, File};
 
 const LOCK: &str = "lock";
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-/// Removed files of at least this size are closed on a background thread.
 const BACKGROUND_CLOSE_BYTES: u64 = 1 << 20;
 const CLOSE_QUEUE_LEN: usize = 16;
 
-/// A locked folder on the file system.
 #[derive(Debug)]
 pub struct RealDisk {
     folder: PathBuf,
@@ -30,8 +28,8 @@ pub struct RealDisk {
 #[derive(Clone, Debug)]
 pub struct RealFile(Arc<Handle>);
 
-/// Closing the last handle to a removed file frees its blocks, which takes about a millisecond per megabyte.
-/// This wrapper defers that to another thread, because the dropping thread syncs clients' writes.
+/// Closes removed files on another thread: freeing their blocks takes about a millisecond per megabyte, and
+/// the dropping thread syncs clients' writes.
 #[derive(Debug)]
 struct Handle(Option<fs::File>);
 
@@ -55,7 +53,7 @@ impl Drop for Handle {
     }
 }
 
-/// Closes the file on a dedicated thread, or inline if that thread's queue is full or it failed to start.
+/// Closes inline if the thread's queue is full or it failed to start.
 fn close_in_background(file: fs::File) {
     static CLOSER: OnceLock<SyncSender<fs::File>> = OnceLock::new();
     let closer = CLOSER.get_or_init(|| {
@@ -74,10 +72,7 @@ pub struct FolderLock {
 }
 
 impl FolderLock {
-    /// Locks a folder, creating it and its parents if necessary.
-    ///
-    /// # Errors
-    /// `ErrorKind::WouldBlock` if another process holds the lock. The message names the lock file.
+    /// Creates the folder if necessary. Fails with `ErrorKind::WouldBlock` if another process holds the lock.
     pub fn acquire(folder: &Path) -> io::Result<FolderLock> {
         create_folder(folder)?;
         let path = folder.join(LOCK);
@@ -96,7 +91,6 @@ impl FolderLock {
 }
 
 impl RealDisk {
-    /// Opens and locks a folder; see [`FolderLock::acquire`].
     pub fn open(folder: &Path) -> io::Result<RealDisk> {
         let lock = FolderLock::acquire(folder)?;
         Ok(RealDisk { folder: folder.to_owned(), handle: fs::File::open(folder)?, _lock: lock })
@@ -120,7 +114,6 @@ fn create_folder(folder: &Path) -> io::Result<()> {
     fs::File::open(parent)?.sync_all()
 }
 
-/// Maps an exhausted quota or file descriptor limit to `StorageFull`.
 pub(crate) fn limits_as_storage_full(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::QuotaExceeded => io::ErrorKind::StorageFull.into(),
@@ -242,8 +235,7 @@ impl File for RealFile {
     }
 }
 
-/// Whether the file system supports asynchronous direct writes. Others accept such a write but block the
-/// caller.
+/// Other file systems accept an asynchronous direct write but block the caller.
 fn supports_async_writes(file: &fs::File) -> io::Result<bool> {
     // SAFETY: `statfs` contains only integers, so all zeros is a valid value. The kernel fills it in.
     #[allow(unsafe_code)]
@@ -278,7 +270,7 @@ fn lock_exclusively(file: &fs::File) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Preallocates the file. Synced writes to preallocated blocks were measured to be 1.3 to 2 times faster.
+/// Synced writes to preallocated blocks were measured to be 1.3 to 2 times faster.
 #[cfg(target_os = "linux")]
 fn reserve(file: &fs::File, length: u64) -> io::Result<()> {
     // Unshare blocks shared by `cp --reflink`. File systems without reflinks reject the flag.
@@ -288,8 +280,7 @@ fn reserve(file: &fs::File, length: u64) -> io::Result<()> {
     }
 }
 
-/// Uses `fallocate(2)` rather than `posix_fallocate(3)`, which silently falls back to writing a byte to every
-/// block.
+/// Not `posix_fallocate(3)`, which silently falls back to writing a byte to every block.
 #[cfg(target_os = "linux")]
 fn fallocate(file: &fs::File, mode: libc::c_int, length: u64) -> io::Result<()> {
     let length = libc::off_t::try_from(length).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;

@@ -34,7 +34,6 @@ impl Guarantee {
         Guarantee::WritesFollowReads,
     ];
 
-    /// The guarantee's name in the literature.
     pub fn name(self) -> &'static str {
         match self {
             Guarantee::ReadYourWrites => "read your writes",
@@ -100,7 +99,6 @@ impl RequiredWrites {
     }
 }
 
-/// Checks the operations of one session in order.
 struct SessionChecker<'w, 'a> {
     order: &'w Order<'a>,
     session: usize,
@@ -153,8 +151,7 @@ impl<'w, 'a> SessionChecker<'w, 'a> {
     fn follow(&mut self, write: usize) {
         let (mut session, mut position) = self.order.position(write);
         if position == 1 {
-            // A write with unknown outcome has its own session, which follows its process's earlier
-            // operations.
+            // A write with unknown outcome has its own session, which follows its process's operations.
             let Some(last) = self.order.last_before(write) else { return };
             (session, position) = self.order.position(last);
             position += 1;

@@ -28,7 +28,6 @@ pub(super) struct Cycle(pub Vec<usize>);
 pub(super) enum OrderError {
     InvalidHistory(InvalidHistory),
     Cycle(Cycle),
-    /// A read returned a value that was never written.
     ThinAir(usize),
 }
 
@@ -48,7 +47,6 @@ impl<'a> Order<'a> {
         Ok(order)
     }
 
-    /// Assigns sessions, positions and direct predecessors.
     fn assign_sessions(&mut self) -> Result<(), OrderError> {
         let operations = self.values.operations;
         let sources: Vec<Option<Source>> =
@@ -59,7 +57,6 @@ impl<'a> Order<'a> {
                 is_read[*write] = true;
             }
         }
-        // Include completed operations, and writes with unknown outcome that were read.
         let is_included = |index: &usize| match operations[*index].outcome {
             Outcome::Done { .. } => true,
             Outcome::Refused => false,
@@ -127,7 +124,6 @@ impl<'a> Order<'a> {
         Ok(())
     }
 
-    /// The direct edges of the order.
     pub fn edges(&self) -> impl Iterator<Item = (usize, usize)> {
         self.included.iter().flat_map(|index| {
             self.predecessors[index].iter().flatten().map(move |predecessors| (*predecessors, *index))
@@ -149,7 +145,6 @@ impl<'a> Order<'a> {
         &self.clocks[row..row + self.sessions.len()]
     }
 
-    /// Whether `first` causally precedes `second`.
     pub fn precedes(&self, first: usize, second: usize) -> bool {
         let (session, position) = self.position(first);
         first != second && self.clock(second)[session as usize] >= position
@@ -197,8 +192,7 @@ pub(super) fn topological_sort(nodes: &[usize], edges: &[(usize, usize)]) -> Res
     Err(Cycle(shortest_cycle(nodes, edges, &in_degree)))
 }
 
-/// Finds a short cycle among the nodes with unprocessed predecessors. Each has a predecessor in that set, so
-/// walking backwards reaches a cycle. Returns the shortest cycle through one of its nodes.
+/// Finds a short cycle among the unsorted nodes. Each has an unsorted predecessor, so walking back finds one.
 fn shortest_cycle(nodes: &[usize], edges: &[(usize, usize)], in_degree: &Map<usize, usize>) -> Vec<usize> {
     let stuck = |node: &usize| in_degree.get(node).is_some_and(|left| *left > 0);
     let mut back: Map<usize, usize> = Map::default();
@@ -220,7 +214,7 @@ fn shortest_cycle(nodes: &[usize], edges: &[(usize, usize)], in_degree: &Map<usi
     short.min_by_key(Vec::len).unwrap_or(cycle)
 }
 
-/// Returns the shortest path from `from` to `to`, including both ends (once, if they are the same).
+/// The path includes both ends (once, if they are the same).
 pub(super) fn shortest_path(edges: &[(usize, usize)], from: usize, to: usize) -> Option<Vec<usize>> {
     let mut successors: Map<usize, Vec<usize>> = Map::default();
     for &(begin, end) in edges {

@@ -6,8 +6,7 @@ use crate::values::{Registers, Source, Values};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// Causal consistency (CC): a session keeps observing the writes that it has seen, and their
-    /// dependencies.
+    /// Causal consistency (CC): a session keeps observing the writes it has seen, and their dependencies.
     Causal,
     /// Causal convergence (CCv, "causal+"): all sessions also agree on the winner of concurrent writes.
     Convergent,
@@ -25,8 +24,7 @@ pub fn causal(history: &Registers, level: Level) -> Finding {
         let clock = order.clock(read);
         for (session, positions) in &writes[order.values.keys[read] as usize] {
             let seen = positions.partition_point(|(position, _)| *position <= clock[*session as usize]);
-            // Check only each session's last write in the reader's past. It rules out everything that earlier
-            // ones do.
+            // Each session's last write in the reader's past rules out all that its earlier ones do.
             let Some(&(_, newer)) = seen.checked_sub(1).and_then(|last| positions.get(last)) else {
                 continue;
             };

@@ -10,8 +10,7 @@ use crate::history::{History, Operation, Outcome};
 use crate::model::{RegisterInput, RegisterOutput, StringsInput, StringsOutput};
 use crate::{Registers, Text};
 
-/// Exports a register history for Knossos. `:f` is `:read`, `:write` or `:cas`, and values are key-value
-/// pairs (`jepsen.independent`).
+/// For Knossos. `:f` is `:read`, `:write` or `:cas`; values are key-value pairs (`jepsen.independent`).
 pub fn registers(history: &Registers) -> String {
     let value = |text: &Option<Text>| text.as_ref().map_or("nil".to_owned(), |text| quoted(text.as_str()));
     events(history.operations(), |operation, answered| {
@@ -34,8 +33,7 @@ pub fn registers(history: &Registers) -> String {
     })
 }
 
-/// Exports string appends for Elle's list-append checker. Every appended piece must be a number followed by a
-/// space.
+/// For Elle's list-append checker. Every appended piece must be a number followed by a space.
 pub fn lists(history: &History<StringsInput, StringsOutput>) -> String {
     events(history.operations(), |operation, answered| {
         let key = quoted(&operation.key);
@@ -51,8 +49,7 @@ pub fn lists(history: &History<StringsInput, StringsOutput>) -> String {
     })
 }
 
-/// Formats invocations and completions in chronological order. `describe` returns the function and value of
-/// an invocation (`false`) or completion (`true`), and whether the completion had no effect.
+/// `describe` gives the fields of an invocation (`false`) or completion (`true`), and whether it failed.
 fn events<I, O>(
     operations: &[Operation<I, O>],
     describe: impl Fn(&Operation<I, O>, bool) -> (String, bool),
@@ -60,8 +57,7 @@ fn events<I, O>(
     let mut order: Vec<(u64, u8, usize)> = Vec::with_capacity(2 * operations.len());
     for (index, operation) in operations.iter().enumerate() {
         order.push((operation.invoked_at, 1, index));
-        // At equal times, completions precede invocations, so that a process has only one operation in
-        // flight.
+        // At equal times completions come first, so that a process has one operation in flight.
         match operation.outcome {
             Outcome::Done { at, .. } if at > operation.invoked_at => order.push((at, 0, index)),
             Outcome::Done { .. } | Outcome::Refused | Outcome::Unknown => {

@@ -33,27 +33,19 @@ use crate::linearizable::{Budget, check};
 use crate::model::{Counter, Model, Register, RegisterOutput, Strings, Transactions};
 use crate::{counters, freshness};
 
-/// A check that a file can request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Check {
-    /// Linearizability, for any operation model except `expiring`.
+    /// For any operation model except `expiring`. `ReadYourWrites` to `Bounded` need `register`.
     Linearizable,
-    /// Read your writes (`register`).
     ReadYourWrites,
-    /// Monotonic reads (`register`).
     MonotonicReads,
-    /// Monotonic writes (`register`).
     MonotonicWrites,
-    /// Writes follow reads (`register`).
     WritesFollowReads,
-    /// Causal consistency (`register`).
     Causal,
-    /// Causal consistency with convergence (`register`).
     CausalConvergent,
-    /// Regular register semantics (`register`).
     Regular,
-    /// No read is staler than this bound, in the file's time unit (`register`).
+    /// The maximum staleness, in the file's time unit.
     Bounded(u64),
     /// Sums never decrease (`counter`).
     Monotonic,
@@ -87,7 +79,6 @@ impl fmt::Display for Check {
     }
 }
 
-/// A line of a `writes` file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteLine {
@@ -108,18 +99,15 @@ pub enum WriteLine {
     },
 }
 
-/// Formats a `writes` file.
 pub fn write_writes(lines: &[WriteLine]) -> String {
     header_line("writes", &[Check::Durable]) + &lines.iter().map(json).collect::<String>()
 }
 
-/// Formats a `replicas` file.
 pub fn write_replicas(states: &[ReplicaState]) -> String {
     header_line("replicas", &[Check::Convergent]) + &states.iter().map(json).collect::<String>()
 }
 
-/// Runs the checks named in the file's first line, in order. A file with nothing to check, such as one
-/// without a completed operation, is [unknown](Finding::Unknown) and never valid.
+/// Runs the checks named in the header. A file with nothing to check is [unknown](Finding::Unknown).
 pub fn run_checks(text: &str, budget: Budget) -> Result<Vec<(Check, Finding)>, ReadError> {
     let header = header(text)?;
     let checks = if header.checks.is_empty() { vec![Check::Linearizable] } else { header.checks };
@@ -205,7 +193,7 @@ fn linearizable<M: Model>(
     (requested == Check::Linearizable).then(|| check::<M>(history, budget).into())
 }
 
-/// Runs one check on a register history, or returns `None` if the check is for another model.
+/// `None` if the check is for another model.
 pub fn check_registers(requested: Check, history: &crate::Registers, budget: Budget) -> Option<Finding> {
     Some(match requested {
         Check::Linearizable => check::<Register>(history, budget).into(),

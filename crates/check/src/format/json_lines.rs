@@ -43,10 +43,9 @@ use super::file::Check;
 use crate::history::{History, OperationId, Outcome};
 use crate::model::Model;
 
-/// The version that is written. All earlier versions must remain readable.
+/// All earlier versions must remain readable.
 const VERSION: u32 = 1;
 
-/// The first line.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Header {
     history: String,
@@ -57,7 +56,6 @@ pub(super) struct Header {
     pub checks: Vec<Check>,
 }
 
-/// A line after the header.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 enum Event<I, O> {
@@ -72,7 +70,6 @@ pub fn write<M: Model>(history: &History<M::Input, M::Output>) -> String {
     write_as(M::NAME, &[], history)
 }
 
-/// Formats a history with the given checks. An empty list means linearizability.
 pub fn write_as<I: Clone + Serialize, O: Clone + Serialize>(
     model: &str,
     checks: &[Check],

@@ -17,7 +17,7 @@ use crate::history::{History, OperationId};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadError {
-    /// The 1-based line number.
+    /// 1-based.
     pub line: usize,
     pub reason: String,
 }

@@ -14,15 +14,13 @@ use super::search::Search;
 use crate::history::{Operation, Outcome};
 use crate::model::Model;
 
-/// At most this many operations and states are printed.
 const MAX_PRINTED: usize = 40;
 
 /// The smallest non-linearizable part of a history that was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub key: String,
-    /// Index in [`History::operations`](crate::History::operations) of the operation that no order can place.
-    /// It is the first to return without an explanation, which is not always the culprit.
+    /// History index of the first operation to return without an explanation; not always the culprit.
     pub blocked: usize,
     /// The shortest non-linearizable prefix of the key's operations: those invoked before `blocked` returned.
     pub prefix: Vec<usize>,
@@ -39,7 +37,6 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Explains why no order gets past `event`.
 pub(super) fn failure<M: Model>(
     problem: &Problem<'_, M::Input, M::Output>,
     search: &Search<'_, '_, M>,
@@ -73,8 +70,7 @@ pub(super) fn failure<M: Model>(
     Failure { key, blocked, prefix, window, states, text }
 }
 
-/// Returns the index of the first event after the last point before `event` with no definite operation in
-/// flight.
+/// The position after the last point before `event` with no definite operation in flight.
 fn last_quiescent_position<I: Ord, O>(problem: &Problem<'_, I, O>, event: usize) -> usize {
     let (mut in_flight, mut quiescent) = (0, 0);
     for (position, event) in problem.events[..event].iter().enumerate() {
@@ -126,7 +122,6 @@ impl WindowSplit {
     }
 }
 
-/// Iterates over the sets of operations that may have taken effect before the window.
 fn possible_sets(split: &WindowSplit) -> impl Iterator<Item = SetHash> {
     // With more operations in flight than this, the list of states is incomplete.
     let choices = split.in_flight.len().min(12);
@@ -147,7 +142,6 @@ fn heading(key: &str, prefix: usize, window: usize, states: &[String]) -> String
     )
 }
 
-/// Describes earlier operations that may have taken effect within the window.
 fn pending<M: Model>(problem: &Problem<'_, M::Input, M::Output>, earlier: &[usize]) -> String {
     let pending: Vec<String> = earlier
         .iter()

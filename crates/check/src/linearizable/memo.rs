@@ -11,13 +11,11 @@ use hashbrown::hash_map::Entry;
 
 use crate::map::{Map, mix};
 
-/// Identifies a set of definite operations by the XOR of a 128-bit hash of each, so insertion and removal
-/// take constant time.
+/// A set of definite operations as the XOR of their 128-bit hashes, so updates take constant time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct SetHash([u64; 2]);
 
 impl SetHash {
-    /// Adds an operation that is not in the set, or removes one that is.
     pub fn toggle(&mut self, operation: usize) {
         let word = operation as u64;
         self.0[0] ^= mix(word);
@@ -25,7 +23,6 @@ impl SetHash {
     }
 }
 
-/// A set of optional operations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct UsedSet(Vec<u64>);
 
@@ -109,12 +106,10 @@ impl<S: Eq + Hash> Memo<S> {
         true
     }
 
-    /// Approximate memory use.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Returns the visited states whose set of placed operations is one of `sets`.
     pub fn states(&self, sets: &[SetHash]) -> impl Iterator<Item = &S> {
         let sets: Map<SetHash, ()> = sets.iter().map(|set| (*set, ())).collect();
         self.seen.keys().filter(move |(set, _)| sets.contains_key(set)).map(|(_, state)| state)

@@ -51,7 +51,6 @@ use crate::model::Model;
 pub struct Budget {
     /// Maximum number of search steps, including retries in other orders. Ten million take a few seconds.
     pub steps: u64,
-    /// Approximate memory limit for visited configurations, in bytes.
     pub memory_bytes: usize,
 }
 
@@ -64,7 +63,6 @@ impl Default for Budget {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Valid,
-    /// The operations on one key cannot be linearized.
     Invalid(Box<Failure>),
     /// The budget ran out for a key, and no other key is invalid.
     Unknown {
@@ -95,7 +93,6 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Checks every key of `history` against the model `M`, in key order.
 pub fn check<M: Model>(history: &History<M::Input, M::Output>, budget: Budget) -> Verdict {
     let mut keys: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (index, operation) in history.operations().iter().enumerate() {

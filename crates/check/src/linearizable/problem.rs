@@ -24,17 +24,14 @@ pub(super) struct Optional<'a, I> {
     pub twin: Option<usize>,
 }
 
-/// The invocation or return of a definite operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
     Call(usize),
     Return(usize),
 }
 
-/// The operations of one key. Refused operations and reads with unknown outcome carry no information and are
-/// omitted.
+/// Omits refused operations and reads with unknown outcome, which carry no information.
 pub(super) struct Problem<'a, I, O> {
-    /// Every operation of the history.
     pub operations: &'a [Operation<I, O>],
     /// History indexes of this key's operations, sorted by invocation time.
     pub indices: Vec<usize>,
@@ -42,13 +39,12 @@ pub(super) struct Problem<'a, I, O> {
     pub definite: Vec<Definite<'a, I, O>>,
     /// Sorted by invocation time.
     pub optional: Vec<Optional<'a, I>>,
-    /// Calls and returns of the definite operations in time order. At equal times calls come first, which
-    /// makes the operations concurrent.
+    /// In time order. At equal times calls come first, which makes the operations concurrent.
     pub events: Vec<Event>,
 }
 
 impl<'a, I: Ord, O> Problem<'a, I, O> {
-    /// Builds the problem for the operations at `indices`, which must share a key.
+    /// The operations at `indices` must share a key.
     pub fn new<M: Model<Input = I, Output = O>>(
         operations: &'a [Operation<I, O>],
         indices: &[usize],
@@ -93,7 +89,6 @@ impl<'a, I: Ord, O> Problem<'a, I, O> {
         Problem { operations, indices, definite, optional, events }
     }
 
-    /// Builds the problem with a subset of the optional operations, recomputing their twins.
     fn with_optional(
         operations: &'a [Operation<I, O>],
         indices: Vec<usize>,

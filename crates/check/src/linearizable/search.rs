@@ -23,7 +23,6 @@ pub(super) enum SearchResult {
     Exhausted,
 }
 
-/// An operation that may be placed next.
 #[derive(Clone, Copy)]
 enum Candidate {
     Definite(usize),
@@ -33,19 +32,20 @@ enum Candidate {
 /// Where the enumeration of candidates resumes.
 #[derive(Clone, Copy)]
 enum Cursor {
-    /// No candidate has been tried yet.
     Fresh,
-    /// At an event of the list.
-    Definite { event: usize },
+    Definite {
+        event: usize,
+    },
     /// At an optional operation. Those invoked after `first_return` are not candidates.
-    Optional { from: usize, first_return: usize },
+    Optional {
+        from: usize,
+        first_return: usize,
+    },
 }
 
-/// A placement that can be undone.
 struct Placement<S> {
     candidate: Candidate,
     state_before: S,
-    /// The next alternative to try, if any.
     next: Option<Cursor>,
 }
 
@@ -114,8 +114,8 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
         SearchResult::Linearizable
     }
 
-    /// Returns the first candidate from `cursor` and the cursor after it (`None` if no alternative is worth
-    /// trying). If there is no candidate, returns the first return event as the error.
+    /// The next candidate and the cursor after it (`None` if no alternative is worth trying), or else the
+    /// first return event.
     fn next_candidate(&mut self, cursor: Cursor) -> Result<(Candidate, Option<Cursor>), usize> {
         let (from, first_return) = match cursor {
             Cursor::Fresh => {
@@ -161,8 +161,7 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
         None
     }
 
-    /// Places an operation, unless its reply is impossible in this state or the configuration was already
-    /// visited.
+    /// Fails if the reply is impossible in this state or the configuration was already visited.
     fn place(&mut self, candidate: Candidate, next: Option<Cursor>) -> bool {
         let (input, output) = match candidate {
             Candidate::Definite(i) => (self.problem.definite[i].input, Some(self.problem.definite[i].output)),
@@ -237,8 +236,7 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
         }
     }
 
-    /// Adds an operation to the sets or removes it. List links are restored correctly only in reverse order
-    /// of removal, which the stack guarantees.
+    /// Links are restored correctly only in reverse order of removal, which the stack guarantees.
     fn toggle(&mut self, candidate: Candidate, is_placed: bool) {
         match candidate {
             Candidate::Definite(operation) => {

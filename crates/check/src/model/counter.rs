@@ -4,10 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Model;
 
-/// A counter that starts at zero.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counter {
-    /// Whether any operation adds a negative amount. If not, the sum never returns to an earlier value.
+    /// Without decrements, the sum never returns to an earlier value.
     has_decrements: bool,
 }
 

@@ -15,8 +15,7 @@ use serde::de::DeserializeOwned;
 pub use strings::{Strings, StringsInput, StringsOutput};
 pub use transactions::{Step, Transactions};
 
-/// A sequential specification of an object. A model may record data for describing states, but that must not
-/// affect the result of a step.
+/// A model may record data for describing states, but that must not affect the result of a step.
 pub trait Model: Default {
     /// The model's name in history files.
     const NAME: &'static str;
@@ -25,11 +24,9 @@ pub trait Model: Default {
     type Input: Clone + Debug + Ord + Serialize + DeserializeOwned;
     type Output: Clone + Debug + PartialEq + Serialize + DeserializeOwned;
 
-    /// The state of a key that was never written.
     fn initial(&self) -> Self::State;
 
-    /// Returns the state after applying `input` with reply `output` (`None` if unknown), or `None` if that
-    /// reply is impossible in `state`.
+    /// The next state, or `None` if the reply is impossible in `state`. `output` is `None` if unknown.
     fn step(
         &mut self,
         state: &Self::State,
@@ -44,8 +41,7 @@ pub trait Model: Default {
     /// Called with each operation of the search before the first step.
     fn prepare(&mut self, _input: &Self::Input) {}
 
-    /// Returns the state that `input` produces if it takes effect, or `None` if that depends on the previous
-    /// state. See [`may_depend_on`](Self::may_depend_on).
+    /// The state that `input` produces if it takes effect, or `None` if that depends on the previous one.
     fn overwrites(input: &Self::Input) -> Option<Self::State>;
 
     /// Whether this operation could depend on `state`, which an operation with unknown outcome would produce.
@@ -62,21 +58,19 @@ pub trait Model: Default {
         true
     }
 
-    /// Whether this operation never undoes the effect of another, so that effects stay observable. See
-    /// [`observed_by`](Self::observed_by).
+    /// Whether this operation never undoes another's effect, so that effects stay observable.
     fn is_monotonic(_input: &Self::Input) -> bool {
         false
     }
 
-    /// Whether a reply shows that an operation with unknown outcome had taken effect before it. Returns
-    /// `None` if the reply shows neither.
+    /// Whether a reply shows that an operation with unknown outcome preceded it; `None` if it cannot tell.
     fn observed_by(_input: &Self::Input, _observer: &Self::Input, _output: &Self::Output) -> Option<bool> {
         None
     }
 
     fn describe_state(&self, state: &Self::State) -> String;
 
-    /// Formats an operation for display. `output` is `None` if the outcome is unknown.
+    /// `output` is `None` if the outcome is unknown.
     fn describe(input: &Self::Input, output: Option<&Self::Output>) -> String;
 }
 
@@ -87,7 +81,6 @@ fn describe_value(value: Option<&str>) -> String {
     }
 }
 
-/// Quotes a text, eliding its middle if it is long.
 fn shortened(text: &str) -> String {
     const EDGE_CHARS: usize = 30;
     let length = text.chars().count();

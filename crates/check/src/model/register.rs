@@ -11,11 +11,8 @@ pub struct Register;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RegisterInput {
-    /// Returns [`RegisterOutput::Value`].
     Read,
-    /// Sets or removes the value. Returns [`RegisterOutput::Written`].
     Write(Option<Text>),
-    /// Sets the value if it equals the expected one. Returns [`RegisterOutput::Swapped`].
     CompareAndSet { expected: Option<Text>, new: Option<Text> },
 }
 
@@ -24,7 +21,6 @@ pub enum RegisterInput {
 pub enum RegisterOutput {
     Value(Option<Text>),
     Written,
-    /// Whether the value matched and was replaced.
     Swapped(bool),
 }
 

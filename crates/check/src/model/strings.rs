@@ -20,11 +20,9 @@ pub struct Strings {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StringsInput {
-    /// Returns [`StringsOutput::Value`].
     Get,
-    /// Replaces the string. Returns [`StringsOutput::Written`].
     Put(Text),
-    /// Extends the string. Returns [`StringsOutput::Written`] or [`StringsOutput::Length`].
+    /// Returns [`StringsOutput::Written`] or [`StringsOutput::Length`].
     Append(Text),
 }
 
@@ -33,7 +31,7 @@ pub enum StringsInput {
 pub enum StringsOutput {
     Value(Option<Text>),
     Written,
-    /// The write took effect, and the string now has this length in bytes.
+    /// The length in bytes after the write.
     Length(u64),
 }
 

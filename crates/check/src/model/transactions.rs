@@ -9,14 +9,13 @@ use super::{Model, Strings, StringsInput, StringsOutput};
 use crate::Text;
 use crate::text::Fingerprint;
 
-/// A set of named strings.
 #[derive(Clone, Debug, Default)]
 pub struct Transactions {
     strings: Strings,
     names: BTreeMap<Fingerprint, String>,
 }
 
-/// One step of a transaction: a string's name and the operation on it.
+/// A string's name and the operation on it.
 pub type Step = (Text, StringsInput);
 
 impl Model for Transactions {

@@ -176,7 +176,6 @@ fn staleness() {
     assert_eq!((staleness.ages.as_slice(), staleness.stale_count()), (&[0, 15][..], 1));
     assert_eq!((staleness.quantile(0.0), staleness.quantile(1.0)), (0, 15));
     assert_eq!(staleness.worst, Some((3, Some(0), 1)));
-    // A read returns no value after a write.
     assert_eq!(pattern(&regular(&registers(&[(1, "x=1"), (2, "x?")]))), Some("stale read"));
     // A write with unknown outcome may take effect last.
     assert!(regular(&registers(&[(1, "x!1"), (1, "x=2"), (2, "x?1")])).is_valid());
@@ -277,7 +276,6 @@ fn expiring_keys() {
     assert_eq!(verdict(&[(116, Some("v"))]), Some("outlived"));
     assert_eq!(verdict(&[(100, None), (105, Some("v"))]), Some("reappeared after expiry"));
     assert_eq!(verdict(&[(50, Some("w"))]), Some("thin air read"));
-    // With extra tolerance for faults.
     let leeway = Tolerance { early: 30, late: 90 };
     assert_eq!(verdict_with(leeway, &[(65, None), (120, None)]), None);
     assert_eq!(verdict_with(leeway, &[(60, None)]), Some("expired too early"));

@@ -9,7 +9,6 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-/// Whether the operations in `rest` can be linearized starting from `state`.
 fn is_linearizable<M: Model>(
     model: &mut M,
     state: &M::State,
@@ -67,7 +66,6 @@ fn history<M: Model>(
     })
 }
 
-/// Asserts that both checkers agree on every history, and that both verdicts occur often enough.
 fn assert_agreement<M: Model>(operation: impl Strategy<Value = (M::Input, M::Output)>)
 where
     M::Input: std::fmt::Debug,
@@ -91,7 +89,6 @@ where
     assert!(valid > 400 && invalid > 400, "{valid} valid, {invalid} invalid");
 }
 
-/// Asserts that the reported prefix is not linearizable, and that it is minimal.
 fn assert_smallest_prefix<M: Model>(
     history: &History<M::Input, M::Output>,
     failure: &consort_check::Failure,
@@ -101,8 +98,7 @@ fn assert_smallest_prefix<M: Model>(
     let mut model = M::default();
     let initial = model.initial();
     assert!(!is_linearizable(&mut model, &initial, &prefix), "{failure}");
-    // The prefix becomes linearizable if every operation that ends at or after the blocked one has an unknown
-    // outcome.
+    // Linearizable once every operation that ends at or after the blocked one has an unknown outcome.
     let Outcome::Done { at: end, .. } = operations[failure.blocked].outcome else {
         panic!("only a completed operation can block")
     };

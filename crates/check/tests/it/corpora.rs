@@ -42,7 +42,6 @@ fn fixtures() {
     assert_verdict(&folder.join("kv_c01_bad.txt"), "bad");
 }
 
-/// Reads the corpora from the folder that `CONSORT_CORPORA` names.
 #[test]
 fn corpora() {
     let Some(folder) = std::env::var_os("CONSORT_CORPORA").map(PathBuf::from) else {

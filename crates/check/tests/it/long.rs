@@ -12,7 +12,7 @@ use consort_check::{Budget, History, Model, Operation, OperationId, Outcome, Tex
 
 const PROCESSES: u64 = 10;
 
-/// A small seeded generator (splitmix64).
+/// splitmix64.
 struct Random(u64);
 
 impl Random {
@@ -25,15 +25,14 @@ impl Random {
     }
 }
 
-/// An operation in flight. `output` is set once it has taken effect.
+/// `output` is set once the operation has taken effect.
 struct InFlight<M: Model> {
     id: OperationId,
     input: M::Input,
     output: Option<M::Output>,
 }
 
-/// Runs clients against an object that applies each operation atomically. If a client crashes, the outcome is
-/// unknown: the operation took effect already, takes effect much later, or never does.
+/// The operation of a crashed client took effect already, takes effect much later, or never does.
 fn simulate<M: Model>(
     seed: u64,
     (operations, crash_one_in): (usize, u64),
@@ -80,8 +79,7 @@ fn simulate<M: Model>(
 /// stays pending until the history ends, so the second run is harder despite being shorter.
 const RUNS: [(usize, u64); 2] = [(10_000, 1000), (3_000, 100)];
 
-/// Asserts that the history is valid within the budget. Then replaces one output in its last quarter with
-/// `wrong`, and asserts that the history is invalid and that the failure points at that operation.
+/// The history must be valid, and invalid once `wrong` replaces one output in its last quarter.
 fn assert_verdicts<M: Model>(
     history: &History<M::Input, M::Output>,
     is_read: impl Fn(&M::Output) -> bool,

@@ -29,7 +29,6 @@ fn assert_valid<M: Model>(lines: &[Line<M>]) {
     assert!(verdict.is_valid(), "{verdict}");
 }
 
-/// Asserts that the history becomes invalid at the operation with index `blocked`.
 fn assert_invalid<M: Model>(blocked: usize, lines: &[Line<M>]) -> Failure {
     match verdict::<M>(lines) {
         Verdict::Invalid(failure) => {

@@ -10,7 +10,6 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-/// An operation that constrains the history.
 #[derive(Clone, Debug)]
 struct Op {
     process: u64,
@@ -45,8 +44,7 @@ fn ops(history: &Registers) -> Vec<Op> {
     all.collect()
 }
 
-/// Relations between operations: session order (`so`), reads-from (`wr`), and their transitive closure,
-/// causal order (`co`).
+/// Session order (`so`), reads-from (`wr`), and their transitive closure, causal order (`co`).
 struct Relations {
     ops: Vec<Op>,
     so: Vec<Vec<bool>>,
@@ -144,7 +142,6 @@ impl Relations {
             && self.has_valid_order(&mut Vec::new(), &writes, &self.reads(), true)
     }
 
-    /// Whether no read returns a value older than a write that `guarantee` requires it to see.
     fn satisfies(&self, guarantee: Guarantee) -> bool {
         let all = 0..self.ops.len();
         self.reads().into_iter().all(|read| {
@@ -180,8 +177,7 @@ impl Relations {
     }
 }
 
-/// Generates fewer than `max_len` operations in up to three sessions on two keys. Written values are unique;
-/// a read returns any of them, or nil.
+/// Up to three sessions on two keys. Written values are unique; a read returns any of them, or nil.
 fn registers(max_len: usize) -> impl Strategy<Value = Registers> {
     let line = (0..3_u64, prop::sample::select(vec!["x", "x", "y"]), 0..10_u8, any::<prop::sample::Index>());
     prop::collection::vec(line, 2..max_len).prop_map(|lines| {
@@ -271,7 +267,6 @@ fn guarantees() {
     }
 }
 
-/// The reference computes staleness by comparing every pair of writes.
 #[test]
 fn freshness() {
     let line = (0..3_u64, 0..8_u8, 0..60_u64, 0..20_u64, any::<prop::sample::Index>());

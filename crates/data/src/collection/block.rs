@@ -50,7 +50,7 @@ pub(crate) fn elements(run: &[u8]) -> impl Iterator<Item = Element<'_>> {
     std::iter::from_fn(move || (!reader.is_empty()).then(|| Element::read(&mut reader)))
 }
 
-/// The elements of a run in reverse. Usually only the last is needed, so the others are collected lazily.
+/// Usually only the last element is needed, so the others are collected lazily.
 pub(crate) fn reversed(run: &[u8]) -> impl Iterator<Item = Element<'_>> {
     let mut others: Option<Vec<Element<'_>>> = None;
     let mut is_first = true;
@@ -67,7 +67,6 @@ pub(crate) fn reversed(run: &[u8]) -> impl Iterator<Item = Element<'_>> {
     })
 }
 
-/// The encoded bytes of each element.
 pub(crate) fn encodings(run: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut start = 0;
     elements(run).map(move |element| {
@@ -78,15 +77,12 @@ pub(crate) fn encodings(run: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// An element's location in its run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ElementSpan {
     pub index: usize,
-    /// The offset of its encoding.
     pub start: usize,
-    /// The end of its encoding; equal to `start` if the element does not exist.
+    /// Equal to `start` if the element does not exist.
     pub end: usize,
-    /// The offset of its value.
     pub value: usize,
 }
 
@@ -121,7 +117,6 @@ pub(crate) fn get<'a>(run: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     elements(run).find(|element| element.name == name).map(|element| element.value)
 }
 
-/// Writes an element at `span`, replacing any that is there.
 pub(crate) fn put(run: &mut Vec<u8>, span: ElementSpan, element: &Element<'_>) {
     let (old_bytes, new_bytes) = (span.end - span.start, element.encoded_bytes());
     let old_length = run.len();

@@ -80,7 +80,6 @@ impl Kind {
         self != Kind::Stream || stream::is_entry(name)
     }
 
-    /// Checks that this type can have such an element.
     pub(crate) fn check_element(self, element: &Element<'_>) -> Result<(), Malformed> {
         let fits = match self {
             Kind::Hash => true,
@@ -92,14 +91,12 @@ impl Kind {
         if fits { Ok(()) } else { Err(Malformed("invalid element for its type")) }
     }
 
-    /// Validates the packed elements of a value of this type.
     pub(crate) fn check_content(self, content: &[u8]) -> Result<(), Malformed> {
         let elements = block::checked(content)?;
         elements.iter().try_for_each(|element| self.check_element(element))?;
         self.check_names(&elements)
     }
 
-    /// Checks that the names are unique and in this type's order.
     pub(crate) fn check_names(self, elements: &[Element<'_>]) -> Result<(), Malformed> {
         let mut names: Vec<_> = elements.iter().map(|element| element.name).collect();
         if self.order() == Order::ByHash {
@@ -115,13 +112,10 @@ impl Kind {
 /// An end of an ordered collection: a list, a sorted set by score, or a stream's entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The first element, or the one with the lowest score.
     First,
-    /// The last element, or the one with the highest score.
     Last,
 }
 
-/// A borrowed collection, packed or in a tree.
 #[derive(Clone, Copy, Debug)]
 pub struct CollectionRef<'a> {
     pub kind: Kind,
@@ -146,7 +140,7 @@ impl<'a> CollectionRef<'a> {
         }
     }
 
-    /// Whether there are no elements. This only happens briefly, while a log is replayed on a later snapshot.
+    /// Only true briefly, while a log is replayed on a later snapshot.
     pub fn is_empty(&self) -> bool {
         match self.content {
             Content::Packed(bytes) => bytes.is_empty(),
@@ -169,7 +163,7 @@ impl<'a> CollectionRef<'a> {
         }
     }
 
-    /// All elements: in order for a list, otherwise in any order.
+    /// In order for a list, otherwise in any order.
     pub(crate) fn elements(&self) -> Box<dyn Iterator<Item = Element<'a>> + 'a> {
         match self.content {
             Content::Packed(bytes) => Box::new(block::elements(bytes)),
@@ -177,8 +171,7 @@ impl<'a> CollectionRef<'a> {
         }
     }
 
-    /// Packs the elements from `cursor` on, up to about `max_bytes`, and returns the cursor for the rest
-    /// ([`Tree::part`]).
+    /// Packs about `max_bytes` from `cursor` on, and returns the cursor for the rest ([`Tree::part`]).
     pub(crate) fn part(&self, cursor: &[u8], max_bytes: usize) -> (Vec<u8>, Option<Vec<u8>>) {
         match self.content {
             Content::Packed(bytes) => (bytes.to_vec(), None),
@@ -217,7 +210,7 @@ impl PartialEq for CollectionRef<'_> {
 
 impl Eq for CollectionRef<'_> {}
 
-/// The per-key seed for element digests, so that equal elements of different keys differ.
+/// Seeded per key, so that equal elements of different keys have different digests.
 fn digest_seed(key: &[u8]) -> u64 {
     xxh3_64(key)
 }
@@ -226,7 +219,6 @@ fn digest_of_packed(seed: u64, bytes: &[u8]) -> Digest {
     block::encodings(bytes).fold(0, |sum: Digest, piece| sum.wrapping_add(xxh3_128_with_seed(piece, seed)))
 }
 
-/// A large collection: a tree of elements, with its score index and digest.
 #[derive(Debug)]
 pub(crate) struct Collection {
     kind: Kind,
@@ -238,7 +230,6 @@ pub(crate) struct Collection {
 }
 
 impl Collection {
-    /// Builds the collection of `key` from the elements in `content`.
     pub fn new(key: &[u8], kind: Kind, content: CollectionRef<'_>) -> Self {
         let mut collection = Collection {
             kind,
@@ -267,7 +258,6 @@ impl Collection {
         CollectionRef { kind: self.kind, content: Content::Tree(self) }
     }
 
-    /// The size of the packed elements.
     pub fn bytes(&self) -> usize {
         self.elements.bytes()
     }
@@ -279,7 +269,6 @@ impl Collection {
         self.index_element(name, value);
     }
 
-    /// Adds an element to the score index and the digest.
     fn index_element(&mut self, name: &[u8], value: &[u8]) {
         if let Some(by_score) = &mut self.by_score {
             by_score.set(&score::rank_name(score::of_value(value), name), b"");
@@ -287,7 +276,6 @@ impl Collection {
         self.digest = self.digest.wrapping_add(self.element_digest(name, value));
     }
 
-    /// Removes a replaced or deleted element from the score index and the digest.
     fn unindex_element(&mut self, name: &[u8], old: &[u8]) {
         if let Some(by_score) = &mut self.by_score {
             by_score.remove(&score::rank_name(score::of_value(old), name));
@@ -335,7 +323,6 @@ pub(crate) mod looked_at {
         COUNT.set(COUNT.get() + 1);
     }
 
-    /// The number of elements that `run` decodes.
     pub fn count_during(run: impl FnOnce()) -> usize {
         let before = COUNT.get();
         run();

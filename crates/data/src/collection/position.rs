@@ -14,7 +14,6 @@ const NUMBER_BYTES: usize = 8;
 /// The distance between consecutive further numbers.
 const STEP: u64 = 1 << 32;
 
-/// The minimum position; nothing sorts before it.
 const LOWEST: [u8; NUMBER_BYTES] = [0; NUMBER_BYTES];
 
 /// Whether a client may give an element this position.
@@ -26,7 +25,6 @@ pub(crate) fn is_position(name: &[u8]) -> bool {
     name.len() == NUMBER_BYTES || name.len() > NUMBER_BYTES && name.last() != Some(&0)
 }
 
-/// The position of a new list's first element.
 pub(crate) fn first() -> Vec<u8> {
     MIDDLE.to_be_bytes().to_vec()
 }
@@ -53,7 +51,6 @@ pub(crate) fn between(low: &[u8], high: &[u8]) -> Vec<u8> {
     beyond(low, Some(high))
 }
 
-/// A position after `low`, and before `high` if given.
 fn beyond(low: &[u8], mut high: Option<&[u8]>) -> Vec<u8> {
     let mut position = Vec::with_capacity(low.len().max(high.map_or(0, <[u8]>::len)) + NUMBER_BYTES);
     for start in (0..).step_by(NUMBER_BYTES) {
@@ -96,8 +93,7 @@ fn number_at(position: &[u8], start: usize) -> u64 {
 mod tests {
     use super::*;
 
-    /// Inserts at the indexes picked by `choose`, appending `tail` to each position, and returns the longest
-    /// position's length.
+    /// Returns the longest position's length after inserting where `choose` says, with `tail` appended.
     fn longest(choose: &mut dyn FnMut(usize) -> usize, tail: &mut dyn FnMut() -> Vec<u8>) -> usize {
         let mut list = vec![first(), after(&first())];
         for _ in 0..3000 {

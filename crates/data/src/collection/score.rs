@@ -14,7 +14,7 @@ pub(crate) fn decode(bytes: &[u8]) -> f64 {
     f64::from_bits(if ordered >> 63 == 1 { ordered & !(1 << 63) } else { !ordered })
 }
 
-/// Whether `bytes` is the canonical encoding of a score.
+/// Accepts only the canonical encoding.
 pub(crate) fn is_score(bytes: &[u8]) -> bool {
     bytes.len() == SCORE_BYTES && !decode(bytes).is_nan() && encode(decode(bytes)) == bytes
 }

@@ -24,7 +24,6 @@ use super::block::{self, Element};
 use crate::table::Malformed;
 use crate::varint::{self, Reader};
 
-/// The name of the [`StreamMetadata`] element.
 pub const METADATA: &[u8] = &[0];
 const GROUP: u8 = 1;
 const CONSUMER: u8 = 2;
@@ -52,7 +51,6 @@ impl Id {
         (self.0 >> 64) as u64
     }
 
-    /// The sequence number within the millisecond.
     pub fn number(self) -> u64 {
         self.0 as u64
     }
@@ -65,7 +63,6 @@ impl Id {
         self.0.checked_sub(1).map(Id)
     }
 
-    /// The id at the end of an element's name.
     pub fn from_name(name: &[u8]) -> Id {
         Id(name.last_chunk().map_or(0, |id| u128::from_be_bytes(*id)))
     }
@@ -77,7 +74,6 @@ impl fmt::Display for Id {
     }
 }
 
-/// The element name of an entry.
 pub fn entry(id: Id) -> Vec<u8> {
     [&[ENTRY][..], &id.0.to_be_bytes()].concat()
 }
@@ -95,27 +91,24 @@ pub fn is_entry(name: &[u8]) -> bool {
     name.first() == Some(&ENTRY)
 }
 
-/// The element name of a group. An empty `name` gives the prefix of all groups.
+/// An empty `name` gives the prefix of all groups.
 pub fn group(name: &[u8]) -> Vec<u8> {
     [&[GROUP], name].concat()
 }
 
-/// The element name of a consumer. An empty `name` gives the prefix of all the group's consumers.
+/// An empty `name` gives the prefix of all the group's consumers.
 pub fn consumer(group: u64, name: &[u8]) -> Vec<u8> {
     [&[CONSUMER], &group.to_be_bytes()[..], name].concat()
 }
 
-/// The element name of a delivery.
 pub fn pending(group: u64, id: Id) -> Vec<u8> {
     [&[PENDING], &group.to_be_bytes()[..], &id.0.to_be_bytes()].concat()
 }
 
-/// The element name of a delivery in its consumer's index.
 pub fn consumer_pending(consumer: u64, id: Id) -> Vec<u8> {
     [&[CONSUMER_PENDING], &consumer.to_be_bytes()[..], &id.0.to_be_bytes()].concat()
 }
 
-/// An element value encoded as `N` varints.
 pub trait VarintFields<const N: usize>: Sized {
     fn numbers(&self) -> [u64; N];
     fn from_numbers(numbers: [u64; N]) -> Self;
@@ -126,7 +119,7 @@ pub trait VarintFields<const N: usize>: Sized {
         bytes.into()
     }
 
-    /// Decodes the value of a validated element.
+    /// The element must have been validated.
     fn unpack(bytes: &[u8]) -> Self {
         Self::from_numbers(read(bytes).expect("elements are validated on arrival"))
     }
@@ -167,10 +160,8 @@ impl VarintFields<7> for StreamMetadata {
     }
 }
 
-/// A consumer group's position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Group {
-    /// The number by which other elements refer to the group.
     pub number: u64,
     /// The last delivered id.
     pub last: Id,
@@ -189,10 +180,9 @@ impl VarintFields<4> for Group {
     }
 }
 
-/// A consumer in a group. Times are wall clock milliseconds.
+/// Times are wall clock milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Consumer {
-    /// The number by which other elements refer to the consumer.
     pub number: u64,
     /// The time of its last request.
     pub seen_ms: u64,
@@ -210,7 +200,6 @@ impl VarintFields<3> for Consumer {
     }
 }
 
-/// A delivered entry that has not been acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delivery {
     /// The consumer's number.

@@ -14,7 +14,7 @@ fn names() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// A sequence of operations: `(name, Some(value))` sets and `(name, None)` removes.
+/// `(name, Some(value))` sets and `(name, None)` removes.
 fn steps() -> impl Strategy<Value = Vec<(Vec<u8>, Option<Vec<u8>>)>> {
     let value = prop_oneof![
         6 => proptest::collection::vec(any::<u8>(), 0..30),
@@ -127,7 +127,6 @@ fn queues_fill_their_runs() {
     }
 }
 
-/// The digest does not depend on insertion order or representation.
 #[test]
 fn digests_depend_on_the_content_alone() {
     let element = |number: u32| (format!("f{number}").into_bytes(), vec![number as u8; 20]);

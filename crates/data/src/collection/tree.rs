@@ -14,7 +14,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::block::{self, Element, ElementSpan};
 
-/// A run longer than this is split.
 const SPLIT_BYTES: usize = 1536;
 
 /// A run shorter than this is merged with a neighbour, if the result stays well below `SPLIT_BYTES`.
@@ -22,13 +21,12 @@ const MERGE_BYTES: usize = SPLIT_BYTES / 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// By the name's hash; the order has no meaning.
     ByHash,
     ByName,
 }
 
 impl Order {
-    /// A name's 64-bit sort key. Ties are broken by the full name.
+    /// Ties are broken by the full name.
     fn sort_key(self, name: &[u8]) -> u64 {
         match self {
             Order::ByHash => xxh3_64(name),
@@ -42,7 +40,6 @@ impl Order {
     }
 }
 
-/// A sequence of packed runs with a flat index.
 #[derive(Debug)]
 pub(crate) struct Tree {
     order: Order,
@@ -70,7 +67,6 @@ impl Tree {
         self.len
     }
 
-    /// The total size of the runs.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -88,7 +84,7 @@ impl Tree {
         block::get(&self.runs[self.find_run(name)], name)
     }
 
-    /// Sets an element and returns its previous value.
+    /// Returns the previous value.
     pub fn set(&mut self, name: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         let run_index = self.find_run(name);
         let span = block::find(&self.runs[run_index], name, self.order);
@@ -97,7 +93,7 @@ impl Tree {
         old
     }
 
-    /// Appends a new element. In name order it must sort after all others.
+    /// The element must be new, and in name order sort after all others.
     pub fn push(&mut self, element: &Element<'_>) {
         let run_index = self.find_run(element.name);
         let (index, end) = (self.counts[run_index] as usize, self.runs[run_index].len());
@@ -118,7 +114,6 @@ impl Tree {
         }
     }
 
-    /// Removes an element and returns its value.
     pub fn remove(&mut self, name: &[u8]) -> Option<Vec<u8>> {
         let run_index = self.find_run(name);
         let span = block::find(&self.runs[run_index], name, self.order);
@@ -148,7 +143,6 @@ impl Tree {
         sum(&mut self.counts.range(..run_index)) + index
     }
 
-    /// The element at zero-based `rank`.
     pub fn at(&self, rank: usize) -> Option<Element<'_>> {
         let (run_index, index) = self.run_at(rank)?;
         block::elements(&self.runs[run_index]).nth(index)
@@ -182,8 +176,7 @@ impl Tree {
         self.runs.range(..=run_index).rev().flat_map(|run| block::reversed(run)).skip(skipped)
     }
 
-    /// The elements with hashes from `rank` on in the run that covers it, and the next run's start (`None` at
-    /// the end).
+    /// The elements of one run with hashes from `rank` on, and the next run's start (`None` at the end).
     pub fn run_from(&self, rank: u64) -> (impl Iterator<Item = Element<'_>>, Option<u64>) {
         let run_index = self.starts.partition_point(|&start| start <= rank).saturating_sub(1);
         let order = self.order;
@@ -217,7 +210,6 @@ impl Tree {
         }
     }
 
-    /// The index of the run that holds, or would hold, `name`.
     fn find_run(&self, name: &[u8]) -> usize {
         let rank = self.order.sort_key(name);
         let end = self.starts.partition_point(|&start| start <= rank);
@@ -264,7 +256,6 @@ impl Tree {
         None
     }
 
-    /// In name order, updates a run's start from its first element.
     fn update_start(&mut self, run_index: usize) {
         if self.order == Order::ByName {
             let first = block::elements(&self.runs[run_index]).next();
@@ -272,7 +263,7 @@ impl Tree {
         }
     }
 
-    /// Splits an oversized run. `changed` is the element that was just written.
+    /// `changed` is the element that was just written.
     fn split(&mut self, run_index: usize, changed: ElementSpan) {
         if self.counts[run_index] < 2 {
             return;
@@ -293,7 +284,7 @@ impl Tree {
         self.update_start(run_index + 1);
     }
 
-    /// Splits a run in name order: in the middle, or at the end being pushed to, so that runs fill up.
+    /// Splits in the middle, or at the end being pushed to, so that runs fill up.
     fn split_by_name(&mut self, run_index: usize, changed: ElementSpan) -> (Vec<u8>, u64) {
         let run = &self.runs[run_index];
         let lengths: Vec<usize> = block::elements(run).map(|element| element.encoded_bytes()).collect();
@@ -314,7 +305,6 @@ impl Tree {
         (self.runs[run_index].split_off(at), 0)
     }
 
-    /// Moves the elements with the larger hashes out of a run.
     fn split_by_hash(&mut self, run_index: usize) -> (Vec<u8>, u64) {
         let run = std::mem::take(&mut self.runs[run_index]);
         let mut ranks: Vec<u64> =
@@ -337,7 +327,6 @@ impl Tree {
         (upper, start)
     }
 
-    /// Merges a short run with a neighbour.
     fn merge(&mut self, run_index: usize) {
         if self.runs.len() == 1 {
             return;

@@ -79,7 +79,6 @@ pub(crate) fn bitpos(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
     }))
 }
 
-/// The bits `first..=last` of a string.
 struct Bits<'a> {
     first: u64,
     last: u64,
@@ -122,7 +121,6 @@ impl<'a> Bits<'a> {
     }
 }
 
-/// Counts the set bits at either end of a byte.
 trait EdgeBits {
     fn leading_bits(self, count: u64) -> u64;
     fn trailing_bits(self, count: u64) -> u64;
@@ -140,7 +138,6 @@ impl EdgeBits for u8 {
     }
 }
 
-/// Parses `BYTE` (the default) or `BIT` into bits per unit.
 fn unit_bits(unit: &[Bytes]) -> Result<u64, Value> {
     match unit {
         [] => Ok(8),
@@ -150,7 +147,7 @@ fn unit_bits(unit: &[Bytes]) -> Result<u64, Value> {
     }
 }
 
-/// Parses a bit offset into a byte index and a mask.
+/// Returns a byte index and a mask.
 fn bit_offset(argument: &Bytes) -> Result<(u64, u8), Value> {
     let offset = integer(argument).ok().and_then(|offset| u64::try_from(offset).ok());
     match offset {

@@ -34,7 +34,6 @@ enum FieldOp {
     Increment(i64),
 }
 
-/// An operation on the integer that starts at `first_bit`.
 struct FieldAccess {
     width: Width,
     first_bit: u64,
@@ -45,8 +44,7 @@ struct FieldAccess {
 pub(crate) fn bitfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let steps = parse(&arguments[2..], context.name == "bitfield_ro")?;
     let found = context.string(&arguments[1])?;
-    // With many operations and many pending patches, materializing the string once is faster than scanning
-    // the patches for each operation.
+    // Materializing the string once is faster than scanning many patches for each operation.
     let is_patched = |found: &&FoundString<'_>| {
         steps.len() > MATERIALIZE_THRESHOLD && found.patches() > MATERIALIZE_THRESHOLD
     };
@@ -106,7 +104,6 @@ pub(crate) fn bitfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     Ok(Value::Array(replies))
 }
 
-/// A string with an overlay of changed bytes.
 struct Edited<'f, 'a> {
     found: Option<&'f FoundString<'a>>,
     edits: BTreeMap<u64, u8>,
@@ -140,7 +137,6 @@ impl Width {
         }
     }
 
-    /// Interprets the low bits of `bits` as an integer of this type.
     fn decode(self, bits: u64) -> i128 {
         let unused = 64 - self.bits;
         match self.is_signed {
@@ -159,8 +155,7 @@ impl Width {
         }
     }
 
-    /// Returns the bytes that contain the field as one number, the index of the first byte, and the count of
-    /// bits after the field in the last byte.
+    /// The field's bytes as one number, the first byte's index, and the number of bits after the field.
     fn covering_bytes(self, bytes: &Edited<'_, '_>, first: u64) -> (u128, u64, u32) {
         let end = first + u64::from(self.bits);
         let (from, to) = (first / 8, end.div_ceil(8));
@@ -224,8 +219,7 @@ fn parse(mut words: &[Bytes], read_only: bool) -> Result<Vec<FieldAccess>, Value
     }
 }
 
-/// Parses an offset; `#2` is the third integer of that width. A field that is written must lie entirely
-/// within the maximum string length.
+/// `#2` is the third integer of that width. A written field must fit the maximum string length.
 fn first_bit(offset: &[u8], width: Width, is_changed: bool) -> Result<u64, Value> {
     let (number, scale) = match offset.strip_prefix(b"#") {
         Some(number) => (number, i64::from(width.bits)),

@@ -8,7 +8,6 @@ use crate::collection::Kind;
 use crate::number::Decimal;
 use crate::{Command, errors};
 
-/// The condition that a blocking command waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blocking {
     /// The type that one of the keys must hold.
@@ -20,8 +19,7 @@ pub struct Blocking {
     pub timeout_ms: Option<u64>,
 }
 
-/// Returns the condition that a command waits for if it finds nothing. Returns `None` if it does not block or
-/// its arguments are invalid, which the handler reports.
+/// `None` if the command does not block or its arguments are invalid, which the handler reports.
 pub fn blocking(command: &Command, arguments: &[Bytes]) -> Option<Blocking> {
     // Fast path: every command passes through here, and few start with these letters.
     if !command.name.starts_with(['b', 'x']) {
@@ -48,7 +46,7 @@ pub fn blocking(command: &Command, arguments: &[Bytes]) -> Option<Blocking> {
     })
 }
 
-/// Parses a timeout in seconds into milliseconds; `None` means no timeout.
+/// Converts seconds to milliseconds; `None` means no timeout.
 pub(crate) fn timeout(argument: &Bytes) -> Result<Option<u64>, Value> {
     let seconds = Decimal::parse(argument).ok_or(errors::TIMEOUT_NOT_FLOAT)?.to_f64();
     if seconds < 0.0 {

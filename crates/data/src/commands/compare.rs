@@ -9,7 +9,6 @@ use crate::context::Context;
 use crate::errors;
 use crate::view::FoundString;
 
-/// The number of hexadecimal digits in a digest.
 const DIGITS: usize = 16;
 
 /// `IFEQ value`, `IFNE value`, `IFDEQ digest`, `IFDNE digest`.
@@ -36,7 +35,7 @@ impl<'a> Comparison<'a> {
         Ok(Comparison { operand, by_digest, expect_equal })
     }
 
-    /// Evaluates the comparison. A missing key is unequal to everything.
+    /// A missing key is unequal to everything.
     pub fn holds(&self, found: Option<&FoundString<'_>>) -> Result<bool, Value> {
         let Some(found) = found else { return Ok(!self.expect_equal) };
         let expect_equal = match self.by_digest {

@@ -20,7 +20,6 @@ const CHANGED: Value = Value::Error(std::borrow::Cow::Borrowed(
     "CONFLICT the value has been written since its siblings were read, nothing was done: read them again",
 ));
 
-/// The element named by a key and an optional field.
 fn element_name(arguments: &[Bytes], field: usize) -> (CrdtKind, Bytes) {
     match arguments.get(field) {
         Some(field) => (CrdtKind::Hash, field.clone()),
@@ -153,8 +152,7 @@ pub(crate) fn conflicts(context: &mut Context<'_>, arguments: &[Bytes]) -> Resul
     Ok(Value::OK)
 }
 
-/// Returns the key prefix whose lost values `CONFLICTS LOG` would reveal, for access control, or `None` for
-/// other commands. `name` includes the subcommand.
+/// For access control: the key prefix that `CONFLICTS LOG` would reveal. `name` includes the subcommand.
 pub fn conflicts_prefix(name: &str, arguments: &[Bytes]) -> Option<Bytes> {
     let rest = arguments.get(2..).filter(|_| name == "conflicts|log")?;
     Some(parse_log(rest).map_or(Bytes::new(), |(prefix, _)| prefix))
@@ -170,7 +168,6 @@ fn parse_log(rest: &[Bytes]) -> Result<(Bytes, i64), Value> {
     })
 }
 
-/// Lists conflicts, newest first.
 fn log(context: &mut Context<'_>, rest: &[Bytes]) -> Result<Value, Value> {
     let (prefix, count) = parse_log(rest)?;
     let count = usize::try_from(count).map_err(|_| errors::SYNTAX)?;

@@ -55,7 +55,6 @@ fn add(context: &mut Context<'_>, key: &Bytes, increment: i64) -> Result<Value, 
     Ok(Value::Integer(sum))
 }
 
-/// Records an increment of the key by `amount`, resulting in `sum`.
 pub(super) fn increase(
     context: &mut Context<'_>,
     key: &Bytes,

@@ -47,7 +47,6 @@ pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
 
 struct Options {
     replace: bool,
-    /// `ABSTTL`: the time is a timestamp rather than a duration.
     is_absolute: bool,
 }
 

@@ -36,11 +36,9 @@ struct Change<'a> {
 
 /// The minimum encoded size of an element removal, excluding the key.
 const MIN_REMOVAL_BYTES: usize = 5;
-/// Above this many changes, lookups use the hash index.
 const LINEAR_SEARCH_MAX: usize = 8;
 
 impl<'a, 'k> Edit<'a, 'k> {
-    /// Opens the collection in `key`, which may be absent. Fails with `WRONGTYPE`.
     pub fn open(context: &mut Context<'a>, key: &'k Bytes, kind: Kind) -> Result<Self, Value> {
         let found = context.collection(key, kind)?;
         let len = found.as_ref().map_or(0, FoundCollection::len);
@@ -56,12 +54,12 @@ impl<'a, 'k> Edit<'a, 'k> {
         self.found.as_ref()
     }
 
-    /// The number of elements, including buffered changes.
+    /// Includes buffered changes.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// The value of an element, including buffered changes.
+    /// Includes buffered changes.
     pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
         match self.index_of(name) {
             Some(index) => self.changes[index].after.as_deref(),
@@ -69,7 +67,7 @@ impl<'a, 'k> Edit<'a, 'k> {
         }
     }
 
-    /// Sets an element. Returns true if it is new.
+    /// Returns true if the element is new.
     pub fn set(&mut self, name: Bytes, value: Bytes) -> bool {
         let index = self.change_index(name);
         let change = &mut self.changes[index];
@@ -79,7 +77,6 @@ impl<'a, 'k> Edit<'a, 'k> {
         is_new
     }
 
-    /// Increments an element by `amount`, resulting in `value`.
     pub fn increase(&mut self, name: Bytes, value: Bytes, amount: Decimal) {
         self.set(name.clone(), value);
         if let Some(index) = self.index_of(&name) {
@@ -87,13 +84,13 @@ impl<'a, 'k> Edit<'a, 'k> {
         }
     }
 
-    /// Inserts an element that is known not to exist.
+    /// The element must not exist.
     pub fn add(&mut self, name: Bytes, value: Bytes) {
         self.len += 1;
         self.push_change(Change { name, before: None, after: Some(value), at_end: None, added: None });
     }
 
-    /// Removes an element. Returns true if it existed.
+    /// Returns true if the element existed.
     pub fn remove(&mut self, name: Bytes) -> bool {
         let index = self.change_index(name);
         let existed = self.changes[index].after.take().is_some();
@@ -101,16 +98,14 @@ impl<'a, 'k> Edit<'a, 'k> {
         existed
     }
 
-    /// Removes an existing element that this edit has not touched. `at_end` is set if it is currently first
-    /// or last; `value` matters only then.
+    /// The element must be untouched by this edit. `value` matters only if it is at an end.
     pub fn remove_existing(&mut self, name: &[u8], value: &'a [u8], at_end: Option<End>) {
         self.len -= 1;
         let name = Bytes::copy_from_slice(name);
         self.push_change(Change { name, before: Some(value), after: None, at_end, added: None });
     }
 
-    /// Records the changes, deleting the key if the collection became empty. Fails if an increment is out of
-    /// range or the collection would be too large.
+    /// Deletes the key if it became empty. Fails if an increment or the collection is too large.
     pub fn finish(self, context: &mut Context<'_>) -> Result<(), Value> {
         let (mut added, mut removed_count) = (0, 0);
         for Change { name, before, after, .. } in &self.changes {
@@ -142,8 +137,7 @@ impl<'a, 'k> Edit<'a, 'k> {
         {
             return Ok(());
         }
-        // In a merged keyspace an unchanged value is still written, so that the write can win over a
-        // concurrent removal.
+        // A merged keyspace writes even an unchanged value, so that it wins over a concurrent removal.
         let needs_write = |before: &Option<&[u8]>, after: &Bytes| merges || *before != Some(&after[..]);
         for Change { name, before, after, added, .. } in &self.changes {
             let Some(value) = after.as_ref().filter(|value| needs_write(before, value)) else { continue };
@@ -168,7 +162,7 @@ impl<'a, 'k> Edit<'a, 'k> {
         self.changes.iter().filter(|change| change.before.is_some() && change.after.is_none()).count()
     }
 
-    /// The resulting elements, in an order that is valid for the kind.
+    /// In an order that is valid for the kind.
     fn resulting_elements<'e>(&'e self, found: &'e FoundCollection<'a>) -> Vec<Element<'e>> {
         let untouched = found.elements().filter(|element| self.index_of(element.name).is_none());
         let set = self
@@ -198,7 +192,6 @@ impl<'a, 'k> Edit<'a, 'k> {
         }
     }
 
-    /// Returns the index of the element's change, creating it if needed.
     fn change_index(&mut self, name: Bytes) -> usize {
         if let Some(index) = self.index_of(&name) {
             return index;
@@ -247,8 +240,7 @@ pub(super) fn try_rewrite<'e>(
     true
 }
 
-/// Replaces the value and expiry of `key` with a collection of distinct `elements`, or deletes the key if
-/// there are none. Used by `SUNIONSTORE` and similar commands. Fails if the collection would be too large.
+/// Replaces the value and expiry of `key` with distinct `elements`; deletes the key if there are none.
 pub(super) fn store<'e>(
     context: &mut Context<'_>,
     key: &Bytes,

@@ -37,7 +37,7 @@ impl Conditions {
         Ok(conditions)
     }
 
-    /// Whether the expiry may change from `old_ms` to `new_ms`. No expiry counts as later than any other.
+    /// No expiry counts as later than any other.
     fn allow(&self, old_ms: Option<u64>, new_ms: i64) -> bool {
         let old = old_ms.map_or(i64::MAX, |at_ms| at_ms as i64);
         !(self.nx && old_ms.is_some()
@@ -126,7 +126,6 @@ fn set_expiry(
                 context.expire(key, Some(at_ms));
             }
         }
-        // The expiry is in the past.
         _ => context.delete(key),
     }
     Ok(Value::Integer(1))

@@ -13,11 +13,8 @@ use crate::view::Found;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Expiry<'a> {
     Unspecified,
-    /// `KEEPTTL`.
     Keep,
-    /// `PERSIST`.
     Remove,
-    /// `EX`, `PX`, `EXAT`, `PXAT`.
     Given(Unit, &'a Bytes),
 }
 
@@ -35,11 +32,8 @@ const PXAT: Unit = Unit { milliseconds: 1, from_now: false };
 #[derive(Clone, Copy, Debug)]
 enum Condition<'a> {
     Always,
-    /// `NX`
     Absent,
-    /// `XX`
     Present,
-    /// `IFEQ`, `IFNE`, `IFDEQ` or `IFDNE`.
     Compared(Comparison<'a>),
 }
 
@@ -50,7 +44,6 @@ struct Options<'a> {
     expiry: Expiry<'a>,
 }
 
-/// The command being parsed; each accepts different options.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Syntax {
     Set,
@@ -204,7 +197,6 @@ impl Expiry<'_> {
         }
     }
 
-    /// The key's current expiry for `KEEPTTL`, otherwise `given`.
     fn resolve(&self, found: Option<&Found<'_>>, given: Option<u64>) -> Option<u64> {
         match self {
             Expiry::Keep => found.and_then(Found::expire_at_ms),

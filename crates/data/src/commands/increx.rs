@@ -19,7 +19,6 @@ struct Options<'a> {
     expiry: Expiry<'a>,
     /// `ENX`: set the expiry only if the key has none.
     enx: bool,
-    /// `Some(true)` for `XX`, `Some(false)` for `NX`.
     must_exist: Option<bool>,
 }
 
@@ -68,7 +67,6 @@ impl<'a> Options<'a> {
         }
     }
 
-    /// Parses a bound as the same numeric type as the increment.
     fn bound<T>(
         &self,
         name: &str,
@@ -122,7 +120,7 @@ pub(crate) fn increx(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
     Ok(reply(&sum))
 }
 
-/// Computes the sum. The inner `Err` holds the unchanged number if the sum is out of bounds.
+/// The inner `Err` holds the unchanged number if the sum is out of bounds.
 fn add_integer(options: &Options<'_>, before: Option<&[u8]>) -> Result<Result<Sum, Sum>, Value> {
     let amount =
         options.amount.map_or(Some(1), |amount| parse_integer(amount)).ok_or(errors::INCREMENT_INTEGER)?;
@@ -141,7 +139,6 @@ fn add_integer(options: &Options<'_>, before: Option<&[u8]>) -> Result<Result<Su
     Ok(Ok(Sum { number: Decimal::from_integer(bounded as i64), amount: Decimal::from_integer(amount) }))
 }
 
-/// Like `add_integer`, for decimals.
 fn add_float(options: &Options<'_>, before: Option<&[u8]>) -> Result<Result<Sum, Sum>, Value> {
     let amount = options.amount.and_then(|amount| Decimal::parse(amount)).ok_or(errors::INCREMENT_FLOAT)?;
     if amount.to_f64().is_infinite() {

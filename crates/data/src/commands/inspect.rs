@@ -21,7 +21,6 @@ const INTSET_ELEMENTS: usize = 512;
 /// The maximum total value size of a listpack list: 8 KiB less header and terminator.
 const LIST_LISTPACK_BYTES: usize = 8192 - 7;
 
-/// The length of the longest integer.
 const INTEGER_BYTES: u64 = 20;
 
 pub(crate) fn object(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -74,7 +73,7 @@ pub(crate) fn memory(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
         }
     }
     let Some(found) = context.find(key) else { return Ok(Value::Null) };
-    // A key that exists only in pending writes is not in the table yet, so report the size of its contents.
+    // A key that exists only in pending writes is not in the table yet.
     let pending_bytes = || match &found {
         Found::String(string) => string.len() as usize,
         Found::Collection(collection) => collection.content().len(),

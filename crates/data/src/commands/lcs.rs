@@ -97,7 +97,6 @@ struct Rows<'s> {
 }
 
 impl<'s> Rows<'s> {
-    /// Returns `None` if the strings are too long.
     fn new(one: &'s [u8], other: &'s [u8]) -> Option<Rows<'s>> {
         let is_swapped = other.len() > one.len();
         let (rows, columns) = if is_swapped { (other, one) } else { (one, other) };
@@ -147,7 +146,6 @@ impl<'s> Rows<'s> {
             .sum()
     }
 
-    /// 1 if the subsequence grows at this column, otherwise 0.
     fn grows(&self, rows: usize, column: usize) -> usize {
         usize::from(self.row(rows)[column / WORD_BITS] >> (column % WORD_BITS) & 1 == 0)
     }

@@ -77,7 +77,6 @@ impl<'a, 'k> List<'a, 'k> {
     }
 }
 
-/// The positions for the elements of a new list.
 pub(super) fn positions(context: &Context<'_>) -> impl Iterator<Item = Vec<u8>> {
     let numbers = std::iter::successors(Some(position::first()), |last| Some(position::after(last)));
     numbers.map(|position| context.unique_position(position))
@@ -415,12 +414,11 @@ pub(crate) fn ltake(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     Ok(Value::Integer(taken as i64))
 }
 
-/// Parses a hexadecimal position.
 fn parse_position(argument: &Bytes) -> Result<Bytes> {
     decode_hex(argument).filter(|position| position::is_assignable(position)).ok_or(errors::NOT_A_POSITION)
 }
 
-/// Resolves an index, where negative values count from the end. Returns `None` if it is out of range.
+/// Negative values count from the end.
 fn resolve_index(index: i64, length: usize) -> Option<usize> {
     let index = if index < 0 { index.checked_add(length as i64)? } else { index };
     usize::try_from(index).ok().filter(|&index| index < length)

@@ -81,14 +81,12 @@ fn bulk_or_null(found: Option<&FoundString<'_>>) -> Value {
     found.map_or(Value::Null, |found| Value::Bulk(found.to_bytes()))
 }
 
-/// Whether both indexes are negative and in the wrong order. Most commands treat such a range as empty, even
-/// if both indexes fall before the first element.
+/// Most commands treat such a range as empty, even if both indexes fall before the first element.
 fn is_inverted_range(start: i64, end: i64) -> bool {
     start < 0 && end < 0 && start > end
 }
 
-/// Clamps the inclusive range `start..=end` to `length`; negative indexes count from the end. Returns `None`
-/// if the range is empty.
+/// Inclusive; negative indexes count from the end. `None` if the range is empty.
 fn clamp_range(start: i64, end: i64, length: u64) -> Option<(u64, u64)> {
     let length = length as i64;
     let from_start = |index: i64| if index < 0 { index.saturating_add(length) } else { index }.max(0);
@@ -116,7 +114,6 @@ fn counted_keys(arguments: &[Bytes]) -> Result<(&[Bytes], &[Bytes]), Value> {
     }
 }
 
-/// Parses `[COUNT count]`; the default is 1.
 fn pop_count(options: &[Bytes]) -> Result<usize, Value> {
     match options {
         [] => Ok(1),

@@ -18,8 +18,7 @@ pub(crate) fn mget(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Val
     let found: SmallVec<[_; 16]> =
         arguments[1..].iter().map(|key| context.string(key).ok().flatten()).collect();
     context.reserve(found.iter().flatten().map(|string| string.len() as usize))?;
-    // Copy a long value only once, however often it is named: this may be one part of a reply that is refused
-    // only when the parts from all partitions are combined.
+    // Copy a repeated long value only once: the reply may be refused only after partitions are combined.
     let mut copies = BTreeMap::new();
     let values = arguments[1..].iter().zip(&found).map(|(key, string)| match string {
         Some(string) if string.len() >= SHARED_BYTES => {

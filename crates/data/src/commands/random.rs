@@ -19,15 +19,13 @@ pub(super) enum SampleSize {
     One,
     /// Up to this many distinct elements.
     Distinct(u64),
-    /// Exactly this many, with repetition.
     WithRepetition(u64),
 }
 
 const MAX_REPEATED: u64 = 1 << 20;
 
 impl SampleSize {
-    /// Parses `[count [WITH...]]` into the count and whether values are requested. Values double the reply
-    /// length, so Redis then halves the maximum count.
+    /// Parses `[count [WITH...]]`. Values double the reply length, so Redis then halves the maximum count.
     pub fn parse(arguments: &[Bytes], with: Option<&str>) -> Result<(SampleSize, bool), Value> {
         let Some((count, options)) = arguments.split_first() else { return Ok((SampleSize::One, false)) };
         let count = parse_integer(count).ok_or(errors::NOT_INTEGER)?;
@@ -48,14 +46,12 @@ impl SampleSize {
         }
     }
 
-    /// The reply for a missing key.
     pub fn empty_reply(self) -> Value {
         if self == SampleSize::One { Value::Null } else { Value::Array(Vec::new()) }
     }
 }
 
-/// Samples elements for a reply in which each takes `size` bytes. Fails before copying anything if the reply
-/// would be too large.
+/// Each element takes `size` bytes. Fails before copying anything if the reply would be too large.
 pub(super) fn sample_for_reply<'a>(
     context: &Context<'_>,
     found: &FoundCollection<'a>,
@@ -77,7 +73,7 @@ pub(super) fn sample_for_reply<'a>(
     Ok(drawn)
 }
 
-/// Samples a non-empty collection.
+/// The collection must not be empty.
 pub(super) fn sample<'a>(found: &FoundCollection<'a>, count: SampleSize, seed: u64) -> Vec<Element<'a>> {
     let chance = |index| random_at(seed, index);
     let sampler = Sampler::new(found);
@@ -118,8 +114,7 @@ pub(super) fn shuffled<'a>(found: &FoundCollection<'a>, count: u64, seed: u64) -
     all
 }
 
-/// The random number for one draw. The seed is mixed first because the commands of a transaction have
-/// consecutive seeds.
+/// The seed is mixed first because the commands of a transaction have consecutive seeds.
 fn random_at(seed: u64, index: u64) -> u64 {
     splitmix64(splitmix64(seed).wrapping_add(index))
 }

@@ -12,14 +12,13 @@ const FREE_ELEMENTS: usize = 1 << 20;
 /// Beyond that, repeats may multiply the work by this factor.
 const MAX_FACTOR: usize = 8;
 
-/// Each key once, in order: for operations on which a repeat has no effect.
+/// For operations on which a repeat has no effect.
 pub(super) fn distinct(keys: &[Bytes]) -> impl Iterator<Item = &Bytes> {
     let mut seen = BTreeSet::new();
     keys.iter().filter(move |key| seen.insert(*key))
 }
 
-/// For operations on which a repeat has an effect: fails if the repeats would cost far more than the keys
-/// themselves. `elements` gives the size of each key.
+/// Fails if repeats would cost far more than the keys themselves. `elements` gives each key's size.
 pub(super) fn check(keys: &[Bytes], elements: impl Iterator<Item = usize>) -> Result<(), Value> {
     if keys.len() <= MAX_FACTOR {
         return Ok(());

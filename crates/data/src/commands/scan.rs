@@ -16,7 +16,6 @@ use crate::route::KeyLocation;
 use crate::slot::SLOTS;
 use crate::table::{HASH_BITS, Position, first_position, slot_of};
 
-/// The low bits of a position that its cursor omits.
 const DROPPED_BITS: u32 = 11;
 
 /// The first cursor for keyspaces with their own groups. Such a cursor holds the keyspace number, the slot,
@@ -134,7 +133,6 @@ pub(crate) fn randomkey(context: &mut Context<'_>, _: &[Bytes]) -> Result<Value,
     Ok(Value::Null)
 }
 
-/// Appends the key to the reply, or reports it as expired.
 fn push_if_live(context: &mut Context<'_>, key: Key<'_>, keys: &mut Vec<Value>) {
     if key.is_expired(context.now_ms) {
         context.found_expired(key.to_bytes());
@@ -162,8 +160,7 @@ fn cursor_after(keyspace: u16, last_slot: u16) -> u64 {
     }
 }
 
-/// `HSCAN`, `SSCAN`, `ZSCAN`: returns some elements and the next cursor. A small collection is returned
-/// whole.
+/// `HSCAN`, `SSCAN` and `ZSCAN`. A small collection is returned whole.
 pub(super) fn element_scan(
     context: &mut Context<'_>,
     arguments: &[Bytes],
@@ -192,7 +189,7 @@ pub(super) fn element_scan(
     Ok(Value::Array(vec![Value::bulk(next.to_string()), Value::Array(out)]))
 }
 
-/// The SplitMix64 mixing function: decorrelates consecutive seeds.
+/// Decorrelates consecutive seeds.
 pub(crate) fn splitmix64(seed: u64) -> u64 {
     let mixed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

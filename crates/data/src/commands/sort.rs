@@ -104,7 +104,6 @@ pub(crate) fn sort_ro(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
     sorted(context, &arguments[1], &options).map(Value::Array)
 }
 
-/// An element and its sort key.
 struct Entry<'a> {
     element: &'a [u8],
     number: f64,
@@ -154,7 +153,6 @@ fn check_names<'p, 'e>(pairs: impl Iterator<Item = (&'p Bytes, &'e [u8])>) -> Re
     if bytes > 2 * MAX_BYTES { Err(errors::TOO_MANY_REPEATS) } else { Ok(()) }
 }
 
-/// The value of `GET pattern` for an element.
 fn get<'a>(context: &mut Context<'a>, pattern: &Bytes, element: &'a [u8]) -> Option<Cow<'a, [u8]>> {
     if pattern == "#" { Some(Cow::Borrowed(element)) } else { look_up(context, pattern, element) }
 }
@@ -172,7 +170,6 @@ fn sort_elements<'a>(
         let number = match &by {
             _ if options.alpha => 0.0,
             None => number(element)?,
-            // A missing sort key counts as zero.
             Some(by) => by.as_ref().map_or(Ok(0.0), |by| number(by))?,
         };
         entries.push(Entry { element, number, text: by.flatten().filter(|_| options.alpha) });
@@ -189,8 +186,7 @@ fn sort_elements<'a>(
     Ok(entries.into_iter().map(|entry| entry.element).collect())
 }
 
-/// Parses a number as Redis does here: leading whitespace is skipped, a NUL byte ends it, and the empty
-/// string is zero.
+/// As in Redis, leading whitespace is skipped, a NUL byte ends the number, and the empty string is zero.
 fn number(text: &[u8]) -> Result<f64> {
     let text = &text[..memchr::memchr(0, text).unwrap_or(text.len())];
     match text.trim_ascii_start() {

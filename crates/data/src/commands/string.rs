@@ -74,7 +74,6 @@ pub(crate) fn setrange(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     Ok(Value::Integer(length.max(end) as i64))
 }
 
-/// Returns `start + more`, or an error if that exceeds the maximum string length.
 pub(super) fn check_length(start: u64, more: usize) -> Result<u64, Value> {
     match start.checked_add(more as u64) {
         Some(length) if length <= MAX_STRING_BYTES => Ok(length),

@@ -8,7 +8,7 @@ use crate::{Command, Mutation, Pending, Stamp, Table, View, prepare};
 
 const NOW_MS: u64 = 1_000_000;
 
-/// Runs each command and compares its encoded reply, with line breaks replaced by spaces.
+/// Compares encoded replies, with line breaks replaced by spaces.
 fn expect(lines: &[(&str, &str)]) {
     let (mut table, pending) = (Table::new(), Pending::default());
     for (line, expected) in lines {

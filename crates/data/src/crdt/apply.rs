@@ -9,8 +9,7 @@ use super::{Change, CrdtKind, CrdtMutation, Dot, VersionVector};
 use crate::table::position_of;
 
 impl MergedTable {
-    /// Applies a mutation. The caller guarantees that everything in its vector has been applied and that the
-    /// mutation itself has not.
+    /// Everything in the mutation's vector must have been applied, and the mutation itself must not.
     pub fn apply(&mut self, mutation: &CrdtMutation) {
         self.apply_where(mutation, |_, _| true);
     }
@@ -20,7 +19,6 @@ impl MergedTable {
         self.apply_changes(mutation.dot, mutation.time, &mutation.vector, mutation.changes.iter(), is_new);
     }
 
-    /// Like `apply_where`, for a subset of a mutation's changes.
     pub(super) fn apply_changes<'a, 'b, B: Block<'b> + 'a>(
         &mut self,
         dot: Dot,
@@ -31,8 +29,7 @@ impl MergedTable {
     ) {
         let context = CausalContext { dot, vector };
         let mut changes = changes.peekable();
-        // The remainder of an element that a `Clear` removed and the next change rewrites, as in `SET`.
-        // Carrying it over stores the element only once.
+        // An element that a `Clear` removed and the next change rewrites, as in `SET`; stored only once.
         let mut remainder: Option<Element> = None;
         while let Some(change) = changes.next() {
             match change {
@@ -69,8 +66,7 @@ impl MergedTable {
                             value,
                             observed: observed_by_put,
                         }) if put_key.as_ref() == key && is_new(*crdt_kind, key) => {
-                            // Fast path for the most common case, `SET` over a string or a missing key. The
-                            // general path gives the same result.
+                            // Fast path for `SET` over a string or a missing key.
                             let is_plain = *crdt_kind == CrdtKind::String
                                 && observed.is_empty()
                                 && observed_by_put.is_empty();
@@ -91,8 +87,7 @@ impl MergedTable {
         }
     }
 
-    /// Removes all observed elements of a key. The remainder of the element `next`, which is written next, is
-    /// returned instead of stored.
+    /// Removes a key's observed elements. The remainder of `next` is returned instead of stored.
     fn clear<'b, B: Block<'b>>(
         &mut self,
         key: &[u8],

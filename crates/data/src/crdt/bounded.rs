@@ -25,12 +25,10 @@ use crate::number::Decimal;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EscrowError {
-    /// The operation is never allowed on a bounded counter.
     Unsupported(&'static str),
-    /// The origin replica needs more escrow for this counter.
     Insufficient {
         key: Bytes,
-        /// The missing amount; [`ALL`] means the escrow of all other replicas.
+        /// [`ALL`] means the escrow of all other replicas.
         missing: i128,
     },
 }
@@ -38,7 +36,6 @@ pub enum EscrowError {
 /// Stands for all escrow of a counter.
 pub const ALL: i128 = i128::MAX;
 
-/// Formats an amount as commands write it.
 pub fn print(amount: i128) -> String {
     Decimal::from_units(amount).print()
 }
@@ -48,7 +45,6 @@ fn name_of(origin: u64) -> Bytes {
     Bytes::copy_from_slice(&origin.to_le_bytes())
 }
 
-/// The inverse of `name_of`.
 fn origin_of(name: &[u8]) -> Option<u64> {
     name.try_into().ok().map(u64::from_le_bytes)
 }
@@ -128,9 +124,8 @@ pub fn check(changes: &[Change], table: &MergedTable, origin: u64) -> Result<(),
     }
 }
 
-/// Builds the change that transfers escrow from the origin of `dot` to another replica: the requested amount,
-/// or half of the donor's escrow if that is more, so that the next decrement needs no transfer. Returns
-/// `None` if the donor has none.
+/// Transfers the requested escrow to `to`, or half of the donor's if that is more, so that the next decrement
+/// needs no transfer. `None` if the donor has none.
 pub fn grant(key: &Bytes, to: u64, requested: i128, table: &MergedTable, dot: Dot) -> Option<Change> {
     let rights = escrow(key, table);
     let (_, available) =
@@ -157,10 +152,8 @@ mod tests {
 
     #[derive(Clone, Copy, Debug)]
     enum Action {
-        /// An increment or decrement.
         Change(usize, i64),
         Delete(usize),
-        /// Transfers escrow to another replica.
         Grant(usize, usize, i64),
         /// Delivers one replica's next mutation to another, if its dependencies are met.
         Deliver(usize, usize),
@@ -196,7 +189,7 @@ mod tests {
             self.vector.raise(mutation.dot.origin, mutation.dot.counter);
         }
 
-        /// The changes for an action, or `None` if this replica lacks the escrow.
+        /// `None` if this replica lacks the escrow.
         fn prepare(&self, at: usize, action: Action) -> Option<Vec<Change>> {
             let dot = self.next_dot(at);
             let changes = match action {
@@ -220,7 +213,6 @@ mod tests {
             check(&changes, &self.table, dot.origin).ok().map(|()| changes)
         }
 
-        /// Whether no escrow is negative and the counter equals their sum.
         fn is_within_bounds(&self) -> bool {
             let rights = escrow(b"k", &self.table);
             let sum: i128 = rights.iter().map(|(_, rights)| rights).sum();

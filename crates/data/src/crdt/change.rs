@@ -20,7 +20,6 @@ use crate::collection::Kind;
 use crate::table::Malformed;
 use crate::varint::{self, Reader};
 
-/// The version that [`CrdtMutation::encode`] writes.
 const VERSION: u8 = 1;
 /// A typical upper bound on the header size, for preallocation.
 const HEADER_BYTES: usize = 80;
@@ -30,9 +29,8 @@ const REMOVE: u8 = 2;
 const CLEAR: u8 = 3;
 const ADD: u8 = 4;
 
-/// A change to one element or to a whole key. `observed` records how much of each origin's increments the
-/// writer had observed. The bytes are owned or borrowed (`Change<&[u8]>`); borrowing halves the time to scan
-/// hundreds of thousands of changes.
+/// `observed` records how much of each origin's increments the writer had observed. Borrowed bytes
+/// (`Change<&[u8]>`) halve the time to scan hundreds of thousands of changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change<B = Bytes> {
     Put {
@@ -61,9 +59,8 @@ pub enum Change<B = Bytes> {
     },
 }
 
-/// The byte storage of a [`Change`]: owned or borrowed.
 pub trait Block<'a>: AsRef<[u8]> + Clone + Default {
-    /// Wraps `block`, which is a slice of `buffer`.
+    /// `block` is a slice of `buffer`.
     fn from_slice(block: &'a [u8], buffer: &'a Bytes) -> Self;
     fn to_owned_bytes(&self) -> Bytes;
 }
@@ -93,7 +90,6 @@ impl Change {
         self.map(|bytes| &bytes[..])
     }
 
-    /// The approximate encoded size.
     fn encoded_len_hint(&self) -> usize {
         let payload = match self {
             Change::Put { name, value, .. } => name.len() + value.len(),
@@ -150,7 +146,7 @@ impl<B> Change<B> {
         }
     }
 
-    /// The kind and name of the affected element, or `None` if the change affects the whole key.
+    /// `None` if the change affects the whole key.
     pub(super) fn element(&self) -> Option<(CrdtKind, &B)> {
         match self {
             Change::Put { crdt_kind, name, .. }
@@ -164,8 +160,7 @@ impl<B> Change<B> {
         self.element().map(|(crdt_kind, _)| crdt_kind)
     }
 
-    /// The kind of the affected element and the collection type that stores it, if a key can have several
-    /// elements of that kind.
+    /// The element's kind and the collection type that stores it, if a key can have several of them.
     pub(super) fn container(&self) -> Option<(CrdtKind, Kind)> {
         let crdt_kind = self.crdt_kind()?;
         crdt_kind.container().map(|kind| (crdt_kind, kind))
@@ -181,7 +176,7 @@ impl<B> Change<B> {
     }
 }
 
-/// A CRDT mutation: changes that take effect atomically.
+/// Changes that take effect atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CrdtMutation {
     pub dot: Dot,
@@ -204,7 +199,7 @@ impl CrdtMutation {
         out.freeze()
     }
 
-    /// Decodes a mutation without copying from `bytes`.
+    /// Does not copy from `bytes`.
     pub fn decode(bytes: &Bytes) -> Result<CrdtMutation, Malformed> {
         let reader = &mut Reader::new(bytes);
         if reader.byte()? != VERSION {
@@ -222,7 +217,7 @@ impl CrdtMutation {
     }
 }
 
-/// Appends an encoded change. If the key is omitted, the reader must supply it.
+/// If the key is omitted, the reader must supply it.
 pub(super) fn write_change<B: AsRef<[u8]>>(change: &Change<B>, with_key: bool, out: &mut BytesMut) {
     out.put_u8(match change {
         Change::Put { .. } => PUT,
@@ -279,7 +274,7 @@ fn block(bytes: &[u8], out: &mut BytesMut) {
     out.put_slice(bytes);
 }
 
-/// Decodes the next change from a reader over part of `buffer`. The key is read unless `key` supplies it.
+/// `reader` covers part of `buffer`. The key is read unless `key` supplies it.
 pub(super) fn read_change<'a, B: Block<'a>>(
     reader: &mut Reader<'a>,
     buffer: &'a Bytes,

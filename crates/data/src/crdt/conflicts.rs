@@ -14,11 +14,9 @@ use super::{CrdtKind, Dot, HybridTime};
 use crate::commands::hyperloglog;
 
 const MAX_CONFLICTS: usize = 10_000;
-/// The approximate limit on their total size.
 const MAX_BYTES: usize = 16 << 20;
 /// Conflicts this much older than the newest are discarded.
 const RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
-/// The size of a conflict, excluding its strings.
 const OVERHEAD_BYTES: usize = 200;
 
 /// A value that is hidden by a concurrent write.
@@ -29,7 +27,6 @@ pub struct Conflict {
     /// The field or member; empty for a string.
     pub name: Bytes,
     pub lost: Version,
-    /// The dot and time of the winning write.
     pub won_by: (Dot, HybridTime),
 }
 
@@ -37,13 +34,12 @@ pub struct Conflict {
 pub struct Conflicts {
     retained: VecDeque<Conflict>,
     bytes: usize,
-    /// The total number of conflicts recorded.
+    /// Includes conflicts that are no longer retained.
     pub recorded: u64,
 }
 
 impl Conflict {
-    /// The id `key@origin-number#element:length`. The trailing key length makes it unambiguous for any key
-    /// and element.
+    /// `key@origin-number#element:length`. The trailing key length makes it unambiguous.
     pub fn id(&self) -> Bytes {
         let mut id = self.key.to_vec();
         id.extend_from_slice(format!("@{}-{}", self.lost.dot.origin, self.lost.dot.counter).as_bytes());
@@ -55,7 +51,6 @@ impl Conflict {
         id.into()
     }
 
-    /// Extracts the key from an [id](Conflict::id). Returns `None` if the id is malformed.
     pub fn key_of_id(id: &[u8]) -> Option<&[u8]> {
         let length = id.rsplit(|byte| *byte == b':').next()?;
         let length: usize = std::str::from_utf8(length).ok()?.parse().ok()?;
@@ -69,12 +64,11 @@ impl Conflict {
 }
 
 impl Conflicts {
-    /// The retained conflicts, oldest first.
+    /// Oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Conflict> {
         self.retained.iter()
     }
 
-    /// Records the conflict, if any, that the write `dot` caused in an element.
     pub(super) fn record(
         &mut self,
         key: &[u8],

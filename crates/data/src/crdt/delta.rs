@@ -35,10 +35,9 @@ const PREFETCH_KEYS: usize = 32;
 const MAX_BUFFER_ENTRIES: usize = if cfg!(test) { 2 } else { 8 };
 /// The maximum size of a buffer with several entries.
 const MAX_BUFFER_BYTES: usize = 8 << 10;
-/// The mutations per period, and the maximum number of periods. The last period is unbounded.
+/// The last of the `MAX_PERIODS` periods is unbounded.
 const PERIOD_MUTATIONS: usize = if cfg!(test) { 4 } else { 1024 };
 const MAX_PERIODS: usize = if cfg!(test) { 8 } else { 4096 };
-/// The approximate overhead per key.
 const KEY_BYTES: usize = 150;
 
 #[derive(Clone, Debug, Default)]
@@ -47,19 +46,16 @@ pub struct Delta {
     keys: BTreeMap<(Position, Bytes), KeyEntries>,
     size: Size,
     periods: Periods,
-    /// Scratch buffer for encoding.
     out: BytesMut,
 }
 
-/// Tracks roughly when entries were added, so that most can be identified as missing on a peer without
-/// decoding them.
+/// Roughly when entries were added, so that most are known to be missing on a peer without decoding.
 #[derive(Clone, Debug, Default)]
 struct Periods {
     /// The latest mutation of each origin.
     included: VersionVector,
     /// The value of `included` at the start of each period.
     starts: Vec<VersionVector>,
-    /// The number of mutations in the current period.
     len: usize,
 }
 
@@ -67,7 +63,7 @@ struct Periods {
 const ANY_PERIOD: u32 = 0;
 
 impl Periods {
-    /// Records the next mutation and returns its period.
+    /// Returns the mutation's period.
     fn record(&mut self, dot: Dot) -> u32 {
         if self.starts.is_empty() || (self.len >= PERIOD_MUTATIONS && self.starts.len() < MAX_PERIODS) {
             self.starts.push(self.included.clone());
@@ -94,12 +90,12 @@ impl Periods {
 #[derive(Clone, Debug)]
 pub struct DeltaCursor((Position, Bytes));
 
-/// A discarded delta. Freeing it is slow, so that is done incrementally ([`DeltaGarbage::shrink`]).
+/// A discarded delta, freed incrementally because that is slow.
 #[derive(Debug)]
 pub struct DeltaGarbage(std::collections::btree_map::IntoIter<(Position, Bytes), KeyEntries>);
 
 impl DeltaGarbage {
-    /// Frees up to `keys` keys. Returns true if more remain.
+    /// Returns true if more keys remain.
     pub fn shrink(&mut self, keys: usize) -> bool {
         self.0.by_ref().take(keys).for_each(drop);
         self.0.len() > 0
@@ -112,7 +108,6 @@ impl From<Delta> for DeltaGarbage {
     }
 }
 
-/// A change with its causal metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeltaEntry<B = Bytes> {
     pub(super) dot: Dot,
@@ -146,8 +141,7 @@ impl<B> DeltaEntry<B> {
         }
     }
 
-    /// Reduces an already applied entry to its observed contributions from the selected origins. Returns
-    /// `None` if there are none.
+    /// Reduces an already applied entry to its observed contributions from the selected origins, if any.
     pub fn observed_only(&self, is_wanted: impl Fn(u64) -> bool) -> Option<DeltaEntry<B>>
     where
         B: Clone,
@@ -189,8 +183,7 @@ impl<'a, B: Block<'a>> DeltaEntry<B> {
         self.with(self.change.map(B::to_owned_bytes))
     }
 
-    /// Whether `next` is applied in the same batch: the `Clear` and `Put` of one `SET`, or changes to
-    /// elements of the same collection.
+    /// True for the `Clear` and `Put` of one `SET`, and for changes to the same collection.
     pub(super) fn batches_with(&self, next: &Self) -> bool {
         match (&self.change, &next.change) {
             (Change::Clear { .. }, Change::Put { crdt_kind: CrdtKind::String, .. }) => self.dot == next.dot,
@@ -208,7 +201,6 @@ impl DeltaEntry {
         self.with(self.change.as_borrowed())
     }
 
-    /// Splits a mutation into entries, in order.
     pub fn from_mutation(mutation: CrdtMutation) -> impl Iterator<Item = DeltaEntry> {
         let CrdtMutation { dot, time, vector, changes } = mutation;
         let entry =
@@ -258,7 +250,6 @@ impl DeltaEntry {
         true
     }
 
-    /// The observed contributions, by element.
     pub(super) fn all_observed(&self) -> Vec<(CrdtKind, &Bytes, &[ObservedContribution])> {
         match &self.change {
             Change::Put { crdt_kind, name, observed, .. }
@@ -280,8 +271,7 @@ impl DeltaEntry {
     }
 }
 
-/// A sequence of encoded entries. Decoded, they would take five times the memory in several allocations, and
-/// there can be hundreds of thousands.
+/// Hundreds of thousands of entries would take five times the memory, in several allocations, if decoded.
 #[derive(Clone, Debug, Default)]
 struct EncodedEntries {
     bytes: Box<[u8]>,
@@ -289,7 +279,7 @@ struct EncodedEntries {
 }
 
 impl EncodedEntries {
-    /// Removes and decodes the entries, which share the buffer's memory.
+    /// The decoded entries share the buffer's memory.
     fn drain(&mut self, size: &mut Size) -> Vec<DeltaEntry> {
         size.entries -= self.len;
         size.bytes -= self.bytes.len();
@@ -312,7 +302,6 @@ impl EncodedEntries {
 
 const VALID_ENCODING: &str = "locally encoded entries are valid";
 
-/// Entries that a peer may lack.
 pub(super) enum MissingEntries<'a> {
     /// The peer lacks all of these entries, encoded by a [`DeltaEntryWriter`].
     All(&'a [u8]),
@@ -408,7 +397,6 @@ impl KeyEntries {
         self.first.put(&all, size, out);
     }
 
-    /// All buffers, in order.
     fn buffers(&self) -> impl Iterator<Item = &EncodedEntries> {
         let elements = self.elements.iter().flat_map(|elements| elements.values());
         std::iter::once(&self.first).chain(elements)
@@ -421,7 +409,7 @@ impl KeyEntries {
     }
 }
 
-/// Copies the bytes: a shared slice would keep its whole buffer alive.
+/// A shared slice would keep its whole buffer alive.
 fn copy(bytes: &Bytes) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }
@@ -482,15 +470,14 @@ fn add(entries: &mut Vec<DeltaEntry>, mut entry: DeltaEntry) {
     entries.push(entry);
 }
 
-/// Visits the next batch of keys in order and returns the last of them.
+/// Returns the last key of the batch.
 fn visit_batch<'a>(
     keys: &mut impl Iterator<Item = (&'a (Position, Bytes), &'a KeyEntries)>,
     visit: &mut impl FnMut(&'a KeyEntries),
 ) -> Option<&'a (Position, Bytes)> {
     let batch: SmallVec<[_; PREFETCH_KEYS]> = keys.take(PREFETCH_KEYS).collect();
     let buffers = || batch.iter().flat_map(|(_, entries)| entries.buffers());
-    // Prefetch: the buffers are probably not in cache. The sum keeps the compiler from eliding the loads, so
-    // that the cache misses overlap.
+    // Prefetch. The sum keeps the compiler from eliding the loads, so that the cache misses overlap.
     let end = |end: Option<&u8>| end.copied().map_or(0, usize::from);
     let touch = |buffer: &EncodedEntries| end(buffer.bytes.first()) + end(buffer.bytes.last());
     black_box(buffers().map(touch).sum::<usize>());
@@ -511,19 +498,16 @@ impl Delta {
         self.size.entries
     }
 
-    /// The approximate memory usage.
     pub fn bytes(&self) -> usize {
         self.size.bytes + KEY_BYTES * self.keys.len()
     }
 
-    /// Visits all entries in order.
     pub fn for_each(&self, mut visit: impl FnMut(&DeltaEntry<&[u8]>)) {
         let mut keys = self.keys.iter();
         while visit_batch(&mut keys, &mut |key_entries| key_entries.for_each(&mut visit)).is_some() {}
     }
 
-    /// Visits the entries that a peer with the vector `known` may lack. Most are identified as missing
-    /// without being decoded.
+    /// Visits the entries that a peer with the vector `known` may lack, mostly without decoding them.
     pub(super) fn for_each_missing(&self, known: &VersionVector, mut visit: impl FnMut(MissingEntries<'_>)) {
         let since = self.periods.unknown_since(known);
         let mut each = |key_entries: &KeyEntries| match key_entries.period >= since {
@@ -534,7 +518,7 @@ impl Delta {
         while visit_batch(&mut keys, &mut each).is_some() {}
     }
 
-    /// Visits the next batch of entries after the cursor. Returns the new cursor, or `None` at the end.
+    /// Visits the next batch. Returns the new cursor, or `None` at the end.
     pub fn visit_next(
         &self,
         after: Option<&DeltaCursor>,
@@ -545,7 +529,7 @@ impl Delta {
         visit_batch(keys, &mut |key_entries| key_entries.for_each(&mut visit)).cloned().map(DeltaCursor)
     }
 
-    /// Adds the next mutation in apply order.
+    /// Mutations must be pushed in apply order.
     pub fn push(&mut self, mutation: CrdtMutation) {
         let period = self.periods.record(mutation.dot);
         self.push_all(DeltaEntry::from_mutation(mutation), period);

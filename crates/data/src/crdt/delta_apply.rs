@@ -27,8 +27,7 @@ const APPLY_BATCH: usize = 2 * STORE_BATCH;
 /// The typical overshoot of a chunk beyond its target size, for preallocation.
 const LAST_ENTRY_BYTES: usize = 256;
 
-/// An entry's increments are partly applied and their contribution has been removed, but no known removal
-/// gives the observed total.
+/// Increments are partly applied and their contribution removed, but no known removal gives the total.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AmbiguousIncrement;
 
@@ -83,7 +82,6 @@ impl DeltaChunk {
         self.len == 0
     }
 
-    /// The latest time of any entry.
     pub fn latest(&self) -> HybridTime {
         self.latest
     }
@@ -98,8 +96,7 @@ impl DeltaChunk {
             .map(|entry| entry.expect("chunks are validated on construction"))
     }
 
-    /// The entries whose first mutation `known` covers, with their indexes. Usually there are none and
-    /// nothing is decoded.
+    /// The entries whose first mutation `known` covers. Usually there are none and nothing is decoded.
     fn partly_known(&self, known: &VersionVector) -> impl Iterator<Item = (usize, DeltaEntry)> {
         let is_any = self.begins.iter().any(|first| known.covers(*first));
         let entries = is_any.then(|| self.borrowed_entries().enumerate()).into_iter().flatten();
@@ -133,7 +130,7 @@ impl<'a> ChunkWriter<'a> {
         }
     }
 
-    /// Appends a whole delta. Most entries are copied without decoding.
+    /// Most entries are copied without decoding.
     pub fn push_delta(&mut self, delta: &Delta) {
         delta.for_each_missing(self.known, |entries| match entries {
             MissingEntries::Maybe(entry) => self.push(entry),
@@ -170,7 +167,6 @@ impl<'a> ChunkWriter<'a> {
 /// Key, kind and name.
 type ElementKey = (Bytes, CrdtKind, Bytes);
 
-/// Collects the observed contributions of the entries, by element.
 fn observed_by_element<'a>(
     entries: impl Iterator<Item = &'a DeltaEntry>,
 ) -> BTreeMap<ElementKey, Vec<ObservedContribution>> {
@@ -205,8 +201,7 @@ pub fn resolve<'a>(
     Ok(entries.into_iter().filter_map(remainder).collect())
 }
 
-/// Like [`resolve`], for chunks and a replica with the same vector for all keys. Chunks that are entirely new
-/// are not re-encoded.
+/// Like [`resolve`], with the same vector for all keys. Entirely new chunks are not re-encoded.
 pub fn resolve_chunks(
     mut chunks: Vec<DeltaChunk>,
     table: &MergedTable,
@@ -241,7 +236,7 @@ pub fn resolve_chunks(
     Ok(chunks)
 }
 
-/// Determines the unapplied part of an entry. `all_observed` is lazy because it is rarely needed.
+/// `all_observed` is lazy because it is rarely needed.
 fn unapplied_part<'a, 'b>(
     entry: &DeltaEntry,
     table: &MergedTable,
@@ -283,7 +278,6 @@ fn unapplied_part<'a, 'b>(
     Ok(Unapplied::Rest(Box::new(rest)))
 }
 
-/// The part of an entry that a replica has not applied.
 #[derive(Debug)]
 enum Unapplied {
     All,

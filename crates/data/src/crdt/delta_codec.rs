@@ -23,8 +23,7 @@ const SAME_MUTATION: u8 = 1;
 const SAME_KEY: u8 = 1 << 1;
 const HAS_BEGIN: u8 = 1 << 2;
 const IMPLICIT_OWN_COUNTER: u8 = 1 << 3;
-/// Marks a writer's first entry, which shares nothing, so that the output of several writers can be
-/// concatenated.
+/// A writer's first entry shares nothing, so that the output of several writers can be concatenated.
 const FIRST: u8 = 1 << 4;
 const ALL_FLAGS: u8 = SAME_MUTATION | SAME_KEY | HAS_BEGIN | IMPLICIT_OWN_COUNTER | FIRST;
 
@@ -78,7 +77,6 @@ impl DeltaEntryWriter {
     }
 }
 
-/// Decodes the output of a [`DeltaEntryWriter`] from its start.
 #[derive(Debug)]
 pub(super) struct DeltaEntryReader<'a, B = Bytes> {
     reader: Reader<'a>,

@@ -32,7 +32,6 @@ pub struct HybridTime {
 /// A written value that no causally later write has replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version {
-    /// The mutation that wrote it.
     pub dot: Dot,
     pub time: HybridTime,
     pub value: Bytes,
@@ -45,7 +44,6 @@ impl Version {
     }
 }
 
-/// The increments of one origin replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contribution {
     pub origin: u64,
@@ -61,7 +59,6 @@ pub struct Contribution {
     pub floor: i128,
 }
 
-/// The observed prefix of a contribution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ObservedContribution {
     pub origin: u64,
@@ -82,8 +79,8 @@ pub struct CounterIncrement {
     pub total: i128,
 }
 
-/// The causal context of a mutation: everything its origin had applied, plus the mutation itself, so that it
-/// can remove its own writes.
+/// Everything a mutation's origin had applied, plus the mutation itself, so that it can remove its own
+/// writes.
 #[derive(Clone, Copy, Debug)]
 pub struct CausalContext<'a> {
     pub dot: Dot,
@@ -92,7 +89,6 @@ pub struct CausalContext<'a> {
 }
 
 impl CausalContext<'_> {
-    /// Whether the mutation had observed `dot`.
     pub fn covers(&self, dot: Dot) -> bool {
         let is_own = dot.origin == self.dot.origin && dot.counter <= self.dot.counter;
         is_own || self.vector.covers(dot)
@@ -103,32 +99,28 @@ impl CausalContext<'_> {
 const VERSION_BYTES: usize = 24;
 const CONTRIBUTION_BYTES: usize = 24;
 
-/// The concurrent versions of an element and the increments to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Element {
     /// Sorted by dot.
     versions: Vec<Version>,
-    /// Sorted by origin replica id.
+    /// Sorted by origin.
     contributions: Vec<Contribution>,
 }
 
 impl Element {
-    /// Whether the element has neither versions nor contributions, and so does not exist.
     pub fn is_absent(&self) -> bool {
         self.versions.is_empty() && self.contributions.is_empty()
     }
 
-    /// The concurrently written values.
     pub fn versions(&self) -> &[Version] {
         &self.versions
     }
 
-    /// The element with only this version, and all contributions.
+    /// Keeps all contributions.
     pub fn with_only(&self, version: &Version) -> Element {
         Element { versions: vec![version.clone()], contributions: self.contributions.clone() }
     }
 
-    /// The visible version.
     pub fn winner(&self) -> Option<&Version> {
         self.versions.iter().max_by_key(|version| version.precedence())
     }
@@ -137,20 +129,18 @@ impl Element {
         !self.contributions.is_empty()
     }
 
-    /// Whether this origin has increments that were not removed.
     pub fn has_contribution_from(&self, origin: u64) -> bool {
         self.contributions.iter().any(|contribution| contribution.origin == origin)
     }
 
-    /// The remaining contribution of each origin. Totals are never reset and may wrap; their differences are
-    /// still correct.
+    /// Totals are never reset and may wrap; their differences are still correct.
     pub fn contributions(&self) -> impl Iterator<Item = (u64, i128)> {
         self.contributions
             .iter()
             .map(|contribution| (contribution.origin, contribution.total.wrapping_sub(contribution.floor)))
     }
 
-    /// The sum of all contributions, saturating at the bounds of `i128`.
+    /// Saturates at the bounds of `i128`.
     pub fn sum(&self) -> i128 {
         // A partial sum may overflow even though the whole fits, so count the wraparounds.
         let (sum, wraps) = self.contributions().fold((0i128, 0), |(sum, wraps), (_, amount)| {
@@ -164,15 +154,13 @@ impl Element {
         }
     }
 
-    /// Whether this origin can add `amount` without overflowing the sum or its own contribution, which other
-    /// origins' decrements do not reduce.
+    /// Checks both the sum and the origin's own contribution, which other origins' decrements do not reduce.
     pub fn has_room_for(&self, origin: u64, amount: i128) -> bool {
         let own =
             self.contributions().find(|(replica_id, _)| *replica_id == origin).map_or(0, |(_, own)| own);
         own.checked_add(amount).is_some() && self.sum().checked_add(amount).is_some()
     }
 
-    /// The current contributions, as a write or removal made now observes them.
     pub fn observed(&self) -> Vec<ObservedContribution> {
         let observed = |contribution: &Contribution| ObservedContribution {
             origin: contribution.origin,
@@ -182,7 +170,6 @@ impl Element {
         self.contributions.iter().map(observed).collect()
     }
 
-    /// Builds this origin's next increment, with sequence number `counter`.
     pub fn next_increment(&self, origin: u64, counter: u64, amount: i128) -> CounterIncrement {
         match self.contributions.iter().find(|contribution| contribution.origin == origin) {
             Some(contribution) => {
@@ -193,7 +180,7 @@ impl Element {
         }
     }
 
-    /// Applies a removal: discards the versions that `context` covers and the observed increments.
+    /// Discards the versions that `context` covers and the observed increments.
     pub fn remove(&mut self, context: CausalContext<'_>, observed: &[ObservedContribution]) {
         #[cfg(test)]
         if fault::is(Fault::RemovedWithoutContext) {
@@ -232,14 +219,12 @@ impl Element {
         }
     }
 
-    /// Like `remove`, then inserts a new version.
     pub fn put(&mut self, version: Version, context: CausalContext<'_>, observed: &[ObservedContribution]) {
         self.remove(context, observed);
         let index = self.versions.partition_point(|other| other.dot < version.dot);
         self.versions.insert(index, version);
     }
 
-    /// Applies the increment made by the mutation `dot`.
     pub fn add(&mut self, dot: Dot, increment: &CounterIncrement) {
         let CounterIncrement { first, before, amount, total } = *increment;
         match self.contributions.iter_mut().find(|contribution| contribution.origin == dot.origin) {
@@ -284,7 +269,7 @@ impl Element {
         }
     }
 
-    /// Encodes the element. The encoding is canonical, so all replicas produce the same bytes.
+    /// The encoding is canonical, so all replicas produce the same bytes.
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
         let values = self.versions.iter().map(|version| version.value.len()).sum::<usize>();
         out.reserve(
@@ -306,7 +291,6 @@ impl Element {
         }
     }
 
-    /// Decodes an element, copying its values.
     pub(crate) fn read(bytes: &[u8]) -> Result<Element, Malformed> {
         let mut reader = Reader::new(bytes);
         let mut element = Element::default();
@@ -329,7 +313,6 @@ impl Element {
     }
 }
 
-/// Encodes an element that has only this version.
 pub(super) fn write_single_version(dot: Dot, time: HybridTime, value: &[u8], out: &mut Vec<u8>) {
     out.reserve(1 + VERSION_BYTES + value.len());
     varint::put(out, 1);
@@ -363,7 +346,7 @@ pub(super) fn plain_winner(bytes: &[u8]) -> Option<&[u8]> {
     winner_in(&mut reader).filter(|_| reader.is_empty()).map(|(_, value)| value)
 }
 
-/// The write time of the visible version of an encoded element. Increments have no time.
+/// The time of the visible version. Increments have no time.
 pub(super) fn written_at(bytes: &[u8]) -> Option<HybridTime> {
     winner_in(&mut Reader::new(bytes)).map(|(time, _)| time)
 }
@@ -372,8 +355,7 @@ pub(super) fn version_count(bytes: &[u8]) -> u64 {
     Reader::new(bytes).varint().unwrap_or_default()
 }
 
-/// Whether an encoded element has only versions that `covers` accepts, so that a removal with that context
-/// leaves nothing.
+/// Whether a removal with this context leaves nothing of an encoded element.
 pub(super) fn is_covered(bytes: &[u8], covers: impl Fn(Dot) -> bool) -> bool {
     let mut reader = Reader::new(bytes);
     let mut check = || {
@@ -395,7 +377,7 @@ fn narrow(number: u64) -> Result<u32, Malformed> {
     u32::try_from(number).map_err(|_| Malformed("varint is too long"))
 }
 
-/// Encodes an amount in zigzag form, so that small ones are short: the low half, then the high half.
+/// Zigzag form, so that small amounts are short: the low half, then the high half.
 pub(super) fn put_amount(out: &mut impl BufMut, amount: i128) {
     let zigzag = ((amount << 1) ^ (amount >> 127)) as u128;
     varint::put(out, zigzag as u64);
@@ -413,7 +395,6 @@ pub(super) fn read_amount(reader: &mut Reader<'_>) -> Result<i128, Malformed> {
 pub(super) enum Fault {
     /// A removal discards versions that it had not observed.
     RemovedWithoutContext,
-    /// Replaced versions are not discarded.
     NothingReplaced,
     /// A partly observed contribution is discarded whole.
     ContributionDroppedWhole,
@@ -423,14 +404,11 @@ pub(super) enum Fault {
     FloorLowered,
     /// An increment that arrives after a concurrent removal resurrects all earlier increments.
     FloorForgotten,
-    /// An increment counts twice.
     AddedTwice,
-    /// A donor keeps the escrow that it transfers.
     EscrowDuplicated,
     /// A delta omits an entry that a later entry overwrites, even if the later one had not observed it.
     DeltaDropsUnobserved,
-    /// A delta omits an entry on which an increment depends, although the later entry had not observed that
-    /// increment.
+    /// A delta omits the base of an increment that the later entry had not observed.
     DeltaDropsIncrementBase,
     /// A delta loses the observed contributions of an entry that it omits.
     DeltaLosesObserved,

@@ -19,7 +19,6 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    /// Runs a write at `at_ms`. Returns the reply and the mutation to replicate.
     pub fn run(&mut self, text: &str, at_ms: u64) -> (Value, Option<CrdtMutation>) {
         let arguments: Vec<Bytes> = text.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
         let command = Command::lookup(&arguments[0]).expect("a command");
@@ -77,8 +76,7 @@ impl Replica {
     }
 }
 
-/// Each case: comma-separated setup commands, a write on one replica, a slightly later concurrent write on
-/// the other, a query, and the reply of both.
+/// Setup commands, a write, a slightly later concurrent write elsewhere, a query, and the reply of both.
 const EXAMPLES: [(&str, &str, &str, &str, &str); 36] = [
     ("", "SET k a", "SET k b", "GET k", "b"),
     ("SET k 1", "INCR k", "INCRBY k 5", "GET k", "7"),
@@ -236,8 +234,7 @@ fn set_without_expiry_survives_an_earlier_expiring_set() {
     }
 }
 
-/// A string hidden by a later value of another type expires on time, and its expiry never affects that value,
-/// even after the value changes.
+/// The expiry never affects the later value that hides the string, even after that value changes.
 #[test]
 fn hidden_string_expires_independently() {
     let hidden_by_set = || {
@@ -260,8 +257,7 @@ fn hidden_string_expires_independently() {
     assert_eq!((revealed.query("GET k", 3_000), revealed.query("TTL k", 3_000)), ("a".into(), "8".into()));
 }
 
-/// Concurrent removals, or an expiry change concurrent with a deletion, can leave expiry state on an empty
-/// key.
+/// Concurrent removals, or an expiry change concurrent with a deletion, orphan the expiry.
 #[test]
 fn orphaned_expiry_is_cleared_by_recreation_or_flush() {
     for (before, local, remote) in

@@ -8,8 +8,7 @@ use super::*;
 
 const REPLICAS: usize = 3;
 
-/// Each case: the shared setup, a write on a disconnected replica, a write on the other replica after the
-/// expiry, a query, and the reply of both replicas after they sync.
+/// Setup, a disconnected write, a write elsewhere after the expiry, a query, and the reply after syncing.
 const PARTITIONED_CASES: [(&str, &str, &str, &str, &str); 9] = [
     ("SET k 5 EX 4", "INCR k", "SET k new", "GET k", "new"),
     ("SET k 5 EX 4", "APPEND k 6", "SET k new", "GET k", "new"),
@@ -60,8 +59,7 @@ fn write_after_expiry_survives_a_late_delivered_expiry() {
     }
 }
 
-/// One replica changes the key just before it expires, but with a later timestamp than another replica's
-/// write just after.
+/// The change has a later timestamp than the other replica's write just after the expiry.
 #[test]
 fn write_after_expiry_survives_a_change_just_before_it() {
     // Of two strings the later one is visible, regardless of expiry.
@@ -120,7 +118,6 @@ fn key_expires_when_clock_skew_exceeds_its_ttl() {
     }
 }
 
-/// The latest expiry of any key.
 const LAST_EXPIRY_MS: u64 = 1_000;
 const MAX_SKEW_MS: u64 = 50;
 /// The minimum delay between an expiry and the purge.
@@ -128,7 +125,6 @@ const MARGIN_MS: u64 = 1_000;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A replica runs one of the current phase's commands with these parameters.
     Run(usize, usize, u8, u64),
     /// Delivers one replica's next mutation to another, if its dependencies are met.
     Deliver(usize, usize),
@@ -147,8 +143,7 @@ struct World {
     replicas: [Replica; REPLICAS],
     logs: [Vec<CrdtMutation>; REPLICAS],
     late: Vec<LateWrite>,
-    /// Removals after all expiries: the affected query (`None` for the whole hash) and the removal's version
-    /// vector.
+    /// Late removals: the affected query (`None` for the whole hash) and the removal's vector.
     removed: Vec<(Option<String>, VersionVector)>,
     /// The number of increments to each of the two counters after all expiries.
     added: [i64; 2],

@@ -51,12 +51,11 @@ pub use vector::{Dot, VersionVector};
 use crate::collection::{position, score};
 use crate::table::Malformed;
 
-/// The kind of an element. If concurrent writes leave a key with elements of several types, only one type is
-/// visible.
+/// If concurrent writes leave a key with elements of several types, only one type is visible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum CrdtKind {
-    /// The string value of a key. Its name is empty.
+    /// Its name is empty.
     String = 0,
     Hash = 1,
     Set = 2,
@@ -66,13 +65,12 @@ pub enum CrdtKind {
     /// wins. A value with the top bit set is not an expiry: it cancels all expiries up to the time in its
     /// other bits (`u64::MAX` cancels all, so the key never expires).
     Expiry = 5,
-    /// The escrow of a counter that was granted to one replica, whose id is the element's name (see
-    /// [`bounded`]).
+    /// Escrow granted to the replica whose id is the element's name (see [`bounded`]).
     Escrow = 6,
 }
 
 impl CrdtKind {
-    /// All kinds, in numeric order.
+    /// In numeric order.
     pub const ALL: [CrdtKind; 7] = [
         CrdtKind::String,
         CrdtKind::Hash,

@@ -23,19 +23,16 @@ use crate::mutation::Operation;
 /// Copying this much takes about half a second.
 const MAX_COPIED_BYTES: usize = 1 << 30;
 
-/// The result of preparing a command in a merged keyspace.
 #[derive(Clone, Debug)]
 pub struct Prepared {
     pub reply: Value,
-    /// The changes of the mutation with the given dot; empty if nothing changes.
+    /// Empty if nothing changes.
     pub changes: Vec<Change>,
-    /// As in [`crate::Prepared`].
     pub events: Vec<KeyspaceEvent>,
 }
 
 impl Prepared {
-    /// Converts a command that was prepared over a [view of this table](crate::View::from_merged). Expired
-    /// keys are removed only if the command recreates them.
+    /// `prepared` must come from a [view of this table](crate::View::from_merged).
     pub fn new(prepared: crate::Prepared, table: &MergedTable, dot: Dot, now_ms: u64) -> Prepared {
         let mut draft = Draft { now_ms, ..Draft::new(table, dot) };
         let mut operations = prepared.mutation.iter().flat_map(|mutation| mutation.operations()).peekable();
@@ -53,9 +50,8 @@ impl Prepared {
     }
 }
 
-/// The changes that purge these expired keys, as the mutation `dot`. If the expiry does not apply to the
-/// visible value, only the expiry is removed, along with the hidden string it was set with, which could
-/// otherwise reappear.
+/// If the expiry does not apply to the visible value, only the expiry is removed, along with the hidden
+/// string it was set with, which could otherwise reappear.
 pub fn purge_changes(keys: &[Bytes], table: &MergedTable, dot: Dot) -> Vec<Change> {
     let mut draft = Draft::new(table, dot);
     for key in keys {
@@ -78,7 +74,6 @@ pub fn purge_changes(keys: &[Bytes], table: &MergedTable, dot: Dot) -> Vec<Chang
 /// Key, kind and name.
 type ElementKey = (Bytes, CrdtKind, Bytes);
 
-/// A mutation under construction.
 struct Draft<'a> {
     table: &'a MergedTable,
     dot: Dot,
@@ -89,7 +84,6 @@ struct Draft<'a> {
     expired: BTreeSet<Bytes>,
     /// The current operation is the last, so nothing needs to see its effect.
     is_last: bool,
-    /// The error reply, if the mutation is refused.
     refusal: Option<Value>,
     /// The bytes copied for range writes, each of which stores the whole string.
     copied_bytes: usize,
@@ -122,7 +116,7 @@ impl Draft<'_> {
             self.put_expiry(key, self.table.expire_at_ms(key).map(created_after));
         }
         match *operation {
-            // Fast path for the most common case; the general path gives the same result.
+            // Fast path for the most common case.
             Operation::Set { key, value, expire_at_ms: None }
                 if self.elements.is_empty() && self.is_last && self.table.is_plain_string(key) =>
             {
@@ -198,7 +192,7 @@ impl Draft<'_> {
         expire_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) && self.changed(key).next().is_none()
     }
 
-    /// The element, including this mutation's changes so far.
+    /// Includes this mutation's changes so far.
     fn element(&self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) -> Element {
         let element_key = (Bytes::copy_from_slice(key), crdt_kind, Bytes::copy_from_slice(name));
         match self.elements.get(&element_key) {
@@ -213,7 +207,7 @@ impl Draft<'_> {
         self.elements.range(first..).take_while(move |((changed, ..), _)| changed == key)
     }
 
-    /// The element's contributions as this mutation observes them, including its own increments.
+    /// Includes this mutation's own increments.
     fn observed(&self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) -> Vec<ObservedContribution> {
         self.element(key, crdt_kind, name).observed()
     }
@@ -239,8 +233,7 @@ impl Draft<'_> {
         self.changes.push(Change::Put { key: Bytes::copy_from_slice(key), crdt_kind, name, value, observed });
     }
 
-    /// Replaces the string that this mutation already wrote, if it is unchanged since, so that many small
-    /// writes to a long string produce one change.
+    /// Lets many small writes to a long string produce one change, if nothing else changed it in between.
     fn replace_own_put(&mut self, key: &[u8], value: &Bytes) -> bool {
         let element = self.element(key, CrdtKind::String, b"");
         if element.has_contributions() || !matches!(element.versions(), [version] if version.dot == self.dot)
@@ -278,8 +271,7 @@ impl Draft<'_> {
         let addition = element.next_increment(dot.origin, dot.counter, amount);
         self.change(key, crdt_kind, &name, |element| element.add(dot, &addition));
         self.changes.push(Change::Add { key: Bytes::copy_from_slice(key), crdt_kind, name, addition });
-        // Increments have no time, so add a marker whose time can be compared with an expiry that arrives
-        // late.
+        // Increments have no time, so add a marker that a late expiry can be compared with.
         if element.versions().is_empty() && self.element(key, CrdtKind::Expiry, b"").is_absent() {
             self.put_expiry(key, Some(created_after(0)));
         }
@@ -307,8 +299,7 @@ impl Draft<'_> {
         self.changes.push(Change::Clear { key, observed });
     }
 
-    /// Clears a key before it is replaced. If it had an expiry, returns the value that cancels it, because a
-    /// concurrent change would rewrite the old expiry.
+    /// If the key had an expiry, returns the value that cancels it: a concurrent change would rewrite it.
     fn clear_for_replace(&mut self, key: &[u8]) -> Option<u64> {
         let element = self.element(key, CrdtKind::Expiry, b"");
         self.clear(key);
@@ -363,7 +354,6 @@ impl Draft<'_> {
     }
 }
 
-/// The changes of a `SET`, with or without the fast path.
 #[cfg(test)]
 pub(super) fn set(table: &MergedTable, dot: Dot, key: &[u8], fast_path: bool) -> Vec<Change> {
     let mut draft = Draft { is_last: fast_path, ..Draft::new(table, dot) };

@@ -17,7 +17,6 @@ use crate::collection::{CollectionRef, Content, Kind, block, score};
 use crate::entry::{Entry, ValueRef};
 use crate::table::{Digest, ExpiryCursor, Malformed, Position, Table, position_of};
 
-/// The expiry value of a key that never expires.
 pub(crate) const NEVER: u64 = u64::MAX;
 /// Marks an expiry value as a marker rather than a deadline (see [`created_after`]).
 const MARKER_BIT: u64 = 1 << 63;
@@ -33,7 +32,6 @@ fn elements_in(entry: &Entry<'_>) -> usize {
     }
 }
 
-/// The CRDT state of one replica.
 #[derive(Debug, Default)]
 pub struct MergedTable {
     /// Indexed by CRDT kind.
@@ -54,28 +52,25 @@ impl MergedTable {
         &self.tables[crdt_kind as usize]
     }
 
-    /// The retained log of values that lost to concurrent writes.
     pub fn conflicts(&self) -> &Conflicts {
         &self.conflicts
     }
 
-    /// Takes over the conflict log of the table that this one replaces.
     pub fn take_conflicts(&mut self, other: &mut MergedTable) {
         self.conflicts = std::mem::take(&mut other.conflicts);
     }
 
-    /// The digest of the state; equal on replicas that applied the same mutations.
+    /// Equal on replicas that applied the same mutations.
     pub fn digest(&self) -> Digest {
         self.digest_by(Table::digest)
     }
 
-    /// Recomputes the digest from all entries, for tests and to verify the incremental one.
+    /// For tests, and to verify the incremental digest.
     pub fn recompute_digest(&self) -> Digest {
         self.digest_by(Table::recompute_digest)
     }
 
-    /// The digest of the keys in `from..to`, or to the end if `to` is `None`. Skips collections with more
-    /// than [`MAX_RANGE_DIGEST_ELEMENTS`] elements, which would take too long in one step.
+    /// `None` means the end. Skips collections above [`MAX_RANGE_DIGEST_ELEMENTS`], too slow for one step.
     pub fn range_digest(&self, from: Position, to: Option<Position>) -> Digest {
         self.digest_by(|table| {
             let entries = table.entries_from(from).take_while(|(at, _)| to.is_none_or(|to| *at < to));
@@ -84,8 +79,7 @@ impl MergedTable {
         })
     }
 
-    /// The end of a range that starts at `from` and holds about `max_elements` elements; `None` if it reaches
-    /// the end of the table.
+    /// The end of a range with about `max_elements` elements; `None` at the end of the table.
     pub fn range_end(&self, from: Position, max_elements: usize) -> Option<Position> {
         let (mut count, mut last) = (0, None);
         for (at, key) in self.keys_from(from) {
@@ -108,7 +102,7 @@ impl MergedTable {
         self.tables.iter().enumerate().fold(0, |sum: Digest, table| sum.wrapping_add(with_factor(table)))
     }
 
-    /// The number of keys. A key with several concurrent types counts once per type.
+    /// A key with several concurrent types counts once per type.
     pub fn len(&self) -> usize {
         CrdtKind::VISIBLE.iter().map(|crdt_kind| self.table_of(*crdt_kind).len()).sum()
     }
@@ -117,7 +111,6 @@ impl MergedTable {
         self.len() == 0
     }
 
-    /// The total size of keys and values.
     pub fn bytes(&self) -> u64 {
         self.tables.iter().map(Table::bytes).sum()
     }
@@ -149,7 +142,6 @@ impl MergedTable {
             || (has_expired && self.has_outlived(expiry.key, applicable))
     }
 
-    /// The dots of the key's hidden string versions.
     fn hidden_strings(&self, key: &[u8]) -> Vec<Dot> {
         let string = self.table_of(CrdtKind::String).get(key).and_then(|entry| entry.value.as_string());
         let Some(bytes) = string else { return Vec::new() };
@@ -203,13 +195,11 @@ impl MergedTable {
         }
     }
 
-    /// Whether the key's visible type is not a string, so that any string is hidden.
     pub(super) fn hides_string(&self, key: &[u8]) -> bool {
         visible_kind(self, key).is_some_and(|(crdt_kind, _)| crdt_kind != CrdtKind::String)
     }
 
-    /// The time at which the key must be checked for expiry. The expiry may turn out not to apply
-    /// (`is_expiry_lost`).
+    /// When the key must be checked for expiry, which may turn out not to apply (`is_expiry_lost`).
     pub fn expire_at_ms(&self, key: &[u8]) -> Option<u64> {
         self.expiry(key)?.expire_at_ms
     }
@@ -224,12 +214,10 @@ impl MergedTable {
         expiries?.get(key)
     }
 
-    /// The number of keys with an expiry.
     pub fn expiring(&self) -> usize {
         self.table_of(CrdtKind::Expiry).expiring()
     }
 
-    /// The earliest expiry of any key.
     pub fn next_expiry_ms(&self) -> Option<u64> {
         self.table_of(CrdtKind::Expiry).next_expiry_ms()
     }
@@ -242,7 +230,6 @@ impl MergedTable {
         latest.map(|version| version.dot.origin)
     }
 
-    /// The keys that have expired by `now_ms`, as in [`Table::expired_after`].
     pub fn expired_after(
         &self,
         cursor: Option<ExpiryCursor>,
@@ -262,8 +249,7 @@ impl MergedTable {
         self.keys_of(&CrdtKind::VISIBLE, position)
     }
 
-    /// All keys, including those with only expiry state left, which happens when a key's last elements are
-    /// removed concurrently.
+    /// Includes keys with only expiry state left, after their last elements were removed concurrently.
     pub(crate) fn all_keys(&self) -> impl Iterator<Item = (Position, &[u8])> {
         self.keys_of(&[&CrdtKind::VISIBLE[..], &[CrdtKind::Expiry]].concat(), 0)
     }
@@ -291,7 +277,6 @@ impl MergedTable {
         })
     }
 
-    /// The local state of an element.
     pub fn element(&self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) -> Element {
         let bytes = match self.table_of(crdt_kind).get(key).map(|entry| entry.value) {
             Some(ValueRef::String(bytes)) => Some(bytes),
@@ -303,7 +288,6 @@ impl MergedTable {
         bytes.map_or_else(Element::default, read)
     }
 
-    /// All elements of a key.
     pub fn elements(&self, key: &[u8]) -> Vec<(CrdtKind, Bytes, Element)> {
         let position = position_of(key);
         let mut all = Vec::new();
@@ -314,13 +298,12 @@ impl MergedTable {
         all
     }
 
-    /// The kinds whose tables are not empty. Most keyspaces use only a few.
+    /// Most keyspaces use only a few kinds.
     pub(super) fn kinds_in_use(&self) -> impl Iterator<Item = CrdtKind> + use<> {
         let is_used = CrdtKind::ALL.map(|crdt_kind| !self.table_of(crdt_kind).is_empty());
         CrdtKind::ALL.into_iter().zip(is_used).filter_map(|(crdt_kind, is_used)| is_used.then_some(crdt_kind))
     }
 
-    /// Whether the key holds elements of several types, of which only one is visible.
     pub(crate) fn holds_several_types(&self, key: &[u8]) -> bool {
         let holds = |crdt_kind: &CrdtKind| {
             CrdtKind::VISIBLE.contains(crdt_kind) && self.table_of(*crdt_kind).get(key).is_some()
@@ -328,8 +311,7 @@ impl MergedTable {
         self.kinds_in_use().filter(holds).count() > 1
     }
 
-    /// Fast path for `SET`: replaces the observed versions if the key is absent or holds only a string.
-    /// Otherwise returns false and does nothing.
+    /// Fast path for `SET`. Returns false and does nothing unless the key is absent or only a string.
     pub(super) fn set_string(
         &mut self,
         key: &[u8],
@@ -361,7 +343,6 @@ impl MergedTable {
         true
     }
 
-    /// Applies an increment to the key's string.
     pub(super) fn add_to_string(&mut self, key: &[u8], dot: Dot, addition: &CounterIncrement) {
         self.forget_outlived(key);
         self.tables[CrdtKind::String as usize].change_string(position_of(key), key, |before| {
@@ -385,7 +366,6 @@ impl MergedTable {
         })
     }
 
-    /// The key's elements of one kind, with their names.
     pub fn elements_of(&self, key: &[u8], crdt_kind: CrdtKind) -> Vec<(Bytes, Element)> {
         self.elements_at(position_of(key), key, crdt_kind)
     }
@@ -407,7 +387,6 @@ impl MergedTable {
         }
     }
 
-    /// Stores an element, replacing its previous state.
     pub(super) fn store(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8], element: &Element) {
         self.forget_outlived(key);
         let table = &mut self.tables[crdt_kind as usize];
@@ -451,8 +430,7 @@ impl MergedTable {
         remove_if_empty(table, key);
     }
 
-    /// Appends a snapshot slice of about `max_bytes`, starting at `from`. Returns the start of the next
-    /// slice, or `None` at the end.
+    /// Appends a snapshot slice of about `max_bytes`. Returns the next slice's start, or `None` at the end.
     pub fn slice(
         &self,
         from: (CrdtKind, Position),
@@ -472,7 +450,6 @@ impl MergedTable {
         self.tables[crdt_kind as usize].load_whole(slice, |entry| check(crdt_kind, entry))
     }
 
-    /// The approximate memory usage of a key.
     pub(crate) fn memory_bytes(&self, key: &[u8]) -> Option<usize> {
         self.tables.iter().filter_map(|table| table.memory_bytes(key)).reduce(|one, other| one + other)
     }
@@ -503,7 +480,6 @@ impl CrdtKind {
         }
     }
 
-    /// Encodes an element as its container stores it.
     fn bytes_of(self, element: &Element) -> Vec<u8> {
         let mut bytes = Vec::new();
         if self == CrdtKind::SortedSet {
@@ -530,12 +506,11 @@ pub(crate) fn created_after(deadline_ms: u64) -> u64 {
     MARKER_BIT | deadline_ms
 }
 
-/// Whether an expiry value is a deadline rather than a marker.
 pub(crate) fn is_deadline(at_ms: u64) -> bool {
     at_ms & MARKER_BIT == 0
 }
 
-/// The effective deadline of these expiry versions; `None` if the key does not expire.
+/// `None` if the key does not expire.
 pub(crate) fn effective_deadline<'a>(expiry: impl Iterator<Item = &'a Version>) -> Option<u64> {
     let (mut latest, mut cancelled) = (None, 0);
     for at_ms in expiry.map(|version| deadline(&version.value)) {
@@ -547,7 +522,6 @@ pub(crate) fn effective_deadline<'a>(expiry: impl Iterator<Item = &'a Version>) 
     latest.filter(|deadline_ms| created_after(*deadline_ms) > cancelled)
 }
 
-/// Deletes a key whose last element was removed.
 fn remove_if_empty(table: &mut Table, key: &[u8]) {
     let entry = table.get(key).map(|entry| entry.value);
     if matches!(entry, Some(ValueRef::Collection(collection)) if collection.is_empty()) {
@@ -559,7 +533,6 @@ fn read(bytes: &[u8]) -> Element {
     Element::read(bytes).expect("stored elements are well formed")
 }
 
-/// Validates an entry for the table of this kind.
 fn check(crdt_kind: CrdtKind, entry: &Entry<'_>) -> Result<(), Malformed> {
     let element = |bytes: &[u8]| match Element::read(bytes)?.is_absent() {
         true => Err(Malformed("an empty element")),

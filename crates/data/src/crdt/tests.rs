@@ -16,7 +16,6 @@ use super::*;
 
 const REPLICAS: usize = 3;
 
-/// A client operation on one replica.
 #[derive(Clone, Debug)]
 enum Action {
     Put(u8, CrdtKind, u8),
@@ -70,7 +69,6 @@ impl Applied {
 #[derive(Debug, Default)]
 struct World {
     replicas: [Replica; REPLICAS],
-    /// The mutations made by each replica, in order.
     originated: [Vec<CrdtMutation>; REPLICAS],
 }
 
@@ -390,8 +388,7 @@ fn steps_with_repairs() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..160)
 }
 
-/// Batched element changes from a delta match individual application, also when the collection outgrows one
-/// block or some entries are already applied.
+/// Also when the collection outgrows one block, or some entries are already applied.
 #[test]
 fn batched_apply_matches_individual_apply() {
     const MANY: u64 = 700;
@@ -504,8 +501,7 @@ fn compacting_a_huge_write_is_not_quadratic() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1500, ..ProptestConfig::default() })]
 
-    /// Each replica always matches the specification for the mutations it has applied, so replicas with the
-    /// same mutations are equal.
+    /// Replicas with the same mutations are therefore equal.
     #[test]
     fn replicas_match_the_specification(steps in steps()) {
         let mut world = World::run(&steps);
@@ -516,8 +512,6 @@ proptest! {
         prop_assert!(digests.iter().all(|digest| *digest == digests[0]), "the encodings are identical too");
     }
 
-    /// The fast path for `SET` on a plain string or a missing key produces the same changes as the general
-    /// path.
     #[test]
     fn set_fast_path_matches_the_general_path(steps in steps()) {
         let world = World::run(&steps);
@@ -529,7 +523,6 @@ proptest! {
         }
     }
 
-    /// The laws also hold when replicas are repaired with deltas.
     #[test]
     fn delta_is_equivalent_to_its_mutations(
         steps in prop_oneof![steps_with_repairs(), single_element_steps()],
@@ -538,7 +531,6 @@ proptest! {
         check_with_repairs(&steps, last);
     }
 
-    /// A replica loaded from another's snapshot behaves as if it had applied the mutations itself.
     #[test]
     fn snapshot_is_equivalent_to_its_mutations(before in steps(), after in steps(), sender in 0..REPLICAS, receiver in 0..REPLICAS) {
         let mut world = World::run(&before);
@@ -573,8 +565,6 @@ proptest! {
     }
 }
 
-/// Checks all replicas against the specification: after the history, after `last` is repaired from the
-/// others, and after full delivery.
 fn check_with_repairs(steps: &[Step], last: usize) {
     let mut world = World::run(steps);
     world.replicas.iter().for_each(|replica| world.check(replica));
@@ -588,7 +578,6 @@ fn check_with_repairs(steps: &[Step], last: usize) {
     assert!(digests.iter().all(|digest| *digest == digests[0]), "the encodings are identical too");
 }
 
-/// Whether any of many random histories exposes the planted bug.
 fn detects(planted: Fault, steps: impl Strategy<Value = Vec<Step>>) -> bool {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     (0..20_000).any(|_| {

@@ -10,20 +10,19 @@ use crate::varint::{self, Reader};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
     pub origin: u64,
-    /// The sequence number, starting at 1.
+    /// Starts at 1.
     pub counter: u64,
 }
 
 /// The highest contiguous sequence number of each origin (Parker et al. 1983). Absent origins count as 0.
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VersionVector {
-    /// Sorted by origin. Stored inline, because there are usually few and vectors are copied and compared for
-    /// every mutation.
+    /// Sorted by origin. Inline, because there are few and every mutation copies and compares vectors.
     counters: SmallVec<[Dot; 4]>,
 }
 
 impl Clone for VersionVector {
-    /// Copies the slice at once; `SmallVec::clone` clones element by element.
+    /// `SmallVec::clone` would clone element by element.
     fn clone(&self) -> Self {
         VersionVector { counters: SmallVec::from_slice(&self.counters) }
     }
@@ -47,7 +46,6 @@ impl VersionVector {
         self.counters.binary_search_by_key(&origin, |dot| dot.origin)
     }
 
-    /// Raises the counter of `origin` to at least `counter`.
     pub fn raise(&mut self, origin: u64, counter: u64) {
         if counter > 0 {
             match self.search(origin) {
@@ -57,12 +55,10 @@ impl VersionVector {
         }
     }
 
-    /// Whether the vector includes this mutation.
     pub fn covers(&self, dot: Dot) -> bool {
         dot.counter <= self.get(dot.origin)
     }
 
-    /// Whether the vector includes everything in `other`.
     pub fn includes(&self, other: &VersionVector) -> bool {
         other.counters.iter().all(|dot| self.covers(*dot))
     }
@@ -85,12 +81,11 @@ impl VersionVector {
         self.counters.iter().copied()
     }
 
-    /// Appends the encoding that [`VersionVector::decode`] reads.
     pub fn encode(&self, out: &mut BytesMut) {
         self.write(out);
     }
 
-    /// Decodes a vector from the front of `bytes` and advances past it.
+    /// Advances `bytes` past the vector.
     pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
         let vector = VersionVector::read(&mut reader)?;
@@ -103,7 +98,6 @@ impl VersionVector {
         self.write_without(None, out);
     }
 
-    /// Appends the encoding without the counter of `origin`.
     pub(crate) fn write_without(&self, origin: Option<u64>, out: &mut impl BufMut) {
         let others = || self.counters.iter().filter(|dot| Some(dot.origin) != origin);
         varint::put(out, others().count() as u64);

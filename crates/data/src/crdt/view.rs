@@ -35,7 +35,7 @@ impl Scratch {
     }
 }
 
-/// The key's visible kind, which is that of its latest version, and its entry.
+/// The kind of the key's latest version.
 pub(crate) fn visible_kind<'a>(table: &'a MergedTable, key: &[u8]) -> Option<(CrdtKind, Entry<'a>)> {
     let position = position_of(key);
     let find = |crdt_kind: CrdtKind| table.table_of(crdt_kind).get_at(position, key);
@@ -56,7 +56,7 @@ pub(crate) fn visible_kind<'a>(table: &'a MergedTable, key: &[u8]) -> Option<(Cr
     latest.and_then(|(_, crdt_kind)| Some((crdt_kind, find(crdt_kind)?)))
 }
 
-/// The visible value of an encoded element. Allocates only if the element has increments.
+/// Allocates only if the element has increments.
 pub(crate) fn visible_value<'a>(crdt_kind: CrdtKind, bytes: &'a [u8], scratch: &'a Scratch) -> &'a [u8] {
     match crdt_kind {
         CrdtKind::Set => &[],
@@ -93,7 +93,6 @@ impl CrdtKind {
     }
 }
 
-/// The value of an element, or `None` if it is absent.
 pub(crate) fn value_of(crdt_kind: CrdtKind, element: &Element) -> Option<Vec<u8>> {
     let winner = element.winner().map(|version| &version.value[..]);
     if !element.has_contributions() {

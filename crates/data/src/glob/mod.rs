@@ -4,8 +4,7 @@ mod pattern;
 
 pub use pattern::Pattern;
 
-/// Whether all of `text` matches `pattern`. For stored patterns that [`Pattern::parse`] has already accepted.
-/// Typical patterns are matched without parsing or allocating.
+/// For stored patterns that [`Pattern::parse`] has accepted. Typical ones need no parsing or allocation.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let budget = 4 * (pattern.len() + text.len());
     backtrack(pattern, text, budget).unwrap_or_else(|| Pattern::unchecked(pattern).matches(text))
@@ -58,8 +57,7 @@ fn match_one(pattern: &[u8], at: usize, byte: u8) -> (bool, usize) {
     }
 }
 
-/// Parses a class that starts at `at`, just after its bracket. Returns whether it is negated and where it
-/// ends. An unclosed class extends to the end of the pattern.
+/// `at` is just after the bracket. Returns the negation and the end; an unclosed class ends with the pattern.
 fn read_class(pattern: &[u8], mut at: usize, mut on_range: impl FnMut(u8, u8)) -> (bool, usize) {
     let is_negated = pattern.get(at) == Some(&b'^');
     at += usize::from(is_negated);

@@ -10,10 +10,8 @@ use memchr::memmem::Finder;
 
 use super::{read_class, steps};
 
-/// The longest pattern that a command accepts.
 const MAX_BYTES: usize = 256 << 10;
-/// The longest searchable segment with wildcards. Searching costs one step per byte of text for every 64
-/// items.
+/// Per segment. Searching costs one step per byte of text for every 64 items.
 const MAX_WILDCARD_ITEMS: usize = 1024;
 /// Segments up to this length are tried at every position.
 const SHORT_ITEMS: usize = 16;
@@ -53,7 +51,7 @@ enum Search {
 }
 
 impl Pattern {
-    /// Parses a client's pattern. Fails if matching it could stall a worker.
+    /// Fails if matching the pattern could stall a worker.
     pub fn parse(pattern: &[u8]) -> Result<Pattern, Value> {
         if pattern.len() > MAX_BYTES {
             return Err(Value::error("ERR the pattern is longer than 256 KB"));
@@ -92,7 +90,6 @@ impl Pattern {
         }
     }
 
-    /// Whether all of `text` matches.
     pub fn matches(&self, text: &[u8]) -> bool {
         let Some((head, rest)) = text.split_at_checked(self.prefix.len()) else { return false };
         let Some(suffix) = &self.suffix else { return rest.is_empty() && all_match(&self.prefix, head) };
@@ -110,7 +107,7 @@ fn all_match(items: &[Item], text: &[u8]) -> bool {
 }
 
 impl Item {
-    /// Parses the class that starts at `at`, just after its bracket, and advances `at` past it.
+    /// `at` starts just after the bracket and advances past the class.
     fn class(pattern: &[u8], at: &mut usize) -> Item {
         let mut bits = [0u64; 4];
         let (is_negated, end) = read_class(pattern, *at, |first, last| {
@@ -155,7 +152,6 @@ impl Segment {
         text.get(self.first_end(text)? + self.margins.1..)
     }
 
-    /// The end of the leftmost occurrence of the items.
     fn first_end(&self, text: &[u8]) -> Option<usize> {
         let length = self.items.len();
         let last_start = text.len().checked_sub(length)?;

@@ -29,10 +29,9 @@ use crate::collection::{Element, End, Kind, block, score};
 use crate::table::Malformed;
 use crate::varint::{self, Reader};
 
-/// The version that [`MutationBuilder`] writes.
 pub const MUTATION_VERSION: u8 = 1;
 
-/// The maximum string length in bytes; the Redis default for `proto-max-bulk-len`.
+/// The Redis default for `proto-max-bulk-len`.
 pub const MAX_STRING_BYTES: u64 = 512 * 1024 * 1024;
 
 const SET: u8 = 1;
@@ -54,17 +53,15 @@ const IS_NEW: u8 = 0x80;
 const IS_FIRST: u8 = 0x80;
 const IS_LAST: u8 = 0x40;
 
-/// One change to one key (or to every key of the partition).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation<'a> {
-    /// Sets the key to a string. `expire_at_ms` is in wall-clock milliseconds since the Unix epoch.
+    /// `expire_at_ms` is in wall-clock milliseconds since the Unix epoch.
     Set {
         key: &'a [u8],
         value: &'a [u8],
         expire_at_ms: Option<u64>,
     },
-    /// Overwrites part of a string, padding any gap with zeros. Creates a missing key without expiry and
-    /// preserves the expiry of an existing one.
+    /// Pads any gap with zeros. Creates a missing key, and preserves the expiry of an existing one.
     SetRange {
         key: &'a [u8],
         offset: u64,
@@ -73,13 +70,12 @@ pub enum Operation<'a> {
     Delete {
         key: &'a [u8],
     },
-    /// Sets or removes the expiry. Has no effect on a missing key.
+    /// Has no effect on a missing key.
     Expire {
         key: &'a [u8],
         expire_at_ms: Option<u64>,
     },
-    /// Sets an element, creating a missing collection without expiry. `is_new` lets pending writes be
-    /// counted; applying the operation ignores it.
+    /// Creates a missing collection. `is_new` lets pending writes be counted; applying ignores it.
     SetElement {
         key: &'a [u8],
         kind: Kind,
@@ -97,7 +93,6 @@ pub enum Operation<'a> {
         at_end: Option<End>,
         score: &'a [u8],
     },
-    /// Replaces the key with a collection.
     SetCollection {
         key: &'a [u8],
         kind: Kind,
@@ -120,7 +115,7 @@ pub enum Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// The affected key; `None` for all keys.
+    /// `None` for all keys.
     pub fn key(&self) -> Option<&'a [u8]> {
         match self {
             Operation::Set { key, .. }
@@ -137,7 +132,6 @@ impl<'a> Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// Decodes the first operation in `bytes`.
     pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
         read_operation(&mut Reader::new(bytes))
     }
@@ -186,7 +180,6 @@ impl Operation<'_> {
     }
 }
 
-/// The command that sets these elements.
 fn set_elements<'e>(key: &[u8], kind: Kind, elements: impl Iterator<Item = Element<'e>>) -> Vec<Bytes> {
     let name = match kind {
         Kind::Hash => "HSET",
@@ -222,12 +215,12 @@ fn encode_hex(bytes: &[u8]) -> Bytes {
 pub struct Mutation(pub Bytes);
 
 impl Mutation {
-    /// The operations, in order. The iterator ends after the first error.
+    /// The iterator ends after the first error.
     pub fn operations(&self) -> Operations<'_> {
         Operations::new(&self.0)
     }
 
-    /// The key of the first operation in a possibly incomplete mutation, if that operation can be decoded.
+    /// `bytes` may be an incomplete mutation.
     pub fn first_key(bytes: &[u8]) -> Option<&[u8]> {
         let mut reader = Reader::new(bytes);
         reader.byte().ok()?;
@@ -257,7 +250,6 @@ impl<'a> Operations<'a> {
         Operations { reader, failed, done: false }
     }
 
-    /// The encoding of the remaining operations.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.reader.rest()
     }
@@ -381,7 +373,6 @@ impl MutationBuilder {
         self.bytes.is_empty()
     }
 
-    /// The encoded size so far.
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
@@ -389,8 +380,7 @@ impl MutationBuilder {
     pub fn push(&mut self, operation: &Operation<'_>) {
         match *operation {
             Operation::Set { key, value, expire_at_ms } => {
-                // Reserve exactly: a full buffer is frozen without another allocation, and most mutations are
-                // a single `Set`.
+                // Most mutations are a single `Set`, and a full buffer is frozen without another allocation.
                 let block = |bytes: &[u8]| varint::length(bytes.len() as u64) + bytes.len();
                 self.start_exactly(
                     1 + expire_at_ms.map_or(0, |_| size_of::<u64>()) + block(key) + block(value),
@@ -468,25 +458,23 @@ impl MutationBuilder {
         }
     }
 
-    /// Adds all operations of `mutation`, which this crate has built.
+    /// `mutation` must have been built by this crate.
     pub(crate) fn append(&mut self, mutation: &Mutation) {
         self.start(mutation.0.len());
         self.bytes.extend_from_slice(mutation.0.get(1..).unwrap_or_default());
     }
 
-    /// The mutation; `None` if nothing was added.
+    /// `None` if nothing was added.
     pub fn finish(self) -> Option<Mutation> {
         (!self.bytes.is_empty()).then(|| Mutation(self.bytes.freeze()))
     }
 
-    /// Reserves space for an operation with `payload_bytes` of blocks, and writes the version before the
-    /// first one.
+    /// Reserves space for an operation, and writes the version before the first one.
     fn start(&mut self, payload_bytes: usize) {
         // The tag, an expiry and three varints take at most 29 bytes for lengths below 4 GiB.
         self.start_exactly(payload_bytes + 32);
     }
 
-    /// Like `start`, given the exact size of the operation.
     fn start_exactly(&mut self, operation_bytes: usize) {
         self.bytes.reserve(operation_bytes + usize::from(self.bytes.is_empty()));
         if self.bytes.is_empty() {

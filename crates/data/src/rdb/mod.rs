@@ -38,7 +38,6 @@ pub fn checksum(bytes: &[u8]) -> u64 {
 const VERSION: u16 = 8;
 /// The RDB version of Redis 7.0, which added the entries-added counter to streams.
 const STREAM_VERSION: u16 = 10;
-/// The latest supported RDB versions of Redis and Valkey.
 const LATEST_VERSION: u16 = 14;
 const VALKEY_VERSION: u16 = 80;
 /// Version and checksum.
@@ -57,7 +56,6 @@ const STREAM: u8 = 19;
 const ELEMENT_BYTES: usize = 48;
 const TOO_LARGE: DecodeError = "a collection that is too large";
 
-/// The collection type of an RDB type code, if it is supported.
 pub fn kind_of(code: u8) -> Option<Kind> {
     match code {
         LIST | 10 | 14 | QUICKLIST_2 => Some(Kind::List),
@@ -84,14 +82,13 @@ pub(crate) enum Restored {
 /// A key's value and expiry, as `RESTORE ... ABSTTL` takes them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dumped {
-    /// The `DUMP` payload.
     pub payload: Bytes,
-    /// The expiry in milliseconds since the Unix epoch.
+    /// Since the Unix epoch.
     pub expire_at_ms: Option<u64>,
 }
 
 impl Dumped {
-    /// Dumps a key of the table, even if it has expired.
+    /// Also dumps an expired key.
     pub fn from_table(table: &Table, key: &[u8]) -> Option<Dumped> {
         let expire_at_ms = table.get(key)?.expire_at_ms;
         let payload = write(&View::new(table, None, 0).find(None, key)?).into();
@@ -99,7 +96,6 @@ impl Dumped {
     }
 }
 
-/// Encodes a value as a `DUMP` payload.
 pub(crate) fn write(found: &Found<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     match found {
@@ -151,7 +147,6 @@ fn put_length(out: &mut Vec<u8>, length: usize) {
     put_number(out, length as u64);
 }
 
-/// Numbers use the length encoding.
 fn put_number(out: &mut Vec<u8>, length: u64) {
     match length {
         0..0x40 => out.push(length as u8),
@@ -169,7 +164,7 @@ fn put_number(out: &mut Vec<u8>, length: u64) {
     }
 }
 
-/// Decodes a `DUMP` payload. List elements take their positions from `positions`.
+/// List elements take their positions from `positions`.
 pub(crate) fn read(bytes: &[u8], positions: &mut dyn Iterator<Item = Vec<u8>>) -> Result<Restored, Value> {
     let (value, tail) =
         bytes.len().checked_sub(FOOTER_BYTES).map(|end| bytes.split_at(end)).ok_or(errors::DUMP_CHECKSUM)?;
@@ -189,7 +184,6 @@ pub(crate) fn read(bytes: &[u8], positions: &mut dyn Iterator<Item = Vec<u8>>) -
     })
 }
 
-/// Describes the known type codes that cannot be restored.
 fn unsupported_type(code: u8) -> Option<&'static str> {
     match code {
         6 | 7 => Some("a module value"),
@@ -269,7 +263,6 @@ struct Elements<'p> {
 }
 
 impl Elements<'_> {
-    /// Adds an element, or half of a pair.
     fn add(&mut self, part: &[u8]) -> Result<(), DecodeError> {
         match (self.kind, self.name.take()) {
             (Kind::Set, _) => self.put(part, &[]),
@@ -329,7 +322,7 @@ fn string<'a>(rest: &mut Input<'a>) -> Result<Cow<'a, [u8]>, DecodeError> {
     string_up_to(rest, MAX_BYTES)
 }
 
-/// Consumes a string from `bytes`. A compressed one may expand to at most `max_bytes` bytes.
+/// A compressed string may expand to at most `max_bytes`.
 pub fn take_string<'a>(bytes: &mut &'a [u8], max_bytes: usize) -> Result<Cow<'a, [u8]>, DecodeError> {
     let mut rest = Input(bytes);
     let taken = string_up_to(&mut rest, max_bytes)?;

@@ -3,15 +3,13 @@
 
 use bytes::Bytes;
 
-/// A description of malformed input.
 pub type DecodeError = &'static str;
 
 const TRUNCATED: DecodeError = "a truncated packed collection";
 
-/// Receives each entry. An `Err` stops decoding.
+/// An `Err` stops decoding.
 pub type EntryVisitor<'e> = &'e mut dyn FnMut(Bytes) -> Result<(), DecodeError>;
 
-/// A cursor over the remaining input.
 pub(super) struct Input<'a>(pub &'a [u8]);
 
 impl<'a> Input<'a> {
@@ -131,7 +129,7 @@ pub fn intset(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> 
     (0..count).try_for_each(|_| visit(digits(rest.number(width)?)))
 }
 
-/// Decompresses LZF (literal runs and back-references) into exactly `length` bytes.
+/// The output must have exactly `length` bytes.
 pub fn lzf(packed: &[u8], length: usize) -> Result<Vec<u8>, DecodeError> {
     let (mut rest, mut plain) = (Input(packed), Vec::new());
     while plain.len() < length {

@@ -9,11 +9,10 @@ const EXPIRY_MS: u8 = 0xfc;
 const DATABASE: u8 = 0xfe;
 const END: u8 = 0xff;
 
-/// An RDB writer. It appends to `out`, which the caller may drain at any time.
+/// Appends to `out`, which the caller may drain at any time.
 pub struct Snapshot(Digest<'static, u64, Table<16>>);
 
 impl Snapshot {
-    /// Writes the header and selects database 0.
     pub fn begin(out: &mut BytesMut) -> Snapshot {
         let (mut snapshot, start) = (Snapshot(CRC64.digest()), out.len());
         out.extend_from_slice(format!("REDIS{STREAM_VERSION:04}").as_bytes());
@@ -22,7 +21,7 @@ impl Snapshot {
         snapshot
     }
 
-    /// Adds a key. Keys must be unique: Redis exits if it loads a duplicate.
+    /// Keys must be unique: Redis exits if it loads a duplicate.
     pub fn add(&mut self, key: &[u8], dumped: &Dumped, out: &mut BytesMut) {
         let start = out.len();
         if let Some(at_ms) = dumped.expire_at_ms {
@@ -38,7 +37,6 @@ impl Snapshot {
         self.0.update(&out[start..]);
     }
 
-    /// Writes the end marker and checksum.
     pub fn end(mut self, out: &mut BytesMut) {
         self.0.update(&[END]);
         out.put_u8(END);

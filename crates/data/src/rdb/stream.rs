@@ -74,7 +74,7 @@ fn put_group(found: &FoundCollection<'_>, group: Group, out: &mut Vec<u8>) {
     }
 }
 
-/// The elements whose names start with a prefix, with the prefix stripped.
+/// Strips the prefix from the names.
 fn with_prefix<'a>(found: &FoundCollection<'a>, prefix: &[u8]) -> Vec<Element<'a>> {
     let rest = |element: Element<'a>| Some(Element { name: element.name.strip_prefix(prefix)?, ..element });
     found.elements_at(prefix).map_while(rest).collect()
@@ -85,8 +85,7 @@ fn put_id(out: &mut Vec<u8>, id: Id) {
     put_number(out, id.number());
 }
 
-/// Encodes a node: the entry count, the deleted count and the first entry's fields, then each entry with its
-/// id relative to the first.
+/// The entry count, the deleted count, the first entry's fields, then each entry with a relative id.
 fn pack_node(entries: &[Element<'_>]) -> Vec<u8> {
     let first = Id::from_name(entries[0].name);
     let names: Vec<&[u8]> = block::elements(entries[0].value).map(|field| field.name).collect();
@@ -117,7 +116,6 @@ fn pack_node(entries: &[Element<'_>]) -> Vec<u8> {
     pack.finish()
 }
 
-/// A writer for the format that [`super::packed::listpack`] reads.
 #[derive(Default)]
 struct Listpack {
     parts: Vec<u8>,

@@ -14,7 +14,6 @@ fn decode(bytes: &[u8]) -> Result<Restored, Value> {
     read(bytes, &mut positions)
 }
 
-/// Formats a value as text, omitting list positions and the empty values of sets.
 fn to_text(restored: &Restored) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (kind, content) = match restored {

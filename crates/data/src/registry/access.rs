@@ -17,8 +17,7 @@ const READS: Access = Access { reads: true, writes: false };
 const WRITES: Access = Access { reads: false, writes: true };
 const BOTH: Access = Access { reads: true, writes: true };
 
-/// A command's access to its `nth` key, counting from 0. As in Redis 7, a command that only reports how much
-/// it changed counts as write-only.
+/// `nth` counts from 0. As in Redis 7, a command that only reports how much it changed is write-only.
 pub fn access(command: &Command, arguments: &[Bytes], nth: usize) -> Access {
     let row = command.resolve(arguments);
     let first = nth == 0;
@@ -128,7 +127,6 @@ pub fn access(command: &Command, arguments: &[Bytes], nth: usize) -> Access {
     }
 }
 
-/// `SET ... GET`
 fn has_get_option(arguments: &[Bytes]) -> bool {
     arguments.iter().skip(3).any(|word| word.eq_ignore_ascii_case(b"get"))
 }

@@ -6,19 +6,15 @@ pub enum ArgumentKind {
     String,
     Integer,
     Double,
-    /// A glob pattern.
     Pattern,
     UnixTime,
     /// A keyword without a value.
     Token,
-    /// One of the nested arguments.
     OneOf,
-    /// All nested arguments, in order.
     Block,
 }
 
 impl ArgumentKind {
-    /// The type's name in `COMMAND DOCS`.
     pub fn name(&self) -> &'static str {
         match self {
             ArgumentKind::Key => "key",
@@ -41,13 +37,11 @@ pub struct Argument {
     /// The keyword that precedes the argument, or is the whole of it.
     pub token: Option<&'static str>,
     pub optional: bool,
-    /// Whether the argument may be repeated.
     pub multiple: bool,
     /// The nested arguments of a [`ArgumentKind::OneOf`] or [`ArgumentKind::Block`].
     pub inner: &'static [Argument],
 }
 
-/// Builders for the rows.
 impl Argument {
     pub(super) const fn new(name: &'static str, kind: ArgumentKind) -> Argument {
         Argument { name, kind, token: None, optional: false, multiple: false, inner: &[] }

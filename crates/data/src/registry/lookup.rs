@@ -52,7 +52,6 @@ static ROWS: [Command; ROW_COUNT] = {
 /// At least four buckets per row, so that a lookup almost always takes one probe.
 const BUCKETS: usize = (4 * ROW_COUNT).next_power_of_two();
 
-/// Marks an empty bucket.
 const EMPTY: u16 = u16::MAX;
 
 static INDEX: [u16; BUCKETS] = {
@@ -85,7 +84,7 @@ pub(super) fn find(name: &[u8]) -> Option<&'static Command> {
     None
 }
 
-/// The first bucket to probe for a name: a case-insensitive FNV-1a hash.
+/// A case-insensitive FNV-1a hash.
 const fn first_bucket(name: &[u8]) -> usize {
     let mut hash = 0x811c_9dc5u32;
     let mut at = 0;

@@ -20,12 +20,11 @@ use consort_resp::Value;
 use crate::context::Handler;
 use crate::errors;
 
-/// A command's effect on the state, which determines how it is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Reads keys: answered by [`crate::answer`].
+    /// Answered by [`crate::answer`].
     Read,
-    /// May change keys: prepared by [`crate::prepare`](crate::prepare()).
+    /// Prepared by [`crate::prepare`](crate::prepare()).
     Write,
     /// Concerns the connection, the server or the cluster: answered by the server.
     Server,
@@ -34,7 +33,6 @@ pub enum Kind {
 /// How to run a command whose keys are in several partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spread {
-    /// All keys must be in one slot.
     OneSlot,
     /// The command is split by partition, and the replies are joined.
     Parts(Join),
@@ -47,11 +45,8 @@ pub enum Spread {
 /// How replies are joined. [`Gather`](crate::route::Gather) adds the data needed to do so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Join {
-    /// Integers are added.
     Sum,
-    /// `OK` if every reply is.
     AllOk,
-    /// Arrays are concatenated.
     Concatenate,
     /// Elements are put back in the order of the keys.
     Interleave,
@@ -62,15 +57,13 @@ pub enum Join {
 /// The argument indexes of the keys, as in `COMMAND INFO`. Index 0 is the command's name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Keys {
-    /// The first key, or 0 if there are none.
+    /// 0 if there are no keys.
     pub first: u32,
-    /// The last key. A negative index counts from the end, where -1 is the last argument.
+    /// A negative index counts from the end, where -1 is the last argument.
     pub last: i32,
-    /// The distance between keys.
     pub step: u32,
 }
 
-/// A row of the command table.
 #[derive(Clone, Copy, Debug)]
 pub struct Command {
     /// The lower-case name. A subcommand's includes its container's: `object|encoding`.
@@ -99,20 +92,18 @@ pub struct Command {
     pub since: &'static str,
     pub complexity: &'static str,
     pub summary: &'static str,
-    /// The arguments, for `COMMAND DOCS`.
     pub arguments: &'static [Argument],
-    /// The subcommands of a container such as `OBJECT`.
     pub subcommands: &'static [Command],
     pub(crate) handler: Option<Handler>,
 }
 
 impl Command {
-    /// Finds a command by name, ignoring case.
+    /// Ignores case.
     pub fn lookup(name: &[u8]) -> Option<&'static Command> {
         lookup::find(name)
     }
 
-    /// All rows. Subcommands are nested in their container's row.
+    /// Subcommands are nested in their container's row.
     pub fn all() -> &'static [Command] {
         lookup::all()
     }
@@ -126,7 +117,7 @@ impl Command {
         number
     }
 
-    /// Finds a subcommand by its own name, ignoring case.
+    /// `name` omits the container. Ignores case.
     pub fn subcommand(&self, name: &[u8]) -> Option<&'static Command> {
         let own_name = |row: &&Command| row.name.rsplit('|').next().unwrap_or_default().as_bytes();
         self.subcommands.iter().find(|row| own_name(row).eq_ignore_ascii_case(name))
@@ -137,8 +128,7 @@ impl Command {
         arguments.get(1).and_then(|name| self.subcommand(name)).unwrap_or(self)
     }
 
-    /// Checks the number of arguments, including the name. Subcommands are checked too, except those of
-    /// server commands, which the server checks itself.
+    /// Also checks subcommands, except those of server commands, which the server checks itself.
     pub fn check_arity(&self, arguments: &[Bytes]) -> Result<(), Value> {
         self.check_count(arguments.len())?;
         if self.subcommands.is_empty() || self.kind == Kind::Server {
@@ -167,7 +157,6 @@ impl Command {
         self.keys.first > 0 || self.numkeys > 0 || self.streams
     }
 
-    /// Whether the command has this `COMMAND INFO` flag.
     pub fn has_flag(&self, flag: &str) -> bool {
         self.flag_names().any(|own| own == flag)
     }
@@ -198,7 +187,6 @@ impl Command {
     }
 }
 
-/// Builders for the rows.
 impl Command {
     const fn new(name: &'static str, arity: i32, kind: Kind, handler: Option<Handler>) -> Command {
         Command {

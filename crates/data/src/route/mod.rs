@@ -17,19 +17,15 @@ use crate::registry::{Join, Keys, Kind, Spread};
 use crate::slot::{has_tag, key_slot};
 use crate::{Command, errors, script};
 
-/// The location of a key: its slot, and its keyspace if that has its own groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyLocation {
-    /// The keyspace number; 0 for all keyspaces that share the partitions.
+    /// 0 for all keyspaces that share the partitions.
     pub keyspace: u16,
     pub slot: u16,
 }
 
-/// Maps keys to locations and locations to groups.
 pub trait KeyLocator {
-    /// The keyspace of a key, as in [`KeyLocation`].
     fn keyspace_of(&self, key: &[u8]) -> u16;
-    /// The group that owns a location.
     fn group_of(&self, location: KeyLocation) -> u32;
 
     fn location_of(&self, key: &[u8]) -> KeyLocation {
@@ -59,34 +55,32 @@ impl<F: Fn(u16) -> u32> KeyLocator for F {
     }
 }
 
-/// The destination of a command.
 #[derive(Debug)]
 pub enum Route {
-    /// The server handles it.
     Server,
-    /// The group that owns this location runs it unchanged.
     Location(KeyLocation),
-    /// Split over several groups: `MGET`, `MSET`, `DEL`, `UNLINK`, `EXISTS`, `TOUCH`. Each part is a complete
-    /// command for one group, and [`Gather::join`] combines the replies. Not atomic across partitions.
-    Scatter { parts: Vec<Part>, gather: Gather },
+    /// Each part is a complete command for one group, as for `MGET` or `DEL`. Not atomic across partitions.
+    Scatter {
+        parts: Vec<Part>,
+        gather: Gather,
+    },
     /// Sent to every partition: `DBSIZE`, `FLUSHALL`, `KEYS`, `RANDOMKEY`.
-    Every { gather: Gather },
+    Every {
+        gather: Gather,
+    },
 }
 
 #[derive(Clone, Debug)]
 pub struct Part {
-    /// The group that owns the part's keys.
     pub group: u32,
     /// The location of one of its keys.
     pub location: KeyLocation,
     pub arguments: Vec<Bytes>,
 }
 
-/// The rule for combining the replies of the parts.
 #[derive(Clone, Debug)]
 pub enum Gather {
     Sum,
-    /// `OK` if all parts succeed.
     AllOk,
     Concatenate,
     /// `MGET`: element `i` of the reply is element `order[i].1` of part `order[i].0`.
@@ -101,7 +95,7 @@ pub enum Gather {
 }
 
 impl Gather {
-    /// Combines the replies. If any part failed, returns the first error.
+    /// If any part failed, returns the first error.
     pub fn join(&self, replies: Vec<Value>) -> Value {
         if let Some(error) = replies.iter().find(|reply| reply.is_error()) {
             return error.clone();
@@ -155,9 +149,8 @@ fn elements_of(reply: Value) -> Vec<Value> {
     }
 }
 
-/// Routes a command. `SCAN` goes to the slot of its cursor. A key command that names no key (`OBJECT HELP`)
-/// goes to slot 0, since any partition can answer it. Keys that must share a slot must also be in one
-/// keyspace, or in keyspaces that share the partitions; otherwise the error is `CROSSSLOT`.
+/// A key command that names no key (`OBJECT HELP`) goes to slot 0, since any partition can answer it. Keys
+/// that must share a slot must also be replicated together, or the error is `CROSSSLOT`.
 pub fn route(
     command: &Command,
     arguments: &[Bytes],
@@ -181,10 +174,9 @@ pub fn route(
     }
 }
 
-/// Indexes into a command's arguments. Stored inline, because every command needs them and most have one key.
+/// Stored inline, because every command needs them and most have one key.
 pub type ArgumentIndexes = SmallVec<[usize; 4]>;
 
-/// The argument indexes of a command's keys.
 pub fn keys_of(command: &Command, arguments: &[Bytes]) -> Result<ArgumentIndexes, Value> {
     let row = command.resolve(arguments);
     if row.streams {
@@ -208,21 +200,20 @@ pub fn keys_of(command: &Command, arguments: &[Bytes]) -> Result<ArgumentIndexes
     Ok(keys)
 }
 
-/// The argument indexes of all keys that a command reads; `None` if it may read any key of its group.
+/// `None` if the command may read any key of its group.
 pub fn keys_read(command: &Command, arguments: &[Bytes]) -> Option<ArgumentIndexes> {
     let reads_others =
         !sort::key_prefixes(command.name, arguments).is_empty() || script::is_script_command(command);
     keys_of(command, arguments).ok().filter(|keys| !keys.is_empty() && !reads_others)
 }
 
-/// The key named by a key argument: the argument itself, or the key within a conflict id.
+/// The argument itself, or the key within a conflict id.
 pub fn key_at<'a>(command: &Command, arguments: &'a [Bytes], index: usize) -> &'a [u8] {
     let named = &arguments[index][..];
     if command.name == "conflicts" { Conflict::key_of_id(named).unwrap_or(named) } else { named }
 }
 
-/// The index of the `STORE` key; the last one wins. Arguments of other options are skipped even if they read
-/// `STORE`.
+/// The last `STORE` wins. Arguments of other options are skipped even if they read `STORE`.
 fn stored_key(row: &Command, arguments: &[Bytes]) -> Option<usize> {
     let (mut at, mut stored) = (row.stores as usize, None);
     while let Some(word) = arguments.get(at).filter(|_| row.stores > 0) {
@@ -240,8 +231,7 @@ fn stored_key(row: &Command, arguments: &[Bytes]) -> Option<usize> {
     stored.filter(|stored| *stored < arguments.len())
 }
 
-/// The keys counted by a `numkeys` argument. Empty if the count is invalid or too large, which the handler
-/// reports.
+/// Empty if the `numkeys` argument is invalid or too large, which the handler reports.
 fn counted_keys(row: &Command, arguments: &[Bytes]) -> ArgumentIndexes {
     let at = row.numkeys as usize;
     let number = arguments.get(at).filter(|_| at > 0).and_then(|number| parse_integer(number));
@@ -253,14 +243,14 @@ fn counted_keys(row: &Command, arguments: &[Bytes]) -> ArgumentIndexes {
     }
 }
 
-/// The common slot of a command's keys; `None` if it names none, `CROSSSLOT` if they differ.
+/// `None` if the command names no keys, `CROSSSLOT` if their slots differ.
 pub fn common_slot(command: &Command, arguments: &[Bytes]) -> Result<Option<u16>, Value> {
     let mut slots = keys_of(command, arguments)?.into_iter().map(|index| key_slot(&arguments[index]));
     let Some(first) = slots.next() else { return Ok(None) };
     if slots.all(|slot| slot == first) { Ok(Some(first)) } else { Err(errors::CROSS_SLOT) }
 }
 
-/// The common location of a command's keys; `None` if it names none, `CROSSSLOT` if they differ.
+/// `None` if the command names no keys, `CROSSSLOT` if their locations differ.
 pub fn common_location(
     command: &Command,
     arguments: &[Bytes],
@@ -281,12 +271,11 @@ pub fn common_location(
     }
 }
 
-/// The `SCAN` cursor that starts at a location.
 pub fn scan_cursor(location: KeyLocation) -> u64 {
     scan::cursor_of_location(location)
 }
 
-/// The keys of a command, as `COMMAND GETKEYS` returns them.
+/// For `COMMAND GETKEYS`.
 pub fn get_keys(arguments: &[Bytes]) -> Result<Vec<Bytes>, Value> {
     let command = arguments.first().and_then(|name| Command::lookup(name));
     let command = command.ok_or(Value::Error("ERR Invalid command specified".into()))?;

@@ -15,22 +15,20 @@ use crate::registry::{Kind, access};
 use crate::route::{self, KeyLocation};
 use crate::{Command, errors};
 
-/// The cost of one command, in meter steps.
 const CALL_STEPS: u64 = 50;
 
 /// Server commands that scripts may call, because they touch no state.
 const LOCAL_COMMANDS: [&str; 3] = ["echo", "ping", "time"];
 
-/// The inputs and permissions of one script run.
 pub struct ScriptEnvironment<'c> {
     pub envelope: ScriptEnvelope,
     pub keys: &'c [Bytes],
     pub arguments: &'c [Bytes],
-    /// The location of the script's keys; `None` if it has none.
+    /// `None` if the script has no keys.
     pub location: Option<KeyLocation>,
     pub read_only: bool,
     pub may_publish: bool,
-    /// Dry run: stop at the first key access and return that key.
+    /// Stop at the first key access and return that key.
     pub is_dry_run: bool,
 }
 
@@ -61,7 +59,6 @@ impl<'c, 'v> Caller<'c, 'v> {
         }
     }
 
-    /// A handle to the fatal error, which can be read after the run.
     pub fn fatal(&self) -> Rc<RefCell<Option<Value>>> {
         self.fatal.clone()
     }
@@ -76,7 +73,7 @@ impl<'c, 'v> Caller<'c, 'v> {
         }
     }
 
-    /// Runs one command. The command's own errors are returned as replies.
+    /// The command's own errors are returned as replies.
     pub fn call(&mut self, lua: &Lua, words: Variadic<mlua::Value>) -> mlua::Result<mlua::Value> {
         let reply = match self.run(&words) {
             Ok(reply) => reply,
@@ -160,8 +157,7 @@ impl<'c, 'v> Caller<'c, 'v> {
         self.transaction.run(command, &arguments)
     }
 
-    /// Explains why a key is inaccessible, if it is: a script can reach only the location of its declared
-    /// keys.
+    /// A script can reach only the location of its declared keys.
     fn location_error(&self, key: &[u8]) -> Option<&'static str> {
         let Some(location) = self.environment.location else {
             return Some("but declared no key that determines where it runs");

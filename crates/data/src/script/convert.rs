@@ -9,7 +9,7 @@ use super::meter::Meter;
 use crate::context::UNMEASURED_BYTES;
 use crate::errors;
 
-/// The maximum nesting depth of tables, which can be cyclic.
+/// Tables can be cyclic.
 const MAX_DEPTH: usize = 100;
 const MAX_REPLY_BYTES: usize = crate::context::MAX_BYTES;
 
@@ -99,7 +99,6 @@ fn resp3_to_lua(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<Option<
     }
 }
 
-/// Converts a script's return value to a reply. Fails if it is too large or too deeply nested.
 pub fn to_reply(value: &mlua::Value, meter: &Meter) -> Result<Value, Value> {
     let mut strings = StringBudget { bytes: 0, copy_limit: UNMEASURED_BYTES, is_complete: true };
     let reply = reply_within(value, MAX_DEPTH, &mut strings, meter)?;
@@ -109,12 +108,11 @@ pub fn to_reply(value: &mlua::Value, meter: &Meter) -> Result<Value, Value> {
     reply_within(value, MAX_DEPTH, &mut StringBudget { bytes: 0, copy_limit: usize::MAX, ..strings }, meter)
 }
 
-/// Tracks the size of a reply's strings. A table can refer to one long string many times.
+/// A table can refer to one long string many times.
 struct StringBudget {
     bytes: usize,
     /// Strings beyond this total are only measured.
     copy_limit: usize,
-    /// Whether all strings were copied.
     is_complete: bool,
 }
 
@@ -132,7 +130,6 @@ impl StringBudget {
         Ok(text)
     }
 
-    /// Like `take`, for a string that is sent as a single line.
     fn take_line(&mut self, text: &mlua::LuaString, meter: &Meter) -> Result<String, Value> {
         Ok(String::from_utf8_lossy(self.take(&text.as_bytes(), meter)?).replace(['\r', '\n'], " "))
     }
@@ -226,7 +223,6 @@ fn resp3_reply(
     }
 }
 
-/// Formats any value that a script raised as an error.
 pub fn text_of(value: &mlua::Value) -> String {
     match value {
         mlua::Value::String(text) => text.to_string_lossy(),

@@ -18,7 +18,6 @@ const HAS_SEED: u8 = 16;
 const SEED_PREFIX: &str = "\n--";
 const SEED_DIGITS: usize = 16;
 
-/// The permitted access to keys that match a pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRule {
     pub reads: bool,
@@ -33,11 +32,9 @@ impl KeyRule {
     }
 }
 
-/// A script's source and the metadata needed to run it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScriptEnvelope {
-    /// The client declared no key; the one present was inferred for routing
-    /// ([`infer_key`](super::infer_key)).
+    /// The client declared no key; the one present was [inferred](super::infer_key) for routing.
     pub is_keyless: bool,
     /// If set, the source is a library and this function is called.
     pub function: Option<Bytes>,
@@ -48,19 +45,16 @@ pub struct ScriptEnvelope {
     /// The seed for `math.random`, if the script drew numbers during key inference. It must draw the same
     /// ones again, since the key's name may depend on them.
     pub seed: Option<u64>,
-    /// The Lua source.
     pub text: Bytes,
 }
 
 impl ScriptEnvelope {
-    /// Decodes the script argument of `EVAL`. Anything that is not in the format of
-    /// [`ScriptEnvelope::encode`] is plain source.
+    /// An `EVAL` script argument that is not in the format of [`ScriptEnvelope::encode`] is plain source.
     pub fn decode(argument: &Bytes) -> ScriptEnvelope {
         let as_text = || ScriptEnvelope { text: argument.clone(), ..ScriptEnvelope::default() };
         if argument.first() != Some(&MARK) { as_text() } else { read(argument).unwrap_or_else(as_text) }
     }
 
-    /// Encodes the envelope as an `EVAL` argument.
     pub fn encode(&self) -> Bytes {
         let flags = [
             (self.is_keyless, IS_KEYLESS),

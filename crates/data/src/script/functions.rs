@@ -13,11 +13,10 @@ use super::{Engine, Failure, MAX_SCRIPT_BYTES, convert, failure_of, with_engine}
 const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 const NO_WRITES: &str = FLAGS[0];
 
-/// The library metadata that `FUNCTION` reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Library {
     pub name: String,
-    /// The registered functions, sorted by name.
+    /// Sorted by name.
     pub functions: Vec<Function>,
 }
 
@@ -26,7 +25,6 @@ pub struct Function {
     /// Unique across all libraries.
     pub name: String,
     pub description: Option<String>,
-    /// Flags such as `no-writes`.
     pub flags: Vec<String>,
 }
 
@@ -40,14 +38,13 @@ impl Function {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Shebang<'t> {
     is_present: bool,
-    /// The library name.
     pub name: Option<&'t str>,
     /// `None` if unspecified.
     pub may_write: Option<bool>,
 }
 
 impl<'t> Shebang<'t> {
-    /// Strips and parses the shebang. The newline stays, so that line numbers in errors are correct.
+    /// The newline stays, so that line numbers in errors are correct.
     pub fn strip(text: &'t [u8]) -> Result<(&'t [u8], Shebang<'t>), Value> {
         let Some(rest) = text.strip_prefix(b"#!") else { return Ok((text, Shebang::default())) };
         let end = rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len());
@@ -89,7 +86,7 @@ impl<'t> Shebang<'t> {
         }
     }
 
-    /// Checks that the shebang is valid for a library, and returns its name.
+    /// Returns the library's name.
     fn check_library(&self) -> Result<String, Value> {
         let refuse = |text: &'static str| Err(Value::error(text));
         match self.name {
@@ -110,8 +107,7 @@ pub(super) fn is_valid_name(name: &[u8]) -> bool {
     !name.is_empty() && name.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
 }
 
-/// Loads a library and returns its metadata. A library that `is_new` to the cluster must load within a short
-/// time limit.
+/// A library that `is_new` to the cluster must load within a short time limit.
 pub fn load_library(text: &[u8], is_new: bool) -> Result<Library, Value> {
     with_engine(|engine| engine.library(text, is_new))
 }

@@ -4,14 +4,13 @@ use mlua::{Lua, Value};
 
 use super::meter::Meter;
 
-/// The maximum nesting depth, regardless of a script's settings.
+/// Applies regardless of a script's settings.
 const MAX_DEPTH: usize = 100;
 const MAX_OUTPUT_BYTES: usize = 32 << 20;
 
-/// The maximum length of a number in the input, since parsing one cannot be interrupted.
+/// Parsing a number cannot be interrupted.
 const MAX_NUMBER_BYTES: usize = 64 << 10;
 
-/// The options that a script can set.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     /// An array is excessively sparse if it is longer than `safe` and less than one in `ratio` slots is used.
@@ -53,7 +52,6 @@ impl Default for Settings {
     }
 }
 
-/// `cjson.decode`
 pub fn decode(lua: &Lua, meter: &Meter, settings: Settings, text: &[u8]) -> mlua::Result<Value> {
     let mut reader = Reader { lua, meter, settings, text, at: 0 };
     let value = reader.value(settings.decode_max_depth.min(MAX_DEPTH))?;
@@ -157,7 +155,7 @@ impl<'r> Reader<'r> {
         Ok(Value::Table(table))
     }
 
-    /// Parses a string, which need not be valid UTF-8.
+    /// The string need not be valid UTF-8.
     fn string(&mut self) -> mlua::Result<Value> {
         self.at += 1;
         let mut unescaped = Vec::new();
@@ -181,7 +179,6 @@ impl<'r> Reader<'r> {
         }
     }
 
-    /// Parses the escape sequence after a backslash.
     fn escaped(&mut self, out: &mut Vec<u8>) -> mlua::Result<()> {
         let Some(&byte) = self.text.get(self.at) else { return self.fail("string end") };
         self.at += 1;
@@ -202,7 +199,6 @@ impl<'r> Reader<'r> {
         Ok(())
     }
 
-    /// Parses the digits of a `\u` escape or surrogate pair.
     fn unicode_escape(&mut self) -> Option<char> {
         let first = self.unit()?;
         if !(0xd800..0xdc00).contains(&first) {
@@ -253,7 +249,6 @@ fn number_of(text: &str, decode_invalid: bool) -> Option<f64> {
     text.parse().ok()
 }
 
-/// `cjson.encode`
 pub fn encode(value: &Value, meter: &Meter, settings: Settings) -> mlua::Result<Vec<u8>> {
     let mut writer = Writer { meter, settings, out: Vec::new() };
     writer.write(value, settings.encode_max_depth.min(MAX_DEPTH))?;
@@ -322,8 +317,7 @@ impl Writer<'_> {
         self.out.extend_from_slice(format_number(number, self.settings.digits).as_bytes());
     }
 
-    /// The table's length as an array, or `None` if it is an object. An excessively sparse array is an error,
-    /// as in CJSON.
+    /// `None` if the table is an object. An excessively sparse array is an error, as in CJSON.
     fn length_of(&self, table: &mlua::Table) -> mlua::Result<Option<usize>> {
         let (mut max_index, mut count) = (0, 0usize);
         // Iterating over a table takes time even if all its entries were removed.

@@ -13,7 +13,6 @@ use super::meter::Meter;
 use super::pattern::{Capture, Matcher};
 use super::{MAX_MEMORY_BYTES, convert, functions, json, msgpack, packed, random, watch_closely_if_large};
 
-/// The [`Sha1`] digest in hexadecimal, by which scripts are named.
 pub fn sha1_hex(text: &[u8]) -> String {
     encode_hex(&Sha1::digest(text))
 }
@@ -22,7 +21,7 @@ fn encode_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The table of host functions passed to `prelude.lua`. `settings` are the `cjson` options.
+/// The host functions passed to `prelude.lua`. `settings` are the `cjson` options.
 pub fn host(lua: &Lua, meter: &Rc<Meter>, settings: &Rc<Cell<Settings>>) -> mlua::Result<Table> {
     let host = lua.create_table()?;
     host.set("most_bytes", MAX_MEMORY_BYTES)?;
@@ -63,7 +62,7 @@ pub fn host(lua: &Lua, meter: &Rc<Meter>, settings: &Rc<Cell<Settings>>) -> mlua
     Ok(host)
 }
 
-/// Converts an argument of the function `name` to a number. Parsing a long string is metered.
+/// Parsing a long string is metered.
 pub fn number_argument(
     lua: &Lua,
     meter: &Meter,
@@ -86,7 +85,7 @@ pub fn number_argument(
     })
 }
 
-/// `redis.error_reply` and `redis.status_reply`: a table with the one field `name`.
+/// For `redis.error_reply` and `redis.status_reply`.
 fn single_field_reply(lua: &Lua, name: &str, arguments: &MultiValue) -> mlua::Result<Table> {
     let (Some(Value::String(text)), 1) = (arguments.front(), arguments.len()) else {
         return lua.create_table_from([("err", "ERR wrong number or type of arguments")]);
@@ -117,7 +116,6 @@ fn redis(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     {
         redis.set(name, value)?;
     }
-    // The version reported to clients.
     redis.set("REDIS_VERSION", "7.4.0")?;
     redis.set("REDIS_VERSION_NUM", 0x07_04_00)?;
     // As in Redis outside its debugger.
@@ -195,7 +193,7 @@ fn bits(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     Ok(bit)
 }
 
-/// Creates a `cjson` instance; each has its own settings.
+/// Each instance has its own settings.
 fn cjson_module(lua: &Lua, meter: &Rc<Meter>, settings: &Rc<Cell<Settings>>) -> mlua::Result<Table> {
     let cjson = lua.create_table()?;
     cjson.set("_NAME", "cjson")?;
@@ -323,7 +321,6 @@ fn structs(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     Ok(structs)
 }
 
-/// The metered pattern-matching functions of `string`.
 fn strings(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     let string = lua.create_table()?;
     let shared_meter = meter.clone();
@@ -354,7 +351,6 @@ fn strings(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
 
 type FindArguments = (LuaString, LuaString, Option<f64>, Option<Value>);
 
-/// `string.find` and `string.match`
 fn find_or_match(
     lua: &Lua,
     meter: &Meter,
@@ -494,7 +490,6 @@ struct Match<'m> {
     matcher: &'m Matcher<'m>,
 }
 
-/// Appends to the result of `string.gsub`, if the limits on time and memory allow it.
 fn append(meter: &Meter, out: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
     if out.len() + bytes.len() > MAX_MEMORY_BYTES {
         return Err(mlua::Error::runtime("resulting string too large"));
@@ -530,7 +525,7 @@ fn replacement(
     }
 }
 
-/// Expands a replacement template: `%1` is the first capture and `%0` the whole match.
+/// `%1` is the first capture and `%0` the whole match.
 fn expand_template(
     meter: &Meter,
     mut template: &[u8],

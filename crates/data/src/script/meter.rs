@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use super::random::Random;
 
-/// The step limit for Lua and pattern matching; about one second of work.
+/// About one second of Lua or pattern matching.
 const MAX_STEPS: u64 = 100_000_000;
 
-/// The step limit for loading a library. Every node loads it again at startup.
+/// Every node loads each library again at startup.
 const MAX_LIBRARY_STEPS: u64 = 300_000;
 
 /// A monotonic clock and the time limit for scripts.
 static CLOCK: OnceLock<(fn() -> Duration, Duration)> = OnceLock::new();
 
-/// Sets the clock and time limit for all scripts of this process. Only the first call has an effect.
+/// Applies to all scripts of this process. Only the first call has an effect.
 pub fn set_clock(clock: fn() -> Duration, time_limit: Duration) {
     CLOCK.get_or_init(|| (clock, time_limit));
 }
@@ -25,18 +25,16 @@ pub fn set_clock(clock: fn() -> Duration, time_limit: Duration) {
 #[derive(Debug, Default)]
 pub struct Meter {
     steps: Cell<u64>,
-    /// Set if the script was aborted, regardless of its step count.
     is_stopped: Cell<bool>,
     /// The step count at which the clock is next checked.
     next_check: Cell<u64>,
     deadline: Cell<Option<Duration>>,
     pub checks_every_instruction: Cell<bool>,
-    /// The state of `math.random`.
     pub random: Random,
     pub uses_resp3: Cell<bool>,
 }
 
-/// The error for a script that has exhausted its budget. Catching it does not let the script continue.
+/// Catching this error does not let the script continue.
 pub const EXHAUSTED: &str = "the script takes too long";
 
 const CHECK_INTERVAL_STEPS: u64 = 1000;
@@ -55,8 +53,7 @@ impl Meter {
         self.deadline.set(CLOCK.get().map(|(clock, time_limit)| clock() + *time_limit));
     }
 
-    /// Starts loading a library. The time limit applies only to new libraries: every node must be able to
-    /// load one that was accepted.
+    /// The time limit applies only to new libraries: every node must be able to load an accepted one.
     pub fn begin_library(&self, is_new: bool) {
         self.is_stopped.set(false);
         // An existing library may have been accepted by a release that counted fewer steps for the same work.
@@ -67,7 +64,6 @@ impl Meter {
         self.deadline.set(CLOCK.get().filter(|_| is_new).map(|(clock, time_limit)| clock() + *time_limit));
     }
 
-    /// Charges `steps`. Fails if the budget is exhausted.
     pub fn spend(&self, steps: u64) -> Result<(), &'static str> {
         let spent = self.steps.get().saturating_add(steps);
         self.steps.set(spent);
@@ -78,12 +74,11 @@ impl Meter {
         if self.is_exhausted() { Err(EXHAUSTED) } else { Ok(()) }
     }
 
-    /// Charges a library function for copying or scanning `bytes`.
     pub fn spend_bytes(&self, bytes: usize) -> mlua::Result<()> {
         self.spend(1 + bytes as u64 / 64).map_err(mlua::Error::runtime)
     }
 
-    /// Checks the clock, after work that may have been slow despite few steps.
+    /// For use after work that may have been slow despite few steps.
     pub fn check_clock(&self) {
         if let (Some((clock, _)), Some(deadline)) = (CLOCK.get(), self.deadline.get())
             && clock() > deadline

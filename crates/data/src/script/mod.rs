@@ -47,22 +47,19 @@ use crate::number::parse_integer;
 use crate::prepare::Transaction;
 use crate::{Command, Stamp, View, errors};
 
-/// The memory limit of the interpreter, including state cached between scripts. It also bounds the length of
-/// a string.
+/// Includes state cached between scripts, and also bounds the length of a string.
 const MAX_MEMORY_BYTES: usize = 64 << 20;
 /// If more memory than this is in use after a script, garbage is collected immediately.
 const GC_THRESHOLD_BYTES: usize = 4 << 20;
-/// The maximum source length. Compilation cannot be interrupted and can take quadratic time.
+/// Compilation cannot be interrupted and can take quadratic time.
 pub const MAX_SCRIPT_BYTES: usize = 64 << 10;
-/// The maximum number of jumps: the Lua compiler links them in lists and walks a whole list for each one.
+/// The Lua compiler links jumps in lists and walks a whole list for each one.
 const MAX_JUMPS: usize = 5000;
 /// The keywords that produce a jump. Words that contain them are counted too.
 const JUMPS: [&str; 4] = ["and", "or", "elseif", "break"];
 const MAX_CACHED_SCRIPTS: usize = 512;
-/// The number of instructions between meter checks.
 const HOOK_INSTRUCTIONS: u32 = 25;
-/// Above this memory usage a script may hold long strings, on which one instruction can take 100 ms, so the
-/// meter is checked after every instruction.
+/// Above this, an instruction on long strings can take 100 ms, so the meter is checked after each one.
 const CLOSE_WATCH_BYTES: usize = 4 << 20;
 
 thread_local! {
@@ -70,10 +67,8 @@ thread_local! {
     static ENGINE: RefCell<Option<Engine>> = const { RefCell::new(None) };
 }
 
-/// A Lua interpreter with the prelude loaded.
 struct Engine {
     lua: Lua,
-    /// Creates a script's global environment.
     new_environment: Function,
     run: Function,
     /// Runs a library and returns the functions that it registers.
@@ -81,19 +76,16 @@ struct Engine {
     /// Calls a function of a library.
     call_function: Function,
     meter: Rc<Meter>,
-    /// The current script's `cjson` settings.
     settings: Rc<Cell<json::Settings>>,
     compiled: BTreeMap<u128, Function>,
 }
 
 enum Failure {
-    /// The script is invalid or raised an error.
     Error(Value),
     /// The interpreter is in an unknown state and must be discarded.
     Broken(Value),
 }
 
-/// Whether the command is `EVAL` or `EVAL_RO`.
 pub fn is_script_command(command: &Command) -> bool {
     matches!(command.name, "eval" | "eval_ro")
 }
@@ -135,8 +127,7 @@ pub fn split_messages(reply: Value) -> (Value, Vec<(bool, Bytes, Bytes)>) {
     (reply, messages.collect())
 }
 
-/// Runs `EVAL` or `EVAL_RO` as part of a transaction. On error the caller must roll back the script's
-/// changes.
+/// On error the caller must roll back the script's changes.
 pub(crate) fn run(
     transaction: &mut Transaction<'_>,
     command: &Command,
@@ -173,8 +164,7 @@ fn run_with_mode(
 }
 
 /// Dry-runs a script that declares no keys and declares the first key that it accesses, so that it can be
-/// routed. `time_ms` is the time that the dry run sees, and `seed` supplies a random seed. Other commands,
-/// and scripts that access no key, are left unchanged.
+/// routed. Other commands, and scripts that access no key, are left unchanged.
 pub fn infer_key(command: &Command, arguments: &mut Vec<Bytes>, time_ms: u64, seed: impl FnOnce() -> u64) {
     let is_zero = |count: &Bytes| parse_integer(count) == Some(0);
     if !is_script_command(command) || !arguments.get(2).is_some_and(is_zero) {
@@ -194,7 +184,6 @@ pub fn infer_key(command: &Command, arguments: &mut Vec<Bytes>, time_ms: u64, se
     }
 }
 
-/// Checks that the text compiles as a script.
 pub fn check(text: &[u8]) -> Result<(), Value> {
     with_engine(|engine| {
         let (_, shebang) = engine.compile(text)?;
@@ -294,7 +283,6 @@ impl Engine {
         }
     }
 
-    /// Converts a script's return value or error into a reply.
     fn reply_of(&self, succeeded: bool, value: &mlua::Value) -> Result<Value, Value> {
         match convert::to_reply(value, &self.meter) {
             Ok(reply) if succeeded => Ok(reply),
@@ -312,7 +300,6 @@ impl Engine {
         Err(Failure::Error(Value::error(text)))
     }
 
-    /// Compiles a script, or takes it from the cache, and parses its shebang.
     fn compile<'t>(&mut self, text: &'t [u8]) -> Result<(Function, Shebang<'t>), Failure> {
         if text.len() > MAX_SCRIPT_BYTES {
             return Err(Failure::Error(Value::error("ERR a script is limited to 64 KB")));
@@ -361,7 +348,6 @@ impl Engine {
     }
 }
 
-/// Installs a hook that checks the meter every `instructions` instructions.
 fn install_hook(lua: &Lua, meter: &Rc<Meter>, instructions: u32) -> mlua::Result<()> {
     let meter = meter.clone();
     lua.set_hook(HookTriggers::new().every_nth_instruction(instructions), move |lua, _| {
@@ -372,7 +358,6 @@ fn install_hook(lua: &Lua, meter: &Rc<Meter>, instructions: u32) -> mlua::Result
     })
 }
 
-/// Switches to checking the meter after every instruction if the script may hold long strings.
 fn watch_closely_if_large(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<()> {
     if !meter.checks_every_instruction.get() && lua.used_memory() > CLOSE_WATCH_BYTES {
         meter.checks_every_instruction.set(true);
@@ -412,7 +397,7 @@ fn cause(error: &mlua::Error) -> &mlua::Error {
     }
 }
 
-/// The message of an error, without the traceback.
+/// Omits the traceback.
 fn error_message(error: &mlua::Error) -> String {
     match cause(error) {
         mlua::Error::RuntimeError(text) => text.clone(),

@@ -7,13 +7,11 @@ use super::meter::Meter;
 
 /// More deeply nested tables are encoded as nil, as in cmsgpack.
 const MAX_ENCODE_DEPTH: usize = 16;
-/// More deeply nested arrays and maps are refused.
 const MAX_DECODE_DEPTH: usize = 100;
 const MAX_OUTPUT_BYTES: usize = 32 << 20;
-/// The maximum number of results of one call, limited by the Lua stack.
+/// Limited by the Lua stack.
 const MAX_RESULTS: usize = 7000;
 
-/// `cmsgpack.pack`: encodes and concatenates the values.
 pub fn pack(values: &MultiValue, meter: &Meter) -> mlua::Result<Vec<u8>> {
     if values.is_empty() {
         return Err(mlua::Error::runtime("bad argument #0 to 'pack' (MessagePack pack needs input.)"));
@@ -86,7 +84,6 @@ fn write_integer(number: i64, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes a 16-bit or 32-bit length after the corresponding marker.
 fn write_length(markers: [u8; 2], length: usize, out: &mut Vec<u8>) {
     match u16::try_from(length) {
         Ok(length) => {

@@ -8,7 +8,7 @@ const MAX_INTEGER_BYTES: usize = 32;
 /// The default maximum alignment for `!`.
 const DEFAULT_ALIGNMENT: usize = 8;
 const MAX_OUTPUT_BYTES: usize = 32 << 20;
-/// The maximum number of results of one call, limited by the Lua stack.
+/// Limited by the Lua stack.
 const MAX_RESULTS: usize = 7000;
 
 #[derive(Clone, Copy, Debug)]
@@ -19,8 +19,7 @@ enum Item {
     Float,
     /// A zero byte.
     Pad,
-    /// A fixed-length string. Size 0 means the string's own length when packing, and the previous value when
-    /// unpacking.
+    /// Size 0 means the string's own length when packing, and the previous value when unpacking.
     Text,
     /// A NUL-terminated string.
     Terminated,
@@ -41,7 +40,6 @@ impl<'f> Format<'f> {
         Format { rest: text, is_little_endian: true, align: 1 }
     }
 
-    /// Parses an optional size.
     fn number(&mut self, default: usize) -> mlua::Result<usize> {
         let digits = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
         let (digits, rest) = self.rest.split_at(digits);
@@ -94,7 +92,6 @@ impl<'f> Format<'f> {
         Ok(None)
     }
 
-    /// Converts between little-endian and the format's byte order.
     fn swap_if_big_endian(&self, bytes: &mut [u8]) {
         if !self.is_little_endian {
             bytes.reverse();
@@ -102,7 +99,6 @@ impl<'f> Format<'f> {
     }
 }
 
-/// `struct.pack`
 pub fn pack(lua: &Lua, meter: &Meter, format: &[u8], values: MultiValue) -> mlua::Result<Vec<u8>> {
     let (mut format, mut out) = (Format::new(format), Vec::new());
     let mut values = values.into_iter().zip(2..);
@@ -149,7 +145,7 @@ pub fn pack(lua: &Lua, meter: &Meter, format: &[u8], values: MultiValue) -> mlua
     Ok(out)
 }
 
-/// `struct.unpack`: returns the values and the 1-based position after them.
+/// Returns the values and the 1-based position after them.
 pub fn unpack(
     lua: &Lua,
     meter: &Meter,
@@ -211,7 +207,6 @@ fn number_of(item: Item, bytes: &[u8]) -> f64 {
     }
 }
 
-/// `struct.size`
 pub fn size(meter: &Meter, format: &[u8]) -> mlua::Result<usize> {
     let (mut format, mut at) = (Format::new(format), 0usize);
     while let Some((item, size, padding)) = format.next(at, meter)? {

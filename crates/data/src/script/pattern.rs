@@ -5,19 +5,15 @@ use std::ops::Range;
 
 use super::meter::Meter;
 
-/// The maximum number of captures, as in Lua.
+/// As in Lua.
 const MAX_CAPTURES: usize = 32;
-/// The maximum backtracking depth.
 const MAX_DEPTH: usize = 200;
 
-/// Introduces a class or escape such as `%d`.
 const ESCAPE: u8 = b'%';
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Capture {
-    /// An unfinished capture and its start.
     Open(usize),
-    /// A finished capture's start and end.
     Text(usize, usize),
     /// `()`: a position capture.
     Position(usize),
@@ -40,14 +36,13 @@ impl<'a> Matcher<'a> {
         Matcher { subject, pattern, meter, captures: Vec::new(), depth: 0 }
     }
 
-    /// Matches at exactly this position and returns the end of the match. Fails if the pattern is malformed
-    /// (with Lua's message) or the script's budget is exhausted.
+    /// Returns the end of the match. Fails on a malformed pattern (with Lua's message) or an exhausted
+    /// budget.
     pub fn match_at(&mut self, position: usize) -> MatchResult {
         self.captures.clear();
         self.match_nested(position, 0)
     }
 
-    /// Finds the first match at or after `from`.
     pub fn find(&mut self, from: usize, is_anchored: bool) -> Result<Option<Range<usize>>, &'static str> {
         for position in from..=self.subject.len() {
             if let Some(end) = self.match_at(position)? {
@@ -60,7 +55,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// The captures of the last match. Fails if one was never closed.
+    /// Fails if a capture of the last match was never closed.
     pub fn captures(&self) -> Result<&[Capture], &'static str> {
         match self.captures.iter().any(|capture| matches!(capture, Capture::Open(_))) {
             true => Err("unfinished capture"),
@@ -140,7 +135,6 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Matches as many repetitions as possible, backtracking if the rest fails.
     fn match_greedy(&mut self, position: usize, item: usize, after: usize, min: usize) -> MatchResult {
         let mut count = 0;
         while self.matches_single(position + count, item, after) {
@@ -232,7 +226,6 @@ impl<'a> Matcher<'a> {
         Ok(self.subject[position..].starts_with(text).then_some(position + text.len()))
     }
 
-    /// The end of the class that starts at `item`.
     fn end_of_class(&self, item: usize) -> Result<usize, &'static str> {
         match self.pattern[item] {
             ESCAPE if item + 1 == self.pattern.len() => Err("malformed pattern (ends with '%')"),
@@ -253,7 +246,6 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Whether the subject has a byte at this position that matches the class.
     fn matches_single(&self, position: usize, item: usize, after: usize) -> bool {
         let Some(byte) = self.subject.get(position).copied() else { return false };
         match self.pattern[item] {
@@ -264,7 +256,6 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Matches the set `[...]` at `item..after`.
     fn is_in_set(&self, byte: u8, item: usize, after: usize) -> bool {
         // If the budget is exhausted, the next step reports it.
         let _ = self.meter.spend((after - item) as u64 / 8);
@@ -285,7 +276,7 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// Matches a class such as `%a`; upper case negates it.
+/// Upper case negates the class.
 fn is_in_class(byte: u8, class: u8) -> bool {
     let is_in_class = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

@@ -9,7 +9,6 @@ use mlua::{Lua, MultiValue};
 use super::library::number_argument;
 use super::meter::Meter;
 
-/// The generator of the running script.
 #[derive(Debug, Default)]
 pub struct Random {
     /// Only the low 48 bits are used.
@@ -18,7 +17,6 @@ pub struct Random {
 }
 
 impl Random {
-    /// Reseeds the generator for a new script.
     pub fn reset(&self, seed: u64) {
         self.state.set(seed);
         self.has_drawn.set(false);
@@ -53,7 +51,7 @@ pub fn draw(lua: &Lua, meter: &Meter, arguments: &MultiValue) -> mlua::Result<f6
     Err(mlua::Error::runtime(format!("bad argument #{} to 'random' (interval is empty)", arguments.len())))
 }
 
-/// `math.randomseed(seed)`; only the low 32 bits are used.
+/// Only the low 32 bits of the seed are used.
 pub fn seed(lua: &Lua, meter: &Meter, arguments: &MultiValue) -> mlua::Result<()> {
     let seed = number_argument(lua, meter, arguments, 0, "randomseed")? as i64 as u32;
     meter.random.state.set(u64::from(seed) << 16 | 0x330e);

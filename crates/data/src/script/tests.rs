@@ -75,7 +75,6 @@ fn failed_script_in_a_transaction_rolls_back_only_itself() {
     assert_eq!(run(&mut table, &["GET", "k"]), Value::bulk("first-kept"));
 }
 
-/// The time since the first call.
 #[expect(clippy::disallowed_methods, reason = "the test supplies the script clock")]
 fn clock() -> std::time::Duration {
     static START: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
@@ -334,7 +333,6 @@ fn unsafe_globals_and_bytecode_are_unavailable() {
     assert!(error_of(reply).starts_with("ERR Error compiling script"));
 }
 
-/// Puts keys with the prefix `p:` in a separately replicated keyspace.
 #[derive(Debug)]
 struct TwoKeyspaces;
 

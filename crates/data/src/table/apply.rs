@@ -18,7 +18,6 @@ impl Table {
         let Some(first) = operations.next().transpose()? else { return Ok(()) };
         let has_more = !operations.rest().is_empty();
         if has_more {
-            // All or nothing: validate every operation before applying the first.
             operations.clone().try_for_each(|operation| operation.map(|_| ()))?;
         }
         if !hint.is_some_and(|hint| self.overwrite(hint, &first)) {
@@ -30,8 +29,7 @@ impl Table {
         Ok(())
     }
 
-    /// Fast path: overwrites an inline string of the same length at the hinted location. Returns whether the
-    /// operation was applied.
+    /// Fast path for an inline string of unchanged length. Returns whether the operation was applied.
     fn overwrite(&mut self, Hint { leaf, index }: Hint, operation: &Operation<'_>) -> bool {
         let Operation::Set { key, value, expire_at_ms } = *operation else { return false };
         if self.leaves.get(leaf).is_none_or(|leaf| index >= leaf.len()) {
@@ -75,7 +73,6 @@ impl Table {
         self.put_at(position_of(entry.key), entry);
     }
 
-    /// Like `put`, with a precomputed position.
     pub(crate) fn put_at(&mut self, position: Position, entry: &Entry<'_>) {
         if let Some(leaf) = self.leaves.leaf_for_append(position) {
             let index = leaf.len();
@@ -87,7 +84,6 @@ impl Table {
         self.put_found(position, leaf_index, found, entry);
     }
 
-    /// Like `put`, given the key's leaf and the result of searching it.
     fn put_found(
         &mut self,
         position: Position,
@@ -145,8 +141,7 @@ impl Table {
             return;
         }
         let Entry { value, expire_at_ms, .. } = leaf.entry(index);
-        // The key has another type only transiently, while a log is replayed over a later snapshot; the
-        // result then does not matter.
+        // Another type occurs only while a log replays over a later snapshot; the result is then irrelevant.
         let mut value = value.as_string().unwrap_or_default().to_vec();
         let end = offset + bytes.len();
         value.resize(value.len().max(end), 0);
@@ -154,7 +149,6 @@ impl Table {
         self.put(&Entry { key, value: ValueRef::String(&value), expire_at_ms });
     }
 
-    /// Truncates the value of `key` if it is a string.
     pub(super) fn truncate(&mut self, key: &[u8], length: usize) {
         let position = position_of(key);
         let (leaf_index, found) = self.leaves.find_key(position, key);
@@ -182,7 +176,6 @@ impl Table {
         }
     }
 
-    /// Adds further elements to a collection that arrives in parts.
     pub(super) fn add_elements(&mut self, key: &[u8], more: CollectionRef<'_>) {
         let position = position_of(key);
         let (leaf_index, found) = self.leaves.find_key(position, key);
@@ -197,9 +190,8 @@ impl Table {
         }
     }
 
-    /// Sets or removes an element. Setting turns a missing key, or one of another type, into a collection of
-    /// this kind. Removing the last element leaves an empty collection; prepared commands delete the key
-    /// instead.
+    /// Setting turns a missing key, or one of another type, into a collection of this kind. Removing the last
+    /// element leaves an empty collection; prepared commands delete the key instead.
     pub(crate) fn change_element(&mut self, key: &[u8], kind: Kind, name: &[u8], value: Option<&[u8]>) {
         let position = position_of(key);
         let (leaf_index, found) = self.leaves.find_key(position, key);
@@ -222,8 +214,7 @@ impl Table {
         self.put(&Entry { key, value, expire_at_ms });
     }
 
-    /// Changes a tree-backed collection and updates the aggregates. Returns false if there is no such
-    /// collection of this kind.
+    /// Returns false if the entry is not a tree-backed collection of this kind.
     fn change_tree(
         &mut self,
         position: Position,
@@ -248,8 +239,7 @@ impl Table {
         true
     }
 
-    /// Like `change_element`, for several elements in order. `change` maps an element's current value to its
-    /// new one; `None` removes it.
+    /// `change` maps each element's current value to its new one, in order; `None` removes it.
     pub(crate) fn change_elements<'a>(
         &mut self,
         key: &[u8],
@@ -309,7 +299,6 @@ impl Table {
         self.leaves.merge_if_small(leaf_index);
     }
 
-    /// Changes the entry at `index` of a leaf and updates the aggregates.
     fn change(
         &mut self,
         position: Position,
@@ -342,8 +331,7 @@ impl Table {
     }
 }
 
-/// The packed content and expiry of a collection of this kind; empty if the entry is missing or has another
-/// type.
+/// The packed content and expiry; empty if the entry is missing or has another type.
 fn content_of(entry: Option<Entry<'_>>, kind: Kind) -> (Vec<u8>, Option<u64>) {
     match entry {
         Some(Entry { value: ValueRef::Collection(collection), expire_at_ms, .. })

@@ -5,8 +5,7 @@
 
 use crate::table::prefetch::prefetch;
 
-/// The size of the chunks that hold a table's inline entries. Small relative to a leaf, because its last
-/// chunk is half empty on average.
+/// Small relative to a leaf, whose last chunk is half empty on average.
 pub const CHUNK_BYTES: usize = consort_core::CHUNK_BYTES;
 
 #[derive(Debug, Default)]

@@ -12,11 +12,10 @@ use crate::mutation::{Mutation, Operation, Operations};
 use crate::table::prefetch::prefetch_all;
 use crate::table::{Malformed, Position, Table};
 
-/// Bytes prefetched per change. `PREFETCH_DISTANCE` is the prefetch distance in changes.
+/// Per change. `PREFETCH_DISTANCE` counts changes.
 const PREFETCH_BYTES: usize = 256;
 const PREFETCH_DISTANCE: usize = 12;
 
-/// An operation on a single key.
 struct Change<'m> {
     position: Position,
     /// Index in log order.
@@ -46,7 +45,6 @@ impl Table {
         Ok(())
     }
 
-    /// Applies changes in table order.
     fn apply_sorted(&mut self, changes: &mut Vec<Change<'_>>) {
         // Changes to one key must keep their order, but a stable sort would double the memory use.
         changes.sort_unstable_by_key(|change| change.position);
@@ -70,8 +68,7 @@ impl Table {
     }
 }
 
-/// Appends a mutation's operations to `changes`. Returns false if one is malformed or not a single-key
-/// operation.
+/// Returns false if an operation is malformed or not a single-key operation.
 fn collect_changes<'m>(mutation: &'m [u8], changes: &mut Vec<Change<'m>>) -> bool {
     let mut operations = Operations::new(mutation);
     loop {

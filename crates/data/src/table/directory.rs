@@ -4,7 +4,7 @@
 use crate::table::Position;
 use crate::table::leaf::Leaf;
 
-/// All leaves. The first starts at position 0 and always exists.
+/// The first leaf starts at position 0 and always exists.
 #[derive(Debug)]
 pub(super) struct Directory {
     /// The first position of each leaf, which extends to the start of the next.
@@ -15,7 +15,6 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// A single empty leaf that covers everything.
     pub fn new() -> Directory {
         Directory { starts: vec![0], leaves: vec![Box::default()] }
     }
@@ -24,12 +23,11 @@ impl Directory {
         self.leaves.len()
     }
 
-    /// The index of the leaf that covers `position`.
     pub fn find(&self, position: Position) -> usize {
         self.starts.partition_point(|&start| start <= position) - 1
     }
 
-    /// The index of the leaf that covers a key's position, and the key's index in it, if present.
+    /// The index of the leaf, and the key's index in it.
     pub fn find_key(&self, position: Position, key: &[u8]) -> (usize, Option<usize>) {
         let leaf_index = self.find(position);
         (leaf_index, self.leaf(leaf_index).find(position, key).ok())
@@ -74,7 +72,6 @@ impl Directory {
         }
     }
 
-    /// Splits off everything at or after `position`.
     pub fn split_off(&mut self, position: Position) -> Directory {
         let leaf_index = self.find(position);
         let index = self.leaves[leaf_index].lower_bound(position);
@@ -86,7 +83,6 @@ impl Directory {
         Directory { starts, leaves }
     }
 
-    /// Merges a small leaf with a neighbour if the result is well below the split threshold.
     pub fn merge_if_small(&mut self, leaf_index: usize) {
         if self.leaves[leaf_index].is_small() {
             self.merge_with_next(leaf_index);

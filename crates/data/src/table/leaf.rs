@@ -15,17 +15,14 @@ use crate::table::out_of_line::OutOfLine;
 use crate::table::{Position, Weight};
 use crate::varint::{self, Reader};
 
-/// A leaf with more entries is split.
 const SPLIT_ENTRIES: usize = 512;
 
 /// A leaf with a larger arena is split, to keep compaction and growth cheap.
 const SPLIT_BYTES: usize = 64 * 1024;
 
-/// Fraction of either limit up to which a sequentially loaded leaf is filled. It leaves room for later
-/// inserts and matches the average fill of leaves produced by splits.
+/// How full sequential loading makes a leaf: like the average split leaf, with room for inserts.
 const FILL_FACTOR: (usize, usize) = (3, 4);
 
-/// A leaf with fewer entries is merged with a neighbour if the result is well below the split limits.
 const MERGE_ENTRIES: usize = 64;
 
 /// Minimum total gap size that justifies compaction.
@@ -55,11 +52,9 @@ pub(super) struct Leaf {
     /// Positions of the first and last slots, cached so that interpolation need not load them.
     bounds: (Position, Position),
     arena: Arena,
-    /// Arena bytes that no entry uses any more.
     gap_bytes: usize,
     /// Out-of-line entries, indexed by their stubs.
     out_of_line: Vec<Option<Box<OutOfLine>>>,
-    /// Unused indexes of `out_of_line`.
     free: Vec<u32>,
 }
 
@@ -72,7 +67,6 @@ impl Leaf {
         self.slots[index].position()
     }
 
-    /// Returns the index of the first entry at or after `position`.
     pub fn lower_bound(&self, position: Position) -> usize {
         let (first, last) = self.bounds;
         if self.slots.is_empty() || position <= first {
@@ -85,7 +79,7 @@ impl Leaf {
         from + self.slots[from..to].partition_point(|slot| slot.position() < position)
     }
 
-    /// Estimates the index of `position` by interpolation. `position` must be within `bounds`.
+    /// Interpolates the index of `position`, which must be within `bounds`.
     fn guess(&self, position: Position) -> usize {
         let (first, last) = self.bounds;
         let share = (position - first) as f64 / (last - first) as f64;
@@ -95,8 +89,7 @@ impl Leaf {
 
     /// Returns the slots that [`Leaf::lower_bound`] is likely to read, and prefetches the arena's chunk list.
     pub fn slots_near(&self, position: Position) -> &[Slot] {
-        // Typical error of the estimate: the standard deviation of a binomial distribution with a few hundred
-        // trials.
+        // Typical error: the standard deviation of a binomial distribution with a few hundred trials.
         const MAX_ERROR: usize = 10;
         let (first, last) = self.bounds;
         if position <= first || position > last {
@@ -107,8 +100,7 @@ impl Leaf {
         &self.slots[guess.saturating_sub(MAX_ERROR)..self.len().min(guess + MAX_ERROR + 1)]
     }
 
-    /// Returns up to 100 arena bytes (two or three cache lines) starting at the entry at `index`, if it
-    /// exists.
+    /// The first two or three cache lines of the entry at `index`, if it exists.
     pub fn entry_prefix(&self, index: usize) -> &[u8] {
         let bytes = self.slots.get(index).map_or(&[][..], |slot| self.arena.tail(slot.offset as usize));
         &bytes[..bytes.len().min(100)]
@@ -139,7 +131,6 @@ impl Leaf {
         }
     }
 
-    /// Returns the index of `key`, or its insertion point as the error.
     pub fn find(&self, position: Position, key: &[u8]) -> Result<usize, usize> {
         let mut index = self.lower_bound(position);
         while self.slots.get(index).is_some_and(|slot| slot.position() == position) {
@@ -158,7 +149,6 @@ impl Leaf {
         }
     }
 
-    /// Returns the entry's contribution to the table's totals.
     pub fn weight(&self, index: usize) -> Weight {
         let (entry, digest) = match self.out_of_line_index(index) {
             Some(number) => (self.out_of_line(number).entry(), self.out_of_line(number).digest()),
@@ -189,7 +179,6 @@ impl Leaf {
             }
     }
 
-    /// Inserts an entry at the `index` returned by [`Leaf::find`].
     pub fn insert(&mut self, index: usize, position: Position, entry: &Entry<'_>) {
         reserve_one(&mut self.slots);
         let offset = self.store(entry);
@@ -197,7 +186,6 @@ impl Leaf {
         self.update_bounds();
     }
 
-    /// Replaces the value and expiry of the entry at `index`.
     pub fn replace(&mut self, index: usize, entry: &Entry<'_>) {
         if let Some(number) = self.out_of_line_index(index)
             && entry.is_out_of_line()
@@ -215,9 +203,8 @@ impl Leaf {
         self.maybe_compact();
     }
 
-    /// Fast path of [`Leaf::replace`] for the most common write: a short string replacing one of equal
-    /// length. The entry is read and digested only once before and once after. Returns the old and new
-    /// weights, or `None` without any change if the key differs or the fast path does not apply.
+    /// Fast path of [`Leaf::replace`] for short strings of equal length, which digests each version once.
+    /// Returns the old and new weights, or `None` without any change if the key or layout differs.
     pub fn replace_in_place(&mut self, index: usize, entry: &Entry<'_>) -> Option<(Weight, Weight)> {
         let start = self.start(index);
         let buffer = self.arena.tail_mut(start);
@@ -241,7 +228,6 @@ impl Leaf {
         Some((before, weigh(entry.expire_at_ms, &buffer[..length])))
     }
 
-    /// Moves the entry at `index` back into the arena if it has become short.
     pub fn inline_if_short(&mut self, index: usize) {
         if self.entry(index).is_out_of_line() || self.out_of_line_index(index).is_none() {
             return;
@@ -252,7 +238,6 @@ impl Leaf {
         self.replace(index, &entry);
     }
 
-    /// Changes only the expiry of the entry at `index`.
     pub fn set_expiry(&mut self, index: usize, expire_at_ms: Option<u64>) {
         if let Some(out_of_line) = self.out_of_line_mut(index) {
             out_of_line.expire_at_ms = expire_at_ms;
@@ -271,7 +256,6 @@ impl Leaf {
         self.maybe_compact();
     }
 
-    /// Whether the leaf is too big and can be split.
     pub fn should_split(&self) -> bool {
         let big = self.len() > SPLIT_ENTRIES || self.arena.used() - self.gap_bytes > SPLIT_BYTES;
         big && self.bounds.0 != self.bounds.1
@@ -283,12 +267,12 @@ impl Leaf {
         self.len() * whole >= SPLIT_ENTRIES * part || self.arena.used() * whole >= SPLIT_BYTES * part
     }
 
-    /// Position of the last entry, or 0 if the leaf is empty.
+    /// 0 if the leaf is empty.
     pub fn last_position(&self) -> Position {
         self.bounds.1
     }
 
-    /// Splits off the upper half. Entries with equal positions stay together.
+    /// Entries with equal positions stay together.
     pub fn split(&mut self) -> Leaf {
         let middle = self.position(self.len() / 2);
         let mut at = self.lower_bound(middle);
@@ -299,7 +283,6 @@ impl Leaf {
         self.split_off(at)
     }
 
-    /// Moves the entries from `index` onwards into a new leaf.
     pub fn split_off(&mut self, index: usize) -> Leaf {
         let mut upper = Leaf::default();
         upper.take_all(self, index);
@@ -320,7 +303,6 @@ impl Leaf {
             && bytes <= SPLIT_BYTES / 2
     }
 
-    /// Absorbs the following leaf.
     pub fn merge(&mut self, mut next: Leaf) {
         self.take_all(&mut next, 0);
     }
@@ -345,7 +327,6 @@ impl Leaf {
         };
     }
 
-    /// Arena offset of the entry at `index`.
     fn start(&self, index: usize) -> usize {
         self.slots[index].offset as usize
     }
@@ -354,7 +335,6 @@ impl Leaf {
         self.out_of_line[number].as_deref().expect("stub refers to an existing entry")
     }
 
-    /// Returns the out-of-line index if the entry at `index` is a stub.
     fn out_of_line_index(&self, index: usize) -> Option<usize> {
         let stub = self.arena.tail(self.start(index));
         if stub[0] & OUT_OF_LINE == 0 {
@@ -364,7 +344,7 @@ impl Leaf {
         Some(number as usize)
     }
 
-    /// Removes the out-of-line entry at `index`, leaving its stub dangling.
+    /// Leaves the stub dangling.
     fn take_out_of_line(&mut self, index: usize) -> Option<Box<OutOfLine>> {
         let number = self.out_of_line_index(index)?;
         self.free.push(number as u32);
@@ -379,7 +359,7 @@ impl Leaf {
         (entry, bytes.len() - reader.remaining())
     }
 
-    /// Overwrites the entry in place if the layout is unchanged. Returns true on success.
+    /// Returns false, without writing, if the layout differs.
     fn overwrite(&mut self, index: usize, entry: &Entry<'_>) -> bool {
         if self.out_of_line_index(index).is_some() {
             return false;
@@ -393,7 +373,7 @@ impl Leaf {
         same_layout
     }
 
-    /// Writes the entry to the arena and returns its offset.
+    /// Returns the arena offset.
     fn store(&mut self, entry: &Entry<'_>) -> u32 {
         if entry.is_out_of_line() {
             return self.store_out_of_line(Box::new(OutOfLine::new(entry)));
@@ -417,7 +397,6 @@ impl Leaf {
         to_offset(offset)
     }
 
-    /// Frees the storage of the entry at `index`.
     fn release(&mut self, index: usize) {
         self.gap_bytes += self.stored_bytes(index);
         self.take_out_of_line(index);
@@ -429,7 +408,6 @@ impl Leaf {
         }
     }
 
-    /// Rewrites the arena in slot order without gaps.
     fn compact(&mut self) {
         let mut arena = Arena::default();
         for index in 0..self.len() {
@@ -457,7 +435,7 @@ fn stub_bytes(number: usize) -> usize {
     1 + varint::length(number as u64)
 }
 
-/// Makes room for one more slot, growing by an eighth. Doubling would leave a third unused on average.
+/// Grows by an eighth: doubling would leave a third unused on average.
 fn reserve_one(slots: &mut Vec<Slot>) {
     if slots.len() == slots.capacity() {
         slots.reserve_exact((slots.len() / 8).max(32));
@@ -465,7 +443,6 @@ fn reserve_one(slots: &mut Vec<Slot>) {
 }
 
 fn to_offset(offset: usize) -> u32 {
-    // Inline entries are short and leaves are split, so only millions of keys sharing a slot and 50 hash bits
-    // could approach the limit.
+    // Leaves split, so only millions of inline keys with one position could approach the limit.
     u32::try_from(offset).expect("a leaf's arena stays below 4 GiB")
 }

@@ -42,13 +42,12 @@ pub type Position = u64;
 /// A key's place in expiry order: its expiry in wall-clock milliseconds, and its position.
 pub type ExpiryCursor = (u64, Position);
 
-/// The number of hash bits in a position.
 pub const HASH_BITS: u32 = 50;
 
-/// A digest of a whole state: the wrapping sum of its entries' hashes, maintained incrementally.
+/// The wrapping sum of the hashes of all entries, maintained incrementally.
 pub type Digest = u128;
 
-/// A malformed mutation or snapshot slice. It indicates a bug or corruption, never a client error.
+/// A malformed mutation or snapshot slice: a bug or corruption, never a client error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
@@ -64,7 +63,6 @@ pub fn slot_of(position: Position) -> u16 {
     (position >> HASH_BITS) as u16
 }
 
-/// The state of one partition.
 #[derive(Debug)]
 pub struct Table {
     leaves: Directory,
@@ -72,10 +70,9 @@ pub struct Table {
     totals: Totals,
 }
 
-/// Aggregates over all entries, maintained incrementally.
 #[derive(Debug, Default)]
 struct Totals {
-    /// The expiry index. Entries with the same expiry and position share one item.
+    /// Entries with the same expiry and position share one item.
     expiries: BTreeSet<ExpiryCursor>,
     len: usize,
     bytes: u64,
@@ -119,18 +116,15 @@ impl Default for Table {
 }
 
 impl Table {
-    /// An empty table that covers all slots.
     pub fn new() -> Self {
         Table::default()
     }
 
-    /// An empty table that covers the slots `first..=last`. The range determines where a `SCAN` continues
-    /// after this partition; keys of other slots are not refused.
+    /// `first..=last` determines where `SCAN` continues afterwards; keys of other slots are not refused.
     pub fn with_slots(first: u16, last: u16) -> Self {
         Table { leaves: Directory::new(), slots: (first, last), totals: Totals::default() }
     }
 
-    /// The first and the last slot that the partition covers.
     pub fn slots(&self) -> (u16, u16) {
         self.slots
     }
@@ -139,8 +133,7 @@ impl Table {
         self.slots = (first, last);
     }
 
-    /// Splits off the slots from `first` on. Takes time linear in the number of moved entries, whose
-    /// aggregates must be recomputed.
+    /// Splits off the slots from `first` on, in time linear in the number of moved entries.
     pub fn split_off(&mut self, first: u16) -> Table {
         let at = first_position(first);
         let mut upper = Table { leaves: self.leaves.split_off(at), ..Table::with_slots(first, self.slots.1) };
@@ -166,17 +159,16 @@ impl Table {
         self.len() == 0
     }
 
-    /// The total size of keys and values, for `INFO` and for sizing snapshots.
+    /// The total size of keys and values.
     pub fn bytes(&self) -> u64 {
         self.totals.bytes
     }
 
-    /// The digest of the current state. Equal states have equal digests, regardless of history.
+    /// Equal states have equal digests, regardless of history.
     pub fn digest(&self) -> Digest {
         self.totals.digest
     }
 
-    /// Recomputes the digest from all entries, for tests and to verify the incremental one.
     pub fn recompute_digest(&self) -> Digest {
         self.entries_from(0).fold(0, |sum: Digest, (_, entry)| sum.wrapping_add(entry.digest()))
     }
@@ -186,20 +178,18 @@ impl Table {
         self.get_at(position_of(key), key)
     }
 
-    /// Like `get`, with a precomputed position, for callers that search several tables.
     pub fn get_at(&self, position: Position, key: &[u8]) -> Option<Entry<'_>> {
         let leaf = self.leaves.leaf(self.leaves.find(position));
         leaf.find(position, key).ok().map(|index| leaf.entry(index))
     }
 
-    /// The approximate memory usage of `key` and its value.
+    /// Approximate; includes the key.
     pub fn memory_bytes(&self, key: &[u8]) -> Option<usize> {
         let position = position_of(key);
         let leaf = self.leaves.leaf(self.leaves.find(position));
         leaf.find(position, key).ok().map(|index| leaf.memory_bytes(index))
     }
 
-    /// All entries at or after `position`, in order.
     pub fn entries_from(&self, position: Position) -> impl Iterator<Item = (Position, Entry<'_>)> {
         self.leaves.iter_from(self.leaves.find(position)).flat_map(move |leaf| {
             (leaf.lower_bound(position)..leaf.len())
@@ -224,8 +214,7 @@ impl Table {
         in_slot.take(limit).map(|(_, entry)| entry.key_bytes()).collect()
     }
 
-    /// The entry at `rank` modulo the number of keys, in position order. Takes time linear in the number of
-    /// leaves.
+    /// `rank` wraps around the number of keys. Takes time linear in the number of leaves.
     pub fn entry_at_rank(&self, rank: u64) -> Option<Entry<'_>> {
         let mut remaining = rank.checked_rem(self.totals.len as u64)? as usize;
         self.leaves.iter_from(0).find_map(|leaf| {
@@ -237,18 +226,17 @@ impl Table {
         })
     }
 
-    /// The earliest expiry of any key, in wall-clock milliseconds.
+    /// In wall-clock time.
     pub fn next_expiry_ms(&self) -> Option<u64> {
         self.totals.expiries.first().map(|&(at_ms, _)| at_ms)
     }
 
-    /// Up to `limit` keys whose expiry is at or before `now_ms`, earliest first.
+    /// Keys whose expiry is at or before `now_ms`, earliest first.
     pub fn expired(&self, now_ms: u64, limit: usize) -> Vec<Bytes> {
         self.expired_after(None, now_ms).take(limit).map(|(_, key)| key).collect()
     }
 
-    /// The keys whose expiry is at or before `now_ms`, earliest first, each with its cursor. Starts after the
-    /// given cursor, if any.
+    /// Like `expired`, but starts after `cursor` and yields each key's cursor.
     pub fn expired_after(
         &self,
         cursor: Option<ExpiryCursor>,
@@ -261,7 +249,6 @@ impl Table {
         })
     }
 
-    /// The number of keys that have an expiry.
     pub fn expiring(&self) -> usize {
         self.totals.expiries.len()
     }

@@ -41,7 +41,6 @@ impl OutOfLine {
         Entry { key: &self.key, value, expire_at_ms: self.expire_at_ms }
     }
 
-    /// The entry's contribution to the table digest.
     pub fn digest(&self) -> Digest {
         let entry = self.entry();
         match &self.value {
@@ -50,7 +49,7 @@ impl OutOfLine {
         }
     }
 
-    /// Replaces the value and expiry with those of `entry`, which has the same key.
+    /// `entry` must have the same key.
     pub fn replace(&mut self, entry: &Entry<'_>) {
         self.expire_at_ms = entry.expire_at_ms;
         let value = match entry.value {
@@ -78,7 +77,6 @@ impl OutOfLine {
         }
     }
 
-    /// Truncates a string; does nothing for a collection.
     pub fn truncate(&mut self, length: usize) {
         let LargeValue::String { bytes, digest } = &mut self.value else { return };
         let touched = length / DIGEST_CHUNK_BYTES..chunk_count(bytes.len());
@@ -88,14 +86,13 @@ impl OutOfLine {
         *digest = digest.wrapping_add(change);
     }
 
-    /// Overwrites part of a string, padding any gap with zeros; does nothing for a collection.
+    /// Pads any gap with zeros; does nothing for a collection.
     pub fn write_range(&mut self, offset: usize, written: &[u8]) {
         let LargeValue::String { bytes, digest } = &mut self.value else { return };
         let (length, end) = (bytes.len(), offset + written.len());
         let first = offset.min(length) / DIGEST_CHUNK_BYTES;
         let touched = first..chunk_count(end).max(first);
         let before = chunk_digest(&self.key, bytes, touched.clone());
-        // Vec grows by doubling, so appending is amortized O(1).
         bytes.resize(length.max(end), 0);
         bytes[offset..end].copy_from_slice(written);
         let change = chunk_digest(&self.key, bytes, touched).wrapping_sub(before);

@@ -21,8 +21,7 @@ pub struct Hint {
 }
 
 impl Table {
-    /// Prefetches the entries (or insertion points) of the first [`Table::PREFETCH_BATCH`] keys and returns
-    /// their locations.
+    /// Prefetches only the first [`Table::PREFETCH_BATCH`] keys.
     pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> [Hint; PREFETCH_BATCH] {
         let mut hints = [Hint::default(); PREFETCH_BATCH];
         let mut targets = [(0, self.leaves.leaf(0)); PREFETCH_BATCH];
@@ -52,9 +51,8 @@ impl Table {
     pub const PREFETCH_BATCH: usize = PREFETCH_BATCH;
 }
 
-/// Prefetches every cache line of `pieces`. A prefetch stalls later instructions during its page walk, which
-/// is slowest in a virtual machine. One prefetch per piece is therefore issued back to back first, so that
-/// the page walks overlap.
+/// Issues one prefetch per piece first, so that their page walks overlap: a page walk stalls later
+/// instructions, and is slowest in a virtual machine.
 pub(super) fn prefetch_all<T>(pieces: &[&[T]]) {
     const LINE_BYTES: usize = 64;
     pieces.iter().filter_map(|piece| piece.last()).for_each(prefetch);
@@ -63,7 +61,7 @@ pub(super) fn prefetch_all<T>(pieces: &[&[T]]) {
     }
 }
 
-/// Prefetches the cache line containing the start of `value`. Unlike a load, this does not wait for the data.
+/// Prefetches the first cache line of `value`. Unlike a load, this does not wait for the data.
 #[allow(unsafe_code)]
 #[inline]
 pub(super) fn prefetch<T>(value: &T) {

@@ -28,7 +28,7 @@ use crate::varint::{self, Reader};
 
 /// Tag byte of a part. It differs from the version byte that starts an entry.
 const PART: u8 = 0x20;
-/// Minimum size of every part but the last, regardless of the requested size.
+/// Applies to every part but the last, regardless of the requested size.
 const MIN_PART_BYTES: usize = 1024;
 
 /// Start of a slice: the first entry at or after a position, or a point inside a long entry at that position.
@@ -47,9 +47,8 @@ impl From<Position> for Cursor {
 }
 
 impl Table {
-    /// Appends entries from `from` onwards to `out` in position order, until `out` reaches `max_bytes` or the
-    /// table ends. Writes at most about twice that, unless a single key or element is longer. Returns the
-    /// next cursor, or `None` at the end.
+    /// Appends entries until `out` reaches `max_bytes`: at most about twice that, unless a single key or
+    /// element is longer. Returns the next cursor, or `None` at the end.
     pub fn slice(&self, from: &Cursor, max_bytes: usize, out: &mut BytesMut) -> Option<Cursor> {
         let (mut start, mut last) = (from.position, None);
         if let Some((key, resume_at)) = &from.within {
@@ -77,8 +76,7 @@ impl Table {
             }
             let (part, next) = part_of(&entry, &[], max_bytes);
             part.write(&entry, out);
-            // If several long entries share the position, resume the smallest key. The others restart from
-            // the beginning.
+            // Of several long entries at one position, resume the smallest key; the others restart.
             if let Some(next) = next.filter(|_| cut.as_ref().is_none_or(|(key, _)| entry.key < *key)) {
                 cut = Some((entry.key, next));
             }
@@ -108,8 +106,7 @@ impl Table {
         within(position, next.map(|next| (next, Bytes::new())))
     }
 
-    /// Loads the output of [`Table::slice`], replacing existing entries. Loads nothing if the slice is
-    /// malformed.
+    /// Loads the output of [`Table::slice`] over existing entries, or nothing if it is malformed.
     pub fn load(&mut self, slice: &[u8]) -> Result<(), Malformed> {
         let pieces = || read_all(slice, read_piece);
         pieces().try_for_each(|piece| piece.and_then(|(entry, _)| entry.check_value()))?;
@@ -144,7 +141,6 @@ impl Table {
         None
     }
 
-    /// Loads the output of [`Table::slice_whole`] if every entry passes `check`.
     pub(crate) fn load_whole(
         &mut self,
         slice: &[u8],
@@ -186,7 +182,6 @@ fn part_of<'a>(entry: &Entry<'a>, resume_at: &[u8], max_bytes: usize) -> (Part<'
 }
 
 impl Part<'_> {
-    /// Appends `entry` with this part as its value.
     fn write(&self, entry: &Entry<'_>, out: &mut BytesMut) {
         let value = match entry.value {
             ValueRef::String(_) => ValueRef::String(&self.value),
@@ -199,7 +194,6 @@ impl Part<'_> {
         part.write(out);
     }
 
-    /// Appends this part as a continuation of an entry started in an earlier slice.
     fn write_continuation(&self, entry: &Entry<'_>, out: &mut BytesMut) {
         if self.value.is_empty() {
             return;
@@ -229,7 +223,7 @@ fn read_piece<'a>(reader: &mut Reader<'a>) -> Result<Piece<'a>, Malformed> {
     }
 }
 
-/// Iterates over the items that `read` decodes from a slice, stopping after the first error.
+/// Stops after the first error.
 fn read_all<'a, T>(
     slice: &'a [u8],
     read: impl Fn(&mut Reader<'a>) -> Result<T, Malformed>,

@@ -49,7 +49,7 @@ impl ModelValue {
     }
 }
 
-/// The reference model: each key's value and expiry.
+/// Each key's value and expiry.
 type Model = BTreeMap<Vec<u8>, (ModelValue, Option<u64>)>;
 
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ enum Step {
     Delete(u8),
     Expire(u8, Option<u64>),
     Flush,
-    /// Sets a collection element, first deleting the key if it has another type.
+    /// First deletes the key if it has another type.
     SetElement(u8, Kind, u8, Vec<u8>),
     /// Deletes the key if this is its last element.
     RemoveElement(u8, u8),
@@ -77,7 +77,6 @@ fn kind() -> impl Strategy<Value = Kind> {
     ]
 }
 
-/// Returns the numbered element, with a value that is valid for `kind`.
 fn element(kind: Kind, number: u8, value: &[u8]) -> (Vec<u8>, Vec<u8>) {
     match kind {
         Kind::Hash => (vec![number; 1 + usize::from(number % 40)], value.to_vec()),
@@ -91,7 +90,6 @@ fn element(kind: Kind, number: u8, value: &[u8]) -> (Vec<u8>, Vec<u8>) {
     }
 }
 
-/// Key names: short, long, and some sharing a slot.
 fn key(number: u8) -> Vec<u8> {
     match number % 4 {
         0 => format!("key:{number}").into_bytes(),
@@ -291,7 +289,6 @@ fn table_of(model: &Model) -> Table {
     table
 }
 
-/// Compares all observable properties of the table with the model.
 fn check(table: &Table, model: &Model) {
     assert_eq!(&contents(table), model);
     assert_eq!(table.len(), model.len());
@@ -382,8 +379,7 @@ proptest! {
         check(&table, &model);
     }
 
-    /// Inverses applied in reverse order undo any mutations. Most mutations have several operations on a few
-    /// keys.
+    /// Most mutations have several operations on a few keys.
     #[test]
     fn mutations_can_be_undone(
         before in proptest::collection::vec(step(), 0..100),
@@ -413,7 +409,6 @@ proptest! {
         check(&table, &model);
     }
 
-    /// The commands reported for a lost write reproduce it.
     #[test]
     fn mutations_round_trip_through_commands(steps in proptest::collection::vec(step(), 1..80)) {
         let (mut table, mut copy, mut model) = (Table::new(), Table::new(), Model::new());
@@ -438,8 +433,7 @@ proptest! {
         check(&copy, &model);
     }
 
-    /// Mutations are interleaved with slices and with the parts of long entries. Replaying all mutations
-    /// since the first slice yields an exact copy.
+    /// Mutations are interleaved with slices and with the parts of long entries.
     #[test]
     fn fuzzy_snapshot_plus_log_is_exact(
         before in proptest::collection::vec(step(), 0..100),
@@ -482,7 +476,6 @@ proptest! {
         check(&copy, &model);
     }
 
-    /// Batch and sequential application give the same state and digest. Both stop at a malformed mutation.
     #[test]
     fn batch_apply_matches_sequential_apply(
         before in proptest::collection::vec(step(), 0..100),

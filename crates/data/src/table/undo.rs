@@ -32,11 +32,9 @@ const LONG_BYTES: usize = 64;
 
 #[derive(Debug)]
 struct SavedValues<'a> {
-    /// Whether the mutation has several operations, which may refer to the same value.
     multiple_operations: bool,
     /// Saved values, by key and optional element name.
     long: BTreeSet<(&'a [u8], Option<&'a [u8]>)>,
-    /// Whether the values of all keys have been saved.
     all: bool,
 }
 
@@ -56,12 +54,11 @@ impl<'a> SavedValues<'a> {
 }
 
 impl Table {
-    /// Returns the inverse of `mutation`, assuming it is the next one applied to this table.
+    /// `mutation` must be the next one applied to this table.
     pub fn inverse_of(&self, mutation: &Mutation) -> Result<Inverse, Malformed> {
         let (mut changes, mut lengths) = (MutationBuilder::new(), Vec::new());
         let mut saved = SavedValues::new(mutation);
-        // Every change restores the state before the whole mutation, so duplicates agree and their order does
-        // not matter.
+        // Every change restores the state before the whole mutation, so duplicates and order do not matter.
         for operation in mutation.operations() {
             match operation? {
                 Operation::Set { key, .. }
@@ -130,8 +127,7 @@ impl Table {
         }
     }
 
-    /// Returns the size of the whole values that `mutation` would remove if applied next. Its inverse has to
-    /// store them.
+    /// The size of the whole values that `mutation` would remove next, which its inverse must store.
     pub fn displaced_bytes(&self, mutation: &Mutation) -> u64 {
         let (mut saved, mut displaced) = (SavedValues::new(mutation), 0);
         for operation in mutation.operations().map_while(Result::ok) {

@@ -14,7 +14,6 @@ use crate::view::overlay::Patch;
 /// At most two layers of patches: pending writes, and the transaction's own.
 pub(super) const LAYERS: usize = 2;
 
-/// A key's value, including pending writes.
 #[derive(Clone, Debug)]
 pub enum Found<'a> {
     String(FoundString<'a>),
@@ -22,7 +21,6 @@ pub enum Found<'a> {
 }
 
 impl Found<'_> {
-    /// The type name that `TYPE` returns.
     pub fn type_name(&self) -> &'static str {
         match self {
             Found::String(_) => "string",
@@ -30,7 +28,7 @@ impl Found<'_> {
         }
     }
 
-    /// Expiry time in wall-clock milliseconds.
+    /// Wall-clock time.
     pub fn expire_at_ms(&self) -> Option<u64> {
         match self {
             Found::String(string) => string.expire_at_ms,
@@ -50,14 +48,13 @@ impl Found<'_> {
     }
 }
 
-/// A string in a view: base bytes and the ranges that later writes overwrite. Reading a range costs only that
-/// range, plus one check per pending patch.
+/// Base bytes overlaid with patches. A read costs only its range, plus one check per patch.
 #[derive(Clone, Debug)]
 pub struct FoundString<'a> {
     base: &'a [u8],
     patches: [Option<&'a VecDeque<Patch>>; LAYERS],
     len: u64,
-    /// Expiry time in wall-clock milliseconds.
+    /// Wall-clock time.
     pub expire_at_ms: Option<u64>,
 }
 
@@ -87,7 +84,7 @@ impl<'a> FoundString<'a> {
         self.len == 0
     }
 
-    /// Returns the bytes in `range`, clamped to the string's length.
+    /// Clamps `range` to the string's length.
     pub fn read(&self, range: Range<u64>) -> Cow<'a, [u8]> {
         let (start, end) = (range.start.min(self.len), range.end.min(self.len));
         let end = end.max(start);

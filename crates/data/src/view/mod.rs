@@ -30,22 +30,18 @@ use crate::table::Table;
 
 const ONE_KEYSPACE: &dyn KeyLocator = &|_: u16| 0;
 
-/// The state that a command is prepared or answered against.
 #[derive(Debug)]
 pub struct View<'a> {
     pub table: &'a Table,
     /// Unapplied writes over the table. Used only when preparing writes.
     pub pending: Option<&'a Pending>,
-    /// Wall-clock time in milliseconds, used to decide what has expired.
+    /// Wall-clock time, which decides what has expired.
     pub now_ms: u64,
-    /// How far `now_ms` is ahead of the wall clock. Keys expire by `now_ms`, but clients specify wall-clock
-    /// times.
+    /// How far `now_ms` is ahead of the wall clock, in which clients specify times.
     pub ahead_ms: u64,
-    /// Locates keys. A script may construct key names, but can access only keys located with its declared
-    /// keys.
+    /// A script may construct key names, but can access only keys located with its declared keys.
     pub locator: &'a dyn KeyLocator,
-    /// Set for CRDT tables: the dot of the mutation being prepared, the table, and scratch space for rendered
-    /// values.
+    /// For CRDT tables: the dot of the mutation being prepared, the table, and space for rendered values.
     crdt: Option<(Dot, &'a MergedTable, Scratch)>,
     /// Inclusive range of slots that the table covers.
     slots: (u16, u16),
@@ -57,8 +53,7 @@ impl<'a> View<'a> {
         View { table, pending, now_ms, ahead_ms, locator: ONE_KEYSPACE, crdt, slots }
     }
 
-    /// Creates a view of a CRDT table ([`merged`](crate::crdt)). `dot` identifies the mutation being
-    /// prepared, if any.
+    /// `dot` identifies the mutation being prepared, if any.
     pub fn from_merged(table: &'a MergedTable, dot: Dot, now_ms: u64) -> Self {
         let crdt = Some((dot, table, Scratch::default()));
         let table = table.table_of(CrdtKind::String);
@@ -66,7 +61,7 @@ impl<'a> View<'a> {
         View { table, pending: None, now_ms, ahead_ms, locator: ONE_KEYSPACE, crdt, slots }
     }
 
-    /// Restricts the view to an inclusive range of slots.
+    /// The range is inclusive.
     pub fn with_slots(self, slots: (u16, u16)) -> Self {
         View { slots, ..self }
     }
@@ -79,7 +74,6 @@ impl<'a> View<'a> {
         self.crdt.as_ref().map(|(_, table, _)| *table)
     }
 
-    /// The dot of the mutation being prepared, if this is a view of a CRDT table.
     pub(crate) fn dot(&self) -> Option<Dot> {
         self.crdt.as_ref().map(|(dot, ..)| *dot)
     }
@@ -119,7 +113,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// Looks up `key` in `layers` (topmost last), falling back to `base`.
+/// `layers` has the topmost last.
 fn find_in<'v>(
     layers: &[&'v Pending],
     base: &dyn Fn() -> Option<Found<'v>>,

@@ -10,8 +10,7 @@ use crate::entry::Entry;
 use crate::view::collection::Changes;
 use crate::view::{Found, FoundCollection, FoundString};
 
-/// The net effect of the writes to a key, independent of the state below: a base, the string ranges or
-/// collection elements written over it, and the expiry if it was set.
+/// The net effect of the writes to a key, independent of the state below.
 #[derive(Debug)]
 pub(super) struct Overlay {
     base: Base,
@@ -22,14 +21,11 @@ pub(super) struct Overlay {
     changes: Option<Box<Changes>>,
     /// Log position and value of the latest expiry change since the base was set.
     expiry: Option<(u64, Option<u64>)>,
-    /// Log position of the last write.
     pub last_position: u64,
 }
 
-/// The value that patches apply to.
 #[derive(Debug)]
 enum Base {
-    /// The value in the lower layers.
     Below,
     /// The key was deleted at this position.
     Absent(u64),
@@ -39,7 +35,6 @@ enum Base {
     Collection(u64, Elements, Option<u64>),
 }
 
-/// The elements of a collection that was set as a whole.
 #[derive(Debug)]
 enum Elements {
     Packed(Kind, Bytes),
@@ -162,7 +157,6 @@ impl Overlay {
         self.patches.len()
     }
 
-    /// Applies these writes to the value that `below` returns.
     pub fn resolve<'a>(&'a self, below: impl FnOnce() -> Option<Found<'a>>) -> Option<Found<'a>> {
         let base = match &self.base {
             Base::Below => below(),

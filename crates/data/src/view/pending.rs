@@ -12,19 +12,15 @@ use crate::entry::{Entry, ValueRef};
 use crate::mutation::{Mutation, Operation};
 use crate::view::overlay::Overlay;
 
-/// Writes that were prepared and not yet applied, by log position.
-///
-/// Recording a mutation costs only the mutation's size, whatever it modifies. Keys and values are slices of
-/// it, not copies. A plain `SET` does not read the previous value, so mutations are indexed by key only on
-/// the first lookup.
+/// Recording a mutation costs only its size, whatever it modifies: keys and values are slices of it. A plain
+/// `SET` does not read the previous value, so the index by key is built only on the first lookup.
 #[derive(Debug, Default)]
 pub struct Pending {
-    /// Mutations and their positions, collected until `by_key` is built.
+    /// Used until `by_key` is built.
     unindexed: VecDeque<(u64, Mutation)>,
     by_key: OnceCell<ByKey>,
     /// Whether a key was looked up since the queue was last empty. If so, more lookups are likely.
     was_queried: Cell<bool>,
-    /// The position of the last mutation.
     last_position: Option<u64>,
     /// Reported sizes of displaced values by log position, followed by their total.
     displaced: VecDeque<(u64, u64)>,
@@ -34,7 +30,7 @@ pub struct Pending {
 #[derive(Debug, Default)]
 struct ByKey {
     overlays: HashTable<KeyOverlay>,
-    /// Position and key hash of each write, in order. Consumed by [`ByKey::applied`].
+    /// Position and key hash of each write, in order.
     written: VecDeque<(u64, u64)>,
     /// Position of the last pending flush. Earlier overlays have been discarded.
     flushed: Option<u64>,
@@ -42,21 +38,20 @@ struct ByKey {
 
 #[derive(Debug)]
 struct KeyOverlay {
-    /// Hash of `key`. Unseeded, because the pure crates use no randomness.
+    /// Unseeded, because the pure crates use no randomness.
     hash: u64,
     key: Bytes,
     overlay: Overlay,
 }
 
 pub(super) enum Layer<'a> {
-    /// Not written in this layer. Consult the layer below.
     Untouched,
     Flushed,
     Touched(&'a Overlay),
 }
 
 impl Pending {
-    /// Records `mutation` at log `position`, which must increase from call to call.
+    /// `position` must increase from call to call.
     pub fn record(&mut self, position: u64, mutation: &Mutation) {
         self.last_position = Some(position);
         match self.by_key.get_mut() {
@@ -65,8 +60,6 @@ impl Pending {
         }
     }
 
-    /// Records the size of the values that the mutation at `position` displaces
-    /// ([`Table::displaced_bytes`](crate::Table::displaced_bytes)).
     pub fn record_displaced(&mut self, position: u64, bytes: u64) {
         self.displaced.push_back((position, bytes));
         self.displaced_bytes += bytes;
@@ -91,7 +84,6 @@ impl Pending {
         }
     }
 
-    /// Discards all pending writes, for example when the leader steps down.
     pub fn clear(&mut self) {
         if self.last_position.take().is_some() {
             self.unindexed.clear();
@@ -131,7 +123,7 @@ impl Pending {
         }
     }
 
-    /// Returns the index by key, building it if necessary, or `None` if no writes are pending.
+    /// `None` if no writes are pending.
     fn by_key(&self) -> Option<&ByKey> {
         self.was_queried.set(true);
         self.last_position?;

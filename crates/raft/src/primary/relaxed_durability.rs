@@ -13,8 +13,8 @@
 //! after the restart ([`Message::LogEnd`]), which includes all it ever reported.
 //!
 //! To detect such a loss, the node counts the restarts that lost unsynced data
-//! ([`Options::losses`](super::Options::losses)). A replica persists that count before it reports unsynced
-//! entries ([`HardState::loss_count`](super::HardState::loss_count)), and is in doubt if the node's count
+//! ([`Options::losses`](crate::Options::losses)). A replica persists that count before it reports unsynced
+//! entries ([`HardState::loss_count`](crate::HardState::loss_count)), and is in doubt if the node's count
 //! later differs.
 
 use consort_core::{NodeId, PersistToken, Time, planted};
@@ -23,7 +23,7 @@ use crate::{Bug, Message, Raft};
 
 #[derive(Debug, Default)]
 pub(crate) struct RelaxedDurability {
-    /// [`HardState::loss_count`](super::HardState::loss_count) at startup.
+    /// [`HardState::loss_count`](crate::HardState::loss_count) at startup.
     initial_loss_count: Option<u64>,
     in_doubt: bool,
     /// Distinguishes this process's `LogEnd` requests from earlier ones.

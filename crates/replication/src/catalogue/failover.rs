@@ -25,7 +25,7 @@ pub enum Target {
         /// Nodes that no live node can reach.
         dead: Vec<NodeId>,
         /// Groups in which the node is not forced, because its replica is unusable
-        /// ([`Admin::IsComplete`](crate::contract::Admin::IsComplete)).
+        /// (`Admin::IsComplete`).
         except: Vec<PartitionId>,
     },
 }

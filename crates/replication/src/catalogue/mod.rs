@@ -1,6 +1,6 @@
 //! The catalogue: the cluster's members, keyspaces and partition placement.
 //!
-//! The catalogue is the state of its own replicated group, the partition [`CATALOGUE`], which uses the same
+//! The catalogue is the state of its own replicated group, the partition `CATALOGUE`, which uses the same
 //! consensus, log and snapshots as any `raft` partition. Its table holds one key per [`Record`]; a
 //! [`Catalogue`] is the decoded table. Up to five nodes are voters and all others are learners, so every node
 //! has a copy and keeps using it while there is no majority for changes.

@@ -26,16 +26,15 @@ use super::{Causal, Event, Message};
 const RANGE_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a full pass during which nothing changed.
 const IDLE_PAUSE: Duration = Duration::from_secs(600);
-/// The approximate number of elements in a range. Every replica of every group checks its own and its peers'
-/// ranges regardless of load; with 2,000 elements this took a tenth or more of three nodes' CPU under writes.
+/// Approximate. Every replica checks its own and its peers' ranges regardless of load; 2,000 elements took a
+/// tenth or more of three nodes' CPU under writes.
 const RANGE_ELEMENTS: usize = 250;
-/// How long a replica waits for the mutations in a range's vector.
 const VECTOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct DigestRange {
     pub round: u64,
-    /// The range of key positions; a `to` of `None` extends to the end.
+    /// A `to` of `None` extends to the end.
     pub from: Position,
     pub to: Option<Position>,
     /// The applied vector when the digest was computed.
@@ -63,7 +62,7 @@ pub(super) struct AntiEntropy {
 }
 
 impl AntiEntropy {
-    /// Returns the peer from which to fetch a full state, if this replica has diverged.
+    /// The peer to fetch a full state from, if this replica has diverged.
     pub fn rebuild_from(&self) -> Option<NodeId> {
         self.rebuild_from
     }
@@ -76,14 +75,13 @@ impl AntiEntropy {
         self.due
     }
 
-    /// Returns true if all keys have been checked since the last change.
+    /// Whether all keys have been checked since the last change.
     pub fn is_idle(&self) -> bool {
         self.idle
     }
 }
 
 impl Causal {
-    /// Checks the next range and answers the peers' pending checks.
     pub(super) fn run_anti_entropy(&mut self, now: Now) {
         let waiting = std::mem::take(&mut self.anti_entropy.pending);
         for (from, (range, until)) in waiting {
@@ -145,7 +143,7 @@ impl Causal {
         self.effects.send.push((from, Message::RangeDigest { round: range.round, digest }));
     }
 
-    /// Returns true if a mutation outside the range's vector may have changed the range.
+    /// Whether a mutation outside the range's vector may have changed the range.
     fn has_touched(&self, range: &DigestRange) -> bool {
         let is_in_range = |key: &[u8]| {
             let at = position_of(key);
@@ -181,7 +179,6 @@ impl Causal {
         }
     }
 
-    /// Handles a peer's notice that this replica disagrees with the majority.
     pub(super) fn on_rebuild(&mut self, from: NodeId, round: u64) {
         if self.anti_entropy.differed.get(&from) == Some(&round) {
             self.digest_mismatches += 1;

@@ -6,7 +6,7 @@ use consort_data::crdt::VersionVector;
 use super::Causal;
 
 impl Causal {
-    /// A member's reported durable vector; `None` until its first report.
+    /// `None` until the member's first report.
     pub fn held_by(&self, node: NodeId) -> Option<&VersionVector> {
         self.peers.get(&node).filter(|peer| peer.has_reported).map(|peer| &peer.durable)
     }

@@ -11,8 +11,7 @@ use consort_data::crdt::bounded::{ALL, escrow, grant};
 use super::{Causal, Message};
 
 impl Causal {
-    /// Returns the peers known to hold escrow for a counter that were reachable in the last `within`, largest
-    /// share first.
+    /// The holders that were reachable in the last `within`, largest share first.
     pub fn escrow_holders(&self, key: &[u8], within: Duration, now: Now) -> Vec<(NodeId, i128)> {
         let rights = escrow(key, &self.table);
         let of = |origin: u64| rights.iter().find(|(of, rights)| *of == origin && *rights > 0);
@@ -34,8 +33,7 @@ impl Causal {
         let _ = self.write(vec![change], usize::MAX, now);
     }
 
-    /// Transfers all escrow of up to `limit` counters to another member. Returns the number of counters,
-    /// which is 0 once none are left.
+    /// Transfers all escrow of up to `limit` counters. Returns their number: 0 once none are left.
     pub fn hand_over_escrow(&mut self, to: u64, limit: usize, now: Now) -> usize {
         let dot = self.next_dot();
         let keys = self.table.keys_from(0).map(|(_, key)| Bytes::copy_from_slice(key));

@@ -16,14 +16,12 @@ use consort_data::crdt::{Dot, VersionVector};
 
 use super::{Causal, Message};
 
-/// The local view of a fallback node.
 #[derive(Debug)]
 pub(super) struct Fallback {
     /// The mutations that are durable there or on all members.
     durable: VersionVector,
     has_reported: bool,
     last_message_at: Time,
-    /// Whether it has room for more hints.
     accepts_more: bool,
     /// The last local log index sent to it.
     sent_index: u64,
@@ -64,19 +62,16 @@ impl Causal {
         self.fallbacks.keys().copied()
     }
 
-    /// Returns true if a fallback node has room, and replied or was chosen in the last `within`.
     pub fn is_fallback_usable(&self, node: NodeId, within: Duration, now: Now) -> bool {
         let fallback = self.fallbacks.get(&node);
         fallback.is_some_and(|fallback| fallback.accepts_more && fallback.last_message_at + within > now.time)
     }
 
-    /// Returns true if the node is a fallback node that has replied and accepts hints.
     pub fn has_fallback(&self, node: NodeId) -> bool {
         self.fallbacks.get(&node).is_some_and(|fallback| fallback.has_reported && fallback.accepts_more)
     }
 
-    /// Returns true if new writes can be sent to a fallback node, which requires that it lacks no compacted
-    /// mutation.
+    /// Whether new writes can be sent to a fallback node: it must lack no compacted mutation.
     pub fn can_hold_writes(&self, node: NodeId) -> bool {
         let Some(fallback) = self.fallbacks.get(&node) else { return false };
         // Every message carries the base.
@@ -86,7 +81,7 @@ impl Causal {
             .all(|dot| fallback.durable.covers(dot) || self.retained.base.covers(dot))
     }
 
-    /// Returns how many fallback nodes that `counts` accepts are known to hold a mutation durably.
+    /// How many fallback nodes that `counts` accepts are known to hold a mutation durably.
     pub fn fallback_copies(&self, dot: Dot, counts: impl Fn(NodeId) -> bool) -> usize {
         let holders =
             self.fallbacks.iter().filter(|(node, fallback)| counts(**node) && fallback.durable.covers(dot));
@@ -96,7 +91,6 @@ impl Causal {
     pub(super) fn send_hints(&mut self, now: Now) {
         for (&node, fallback) in &mut self.fallbacks {
             if fallback.waiting_since.is_some_and(|since| since + self.options.resend_after <= now.time) {
-                // No progress: resend everything.
                 (fallback.sent_index, fallback.waiting_since) = (0, None);
             }
             let has_dependencies = fallback.has_reported

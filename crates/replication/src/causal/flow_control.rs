@@ -9,26 +9,22 @@ use std::time::Duration;
 
 use consort_core::Time;
 
-/// The target queueing delay. It is added to the fastest round trip, because a high-latency link need not be
-/// slow.
+/// Queueing delay on top of the fastest round trip, because a high-latency link need not be slow.
 const TARGET_DELAY: Duration = Duration::from_millis(250);
 /// The loss timeout for an unmeasured link, followed by its lower and upper bounds.
 const INITIAL_TIMEOUT: Duration = Duration::from_secs(1);
 const MIN_TIMEOUT: Duration = Duration::from_millis(150);
 const MAX_TIMEOUT: Duration = Duration::from_secs(10);
 const INITIAL_WINDOW: usize = 2;
-/// The largest window, enough to fill a fast network. More would only allocate memory, which is slow when a
-/// process touches it for the first time.
+/// Fills a fast network. More would only allocate memory, which is slow on first touch.
 pub(super) const MAX_WINDOW: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct FlowControl {
-    /// The maximum number of pieces in flight.
     window: usize,
     in_flight: VecDeque<SentPiece>,
     /// The end of the last piece presumed lost.
     lost_up_to: u64,
-    /// A piece is presumed lost after this time.
     timeout: Duration,
     min_round_trip: Duration,
 }
@@ -37,10 +33,9 @@ pub(super) struct FlowControl {
 struct SentPiece {
     end: u64,
     sent_at: Time,
-    /// A retransmission gives no round-trip sample, because its acknowledgement is ambiguous (Karn and
-    /// Partridge 1987).
+    /// Gives no round-trip sample, because its acknowledgement is ambiguous (Karn and Partridge 1987).
     is_retransmission: bool,
-    /// Whether it filled the window, so that its round trip shows whether the window can grow.
+    /// If so, its round trip shows whether the window can grow.
     filled_window: bool,
 }
 
@@ -78,7 +73,7 @@ impl FlowControl {
         });
     }
 
-    /// Acknowledges all pieces up to `up_to`. Returns true if no piece remains in flight.
+    /// Returns true if no piece remains in flight.
     pub fn on_ack(&mut self, up_to: u64, now: Time) -> bool {
         let mut last = None;
         while let Some(piece) = self.in_flight.pop_front_if(|piece| piece.end <= up_to) {
@@ -110,9 +105,8 @@ mod tests {
 
     const MILLISECOND: u64 = 1_000_000;
 
-    /// Sends 100 pieces over a serial link with a transmission time of `transmit_time` and a latency of
-    /// `latency`. The receiver acknowledges every 300 ms and on each arrival. Returns the number of pieces
-    /// sent, the most in flight, and the total time.
+    /// Sends 100 pieces over a serial link whose receiver acknowledges every 300 ms and on each arrival.
+    /// Returns the number of pieces sent, the most in flight, and the total time.
     fn send(transmit_time: Duration, latency: Duration) -> (usize, usize, Duration) {
         let (mut flow, mut now) = (FlowControl::default(), Time(0));
         let (mut sent, mut received, mut transmissions, mut max_in_flight) = (0, 0, 0, 0);

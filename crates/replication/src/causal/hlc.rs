@@ -4,11 +4,8 @@
 use consort_core::{CommandClock, Now, Time};
 use consort_data::crdt::HybridTime;
 
-/// The hybrid clock of one replica.
-///
-/// After observing a timestamp from a clock that was ahead, it runs at half speed until the wall clock
-/// catches up. If it stood still, only the logical counter would order concurrent writes, and the busier
-/// replica would win instead of the later write.
+/// After observing a timestamp that is ahead, this clock runs at half speed until the wall clock catches up.
+/// If it stood still, the logical counter would let the busier replica win instead of the later write.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HybridClock {
     /// The latest timestamp issued or observed.
@@ -32,7 +29,6 @@ impl HybridClock {
         self.latest
     }
 
-    /// Returns the physical part of the next timestamp.
     pub fn physical_ms(&self, now: Now) -> u64 {
         self.floor.map_or(now.wall_ms, |floor| floor.at(now)).max(self.latest.ms)
     }
@@ -52,8 +48,7 @@ impl HybridClock {
     }
 }
 
-/// The median of all nodes' wall clocks, including the local one, so that a single clock that jumps has no
-/// effect.
+/// The median of all nodes' wall clocks, this one's included, so that one jumping clock has no effect.
 #[derive(Clone, Copy, Debug)]
 pub struct MedianClock {
     /// The range of offsets from the local monotonic clock within which the local wall clock is the median.

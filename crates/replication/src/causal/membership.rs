@@ -37,8 +37,7 @@ impl Causal {
         self.knows_all_members = is_complete;
     }
 
-    /// Returns true if all these members have applied `version` or a later one, and each holds every mutation
-    /// that any of them held at that point.
+    /// Whether all `members` have applied at least `version`, and each holds all that any of them held then.
     pub fn is_version_confirmed(&mut self, members: &[NodeId], version: u64) -> bool {
         self.awaited_version = version;
         let peers: Option<Vec<&Peer>> = members.iter().map(|node| self.peers.get(node)).collect();
@@ -57,9 +56,8 @@ impl Causal {
         self.durable.includes(all) && peers.iter().all(|peer| peer.durable.includes(all))
     }
 
-    /// Returns true if this replica has applied everything that some non-empty peer reported. If all reports
-    /// are empty, the reporting peers and this replica must form a majority of `member_count`, which shows
-    /// that the group is empty.
+    /// Whether this replica has applied everything that some non-empty peer reported. If all reports are
+    /// empty, the reporting peers and this replica must be a majority, which shows that the group is empty.
     pub fn has_caught_up(&self, member_count: usize) -> bool {
         let nothing = VersionVector::new();
         let reported = self.peers.values().filter(|peer| peer.has_reported);
@@ -74,7 +72,7 @@ impl Causal {
         self.last_index == 0
     }
 
-    /// Returns true if all peers that `counts` accepts are known to hold everything applied here.
+    /// Whether all peers that `counts` accepts are known to hold everything applied here.
     pub fn is_held_by_others(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let mut counted = self.peers.iter().filter(|(node, _)| counts(**node)).peekable();
         counted.peek().is_some()
@@ -82,8 +80,7 @@ impl Causal {
             && counted.all(|(_, peer)| peer.has_reported && peer.durable.includes(&self.durable))
     }
 
-    /// Returns how many peers that `counts` accepts are known to hold everything applied here; 0 while some
-    /// of it is not locally durable.
+    /// How many counted peers are known to hold everything applied here; 0 until it is locally durable.
     pub fn copies_held(&self, counts: impl Fn(NodeId) -> bool) -> usize {
         if self.durable != self.vector {
             return 0;
@@ -92,8 +89,7 @@ impl Causal {
         self.peers.iter().filter(|(node, peer)| counts(**node) && holds(peer)).count()
     }
 
-    /// Returns true if this replica can catch up from the retained log of every reachable active peer, so
-    /// that it need not be excluded.
+    /// Whether the retained log of every reachable active peer suffices, so that no exclusion is needed.
     pub fn can_catch_up_from_logs(&self, now: Now) -> bool {
         let is_reachable = |peer: &&Peer| peer.has_reported && peer.is_live(REACHABLE_FOR, now);
         let mut present = self.peers.values().filter(|peer| !peer.excluded).filter(is_reachable).peekable();

@@ -8,7 +8,7 @@ use super::state::Cursor;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Message {
-    /// Mutations in causal order.
+    /// In causal order.
     Mutations(Vec<Bytes>),
     Progress(ReplicaProgress),
     RepairRequest(RepairRequest),
@@ -17,9 +17,7 @@ pub enum Message {
         id: u64,
         body: PieceBody,
     },
-    /// The sender's digest of a key range, to be compared by the receiver.
     Range(DigestRange),
-    /// The sender's digest of the range of that round.
     RangeDigest {
         round: u64,
         digest: u128,
@@ -43,8 +41,7 @@ pub enum Message {
         base: VersionVector,
         mutations: Vec<Bytes>,
     },
-    /// From a fallback node: `vector` is durable there or on all members, and `accepts_more` is whether it
-    /// accepts more hints.
+    /// From a fallback node: `vector` is durable there or on all members.
     HintAck {
         vector: VersionVector,
         accepts_more: bool,
@@ -78,7 +75,6 @@ pub struct ReplicaProgress {
     pub wants_report: bool,
 }
 
-/// A request for missed mutations.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RepairRequest {
     /// Increases with each repair by the sender; all pieces of one repair share it.
@@ -101,8 +97,8 @@ pub enum RepairKind {
 pub enum PieceBody {
     /// Piece `number` (from 0) of `total` pieces of a delta. Together they cover `vector`.
     Delta { delta_id: u64, number: u32, total: u32, vector: VersionVector, bytes: Bytes },
-    /// The bytes from `offset` on of a slice that is `total` bytes long; `next` is the start of the following
-    /// slice. The slice covers `vector` and has no timestamp later than `latest`.
+    /// Part of a slice of `total` bytes, which covers `vector` and has no timestamp later than `latest`.
+    /// `next` is the start of the following slice.
     Slice {
         from: Cursor,
         next: Option<Cursor>,

@@ -22,8 +22,7 @@
 //!   behind it. Wrong clocks are corrected before a write is stamped.
 //!
 //! This module does no I/O and uses no clock or randomness. The applied state may not be durable yet;
-//! [`Causal::is_durable`] reports whether a reply about a key has to wait, so that a session never goes back
-//! in time.
+//! a reply waits for [`Causal::durable`] to cover it, so that a session never goes back in time.
 //!
 //! Start reading at `write`, then `receive`, `ship` and `repair`.
 
@@ -90,11 +89,10 @@ pub struct Options {
     /// The size of the individually retained mutations; older ones are compacted into the delta.
     pub recent_bytes: usize,
     /// Replaces `recent_bytes` while a peer is being repaired from here, so that it can then receive later
-    /// mutations individually. It is still bounded, because a repair over a slow link may take hours.
+    /// mutations individually. Bounded, because a repair over a slow link may take hours.
     pub recent_bytes_during_repair: usize,
-    /// If all peers that lack the oldest mutation have been silent for this long, only a sixteenth of
-    /// `recent_bytes` is retained individually. They will need the delta anyway, and compacting more makes
-    /// their repair smaller.
+    /// Once all peers that lack the oldest mutation have been silent this long, `recent_bytes` shrinks to a
+    /// sixteenth: they will need the delta anyway, and compacting more makes it smaller.
     pub compact_for_silent_after: Duration,
     /// The maximum number of unacknowledged mutations per peer.
     pub window: u64,
@@ -124,7 +122,6 @@ impl Options {
     }
 }
 
-/// An event for logs and metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A mutation from this origin replica was applied whose timestamp is this far ahead of cluster time.
@@ -135,8 +132,7 @@ pub enum Event {
     Malformed {
         from: NodeId,
     },
-    /// An alarm: two replicas that applied the same mutations have different digests, for all keys or for a
-    /// range.
+    /// An alarm: replicas that applied the same mutations have different digests, overall or for a range.
     DigestMismatch {
         from: NodeId,
         ours: u128,
@@ -146,7 +142,6 @@ pub enum Event {
     HintsFull {
         bytes: u64,
     },
-    /// A repair finished, using a delta or a full state.
     Repaired {
         from: NodeId,
         with_state: bool,
@@ -158,14 +153,13 @@ pub enum Event {
 pub struct Effects {
     /// Log entries to persist, with their indexes.
     pub persist: Vec<(u64, Bytes)>,
-    /// Messages to send. They may be lost.
+    /// May be lost.
     pub send: Vec<(NodeId, Message)>,
     pub events: Vec<Event>,
-    /// A received full state to persist.
     pub state: Option<StateFile>,
 }
 
-/// A received full state to persist. Call [`Causal::state_is_durable`] afterwards.
+/// Call [`Causal::state_is_durable`] once it is persisted.
 #[derive(Debug)]
 pub struct StateFile {
     pub chunks: Vec<Bytes>,
@@ -189,19 +183,17 @@ const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// The number of delta entries compacted per batch.
 const COMPACTION_BATCH: usize = 1_000;
 
-/// The local view of another member.
 #[derive(Debug, Default)]
 struct Peer {
     /// The bounds of the peer's retained log, as last reported.
     base: VersionVector,
     compacted: VersionVector,
-    /// The time of its last message; meaningless while it is quiesced.
+    /// Meaningless while it is quiesced.
     last_message_at: Time,
     /// Whether it holds the same mutations and has stopped reporting.
     quiesced: bool,
     /// Whether its node's heartbeats stopped after its last message, so that it may have missed messages.
     suspected: bool,
-    /// When it last returned after a silence.
     returned_at: Time,
     /// When it last reported progress or was fully caught up.
     progress_at: Time,
@@ -218,13 +210,12 @@ struct Peer {
     sent: u64,
     /// The start of the resend timer: the first unacknowledged send, or its last progress since then.
     waiting_since: Option<Time>,
-    /// The adaptive resend timeout. Link speeds vary, and a premature resend takes as long as the original.
+    /// Adaptive, because link speeds vary and a premature resend takes as long as the original.
     resend_timeout: Duration,
     /// The last progress report sent to it, and when.
     last_report: VersionVector,
     last_report_version: u64,
     last_report_at: Option<Time>,
-    /// The earliest time of the next relay to it.
     relay_at: Time,
 }
 
@@ -242,7 +233,6 @@ impl Peer {
         self.has_reported && !self.is_live(SILENT_AFTER, now)
     }
 
-    /// Returns true if the peer is quiesced or sent a message in the last `within`.
     fn is_live(&self, within: Duration, now: Now) -> bool {
         self.quiesced || self.last_message_at + within > now.time
     }
@@ -255,8 +245,7 @@ impl Peer {
 
     fn note_message(&mut self, now: Now) {
         if self.is_silent(now) {
-            // The peer is back: immediately resend everything it lacks, with a progress report so that it can
-            // request a repair early.
+            // The peer is back: resend all it lacks now, and report so that it can request a repair early.
             (self.sent, self.waiting_since, self.relay_at) = (0, None, now.time);
             (self.last_report_at, self.resend_timeout) = (None, Duration::ZERO);
             (self.returned_at, self.progress_at) = (now.time, now.time);
@@ -292,8 +281,7 @@ pub struct Causal {
     persisted: u64,
     /// The log entries that are not yet durable.
     unpersisted: VecDeque<UnpersistedEntry>,
-    /// For each key position, the last non-durable entry that changes it. Keys that share a position wait for
-    /// each other.
+    /// The last non-durable entry per key position. Keys that share a position wait for each other.
     unpersisted_keys: BTreeMap<Position, u64>,
     /// The insertions into `unpersisted_keys`, in log order.
     touched: VecDeque<(u64, Position)>,
@@ -306,7 +294,6 @@ pub struct Causal {
     retry_at: Time,
     peers: BTreeMap<NodeId, Peer>,
     fallbacks: BTreeMap<NodeId, Fallback>,
-    /// Repairs served to peers, by receiver.
     outgoing: BTreeMap<NodeId, OutgoingRepair>,
     incoming: Option<IncomingRepair>,
     disk_full: bool,
@@ -318,7 +305,6 @@ pub struct Causal {
     applied_version: u64,
     /// While false, some members may be unknown, so nothing is discarded from the retained log.
     knows_all_members: bool,
-    /// The replica set version that all members are awaited to apply.
     awaited_version: u64,
     /// A version, and the union of all members' vectors once all had applied it.
     held_by_any: Option<(u64, VersionVector)>,
@@ -336,7 +322,6 @@ struct UnpersistedEntry {
     coverage: Coverage,
 }
 
-/// The mutations that a log entry makes durable.
 #[derive(Debug)]
 enum Coverage {
     Mutation(Dot),
@@ -344,11 +329,8 @@ enum Coverage {
 }
 
 impl Causal {
-    /// `members` lists nodes with their replica ids, and may include this replica.
-    ///
-    /// # Errors
-    /// A log entry is malformed or precedes its dependencies, which is corruption that storage did not
-    /// detect.
+    /// `members` lists nodes with their replica ids, and may include this replica. Fails on corruption that
+    /// storage did not detect: a log entry is malformed or precedes its dependencies.
     pub fn new(
         options: Options,
         members: &[(NodeId, u64)],
@@ -408,8 +390,8 @@ impl Causal {
         Ok(causal)
     }
 
-    /// Replaces the member list. Buffered mutations of former members are dropped, because their dependencies
-    /// may no longer exist anywhere. A peer that has those dependencies will resend all of them.
+    /// Drops the buffered mutations of former members, whose dependencies may no longer exist anywhere. A
+    /// peer that has those dependencies will resend all of them.
     pub fn set_members(&mut self, members: &[(NodeId, u64)]) {
         let own_origin = self.options.origin;
         self.awaited_version = 0;
@@ -421,14 +403,13 @@ impl Causal {
         }
     }
 
-    /// Sets the members that are no longer waited for. They need a full state if the mutations they lack are
-    /// no longer retained.
+    /// Excluded members are not waited for, and need a full state if what they lack is not retained.
     pub fn set_excluded(&mut self, is_excluded: impl Fn(NodeId) -> bool) {
         self.peers.iter_mut().for_each(|(node, peer)| peer.excluded = is_excluded(*node));
     }
 
-    /// Records that a peer's node has sent no heartbeat for `silent_for`, or has restarted. Returns false if
-    /// it was already suspected.
+    /// The peer's node has sent no heartbeat for `silent_for`, or has restarted. Returns false if it was
+    /// already suspected.
     pub fn suspect(&mut self, node: NodeId, silent_for: Duration, now: Now) -> bool {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| !peer.suspected) else { return false };
         peer.unquiesce(now);
@@ -451,8 +432,7 @@ impl Causal {
         self.median_clock
     }
 
-    /// Freezes the reported progress while the replica is about to be dropped, so that peers do not count on
-    /// mutations it receives from now on.
+    /// Freezes the reported progress, so that peers do not count on mutations received from now on.
     pub fn set_leaving(&mut self, is_leaving: bool) {
         match is_leaving {
             true => drop(self.frozen_progress.get_or_insert_with(|| self.durable.clone())),
@@ -474,7 +454,6 @@ impl Causal {
         &self.table
     }
 
-    /// Returns the vector of applied mutations.
     pub fn vector(&self) -> &VersionVector {
         &self.vector
     }
@@ -483,7 +462,7 @@ impl Causal {
         &self.durable
     }
 
-    /// Returns the mutations known to be durable on all active members.
+    /// The mutations known to be durable on all active members.
     pub fn stable(&self) -> VersionVector {
         let mut stable = self.durable.clone();
         if planted!(self.options, Bug::ForgottenEarly) {
@@ -493,13 +472,13 @@ impl Causal {
         stable
     }
 
-    /// Returns how many members, including this one, are known to hold a mutation durably.
+    /// How many members, including this one, are known to hold a mutation durably.
     pub fn copies_of(&self, dot: Dot) -> usize {
         let on_peers = self.peers.values().filter(|peer| peer.durable.covers(dot)).count();
         on_peers + usize::from(self.durable.covers(dot))
     }
 
-    /// Returns how many members, including this one, are known to hold all these mutations durably.
+    /// Like `copies_of`, for members that hold all these mutations.
     pub fn copies_of_all(&self, mutations: &VersionVector) -> usize {
         let on_peers = self.peers.values().filter(|peer| peer.durable.includes(mutations)).count();
         on_peers + usize::from(self.durable.includes(mutations))
@@ -509,7 +488,7 @@ impl Causal {
         self.peers.len()
     }
 
-    /// Returns true if a peer makes no progress although it is not being repaired. Its disk may be full.
+    /// Whether a peer makes no progress although it is not being repaired. Its disk may be full.
     fn is_stalled(&self, node: NodeId, peer: &Peer, now: Now) -> bool {
         !peer.quiesced && peer.progress_at + STALLED_AFTER <= now.time && !self.outgoing.contains_key(&node)
     }
@@ -518,8 +497,7 @@ impl Causal {
         self.retained.bytes() as u64
     }
 
-    /// Returns the log index that must be durable before a reply about this key is sent, or 0 if there is
-    /// none.
+    /// The log index that must be durable before a reply about `key` is sent; 0 if there is none.
     pub fn barrier_index(&self, key: &[u8]) -> u64 {
         if self.unpersisted_keys.is_empty() && self.all_keys_barrier <= self.persisted {
             return 0;
@@ -548,8 +526,8 @@ impl Causal {
         self.digest_mismatches
     }
 
-    /// Returns true if a repair is being sent or received, or a reachable peer needs one. Its data stays
-    /// retained until all peers have it.
+    /// Whether a repair is in progress or a reachable peer needs one. Its data is retained until all peers
+    /// have it.
     pub fn is_healing(&self, now: Now) -> bool {
         let lacks = |peer: &Peer| {
             peer.has_reported && !peer.is_silent(now) && !peer.durable.includes(&self.retained.compacted)
@@ -569,7 +547,7 @@ impl Causal {
         self.retained.len()
     }
 
-    /// Returns the latest timestamp issued or observed, which snapshots must preserve.
+    /// The latest timestamp issued or observed, which snapshots must preserve.
     pub fn latest(&self) -> HybridTime {
         self.clock.latest()
     }
@@ -592,7 +570,6 @@ impl Causal {
         }
     }
 
-    /// Ends a batch and returns its effects.
     pub fn finish(&mut self, now: Now) -> Effects {
         self.retry_buffered(now);
         self.retry_at = now.time + self.options.resend_after;
@@ -605,7 +582,7 @@ impl Causal {
         std::mem::take(&mut self.effects)
     }
 
-    /// Applies and logs a mutation whose dependencies are satisfied.
+    /// The mutation's dependencies must be satisfied.
     fn apply(&mut self, mutation: CrdtMutation, bytes: Bytes, now: Now) {
         let mutation = match planted!(self.options, Bug::RemovedWithoutContext) {
             true => CrdtMutation { vector: self.vector.clone(), ..mutation },
@@ -641,7 +618,6 @@ impl Causal {
         index
     }
 
-    /// Discards stable mutations from the retained log and compacts old ones.
     fn trim_retained(&mut self, now: Now) {
         let forgets = planted!(self.options, Bug::ForgottenMeanwhile);
         if !self.knows_all_members || self.retention_pin.is_pinned() {
@@ -714,7 +690,7 @@ impl Causal {
         }
     }
 
-    /// Returns the recent replication delay of remote mutations, measured between the two nodes' clocks.
+    /// The recent replication delay of remote mutations, measured between the two nodes' clocks.
     pub fn staleness(&self) -> Option<Histogram> {
         self.staleness.snapshot()
     }

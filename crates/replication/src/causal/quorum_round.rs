@@ -28,8 +28,7 @@ pub(super) struct QuorumRounds {
 }
 
 impl Causal {
-    /// Requests all peers' vectors and returns the round number. Collect the replies with
-    /// [`Causal::take_quorum_replies`].
+    /// Returns the round number. Collect the replies with [`Causal::take_quorum_replies`].
     pub fn start_quorum_round(&mut self) -> u64 {
         self.quorum_rounds.number += 1;
         let number = self.quorum_rounds.number;
@@ -37,7 +36,6 @@ impl Causal {
         number
     }
 
-    /// Repeats a round's query to the nodes that `lacks` accepts.
     pub fn resend_quorum_query(&mut self, number: u64, lacks: impl Fn(NodeId) -> bool) {
         let round = Round { incarnation: self.options.incarnation, number };
         for node in self.peers.keys().chain(self.fallbacks.keys()).filter(|node| lacks(**node)) {
@@ -45,24 +43,23 @@ impl Causal {
         }
     }
 
-    /// Returns the replies received since the last call: sender, round number and vector.
+    /// Each reply is a sender, a round number and a vector.
     pub fn take_quorum_replies(&mut self) -> Vec<(NodeId, u64, VersionVector)> {
         std::mem::take(&mut self.quorum_rounds.replies)
     }
 
-    /// Returns true if the peer is quiesced or sent a message in the last `within`.
     pub fn is_peer_live(&self, node: NodeId, within: Duration, now: Now) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.has_reported && peer.is_live(within, now))
     }
 
-    /// Returns true if this replica has applied everything that reachable peers have reported.
+    /// Whether this replica has applied everything that reachable peers have reported.
     pub fn has_all_reported(&self, now: Now) -> bool {
         let reachable = self.peers.values().filter(|peer| peer.has_reported && !peer.is_silent(now));
         reachable.into_iter().all(|peer| self.vector.includes(&peer.durable))
     }
 
-    /// Returns true if all surviving mutations in `mutations` are applied here. A mutation is lost if its
-    /// origin replica `is_gone` and no member holds it, which requires reports from all members.
+    /// Whether all of `mutations` that survive are applied here. A mutation is lost if its origin replica
+    /// `is_gone` and no member holds it, which requires reports from all members.
     pub fn has_all_surviving(
         &self,
         mutations: &VersionVector,
@@ -77,7 +74,7 @@ impl Causal {
         self.vector.includes(mutations) || mutations.iter().all(|dot| self.vector.covers(dot) || is_lost(dot))
     }
 
-    /// Returns how many peers that `counts` accepts are known to hold a mutation durably.
+    /// How many peers that `counts` accepts are known to hold a mutation durably.
     pub fn copies_among(&self, dot: Dot, counts: impl Fn(NodeId) -> bool) -> usize {
         let others = self.peers.iter().filter(|(node, peer)| counts(**node) && peer.durable.covers(dot));
         others.count()

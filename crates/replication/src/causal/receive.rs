@@ -49,8 +49,7 @@ impl Causal {
         {
             return self.apply(mutation, bytes, now);
         }
-        // An applicable mutation drains the buffer, so it is always accepted; at least one missing mutation
-        // is always applicable.
+        // Always accept an applicable mutation: it drains the buffer, and some missing one always is.
         let can_be_applied = mutation.dot.counter == self.vector.get(mutation.dot.origin) + 1
             && self.vector.includes(&mutation.vector);
         if self.buffered_count >= self.options.max_buffered && !can_be_applied {
@@ -71,14 +70,12 @@ impl Causal {
         }
     }
 
-    /// Only with a planted bug: all later mutations of the origin would wait too, even after its clock is
-    /// corrected.
+    /// A planted bug: the origin's later mutations would wait too, even after its clock is corrected.
     fn waits_for_clock(&self, _mutation: &CrdtMutation, _now: Now) -> bool {
         planted!(self.options, Bug::FutureWritesHeld)
             && _mutation.time.ms > _now.wall_ms + self.options.max_skew.as_millis() as u64
     }
 
-    /// Reports a mutation of another origin that moves the hybrid clock far ahead.
     pub(super) fn report_skew(&mut self, mutation: &CrdtMutation, now: Now) {
         let jump = Duration::from_millis(mutation.time.ms.saturating_sub(self.clock.physical_ms(now)));
         if jump > self.options.max_skew {
@@ -95,7 +92,6 @@ impl Causal {
         self.buffered.retain(|_, origin_buffer| !origin_buffer.is_empty());
     }
 
-    /// Removes and returns an applicable mutation from the buffer.
     fn next_ready(&mut self, now: Now) -> Option<CrdtMutation> {
         let origins: Vec<u64> = self.buffered.keys().copied().collect();
         for origin in origins {

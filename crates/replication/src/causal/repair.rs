@@ -29,22 +29,18 @@ use super::state::{ChunkKind, Cursor, Meta, START, Slices, delta_chunk, slice_ch
 use super::{Bug, Causal, Coverage, Event, Message, Peer, SILENT_AFTER, StateFile, flow_control};
 
 const REQUEST_RETRY: Duration = Duration::from_millis(300);
-/// How long to wait for a donor whose node sends no heartbeats.
 const SUSPECTED_DONOR_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long to wait for any other donor; a piece may take long on a slow link.
+/// For a donor that is not suspected; a piece may take long on a slow link.
 const DONOR_TIMEOUT: Duration = Duration::from_secs(20);
-/// A donor forgets a receiver that has sent no request for this long.
 const RECEIVER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Building a delta is slow, so this replica's own request is sent first and its peers can build theirs in
-/// parallel.
+/// Building a delta is slow, so this replica's own request goes first and peers build in parallel.
 const SEND_FIRST_DELAY: Duration = Duration::from_millis(5);
-/// How long to wait for other returning peers that need the same delta, which is cheaper than building a
-/// second one.
+/// How long to wait for other returning peers that need the same delta, to avoid building it twice.
 const SHARED_DELTA_DELAY: Duration = Duration::from_millis(150);
-/// The approximate size of a piece. Other messages are delayed by the time that one piece takes.
+/// Approximate. Other messages are delayed by the time that one piece takes.
 const PIECE_BYTES: usize = 128 << 10;
-/// Applying a repair is slow and nothing is sent meanwhile, so lagging peers are served first. This is how
-/// long to wait for a peer that has not yet sent a request.
+/// The wait for a lagging peer's first request. Such peers are served first, because applying a repair is
+/// slow and nothing is sent meanwhile.
 const PEER_REQUEST_WAIT: Duration = Duration::from_millis(300);
 /// How long to wait for a peer that has requested a delta but not acknowledged all of it.
 const PEER_TRANSFER_WAIT: Duration = Duration::from_millis(500);
@@ -57,12 +53,11 @@ const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct DeltaEnd {
     pub pieces: usize,
-    /// The mutations that the delta covers.
     pub vector: VersionVector,
 }
 
 impl DeltaEnd {
-    /// The tag byte, distinct from those of mutations and pieces.
+    /// Distinct from the tags of mutations and pieces.
     pub const TAG: u8 = 0x82;
 
     fn encode(&self) -> Bytes {
@@ -87,9 +82,9 @@ pub(super) struct OutgoingRepair {
     delta: Option<OutgoingDelta>,
     /// A request whose delta has yet to be built, and when it arrived.
     pending_request: Option<(Time, RepairRequest)>,
-    /// The current slice, sent piece by piece once its contents are durable.
+    /// Sent piece by piece once its contents are durable.
     slice: Option<OutgoingSlice>,
-    /// The next slice, read ahead so that its contents may be durable by the time it is requested.
+    /// Read ahead, so that its contents may be durable by the time it is requested.
     next_slice: Option<OutgoingSlice>,
     /// The applied vector when the state transfer began.
     since: Option<VersionVector>,
@@ -152,7 +147,6 @@ struct OutgoingDelta {
     sent: usize,
     /// The number of pieces acknowledged by the last request.
     received: usize,
-    /// The mutations that the delta covers.
     vector: VersionVector,
 }
 
@@ -162,22 +156,17 @@ pub(super) struct IncomingRepair {
     id: u64,
     requested_at: Time,
     last_piece_at: Time,
-    /// The partial state, if this is a state transfer.
     state: Option<IncomingState>,
-    /// The pieces of the delta `delta_id` received so far. They are parsed on arrival, because applying them
-    /// is slow enough already.
+    /// Parsed on arrival, because applying them is slow enough already.
     pieces: Vec<DeltaChunk>,
     delta_id: u64,
-    /// The mutations that the delta covers.
     vector: VersionVector,
-    /// Pieces that arrived out of order.
     out_of_order: BTreeMap<u32, Bytes>,
     stage: Stage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Fetching slices from this cursor on.
     Slices(Cursor),
     Delta,
     /// All pieces had arrived at this time.
@@ -198,10 +187,8 @@ struct IncomingState {
     partial_slice: BytesMut,
     read_id: u64,
     chunks: Vec<Bytes>,
-    /// The delta that follows the slices.
     delta: Vec<DeltaEntry>,
-    /// The context of earlier removals, both those reflected in the slices and those that the donor had
-    /// discarded.
+    /// The context of earlier removals: those in the slices and those that the donor had discarded.
     removal_context: Vec<DeltaEntry>,
     /// The mutations that the slices and the delta cover.
     donor_vector: VersionVector,
@@ -231,7 +218,7 @@ impl Causal {
         request_at.min(start_at).min(self.build_delta_at()).min(expiries.min().unwrap_or(Time::NEVER))
     }
 
-    /// Returns true if this replica is being repaired by a peer whose node sends heartbeats.
+    /// Whether this replica is being repaired by a peer whose node sends heartbeats.
     pub fn is_catching_up(&self) -> bool {
         let donor = self.incoming.as_ref().and_then(|incoming| self.peers.get(&incoming.from));
         donor.is_some_and(|donor| !donor.suspected)
@@ -249,8 +236,7 @@ impl Causal {
         since + if self.peers.iter().all(expects_no_request) { SEND_FIRST_DELAY } else { SHARED_DELTA_DELAY }
     }
 
-    /// Returns until when to wait for lagging peers to fetch their deltas from here, given that this
-    /// replica's own repair arrived at `since`.
+    /// Until when lagging peers may fetch their deltas first, if the local repair arrived at `since`.
     fn peers_served_at(&self, since: Time) -> Time {
         let is_reachable =
             |peer: &Peer| peer.has_reported && (peer.quiesced || peer.last_message_at + SILENT_AFTER > since);
@@ -267,8 +253,7 @@ impl Causal {
         all_served_at.unwrap_or(since).clamp(since + SEND_FIRST_DELAY, since + MAX_PEER_WAIT)
     }
 
-    /// Records whether the disk is full. No repair is requested while it is: there is no room for the data,
-    /// and the donor would retain more meanwhile.
+    /// A full disk suspends repairs: there is no room for the data, and the donor would retain more.
     pub fn set_disk_full(&mut self, full: bool) {
         self.disk_full = full;
         if full {
@@ -345,8 +330,7 @@ impl Causal {
         let (from, can_use_delta) = match (self.anti_entropy.rebuild_from().filter(is_member), best) {
             (Some(from), _) => (from, false),
             (None, Some((&from, peer))) => {
-                // Another peer may still retain the mutations that this one has discarded, possibly
-                // uncompacted.
+                // Another peer may still retain what this one discarded, possibly uncompacted.
                 let still_retains = |other: &Peer| {
                     other.has_reported
                         && can_use_delta(&other.base)
@@ -481,8 +465,7 @@ impl Causal {
         }
     }
 
-    /// Builds the delta that the requesting peers lack and starts sending it. Peers from the same side of a
-    /// network partition lack the same mutations, so one delta serves all.
+    /// Peers from the same side of a network partition lack the same mutations, so one delta serves all.
     fn build_delta(&mut self, mut requests: Vec<(NodeId, RepairRequest)>, now: Now) {
         requests.retain(|(_, request)| request.vector.includes(&self.retained.base));
         let Some(mut known) = requests.first().map(|(_, request)| request.vector.clone()) else { return };
@@ -501,7 +484,6 @@ impl Causal {
         }
     }
 
-    /// Sends the next pieces of a delta to a peer that has `received` of them.
     fn send_delta(&mut self, to: NodeId, delta_id: u64, received: u32, now: Now) {
         let Some(OutgoingRepair { id, delta: Some(delta), flow, .. }) = self.outgoing.get_mut(&to) else {
             return;
@@ -589,8 +571,7 @@ impl Causal {
                 if incoming.pieces.len() as u32 == received {
                     return;
                 }
-                // Acknowledge the last piece too, so that the donor can stop waiting and apply its own
-                // repair.
+                // Acknowledge the last piece too, so that the donor can go on to its own repair.
                 self.send_repair_request(now);
                 if let Some(incoming) = &mut self.incoming
                     && incoming.pieces.len() as u32 >= total
@@ -602,7 +583,6 @@ impl Causal {
         }
     }
 
-    /// Applies, or starts to apply, a completely received repair.
     fn apply_incoming(&mut self, now: Now) {
         let Some(mut incoming) = self.incoming.take() else { return };
         let pieces = std::mem::take(&mut incoming.pieces);
@@ -628,7 +608,6 @@ impl Causal {
             steps.iter().filter(|step| step.has_observed()).cloned().collect();
         let Ok(steps) = resolve(steps, &state.table, known, &Vec::new) else { return };
         state.table.apply_entries(&steps, known);
-        // Reapply the local mutations.
         let own = self.retained.all_entries(u64::MAX);
         let own = if planted!(self.options, Bug::StateWithoutOwn) { Vec::new() } else { own };
         let Ok(own) = resolve(own, &state.table, |_, _| &vector, &|| removal_context.clone()) else { return };
@@ -650,14 +629,12 @@ impl Causal {
         }
     }
 
-    /// Returns the part of a delta that is new here, or `None` if that cannot be determined and another
-    /// repair is needed.
+    /// The part of a delta that is new here; `None` if that is undecidable and another repair is needed.
     fn resolve_new(&mut self, pieces: Vec<DeltaChunk>, now: Now) -> Option<Vec<DeltaChunk>> {
         let others = || self.retained.all_entries(u64::MAX);
         let new = resolve_chunks(pieces, &self.table, &self.vector, &others).ok();
         if new.is_none() {
-            // A peer that was never excluded has the context needed to resolve this; otherwise only a full
-            // state helps.
+            // Only a peer that was never excluded has the context for this; else a full state is needed.
             self.needs_full_state = self.peers.values().all(|peer| !peer.excluded);
             self.repair_retry_at = now.time + REQUEST_RETRY;
         }
@@ -672,8 +649,7 @@ impl Causal {
         let Some(new) = self.resolve_new(logged.clone(), now) else { return };
         let address = |piece: &DeltaChunk| piece.bytes().as_ptr();
         if !new.iter().map(address).eq(logged.iter().map(address)) {
-            // Some of it has since arrived by another route, so log the remainder in place of the earlier
-            // pieces.
+            // Some has since arrived by another route: log the rest in place of the earlier pieces.
             self.log_pieces(&new);
         }
         let known = self.vector.clone();
@@ -688,19 +664,16 @@ impl Causal {
         self.effects.events.push(Event::Repaired { from, with_state: false });
     }
 
-    /// Returns true if the log holds delta pieces without their end marker. No snapshot may cover the log up
-    /// to that point.
+    /// Whether the log holds delta pieces without their end marker, which no snapshot may cover.
     pub(super) fn is_logging_delta(&self) -> bool {
         self.incoming.as_ref().is_some_and(|incoming| incoming.stage == Stage::Logged)
     }
 
-    /// Advances the vector and the clock past an applied delta.
     pub(super) fn observe_delta(&mut self, entries: &[DeltaEntry], vector: &VersionVector) {
         self.vector.merge(vector);
         entries.iter().for_each(|entry| self.clock.observe(entry.time()));
     }
 
-    /// Builds the snapshot file for a received state.
     fn state_file(&self, state: &IncomingState) -> StateFile {
         let from = state.slices.0.first().map_or_else(VersionVector::new, |(_, vector)| vector.clone());
         let mut latest = self.clock;
@@ -766,13 +739,12 @@ impl Causal {
         self.effects.events.push(Event::Repaired { from: incoming.from, with_state: true });
     }
 
-    /// Abandons a received state that could not be persisted.
     pub fn state_failed(&mut self) {
         self.incoming.take_if(|incoming| incoming.stage == Stage::Written);
     }
 }
 
-/// Returns an id that is unique across a replica's restarts.
+/// Unique across a replica's restarts.
 fn unique_id(incarnation: u64, count: u64) -> u64 {
     incarnation.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ count
 }

@@ -27,7 +27,6 @@ use consort_data::crdt::{
 
 use super::state::ChunkKind;
 
-/// The number of delta entries read in one call.
 const READ_BATCH: usize = 64;
 
 #[derive(Debug)]
@@ -39,8 +38,7 @@ pub(super) struct LoggedMutation {
     pub at: Time,
 }
 
-/// An item that follows the delta and awaits compaction. Many arrive at once when a network partition heals,
-/// and most are discarded soon after.
+/// Follows the delta. Many arrive at once when a network partition heals; most are soon discarded.
 #[derive(Debug)]
 enum Uncompacted {
     Mutation(LoggedMutation),
@@ -49,7 +47,6 @@ enum Uncompacted {
 }
 
 impl Uncompacted {
-    /// Visits the item as delta entries, in order.
     fn for_each(&self, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
         match self {
             Uncompacted::Mutation(entry) => {
@@ -68,20 +65,17 @@ pub(super) struct RetainedLog {
     /// A peer that holds this vector can catch up from the retained log.
     pub base: VersionVector,
     pub delta: Delta,
-    /// Items that follow the delta, in order.
     uncompacted: VecDeque<Uncompacted>,
     uncompacted_len: usize,
     uncompacted_bytes: usize,
     /// Covers `base`, the delta and the items awaiting compaction.
     pub compacted: VersionVector,
-    /// Like `compacted`, but without the whole mutations awaiting compaction. Those are sent as they are;
-    /// peers must request everything else.
+    /// `compacted` without whole uncompacted mutations, which are sent as they are. Peers request these.
     pub repair_only: VersionVector,
     /// The last log index that `compacted` covers.
     pub compacted_index: u64,
     recent: VecDeque<LoggedMutation>,
     recent_bytes: usize,
-    /// The causal context of discarded removals.
     removal_context: Delta,
     /// Discarded data whose memory has not been freed yet.
     discarded: Vec<Discarded>,
@@ -104,7 +98,7 @@ enum Section {
 }
 
 impl RetainedCursor {
-    /// Returns the kind of the next entries, or `None` at the end.
+    /// The kind of the next entries, or `None` at the end.
     pub fn next(&self) -> Option<ChunkKind> {
         match self.section {
             Section::RemovalContext(_) => Some(ChunkKind::RemovalContext),
@@ -121,7 +115,7 @@ struct Discarded {
 }
 
 impl Discarded {
-    /// Frees up to `limit` keys and entries. Returns true if more remain.
+    /// Returns true if more remains to be freed.
     fn shrink(&mut self, limit: usize) -> bool {
         for _ in 0..limit {
             let is_done = match self.uncompacted.front_mut() {
@@ -138,7 +132,7 @@ impl Discarded {
 }
 
 impl RetainedLog {
-    /// Creates a retained log from the delta entries after `base`, all of which `compacted` covers.
+    /// `delta_entries` follow `base`, and `compacted` covers all of them.
     pub fn from_entries(
         base: VersionVector,
         delta_entries: Vec<DeltaEntry>,
@@ -160,7 +154,6 @@ impl RetainedLog {
         retained
     }
 
-    /// Returns all individually retained mutations, in order.
     pub fn mutations(&self) -> impl DoubleEndedIterator<Item = &LoggedMutation> {
         let uncompacted = self.uncompacted.iter().filter_map(|item| match item {
             Uncompacted::Mutation(entry) => Some(entry),
@@ -173,7 +166,7 @@ impl RetainedLog {
         self.recent.iter()
     }
 
-    /// Returns the number of mutations and delta entries.
+    /// Counts mutations and delta entries.
     pub fn len(&self) -> usize {
         self.recent.len() + self.uncompacted_len + self.delta.len() + self.removal_context.len()
     }
@@ -189,7 +182,6 @@ impl RetainedLog {
         }
     }
 
-    /// Reads the next few items, including the removal context, as delta entries in order.
     pub fn read_some(&self, cursor: &mut RetainedCursor, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
         cursor.section = match &cursor.section {
             Section::RemovalContext(after) => match self.removal_context.visit_next(after.as_ref(), visit) {
@@ -234,7 +226,7 @@ impl RetainedLog {
         !self.removal_context.is_empty()
     }
 
-    /// Discards the removal context, once no additions to removed values can arrive.
+    /// Call only once no additions to removed values can arrive.
     pub fn drop_removal_context(&mut self) {
         self.removal_context = Delta::new();
     }
@@ -248,9 +240,9 @@ impl RetainedLog {
         self.recent.push_back(logged);
     }
 
-    /// Discards stable mutations. The delta is discarded as a whole and before anything later, so that `base`
-    /// always covers a prefix of the log and a removal is never discarded before the additions it removed.
-    /// `awaited` accepts the origin replicas whose mutations may still arrive from excluded members.
+    /// The delta is discarded whole and before anything later, so that `base` always covers a prefix of the
+    /// log and no removal goes before the additions it removed. `awaited` accepts the origin replicas whose
+    /// mutations may still arrive from excluded members.
     pub fn discard_stable(
         &mut self,
         stable: &VersionVector,
@@ -294,7 +286,7 @@ impl RetainedLog {
         }
     }
 
-    /// Compacts the oldest recent mutation into the delta. No earlier item may be awaiting compaction.
+    /// No earlier item may be awaiting compaction.
     pub fn compact_oldest(&mut self) {
         let Some(entry) = self.recent.pop_front() else { return };
         self.recent_bytes -= entry.bytes.len();
@@ -308,7 +300,6 @@ impl RetainedLog {
         !self.uncompacted.is_empty()
     }
 
-    /// Compacts up to `limit` of the items that follow the delta.
     pub fn compact_some(&mut self, mut limit: usize) {
         while let Some(item) = self.uncompacted.front_mut().filter(|_| limit > 0) {
             limit -= 1;
@@ -343,8 +334,7 @@ impl RetainedLog {
         }
     }
 
-    /// Frees some discarded data. Every discarded delta shrinks, so that they cannot pile up when they arrive
-    /// quickly.
+    /// Shrinks every discarded delta, so that they cannot pile up when they arrive quickly.
     pub fn shrink(&mut self, limit: usize) {
         self.discarded.retain_mut(|discarded| discarded.shrink(limit));
     }
@@ -357,8 +347,7 @@ impl RetainedLog {
         self.recent.front()
     }
 
-    /// Queues all recent mutations for compaction, followed by a received delta that covers `vector` and ends
-    /// at log entry `index`.
+    /// Queues all recent mutations for compaction, then a delta that covers `vector` and ends at `index`.
     pub fn append_pieces(&mut self, pieces: Vec<DeltaChunk>, vector: &VersionVector, index: u64) {
         self.uncompacted_len += self.recent.len() + pieces.iter().map(DeltaChunk::len).sum::<usize>();
         for entry in self.recent.drain(..) {
@@ -374,21 +363,19 @@ impl RetainedLog {
         self.compacted_index = index;
     }
 
-    /// Returns the removal context and everything retained as delta entries, in order.
+    /// The removal context and everything retained, in order.
     pub fn all_entries(&self, up_to: u64) -> Vec<DeltaEntry> {
         let mut delta_entries = Vec::new();
         self.for_all(up_to, &mut |delta_entry| delta_entries.push(delta_entry.to_owned_entry()));
         delta_entries
     }
 
-    /// Like [`RetainedLog::all_entries`], but visits borrowed entries.
     pub fn for_all(&self, up_to: u64, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
         self.removal_context.for_each(&mut *visit);
         self.delta.for_each(&mut *visit);
         self.for_tail(up_to, visit);
     }
 
-    /// Like [`RetainedLog::all_entries`], but encodes the entries into pieces for a peer.
     pub fn write_to(&self, pieces: &mut ChunkWriter<'_>, up_to: u64) {
         pieces.push_delta(&self.removal_context);
         pieces.push_delta(&self.delta);
@@ -400,7 +387,7 @@ impl RetainedLog {
         self.for_recent(0, up_to, visit);
     }
 
-    /// Visits the recent mutations with indexes in `(after, up_to]` as delta entries, in order.
+    /// Visits the log indexes in `(after, up_to]`.
     pub fn for_recent(&self, after: u64, up_to: u64, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
         let entries = self.recent.iter().skip_while(|entry| entry.index <= after);
         for entry in entries.take_while(|entry| entry.index <= up_to) {

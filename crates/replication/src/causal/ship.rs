@@ -8,7 +8,7 @@ use consort_core::{NodeId, Now, Time, planted};
 use super::retention::LoggedMutation;
 use super::{Bug, Causal, MAX_RESEND_TIMEOUT, Message, ReplicaProgress};
 
-/// Returns the leading mutations, up to and including the one that reaches `max_bytes` bytes.
+/// Includes the mutation that reaches `max_bytes`.
 pub(super) fn first_batch<'a>(
     entries: impl Iterator<Item = &'a LoggedMutation>,
     max_bytes: usize,
@@ -23,8 +23,7 @@ pub(super) fn first_batch<'a>(
 }
 
 impl Causal {
-    /// Returns how many of the locally applied mutations each peer lacks. A peer that has not reported since
-    /// the start is assumed to hold the stable mutations.
+    /// How many applied mutations each peer lacks. Until it reports, it is assumed to hold the stable ones.
     pub fn replica_lag(&self) -> Vec<(consort_core::NodeId, u64)> {
         let lag = |durable: &consort_data::crdt::VersionVector| {
             self.vector.iter().map(|dot| dot.counter.saturating_sub(durable.get(dot.origin))).sum()
@@ -62,8 +61,8 @@ impl Causal {
         }
     }
 
-    /// Reports the durable vector if it changed or a report is due. The pair quiesces once the peer holds the
-    /// same mutations and the report has been sent twice; a peer that received neither copy requests another.
+    /// The pair quiesces once the peer holds the same mutations and the report has been sent twice; a peer
+    /// that received neither copy requests another.
     fn report_progress(&mut self, node: NodeId, now: Now) {
         let early = planted!(self.options, Bug::HoldsBeforeDurable);
         let holds = if early { &self.vector } else { &self.durable };
@@ -98,7 +97,6 @@ impl Causal {
         }
     }
 
-    /// Sends the durable local mutations, in order.
     fn send_own(&mut self, node: NodeId, now: Now) {
         let (own_origin, durable) = (self.options.origin, self.durable.get(self.options.origin));
         let durable = if planted!(self.options, Bug::ToldBeforeDurable) {
@@ -110,7 +108,6 @@ impl Causal {
         // A silent peer still gets an occasional small batch, in case the link fails in only one direction.
         let is_silent = peer.is_silent(now);
         if peer.resend_at(&self.options) <= now.time {
-            // No progress: resend from the peer's position.
             peer.sent = peer.durable.get(own_origin);
             peer.waiting_since = None;
             let timeout = self.options.resend_after.max(peer.resend_timeout) * 2;
@@ -155,7 +152,6 @@ impl Causal {
         peer.waiting_since.get_or_insert(now.time + timeout);
     }
 
-    /// Relays other replicas' mutations that the peer still lacks after a delay.
     fn relay(&mut self, node: NodeId, now: Now) {
         if planted!(self.options, Bug::NothingRelayed) {
             return;

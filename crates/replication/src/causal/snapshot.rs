@@ -15,8 +15,7 @@ use crate::causal::hlc::HybridClock;
 #[derive(Debug)]
 pub struct PendingSnapshot {
     meta: Meta,
-    /// The cursor into the retained log, followed by its pending chunks in reverse order. The retained log is
-    /// pinned until it has been read completely.
+    /// Pinned until it has been read completely. `retained_chunks` is in reverse order.
     retained: Option<(RetainedCursor, RetentionPin)>,
     retained_chunks: Vec<Bytes>,
     next: Option<Cursor>,
@@ -39,15 +38,14 @@ impl RetentionPin {
 }
 
 impl PendingSnapshot {
-    /// Returns the last log index that the snapshot covers.
+    /// The last log index that the snapshot covers.
     pub fn index(&self) -> u64 {
         self.meta.index
     }
 }
 
 impl Causal {
-    /// Starts a snapshot. Returns `None` while the log holds delta pieces without their end marker, which the
-    /// snapshot would wrongly cover.
+    /// `None` while the log holds delta pieces without their end marker, which no snapshot may cover.
     pub fn begin_snapshot(&self) -> Option<PendingSnapshot> {
         if self.is_logging_delta() {
             return None;
@@ -89,8 +87,7 @@ impl Causal {
         Some(slice_chunk(cursor.0, &slice))
     }
 
-    /// Reads about one chunk of the retained log, in reverse order. The log may be large, and reading it
-    /// blocks the worker.
+    /// Reads only about one chunk, because reading blocks the worker. Returns chunks in reverse order.
     fn read_retained(&self, cursor: &mut RetainedCursor, kind: ChunkKind) -> Vec<Bytes> {
         let empty = VersionVector::new();
         let mut pieces = ChunkWriter::new(&empty, self.options.slice_bytes);
@@ -101,8 +98,7 @@ impl Causal {
         pieces.map(|piece| delta_chunk(&piece[1..], kind)).collect()
     }
 
-    /// Returns the snapshot's metadata once it may be written: when every mutation in its chunks is durable
-    /// in the log.
+    /// The metadata, once every mutation in the snapshot's chunks is durable in the log.
     pub fn snapshot_end(&self, snapshot: &PendingSnapshot) -> Option<Bytes> {
         let is_complete =
             snapshot.next.is_none() && snapshot.retained.is_none() && snapshot.retained_chunks.is_empty();

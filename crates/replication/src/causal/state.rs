@@ -26,9 +26,7 @@ const REMOVAL_CONTEXT: u8 = 0xea;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ChunkKind {
-    /// The retained log, or the changes after the slices.
     Retained,
-    /// Local mutations that a received state lacks.
     Local,
     RemovalContext,
 }
@@ -38,18 +36,16 @@ pub type Cursor = (CrdtKind, Position);
 
 pub const START: Cursor = (CrdtKind::String, 0);
 
-/// The decoded chunks of a state.
 #[derive(Debug, Default)]
 pub struct State {
     pub table: MergedTable,
     pub retained: Vec<DeltaEntry>,
     /// Local mutations that the slices lack.
     pub own: Vec<DeltaEntry>,
-    /// The context of discarded removals.
     pub removal_context: Vec<DeltaEntry>,
 }
 
-/// Returns true for a chunk of a merged state, as opposed to one of an ordered table.
+/// Whether a chunk belongs to a merged state rather than to an ordered table.
 pub fn is_chunk(bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|&first| first >= SLICE)
 }
@@ -111,15 +107,13 @@ pub(super) struct Meta {
 pub(super) struct Slices(pub Vec<(Cursor, VersionVector)>);
 
 impl Slices {
-    /// Returns the vector of the slice that holds this CRDT kind of the key; `None` if all slices have the
-    /// same vector.
+    /// The vector of the slice that holds this CRDT kind of the key; `None` if all slices have the same.
     pub fn vector_of(&self, crdt_kind: CrdtKind, key: &[u8]) -> Option<&VersionVector> {
         let at = (crdt_kind, position_of(key));
         let end = self.0.partition_point(|(cursor, _)| *cursor <= at);
         self.0.get(end.checked_sub(1)?).map(|(_, vector)| vector)
     }
 
-    /// Returns the union of the slices' vectors.
     pub fn all(&self) -> VersionVector {
         let mut all = VersionVector::new();
         self.0.iter().for_each(|(_, vector)| all.merge(vector));

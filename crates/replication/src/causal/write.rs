@@ -8,9 +8,9 @@ use consort_data::table::position_of;
 
 use super::{Bug, Causal, Peer, SILENT_AFTER};
 
-/// The local clock counts as ahead of the median if it leads by more than this; peers' samples arrive late,
-/// so even a correct clock appears slightly ahead. The value is below the delay before expired keys are
-/// deleted, so a write that finds a key deleted has a later timestamp than any earlier change to it.
+/// Peers' samples arrive late, so even a correct clock appears slightly ahead of the median. This is below
+/// the delay before expired keys are deleted, so a write that finds a key deleted has a later timestamp than
+/// any earlier change to it.
 const MAX_CLOCK_LEAD: Duration = Duration::from_millis(500);
 
 impl Causal {
@@ -19,8 +19,7 @@ impl Causal {
         Dot { origin, counter: self.vector.get(origin) + 1 }
     }
 
-    /// Returns the wall time for a write. A clock that is ahead is not used, because its writes would win
-    /// over later ones.
+    /// A clock that is ahead is not used, because its writes would win over later ones.
     fn wall_ms(&self, now: Now) -> u64 {
         let median_ms = self.median_clock.at(now);
         let is_ahead = now.wall_ms > median_ms.saturating_add(MAX_CLOCK_LEAD.as_millis() as u64);
@@ -38,10 +37,8 @@ impl Causal {
     }
 
     /// Applies and logs `changes`, prepared against the current state, as the mutation [`Causal::next_dot`].
-    /// Returns the log index that must be durable before the write is acknowledged.
-    ///
-    /// # Errors
-    /// Returns the encoded size if it exceeds `max_bytes`. Nothing was written.
+    /// Returns the log index that must be durable before the write is acknowledged. If the encoded size
+    /// exceeds `max_bytes`, writes nothing and returns that size as the error.
     pub fn write(&mut self, changes: Vec<Change>, max_bytes: usize, now: Now) -> Result<u64, usize> {
         let dot = self.next_dot();
         let raw = planted!(self.options, Bug::ClockTakenRaw);

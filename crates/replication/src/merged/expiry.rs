@@ -1,7 +1,7 @@
 //! Key expiry in merged keyspaces. An expired key is hidden immediately but deleted later, because a peer may
 //! have extended its lifetime with a write that has not arrived yet.
 //!
-//! Before deleting, the replica runs a quorum round (as in [`super::quorum`]) and applies everything that a
+//! Before deleting, the replica runs a quorum round (as in `leaderless`) and applies everything that a
 //! majority held after the expiry time. One round covers all keys that had expired when it started, since an
 //! expired key cannot be extended. Nothing is deleted while a peer is known to hold mutations that this
 //! replica lacks, because they may affect such a key. A replica that is cut off from the majority deletes

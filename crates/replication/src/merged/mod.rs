@@ -5,7 +5,7 @@
 //! it has data: its own from before, or a peer's. A request runs immediately against the local state
 //! ([`serve`]), and the reply is sent once everything it depends on is locally durable. A `multi-primary`
 //! replica consults no peer, so reachability does not matter; a `leaderless` one consults as many as the
-//! keyspace or the client requires ([`quorum`]).
+//! keyspace or the client requires (`leaderless`).
 //!
 //! [`snapshot`] persists states and trims the log before them.
 //!

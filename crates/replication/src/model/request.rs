@@ -23,9 +23,9 @@ pub struct Request {
     pub connection: u64,
     /// A partition that this shard owns.
     pub partition: PartitionId,
-    /// The partition count when the request was routed ([`Placement::partition_count`]).
+    /// The partition count when the request was routed (`Placement::partition_count`).
     pub partition_count: u32,
-    /// The value of [`Placement::keyspaces_numbered`] when the request was routed.
+    /// The value of `Placement::keyspaces_numbered` when the request was routed.
     pub keyspaces: u16,
     pub call: Call,
     /// `None` stands for the default options. The box keeps [`Input`](crate::Input) small.
@@ -104,7 +104,7 @@ pub enum Admin {
     },
     /// Waits for a blocking pop or stream read. Replies 1 once one of the keys holds an applied value of this
     /// kind, or 0 on timeout. Each element wakes one waiter, the longest-waiting first. For streams, `known`
-    /// gives the client's position in each key, and the call waits for [newer entries](consort_data::news).
+    /// gives the client's position in each key, and the call waits for newer entries.
     Await {
         kind: Kind,
         keys: Vec<Bytes>,

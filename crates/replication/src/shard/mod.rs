@@ -96,7 +96,7 @@ impl Shard {
     /// A partition missing from `recovered` starts with the members in `placement`, which is right only for a
     /// founder's first start. Recovered state outside `partitions` is the term and vote of dropped replicas
     /// ([`is_dropped`](crate::contract::recovered::is_dropped)). If `partitions` includes
-    /// [`CATALOGUE`](crate::catalogue::CATALOGUE), other replicas are opened and dropped as it directs.
+    /// [`CATALOGUE`](consort_core::CATALOGUE), other replicas are opened and dropped as it directs.
     pub fn new(
         options: Options,
         placement: Arc<Placement>,

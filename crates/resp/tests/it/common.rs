@@ -4,8 +4,7 @@ use bytes::Bytes;
 use consort_resp::Value;
 use proptest::prelude::*;
 
-/// Generates values that round-trip exactly. This excludes `NullArray`, since RESP3 has a single null, and
-/// NaN.
+/// Excludes values that do not round-trip: NaN, and `NullArray`, since RESP3 has a single null.
 pub fn any_value() -> impl Strategy<Value = Value> {
     let text = "[ -~é]{0,12}";
     let bytes = || prop::collection::vec(any::<u8>(), 0..24).prop_map(Bytes::from);

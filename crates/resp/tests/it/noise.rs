@@ -4,7 +4,7 @@
 use bytes::BytesMut;
 use consort_resp::{Limits, Protocol, RequestDecoder, Value, ValueDecoder, encode, encode_request};
 
-/// A deterministic random number generator (SplitMix64).
+/// SplitMix64.
 struct Random(u64);
 
 impl Random {
@@ -80,15 +80,13 @@ fn value(random: &mut Random, depth: usize) -> Value {
     }
 }
 
-/// Memory allowed after `fed` bytes of input. A three-byte value takes tens of bytes in memory, vectors
-/// double as they grow, and every open aggregate preallocates a little.
+/// A three-byte value takes tens of bytes in memory, vectors double, and open aggregates preallocate.
 fn allowed_bytes(fed: usize, overhead: usize) -> usize {
     64 * fed + overhead
 }
 
 trait Decoder {
-    /// Decodes one item. Returns whether one was produced, whether an error occurred, and the bytes
-    /// allocated.
+    /// Returns whether an item was decoded, whether an error occurred, and the bytes allocated.
     fn step(&mut self, buffer: &mut BytesMut) -> (bool, bool, usize);
 }
 
@@ -112,8 +110,7 @@ struct Counts {
     failed: usize,
 }
 
-/// Feeds `input` in random pieces. After an error, the next piece goes to a new decoder, so that all input is
-/// exercised.
+/// After an error, the next piece goes to a new decoder, so that all input is exercised.
 fn feed<D: Decoder>(
     random: &mut Random,
     input: &[u8],

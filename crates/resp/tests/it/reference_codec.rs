@@ -11,8 +11,7 @@ use redis_protocol::resp3::types::{BytesFrame as Frame3, VerbatimStringFormat};
 
 use crate::common::any_value;
 
-/// Whether `frame` is equivalent to `value`. `redis-protocol` stores maps and sets unordered and
-/// deduplicated.
+/// `redis-protocol` stores maps and sets unordered and deduplicated.
 fn same(value: &Value, frame: &Frame3) -> bool {
     let all = |items: &[Value], frames: &[Frame3]| {
         items.len() == frames.len() && items.iter().zip(frames).all(|(item, frame)| same(item, frame))
@@ -45,7 +44,7 @@ fn same(value: &Value, frame: &Frame3) -> bool {
     }
 }
 
-/// Replaces map keys and set members that `redis-protocol` rejects. It accepts only strings and integers.
+/// `redis-protocol` accepts only strings and integers as map keys and set members.
 fn with_simple_keys(value: Value) -> Value {
     let all = |items: Vec<Value>| items.into_iter().map(with_simple_keys).collect::<Vec<_>>();
     let key = |value: Value| match value {
@@ -94,7 +93,6 @@ proptest! {
         prop_assert!(wire.is_empty());
     }
 
-    /// If both decoders accept a possibly corrupted request, they agree on its arguments.
     #[test]
     fn request_decoders_agree(
         arguments in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..12), 1..5),

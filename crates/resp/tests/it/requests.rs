@@ -4,8 +4,7 @@ use bytes::{Bytes, BytesMut};
 use consort_resp::{Limits, ProtocolError, RequestDecoder, encode_request};
 use proptest::prelude::*;
 
-/// Decodes `input` in pieces of the given lengths, repeated cyclically. Returns the commands, any error, and
-/// the number of bytes left over.
+/// `pieces` are lengths, used cyclically. Returns the commands, any error, and the bytes left over.
 fn decode_in_pieces(
     limits: Limits,
     input: &[u8],
@@ -164,7 +163,6 @@ fn announced_length_allocates_little() {
     }
 }
 
-/// Generates a mix of valid requests, malformed ones and garbage.
 fn wire() -> impl Strategy<Value = Vec<u8>> {
     let request =
         prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 0..5).prop_map(|arguments| {

@@ -192,7 +192,7 @@ fn announced_length_allocates_little() {
     }
 }
 
-/// Decoded elements are consumed from the buffer, so a fragmented array is never parsed twice.
+/// This shows that a fragmented array is never parsed twice.
 #[test]
 fn elements_leave_the_buffer_as_they_arrive() {
     let mut decoder = ValueDecoder::new(Limits::default());
@@ -208,7 +208,6 @@ fn elements_leave_the_buffer_as_they_arrive() {
     assert!(matches!(value, Value::Array(items) if items.len() == 100_000));
 }
 
-/// The value that results from a round trip through RESP2.
 fn as_resp2(value: Value) -> Value {
     let all = |items: Vec<Value>| items.into_iter().map(as_resp2).collect::<Vec<_>>();
     match value {

@@ -5,7 +5,7 @@
 //! keyspace would then be read and written in the wrong place. So `catalogue.toml` in the data folder records
 //! the applied position, and is durable before any change of keyspaces, users or passwords takes effect.
 //!
-//! The replica can be advanced to that position without help from peers ([`Recovered::advance_commit`]). The
+//! The replica can be advanced to that position without help from peers (`advance_commit`). The
 //! node is then no staler than one that kept running through a network partition. Other changes, which may be
 //! frequent, are checkpointed periodically: a replica whose role has changed since does not serve until the
 //! catalogue is available.

@@ -43,7 +43,6 @@ impl Interval {
     }
 }
 
-/// All recorded operations, by key.
 #[derive(Debug, Default)]
 pub struct History {
     pub registers: BTreeMap<String, Vec<register::Observed>>,
@@ -59,7 +58,7 @@ pub struct History {
 }
 
 impl History {
-    /// Excludes keys from checking because they lost writes, as their keyspace permits.
+    /// For keys that lost writes, as their keyspace permits.
     pub fn forget(&mut self, keys: &BTreeSet<String>) {
         self.registers.retain(|key, _| !keys.contains(key));
         self.counters.retain(|key, _| !keys.contains(key));
@@ -69,7 +68,6 @@ impl History {
         self.idempotence_violations.retain(|key, _| !keys.contains(key));
     }
 
-    /// Returns the violation of the first key that is not linearizable.
     pub fn check(&self, counters: &mut Counters) -> Result<(), Violation> {
         if let Some(text) = self.idempotence_violations.values().next() {
             return Err(Violation::new("idempotence", text.clone()));
@@ -101,7 +99,7 @@ impl History {
         Ok(())
     }
 
-    /// All keys used, by kind, for the final reads.
+    /// Registers, counters, lists and queues.
     pub fn keys(&self) -> [Vec<String>; 4] {
         [
             self.registers.keys().cloned().collect(),
@@ -112,9 +110,8 @@ impl History {
     }
 }
 
-/// Checks that a monotonic value was observed in order. For each operation, `observations` holds its
-/// interval, its value and whether it wrote that value. An operation that began after another ended must show
-/// at least the same value, and a greater one if it is a write.
+/// Each observation is an interval, a value and whether it was written. An operation that began after another
+/// ended must show at least the same value, and a greater one if it is a write.
 fn check_monotonic(observations: &[(Interval, u64, bool)]) -> Result<(), String> {
     let mut ends: Vec<(TrueTime, u64)> =
         observations.iter().map(|(interval, value, _)| (interval.returned, *value)).collect();

@@ -13,9 +13,9 @@ use super::Interval;
 pub struct History {
     /// Whether the queue is FIFO. A set may pop any element.
     pub is_ordered: bool,
-    /// Pushed elements. An open interval means an unknown outcome.
+    /// An open interval means an unknown outcome.
     pub pushes: Vec<(Interval, u64)>,
-    /// Popped elements, or `None` if the queue was empty. With an open interval the result is unknown.
+    /// `None` if the queue was empty. With an open interval the result is unknown.
     pub pops: Vec<(Interval, Option<u64>)>,
     pub final_contents: Option<Vec<u64>>,
 }
@@ -23,8 +23,7 @@ pub struct History {
 pub fn check(history: &History) -> Result<(), String> {
     let pushed: BTreeMap<u64, Interval> =
         history.pushes.iter().map(|(interval, element)| (*element, *interval)).collect();
-    // The earliest time at which each element may have been removed. Remaining elements count as popped at
-    // the end.
+    // The earliest possible removal of each element. Remaining elements count as popped at the end.
     let mut removed_at: BTreeMap<u64, u64> = BTreeMap::new();
     let answered = || history.pops.iter().filter(|(interval, _)| interval.is_closed());
     let popped = answered().filter_map(|(interval, element)| Some((*interval, (*element)?)));

@@ -213,8 +213,7 @@ pub fn check(key: &str, history: &[Observed]) -> Result<bool, String> {
     }
 }
 
-/// Drops unobserved writes with an unknown outcome, which keeps the search small. Writes with a TTL stay,
-/// since they may explain why the key was missing.
+/// Keeps the search small. Unknown writes with a TTL stay, since they may explain a missing key.
 fn without_unobserved_writes(history: &[Observed]) -> Vec<Observed> {
     let closed = || history.iter().filter(|(interval, _)| interval.is_closed());
     let last_presence = closed()
@@ -234,8 +233,7 @@ fn without_unobserved_writes(history: &[Observed]) -> Vec<Observed> {
     history.iter().filter(needed).cloned().collect()
 }
 
-/// Every observed value must come from a write that had been invoked by then. Refused writes are not in the
-/// history.
+/// A value's writer must have been invoked before it was read. Refused writes are not in the history.
 fn check_values_have_writers(history: &[Observed]) -> Result<(), String> {
     for observed in history.iter().filter(|(interval, _)| interval.is_closed()) {
         let Some(value) = observed.1.observed() else { continue };

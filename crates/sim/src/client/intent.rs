@@ -16,7 +16,6 @@ pub enum Intent {
         value: u64,
         ttl_ms: Option<u64>,
     },
-    /// `SET ... NX`.
     SetIfAbsent {
         key: String,
         value: u64,
@@ -39,11 +38,11 @@ pub enum Intent {
     Persist {
         key: String,
     },
-    /// `MSET`, possibly across partitions.
+    /// Possibly across partitions.
     MSet {
         pairs: Vec<(String, u64)>,
     },
-    /// `MGET`, possibly across partitions.
+    /// Possibly across partitions.
     MGet {
         keys: Vec<String>,
     },
@@ -113,22 +112,16 @@ pub enum Intent {
 pub enum Step {
     Watch,
     Read,
-    /// Write the key if it still holds `expected`.
-    Write {
-        expected: Option<u64>,
-    },
+    Write { expected: Option<u64> },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Done,
-    /// It did not happen and never will.
     Refused,
-    /// It may have happened.
     Unknown,
 }
 
-/// The outcome that a reply implies. Without a reply (a broken connection or a timeout) it is unknown.
 pub fn outcome_of(reply: Option<&Value>) -> Outcome {
     match reply {
         None => Outcome::Unknown,
@@ -138,8 +131,7 @@ pub fn outcome_of(reply: Option<&Value>) -> Outcome {
     }
 }
 
-/// Encodes a unique value as its number plus padding derived from it, so that values vary in size and
-/// corruption is detectable.
+/// The number plus padding derived from it, so that sizes vary and corruption is detectable.
 pub fn value_text(value: u64) -> String {
     let mut mixed = value;
     let spread = crate::random::splitmix(&mut mixed);
@@ -182,8 +174,8 @@ fn pair(tag: &str) -> (String, String) {
     (format!("{{{tag}}}a"), format!("{{{tag}}}b"))
 }
 
-/// The Redis type that backs a counter, a list (string or list) or a queue (list, set or sorted set). It is
-/// derived from the key name, so that it consumes no random numbers.
+/// The Redis type behind a counter, list or queue. It follows from the key name, so that it consumes no
+/// random numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeyType {
     Plain,
@@ -413,7 +405,6 @@ impl Intent {
         )
     }
 
-    /// Records a counter operation in the session history. Fails if a reply is not a number.
     pub fn record_session(
         &self,
         session: u64,
@@ -449,11 +440,8 @@ impl Intent {
         }
     }
 
-    /// Records the operation and its result. `expiry_tolerance_ms` is how early a key may expire, if that is
-    /// bounded.
-    ///
-    /// # Errors
-    /// Fails if the reply has the wrong type or holds a value that was never written.
+    /// `expiry_tolerance_ms` is how early a key may expire, if that is bounded. Fails if the reply has the
+    /// wrong type or holds a value that was never written.
     pub fn record(
         &self,
         interval: Interval,
@@ -611,7 +599,6 @@ impl Intent {
         Ok(())
     }
 
-    /// Records the final value of a key.
     pub fn record_final(&self, reply: &Value, history: &mut History) -> Result<(), Violation> {
         match self {
             Intent::ReadCounter { key } => {
@@ -635,7 +622,6 @@ fn expect(reply: &Value, condition: bool) -> Result<(), Violation> {
     if condition { Ok(()) } else { Err(Violation::new("reply", format!("unexpected reply {reply:?}"))) }
 }
 
-/// Parses a register's value from the reply to `GET` or a similar command.
 pub fn optional_value(reply: &Value) -> Result<Option<u64>, Violation> {
     match reply {
         Value::Null => Ok(None),
@@ -644,7 +630,7 @@ pub fn optional_value(reply: &Value) -> Result<Option<u64>, Violation> {
     }
 }
 
-/// Parses the reply to an increment. `ZINCRBY` returns the score as a string.
+/// `ZINCRBY` returns the score as a string.
 fn incremented_value(reply: &Value) -> Result<u64, Violation> {
     match reply {
         Value::Bulk(_) => counter_value(reply),
@@ -652,7 +638,7 @@ fn incremented_value(reply: &Value) -> Result<u64, Violation> {
     }
 }
 
-/// The popped element, if any. `ZPOPMIN` also returns its score.
+/// `ZPOPMIN` also returns the score.
 fn popped(reply: &Value) -> Result<Option<u64>, Violation> {
     match reply {
         Value::Null => Ok(None),

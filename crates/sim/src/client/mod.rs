@@ -23,8 +23,7 @@ use crate::random::Random;
 /// How long an operation with a token is retried before it is left as unknown.
 const TOKEN_RETRY_TIMEOUT: TrueTime = 20 * SECOND;
 
-/// The age at which a token may be forgotten (`tokens.retention` minus clock error). A later retry would be a
-/// new operation.
+/// `tokens.retention` minus clock error. A later retry would be a new operation.
 const TOKEN_LIFETIME: TrueTime = 9 * MINUTE;
 
 #[derive(Debug)]
@@ -45,11 +44,9 @@ impl Connection {
 #[derive(Debug)]
 struct Operation {
     intent: Intent,
-    /// The node that it must be sent to, for probes.
     node: Option<usize>,
-    /// Whether this is the final read of the key.
     is_final: bool,
-    /// Retry until done, whatever the outcome (for reads and probes).
+    /// For reads and probes.
     retry_until_done: bool,
     first_invoked: TrueTime,
     /// An earlier attempt may have taken effect.
@@ -58,22 +55,18 @@ struct Operation {
     first_reply: Option<Value>,
     expected_replies: usize,
     replies: Vec<Value>,
-    /// Sent and not yet answered.
     in_flight: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next {
     Wait,
-    /// Send these bytes and wait for the reply.
     Send(Bytes),
     /// Resend the operation on a new connection.
     Reconnect,
-    /// Start another operation.
     Ready,
 }
 
-/// State shared by all clients.
 #[derive(Debug)]
 pub struct Shared<'a> {
     pub at: TrueTime,
@@ -90,12 +83,11 @@ pub struct Client {
     pub connection: Option<Connection>,
     /// Numbers the attempts, so that stale timeouts can be ignored.
     pub attempt: u64,
-    /// The session id. A session lasts as long as the client carries its position along.
+    /// A session lasts as long as the client carries its position along.
     pub session: u64,
     /// The session's position as of the last reply.
     pub session_state: Option<SessionState>,
-    /// For a client that never carries a session token: the node whose replica served all its requests, and
-    /// that replica's id.
+    /// For a client without session tokens: the node and replica id that served all its requests.
     pub pinned_to: Option<(NodeId, u64)>,
     running: Option<Operation>,
 }
@@ -121,7 +113,7 @@ impl Client {
         self.running.as_ref().and_then(|running| running.node)
     }
 
-    /// Starts an operation, at `node` if given. `is_final` means that no writes follow.
+    /// `is_final` means that no writes follow.
     pub fn begin(
         &mut self,
         intent: Intent,
@@ -149,7 +141,7 @@ impl Client {
         });
     }
 
-    /// Abandons a pending retry whose token may have been forgotten. Returns true if there was one.
+    /// Returns true if a retry was abandoned because its token may have been forgotten.
     pub fn abandon_expired_retry(&mut self, shared: &mut Shared) -> Result<bool, Violation> {
         let too_old = |running: &mut Operation| {
             let was_sent = running.maybe_done || running.first_reply.is_some();
@@ -162,7 +154,7 @@ impl Client {
         Ok(true)
     }
 
-    /// Starts an attempt of the current operation and returns the bytes to send.
+    /// Starts an attempt and returns the bytes to send.
     pub fn attempt(&mut self) -> Option<Bytes> {
         let running = self.running.as_mut()?;
         let commands = running.intent.commands();
@@ -198,7 +190,7 @@ impl Client {
         }
     }
 
-    /// Handles a broken connection or a client timeout. Unanswered commands have an unknown outcome.
+    /// Also handles client timeouts. Unanswered commands have an unknown outcome.
     pub fn on_connection_lost(&mut self, shared: &mut Shared) -> Result<Next, Violation> {
         self.connection = None;
         if !self.running.as_ref().is_some_and(|running| running.in_flight) {
@@ -207,7 +199,6 @@ impl Client {
         self.on_answered(shared)
     }
 
-    /// Completes an attempt once no more replies can arrive.
     fn on_answered(&mut self, shared: &mut Shared) -> Result<Next, Violation> {
         let Some(mut running) = self.running.take() else { return Ok(Next::Ready) };
         // Invalidates this attempt's timeout.
@@ -289,7 +280,6 @@ impl Client {
             || (running.intent.token().is_some() && uncertain && within_timeout && !is_misuse)
     }
 
-    /// Checks the reply to a completed operation that was repeated with its token.
     fn on_repeated(&mut self, running: Operation, outcome: Outcome, shared: &mut Shared) -> Next {
         if outcome == Outcome::Done && running.first_reply.as_ref() != running.replies.last() {
             let (first, second) = (&running.first_reply, running.replies.last());
@@ -300,7 +290,7 @@ impl Client {
         Next::Ready
     }
 
-    /// Advances a compare-and-set to its next step, on the same connection.
+    /// All steps use the same connection.
     fn advance_compare_and_set(
         &mut self,
         running: Operation,
@@ -309,8 +299,7 @@ impl Client {
     ) -> Result<Next, Violation> {
         let Intent::CompareAndSet { key, value, step } = running.intent else { return Ok(Next::Ready) };
         if outcome != Outcome::Done || self.connection.is_none() {
-            // Drop the connection: it may still be watching the key, which must not affect a later
-            // transaction.
+            // The connection may still be watching the key, which must not affect a later transaction.
             self.connection = None;
             return Ok(Next::Ready);
         }

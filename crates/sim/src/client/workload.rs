@@ -24,10 +24,9 @@ pub struct Workload {
     /// pairs, multi-key, compare-and-set, pipelines.
     pub weights: [u32; 8],
     pub token_per_mille: u32,
-    /// Queue operations, per mille. At 0 no random number is consumed for them.
+    /// At 0 no random number is consumed for queues.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub queue_per_mille: u32,
-    /// A multiplier for the default TTLs.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub ttl_factor: u64,
     /// Use only bounded counters.
@@ -69,7 +68,7 @@ impl Workload {
         }
     }
 
-    /// Generates the next operation of `client`. `unique` must never repeat.
+    /// `unique` must never repeat.
     pub fn next(&self, client: usize, at: TrueTime, unique: u64, random: &mut Random) -> Intent {
         if self.bounded {
             return self.bounded(random);

@@ -49,8 +49,7 @@ struct Connection {
     router: SessionRouter,
     /// A command that waits until the requests in flight are answered.
     held: Option<(Slot, Vec<Part>)>,
-    /// The partition count of the requests in flight. If it grows, no commands are read until they are
-    /// answered.
+    /// That of the requests in flight. If it grows, no commands are read until they are answered.
     partition_count: u32,
     /// The partition count of the resumed session, if any.
     resumed_at: u32,
@@ -64,7 +63,6 @@ pub struct SessionState {
     pub history: SessionHistory,
 }
 
-/// A command that has been read but not yet answered.
 #[derive(Debug)]
 struct Slot {
     answer: Option<Value>,
@@ -95,8 +93,8 @@ type Part = (PartitionId, Call);
 impl Frontend {
     /// A plain client never sets a consistency level.
     pub fn connect(&mut self, connection: u64, here: NodeId, checks_sessions: bool, is_plain: bool) {
-        // The server queries local replicas when a client requests its token. Simulated clients take their
-        // session along without a query, so they need a position in every reply of a merged group.
+        // The server queries local replicas for a client's token. Simulated clients take their session along
+        // without a query, so they need a position in every reply of a merged group.
         let local_node = (is_plain || !checks_sessions).then_some(here);
         let fresh = Connection {
             decoder: RequestDecoder::new(Limits::default()),
@@ -151,7 +149,6 @@ impl Frontend {
         self.take_commands(connection, now, placement, effects)
     }
 
-    /// Submits buffered commands until one has to wait for earlier replies.
     fn take_commands(
         &mut self,
         connection: u64,
@@ -453,7 +450,6 @@ impl KeyLocator for PerSlot<'_> {
     }
 }
 
-/// Routes `EXEC`, whose commands must share a slot.
 fn transaction(
     commands: Vec<(&'static Command, Vec<Bytes>)>,
     watches: Vec<Watch>,
@@ -480,7 +476,7 @@ fn transaction(
     }
 }
 
-/// Converts a reply to [`Call::Fingerprint`] into watches; `None` if the call failed.
+/// `None` if the [`Call::Fingerprint`] failed.
 fn watches_of(keys: &[Bytes], value: &Value) -> Result<Option<Vec<Watch>>, Violation> {
     let Value::Array(fingerprints) = value else { return Ok(None) };
     let violation = || Violation::new("replies", format!("expected fingerprints: {value:?}"));

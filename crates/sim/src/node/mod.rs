@@ -25,7 +25,7 @@ const MAX_BATCH_INPUTS: usize = 32;
 
 #[derive(Debug)]
 pub struct Node {
-    /// Its id, which changes when it loses its disk.
+    /// Changes when it loses its disk.
     pub id: NodeId,
     /// The partitions recovered from disk at its last start.
     pub partitions: Vec<PartitionId>,
@@ -33,7 +33,7 @@ pub struct Node {
     pub format: Option<Vec<(PartitionId, HardState)>>,
     /// It has not joined yet, or has left the cluster.
     pub outside: bool,
-    /// Its disk, which outlives its processes.
+    /// Outlives its processes.
     pub disk: MemoryDisk,
     pub clock: Clock,
     pub random: Random,
@@ -41,9 +41,7 @@ pub struct Node {
     pub generation: u64,
     pub process: Option<Process>,
     pub paused_until: TrueTime,
-    /// The number of active faults that slow its disk.
     pub slow_faults: u32,
-    /// The number of active faults that fill its disk.
     pub full_faults: u32,
     /// If set, its next sync fails and it restarts after this long.
     pub sync_fails: Option<TrueTime>,
@@ -55,49 +53,43 @@ pub struct Node {
     pub disk_lost: bool,
     /// How many times it has lost unsynced data.
     pub losses: u64,
-    /// The number of active faults that keep it down. The end of one fault does not restart it while others
-    /// remain.
+    /// The node restarts only when the last of these faults ends.
     pub down_faults: u32,
 }
 
 #[derive(Debug)]
 pub struct Process {
-    /// Sent to peers with every message.
     pub incarnation: u64,
     pub shard: Shard,
     pub store: Store,
     pub frontend: Frontend,
-    /// The placement used to route client requests.
     pub placement: Arc<Placement>,
     inbox: Vec<Input>,
     pub step_scheduled: bool,
     pub wake_at: TrueTime,
     /// Numbers the scheduled wake-ups; only the latest is valid.
     pub wake_number: u64,
-    /// The number of consecutive immediate wake-ups.
+    /// Consecutive ones only.
     pub immediate_wakes: u64,
     /// The error of the wall clock at its latest step.
     pub wall_error_ms: i64,
-    /// The last durable batch.
     pub synced: u64,
     pub syncing: bool,
     /// The deadline for syncing written batches; `None` means at once.
     pub sync_by: Option<TrueTime>,
-    /// Whether the shard was notified that the disk is full.
     pub reported_full: bool,
     /// The last entry written for each partition.
     pub last_written: BTreeMap<PartitionId, u64>,
 }
 
 pub struct StartOptions {
-    /// The shard's options. Node, incarnation and seed are filled in at the start.
+    /// Node, incarnation and seed are filled in at the start.
     pub options: Options,
     pub placement: Arc<Placement>,
     pub journal: consort_storage::journal::Options,
 }
 
 impl Node {
-    /// Starts the process: recovers the log and creates the shard.
     pub fn start(
         &mut self,
         at: TrueTime,
@@ -172,7 +164,6 @@ impl Process {
         self.inbox.is_empty()
     }
 
-    /// Runs one batch of queued inputs, oldest first.
     pub fn step(&mut self, now: Now, at: TrueTime) -> Vec<Output> {
         self.wall_error_ms = now.wall_ms as i64 - true_wall_ms(at) as i64;
         let mut outputs = Vec::new();

@@ -16,7 +16,7 @@ use consort_storage::journal::{Journal, Options};
 use consort_storage::memory::MemoryFile;
 use consort_storage::{AppendError, File, MemoryDisk, SnapshotError};
 
-/// A storage error, which is fatal to the process.
+/// Fatal to the process.
 #[derive(Debug)]
 pub struct StoreError(pub String);
 
@@ -78,7 +78,7 @@ impl Store {
         ))
     }
 
-    /// Writes a batch without syncing it, or holds it back if the disk is full.
+    /// Does not sync. Holds the batch back if the disk is full.
     pub fn write(&mut self, batch: Batch) -> Result<(), StoreError> {
         self.finish_direct_write()?;
         self.held_back.push_back(batch);
@@ -103,7 +103,7 @@ impl Store {
         self.direct_write.is_some()
     }
 
-    /// Completes a direct write. This must precede any other journal call.
+    /// Must precede any other journal call.
     fn finish_direct_write(&mut self) -> Result<(), StoreError> {
         if let Some(file) = self.direct_write.take() {
             file.sync()?;
@@ -128,7 +128,6 @@ impl Store {
         Ok(())
     }
 
-    /// Checks for free space, and writes the held-back batches if there is some.
     pub fn retry_held_back(&mut self) -> Result<(), StoreError> {
         self.finish_direct_write()?;
         if self.journal.try_reclaim()? {
@@ -159,7 +158,6 @@ impl Store {
         Ok(self.journal.fetch(partition, from, to, max_bytes)?)
     }
 
-    /// Writes part of a snapshot and returns the resulting input for the shard, if any.
     pub fn snapshot(&mut self, write: SnapshotWrite) -> Result<Option<Input>, StoreError> {
         self.finish_direct_write()?;
         let (partition, snapshot) = write.file();

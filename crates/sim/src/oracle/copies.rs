@@ -10,7 +10,6 @@ use consort_replication::contract::recovered::Recovered;
 /// An entry's group, index and term.
 pub type EntryId = (PartitionId, u64, u64);
 
-/// The holders of every entry written.
 #[derive(Debug, Default)]
 pub struct Copies {
     entries: BTreeMap<EntryId, EntryCopies>,
@@ -40,7 +39,7 @@ impl Copies {
         copies.held_by.insert(node);
     }
 
-    /// Records what a restarted node recovered, and marks entries that no current in-sync member has.
+    /// Marks entries that no current in-sync member has after this restart.
     pub fn on_start(&mut self, node: NodeId, recovered: &RecoveredGroups, catalogue: &Catalogue) {
         let in_sync = |partition: &PartitionId| {
             catalogue.groups.get(partition).map_or(&[][..], |group| group.in_sync.as_slice())
@@ -58,29 +57,26 @@ impl Copies {
         self.entries.get(id).is_some_and(|copies| copies.gone)
     }
 
-    /// Whether the entry writes any keys. True for an unknown entry.
+    /// True for an unknown entry.
     pub fn writes_anything(&self, id: &EntryId) -> bool {
         self.entries.get(id).is_none_or(|copies| !copies.keys.is_empty())
     }
 
-    /// The nodes that ever wrote the entry.
     pub fn holders(&self, id: &EntryId) -> BTreeSet<NodeId> {
         self.entries.get(id).map(|copies| copies.ever_held_by.clone()).unwrap_or_default()
     }
 
-    /// All entries ever written, with their keys.
     pub fn written(&self) -> impl Iterator<Item = (&EntryId, &[String])> {
         self.entries.iter().map(|(id, copies)| (id, copies.keys.as_slice()))
     }
 
-    /// The lost entries, with their keys. Clients may have read them even if they were never acknowledged.
+    /// Clients may have read these even if they were never acknowledged.
     pub fn gone(&self) -> impl Iterator<Item = (&EntryId, &[String])> {
         let gone = self.entries.iter().filter(|(_, copies)| copies.gone);
         gone.map(|(id, copies)| (id, copies.keys.as_slice()))
     }
 }
 
-/// The entries of each group that a node recovered at its start.
 #[derive(Clone, Debug, Default)]
 pub struct RecoveredGroups {
     groups: BTreeMap<PartitionId, Group>,

@@ -6,7 +6,6 @@ use consort_core::{NodeId, PartitionId};
 
 use super::Violation;
 
-/// The digest of each partition at each index.
 #[derive(Debug, Default)]
 pub struct Digests {
     known: BTreeMap<(PartitionId, u64), (u128, NodeId)>,
@@ -15,20 +14,16 @@ pub struct Digests {
 }
 
 impl Digests {
-    /// Records that a replica loaded a snapshot. No replica had applied beyond `highest` when it was taken.
+    /// No replica had applied beyond `highest` when the loaded snapshot was taken.
     pub fn on_loaded(&mut self, node: NodeId, partition: PartitionId, highest: u64) {
         self.exact_from.insert((node, partition), highest);
     }
 
-    /// Discards a partition's digests from index `from` on, because those entries were voided.
     pub fn forget(&mut self, partition: PartitionId, from: u64) {
         self.known.retain(|(owner, index), _| *owner != partition || *index < from);
     }
 
-    /// Records a replica's digest. Returns true if it was compared with another node's.
-    ///
-    /// # Errors
-    /// Fails if another replica had a different digest at this index.
+    /// Returns true if the digest was compared with another node's.
     pub fn on_digest(
         &mut self,
         node: NodeId,

@@ -12,10 +12,7 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    /// Records a leader. Returns true if the election is new.
-    ///
-    /// # Errors
-    /// Fails if another node, or an earlier incarnation of this one, led in the same term.
+    /// Returns true if the election is new.
     pub fn on_leader(
         &mut self,
         partition: PartitionId,
@@ -42,7 +39,6 @@ impl Leaders {
         self.last(partition).map(|(_, node)| node)
     }
 
-    /// The highest term in which the partition had a leader.
     pub fn latest_term(&self, partition: PartitionId) -> u64 {
         self.last(partition).map_or(0, |(term, _)| term)
     }

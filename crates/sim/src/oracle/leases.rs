@@ -7,24 +7,19 @@ use consort_core::{NodeId, PartitionId, Time};
 use super::Violation;
 use crate::clock::TrueTime;
 
-/// A lease as its holder sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct Lease {
     term: u64,
     until: Time,
 }
 
-/// The leases that may still be valid.
 #[derive(Debug, Default)]
 pub struct Leases {
     held: BTreeMap<(PartitionId, NodeId), Lease>,
 }
 
 impl Leases {
-    /// Records a lease that lasts to `until` on the holder's clock. `local` reads any node's clock.
-    ///
-    /// # Errors
-    /// Fails if another leader's lease is still valid.
+    /// `until` is on the holder's clock. `local` reads any node's clock.
     pub fn on_lease(
         &mut self,
         partition: PartitionId,

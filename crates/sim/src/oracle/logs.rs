@@ -27,7 +27,7 @@ struct Applied {
     committed_in: BTreeMap<u64, u64>,
     /// The highest index ever applied, including void entries.
     highest: u64,
-    /// The leaders appointed by force, oldest first.
+    /// Oldest first.
     forced: Vec<ForcedLeader>,
 }
 
@@ -39,8 +39,7 @@ struct ForcedLeader {
 }
 
 impl ForcedLeader {
-    /// The term of this leader's entry at `index`, if known. The outer `None` means that it had no entry
-    /// there.
+    /// The outer `None` means that this leader had no entry there, the inner that its term is unknown.
     fn term_at(&self, index: u64) -> Option<Option<u64>> {
         self.log.get(usize::try_from(index.checked_sub(1)?).ok()?).copied()
     }
@@ -52,26 +51,21 @@ impl ForcedLeader {
 }
 
 impl Logs {
-    /// Records a restart. The node may resume at any index up to one past the highest applied.
+    /// A restarted node may resume at any index up to one past the highest applied.
     pub fn on_start(&mut self, node: NodeId) {
         self.positions.retain(|(owner, _), _| *owner != node);
     }
 
-    /// Records that a replica was opened empty.
     pub fn on_opened(&mut self, node: NodeId, partition: PartitionId) {
         self.positions.insert((node, partition), None);
     }
 
-    /// Records that a split created a replica. All children start at the same index.
+    /// All children start at the same index.
     pub fn on_split_child(&mut self, node: NodeId, partition: PartitionId) {
         self.partitions.entry(partition).or_default().entries.entry(CHILD_FIRST_INDEX).or_default();
         self.positions.insert((node, partition), Some(CHILD_FIRST_INDEX));
     }
 
-    /// Records that a replica installed a snapshot.
-    ///
-    /// # Errors
-    /// Fails if the snapshot is beyond the highest index ever applied.
     pub fn on_installed(
         &mut self,
         node: NodeId,
@@ -93,7 +87,7 @@ impl Logs {
         Ok(())
     }
 
-    /// Records a forced leader and the terms in its log. Returns the first applied index that is now void.
+    /// Returns the first applied index that is now void.
     pub fn on_forced(&mut self, partition: PartitionId, term: u64, log: Vec<Option<u64>>) -> Option<u64> {
         let highest = self.highest(partition);
         let applied = self.partitions.entry(partition).or_default();
@@ -125,11 +119,8 @@ impl Logs {
         applied.highest = applied.highest.max(index);
     }
 
-    /// Records an applied entry. `latest_term` is the highest term with a leader so far. Returns true if no
-    /// replica had applied it before.
-    ///
-    /// # Errors
-    /// Fails if a different entry was applied at this index, or if the replica skipped or repeated an index.
+    /// `latest_term` is the highest term with a leader so far. Returns true if no replica had applied the
+    /// entry before.
     pub fn on_applied(
         &mut self,
         node: NodeId,
@@ -167,11 +158,8 @@ impl Logs {
         }
     }
 
-    /// Checks a new leader of `term` whose log ends at `last_index`.
-    ///
-    /// # Errors
-    /// Fails if it lacks an entry committed in an earlier term. It need not have entries committed in a later
-    /// term, even ones from earlier terms, since its votes may have been delayed.
+    /// A new leader must have the entries committed in earlier terms. It may lack those committed in a later
+    /// term, even if written earlier, since its votes may have been delayed.
     pub fn on_leader(
         &self,
         node: NodeId,
@@ -198,7 +186,6 @@ impl Logs {
         known.or_else(|| applied.forced.last()?.term_at(index)?)
     }
 
-    /// The highest index that any replica ever applied.
     pub fn highest(&self, partition: PartitionId) -> u64 {
         let Some(applied) = self.partitions.get(&partition) else { return 0 };
         let last = applied.entries.last_key_value().map_or(0, |(index, _)| *index);

@@ -21,10 +21,8 @@ use crate::clock::{SECOND, TrueTime};
 pub struct MergedOracle {
     /// The latest mutation logged for each dot. One that was not durable may be lost and its dot reused.
     logged: BTreeMap<(PartitionId, Dot), Bytes>,
-    /// The mutation sent to other nodes for each dot.
     sent: BTreeMap<(PartitionId, Dot), Bytes>,
-    /// Acknowledged mutations with their logged bytes, which tell them apart from later ones with the same
-    /// dot.
+    /// The logged bytes tell these apart from later mutations with the same dot.
     acknowledged: Vec<(PartitionId, Dot, Option<Bytes>)>,
     /// The acknowledged mutations that must survive the loss of one disk.
     surviving: BTreeSet<(PartitionId, Dot)>,
@@ -36,7 +34,6 @@ pub struct MergedOracle {
     disks: BTreeMap<(NodeId, PartitionId), OnDisk>,
     /// The mutations acknowledged when each `leaderless` quorum round began.
     rounds: BTreeMap<(NodeId, PartitionId, u64), VersionVector>,
-    /// Each replica's version vector and digest when it was last verified.
     verified: BTreeMap<(NodeId, PartitionId), (VersionVector, Digest)>,
 }
 
@@ -54,8 +51,7 @@ struct OnDisk {
 const OPEN_DELAY: TrueTime = 5 * SECOND;
 
 impl MergedOracle {
-    /// Records the replica state and the hints on a running node's disk. `has_more` means that the node has
-    /// not opened all its data because it lacks the catalogue.
+    /// `has_more` means that the node has not opened all its data because it lacks the catalogue.
     pub fn on_disk(
         &mut self,
         (node, generation, at): (NodeId, u64, TrueTime),
@@ -74,13 +70,11 @@ impl MergedOracle {
         }
     }
 
-    /// Records that a node is down, so its disk may hold more than it last reported.
     pub fn on_down(&mut self, node: NodeId, partition: PartitionId) {
         self.disks.entry((node, partition)).or_default().is_unknown = true;
     }
 
-    /// Checks that writes acknowledged since the last disk loss are on two disks, if they waited for more
-    /// than one replica.
+    /// Writes that waited for several replicas since the last disk loss must be on two disks.
     pub fn check_disks(&self, partition: PartitionId) -> Result<(), Violation> {
         let disks: Vec<&OnDisk> =
             self.disks.iter().filter(|((_, group), _)| *group == partition).map(|(_, disk)| disk).collect();
@@ -108,10 +102,6 @@ impl MergedOracle {
         Ok(())
     }
 
-    /// Records a logged entry.
-    ///
-    /// # Errors
-    /// Fails if a different mutation with the same dot has been sent.
     pub fn on_logged(&mut self, partition: PartitionId, payload: &Bytes) -> Result<(), Violation> {
         // Delta entries only summarise other mutations.
         let Ok(mutation) = CrdtMutation::decode(payload) else { return Ok(()) };
@@ -126,7 +116,6 @@ impl MergedOracle {
         Ok(())
     }
 
-    /// Records a mutation sent to another node.
     pub fn on_sent(&mut self, partition: PartitionId, payload: &Bytes) -> Result<(), Violation> {
         self.on_logged(partition, payload)?;
         if let Ok(mutation) = CrdtMutation::decode(payload) {
@@ -135,7 +124,7 @@ impl MergedOracle {
         Ok(())
     }
 
-    /// Records an acknowledged write. `survives` means that it must survive the loss of one disk.
+    /// `survives` means that the write must survive the loss of one disk.
     pub fn on_acknowledged(&mut self, partition: PartitionId, dot: Dot, survives: bool) {
         if survives {
             self.surviving.insert((partition, dot));
@@ -144,28 +133,21 @@ impl MergedOracle {
         self.acknowledged.push((partition, dot, self.logged.get(&(partition, dot)).cloned()));
     }
 
-    /// Records the loss of a node's disk, or its removal.
     pub fn on_loss(&mut self, node: NodeId, removed: usize) {
         self.at_loss = (self.acknowledged_up_to.clone(), removed);
         self.disks.retain(|(other, _), _| *other != node);
     }
 
-    /// The acknowledged mutations and the number of removed nodes at the last [`MergedOracle::on_loss`].
     pub fn at_loss(&self) -> (&BTreeMap<PartitionId, VersionVector>, usize) {
         (&self.at_loss.0, self.at_loss.1)
     }
 
-    /// Records the start of a quorum round.
     pub fn on_round_started(&mut self, node: NodeId, partition: PartitionId, round: u64) {
         let vector = self.acknowledged_up_to.get(&partition).cloned();
         self.rounds.insert((node, partition, round), vector.unwrap_or_default());
     }
 
-    /// Checks the state from which a request of this round is served.
-    ///
-    /// # Errors
-    /// Fails if it lacks a write acknowledged before the round began, which means that the register is not
-    /// regular.
+    /// Regularity: the state must have every write acknowledged before the round began.
     pub fn on_round_completed(
         &self,
         node: NodeId,
@@ -195,7 +177,6 @@ impl MergedOracle {
         self.acknowledged.len()
     }
 
-    /// Checks a replica's state against its applied mutations.
     pub fn check_replica(
         &mut self,
         node: NodeId,
@@ -210,8 +191,7 @@ impl MergedOracle {
         if found != replica.table().recompute_digest() {
             return violation("the running digest is wrong".into());
         }
-        // Skip unchanged replicas: replaying all mutations is slow, and nothing changes during long idle
-        // periods.
+        // Skip unchanged replicas, as in long idle periods: replaying all mutations is slow.
         let verified = self.verified.get(&(node, partition));
         if verified.is_some_and(|(vector, digest)| vector == replica.vector() && *digest == found) {
             return Ok(());
@@ -273,7 +253,6 @@ impl MergedOracle {
         Ok(())
     }
 
-    /// Checks at the end that no mutation wrote the value of a refused write.
     pub fn check_refused(&self, refused: &BTreeSet<Bytes>) -> Result<(), Violation> {
         for ((_, dot), payload) in &self.logged {
             let Ok(mutation) = CrdtMutation::decode(payload) else { continue };
@@ -291,8 +270,7 @@ impl MergedOracle {
         Ok(())
     }
 
-    /// Checks at the end that a replica has every acknowledged write. `is_lost` selects the ids of lost
-    /// replicas.
+    /// Checked at the end of a run. `is_lost` selects the ids of lost replicas.
     pub fn check_acknowledged(
         &self,
         partition: PartitionId,

@@ -15,7 +15,6 @@ pub mod merged;
 
 use std::fmt;
 
-/// A broken guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub oracle: &'static str,

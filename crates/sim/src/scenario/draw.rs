@@ -10,10 +10,9 @@ use crate::clock::{MILLISECOND, MINUTE, SECOND, TrueTime};
 use crate::network::Profile;
 use crate::random::Random;
 
-/// The random stream that decides whether a scenario has membership churn.
 const CHURN_STREAM: u64 = 1 << 20;
 
-/// One seed in this many runs for simulated hours, which costs about as much as ten other runs.
+/// A run of simulated hours costs about as much as ten others.
 const LONG_RUN_ONE_IN: u64 = 25;
 
 const ACK_LEVELS: [Acknowledgement; 3] =
@@ -58,7 +57,6 @@ impl Scenario {
         scenario
     }
 
-    /// Adds spare nodes that may join, a catalogue change every few seconds, and some splits.
     fn add_churn(&mut self, random: &mut Random) {
         self.founders = self.nodes;
         self.nodes += random.between(1, 3) as usize;
@@ -95,7 +93,6 @@ impl Scenario {
             commit_delay: 0,
             ship_interval: 0,
         };
-        // Enabled in two of the three settings.
         consensus.quick_start = consensus.max_apply_entries > 16;
         let mut scenario = Scenario {
             about: String::new(),
@@ -252,8 +249,7 @@ impl Scenario {
                     scenario.add_churn(random);
                 }
                 // A primary may be the only in-sync member, and no guarantee survives the loss of its disk.
-                // Faults that destroy a disk at once are injected only while all copies exist; see
-                // `World::rebuild`.
+                // `World::rebuild` destroys a disk only while all copies exist.
                 scenario.faults.retain(|planned| !matches!(planned.fault, Fault::LyingSync | Fault::BitRot));
                 if mode == Acknowledgement::Async || focus == Focus::Relaxed {
                     // Writes that only the primary held are lost with its disk and cannot be listed. And if
@@ -469,7 +465,6 @@ impl Scenario {
         self.faults.sort_by_key(|planned| planned.at);
     }
 
-    /// Puts the keys of a read workload in a `primary-replica` keyspace with a random acknowledgement level.
     fn use_primary_replica(&mut self, relaxed: bool, random: &mut Random) {
         let mode = *random.pick(&ACK_LEVELS);
         (self.acknowledgement, self.relaxed) = (Some(mode), relaxed);
@@ -481,8 +476,7 @@ impl Scenario {
         });
     }
 
-    /// Stretches the run to mostly idle hours, to expose long timers and slow failures that half a minute
-    /// would miss.
+    /// Mostly idle hours expose long timers and slow failures that half a minute would miss.
     fn stretch_to_hours(&mut self, random: &mut Random) {
         self.breaks_until = random.between(30, 240) * MINUTE;
         self.faults = rare_bursts(self.breaks_until, self.wall_trusted, random);
@@ -492,8 +486,7 @@ impl Scenario {
     }
 }
 
-/// Clients are active for a few seconds every few minutes. Faults start during these bursts, and some last
-/// until the next burst or longer.
+/// Seconds of activity every few minutes. Faults start in these bursts, and some outlast the pause.
 fn rare_bursts(until: TrueTime, wall_trusted: bool, random: &mut Random) -> Vec<PlannedFault> {
     let mut faults = Vec::new();
     let mut at = 0;
@@ -573,7 +566,6 @@ fn splits_with_faults(until: TrueTime, random: &mut Random) -> Vec<PlannedFault>
     faults
 }
 
-/// Faults of the given kinds in quick succession, with durations in the range `lasts_ms`.
 fn frequent_faults(
     kinds: &[Fault],
     lasts_ms: (u64, u64),

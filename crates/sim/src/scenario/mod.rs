@@ -1,5 +1,5 @@
 //! A scenario: a cluster, its options, its clients and a schedule of faults. Scenarios are generated from a
-//! seed (`draw`), stored and edited as text (`text`), and minimised when they fail ([`crate::shrink`]).
+//! seed (`draw`), stored and edited as text (`text`), and minimised when they fail (`shrink`).
 //!
 //! A scenario determines the whole run. Details that it does not name, such as message delays and client
 //! operations, derive from its `chance` seed. Each node, link, client and fault has its own random stream, so
@@ -30,7 +30,6 @@ pub enum Fault {
     CrashNewLeader,
     CrashSeveral,
     CrashAll,
-    /// A network partition splits the nodes into two sets.
     CutHalves,
     /// One node, preferably a leader, is isolated.
     CutIsolated,
@@ -38,11 +37,8 @@ pub enum Fault {
     CutOneWay,
     /// Each node reaches only its two neighbours in a ring. With three nodes, one link is cut.
     CutRing,
-    /// Some links lose, duplicate and delay messages.
     LinkBad,
-    /// A process is paused and then resumed.
     Pause,
-    /// One node's syncs are slow.
     DiskSlow,
     DiskFull,
     /// A sync fails, which kills the process but not the machine.
@@ -54,7 +50,6 @@ pub enum Fault {
     WallStepMajority,
     /// A virtual machine is paused: the process and its monotonic clock both stand still.
     Freeze,
-    /// A monotonic clock changes its rate.
     RateChange,
     /// An operator transfers leadership.
     Transfer,
@@ -64,7 +59,6 @@ pub enum Fault {
     Rebuild,
     /// An operator rebuilds all nodes in turn, each time waiting until `NODE MOVES` is empty.
     RollingRebuild,
-    /// A rolling rebuild without waiting.
     HastyRebuild,
     /// A disk acknowledges syncs without performing them. At the end the machine loses power and its disk
     /// counts as lost.
@@ -94,7 +88,6 @@ pub enum Fault {
     Force,
     /// A node is restarted with the new binary, or with the previous one.
     SwapBinary,
-    /// An operator tries to finalize the upgrade.
     Finalize,
 }
 
@@ -120,16 +113,16 @@ pub struct PlannedFault {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RaftSettings {
-    /// The most payload bytes in one append message.
+    /// Counts payload bytes.
     pub max_append_bytes: usize,
-    /// The most payload bytes sent to one follower and not yet acknowledged.
+    /// Payload bytes, per follower.
     pub max_inflight_bytes: usize,
     /// Applied entries are kept in memory up to this many bytes.
     pub memory_tail_bytes: usize,
     /// The most entries that are applied at once.
     pub max_apply_entries: u64,
-    /// After a start, replay all committed entries in bulk however few they are, and let the preferred leader
-    /// campaign repeatedly. Off by default, as it was when most stored scenarios were recorded.
+    /// After a start, replay committed entries in bulk however few, and let the preferred leader campaign
+    /// repeatedly. Off by default, as when most stored scenarios were recorded.
     #[serde(default)]
     pub quick_start: bool,
     /// An idle leader quiesces after this long.
@@ -143,11 +136,9 @@ pub struct RaftSettings {
     pub ship_interval: TrueTime,
 }
 
-/// The complete description of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
-    /// A description for human readers.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub about: String,
     /// The oracle that must report a violation. If `None`, the run must pass.
@@ -156,7 +147,6 @@ pub struct Scenario {
     #[cfg(feature = "planted-bugs")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub planted: Option<consort_raft::Bug>,
-    /// A planted bug in merged replicas.
     #[cfg(feature = "planted-bugs")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub planted_merged: Option<consort_replication::causal::Bug>,
@@ -172,8 +162,7 @@ pub struct Scenario {
     pub partitions: u32,
     pub replication_factor: usize,
     pub clients: usize,
-    /// If set, all keys are in a `primary-replica` keyspace with this acknowledgement level. The default
-    /// strategy is `raft`.
+    /// If set, all keys are in a `primary-replica` keyspace with this level, instead of `raft`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acknowledgement: Option<Acknowledgement>,
     /// That keyspace is `DURABILITY relaxed`.
@@ -200,7 +189,6 @@ pub struct Scenario {
     /// The reads per second and replica at which a read replica is added.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hot_reads: u32,
-    /// The log size in bytes that triggers a snapshot.
     pub snapshot_log_bytes: u64,
     pub segment_bytes: u64,
     /// Wall clocks are accurate to the millisecond and never jump, so no key may expire early.
@@ -214,8 +202,7 @@ pub struct Scenario {
     /// The end of the fault phase, after which everything is healed.
     #[serde(with = "text::milliseconds")]
     pub breaks_until: TrueTime,
-    /// The usual minimum and maximum sync time of each node. Large differences let an entry be durable on one
-    /// node long before another.
+    /// Each node's usual range. Large differences make an entry durable on one node long before another.
     #[serde(with = "text::ranges")]
     pub sync_time: Vec<(TrueTime, TrueTime)>,
     pub workload: Workload,
@@ -229,7 +216,7 @@ fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
     *number == T::default()
 }
 
-/// The maximum error of a clock's rate, chosen so that two clocks stay within the configured drift bound.
+/// Keeps any two clocks within the configured drift bound.
 pub const RATE_ERROR_PPM: i64 = 24_000;
 
 impl Scenario {

@@ -25,7 +25,6 @@ impl Scenario {
         toml::to_string(self).expect("a scenario always serialises to TOML")
     }
 
-    /// Parses and validates a scenario. Syntax errors include the line.
     pub fn from_text(text: &str) -> Result<Scenario, ParseError> {
         let scenario: Scenario = toml::from_str(text).map_err(|error| ParseError(error.to_string()))?;
         scenario.check()?;

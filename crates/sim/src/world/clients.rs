@@ -44,7 +44,7 @@ impl World {
         Ok(())
     }
 
-    /// Starts the client's next operation. Returns false if there is none.
+    /// Returns false if there is none.
     fn start_next_operation(&mut self, client: usize) -> bool {
         let (node, intent, retry_until_done) = match self.stage {
             Stage::Break | Stage::Calm => {
@@ -69,7 +69,7 @@ impl World {
         true
     }
 
-    /// Connects the client to a running node, usually by keeping its current connection.
+    /// Usually keeps the current connection.
     fn connect(&mut self, client: usize) -> bool {
         // Do not wait for a node that has been removed.
         let required = self.clients[client].required_node().filter(|&node| !self.nodes[node].outside);
@@ -137,7 +137,6 @@ impl World {
         }
     }
 
-    /// Sends a client's bytes in one or two pieces.
     fn send_from_client(&mut self, client: usize, bytes: Bytes) {
         let operation = self.clients[client].describe();
         let attempt = self.clients[client].attempt;

@@ -10,7 +10,6 @@ use crate::oracle::Violation;
 const STEPS_MS: [i64; 4] = [300_000, -300_000, 8 * 3_600_000, -8 * 3_600_000];
 
 impl World {
-    /// Offsets `count` wall clocks by the same large amount, starting with the target node.
     pub(super) fn step_wall_clocks(&mut self, count: usize, lasts: TrueTime) {
         let (first, offset_ms) = (self.pick_node(), *self.random.pick(&STEPS_MS));
         for node in first..first + count {
@@ -24,7 +23,6 @@ impl World {
         self.counters.add("clock.wall_stepped");
     }
 
-    /// Pauses a node together with its monotonic clock.
     pub(super) fn freeze(&mut self, node: usize, lasts: TrueTime) {
         let until = self.nodes[node].paused_until.max(self.at + lasts.min(2500 * MILLISECOND));
         let (id, at) = (self.nodes[node].id.0, self.at);

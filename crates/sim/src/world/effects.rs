@@ -14,7 +14,7 @@ use crate::node::front::Effects;
 use crate::oracle::Violation;
 
 impl World {
-    /// Passes a shard's event to the oracles. `touched` collects the highest applied index of each partition.
+    /// `touched` collects the highest applied index of each partition.
     pub(super) fn on_event(
         &mut self,
         node: usize,
@@ -211,7 +211,6 @@ impl World {
         Ok(())
     }
 
-    /// Checks after a batch that equal indexes mean equal state.
     pub(super) fn compare_digests(
         &mut self,
         node: usize,
@@ -232,7 +231,6 @@ impl World {
         Ok(())
     }
 
-    /// Delivers the frontend's replies to clients and its requests to the shard.
     pub(super) fn on_frontend_effects(&mut self, node: usize, generation: u64, effects: Effects) {
         for (connection, bytes) in effects.answers {
             if let Some(&client) = self.connection_clients.get(&connection) {
@@ -249,7 +247,7 @@ impl World {
         }
     }
 
-    /// Passes a log batch to the oracles and counters. An append at or below the last index is a truncation.
+    /// An append at or below the last index is a truncation.
     pub(super) fn observe_writes(&mut self, node: usize, batch: &Batch) {
         let id = self.nodes[node].id;
         let Some(process) = &mut self.nodes[node].process else { return };
@@ -278,7 +276,6 @@ impl World {
         }
     }
 
-    /// Periodic checks: overdue replies, disks, cluster time and merged state. Also counts quiesced groups.
     pub(super) fn periodic_checks(&mut self) -> Result<(), Violation> {
         for node in 0..self.nodes.len() {
             if self.nodes[node].paused_until <= self.at {
@@ -307,7 +304,6 @@ impl World {
     }
 }
 
-/// Formats a message as one line of bounded length.
 pub(super) fn summarize(message: &wire::Message) -> String {
     let mut text = match message {
         wire::Message::SnapshotChunk(chunk) => format!(

@@ -24,10 +24,8 @@ use crate::oracle::Violation;
 #[derive(Debug, Default)]
 pub struct Follower {
     export: Option<Export>,
-    /// The node that it sends its requests to.
     node: usize,
-    /// Requests in flight by node, generation and id. Each has its group, and the term and index of the
-    /// group's latest write acknowledged at the time.
+    /// By node, generation and id: the group, and the term and index of its last acknowledged write then.
     in_flight: BTreeMap<(usize, u64, RequestId), (PartitionId, (u64, u64))>,
     keys: BTreeMap<Bytes, Dumped>,
     is_copied: bool,
@@ -80,7 +78,7 @@ impl World {
         self.apply_export_steps(steps)
     }
 
-    /// Handles a reply if it belongs to the export.
+    /// Ignores replies that do not belong to the export.
     pub(super) fn on_export_reply(
         &mut self,
         request: (usize, u64, RequestId),
@@ -144,11 +142,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether the follower reports having caught up, and if so compares it with the converged
-    /// cluster. Keys with a TTL are skipped because they keep changing.
-    ///
-    /// # Errors
-    /// Fails if the follower's data differs.
+    /// Whether the follower reports having caught up; if so, its data must equal the cluster's. Keys with a
+    /// TTL are skipped because they keep changing.
     pub(super) fn export_is_complete(&mut self) -> Result<bool, Violation> {
         if !self.scenario.exports {
             return Ok(true);

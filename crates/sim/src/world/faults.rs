@@ -13,9 +13,7 @@ use crate::scenario::{Fault, PlannedFault, RATE_ERROR_PPM};
 
 #[derive(Clone, Debug)]
 pub enum FaultEnd {
-    /// Restart these nodes.
     Start(Vec<usize>),
-    /// Remove a network effect.
     Network,
     RestoreDiskSpeed(usize),
     RestoreDiskSpace(usize),
@@ -211,7 +209,6 @@ impl World {
         }
     }
 
-    /// The target node, or else a random one.
     pub(super) fn pick_node(&mut self) -> usize {
         let drawn = self.random.index(self.nodes.len());
         self.target.unwrap_or(drawn)
@@ -258,7 +255,6 @@ impl World {
             _ => "fault.crash",
         });
         self.log(|| format!("#{number} {fault:?} for {} ms", lasts / MILLISECOND));
-        // The nodes restart either together or one by one.
         let together = self.random.chance(500);
         for &node in &victims {
             let power_lost = self.random.chance(800);
@@ -277,7 +273,6 @@ impl World {
         }
     }
 
-    /// Schedules the crash of a newly elected node, if that fault is pending.
     pub(super) fn on_elected(&mut self, node: usize) {
         if let Some(lasts) = self.crash_next_leader.take() {
             let after = self.nodes[node].random.below(40 * MILLISECOND);
@@ -286,13 +281,11 @@ impl World {
         }
     }
 
-    /// Called when a snapshot transfer begins or is installed. Schedules the sender's crash, if that fault is
-    /// pending.
+    /// Called when a transfer begins and when it is installed.
     pub(super) fn on_snapshot_transfer(&mut self, partition: PartitionId, is_done: bool) {
         let leader = self.leaders.latest(partition).and_then(|id| self.index_of.get(&id).copied());
         let Some(node) = leader.filter(|_| !partition.is_raft()) else { return };
-        // Half of the crashes happen at the start of the transfer. This is derived without a random draw, so
-        // that existing seeds keep their runs.
+        // Half of the crashes happen at the start. No random draw, so that existing seeds keep their runs.
         let is_now = |lasts: &mut TrueTime| is_done || (*lasts / MILLISECOND).is_multiple_of(2);
         if let Some(lasts) = self.crash_next_sender.take_if(is_now) {
             let after = self.nodes[node].random.below(2 * MILLISECOND);
@@ -336,8 +329,7 @@ impl World {
             }
             _ => {
                 self.counters.add("fault.cut_ring");
-                // Each node reaches its neighbours in the shuffled order. A ring of three would be fully
-                // connected, so three nodes form a line.
+                // A ring of three would be fully connected, so three nodes form a line.
                 let near = |a: usize, b: usize| {
                     let distance = a.abs_diff(b);
                     distance == 1 || (count > 3 && distance == count - 1)
@@ -371,7 +363,7 @@ impl World {
         self.schedule_fault_end(number, lasts, FaultEnd::Network);
     }
 
-    /// Makes a node's next sync fail. The process exits and is restarted; the machine stays up.
+    /// The process exits and is restarted; the machine stays up.
     fn fail_sync(&mut self, number: u64, lasts: TrueTime) {
         let node = self.pick_node();
         if self.nodes[node].process.is_none() {
@@ -383,7 +375,6 @@ impl World {
         self.nodes[node].sync_fails = Some(lasts);
     }
 
-    /// Schedules the restart of a process that exited after a failed sync.
     pub(super) fn on_sync_failed(&mut self, node: usize) {
         self.counters.add("disk.sync_failed");
         let lasts = self.nodes[node].sync_fails.take().unwrap_or(100 * MILLISECOND);
@@ -412,8 +403,7 @@ impl World {
         self.schedule_fault_end(number, lasts, FaultEnd::CorrectWallClock(node));
     }
 
-    /// The partition with this number, or the `primary-replica` group over it if there is one, and its
-    /// replicas.
+    /// The `primary-replica` group over this partition, or else the partition itself, with its replicas.
     fn partition_or_group(&self, number: u16) -> (PartitionId, Vec<NodeId>) {
         let catalogue = self.operator.newest();
         let group = PartitionId::of_keyspace(1, number);
@@ -423,7 +413,6 @@ impl World {
         }
     }
 
-    /// Submits an operator's leadership transfer to some node.
     fn transfer(&mut self) {
         let number = self.random.below(u64::from(self.scenario.partitions)) as u16;
         let (partition, replicas) = self.partition_or_group(number);
@@ -440,8 +429,7 @@ impl World {
         self.enqueue(node, generation, Input::Request(request));
     }
 
-    /// Whether every node holds what it acknowledged and no membership change is in progress. Only then may a
-    /// fault destroy a disk, since the other nodes must hold everything.
+    /// The other nodes must hold everything: all disks are intact and no membership change is in progress.
     pub(super) fn can_lose_a_disk(&self) -> bool {
         let is_intact = |node: &crate::node::Node| !node.lying && !node.corrupted && !node.disk_lost;
         // A pending change may leave fewer copies than the last committed membership.
@@ -456,7 +444,6 @@ impl World {
             && self.is_loss_repaired()
     }
 
-    /// Destroys a node's disk. It returns with a new id.
     fn rebuild(&mut self, number: u64, lasts: TrueTime) {
         let node = self.pick_node();
         if !self.can_lose_a_disk() || self.nodes[node].partitions.is_empty() || self.nodes[node].outside {
@@ -485,7 +472,6 @@ impl World {
         self.request_replacement(node, old);
     }
 
-    /// Makes a node's syncs no-ops until the machine loses power.
     fn lie_about_syncs(&mut self, number: u64, lasts: TrueTime) {
         let node = self.pick_node();
         if !self.can_lose_a_disk() || self.nodes[node].process.is_none() {
@@ -499,7 +485,6 @@ impl World {
         self.schedule_fault_end(number, lasts, FaultEnd::PowerCut(node));
     }
 
-    /// Flips a bit on a node's disk, and restarts its process some time later.
     fn corrupt_disk(&mut self, number: u64, lasts: TrueTime) {
         let (node, seed) = (self.pick_node(), self.random.next());
         if !self.can_lose_a_disk() || self.nodes[node].process.is_none() {

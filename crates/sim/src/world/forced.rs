@@ -9,7 +9,7 @@ use super::World;
 use crate::oracle::Violation;
 
 impl World {
-    /// Submits a forced failover once. It is not retried, since a returning node may make it wrong.
+    /// Not retried, since a returning node may make the failover wrong.
     pub(super) fn appoint_by_force(&mut self) {
         let running = |node: &usize| self.nodes[*node].process.is_some();
         let (up, down): (Vec<usize>, Vec<usize>) = self.member_nodes().into_iter().partition(running);
@@ -42,8 +42,7 @@ impl World {
         }
     }
 
-    /// Records the primaries appointed between two catalogues without consulting every member that may hold
-    /// more.
+    /// A failover is forced if it does not consult every member that may hold more.
     pub(super) fn record_forced_failovers(&mut self, before: &Catalogue, after: &Catalogue) {
         let skips_holder = |(partition, _): &(PartitionId, u64)| {
             let (former, next) = (&before.groups[partition], &after.groups[partition]);
@@ -53,11 +52,7 @@ impl World {
         self.forced.extend(terms_raised(before, after).into_iter().filter(skips_holder));
     }
 
-    /// Handles the first leader after a forced failover.
-    ///
-    /// # Errors
-    /// Fails if its copy is empty while others had data, since returning replicas would then discard
-    /// everything.
+    /// Fails if the leader's copy is empty while others had data, which returning replicas would discard.
     pub(super) fn on_forced_leader(
         &mut self,
         node: usize,
@@ -84,7 +79,6 @@ impl World {
     }
 }
 
-/// The groups whose term increased between two catalogues, with the new terms.
 fn terms_raised(before: &Catalogue, after: &Catalogue) -> Vec<(PartitionId, u64)> {
     let is_later = |partition: &PartitionId, term: u64| {
         before.groups.get(partition).is_some_and(|former| former.term < term)

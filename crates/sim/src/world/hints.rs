@@ -8,7 +8,6 @@ use super::World;
 use crate::oracle::Violation;
 
 impl World {
-    /// Reports mutations sent as hints to the merged oracle.
     pub(super) fn on_hint_sent(&mut self, message: &wire::Message) -> Result<(), Violation> {
         if let wire::Message::Causal { partition, message } = message
             && let Message::Hint { mutations, .. } = &**message
@@ -21,7 +20,6 @@ impl World {
         Ok(())
     }
 
-    /// Describes a node that still holds hints, if any.
     pub(super) fn undelivered_hints(&self) -> Option<String> {
         self.nodes.iter().find_map(|node| {
             let all = node.process.as_ref()?.shard.hints();
@@ -30,8 +28,7 @@ impl World {
         })
     }
 
-    /// Whether all writes acknowledged before the last loss of a disk or node are now on every replica, so
-    /// that another may be lost.
+    /// Whether every replica has all writes acknowledged before the last loss, so that another may occur.
     pub(super) fn is_loss_repaired(&self) -> bool {
         if !self.scenario.is_sloppy() {
             return true;
@@ -49,7 +46,7 @@ impl World {
         removed == newest.removed.len() && acknowledged.keys().all(everywhere)
     }
 
-    /// Checks that acknowledged writes are on at least two disks. A removed node counts as a lost disk.
+    /// A removed node counts as a lost disk.
     pub(super) fn check_disks(&mut self) -> Result<(), Violation> {
         if self.scenario.leaderless.is_none() {
             return Ok(());

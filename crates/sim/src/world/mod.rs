@@ -51,7 +51,7 @@ use crate::random::Random;
 use crate::scenario::{RATE_ERROR_PPM, Scenario};
 use crate::story::Story;
 
-/// A scheduled event. One with a `generation` applies only to that process of the node.
+/// An event with a `generation` applies only to that process of the node.
 #[derive(Debug)]
 enum Event {
     Deliver {
@@ -74,25 +74,21 @@ enum Event {
         number: u64,
         done: bool,
     },
-    /// A node processes its queued inputs.
     Step {
         node: usize,
         generation: u64,
     },
-    /// A shard's timer fires.
     Wake {
         node: usize,
         generation: u64,
         number: u64,
     },
-    /// A client's bytes arrive.
     ToNode {
         node: usize,
         generation: u64,
         connection: u64,
         bytes: Bytes,
     },
-    /// A node's bytes arrive.
     ToClient {
         client: usize,
         connection: u64,
@@ -121,7 +117,6 @@ enum Event {
     EndFault {
         number: u64,
     },
-    /// The simulated Redis replica polls its export.
     ExportTurn,
     /// Periodic checks and stage transitions.
     Tick,
@@ -140,10 +135,8 @@ struct Move {
 #[derive(Debug)]
 pub struct World {
     scenario: Scenario,
-    /// The generator for everything not owned by a node, link or client. It is replaced by a fault's own
-    /// while that fault is injected.
+    /// For everything not owned by a node, link or client. A fault substitutes its own while it begins.
     random: Random,
-    /// The target node of the current fault.
     target: Option<usize>,
     at: TrueTime,
     events: u64,
@@ -188,12 +181,11 @@ pub struct World {
     pending_violation: Option<Violation>,
     leaders: Leaders,
     merged: MergedOracle,
-    /// Acknowledged writes, by group, index and term.
+    /// By group, index and term.
     acknowledged: BTreeMap<(PartitionId, u64, u64), Option<Acknowledgement>>,
-    /// The term and index of the latest acknowledged write of each group.
+    /// Term and index.
     last_acknowledged: BTreeMap<PartitionId, (u64, u64)>,
-    /// The writes that each node has ever listed as lost, with their keys. A removed node's list is
-    /// discarded.
+    /// Every write that each node has listed as lost, with its keys. A removed node's list is discarded.
     listed_lost: BTreeMap<NodeId, BTreeMap<(PartitionId, u64, u64), Vec<String>>>,
     /// The term of each group's forced failover, until a leader of that or a later term appears.
     forced: BTreeMap<PartitionId, u64>,
@@ -295,12 +287,10 @@ impl World {
         self.at
     }
 
-    /// The range of events spanning a requested move ([`crate::scenario::Fault::Move`]) or the first split.
     pub fn moved(&self) -> Option<std::ops::Range<u64>> {
         self.moved.map(|moved| moved.first_event..moved.last_event)
     }
 
-    /// Runs the scenario to its end or its first violation.
     pub fn run(&mut self) -> Result<(), Violation> {
         for node in 0..self.nodes.len() {
             if !self.nodes[node].outside {
@@ -418,7 +408,6 @@ fn new_node(id: NodeId, scenario: &Scenario, mut random: Random) -> Node {
     }
 }
 
-/// Random stream ids; see [`Random::for_stream`].
 const NETWORK_STREAM: u64 = 1;
 const WORLD_STREAM: u64 = 2;
 const NODE_STREAMS: u64 = 1 << 16;

@@ -15,14 +15,12 @@ use crate::node::store::StoreError;
 use crate::node::{Node, StartOptions};
 use crate::oracle::Violation;
 
-/// The minimum time between wake-ups, so that a shard that always requests an immediate one cannot stop
-/// virtual time.
+/// Keeps a shard that always requests an immediate wake-up from stopping virtual time.
 const WAKE_GAP: TrueTime = 20_000;
 /// More consecutive immediate wake-ups than this, with nothing applied, count as a busy loop.
 const MAX_IMMEDIATE_WAKES: u64 = 1_000;
 
 impl World {
-    /// A node's process, if it is still of this generation.
     pub(super) fn process(&mut self, node: usize, generation: u64) -> Option<&mut crate::node::Process> {
         let node = &mut self.nodes[node];
         if node.generation == generation { node.process.as_mut() } else { None }
@@ -100,7 +98,7 @@ impl World {
         Ok(())
     }
 
-    /// Kills the process. With `power_lost` the machine crashes too, losing unsynced data.
+    /// With `power_lost` the machine crashes too, losing unsynced data.
     pub(super) fn kill_node(&mut self, node: usize, power_lost: bool) {
         let victim = &mut self.nodes[node];
         let seed = victim.random.next();
@@ -221,7 +219,7 @@ impl World {
         }
     }
 
-    /// Reschedules the wake-up after a change of the clock's rate.
+    /// Needed after a change of the clock's rate.
     pub(super) fn reschedule_wake(&mut self, node: usize) {
         let generation = self.nodes[node].generation;
         if let Some(process) = self.process(node, generation) {
@@ -381,7 +379,6 @@ impl World {
         self.report_disk_space(node, generation);
     }
 
-    /// Notifies the shard when the disk becomes full or has space again.
     pub(super) fn report_disk_space(&mut self, node: usize, generation: u64) {
         let Some(process) = self.process(node, generation) else { return };
         let full = process.store.is_full();
@@ -397,7 +394,6 @@ impl World {
         self.enqueue(node, generation, Input::Disk { full });
     }
 
-    /// Retries writes on a full disk, as the worker does periodically.
     pub(super) fn retry_full_disk(&mut self, node: usize) {
         let generation = self.nodes[node].generation;
         let Some(process) = self.process(node, generation) else { return };
@@ -418,8 +414,7 @@ impl World {
         usual + slow
     }
 
-    /// Starts a sync if there are unsynced writes and none is in progress. The data may become durable at the
-    /// start or at the end of the sync, which a node cannot tell apart, so both are simulated.
+    /// Data may become durable at the start or the end of a sync; a node cannot tell, so both occur.
     fn start_sync(&mut self, node: usize, generation: u64) {
         let duration = self.sync_time(node);
         let early = self.nodes[node].random.chance(500);
@@ -451,7 +446,6 @@ impl World {
         self.on_disk_result(node, result);
     }
 
-    /// Kills the process after a failed sync or write, and schedules its restart.
     fn on_disk_result(&mut self, node: usize, result: Result<(), StoreError>) {
         if let Err(StoreError(text)) = result {
             let id = self.nodes[node].id.0;

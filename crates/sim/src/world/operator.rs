@@ -20,7 +20,7 @@ use crate::node::Node;
 use crate::oracle::Violation;
 use crate::scenario::Scenario;
 
-/// The members of a partition. Both lists are sorted.
+/// Both lists are sorted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Members {
     pub voters: Vec<NodeId>,
@@ -35,11 +35,9 @@ fn read_replicas(catalogue: &Catalogue) -> (usize, usize) {
 
 #[derive(Debug)]
 pub(super) struct Operator {
-    /// The initial catalogue.
     pub founding: Arc<Catalogue>,
     /// The first catalogue observed at each epoch.
     catalogues: BTreeMap<u64, Arc<Catalogue>>,
-    /// Changes that are resubmitted until they take effect.
     pending: Vec<Change>,
 }
 
@@ -119,8 +117,7 @@ impl Operator {
         Operator { founding, catalogues: BTreeMap::new(), pending: Vec::new() }
     }
 
-    /// Abandons manual placements. The controller would keep reverting them, and partitions would move back
-    /// and forth throughout an idle period.
+    /// The controller would keep reverting them, moving partitions back and forth through an idle period.
     pub fn abandon_placements(&mut self) {
         self.pending.retain(|change| !matches!(change, Change::Place(_)));
     }
@@ -129,7 +126,6 @@ impl Operator {
         self.founding.members.contains_key(&node)
     }
 
-    /// Sets the state with which a new node's disk is formatted.
     pub fn format(&self, node: &mut Node) {
         let id = node.id;
         node.outside = !self.is_founder(id);
@@ -141,7 +137,6 @@ impl Operator {
         });
     }
 
-    /// The newest catalogue that any node has loaded.
     pub fn newest(&self) -> &Arc<Catalogue> {
         self.catalogues.last_key_value().map_or(&self.founding, |(_, catalogue)| catalogue)
     }
@@ -328,7 +323,6 @@ impl World {
         }
     }
 
-    /// Requests a split at a random slot, or a higher partition count.
     pub(super) fn request_split(&mut self) {
         let catalogue = self.operator.newest().clone();
         let chosen = self.random.index(catalogue.partitions.len());
@@ -355,7 +349,6 @@ impl World {
         self.operator.pending.push(change);
     }
 
-    /// Checks that all replicas split at the same entry.
     pub(super) fn on_split(
         &mut self,
         node: usize,
@@ -377,7 +370,6 @@ impl World {
         Err(Violation::new("split", text))
     }
 
-    /// Requests that a random replica of partition 0 move to another node.
     pub(super) fn request_move(&mut self) {
         let catalogue = self.operator.newest().clone();
         let replicas = &catalogue.partitions[0].replicas;
@@ -393,14 +385,12 @@ impl World {
         self.operator.pending.push(change);
     }
 
-    /// Extends the move's range of events to the current one.
     pub(super) fn extend_move(&mut self) {
         if let Some(moved) = &mut self.moved {
             moved.last_event = self.events;
         }
     }
 
-    /// Requests that a node that lost its disk replace its old self.
     pub(super) fn request_replacement(&mut self, node: usize, old: NodeId) {
         let (new, total) = (self.nodes[node].id, self.nodes.len());
         let operator = &mut self.operator;
@@ -420,7 +410,6 @@ impl World {
         self.counters.add("fault.catalogue_rebuild");
     }
 
-    /// Submits one of the pending changes.
     pub(super) fn submit_changes(&mut self) {
         let operator = &mut self.operator;
         let newest = operator.newest().clone();
@@ -455,7 +444,6 @@ impl World {
         }
     }
 
-    /// Checks a loaded catalogue: all nodes agree on each epoch, and every slot has exactly one owner.
     pub(super) fn on_catalogue(&mut self, node: usize, catalogue: Arc<Catalogue>) -> Result<(), Violation> {
         let id = self.nodes[node].id;
         self.counters.add("catalogue.read");
@@ -509,7 +497,6 @@ impl World {
             self.record_forced_failovers(&before, &catalogue);
         }
         self.extend_move();
-        // Shut down removed nodes.
         for gone in self.member_nodes() {
             if is_removed(&catalogue, self.nodes[gone].id) && !self.nodes[gone].disk_lost {
                 self.counters.add("catalogue.removed");
@@ -528,7 +515,6 @@ impl World {
         }
     }
 
-    /// Describes a replica that should have been dropped, if any.
     pub(super) fn leftover_replica(&self) -> Option<String> {
         let catalogue = self.operator.newest();
         for node in &self.nodes {

@@ -42,10 +42,9 @@ impl World {
         self.acknowledged.insert((partition, index, term), ack_level);
         self.check_copies(node, (partition, index, term), ack_level)?;
         let latest = self.leaders.latest_term(partition);
-        // If the write waited for copies, the last may have been made before the successor consulted that
-        // member. A deposed primary also replies when it learns that its successor has the write. And a write
-        // that every in-sync member held before any of them followed the successor survives, however late its
-        // acknowledgements arrive.
+        // A deposed primary may still acknowledge: the last copy may precede the successor's consulting that
+        // member, or it may have learned that the successor has the write. A write that every in-sync member
+        // held before any followed the successor survives, however late its acknowledgements.
         let leads = |process: &crate::node::Process| {
             let statuses = process.shard.status();
             let found = statuses.iter().find(|status| status.partition == partition);
@@ -60,8 +59,7 @@ impl World {
                     && !status.ordered().and_then(|ordered| ordered.group.as_ref()).is_some_and(all_hold)
             })
         };
-        // A semi-sync write is answered when its copy is made, which may have been before the successor
-        // consulted that member.
+        // A semi-sync write's copy may have been made before the successor consulted that member.
         if self.scenario.acknowledgement == Some(Acknowledgement::Async)
             && !matches!(ack_level, Some(Acknowledgement::SemiSync(_)))
             && latest > term
@@ -79,8 +77,7 @@ impl World {
         Ok(())
     }
 
-    /// Counts the copies of a write at acknowledgement time. With relaxed durability this cannot wait, since
-    /// all of them may be lost later.
+    /// Checked at acknowledgement time, since with relaxed durability all copies may be lost later.
     fn check_copies(
         &self,
         node: usize,
@@ -105,8 +102,7 @@ impl World {
         if index <= status.stable {
             return Ok(());
         }
-        // Options change during a run, so check only what the scenario's mode always guarantees. A request's
-        // own level does not change.
+        // Options change during a run, so check only the scenario's mode and the request's own level.
         let in_sync = &group.configuration.in_sync;
         let holders = self.copies.holders(&entry_id);
         let needed = match (ack_level, self.scenario.acknowledgement) {
@@ -152,8 +148,7 @@ impl World {
             for node in &self.nodes {
                 let replica = node.process.as_ref().and_then(|process| process.shard.causal(partition));
                 if let Some(replica) = replica {
-                    // A removed replica's unreplicated writes are lost with it. A rolling rebuild alone does
-                    // not excuse a loss.
+                    // A removed replica's unreplicated writes are lost, but a rolling rebuild is no excuse.
                     let is_excused =
                         self.rolling.rebuilt == 0 || self.rolling.rebuilt < catalogue.removed.len();
                     self.merged.check_acknowledged(partition, replica, |replica_id| {
@@ -168,7 +163,6 @@ impl World {
         Ok(())
     }
 
-    /// Records the writes that a node currently lists as lost.
     pub(super) fn record_lost_lists(&mut self, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };
         let listed = self.listed_lost.entry(self.nodes[node].id).or_default();
@@ -181,9 +175,8 @@ impl World {
         }
     }
 
-    /// The final check of acknowledged writes. Each must be in the log, or else listed as lost, which is
-    /// allowed only in `async` mode or after a forced failover. No write in the log may be listed. Returns
-    /// the keys of the lost writes.
+    /// Each must be in the log, or listed as lost in `async` mode or after a forced failover. No write in the
+    /// log may be listed. Returns the keys of the lost writes.
     pub(super) fn check_acknowledged_writes(&mut self) -> Result<BTreeSet<String>, Violation> {
         let mut listed = BTreeSet::new();
         let mut keys = BTreeSet::new();
@@ -232,8 +225,7 @@ impl World {
                 self.counters.add("check.acknowledged_gone_with_machines");
                 continue;
             }
-            // A retry may be answered once a term's first entry is replicated. That entry writes nothing, so
-            // it is never listed.
+            // A term's first entry can answer a retry, but writes nothing and so is never listed.
             if !self.copies.writes_anything(&(partition, index, term)) {
                 continue;
             }
@@ -261,8 +253,7 @@ impl World {
         }
         // In other modes no listed write was acknowledged, so clients cannot have seen them.
         let keys = if may_be_lost { keys } else { BTreeSet::new() };
-        // Void writes count whether or not they were listed or acknowledged, since clients may have read
-        // them.
+        // Clients may have read void writes, whether or not they were listed or acknowledged.
         let void = self.copies.written().filter(|(entry_id, _)| self.logs.was_void(**entry_id));
         let void = void.flat_map(|(_, keys)| keys);
         Ok(keys.iter().chain(&gone).chain(void).map(|key| tag_of(key)).collect())

@@ -22,7 +22,6 @@ use super::{Stage, World};
 use crate::clock::{SECOND, TrueTime};
 use crate::oracle::Violation;
 
-/// How long the operator lets a node wait for admission.
 const ADMISSION_TIMEOUT: TrueTime = 2 * SECOND;
 
 #[derive(Debug, Default)]
@@ -32,7 +31,6 @@ pub(super) struct RollingRebuild {
     queue: VecDeque<usize>,
     /// That node's old and new id, once requested. A request may be granted after the operator has given up.
     ids: Option<(NodeId, NodeId)>,
-    /// When it was stopped.
     stopped_at: Option<TrueTime>,
     retry_at: TrueTime,
     /// The latest epoch that a request was submitted for. It can be granted until the epoch has passed.
@@ -45,7 +43,6 @@ pub(super) struct RollingRebuild {
 }
 
 impl World {
-    /// Starts the procedure, unless it is already running.
     pub(super) fn begin_rolling_rebuild(&mut self, waits_for_moves: bool) {
         if self.rolling.queue.is_empty() {
             let mut order = self.member_nodes();
@@ -108,7 +105,7 @@ impl World {
         self.nodes[node].down_faults += 1;
     }
 
-    /// Requests admission through a random member, which decides from its own catalogue as the server does.
+    /// Asks a random member, which decides from its own catalogue as the server does.
     fn request_admission(&mut self, node: usize) {
         let Some((old, new)) = self.rolling.ids else { return };
         let seed = self.random.index(self.nodes.len());
@@ -155,7 +152,6 @@ impl World {
         self.release(node);
     }
 
-    /// Lets the node start again.
     fn release(&mut self, node: usize) {
         if self.rolling.stopped_at.take().is_some() {
             self.nodes[node].down_faults -= 1;

@@ -9,11 +9,9 @@ use crate::oracle::Violation;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Faults are injected.
     Break,
     /// All faults have ended, and clients keep working.
     Calm,
-    /// Clients finish their operations.
     Drain,
     /// Every node must serve every partition.
     Probe,
@@ -75,8 +73,7 @@ impl World {
         };
         let duration = match self.stage {
             Stage::Calm => CALM,
-            // Merged replicas scan their keys, at 500 a second, before they quiesce, and may have to start
-            // over.
+            // Merged replicas scan 500 keys a second before they quiesce, and may have to start over.
             Stage::Rest => PROGRESS_BOUND + 4 * MILLISECOND * self.max_keys(),
             _ => PROGRESS_BOUND,
         };
@@ -94,7 +91,6 @@ impl World {
         statuses.map(|status| status.keys as TrueTime).max().unwrap_or(0)
     }
 
-    /// Queues a write and a read of every partition through every node.
     fn plan_probes(&mut self) {
         let partitions = self.operator.newest().partitions.len() as u32;
         for node in self.member_nodes() {
@@ -122,7 +118,6 @@ impl World {
             .unwrap_or_default()
     }
 
-    /// Queues a final read of every key, each through a random node.
     fn plan_audit(&mut self) {
         let [registers, counters, lists, queues] = self.history.keys();
         let members = self.member_nodes();
@@ -146,7 +141,7 @@ impl World {
         }
     }
 
-    /// Describes why the cluster has not converged, if it has not.
+    /// Why the cluster has not converged, if it has not.
     fn differences(&self) -> Option<String> {
         if let Some(text) = self.operator.unsettled(&self.members) {
             return Some(text);
@@ -168,7 +163,6 @@ impl World {
             .find_map(|partition| self.difference(partition))
     }
 
-    /// Describes a replica that has not quiesced since the load stopped, if any.
     fn unquiesced_replica(&mut self) -> Option<String> {
         let mut unquiesced_replica = None;
         for node in &self.nodes {
@@ -186,7 +180,6 @@ impl World {
         unquiesced_replica
     }
 
-    /// Describes why the replicas of a merged group have not converged, if they have not.
     fn merged_difference(&self, partition: PartitionId) -> Option<String> {
         let catalogue = self.operator.newest();
         let members = catalogue.replica_sets.get(&partition)?.members.keys();
@@ -242,7 +235,6 @@ impl World {
         None
     }
 
-    /// Describes what an overdue stage is waiting for.
     fn describe_stall(&mut self) -> String {
         let mut text = format!("stage {:?} missed its deadline", self.stage);
         for (number, client) in self.clients.iter().enumerate().filter(|(_, client)| !client.is_idle()) {

@@ -17,7 +17,6 @@ use crate::oracle::Violation;
 
 #[derive(Debug, Default)]
 pub(super) struct Upgrade {
-    /// The nodes, by index, that run the new binary.
     upgraded: BTreeSet<usize>,
     /// A finalization was submitted and may commit at any time, so the operator no longer rolls back.
     is_finalizing: bool,
@@ -29,7 +28,7 @@ impl World {
         if is_new { Version::NEWEST } else { Version::OLDEST }
     }
 
-    /// Restarts a node with the other binary. Upgrades are favoured, so that runs reach finalization.
+    /// Upgrades are favoured, so that runs reach finalization.
     pub(super) fn swap_binary(&mut self, lasts: TrueTime) {
         let old = (0..self.nodes.len()).find(|node| !self.upgrade.upgraded.contains(node));
         let drawn = self.pick_node();
@@ -50,7 +49,7 @@ impl World {
         }
     }
 
-    /// An operator asks some upgraded node to finalize, whether or not the cluster is ready.
+    /// Asks some upgraded node, whether or not the cluster is ready.
     pub(super) fn finalize_upgrade(&mut self) {
         let via = self.pick_node();
         if self.binary_of(via) < Version::NEWEST {
@@ -88,8 +87,7 @@ impl World {
         }
     }
 
-    /// Checks that a new catalogue has only records of its version, and that every member's binary supports
-    /// it.
+    /// A catalogue may have only records of its version, which every member's binary must support.
     pub(super) fn check_catalogue_version(&mut self, catalogue: &Catalogue) -> Result<(), Violation> {
         if !self.scenario.upgrades {
             return Ok(());
@@ -109,8 +107,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a message is not newer than the active version, since its receiver may roll back before it
-    /// arrives.
+    /// No message may be newer than the active version: its receiver may roll back before it arrives.
     pub(super) fn check_message_version(
         &self,
         from: usize,

@@ -43,7 +43,7 @@ pub struct Entry<P = Bytes> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs)] // the field names are self-explanatory
+#[allow(missing_docs)]
 pub enum Record<P = Bytes> {
     /// Appends an entry, first truncating any entries at or after its position.
     Append { partition: u32, entry: Entry<P> },
@@ -106,7 +106,6 @@ impl Kind {
     }
 }
 
-/// A record without its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHeader {
     pub kind: Kind,
@@ -133,8 +132,7 @@ pub(super) struct Location {
     pub segment: u32,
     /// Offset in units of [`ALIGNMENT`], to allow large segments.
     offset_units: u32,
-    /// Size in the same units, as a tiny float: exact below 16, otherwise the four leading bits and an
-    /// exponent.
+    /// In the same units, as a tiny float: exact below 16, otherwise four leading bits and an exponent.
     length: u8,
 }
 
@@ -177,7 +175,6 @@ pub(super) struct GroupHeader {
     /// Incremented each time the log is opened.
     pub generation: u32,
     pub records: u32,
-    /// Total size of the records in bytes.
     pub length: u64,
 }
 
@@ -223,7 +220,7 @@ pub(super) enum HeaderError {
     Damaged(&'static str),
 }
 
-/// Decodes a segment header into the first sequence number and the minimum file length.
+/// Returns the first sequence number and the minimum file length.
 pub(super) fn decode_segment_header(
     bytes: &[u8; SEGMENT_HEADER_BYTES],
     segment: u32,
@@ -244,7 +241,6 @@ pub(super) fn decode_segment_header(
     Ok((u64_at(bytes, 16), u64_at(bytes, 24)))
 }
 
-/// Encodes a group header or mark into the first [`GROUP_HEADER_BYTES`] of `bytes`.
 pub(super) fn encode_group_header(
     bytes: &mut [u8],
     magic: u32,
@@ -262,7 +258,7 @@ pub(super) fn encode_group_header(
     bytes[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Decodes a group header or mark, depending on `magic`. Returns `None` unless it is valid at this location.
+/// `None` unless a header with this `magic` is valid at this location.
 pub(super) fn decode_group_header(
     bytes: &[u8],
     magic: u32,
@@ -284,7 +280,6 @@ pub(super) fn decode_group_header(
     })
 }
 
-/// Appends a record to `buffer`, checksummed for `location`.
 pub(super) fn encode_record(buffer: &mut Vec<u8>, header: &RecordHeader, payload: &[u8], location: Location) {
     let at = buffer.len();
     let length = u32::try_from(payload.len()).expect("payloads are below 4 GiB");
@@ -302,13 +297,12 @@ pub(super) fn encode_record(buffer: &mut Vec<u8>, header: &RecordHeader, payload
     buffer.resize(at + record_bytes(payload.len()) as usize, 0);
 }
 
-/// Returns the unvalidated payload length from a record header.
+/// Unvalidated.
 pub(super) fn payload_bytes(bytes: &[u8]) -> usize {
     u32_at(bytes, 4) as usize
 }
 
-/// Decodes the record at the start of `bytes`. Returns its header and the length of the payload, which starts
-/// at [`RECORD_HEADER_BYTES`].
+/// Returns the header and the length of the payload, which starts at [`RECORD_HEADER_BYTES`].
 pub(super) fn decode_record(
     bytes: &[u8],
     segment: u32,
@@ -336,11 +330,8 @@ pub(super) fn decode_record(
     Ok((header, length))
 }
 
-/// Calls `each` for every record of a group, with its location and the range of its payload in `body`.
-///
-/// # Errors
-/// Returns the segment offset of the first corrupt record and the reason. `each` has been called for earlier
-/// records.
+/// Calls `each` for every record, with the range of its payload in `body`. Stops at the first corrupt record,
+/// and returns its segment offset and the reason.
 pub(super) fn decode_group(
     group: &GroupHeader,
     body: &[u8],
@@ -366,10 +357,9 @@ pub(super) fn decode_group(
 /// Encodes a group in parts. A small group has only one.
 #[derive(Debug, Default)]
 pub(super) struct GroupEncoder {
-    /// The part being encoded.
     pub buffer: Vec<u8>,
     segment: u32,
-    /// Segment offset of that part.
+    /// Segment offset of the part in `buffer`.
     pub offset: u64,
 }
 
@@ -388,7 +378,7 @@ impl GroupEncoder {
         location
     }
 
-    /// Starts the next part, after the buffer has been written.
+    /// Call after the buffer has been written.
     pub fn next_part(&mut self) {
         self.offset += self.buffer.len() as u64;
         self.buffer.clear();

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::format::{Kind, Location, RecordHeader};
 
-/// The index of one partition. It takes 9 bytes per entry.
+/// Takes 9 bytes per entry.
 #[derive(Debug, Default)]
 pub(super) struct Partition {
     /// The position after which the log begins.
@@ -76,23 +76,21 @@ impl Index {
         self.live.first_segment += 1;
     }
 
-    /// Number of live records in a segment.
     pub fn live(&self, segment: u32) -> u64 {
         self.live.segments[(segment - self.live.first_segment) as usize].0
     }
 
-    /// Approximate size of the live records in a segment.
+    /// Approximate.
     pub fn live_bytes(&self, segment: u32) -> u64 {
         self.live.segments[(segment - self.live.first_segment) as usize].1
     }
 
-    /// Adds a recovered partition.
     pub fn insert(&mut self, partition: u32, found: Partition) {
         found.entries.iter().chain(&found.start_at).chain(&found.state_at).for_each(|at| self.live.add(*at));
         self.partitions.insert(partition, found);
     }
 
-    /// Returns the partition's start position and last position.
+    /// The start position and the last position.
     pub fn bounds(&self, partition: u32) -> (u64, u64) {
         self.partitions.get(&partition).map_or((0, 0), |indexed| (indexed.start, indexed.last()))
     }
@@ -107,7 +105,6 @@ impl Index {
         }
     }
 
-    /// Updates the index for a record that has been written.
     pub fn apply(&mut self, header: &RecordHeader, at: Location) {
         if header.kind == Kind::Forget {
             if let Some(removed) = self.partitions.remove(&header.partition) {

@@ -55,8 +55,7 @@ use segments::{Segment, Segments};
 use crate::disk::{Disk, File, read_exact_at};
 use crate::error::{AppendError, Failure};
 
-/// Groups are written in parts of about this size, to avoid allocating, zeroing and freeing a larger buffer
-/// each time.
+/// Groups are written in parts, to avoid allocating, zeroing and freeing a larger buffer each time.
 const PART_BYTES: usize = 1 << 20;
 /// A buffer that a large record has grown beyond this size is freed.
 const BUFFER_BYTES: usize = 4 << 20;
@@ -113,12 +112,10 @@ struct LastBlock {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionLog<P = Bytes> {
     pub partition: u32,
-    /// The latest [`Record::State`].
     pub state: Option<Bytes>,
     /// The position after which the log begins.
     pub start: u64,
-    /// The entries from `start + 1`. With [`Payloads`], each element is a run of entries and has the position
-    /// of the first.
+    /// The entries from `start + 1`. With [`Payloads`], each is a run at the position of its first entry.
     pub entries: Vec<Entry<P>>,
 }
 
@@ -156,7 +153,6 @@ pub struct Log<D: Disk> {
     /// Set after a failed write or sync, when the state of the disk is unknown.
     poisoned: bool,
     group: GroupEncoder,
-    /// Headers and locations of the records in `group`.
     records: Vec<(RecordHeader, Location)>,
     /// When set, appended bytes go here instead of to the file.
     prepared: Option<Vec<u8>>,
@@ -173,24 +169,17 @@ pub struct Log<D: Disk> {
     bytes_per_sync: u64,
     /// Partitions whose last record at recovery was a [`Record::Forget`].
     pub(crate) forgotten: Vec<u32>,
-    /// Whether the folder contained no log.
     pub(crate) is_new: bool,
 }
 
 impl<D: Disk> Log<D> {
-    /// Appends records as one atomic group. They are durable after the next [`Log::sync`].
-    ///
-    /// # Errors
-    /// [`AppendError::Full`] if the disk is full, in which case nothing has changed. Any other error is
-    /// fatal.
-    ///
-    /// # Panics
-    /// If an entry neither follows its partition's last entry nor replaces an existing one.
+    /// Appends records as one atomic group, durable after the next [`Log::sync`]. On [`AppendError::Full`]
+    /// nothing has changed; any other error is fatal. Panics if an entry neither follows its partition's last
+    /// entry nor replaces an existing one.
     pub fn append(&mut self, records: &[Record]) -> Result<(), AppendError> {
         self.append_slices(records)
     }
 
-    /// Like [`Log::append`], but accepts borrowed payloads.
     pub(crate) fn append_slices<P: AsRef<[u8]>>(&mut self, records: &[Record<P>]) -> Result<(), AppendError> {
         self.check_not_poisoned()?;
         if records.is_empty() {
@@ -235,8 +224,7 @@ impl<D: Disk> Log<D> {
         Ok(Some(PreparedWrite { segment, file, offset, bytes }))
     }
 
-    /// Loads directly written data into the page cache. It is read when replicas catch up and at the next
-    /// start.
+    /// Directly written data is read again when replicas catch up and at the next start.
     pub(crate) fn warm_cache(&mut self) {
         let newest = self.segments.newest();
         let (segment, cached) = self.cached;
@@ -258,8 +246,7 @@ impl<D: Disk> Log<D> {
         self.bytes_per_sync = (self.bytes_per_sync * 7 + std::mem::take(&mut self.unsynced_bytes)) / 8;
     }
 
-    /// Writes and indexes a group whose records take `size` bytes. If the caller is to write it, only encodes
-    /// it.
+    /// `size` counts only the records. If the caller is to write the group, this only encodes it.
     fn write_group<'a>(
         &mut self,
         size: u64,
@@ -287,7 +274,6 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Advances the tail and updates the index after a group has been written.
     fn commit_group(&mut self) {
         let size = self.group.offset - self.segments.newest().tail;
         self.segments.commit_group(&self.group);
@@ -309,8 +295,7 @@ impl<D: Disk> Log<D> {
         self.group.begin(&header, newest.id, newest.tail);
     }
 
-    /// Writes the buffered part of the group. If the disk fills up, the partial group never becomes valid,
-    /// because the next group starts at the same offset.
+    /// A group cut short by a full disk never becomes valid: the next starts at the same offset.
     fn write_part(&mut self) -> Result<(), AppendError> {
         if let Some(prepared) = &mut self.prepared {
             prepared.extend_from_slice(&self.group.buffer);
@@ -323,8 +308,7 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// The active segment file, so that it can be synced without blocking appends. The log counts the data as
-    /// durable only after the next [`Log::sync`], which then has less to do.
+    /// May be synced without blocking appends, leaving less work for the [`Log::sync`] that must follow.
     pub fn newest_file(&self) -> D::File {
         self.segments.newest().file.clone()
     }
@@ -334,16 +318,13 @@ impl<D: Disk> Log<D> {
         self.segments.remaining_bytes()
     }
 
-    /// Makes everything appended so far durable and frees unneeded segments.
-    ///
-    /// # Errors
-    /// All errors are fatal: the durable state is unknown and the log rejects further calls.
+    /// Also frees unneeded segments. After an error the durable state is unknown and the log rejects further
+    /// calls.
     pub fn sync(&mut self) -> Result<(), Failure> {
         self.flush()?;
         self.release()
     }
 
-    /// The first half of [`Log::sync`]: makes everything durable.
     pub(crate) fn flush(&mut self) -> Result<(), Failure> {
         self.check_not_poisoned()?;
         if !self.is_durable() {
@@ -361,7 +342,6 @@ impl<D: Disk> Log<D> {
         self.durable + 1 == self.sequence
     }
 
-    /// The second half of [`Log::sync`]: frees old segments.
     pub(crate) fn release(&mut self) -> Result<(), Failure> {
         self.check_not_poisoned()?;
         assert!(self.is_durable(), "replacements must be durable before old segments are freed");
@@ -379,10 +359,7 @@ impl<D: Disk> Log<D> {
         self.segments.is_full()
     }
 
-    /// Checks again for free space, and returns true if there is some.
-    ///
-    /// # Errors
-    /// All errors are fatal.
+    /// Returns true if there is free space again. All errors are fatal.
     pub fn try_reclaim(&mut self) -> Result<bool, Failure> {
         self.check_not_poisoned()?;
         self.segments.ensure_spare().map_err(|failure| self.poison(failure))?;
@@ -394,7 +371,6 @@ impl<D: Disk> Log<D> {
         self.segments.release_spares(including_last).map(|_| ()).map_err(|failure| self.poison(failure))
     }
 
-    /// Total size of the segments in use.
     pub fn bytes(&self) -> u64 {
         self.segments.list().iter().map(|segment| segment.length).sum()
     }

@@ -18,8 +18,7 @@ struct Window {
 }
 
 impl<D: Disk> Log<D> {
-    /// Reads the entries in `from..=to`, stopping once their payloads reach `max_bytes`. Returns at least one
-    /// entry, or none if `from` is not in the log.
+    /// Reads `from..=to` until the payloads reach `max_bytes`: at least one entry if `from` is in the log.
     pub fn read(
         &self,
         partition: u32,
@@ -66,7 +65,6 @@ impl<D: Disk> Log<D> {
         Ok(header.entry(record.slice(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + length)))
     }
 
-    /// Returns `length` bytes starting at `at`, refilling `window` if necessary.
     fn window(&self, window: &mut Window, at: Location, length: u64) -> Result<Bytes, ReadError> {
         let offset = at.offset();
         let inside = window.segment == at.segment

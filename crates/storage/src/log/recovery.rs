@@ -18,11 +18,9 @@ use super::{GroupEncoder, Log, Options, PartitionLog};
 use crate::disk::{Disk, File, read_exact_at};
 use crate::error::{Damage, Failure, OpenError};
 
-/// Read size. A long entry keeps its whole chunk alive, so chunks should not be much larger than such
-/// entries.
+/// A long entry keeps its whole chunk alive, so chunks should not be much larger than such entries.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Reads a file sequentially in large chunks.
 struct Reader<'a, F> {
     file: &'a F,
     name: String,
@@ -42,7 +40,7 @@ impl<'a, F: File> Reader<'a, F> {
         }
     }
 
-    /// Returns `length` bytes at `offset`, or `None` if the file is too short.
+    /// `None` if the file is too short.
     fn get(&mut self, offset: u64, length: u64) -> Result<Option<Bytes>, Failure> {
         if length > self.length.saturating_sub(offset) {
             return Ok(None);
@@ -58,7 +56,6 @@ impl<'a, F: File> Reader<'a, F> {
     }
 }
 
-/// State of the pass over all groups.
 struct Walk {
     replay: Replay,
     /// Expected sequence number of the next group.
@@ -66,19 +63,17 @@ struct Walk {
     generation: u32,
     /// Highest sequence number that any header records as durable.
     durable: u64,
-    /// Sequence number and offset of each group in the current segment, used to find the first one not proven
-    /// durable.
+    /// Sequence number and offset of each group in the current segment.
     groups: Vec<(u64, u64)>,
 }
 
-/// Where and why replay of a segment stopped.
 struct Stop {
     offset: u64,
     reason: &'static str,
 }
 
 impl Walk {
-    /// Replays a segment's groups up to the first invalid one or sequence number `until`.
+    /// Stops at the first invalid group or at sequence number `until`.
     fn replay_segment<F: File>(
         &mut self,
         segment: &mut Segment<F>,
@@ -104,7 +99,7 @@ impl Walk {
         Ok(stop)
     }
 
-    /// Replays the group at `offset` if all of it is valid.
+    /// Replays nothing unless the whole group is valid.
     fn replay_group<F: File>(
         &mut self,
         reader: &mut Reader<F>,
@@ -164,7 +159,6 @@ impl Walk {
 }
 
 impl<D: Disk> Log<D> {
-    /// Opens or creates the log in this folder, and returns its contents by partition.
     pub fn open(disk: D, options: Options) -> Result<(Log<D>, Vec<PartitionLog<Payloads>>), OpenError> {
         assert!(
             options.segment_bytes >= 4096 && options.segment_bytes.is_multiple_of(4096),
@@ -211,8 +205,7 @@ impl<D: Disk> Log<D> {
         Ok((log, partitions))
     }
 
-    /// Writes the first group of the new generation and syncs it along with everything before it. If the
-    /// segment has no space for that group, nothing else can be written to it either.
+    /// If the segment has no space for the new generation's first group, nothing else fits in it either.
     fn begin_generation(&mut self) -> Result<(), OpenError> {
         if self.segments.list().is_empty() {
             let full = || Failure {
@@ -240,7 +233,7 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// Opens all segments and reads their headers. Returns them oldest first, with their first sequence numbers.
+/// Returns the segments oldest first, with their first sequence numbers.
 fn open_segments<D: Disk>(
     disk: &D,
     names: &[String],
@@ -278,7 +271,7 @@ fn open_segments<D: Disk>(
     Ok((found, first_sequences))
 }
 
-/// Replays all segments. Invalid data is corruption, except at the end of the newest segment.
+/// Invalid data is corruption, except at the end of the newest segment.
 fn walk_segments<F: File>(
     found: &mut VecDeque<Segment<F>>,
     first_sequences: &[u64],
@@ -308,7 +301,7 @@ fn walk_segments<F: File>(
     Ok(walk)
 }
 
-/// Whether the segment has a closing mark, which means that a next segment exists.
+/// A closing mark means that a next segment exists.
 fn is_closed<F: File>(segment: &Segment<F>) -> Result<bool, Failure> {
     let mut bytes = [0; GROUP_HEADER_BYTES];
     read_exact_at(&segment.file, format::CLOSING_MARK, &mut bytes)
@@ -316,7 +309,7 @@ fn is_closed<F: File>(segment: &Segment<F>) -> Result<bool, Failure> {
     Ok(format::decode_group_header(&bytes, MARK_MAGIC, segment.id, format::CLOSING_MARK).is_some())
 }
 
-/// Rewrites the trailing groups of the newest segment that may exist only in the page cache.
+/// Those groups may exist only in the page cache.
 fn rewrite_unsynced_tail<F: File>(found: &VecDeque<Segment<F>>, walk: &Walk) -> Result<(), Failure> {
     let Some(newest) = found.back() else { return Ok(()) };
     let Some((_, from)) = walk.groups.iter().find(|(sequence, _)| *sequence > walk.durable) else {

@@ -13,17 +13,15 @@ use super::PartitionLog;
 use super::format::{Entry, Kind, Location, RecordHeader};
 use super::index::{Index, Partition};
 
-/// Size of the buffers into which a partition's short payloads are packed. Tables allocate chunks of the same
-/// size, so they can reuse these buffers once freed. Buffers of another size would stay unused, and fresh
-/// memory costs a page fault per chunk.
+/// The size of table chunks, so that tables can reuse these buffers once freed. Other sizes would stay
+/// unused, and fresh memory costs a page fault per chunk.
 const PACK_BUFFER_BYTES: usize = consort_core::CHUNK_BYTES;
-/// The longest payload that is packed. `MAX_COPIED_BYTES` is the longest that is copied at all.
+/// Longer payloads get their own copy, and beyond `MAX_COPIED_BYTES` share the read buffer.
 const MAX_PACKED_BYTES: usize = PACK_BUFFER_BYTES / 4;
 const MAX_COPIED_BYTES: usize = 64 << 10;
 
-/// A partition's entries, copied into its own buffers. In the read buffers they are interleaved with other
-/// partitions' entries, so nothing could be freed until every partition had applied its log. Startup would
-/// then need memory for the whole log on top of all tables.
+/// A partition's entries, copied out of the read buffers. There they are interleaved with other partitions'
+/// entries, so startup would need memory for the whole log on top of all tables.
 #[derive(Debug, Default)]
 struct Runs {
     /// Finished runs by the position of their first entry. They do not overlap.
@@ -34,7 +32,7 @@ struct Runs {
 }
 
 impl Runs {
-    /// Adds the entry whose payload is `buffer[payload]`. Its position must be vacant.
+    /// The entry's position must be vacant.
     fn put(&mut self, header: &RecordHeader, buffer: &Bytes, payload: Range<usize>) {
         let (tag, bytes) = ((header.position, header.epoch, header.entry_kind), &buffer[payload.clone()]);
         if tag != self.next || bytes.len() > MAX_PACKED_BYTES {
@@ -66,7 +64,6 @@ impl Runs {
         self.closed.insert(position, Entry { position, epoch, kind, payload });
     }
 
-    /// Keeps the entries before `position` and returns the rest.
     fn split_off(&mut self, position: u64) -> BTreeMap<u64, Entry<Payloads>> {
         self.close();
         if let Some((&first, run)) = self.closed.range_mut(..position).next_back()
@@ -119,15 +116,13 @@ impl ReplayedPartition {
         while position >= self.first + self.locations.len() as u64 {
             self.locations.push_back(None);
         }
-        // An entry that is already present was only moved, since any record that removed or replaced it would
-        // have been replayed too.
+        // An entry already present was only moved: any removal or replacement would have been replayed.
         if self.locations[(position - self.first) as usize].replace(at).is_none() {
             self.runs.put(header, buffer, payload);
         }
     }
 }
 
-/// The state of all partitions after the records replayed so far.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     partitions: BTreeMap<u32, ReplayedPartition>,
@@ -135,7 +130,6 @@ pub(super) struct Replay {
 }
 
 impl Replay {
-    /// Replays the next record, whose payload is `buffer[payload]`.
     pub fn apply(&mut self, header: &RecordHeader, at: Location, buffer: &Bytes, payload: Range<usize>) {
         if header.kind == Kind::Forget {
             self.partitions.remove(&header.partition);
@@ -175,10 +169,7 @@ impl Replay {
         self.forgotten.iter().copied().collect()
     }
 
-    /// Fills the index and returns the recovered partitions.
-    ///
-    /// # Errors
-    /// Returns a message that names a missing entry.
+    /// Fills the index. The error names a missing entry.
     pub fn finish(self, index: &mut Index) -> Result<Vec<PartitionLog<Payloads>>, String> {
         self.partitions.into_iter().map(|(partition, found)| found.finish(partition, index)).collect()
     }

@@ -16,7 +16,6 @@ use super::{Log, PREZERO_MAX_SYNC_BYTES};
 use crate::disk::{Disk, read_exact_at};
 use crate::error::{AppendError, Damage, Failure, ReadError};
 
-/// Live records are batched up to this size before they are rewritten.
 const BATCH_BYTES: u64 = 64 << 10;
 
 /// How far the oldest segment has been cleaned.
@@ -26,18 +25,15 @@ pub(super) struct Cursor {
     offset: u64,
 }
 
-/// The live records of one group.
 struct LiveGroup {
     body: Vec<u8>,
     records: Vec<(RecordHeader, Range<usize>)>,
 }
 
 impl<D: Disk> Log<D> {
-    /// Incremental housekeeping: moves live records out of the oldest segment if worthwhile, and prepares the
-    /// next segment. Call it between appends and their sync. Returns the bytes of records written.
-    ///
-    /// # Errors
-    /// As for [`Log::append`], except that a full disk is not an error.
+    /// Moves live records out of the oldest segment if worthwhile, and prepares the next segment. Call it
+    /// between appends and their sync. Returns the bytes of records written. Fails like [`Log::append`],
+    /// except that a full disk is not an error.
     pub fn maintain(&mut self) -> Result<u64, AppendError> {
         self.check_not_poisoned()?;
         let budget = self.options.maintain_bytes.max(2 * std::mem::take(&mut self.unmaintained_bytes));
@@ -99,7 +95,7 @@ impl<D: Disk> Log<D> {
         list.len() >= self.options.rewrite_segments && live < length / 2
     }
 
-    /// Reads the next group of the oldest segment, or returns `None` at its end.
+    /// `None` at the end of the oldest segment.
     fn next_live_group(&mut self, read: &mut u64) -> Result<Option<LiveGroup>, ReadError> {
         let segment = &self.segments.list()[0];
         if self.rewrite.segment != segment.id {

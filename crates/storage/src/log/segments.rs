@@ -22,10 +22,9 @@ const PREFIX: &str = "wal-";
 const SPARE_PREFIX: &str = "free-";
 /// Segments enlarged for a big batch are a multiple of this size.
 const LARGE_UNIT: u64 = 4096;
-/// Maximum number of spares. Further freed segments are deleted. Partitions that grow at the same rate
-/// snapshot at about the same time, which frees nearly the whole log, and the space is soon needed again.
-/// Fresh segments would have to be zeroed, and deleting files stalls syncs across the file system. Spares are
-/// released when the disk is full ([`Segments::release_spares`]).
+/// Spares are worth keeping: partitions that grow alike snapshot together, freeing nearly the whole log, and
+/// soon need the space again. Fresh segments must be zeroed, and deleting files stalls syncs across the file
+/// system. A full disk releases them ([`Segments::release_spares`]).
 const MAX_SPARES: usize = 16;
 /// A spare is synced after this many bytes of zeros, so that no later sync has to flush them all.
 const ZERO_SYNC_BYTES: u64 = 4 << 20;
@@ -51,7 +50,6 @@ pub fn is_segment(name: &str) -> bool {
     parse_id(name).is_some()
 }
 
-/// Whether `name` is a segment or a spare.
 pub(crate) fn is_log_file(name: &str) -> bool {
     is_segment(name) || spare_number(name).is_some()
 }
@@ -81,7 +79,7 @@ impl<F> Segment<F> {
 struct Spare<F> {
     name: String,
     file: F,
-    /// The file's length: the segment size, or more if it was made for a large refused batch.
+    /// The segment size, or more if the spare was made for a large refused batch.
     length: u64,
     /// Bytes that have been written before, by earlier use or by zeroing.
     written: u64,
@@ -101,8 +99,7 @@ pub(super) struct Segments<D: Disk> {
 }
 
 impl<D: Disk> Segments<D> {
-    /// Takes over the recovered segments and the spares among `names`. Removes spares that have the wrong
-    /// length or cannot be fully allocated.
+    /// Removes the spares among `names` that have the wrong length or cannot be fully allocated.
     pub fn new(
         disk: D,
         options: &Options,
@@ -138,7 +135,7 @@ impl<D: Disk> Segments<D> {
         Ok(segments)
     }
 
-    /// The segments in use, oldest first.
+    /// Oldest first.
     pub fn list(&self) -> &VecDeque<Segment<D::File>> {
         &self.list
     }
@@ -155,7 +152,6 @@ impl<D: Disk> Segments<D> {
         self.list.back().map_or(0, |newest| newest.length - newest.tail)
     }
 
-    /// Whether no spare exists or can be created, or a batch was refused for lack of space.
     pub fn is_full(&self) -> bool {
         self.refused_bytes > 0 || (self.full && self.spares.is_empty())
     }
@@ -201,7 +197,6 @@ impl<D: Disk> Segments<D> {
         Ok(())
     }
 
-    /// Writes the next part of a group into the newest segment.
     pub fn write_part(&self, group: &mut GroupEncoder) -> Result<(), Failure> {
         let newest = self.newest();
         let written = newest.file.write_at(group.offset, &group.buffer);
@@ -210,7 +205,6 @@ impl<D: Disk> Segments<D> {
         Ok(())
     }
 
-    /// Advances the tail past a completely written group.
     pub fn commit_group(&mut self, group: &GroupEncoder) {
         let newest = self.list.back_mut().expect("an open log has a segment");
         newest.tail = group.offset;
@@ -225,8 +219,7 @@ impl<D: Disk> Segments<D> {
         self.disk.sync_folder().map_err(Failure::during("sync", "folder"))
     }
 
-    /// Durably recycles or removes the oldest segment. Without the sync, a crash could restore it but not a
-    /// segment that was freed after it.
+    /// Syncs the folder, or a crash could restore this segment but not one that was freed after it.
     pub fn release_oldest(&mut self) -> Result<(), Failure> {
         let oldest = self.list.pop_front().expect("log has an older segment");
         let old_name = oldest.name();
@@ -243,7 +236,7 @@ impl<D: Disk> Segments<D> {
         Ok(())
     }
 
-    /// Ensures that a spare exists, large enough for any refused batch, if the disk has space.
+    /// Large enough for any refused batch. A full disk is not an error.
     pub fn ensure_spare(&mut self) -> Result<(), Failure> {
         let wanted = self.refused_bytes.max(self.segment_bytes);
         if !self.spares.iter().any(|spare| spare.length >= wanted) {
@@ -261,8 +254,7 @@ impl<D: Disk> Segments<D> {
         Ok(())
     }
 
-    /// Writes up to about `bytes` zeros to never-written space: ahead of the newest segment's tail, or in a
-    /// spare.
+    /// Zeroes about `bytes` of never-written space, ahead of the newest segment's tail or in a spare.
     pub fn prezero(&mut self, bytes: u64) -> Result<(), Failure> {
         if let Some(newest) = self.list.back_mut() {
             let ahead = (newest.tail + ZERO_AHEAD_BYTES).next_multiple_of(LARGE_UNIT);
@@ -290,7 +282,6 @@ impl<D: Disk> Segments<D> {
         format!("{SPARE_PREFIX}{:x}", self.next_spare - 1)
     }
 
-    /// Takes the smallest spare of at least `length` bytes, or creates one.
     fn take_spare(&mut self, length: u64) -> Result<Spare<D::File>, Failure> {
         let fitting = self.spares.iter().enumerate().filter(|(_, spare)| spare.length >= length);
         match fitting.min_by_key(|(_, spare)| spare.length) {
@@ -299,8 +290,7 @@ impl<D: Disk> Segments<D> {
         }
     }
 
-    /// Frees disk space by deleting all spares but one. With `including_last`, deletes the last spare if it
-    /// is the only one. Returns true if any was deleted.
+    /// Keeps one spare, unless it is the only one and `including_last`. Returns true if any was deleted.
     pub fn release_spares(&mut self, including_last: bool) -> Result<bool, Failure> {
         let kept = if including_last && self.spares.len() == 1 { 0 } else { self.spares.len().min(1) };
         let released = self.spares.split_off(kept);
@@ -310,8 +300,7 @@ impl<D: Disk> Segments<D> {
         Ok(!released.is_empty())
     }
 
-    /// Creates a fully allocated spare, deleting other spares if necessary. Leaves no file behind if the disk
-    /// is full.
+    /// Deletes other spares if necessary. Leaves no file behind if the disk is full.
     fn make_spare(&mut self, length: u64) -> Result<Spare<D::File>, Failure> {
         match self.allocate_spare(length) {
             Err(failure) if is_full(&failure) && self.release_spares(false)? => self.allocate_spare(length),
@@ -333,8 +322,7 @@ impl<D: Disk> Segments<D> {
     }
 }
 
-/// Allocates the whole file, since a copy may be sparse or share blocks with its source. Returns false if the
-/// disk is full.
+/// A copy may be sparse or share blocks with its source. Returns false if the disk is full.
 fn try_allocate<F: File>(file: &F, name: &str, length: u64) -> Result<bool, Failure> {
     match file.allocate(length) {
         Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(false),
@@ -342,9 +330,8 @@ fn try_allocate<F: File>(file: &F, name: &str, length: u64) -> Result<bool, Fail
     }
 }
 
-/// Zeroes `from..end` and returns the offset up to which no more zeroing is needed. If the disk is full, that
-/// is the whole `length`: some file systems allocate on every write despite the reservation, and zeroing is
-/// only an optimisation.
+/// Returns the offset up to which no more zeroing is needed: `length` if the disk is full, since some file
+/// systems allocate on every write despite the reservation, and zeroing is only an optimisation.
 fn write_zeros<F: File>(file: &F, name: &str, from: u64, end: u64, length: u64) -> Result<u64, Failure> {
     let mut at = from;
     while at < end {

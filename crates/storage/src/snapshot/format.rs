@@ -60,8 +60,7 @@ pub(super) fn encode_header(partition: u32, snapshot: u64) -> ([u8; HEADER_BYTES
     (bytes, crc)
 }
 
-/// Validates the header against `partition`, and returns the snapshot number and the seed for frame
-/// checksums.
+/// Returns the snapshot number and the seed for frame checksums.
 pub(super) fn decode_header(bytes: &[u8; HEADER_BYTES], partition: u32) -> Result<(u64, u32), HeaderError> {
     let crc = crc32fast::hash(&bytes[..60]);
     if crc != u32_at(bytes, 60) {
@@ -80,7 +79,6 @@ pub(super) fn decode_header(bytes: &[u8; HEADER_BYTES], partition: u32) -> Resul
     Ok((u64_at(bytes, 16), crc))
 }
 
-/// Computes a frame's checksum over the rest of its header and its content.
 fn checksum(seed: u32, head: &[u8], content: &[&[u8]]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(seed);
     hasher.update(head);
@@ -88,7 +86,7 @@ fn checksum(seed: u32, head: &[u8], content: &[&[u8]]) -> u32 {
     hasher.finalize()
 }
 
-/// Returns the header and checksum of a frame with this content.
+/// Returns the frame's header and checksum.
 pub(super) fn encode_frame(
     seed: u32,
     kind: Kind,
@@ -105,7 +103,7 @@ pub(super) fn encode_frame(
     (head, crc)
 }
 
-/// Decodes a frame header without validating it.
+/// Does not validate.
 pub(super) fn decode_frame(head: &[u8; FRAME_BYTES]) -> Frame {
     Frame { crc: u32_at(head, 0), kind: u32_at(head, 4), length: u64_at(head, 8), sequence: u64_at(head, 16) }
 }

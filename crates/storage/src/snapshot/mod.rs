@@ -26,8 +26,7 @@ use crate::error::Failure;
 
 const PREFIX: &str = "snap-";
 const TEMP_SUFFIX: &str = ".tmp";
-/// A file is synced after this many bytes, to keep each sync short. Client writes stall during a sync: for 20
-/// to 45 ms when the interval was 8 MiB.
+/// Keeps each sync short, since client writes stall meanwhile: for 20 to 45 ms when this was 8 MiB.
 const SYNC_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +83,7 @@ fn parse_name(name: &str) -> Option<Finished> {
     Some(Finished { partition, order })
 }
 
-/// Whether `name` is a snapshot file, finished or not.
+/// Includes unfinished files.
 pub(crate) fn is_snapshot_file(name: &str) -> bool {
     parse_name(name.strip_suffix(TEMP_SUFFIX).unwrap_or(name)).is_some()
 }
@@ -134,10 +133,9 @@ pub struct Snapshots<D: Disk> {
 }
 
 impl<D: Disk> Snapshots<D> {
-    /// Lists the folder's snapshots and removes unfinished and superseded ones.
+    /// Removes unfinished and superseded snapshots.
     pub fn open(disk: D) -> Result<Snapshots<D>, Failure> {
-        // A killed process may have left an unsynced rename, which must be durable before older files are
-        // removed.
+        // A killed process may have left an unsynced rename, which must be durable before any removal.
         disk.sync_folder().map_err(Failure::during("sync", "folder"))?;
         let names = disk.list().map_err(Failure::during("list", "folder"))?;
         let mut finished: BTreeMap<u32, u64> = BTreeMap::new();
@@ -164,8 +162,7 @@ impl<D: Disk> Snapshots<D> {
         self.finished.iter().map(|(partition, order)| Finished { partition: *partition, order: *order })
     }
 
-    /// The highest number among the partition's unfinished snapshots that were removed at startup, or 0 if
-    /// there were none.
+    /// The highest number among the partition's unfinished snapshots removed at startup, or 0.
     pub fn newest_unfinished(&self, partition: u32) -> u64 {
         self.newest_unfinished.get(&partition).copied().unwrap_or(0)
     }
@@ -245,7 +242,7 @@ impl<D: Disk> Snapshots<D> {
         self.disk.sync_folder().map_err(Failure::during("sync", "folder"))
     }
 
-    /// Runs `action` on an unfinished file, and aborts the snapshot if it fails.
+    /// Aborts the snapshot if `action` fails.
     fn with_file(
         &mut self,
         partition: u32,

@@ -7,12 +7,8 @@ use super::{Finished, finished_name};
 use crate::disk::{Disk, File, read_exact_at};
 use crate::error::{Damage, Failure, OpenError};
 
-/// Calls `load` for each chunk in order, and returns the snapshot's number and metadata. Each chunk is
-/// validated before it is loaded, but the snapshot is known to be complete only if this returns `Ok`.
-///
-/// # Errors
-/// The file is corrupt (including when `load` rejects a chunk), has an unsupported version, or cannot be
-/// read.
+/// Calls `load` for each validated chunk in order, and returns the snapshot's number and metadata. Only `Ok`
+/// shows that the snapshot is complete. A chunk that `load` rejects counts as corruption.
 pub fn read<D: Disk>(
     disk: &D,
     finished: Finished,

@@ -43,8 +43,7 @@ fn found_in(disk: &MemoryDisk) -> Vec<PartitionLog> {
     Log::open(disk.copy(), options()).unwrap().1.iter().map(PartitionLog::unpacked).collect()
 }
 
-/// Opens a corrupted copy and returns the reported damage. If there is none, asserts that the recovered state
-/// is unchanged.
+/// The damage that opening reports. If there is none, the recovered state must be unchanged.
 fn reported(disk: &MemoryDisk, found: &[PartitionLog], label: &str) -> Option<Damage> {
     match Log::open(disk.clone(), options()) {
         Ok((_, now)) => {
@@ -235,8 +234,7 @@ fn stale_segment_is_reported_unless_newest() {
             let copy = disk.copy();
             copy.put(file, &content);
             if Some(file) == files.last() {
-                // Undetectable from the other files: this is a disk that lied about a sync. See
-                // docs/how-to/recovery.md.
+                // Undetectable, like a disk that lied about a sync (docs/how-to/recovery.md).
                 newest += 1;
                 continue;
             }
@@ -322,7 +320,7 @@ fn snapshot_corruption_is_reported_at_any_offset() {
     assert_eq!(refused.to_string(), format!("{name} is damaged at offset 64: no"));
 }
 
-/// Writes two successive snapshots of one partition, with equally long chunks.
+/// Successive snapshots of one partition, with equally long chunks.
 fn two_snapshots() -> (MemoryDisk, Vec<u8>, Finished, &'static str) {
     let disk = MemoryDisk::new();
     let mut snapshots = Snapshots::open(disk.clone()).unwrap();

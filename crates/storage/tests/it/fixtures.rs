@@ -127,8 +127,7 @@ fn assert_readable(disk: &MemoryDisk) {
     assert_eq!(chunks, [&b"first chunk"[..], b"", b"third chunk"]);
 }
 
-/// Returns a segment up to its last group. The remaining bytes depend on which file was recycled and are not
-/// part of the format.
+/// Cuts off the bytes after the last group, which depend on which file was recycled.
 fn groups(bytes: &[u8]) -> &[u8] {
     let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
     let (mut end, mut sequence) = (512, number(16));

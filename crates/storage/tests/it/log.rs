@@ -158,8 +158,7 @@ fn slow_partition_does_not_pin_old_segments() {
     assert_eq!(found.iter().find(|found| found.partition == 8).unwrap().entries, [entry(1, 1, b"only")]);
 }
 
-/// Liveness is measured in bytes, not in records: here many small records are live and a few large ones are
-/// dead.
+/// Liveness is measured in bytes, not in records.
 #[test]
 fn small_live_records_do_not_pin_large_dead_ones() {
     let disk = MemoryDisk::new();
@@ -267,8 +266,7 @@ fn full_disk_accepts_small_records_and_recovers() {
     assert_eq!(open(&disk).1[0].entries.len() as u64, last + 1);
 }
 
-/// Copies are often sparse (`cp --sparse=always`, `rsync -S`), and their holes could not be written on a full
-/// disk.
+/// Holes left by `cp --sparse=always` or `rsync -S` could not be written on a full disk.
 #[test]
 fn sparse_copy_is_reallocated_on_open() {
     let folder = std::env::temp_dir().join(format!("consort-storage-sparse-{}", std::process::id()));
@@ -370,8 +368,7 @@ fn failed_sync_or_write_poisons_the_log() {
         fail(&disk, false);
         assert!(matches!(log.append(&[append(1, 2, 1, b"x")]), Err(AppendError::Failed(_))));
         assert!(log.sync().is_err() && log.maintain().is_err() && log.read(1, 1, 1, 9).is_err());
-        // The cache holds data that the disk lacks. The recovered state must still survive an immediate
-        // crash.
+        // The cache holds data that the disk lacks; the recovered state must still survive a crash.
         let (_, found) = reopen(&disk);
         assert!(!found[0].entries.is_empty());
         disk.crash(11);
@@ -392,8 +389,7 @@ fn recovered_state_is_durable() {
     }
 }
 
-/// A crash loses the first two of three batches and keeps the third. The third must not reappear when new
-/// batches overwrite the first two.
+/// A crash keeps only the third of three batches, which must not reappear behind new ones.
 #[test]
 fn stale_group_past_the_tail_is_not_resurrected() {
     const HEADER_BYTES: usize = 40 + 32;

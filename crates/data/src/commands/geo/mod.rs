@@ -106,7 +106,7 @@ fn radius_by_member(context: &mut Context<'_>, arguments: &[Bytes], syntax: Synt
     radius_search(context, found.as_ref(), center, &arguments[3..], syntax)
 }
 
-/// Runs a radius query; `rest` is `radius unit [option ...]`.
+/// `rest` is `radius unit [option ...]`.
 fn radius_search(
     context: &mut Context<'_>,
     found: Option<&FoundCollection<'_>>,
@@ -140,16 +140,12 @@ impl Center {
     }
 }
 
-/// The command being parsed; each accepts different options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Syntax {
-    /// `GEOSEARCH`.
     Search,
-    /// `GEOSEARCHSTORE`.
     Store,
     /// `GEORADIUS` and `GEORADIUSBYMEMBER`.
     Radius,
-    /// The `_RO` variants.
     RadiusRead,
 }
 
@@ -162,12 +158,10 @@ struct Query<'a> {
     with_distances: bool,
     with_scores: bool,
     with_coordinates: bool,
-    /// `ASC` or `DESC`, if given.
     ascending: Option<bool>,
     limit: Option<usize>,
     /// `ANY`: stop at the first `COUNT` matches.
     any: bool,
-    /// The destination key, if the result is stored.
     target: Option<&'a Bytes>,
     store_distances: bool,
 }
@@ -262,7 +256,7 @@ impl<'a> Query<'a> {
         self.with_distances || self.with_scores || self.with_coordinates
     }
 
-    /// Checks that a centre and a shape were given. `name` is the command as the client spelled it.
+    /// `name` is the command as the client spelled it.
     fn validate(self, name: &[u8]) -> Result<Query<'a>> {
         let missing = match (self.center, self.shape) {
             (None, _) => "FROMMEMBER or FROMLONLAT",
@@ -273,7 +267,6 @@ impl<'a> Query<'a> {
         Err(Value::error(format!("ERR exactly one of {missing} can be specified for {name}")))
     }
 
-    /// The matching members, in the requested order.
     fn hits<'f>(&self, found: Option<&FoundCollection<'f>>) -> Result<Vec<Hit<'f>>> {
         let (Some(Center::Coordinates(center) | Center::Member(Some(center))), Some(shape), Some(found)) =
             (self.center, self.shape, found)

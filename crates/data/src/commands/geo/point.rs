@@ -9,7 +9,7 @@ const MAX_LONGITUDE: f64 = 180.0;
 pub(super) const BITS: u32 = 26;
 const EARTH_RADIUS_M: f64 = 6_372_797.560_856;
 
-/// A position, in degrees.
+/// In degrees.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Point {
     pub longitude: f64,
@@ -17,7 +17,6 @@ pub(super) struct Point {
 }
 
 impl Point {
-    /// Returns `None` if the coordinates are outside the encodable range.
     pub fn new(longitude: f64, latitude: f64) -> Option<Point> {
         let in_range = longitude.abs() <= MAX_LONGITUDE && latitude.abs() <= MAX_LATITUDE;
         in_range.then_some(Point { longitude, latitude })
@@ -40,7 +39,6 @@ impl Point {
         }
     }
 
-    /// The cell that contains this point in a grid with `bits` bits per axis.
     pub fn cell(self, bits: u32) -> Cell {
         let number = |value: f64, highest: f64| {
             ((value + highest) / (highest + highest) * (1u64 << bits) as f64) as u32
@@ -93,8 +91,7 @@ impl Cell {
         [f64::from(number), f64::from(number) + 1.0].map(|edge| edge / all * (highest + highest) - highest)
     }
 
-    /// The cell `east` columns and `north` rows away, or `None` beyond the poles. Points exactly on the last
-    /// meridian or parallel have a column or row of their own.
+    /// `None` beyond the poles. Points exactly on the last meridian or parallel have their own column or row.
     pub fn neighbor(self, east: i32, north: i32) -> Option<Cell> {
         let count = 1u32 << self.bits;
         let row = self.row.checked_add_signed(north).filter(|row| north == 0 || *row < count)?;

@@ -29,7 +29,6 @@ pub(super) struct Hit<'a> {
 }
 
 impl Area {
-    /// Returns the first `limit` members within the area.
     pub fn search<'a>(&self, found: &FoundCollection<'a>, limit: usize) -> Vec<Hit<'a>> {
         let members = self.cells().into_iter().flat_map(|cell| {
             let [low, high] = cell.scores();
@@ -42,7 +41,7 @@ impl Area {
         hits.take(limit).collect()
     }
 
-    /// The distance of a point from the centre, or `None` if it is outside the area.
+    /// From the centre; `None` if the point is outside the area.
     fn distance_m(&self, point: Point) -> Option<f64> {
         match self.shape {
             Shape::Circle(radius) => {

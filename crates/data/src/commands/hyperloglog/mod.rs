@@ -17,7 +17,6 @@ use crate::view::{Found, FoundString};
 /// Above this many changed ranges, the whole string is rewritten.
 const MAX_PATCHES: usize = 64;
 
-/// Whether a string looks like a HyperLogLog.
 pub(crate) fn is_hyperloglog(value: &[u8]) -> bool {
     sketch::is_dense(value).is_ok()
 }
@@ -85,7 +84,6 @@ pub(crate) fn pfmerge(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
     Ok(Value::OK)
 }
 
-/// The union of the sketches in `keys`.
 fn join(context: &mut Context<'_>, keys: &[Bytes]) -> Result<Sketch, Value> {
     let mut joined = Sketch::new();
     for key in super::repeated_keys::distinct(keys) {

@@ -26,10 +26,8 @@ const REGISTER_BITS: usize = 6;
 const MAGIC: &[u8] = b"HYLL";
 pub(super) const HEADER_BYTES: usize = 16;
 const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
-/// The Redis default for `hll-sparse-max-bytes`. Larger sketches use the dense form, which is faster to
-/// update.
+/// The Redis default for `hll-sparse-max-bytes`. The dense form is faster to update.
 const MAX_SPARSE_BYTES: usize = 3000;
-/// The largest register value that the sparse form can encode.
 const MAX_SPARSE_RUN: u8 = 32;
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
@@ -56,7 +54,7 @@ impl Observation {
         (HEADER_BYTES + bit / 8, bit % 8)
     }
 
-    /// Raises the register in a dense string if it is lower. Returns the changed byte range.
+    /// Returns the changed byte range, if any.
     pub fn raise_in_dense(self, bytes: &mut [u8]) -> Option<std::ops::Range<usize>> {
         let (start, shift) = self.offset();
         let end = if shift + REGISTER_BITS > 8 { start + 2 } else { start + 1 };
@@ -103,7 +101,7 @@ impl Sketch {
         Ok(Sketch { registers, is_dense })
     }
 
-    /// Adds a hashed element. Returns true if a register changed.
+    /// Returns true if a register changed.
     pub fn raise(&mut self, observation: Observation) -> bool {
         let register = &mut self.registers[observation.register];
         let is_higher = observation.run > *register;
@@ -118,8 +116,7 @@ impl Sketch {
         self.is_dense |= other.is_dense;
     }
 
-    /// Estimates the cardinality with Ertl's improved estimator ("New cardinality estimation algorithms for
-    /// HyperLogLog sketches", 2017). The result is identical to that of Redis.
+    /// The result matches Redis (Ertl: New cardinality estimation algorithms for HyperLogLog sketches, 2017).
     pub fn count(&self) -> u64 {
         let mut histogram = [0u32; 1 << REGISTER_BITS];
         self.registers.iter().for_each(|&run| histogram[usize::from(run & 0x3f)] += 1);
@@ -172,7 +169,6 @@ impl Sketch {
     }
 }
 
-/// Unpacks three bytes of the dense form.
 fn four_registers(bytes: &[u8]) -> [u8; 4] {
     let packed = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]);
     [0, 1, 2, 3].map(|nth| (packed >> (REGISTER_BITS * nth) & 0x3f) as u8)

@@ -37,7 +37,6 @@ fn dense_sketch_is_updated_in_place() {
 struct Replica {
     origin: u64,
     table: MergedTable,
-    /// The version vector over both replicas.
     seen: [u64; 2],
 }
 

@@ -20,7 +20,6 @@ enum SetOp {
     Difference,
 }
 
-/// Combines the scores of a member that occurs in several sets.
 #[derive(Clone, Copy, Debug)]
 enum Aggregate {
     Sum,
@@ -128,7 +127,7 @@ impl<'a> Operands<'a> {
         Ok(operands)
     }
 
-    /// The members of the result, ordered by score.
+    /// Ordered by score.
     fn result(&self, op: SetOp) -> Vec<Scored<'a>> {
         let mut result: Vec<Scored<'a>> = Vec::new();
         // Rounding and infinities make sums depend on order, so start with the smallest set, as Redis does.

@@ -38,7 +38,6 @@ struct Conditions {
 }
 
 impl Conditions {
-    /// Parses the leading options and returns them with the remaining score-member pairs.
     fn parse(arguments: &[Bytes]) -> Result<(Conditions, &[Bytes])> {
         let mut conditions = Conditions::default();
         let mut rest = arguments;
@@ -198,7 +197,6 @@ fn pop_members(context: &mut Context<'_>, arguments: &[Bytes], from_highest: boo
     })
 }
 
-/// Pops members from one end.
 fn take(
     context: &mut Context<'_>,
     key: &Bytes,
@@ -213,7 +211,7 @@ fn take(
     Ok(taken.iter().map(|scored| (Bytes::copy_from_slice(scored.member), scored.score)).collect())
 }
 
-/// Removes existing members. `at_end` is set if they form a contiguous run from that end, in order.
+/// `at_end` is set if the members form a contiguous run from that end, in order.
 fn remove_members<'a>(
     context: &mut Context<'_>,
     mut set: Edit<'a, '_>,
@@ -230,8 +228,7 @@ fn remove_members<'a>(
             return Ok(());
         }
     }
-    // Marking only the last member is enough: if it is at the end once the others are removed, all of them
-    // were.
+    // If the last member is at the end once the others are removed, all of them were.
     let value = found.get(last.member).unwrap_or_default();
     others.iter().for_each(|scored| set.remove_existing(scored.member, &[], None));
     set.remove_existing(last.member, value, at_end);

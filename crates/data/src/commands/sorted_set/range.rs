@@ -20,13 +20,9 @@ enum RangeKind {
 
 #[derive(Clone, Copy, Debug)]
 enum LexBound<'a> {
-    /// `-`
     Lowest,
-    /// `+`
     Highest,
-    /// `[member`
     Inclusive(&'a [u8]),
-    /// `(member`
     Exclusive(&'a [u8]),
 }
 
@@ -40,7 +36,7 @@ enum Selection<'a> {
 }
 
 impl<'a> Selection<'a> {
-    /// Parses two bounds; with `backwards` the upper bound comes first.
+    /// With `backwards` the upper bound comes first.
     fn parse(by: RangeKind, first: &'a Bytes, second: &'a Bytes, backwards: bool) -> Result<Selection<'a>> {
         let (low, high) = if backwards { (second, first) } else { (first, second) };
         match by {
@@ -74,8 +70,7 @@ impl<'a> Selection<'a> {
                     let score = score::encode(first.score);
                     (low.bound(score, false), high.bound(score, true))
                 }
-                // Members are in lexicographical order only if all scores are equal. Redis leaves the other
-                // case unspecified.
+                // Redis leaves the result unspecified if scores differ, since members are then unordered.
                 _ => {
                     let is_inside = move |scored: &Scored<'a>| {
                         low.allows(scored.member, false) && high.allows(scored.member, true)
@@ -137,8 +132,7 @@ impl LexBound<'_> {
         }
     }
 
-    /// The encoded score and member at which a half-open range starts or ends, if all members have this
-    /// score.
+    /// Where a half-open range starts or ends in the score index, if all members have this score.
     fn bound(self, score: [u8; score::SCORE_BYTES], is_upper: bool) -> Vec<u8> {
         // A name followed by a zero byte is its immediate successor.
         match (self, is_upper) {
@@ -168,8 +162,7 @@ impl Options {
         Options { by, backwards, limit: None, with_scores: false }
     }
 
-    /// `is_generic` is set if `BYSCORE`, `BYLEX` and `REV` are accepted as options, once each, rather than
-    /// implied by the command.
+    /// `is_generic` accepts `BYSCORE`, `BYLEX` and `REV`, once each; other commands imply them.
     fn parse(mut self, words: &[Bytes], is_generic: bool, is_store: bool) -> Result<Options> {
         let mut rest = words;
         while let Some((word, after)) = rest.split_first() {
@@ -259,7 +252,6 @@ pub(crate) fn zrangestore(context: &mut Context<'_>, arguments: &[Bytes]) -> Res
     Ok(Value::Integer(selected.len() as i64))
 }
 
-/// Replaces the value of `key` with these members.
 pub(in crate::commands) fn store_members(
     context: &mut Context<'_>,
     key: &Bytes,

@@ -14,19 +14,15 @@ use crate::errors;
 
 /// Approximate trimming (`~`) removes entries in multiples of this.
 const TRIM_BATCH: usize = 100;
-/// The default `LIMIT` of approximate trimming.
 const DEFAULT_TRIM_LIMIT: usize = 100 * TRIM_BATCH;
 
 /// The entries that trimming retains.
 #[derive(Clone, Copy, Debug)]
 enum TrimThreshold {
-    /// At most this many of the newest entries.
     MaxLen(u64),
-    /// Entries with at least this id.
     MinId(Id),
 }
 
-/// `MAXLEN` or `MINID`.
 #[derive(Clone, Copy, Debug)]
 struct Trim {
     threshold: TrimThreshold,
@@ -36,7 +32,6 @@ struct Trim {
 }
 
 impl Trim {
-    /// Selects the entries to remove, given all entries of the stream.
     fn surplus<'a>(&self, entries: impl Iterator<Item = Entry<'a>>, length: u64) -> Vec<Entry<'a>> {
         let round_to_batch = |count: usize| match self.is_approximate && (count as u64) < length {
             true => count - count % TRIM_BATCH,
@@ -57,7 +52,6 @@ impl Trim {
     }
 }
 
-/// The options of `XADD` and `XTRIM`.
 struct Options {
     /// `XADD` only.
     id: Option<IdSpec>,
@@ -148,7 +142,7 @@ pub(crate) fn xadd(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     Ok(id_value(id))
 }
 
-/// Removes the oldest entries. `new` is the entry added by this command, if any.
+/// `new` is the entry added by this command, if any.
 fn remove_first<'a>(
     edit: &mut Edit<'a, '_>,
     metadata: &mut StreamMetadata,

@@ -15,7 +15,6 @@ use crate::errors;
 /// The minimum interval between updates of the seen time of a consumer that finds nothing.
 const SEEN_INTERVAL_MS: u64 = 10_000;
 
-/// A consumer group opened for reading or for changing its pending entries.
 pub(super) struct GroupEdit<'a, 'k> {
     edit: Edit<'a, 'k>,
     /// The stream before the command.
@@ -25,7 +24,6 @@ pub(super) struct GroupEdit<'a, 'k> {
 }
 
 impl<'a, 'k> GroupEdit<'a, 'k> {
-    /// Returns `None` if the stream or the group does not exist.
     pub fn open(context: &mut Context<'a>, key: &'k Bytes, name: &'k Bytes) -> Result<Option<Self>> {
         let edit = Edit::open(context, key, Kind::Stream)?;
         let Some(stream) = edit.found().map(Stream::new) else { return Ok(None) };
@@ -36,8 +34,7 @@ impl<'a, 'k> GroupEdit<'a, 'k> {
         self.edit.key()
     }
 
-    /// Returns the named consumer, creating it if needed, and updates its seen time. `is_active` is set if it
-    /// receives entries.
+    /// Creates the consumer if needed and updates its seen time. `is_active` means that it receives entries.
     pub fn consumer(&mut self, name: &[u8], now_ms: u64, is_active: bool) -> Consumer {
         let element = Bytes::from(stream::consumer(self.group.number, name));
         let before = self.edit.get(&element).map(Consumer::unpack);
@@ -51,7 +48,7 @@ impl<'a, 'k> GroupEdit<'a, 'k> {
         consumer
     }
 
-    /// The delivery of a pending entry, including this command's changes.
+    /// Includes this command's changes.
     pub fn delivery(&self, id: Id) -> Option<Delivery> {
         self.edit.get(&stream::pending(self.group.number, id)).map(Delivery::unpack)
     }
@@ -68,12 +65,11 @@ impl<'a, 'k> GroupEdit<'a, 'k> {
         self.edit.set(stream::pending(self.group.number, id).into(), delivery.pack());
     }
 
-    /// Removes an entry from the pending list. Returns true if it was pending.
+    /// Returns true if the entry was pending.
     pub fn release(&mut self, id: Id) -> bool {
         release(&mut self.edit, self.group.number, id)
     }
 
-    /// Advances the group past a newly delivered entry.
     pub fn advance(&mut self, id: Id) {
         self.group.read = match self.group.read {
             Some(read) if !self.stream.may_have_gaps_from(id) => Some(read.saturating_add(1)),
@@ -193,7 +189,7 @@ pub(crate) fn xgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     }
 }
 
-/// Removes all of a consumer's pending entries and returns their number.
+/// Returns the number of entries released.
 fn release_all(edit: &mut Edit<'_, '_>, stream: &Stream<'_>, group: &Group, consumer: &Consumer) -> i64 {
     let mut released = 0;
     for id in stream.pending_of(consumer, Id::FIRST, Id::LAST) {
@@ -204,7 +200,6 @@ fn release_all(edit: &mut Edit<'_, '_>, stream: &Stream<'_>, group: &Group, cons
     released
 }
 
-/// The starting position of a group.
 struct Start<'k> {
     /// The last delivered id.
     after: &'k Bytes,

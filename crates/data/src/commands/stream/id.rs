@@ -20,7 +20,7 @@ fn parse_u64(digits: &[u8]) -> Option<u64> {
     digits.parse().ok()
 }
 
-/// Parses the lower bound of a range into an inclusive id.
+/// The inclusive lower bound of a range.
 pub(super) fn start(argument: &[u8]) -> Result<Id> {
     match argument {
         b"-" => Ok(Id::FIRST),
@@ -30,7 +30,7 @@ pub(super) fn start(argument: &[u8]) -> Result<Id> {
     }
 }
 
-/// Parses the upper bound of a range into an inclusive id.
+/// The inclusive upper bound of a range.
 pub(super) fn end(argument: &[u8]) -> Result<Id> {
     match argument {
         b"-" => Ok(Id::FIRST),
@@ -40,10 +40,8 @@ pub(super) fn end(argument: &[u8]) -> Result<Id> {
     }
 }
 
-/// The id requested for a new entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IdSpec {
-    /// `*`: generated from the current time.
     Auto,
     /// `ms-*`: the next sequence number in that millisecond.
     AutoSequence(u64),

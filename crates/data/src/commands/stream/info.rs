@@ -14,7 +14,6 @@ use crate::errors;
 /// The entries per radix tree node in Redis, used to emulate its node counts.
 const ENTRIES_PER_NODE: u64 = 100;
 
-/// The default `COUNT` of `XINFO STREAM key FULL`.
 const DEFAULT_FULL_COUNT: usize = 10;
 
 type Fields = Vec<(&'static str, Value)>;
@@ -66,7 +65,6 @@ pub(crate) fn xinfo(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     }
 }
 
-/// The leading fields of both forms of `XINFO STREAM`.
 fn stream_fields(stream: &Stream<'_>) -> Fields {
     let StreamMetadata { last, deleted, length, added, .. } = stream.metadata;
     let first = stream.entries(Id::FIRST, Id::LAST).next().map_or(Id::FIRST, |(id, _)| id);

@@ -60,7 +60,6 @@ impl<'a> Stream<'a> {
         Stream { found: found.clone(), metadata }
     }
 
-    /// Looks up the stream in `key`. Fails with `WRONGTYPE`.
     pub fn find(context: &mut Context<'a>, key: &Bytes) -> Result<Option<Stream<'a>>> {
         Ok(context.collection(key, Kind::Stream)?.as_ref().map(Stream::new))
     }
@@ -75,7 +74,6 @@ impl<'a> Stream<'a> {
             .map(|element| (Id::from_name(element.name), element.value))
     }
 
-    /// The entries in `from..=to`, in reverse.
     pub fn entries_back(&self, from: Id, to: Id) -> impl Iterator<Item = Entry<'a>> + use<'a> {
         let first = stream::entry(from);
         // A name followed by a zero byte is its immediate successor.
@@ -93,12 +91,10 @@ impl<'a> Stream<'a> {
         self.found.get(&stream::group(name)).map(Group::unpack)
     }
 
-    /// The groups, ordered by name.
     pub fn groups(&self) -> impl Iterator<Item = (&'a [u8], Group)> + use<'a> {
         self.with_prefix(stream::group(b"")).map(|(name, value)| (name, Group::unpack(value)))
     }
 
-    /// The consumers of a group, ordered by name.
     pub fn consumers(&self, group: &Group) -> impl Iterator<Item = (&'a [u8], Consumer)> + use<'a> {
         self.with_prefix(stream::consumer(group.number, b""))
             .map(|(name, value)| (name, Consumer::unpack(value)))
@@ -108,7 +104,6 @@ impl<'a> Stream<'a> {
         self.found.get(&stream::consumer(group.number, name)).map(Consumer::unpack)
     }
 
-    /// The group's pending (delivered but unacknowledged) entries in `from..=to`.
     pub fn pending(&self, group: &Group, from: Id, to: Id) -> impl Iterator<Item = (Id, Delivery)> + use<'a> {
         let [from, to] = [from, to].map(|id| stream::pending(group.number, id));
         self.between(&from, to).map(|element| (Id::from_name(element.name), Delivery::unpack(element.value)))
@@ -118,7 +113,6 @@ impl<'a> Stream<'a> {
         self.found.get(&stream::pending(group.number, id)).map(Delivery::unpack)
     }
 
-    /// The greatest pending id of the group.
     pub fn last_pending(&self, group: &Group) -> Option<Id> {
         let [first, end] =
             [group.number, group.number.saturating_add(1)].map(|number| stream::pending(number, Id::FIRST));
@@ -132,7 +126,6 @@ impl<'a> Stream<'a> {
         self.found.count_between(&from, &to)
     }
 
-    /// The ids of one consumer's pending entries in `from..=to`.
     pub fn pending_of(&self, consumer: &Consumer, from: Id, to: Id) -> impl Iterator<Item = Id> + use<'a> {
         let [from, to] = [from, to].map(|id| stream::consumer_pending(consumer.number, id));
         self.between(&from, to).map(|element| Id::from_name(element.name))
@@ -161,17 +154,15 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Whether entries at or after `id` may have been deleted.
     fn may_have_gaps_from(&self, id: Id) -> bool {
         self.metadata.length > 0 && self.metadata.deleted > Id::FIRST && id <= self.metadata.deleted
     }
 
-    /// The elements with names in `from..=to`.
     fn between(&self, from: &[u8], to: Vec<u8>) -> impl Iterator<Item = Element<'a>> + use<'a> {
         self.found.elements_at(from).take_while(move |element| element.name <= &to[..])
     }
 
-    /// The elements whose names start with `prefix`, with the prefix stripped.
+    /// Strips the prefix from the names.
     fn with_prefix(&self, prefix: Vec<u8>) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
         let elements = self.found.elements_at(&prefix);
         elements.map_while(move |element| Some((element.name.strip_prefix(&prefix[..])?, element.value)))
@@ -191,14 +182,13 @@ fn entry_value((id, packed): Entry<'_>) -> Value {
     Value::Array(vec![id_value(id), Value::Array(fields.collect())])
 }
 
-/// Converts entries to their reply form. If they exceed the reply limit, the command fails.
+/// If the entries exceed the reply limit, the command fails.
 fn entry_values<'e>(context: &Context<'_>, entries: impl Iterator<Item = Entry<'e>>) -> Vec<Value> {
     let entries: Vec<_> = entries.take_while(|(_, packed)| has_room(context, Some(*packed))).collect();
     if context.has_room(0) { entries.into_iter().map(entry_value).collect() } else { Vec::new() }
 }
 
-/// Accounts for an entry, or a deleted-entry marker, in the reply size. Per-value overhead is included
-/// because it dominates for small entries, which can be requested repeatedly.
+/// Includes per-value overhead, which dominates for small entries. `None` is a deleted-entry marker.
 fn has_room(context: &Context<'_>, packed: Option<&[u8]>) -> bool {
     let fields = packed.map_or(0, |packed| block::elements(packed).count());
     context.has_room(packed.map_or(0, <[u8]>::len) + (4 + 2 * fields) * size_of::<Value>())

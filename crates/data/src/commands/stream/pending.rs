@@ -16,7 +16,6 @@ use crate::number::parse_integer;
 /// `XAUTOCLAIM` scans at most this many pending entries per unit of `COUNT`.
 const SCAN_FACTOR: usize = 10;
 
-/// The names of a group's consumers, by number.
 pub(super) fn names<'a>(stream: &Stream<'a>, group: &Group) -> BTreeMap<u64, &'a [u8]> {
     stream.consumers(group).map(|(name, consumer)| (consumer.number, name)).collect()
 }
@@ -36,7 +35,6 @@ pub(crate) fn xpending(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     }
 }
 
-/// The summary form of `XPENDING`: the count, the id range and the count per consumer.
 fn summary(stream: &Stream<'_>, group: &Group) -> Value {
     let count = stream.count_pending(group);
     let Some((first, _)) = stream.pending(group, Id::FIRST, Id::LAST).next() else {
@@ -156,7 +154,6 @@ impl ClaimOptions {
     }
 }
 
-/// A claim in progress by one consumer.
 struct Claimer<'a, 'k> {
     group: GroupEdit<'a, 'k>,
     consumer: u64,
@@ -197,7 +194,6 @@ impl<'a> Claimer<'a, '_> {
         Outcome::Claimed
     }
 
-    /// Records the changes and returns the claimed entries as a reply.
     fn finish(mut self, context: &mut Context<'a>, name: &Bytes) -> Result {
         if !self.claimed.is_empty() {
             self.group.consumer(name, self.now_ms, true);

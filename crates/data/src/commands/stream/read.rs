@@ -25,7 +25,6 @@ pub(crate) struct ReadArguments<'k> {
     count: usize,
     /// The timeout in milliseconds; `Some(None)` blocks indefinitely.
     block: Option<Option<u64>>,
-    /// `NOACK`: delivered entries do not become pending.
     no_ack: bool,
     /// The group and the consumer.
     group: Option<(&'k Bytes, &'k Bytes)>,
@@ -91,7 +90,7 @@ impl<'k> ReadArguments<'k> {
     }
 }
 
-/// The argument indexes of the keys. Empty if the command is invalid, which the handler reports.
+/// Empty if the command is invalid, which the handler reports.
 pub(crate) fn key_indexes(arguments: &[Bytes]) -> ArgumentIndexes {
     let is_group = arguments[0].eq_ignore_ascii_case(b"xreadgroup");
     let count = ReadArguments::parse(arguments, is_group).map_or(0, |read| read.keys.len());
@@ -186,7 +185,6 @@ pub(crate) fn xreadgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Resu
 /// An entry delivered to a consumer; it has no fields if it was deleted.
 type Delivered<'a> = (Id, Option<&'a [u8]>);
 
-/// Delivers entries that are new to the group. Returns `None` if there are none.
 fn new_entries<'a>(
     context: &Context<'_>,
     group: &mut GroupEdit<'a, '_>,
@@ -236,7 +234,6 @@ fn redeliver_pending<'a>(
     values
 }
 
-/// The blocking condition of the command, if it has `BLOCK`.
 pub(crate) fn blocking_condition(arguments: &[Bytes], is_group: bool) -> Option<Blocking> {
     let read = ReadArguments::parse(arguments, is_group).ok()?;
     let positions = read.ids.iter().map(|id| match (read.group, id::parse(id, 0)) {
@@ -247,10 +244,8 @@ pub(crate) fn blocking_condition(arguments: &[Bytes], is_group: bool) -> Option<
     Some(Blocking { kind: Kind::Stream, keys: read.keys.to_vec(), positions, timeout_ms: read.block? })
 }
 
-/// The entries that a blocked client is waiting for.
 #[derive(Debug, PartialEq)]
 pub(crate) enum WaitPosition {
-    /// Entries after this id.
     After(Id),
     /// Entries not yet delivered to this group.
     Group(Bytes),
@@ -296,8 +291,7 @@ pub fn ready_waiters(table: &Table, key: &[u8], position: &[u8], limit: usize) -
     }
 }
 
-/// For an `XREAD` that uses `$`: returns the command that resolves the ids, and the argument indexes of the
-/// ids.
+/// For an `XREAD` that uses `$`: the command that resolves the ids, and their argument indexes.
 pub fn last_ids_query(
     command: &Command,
     arguments: &[Bytes],

@@ -13,12 +13,10 @@ use crate::context::Context;
 use crate::errors;
 use crate::number::parse_integer;
 
-/// The handling of pending references to a deleted entry.
 #[derive(Clone, Copy, PartialEq)]
 enum Policy {
     /// `KEEPREF`: references remain and are reported as deleted.
     KeepRef,
-    /// `DELREF`: references are removed.
     DelRef,
     /// `ACKED`: delete only if every group has acknowledged the entry.
     Acked,
@@ -47,7 +45,6 @@ fn parse(mut rest: &[Bytes]) -> Result<(Policy, Vec<Id>)> {
     Ok((policy, ids.iter().map(|id| id::parse(id, 0)).collect::<Result<_>>()?))
 }
 
-/// Per-id result codes.
 const NOT_FOUND: Value = Value::Integer(-1);
 const DELETED: Value = Value::Integer(1);
 const STILL_REFERENCED: Value = Value::Integer(2);
@@ -62,7 +59,7 @@ pub(crate) fn xackdel(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
     delete(context, &arguments[1], Some(&arguments[2]), policy, &ids)
 }
 
-/// Deletes entries. If a group is named, only its pending entries are considered, and they are acknowledged.
+/// With `ack_group`, only that group's pending entries are considered, and they are acknowledged.
 fn delete(
     context: &mut Context<'_>,
     key: &Bytes,

@@ -52,7 +52,6 @@ impl Fixture {
         }
     }
 
-    /// Runs a command and formats its RESP2 reply on one line.
     fn run_to_text(&mut self, line: &str) -> String {
         fn text(value: &Value) -> String {
             let list = |values: &mut dyn Iterator<Item = String>| {
@@ -220,7 +219,6 @@ fn empty_group_reads_rarely_write() {
     assert_eq!(fixture.position, before + 1);
 }
 
-/// Results do not depend on how many writes are still pending.
 #[test]
 fn pending_writes_are_visible_to_later_commands() {
     let mut fixtures = [0, 7, 1000].map(Fixture::new);

@@ -41,7 +41,6 @@ impl<'a> Scored<'a> {
         (score::encode(self.score), self.member) < (score::encode(other.score), other.member)
     }
 
-    /// Whether this member sorts before the encoded score and member in `rank_name`.
     fn is_before_name(&self, rank_name: &[u8]) -> bool {
         (&score::encode(self.score)[..], self.member) < rank_name.split_at(score::SCORE_BYTES)
     }
@@ -52,7 +51,6 @@ impl<'a> Scored<'a> {
     }
 }
 
-/// The writes to elements in one layer.
 #[derive(Debug)]
 pub(super) struct Changes {
     pub kind: Kind,
@@ -64,8 +62,8 @@ pub(super) struct Changes {
     /// Every write, as log position, element name and change in length.
     writes: VecDeque<(u64, Bytes, i8)>,
     len_delta: i64,
-    /// Bounds left by pops, in list or score order. Lower layers have no remaining elements before the first
-    /// key, or at or after the second, except those that this layer writes itself.
+    /// Bounds left by pops, in list or score order. Lower layers have no elements before the first key or
+    /// from the second on, except those that this layer writes itself.
     popped: [Option<Bytes>; 2],
 }
 
@@ -95,8 +93,7 @@ impl Changes {
 
     pub fn set(&mut self, position: u64, name: Bytes, value: Bytes, is_new: bool) {
         let ordered_name = sort_key(self.kind, &name, &value);
-        // Widen the bounds to include the new element, so that it stays visible once it moves to a lower
-        // layer.
+        // Widen the bounds, so that the new element stays visible once it moves to a lower layer.
         let is_before = |popped: &&mut Bytes| ordered_name < **popped && self.kind.can_be_end(&ordered_name);
         if let Some(popped) = self.popped[0].as_mut().filter(is_before) {
             *popped = ordered_name.clone();
@@ -153,7 +150,6 @@ impl Changes {
         }
     }
 
-    /// Removes a superseded write from the count and the ordered index.
     fn unindex(&mut self, previous: &ElementWrite) {
         let Some(value) = &previous.value else { return };
         self.present -= 1;
@@ -167,7 +163,6 @@ impl Changes {
         self.elements.find(hash, |write| write.hash == hash && write.name == name)
     }
 
-    /// Iterates over the present elements in arbitrary order.
     fn present(&self) -> impl Iterator<Item = Element<'_>> {
         let present = (self.present > 0).then(|| self.elements.iter());
         present.into_iter().flatten().filter_map(|ElementWrite { name, value, .. }| {
@@ -177,7 +172,6 @@ impl Changes {
         })
     }
 
-    /// Iterates in order over the list or stream elements within `names`.
     fn range<'c>(
         &'c self,
         names: (Bound<&[u8]>, Bound<&[u8]>),
@@ -201,7 +195,7 @@ pub struct FoundCollection<'a> {
     crdt: Option<(CrdtKind, &'a Scratch)>,
     /// Ordered from lowest to topmost.
     layers: [Option<&'a Changes>; LAYERS],
-    /// Expiry time in wall-clock milliseconds.
+    /// Wall-clock time.
     pub expire_at_ms: Option<u64>,
 }
 
@@ -260,7 +254,7 @@ impl<'a> FoundCollection<'a> {
         (self.base.len() as i64 + added).max(0) as usize
     }
 
-    /// Size of the elements in bytes, excluding pending writes.
+    /// Excludes pending writes.
     pub(crate) fn bytes(&self) -> usize {
         self.base.bytes()
     }
@@ -286,13 +280,12 @@ impl<'a> FoundCollection<'a> {
         self.get(member).map(score::decode)
     }
 
-    /// Iterates over all elements: in order for lists and streams, otherwise in arbitrary order.
+    /// In order for lists and streams, otherwise in arbitrary order.
     pub(crate) fn elements(&self) -> Boxed<'a, Element<'a>> {
         self.elements_at(&[])
     }
 
-    /// Iterates over a list or stream from the first element at or after `position`. An empty `position` is
-    /// equivalent to `elements`.
+    /// Iterates over a list or stream from `position` on, or over everything if it is empty.
     pub(crate) fn elements_at(&self, position: &[u8]) -> Boxed<'a, Element<'a>> {
         let popped_bound = self.popped_bound(End::First).filter(|_| self.kind.can_be_end(position));
         let start = popped_bound.unwrap_or_default().max(position);
@@ -316,7 +309,6 @@ impl<'a> FoundCollection<'a> {
         Box::new(all.skip_while(move |element| *element.name < position[..]))
     }
 
-    /// Returns all elements in the packed encoding.
     pub(crate) fn content(&self) -> Vec<u8> {
         let mut content = Vec::with_capacity(self.base.bytes());
         self.elements().for_each(|element| element.write(&mut content));
@@ -327,7 +319,7 @@ impl<'a> FoundCollection<'a> {
         self.elements_back(None)
     }
 
-    /// Iterates backwards over the list or stream elements that precede `before`, or over all of them.
+    /// For lists and streams. `before` is exclusive; `None` starts at the end.
     pub(crate) fn elements_back(&self, before: Option<&[u8]>) -> Boxed<'a, Element<'a>> {
         let end = self.popped_bound(End::Last).into_iter().chain(before).min();
         let base: Boxed<'a, Element<'a>> = match (self.base.content, end) {
@@ -380,15 +372,13 @@ impl<'a> FoundCollection<'a> {
         self.elements_from(index).next()
     }
 
-    /// Iterates over the layers' elements that no higher layer shadows.
     fn written_elements(&self) -> impl Iterator<Item = Element<'a>> {
         self.layers().enumerate().flat_map(move |(index, layer)| {
             layer.present().filter(move |element| !self.is_shadowed(element.name, index + 1))
         })
     }
 
-    /// Returns elements starting at `cursor`, and the next cursor (0 at the end). Used by `HSCAN`, `SSCAN`
-    /// and `ZSCAN`.
+    /// Returns a page of elements and the next cursor (0 at the end).
     pub(crate) fn scan(&self, cursor: u64, count: usize) -> (Vec<Element<'a>>, u64) {
         debug_assert_eq!(self.kind.order(), Order::ByHash, "only hash-ordered collections have cursors");
         let Content::Tree(collection) = self.base.content else {
@@ -406,8 +396,7 @@ impl<'a> FoundCollection<'a> {
             let run = run.filter(|element| !self.is_shadowed(element.name, 0));
             found.extend(run.map(|element| self.render(element)));
             let Some(next) = next else { return (found, 0) };
-            // A cursor has fewer bits than a rank, so runs that map to the same cursor must be returned
-            // together.
+            // A cursor has fewer bits than a rank, so runs with the same cursor are returned together.
             let same_cursor = next >> CURSOR_SHIFT == rank >> CURSOR_SHIFT;
             if found.len() >= count && !same_cursor {
                 return (found, next >> CURSOR_SHIFT);
@@ -445,7 +434,6 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// Counts the members that sort before `rank_name`.
     pub(crate) fn rank_of(&self, rank_name: &[u8]) -> usize {
         match self.score_tree() {
             None => self.scored(false).take_while(|scored| scored.is_before_name(rank_name)).count(),
@@ -546,7 +534,6 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// Whether layer `from` or a higher one shadows the element.
     fn is_shadowed(&self, name: &[u8], from: usize) -> bool {
         is_written(&self.layers[from..], name)
     }
@@ -590,7 +577,6 @@ fn is_written(layers: &[Option<&Changes>], name: &[u8]) -> bool {
     layers.iter().flatten().any(|layer| layer.find(name).is_some())
 }
 
-/// Returns an element's sort key: score and member for a sorted set, otherwise its name.
 fn sort_key(kind: Kind, name: &Bytes, value: &[u8]) -> Bytes {
     match kind {
         Kind::SortedSet => Bytes::from(score::rank_name(score::of_value(value), name)),

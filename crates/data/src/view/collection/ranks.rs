@@ -36,7 +36,6 @@ impl<'a> Ranks<'a> {
         self.tree.at(left + shadowed).map(|element| Bytes::copy_from_slice(element.name))
     }
 
-    /// Counts the unshadowed tree elements before `name`.
     fn base_rank_of(&self, name: &[u8]) -> usize {
         self.tree.rank_of(name) - count_before(&self.shadowed, name)
     }

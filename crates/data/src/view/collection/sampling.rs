@@ -9,11 +9,9 @@ use crate::commands::scan::splitmix64;
 /// Cost of one random draw from a tree, measured in elements iterated.
 const DRAW_COST: usize = 8;
 
-/// Draws random elements from a collection. Pending writes are traversed at most once, however many draws are
-/// made.
+/// Traverses pending writes at most once, however many draws are made.
 pub(crate) struct Sampler<'a, 'f> {
     found: &'f FoundCollection<'a>,
-    /// Cached elements from pending writes.
     written: OnceCell<Vec<Element<'a>>>,
 }
 
@@ -22,7 +20,7 @@ impl<'a, 'f> Sampler<'a, 'f> {
         Sampler { found, written: OnceCell::new() }
     }
 
-    /// Maps a random number to an element. The choice is uniform if the input is.
+    /// The choice is uniform if `random` is.
     pub fn draw(&self, mut random: u64) -> Option<Element<'a>> {
         let found = self.found;
         let rank = (random % found.len().max(1) as u64) as usize;
@@ -37,8 +35,7 @@ impl<'a, 'f> Sampler<'a, 'f> {
         }
         // Reject shadowed elements and draw again, until a full scan would be no more expensive.
         for _ in 0..=tree.len() / DRAW_COST {
-            // Use a fresh number each time: the one that produced `rank` is biased against the tree's first
-            // elements.
+            // The number that produced `rank` is biased against the tree's first elements.
             random = splitmix64(random);
             let element = tree.at((random % tree.len().max(1) as u64) as usize)?;
             if !found.is_shadowed(element.name, 0) {

@@ -56,7 +56,6 @@ fn state(found: Option<Found<'_>>) -> Option<State> {
     }
 }
 
-/// Checks that a scan with the smallest page size returns every element once.
 fn check_scan(found: &FoundCollection<'_>, elements: &[(Vec<u8>, Vec<u8>)]) {
     let (mut scanned, mut cursor) = found.scan(0, 1);
     while cursor != 0 {
@@ -235,7 +234,6 @@ fn position_name(number: u64) -> Vec<u8> {
 }
 
 proptest! {
-    /// Compares two layers over a lagging table, at every lag, with a fully applied table.
     #[test]
     fn layers_match_the_applied_state(operations in operations(), applied in 0..60usize, own_from in 0..60usize, lookup_at in 0..120usize, check_from in 0..30usize) {
         let (mut full, mut lagging) = (Table::new(), Table::new());
@@ -249,8 +247,7 @@ proptest! {
         for (index, mutation) in log.iter().enumerate() {
             let layer = if index < own_from { &mut pending } else { &mut own };
             layer.record(index as u64 + 1, mutation);
-            // The key index is built on the first lookup: either midway, or only after some mutations are
-            // applied.
+            // The first lookup builds the key index: either midway, or after some mutations are applied.
             if index == lookup_at {
                 layer.position_of(b"any");
             }
@@ -283,8 +280,7 @@ fn writes() -> impl Strategy<Value = Vec<(u8, u32, u32)>> {
 }
 
 proptest! {
-    /// Like the test above, for long lists and sorted sets, whose elements are looked up by rank through the
-    /// layers.
+    /// Long lists and sorted sets look up elements by rank through the layers.
     #[test]
     fn ranks_match_the_applied_state(
         first in writes(),
@@ -419,7 +415,6 @@ fn command_spec(arguments: &[Bytes]) -> &'static Command {
     Command::lookup(&arguments[0]).expect("a command")
 }
 
-/// A table with a manual clock, to which commands are applied immediately.
 pub(super) struct Store {
     pub table: Table,
     pub now_ms: u64,
@@ -489,8 +484,6 @@ const COMMAND_TEMPLATES: [&str; 24] = [
 ];
 
 proptest! {
-    /// With pending writes, replies and final state are the same as if each write had been applied before the
-    /// next was prepared.
     #[test]
     fn pending_writes_make_no_difference(
         steps in proptest::collection::vec((0..COMMAND_TEMPLATES.len(), 0..3usize, 0..12usize, 0..9u64), 1..120),

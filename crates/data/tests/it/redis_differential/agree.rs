@@ -6,7 +6,7 @@ use consort_resp::{Limits, Value, ValueDecoder};
 use super::generator::EQUAL_SCORES;
 use super::ours::command;
 
-/// Round-trips a reply through RESP2, which the connection to Redis uses.
+/// The connection to Redis uses RESP2.
 pub fn via_resp2(value: &Value) -> Value {
     round_trip(value, consort_resp::Protocol::Resp2)
 }
@@ -18,7 +18,7 @@ pub fn round_trip(value: &Value, protocol: consort_resp::Protocol) -> Value {
     decoded.expect("reply is complete")
 }
 
-/// Sorts an unordered reply in chunks of `step`: pairs for hashes, single elements for sets.
+/// `step` is 2 for hashes and 1 for sets.
 pub fn sorted_reply(value: &Value, step: usize) -> Vec<String> {
     let elements = match value {
         Value::Array(elements) => match &elements[..] {
@@ -33,7 +33,7 @@ pub fn sorted_reply(value: &Value, step: usize) -> Vec<String> {
     sorted
 }
 
-/// Compares replies, ignoring float formatting: Redis 7.0 prints 17 digits and we print the shortest form.
+/// Ignores float formatting: Redis 7.0 prints 17 digits and we print the shortest form.
 pub fn same_numbers(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Array(one), Value::Array(other)) => {
@@ -65,7 +65,6 @@ fn is_ordered(arguments: &[Bytes]) -> bool {
 const IGNORED_FIELDS: &[&[u8]] =
     &[b"radix-tree-keys", b"radix-tree-nodes", b"lag", b"idle", b"inactive", b"seen-time", b"active-time"];
 
-/// Compares stream replies, ignoring [`IGNORED_FIELDS`] and small time differences.
 pub fn same_streams(one: &Value, other: &Value) -> bool {
     let comparable = |value: &Value| -> Option<Vec<Value>> {
         let Value::Array(elements) = value else { return None };
@@ -73,8 +72,7 @@ pub fn same_streams(one: &Value, other: &Value) -> bool {
             |pair: &&[Value]| matches!(&pair[0], Value::Bulk(name) if IGNORED_FIELDS.contains(&&name[..]));
         Some(elements.chunks(2).filter(|pair| !is_ignored(pair)).flatten().cloned().collect())
     };
-    // A pending entry: id, consumer, time and delivery count. The time needs a tolerance even when it is
-    // small.
+    // A pending entry: id, consumer, time and delivery count. Even a small time needs a tolerance.
     if let (Value::Array(one), Value::Array(other)) = (one, other)
         && let [Value::Bulk(_), Value::Bulk(_), Value::Integer(ours), Value::Integer(_)] = &one[..]
         && let [_, _, Value::Integer(theirs), _] = &other[..]
@@ -96,7 +94,7 @@ pub fn same_streams(one: &Value, other: &Value) -> bool {
     }
 }
 
-/// Whether the replies match, allowing for elapsed time and intended differences.
+/// Allows for elapsed time and intended differences.
 pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value) -> bool {
     let ours = &via_resp2(ours);
     if ours == theirs {
@@ -161,8 +159,7 @@ pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value) -> bool {
         _ => false,
     };
     match command(arguments).name {
-        // These may succeed when the generator drops an argument. Only errors are compared here; replies are
-        // checked in `compare_state` and `examples`.
+        // These may succeed if the generator drops an argument. `compare_state` and `examples` check replies.
         "scan" | "memory" | "object" => !ours.is_error() && !theirs.is_error(),
         // Only Redis has multiple databases.
         "copy" => matches!(ours, Value::Error(text) if text == "ERR DB index is out of range"),

@@ -68,7 +68,7 @@ fn histogram(
     counts
 }
 
-/// Asserts that every count is within five standard deviations of the mean.
+/// Allows five standard deviations from the mean.
 fn assert_uniform(line: &str, outcomes: usize, counts: &BTreeMap<Vec<String>, usize>) {
     let is_uniform = counts.len() == outcomes && counts.values().all(|count| count.abs_diff(EXPECTED) <= 50);
     assert!(is_uniform, "{line}: {counts:?}");
@@ -99,7 +99,6 @@ fn random_reply_distributions_match_redis() {
     }
 }
 
-/// Covers a collection stored as a tree and overlaid with pending writes.
 #[test]
 fn large_collections_are_sampled_uniformly_under_pending_writes() {
     const MEMBERS: usize = 300;

@@ -52,7 +52,6 @@ fn redis_restores_our_stream_dumps() {
         println!("skipped: redis-server is not on the PATH");
         return;
     };
-    // Make Redis fully validate each payload.
     assert_eq!(redis.request_line("CONFIG SET sanitize-dump-payload yes"), Value::OK);
     let words = |text: &str| -> Vec<Bytes> { text.split(' ').map(|word| word.to_owned().into()).collect() };
     let mut streams = 0;

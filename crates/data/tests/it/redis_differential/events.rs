@@ -12,7 +12,7 @@ use crate::redis_differential::{resync, show};
 
 const COMMANDS: usize = 20_000;
 
-/// Whether the difference is one of those listed in `docs/commands.md`.
+/// The differences are listed in `docs/commands.md`.
 fn is_intended_difference(
     arguments: &[Bytes],
     has_changed: bool,

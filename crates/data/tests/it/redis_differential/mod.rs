@@ -43,9 +43,8 @@ fn show(arguments: &[Bytes]) -> String {
     arguments.iter().map(short).collect::<Vec<_>>().join(" ")
 }
 
-/// Brings Redis back in line after a tolerated difference. Floating-point sums may differ in the last digit,
-/// so Redis is given our value. We create a consumer on its first request, whereas Redis 7.0 waits until it
-/// receives an entry.
+/// Brings Redis back in line after a tolerated difference: the last digit of a floating-point sum, or a
+/// consumer, which we create on its first request and Redis 7.0 on its first entry.
 fn resync(redis: &mut Redis, arguments: &[Bytes], ours: &Value, theirs: &Value) {
     if let ("incrbyfloat", Value::Bulk(sum), true) = (command(arguments).name, ours, ours != theirs) {
         redis.request(&[Bytes::from("SET"), arguments[1].clone(), sum.clone(), Bytes::from("KEEPTTL")]);
@@ -63,7 +62,7 @@ fn resync(redis: &mut Redis, arguments: &[Bytes], ours: &Value, theirs: &Value) 
     }
 }
 
-/// Generates a command that `ours` supports. CRDT tables cannot add infinities.
+/// CRDT tables cannot add infinities.
 fn generate_for(ours: &Ours, random: &mut Random) -> Vec<Bytes> {
     let mut arguments = generate(random);
     while ours.is_merged && name_of(&arguments).starts_with('x') {
@@ -119,7 +118,6 @@ fn compare_transaction(ours: &mut Ours, redis: &mut Redis, random: &mut Random) 
     }
 }
 
-/// Checks that both sides have the same keys, values and expiries.
 fn compare_state(ours: &mut Ours, redis: &mut Redis) {
     ours.apply_all_but(0);
     for key in ALL_KEYS.iter().copied().flatten() {
@@ -196,7 +194,6 @@ fn replies_match_redis() {
     compare(false, 0..SEEDS);
 }
 
-/// Runs the comparison on the only replica of a merged keyspace.
 #[test]
 fn merged_replies_match_redis() {
     compare(true, 100..100 + SEEDS / 3);

@@ -15,11 +15,9 @@ pub struct Ours {
     pub merged: MergedTable,
     pending: Pending,
     log: VecDeque<(u64, Mutation)>,
-    /// The number of mutations so far.
     pub position: u64,
     seed: u64,
     pub is_merged: bool,
-    /// The notification filter, followed by the events emitted so far.
     pub event_filter: NotificationFilter,
     pub events: Vec<KeyspaceEvent>,
 }
@@ -39,7 +37,6 @@ impl Ours {
         }
     }
 
-    /// Runs a write on the CRDT table and applies it immediately, after an encoding round trip.
     pub fn merge(
         &mut self,
         run: impl FnOnce(&MergedTable, Dot, &Stamp) -> consort_data::crdt::Prepared,

@@ -19,7 +19,7 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// Starts a server, or returns `None` if `redis-server` is not installed.
+    /// `None` if `redis-server` is not installed.
     pub fn start() -> Option<Redis> {
         // A port that was free a moment ago.
         let port = TcpListener::bind("127.0.0.1:0")

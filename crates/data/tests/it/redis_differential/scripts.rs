@@ -82,7 +82,6 @@ const SCRIPTS: &[(&str, usize, &[&str])] = &[
         &["{s}z"],
     ),
     ("return {redis.call('ping'), redis.call('echo', 'x'), #redis.call('time')}", 0, &[]),
-    // Errors.
     ("return redis.call('incr', KEYS[1])", 1, &["{s}hash"]),
     ("return redis.pcall('incr', KEYS[1])", 1, &["{s}hash"]),
     ("return redis.pcall('incr', KEYS[1]).err", 1, &["{s}hash"]),

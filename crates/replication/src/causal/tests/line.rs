@@ -17,7 +17,6 @@ struct SlowLink {
     bytes_per_second: u64,
     in_flight: VecDeque<(Time, Message)>,
     free_at: Time,
-    /// The longest delivery delay so far.
     longest_delay: Duration,
     bytes: usize,
 }
@@ -89,7 +88,6 @@ impl World {
         }
     }
 
-    /// Writes a lot of data on the first replica while the link is cut.
     fn write_backlog(&mut self) {
         let value = "x".repeat(VALUE_BYTES);
         for number in 0..VALUES {
@@ -98,8 +96,7 @@ impl World {
         }
     }
 
-    /// Restores the link while light writes continue. Returns the time until the second replica has all
-    /// earlier writes.
+    /// Returns the time until the second replica has all earlier writes, while light writes continue.
     fn heal(&mut self) -> Duration {
         let (begun_at, all) = (self.now.time, self.replicas[0].vector().clone());
         let fastest =
@@ -121,7 +118,7 @@ impl World {
 
 const LINK_SPEEDS: [u64; 4] = [100_000, 400_000, 3_000_000, 100_000_000];
 
-/// Returns the longest acceptable delay of other messages during a repair.
+/// The longest acceptable delay of other messages during a repair.
 fn max_delay(bytes_per_second: u64) -> Duration {
     Duration::from_secs(1) + Duration::from_secs(1) * (6 << 17) / bytes_per_second as u32
 }

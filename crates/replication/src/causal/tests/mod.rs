@@ -21,7 +21,6 @@ fn run(seed: u64, bug: Option<Bug>) -> Counters {
     world.counters
 }
 
-/// `CAUSAL_SEEDS=from..to` overrides the default seeds.
 fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
     let Ok(wanted) = std::env::var("CAUSAL_SEEDS") else { return default };
     let (from, to) = wanted.split_once("..").expect("CAUSAL_SEEDS=from..to");
@@ -112,7 +111,7 @@ impl Pair {
 }
 
 /// A new replica writes while a received state is being persisted, and the donor gets that write before the
-/// state is installed. Found by the cluster simulator.
+/// state is installed.
 fn keeps_write_made_during_transfer(bug: Option<Bug>) -> bool {
     let replica = |origin: u64, members: &[(consort_core::NodeId, u64)]| {
         let options = super::Options { planted: bug, ..super::Options::new(origin) };
@@ -136,8 +135,7 @@ fn keeps_write_made_during_transfer(bug: Option<Bug>) -> bool {
     digests[0] == digests[1] && pair.replicas[1].vector() == pair.replicas[0].vector()
 }
 
-/// Runs one batch on each replica and delivers the messages that `delivers` accepts. Log writes are durable
-/// instantly; received states are returned.
+/// Runs one batch on each replica, with instant durability. Returns the received states.
 fn exchange(
     replicas: &mut [super::Causal],
     now: consort_core::Now,
@@ -159,7 +157,7 @@ fn exchange(
     files
 }
 
-/// Creates replicas whose node ids equal their replica ids.
+/// Node ids equal replica ids.
 fn group<const COUNT: usize>(origins: [u64; COUNT]) -> [super::Causal; COUNT] {
     let members = origins.map(|number| (consort_core::NodeId(number), number));
     origins.map(|origin| {
@@ -169,7 +167,7 @@ fn group<const COUNT: usize>(origins: [u64; COUNT]) -> [super::Causal; COUNT] {
     })
 }
 
-/// Returns a clock that advances 50 ms per call.
+/// Advances 50 ms per call.
 fn clock() -> impl FnMut() -> consort_core::Now {
     let mut at = 0;
     move || {
@@ -219,8 +217,7 @@ fn only_increments_made_while_excluded_survive_a_delete() {
     assert!(!counts_increment_made_while_excluded(Some(Bug::SeenForgotten)), "the planted bug is detected");
 }
 
-/// Restarts from a received state with local writes on top. Found by the cluster simulator (`--focus
-/// merged --first-seed 391`).
+/// Found by the cluster simulator (`--focus merged --first-seed 391`).
 #[test]
 fn local_writes_stay_retained_after_restart_from_a_received_state() {
     let replica = |origin: u64, members: &[(consort_core::NodeId, u64)], recovered| {
@@ -263,7 +260,6 @@ fn writes_during_a_state_transfer_are_reapplied() {
     assert!(!keeps_write_made_during_transfer(Some(Bug::ForgottenMeanwhile)), "the planted bug is detected");
 }
 
-/// Three replicas accept writes continuously while one's memory is corrupted.
 #[test]
 fn diverged_replica_is_detected_and_repaired_under_load() {
     let members = [1, 2, 3].map(|number| (consort_core::NodeId(number), number));
@@ -336,9 +332,7 @@ fn diverged_replica_is_detected_and_repaired_under_load() {
     assert_eq!(replicas[1].table().element(b"k77", consort_data::crdt::CrdtKind::String, b"").winner(), None);
 }
 
-/// Mutations received by a leaving replica are dropped with it, so that copy must not count. Found by the
-/// simulator: a write that required a second copy was acknowledged on a copy that was dropped immediately
-/// afterwards.
+/// Regression: a write was acknowledged on the copy of a leaving replica, which was then dropped.
 #[test]
 fn leaving_replica_reports_no_further_progress() {
     let mut replicas = group([1, 2]);
@@ -357,9 +351,8 @@ fn leaving_replica_reports_no_further_progress() {
     assert_eq!(copies_of_a_write(&mut replicas, "SET after 1"), 2, "the replica is no longer leaving");
 }
 
-/// A replica that is removed and immediately added again gets a new replica id, and its writes must still
-/// replicate. Found by the simulator: they were considered sent, because as many had been sent under the
-/// former id.
+/// Regression: a replica that was removed and added again took its writes for sent, because it had sent as
+/// many under its former id.
 #[test]
 fn writes_under_a_new_replica_id_are_sent() {
     let mut replicas = group([1, 2]);
@@ -377,7 +370,6 @@ fn writes_under_a_new_replica_id_are_sent() {
     assert!(replicas[1].durable().covers(dot));
 }
 
-/// All members must report the version, and then hold every mutation that any of them held at that point.
 #[test]
 fn version_is_confirmed_once_all_report_it_and_catch_up() {
     let mut replicas = group([1, 2, 3]);
@@ -404,7 +396,6 @@ fn version_is_confirmed_once_all_report_it_and_catch_up() {
     );
 }
 
-/// An isolated replica has writes that all its peers lack; it must build that delta only once.
 #[test]
 fn peers_lacking_the_same_writes_share_one_delta() {
     let members = [1, 2, 3].map(|number| (consort_core::NodeId(number), number));

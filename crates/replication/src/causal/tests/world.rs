@@ -96,14 +96,12 @@ struct Node {
     state: Option<(Vec<Bytes>, Bytes)>,
     /// A snapshot being written: its completion time, and whether it was received from a peer.
     pending_state: Option<(u64, bool, StateFile)>,
-    /// A snapshot being taken, and its chunks so far.
     snapshot: Option<(PendingSnapshot, Vec<Bytes>)>,
     synced: usize,
     /// Syncs in progress: completion time and last log index.
     syncs: Vec<(u64, u64)>,
     /// Writes awaiting acknowledgement: log index and dot.
     waiting: Vec<(u64, Dot)>,
-    /// The error of the wall clock.
     skew_ms: i64,
     dead_until: u64,
     gone: bool,
@@ -123,11 +121,9 @@ pub struct World {
     seen: BTreeMap<Dot, Bytes>,
     acknowledged: Vec<Dot>,
     excluded: Vec<usize>,
-    /// Nodes that receive nothing, with the time from which their own messages are lost too, and the end of
-    /// the isolation.
+    /// Nodes that receive nothing: node, when its own messages are lost too, and end of the isolation.
     isolated: Vec<(usize, u64, u64)>,
     broken: bool,
-    /// While faults are on, one in this many messages is lost.
     loss_one_in: u64,
     recent_bytes: usize,
     pub counters: Counters,
@@ -297,7 +293,6 @@ impl World {
         assert_eq!(self.next_message, sent_before, "quiesced replicas sent messages: {}", self.describe());
     }
 
-    /// Heals all faults and requires that the surviving replicas converge and then quiesce.
     pub fn heal_and_require_progress(&mut self) {
         self.broken = false;
         self.cut.clear();
@@ -486,7 +481,6 @@ impl World {
         }
     }
 
-    /// Crashes a node, which loses a random suffix of its unsynced entries.
     fn crash(&mut self) {
         let node = self.random_node();
         if self.nodes[node].replica.take().is_none() {
@@ -507,8 +501,7 @@ impl World {
         self.nodes[node].dead_until = self.now_ns + self.random.below(800 * MILLISECOND);
     }
 
-    /// Destroys a node. Its data is lost, so only the acknowledged writes that other replicas hold are still
-    /// required.
+    /// Afterwards, only the acknowledged writes that other replicas hold are required.
     fn destroy_node(&mut self) {
         let node = self.random_node();
         if self.nodes.iter().any(|node| node.gone) || self.nodes[node].replica.is_none() {
@@ -523,7 +516,6 @@ impl World {
         self.acknowledged = kept;
     }
 
-    /// Adds a replica to replace a destroyed one.
     fn join(&mut self) {
         if self.nodes.iter().filter(|node| node.gone).count() > self.counters.joined as usize {
             self.counters.joined += 1;
@@ -533,7 +525,6 @@ impl World {
         }
     }
 
-    /// Sends the current member list to a random node.
     fn send_members(&mut self) {
         let node = self.random_node();
         let living = self.nodes.iter().enumerate().filter(|(_, node)| !node.gone);
@@ -546,7 +537,7 @@ impl World {
         }
     }
 
-    /// Excludes a random replica, as the catalogue would: a majority always stays active.
+    /// As in the catalogue, a majority always stays active.
     fn exclude(&mut self) {
         let node = self.random_node();
         let member_count = self.nodes.iter().filter(|node| !node.gone).count();
@@ -593,7 +584,6 @@ impl World {
         }
     }
 
-    /// May advance a snapshot by one chunk, and completes a pending snapshot write that is due.
     fn advance_snapshot(&mut self, node: usize) {
         let (now_ns, lazy) = (self.now_ns, self.random.below(4) > 0);
         let state = &mut self.nodes[node];
@@ -659,7 +649,6 @@ impl World {
         }
     }
 
-    /// A random node deletes the keys that expired a while ago by its clock.
     fn delete_expired(&mut self) {
         let node = self.random_node();
         let now = self.now(node);
@@ -713,8 +702,7 @@ impl World {
         }
     }
 
-    /// Asserts that a replica's applied set is causally closed, and that its state matches the specification:
-    /// its mutations applied in timestamp order.
+    /// The applied set must be causally closed, and the state must equal it applied in timestamp order.
     fn check(&self, node: usize) {
         let Some(replica) = &self.nodes[node].replica else { return };
         // Everything that a live peer is believed to hold must be durable there.

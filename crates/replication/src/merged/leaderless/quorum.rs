@@ -2,7 +2,7 @@
 //! section 4.5).
 //!
 //! Before running a request, the coordinator queries its peers' vectors
-//! ([`Causal::start_quorum_round`](super::Causal::start_quorum_round)), in one round for the whole batch,
+//! (`Causal::start_quorum_round`), in one round for the whole batch,
 //! and proceeds once it has applied everything that R - 1 of them held. The first replies count, so a
 //! slow peer costs nothing. Writes need this round too, because a write replaces only the values it has
 //! seen. The write is then applied locally, sent to all peers, and acknowledged once W replicas hold it

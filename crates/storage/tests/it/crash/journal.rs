@@ -12,7 +12,6 @@ use consort_storage::{AppendError, File, Journal, MemoryDisk, PreparedWrite, Sna
 
 use crate::crash::payload;
 
-/// Reference model of one partition.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Partition {
     state: Option<Bytes>,
@@ -172,7 +171,7 @@ impl World {
         self.candidates = VecDeque::from([model]);
     }
 
-    /// Generates a write as replication would: only entries covered by a snapshot are trimmed.
+    /// As in replication, only entries covered by a snapshot are trimmed.
     fn write(&mut self, model: &Model) -> Write {
         let id = self.random.below(3) as u32;
         let partition = PartitionId(id);
@@ -245,8 +244,7 @@ impl World {
         self.disk.limit_space(free_bytes);
     }
 
-    /// Writes the batch externally, as the server's direct I/O does. Returns false if it must go through the
-    /// journal instead.
+    /// Mimics the server's direct I/O. Returns false if the batch must go through the journal instead.
     fn write_directly(&mut self, journal: &mut Journal<MemoryDisk>, batch: &Batch) -> Result<bool, ()> {
         let unwritten = journal.prepare_write(std::iter::once(batch)).map_err(drop)?;
         let Some(PreparedWrite { file, offset, bytes, .. }) = unwritten else { return Ok(false) };

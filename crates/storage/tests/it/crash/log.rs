@@ -45,7 +45,7 @@ impl Model {
     }
 }
 
-/// Generates a record that is valid for `model`. Partition 0 is written most often and partition 3 rarely.
+/// Partition 0 is written most often and partition 3 rarely.
 fn record(random: &mut Random, model: &Model) -> Record {
     let partition =
         [0, 0, 0, 0, 0, 1, 1, 2, 2, if random.one_in(10) { 3 } else { 0 }][random.below(10) as usize];
@@ -144,7 +144,6 @@ impl World {
         panic!("found {:?}\nwhich is none of {candidates:#?}", brief(found));
     }
 
-    /// Runs random operations until the process is stopped or the round ends.
     fn work(&mut self, log: &mut Log<MemoryDisk>) {
         if self.random.one_in(2) {
             self.disk.stop_after(self.random.below(120));

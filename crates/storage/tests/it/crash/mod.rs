@@ -12,13 +12,11 @@ mod snapshot;
 use bytes::Bytes;
 use consort_core::Random;
 
-/// The seeds to run. Set `CRASH_SEEDS` to run more than a regular test run can afford.
 fn seeds(default_count: u64) -> std::ops::Range<u64> {
     let requested = std::env::var("CRASH_SEEDS").ok().and_then(|count| count.parse().ok());
     0..requested.unwrap_or(default_count)
 }
 
-/// A random payload derived from its position and epoch.
 fn payload(random: &mut Random, position: u64, epoch: u64) -> Bytes {
     let length = match random.below(40) {
         0 => random.below(12_000),

@@ -8,7 +8,6 @@ use consort_storage::{MemoryDisk, SnapshotError, Snapshots, snapshot};
 
 type Content = (u64, Vec<Vec<u8>>, Vec<u8>);
 
-/// The chunks written so far for each unfinished snapshot.
 type Unfinished = BTreeMap<(u32, u64), Vec<Vec<u8>>>;
 
 struct World {

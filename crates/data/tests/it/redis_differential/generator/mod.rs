@@ -6,7 +6,7 @@ use super::ours::command;
 
 mod streams;
 
-/// A deterministic random number generator (SplitMix64).
+/// SplitMix64.
 pub struct Random {
     state: u64,
     /// Milliseconds part of the latest stream id.
@@ -144,8 +144,8 @@ pub const VALUES: &[&str] = &[
     " 1",
 ];
 
-/// Expiry times: long past, far in the future, or invalid. [`draw`] adds widely spread numbers, so that a
-/// clock tick cannot change the order of two relative expiries.
+/// Long past, far in the future, or invalid. [`draw`] adds widely spread numbers, so that a clock tick cannot
+/// reorder two relative expiries.
 pub const TIMES: &[&str] = &[
     "-1",
     "0",
@@ -189,10 +189,8 @@ pub enum ArgSpec {
     Bound,
     MemberBound,
     Index,
-    /// Longitude, latitude and a member. Each member has its own coordinates, because the order of
-    /// equidistant results is unspecified.
+    /// Longitude, latitude and member. No two members coincide: equidistant results have no fixed order.
     GeoMember,
-    /// One of these words, or nothing.
     Maybe(&'static [&'static str]),
     OneOf(&'static [&'static str]),
     /// A new stream id, usually greater than all earlier ones.
@@ -206,7 +204,6 @@ pub enum ArgSpec {
 
 use ArgSpec::*;
 
-/// Command templates, which the generator fills in and varies.
 pub const SHAPES: &[(&str, &[ArgSpec])] = &[
     ("get", &[Key]),
     ("set", &[Key, Value]),
