@@ -33,7 +33,7 @@ pub struct Arguments {
     scenario: Option<PathBuf>,
     /// Focus the scenarios on one area: members, pauses, elections, moves, splits, primary, forced, relaxed,
     /// merged, bounded, leaderless, sloppy, reads, hot, exports, rebuilds, upgrades, hours, clocks.
-    #[arg(long, value_parser = focus)]
+    #[arg(long)]
     focus: Option<Focus>,
     /// Print the first seed's scenario without running it.
     #[arg(long, conflicts_with = "scenario")]
@@ -47,31 +47,6 @@ pub struct Arguments {
     /// Number of threads, each running whole simulations.
     #[arg(long, default_value_t = std::thread::available_parallelism().map_or(1, usize::from))]
     threads: usize,
-}
-
-fn focus(text: &str) -> Result<Focus, String> {
-    match text {
-        "members" => Ok(Focus::Members),
-        "pauses" => Ok(Focus::Pauses),
-        "elections" => Ok(Focus::Elections),
-        "moves" => Ok(Focus::Moves),
-        "splits" => Ok(Focus::Splits),
-        "primary" => Ok(Focus::Primary),
-        "forced" => Ok(Focus::Forced),
-        "relaxed" => Ok(Focus::Relaxed),
-        "merged" => Ok(Focus::Merged),
-        "bounded" => Ok(Focus::Bounded),
-        "leaderless" => Ok(Focus::Leaderless),
-        "sloppy" => Ok(Focus::Sloppy),
-        "reads" => Ok(Focus::Reads),
-        "hot" => Ok(Focus::Hot),
-        "exports" => Ok(Focus::Exports),
-        "rebuilds" => Ok(Focus::Rebuilds),
-        "upgrades" => Ok(Focus::Upgrades),
-        "hours" => Ok(Focus::Hours),
-        "clocks" => Ok(Focus::Clocks),
-        _ => Err("accepted: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, rebuilds, upgrades, hours, clocks".into()),
-    }
 }
 
 impl Arguments {

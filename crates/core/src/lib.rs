@@ -1,6 +1,7 @@
 //! Types that the other Consort crates share: ids, time, seeded randomness, histograms and log records.
 
 mod entry;
+mod enum_with_all;
 pub mod histogram;
 mod ids;
 mod packed;

@@ -3,145 +3,99 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A bug to plant ([`Options::planted`](super::Options)).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Bug {
-    /// A candidate counts its own vote and requests others before its vote is durable.
-    OwnVoteBeforeDurable,
-    /// A leader counts its own log before it is durable.
-    OwnLogBeforeDurable,
-    /// A lease lasts three times as long as the followers' promise.
-    LeaseTooLong,
-    /// In a joint membership, a majority of the incoming voters suffices.
-    JointNeedsOneMajority,
-    /// A leader serves reads without a lease or a confirmation round.
-    ReadWithoutConfirming,
-    /// A truncated membership entry stays in force.
-    MembershipNotReverted,
-    /// An entry of an earlier term is committed by counting its copies.
-    CommitOfEarlierTerm,
-    /// Votes are granted regardless of the candidate's log.
-    VoteWithoutLogCheck,
-    /// An acknowledgement or a vote is sent before it is durable.
-    AnswerBeforeDurable,
-    /// A follower appends entries without checking the preceding one.
-    AppendWithoutCheck,
-    /// A restarted replica grants and requests votes at once, although a promise to a leader may still hold.
-    NoPromiseAfterRestart,
-    /// A leader keeps its lease during a leadership transfer.
-    LeaseDuringTransfer,
-    /// Installing a snapshot discards acknowledged entries after it.
-    SnapshotDropsSuffix,
-    /// The previous term and vote are persisted, and recovery does not take the term from the log either.
-    VoteNotPersisted,
-    /// A snapshot carries the previous snapshot's membership.
-    SnapshotWithOldMembership,
-    /// The log is trimmed when a snapshot starts rather than when it is durable.
-    LogTruncatedTooEarly,
-    /// A forwarded request that the network duplicated is executed twice.
-    DuplicateApply,
-    /// Only the leader remembers idempotency tokens.
-    TokenLost,
-    /// Followers delete expired keys by their own clocks.
-    ExpiryByFollower,
-    /// The last index is persisted as the commit index.
-    CommitIndexAhead,
-    /// A replica that has lost acknowledged entries votes before it has caught up.
-    NewcomerVotes,
-    /// A replica is dropped as soon as the local catalogue omits it, regardless of its log.
-    GivenUpTooEarly,
-    /// A replica that the catalogue omits is dropped unless it knows of a newer membership change, although
-    /// it may be becoming a voter.
-    GivenUpByRecord,
-    /// A member joins the in-sync set although it may know only configurations from before it was added.
-    AdmitsUnvouched,
-    /// The controller's catalogue changes apply at any epoch.
-    ChangeOfAnyEpoch,
-    /// A split partition keeps serving its child's keys.
-    ServesWhatWasSplitOff,
-    /// The parent's log is trimmed after a split before a majority holds the child.
-    SplitForgottenTooEarly,
-    /// A split's child is not made durable promptly, and the parent's log does not wait for it.
-    SnapshotBeforeChildIsDurable,
-    /// A primary acknowledges writes that only it holds, regardless of the acknowledgement level.
-    AcknowledgedBeforeShipped,
-    /// A primary treats entries as stable that in-sync members lack.
-    StaleInSyncSet,
-    /// A lagging replica leads as soon as it is appointed.
-    LaggingReplicaPromoted,
-    /// A primary acknowledges without a lease.
-    MissingFence,
-    /// A deposed primary drops the entries that its successor lacks without reporting them.
-    SuffixNotSaved,
-    /// A replica that lost the end of its log treats the log as complete.
-    NeverInDoubt,
-    /// A primary treats entries as stable that members have not synced.
-    StableBeforeDurable,
-    /// A replica ignores the session position of a read.
-    SeenIgnored,
-    /// A replica ignores the staleness bound of a read.
-    BoundIgnored,
-    /// A follower mistakes a new leader's rounds for delayed rounds of the former leader.
-    RoundsOfFormerLeader,
-    /// An export continues after a failover rolled back writes that it had sent.
-    ExportKeepsLostWrites,
-    /// An export continues although the leader has not tracked all changes since the last request.
-    ExportSkipsChanges,
-    /// An export reports keys that were split off as missing.
-    ExportOfWhatWasSplitOff,
-    /// An upgrade is finalized although a member did not report its version.
-    FinalizeIgnoresAbsent,
-    /// Replicas use the local wall clock instead of cluster time.
-    OwnClockTrusted,
-    /// Reads rely on the monotonic clock although `lease_reads` is off.
-    LeaseSettingIgnored,
-}
-
-impl Bug {
-    pub const ALL: [Bug; 44] = [
-        Bug::OwnVoteBeforeDurable,
-        Bug::OwnLogBeforeDurable,
-        Bug::LeaseTooLong,
-        Bug::JointNeedsOneMajority,
-        Bug::ReadWithoutConfirming,
-        Bug::MembershipNotReverted,
-        Bug::CommitOfEarlierTerm,
-        Bug::VoteWithoutLogCheck,
-        Bug::AnswerBeforeDurable,
-        Bug::AppendWithoutCheck,
-        Bug::NoPromiseAfterRestart,
-        Bug::LeaseDuringTransfer,
-        Bug::SnapshotDropsSuffix,
-        Bug::VoteNotPersisted,
-        Bug::SnapshotWithOldMembership,
-        Bug::LogTruncatedTooEarly,
-        Bug::DuplicateApply,
-        Bug::TokenLost,
-        Bug::ExpiryByFollower,
-        Bug::CommitIndexAhead,
-        Bug::NewcomerVotes,
-        Bug::GivenUpTooEarly,
-        Bug::GivenUpByRecord,
-        Bug::ChangeOfAnyEpoch,
-        Bug::ServesWhatWasSplitOff,
-        Bug::SplitForgottenTooEarly,
-        Bug::SnapshotBeforeChildIsDurable,
-        Bug::AcknowledgedBeforeShipped,
-        Bug::StaleInSyncSet,
-        Bug::AdmitsUnvouched,
-        Bug::LaggingReplicaPromoted,
-        Bug::MissingFence,
-        Bug::SuffixNotSaved,
-        Bug::NeverInDoubt,
-        Bug::StableBeforeDurable,
-        Bug::SeenIgnored,
-        Bug::BoundIgnored,
-        Bug::RoundsOfFormerLeader,
-        Bug::ExportKeepsLostWrites,
-        Bug::ExportSkipsChanges,
-        Bug::ExportOfWhatWasSplitOff,
-        Bug::FinalizeIgnoresAbsent,
-        Bug::OwnClockTrusted,
-        Bug::LeaseSettingIgnored,
-    ];
+consort_core::enum_with_all! {
+    /// A bug to plant ([`Options::planted`](super::Options)).
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    pub enum Bug {
+        /// A candidate counts its own vote and requests others before its vote is durable.
+        OwnVoteBeforeDurable,
+        /// A leader counts its own log before it is durable.
+        OwnLogBeforeDurable,
+        /// A lease lasts three times as long as the followers' promise.
+        LeaseTooLong,
+        /// In a joint membership, a majority of the incoming voters suffices.
+        JointNeedsOneMajority,
+        /// A leader serves reads without a lease or a confirmation round.
+        ReadWithoutConfirming,
+        /// A truncated membership entry stays in force.
+        MembershipNotReverted,
+        /// An entry of an earlier term is committed by counting its copies.
+        CommitOfEarlierTerm,
+        /// Votes are granted regardless of the candidate's log.
+        VoteWithoutLogCheck,
+        /// An acknowledgement or a vote is sent before it is durable.
+        AnswerBeforeDurable,
+        /// A follower appends entries without checking the preceding one.
+        AppendWithoutCheck,
+        /// A restarted replica grants and requests votes at once, although a promise to a leader may still
+        /// hold.
+        NoPromiseAfterRestart,
+        /// A leader keeps its lease during a leadership transfer.
+        LeaseDuringTransfer,
+        /// Installing a snapshot discards acknowledged entries after it.
+        SnapshotDropsSuffix,
+        /// The previous term and vote are persisted, and recovery does not take the term from the log either.
+        VoteNotPersisted,
+        /// A snapshot carries the previous snapshot's membership.
+        SnapshotWithOldMembership,
+        /// The log is trimmed when a snapshot starts rather than when it is durable.
+        LogTruncatedTooEarly,
+        /// A forwarded request that the network duplicated is executed twice.
+        DuplicateApply,
+        /// Only the leader remembers idempotency tokens.
+        TokenLost,
+        /// Followers delete expired keys by their own clocks.
+        ExpiryByFollower,
+        /// The last index is persisted as the commit index.
+        CommitIndexAhead,
+        /// A replica that has lost acknowledged entries votes before it has caught up.
+        NewcomerVotes,
+        /// A replica is dropped as soon as the local catalogue omits it, regardless of its log.
+        GivenUpTooEarly,
+        /// A replica that the catalogue omits is dropped unless it knows of a newer membership change,
+        /// although it may be becoming a voter.
+        GivenUpByRecord,
+        /// A member joins the in-sync set although it may know only configurations from before it was added.
+        AdmitsUnvouched,
+        /// The controller's catalogue changes apply at any epoch.
+        ChangeOfAnyEpoch,
+        /// A split partition keeps serving its child's keys.
+        ServesWhatWasSplitOff,
+        /// The parent's log is trimmed after a split before a majority holds the child.
+        SplitForgottenTooEarly,
+        /// A split's child is not made durable promptly, and the parent's log does not wait for it.
+        SnapshotBeforeChildIsDurable,
+        /// A primary acknowledges writes that only it holds, regardless of the acknowledgement level.
+        AcknowledgedBeforeShipped,
+        /// A primary treats entries as stable that in-sync members lack.
+        StaleInSyncSet,
+        /// A lagging replica leads as soon as it is appointed.
+        LaggingReplicaPromoted,
+        /// A primary acknowledges without a lease.
+        MissingFence,
+        /// A deposed primary drops the entries that its successor lacks without reporting them.
+        SuffixNotSaved,
+        /// A replica that lost the end of its log treats the log as complete.
+        NeverInDoubt,
+        /// A primary treats entries as stable that members have not synced.
+        StableBeforeDurable,
+        /// A replica ignores the session position of a read.
+        SeenIgnored,
+        /// A replica ignores the staleness bound of a read.
+        BoundIgnored,
+        /// A follower mistakes a new leader's rounds for delayed rounds of the former leader.
+        RoundsOfFormerLeader,
+        /// An export continues after a failover rolled back writes that it had sent.
+        ExportKeepsLostWrites,
+        /// An export continues although the leader has not tracked all changes since the last request.
+        ExportSkipsChanges,
+        /// An export reports keys that were split off as missing.
+        ExportOfWhatWasSplitOff,
+        /// An upgrade is finalized although a member did not report its version.
+        FinalizeIgnoresAbsent,
+        /// Replicas use the local wall clock instead of cluster time.
+        OwnClockTrusted,
+        /// Reads rely on the monotonic clock although `lease_reads` is off.
+        LeaseSettingIgnored,
+    }
 }

@@ -3,101 +3,68 @@
 
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Bug {
-    /// A mutation is applied before its dependencies.
-    DependenciesIgnored,
-    /// A write is sent to peers before it is locally durable.
-    ToldBeforeDurable,
-    /// A write is stamped with the wall clock, ignoring observed timestamps.
-    ClockTakenRaw,
-    /// A duplicate mutation is applied again.
-    AppliedTwice,
-    /// Applied mutations are reported as durable.
-    HoldsBeforeDurable,
-    /// One origin replica's mutations are applied in arrival order.
-    GapsIgnored,
-    /// Other replicas' mutations are not relayed.
-    NothingRelayed,
-    /// A mutation with a timestamp far ahead waits until the wall clock reaches it.
-    FutureWritesHeld,
-    /// Locally durable mutations are no longer retained, even if peers lack them.
-    ForgottenEarly,
-    /// Local writes are not reapplied to a received state.
-    StateWithoutOwn,
-    /// Writes made during a state transfer may be dropped from the retained log.
-    ForgottenMeanwhile,
-    /// Pieces of two different deltas are combined.
-    ListsMixed,
-    /// Writes and reads are answered before the data is durable.
-    AnsweredBeforeDurable,
-    /// Decrements of a bounded counter ignore the escrow.
-    RightsIgnored,
-    /// A `leaderless` request proceeds before the quorum's mutations are applied locally.
-    ReadBeforeCovered,
-    /// The read quorum is one replica too small.
-    ReadQuorumShort,
-    /// The write quorum is one replica too small.
-    WriteQuorumShort,
-    /// An empty replica counts towards quorums before it has caught up.
-    CountsBeforeCaughtUp,
-    /// A leaving replica is dropped before its peers hold its data.
-    LeavesAtOnce,
-    /// A catalogue record that predates a replica's membership makes it drop its data.
-    OldCatalogueTaken,
-    /// A replica with a new replica id counts itself as a peer.
-    CountsItself,
-    /// A fallback node's copy counts although the quorum is strict.
-    HintCounted,
-    /// A fallback node acknowledges hints that are not durable.
-    HintedBeforeDurable,
-    /// Hints are dropped as soon as one member has them.
-    HintsDroppedEarly,
-    /// The replica count is raised again before all members have confirmed the previous raise.
-    RaisedUnknown,
-    /// New quorums take effect without waiting for confirmation.
-    QuorumsAtOnce,
-    /// The context of removals is discarded while a replica is excluded.
-    SeenForgotten,
-    /// An overwrite or removal also deletes values that its writer had not seen.
-    RemovedWithoutContext,
-    /// A quiesced replica ignores requests for a progress report.
-    QuestionIgnored,
-    /// A new replica reports a complete copy as soon as it is a member.
-    CompleteWhileEmpty,
-}
-
-impl Bug {
-    pub const ALL: [Bug; 30] = [
-        Bug::DependenciesIgnored,
-        Bug::ToldBeforeDurable,
-        Bug::ClockTakenRaw,
-        Bug::AppliedTwice,
-        Bug::HoldsBeforeDurable,
-        Bug::GapsIgnored,
-        Bug::NothingRelayed,
-        Bug::FutureWritesHeld,
-        Bug::ForgottenEarly,
-        Bug::StateWithoutOwn,
-        Bug::ForgottenMeanwhile,
-        Bug::ListsMixed,
-        Bug::AnsweredBeforeDurable,
-        Bug::RightsIgnored,
-        Bug::ReadBeforeCovered,
-        Bug::ReadQuorumShort,
-        Bug::WriteQuorumShort,
-        Bug::CountsBeforeCaughtUp,
-        Bug::LeavesAtOnce,
-        Bug::OldCatalogueTaken,
-        Bug::CountsItself,
-        Bug::HintCounted,
-        Bug::HintedBeforeDurable,
-        Bug::HintsDroppedEarly,
-        Bug::RaisedUnknown,
-        Bug::QuorumsAtOnce,
-        Bug::SeenForgotten,
-        Bug::RemovedWithoutContext,
-        Bug::QuestionIgnored,
-        Bug::CompleteWhileEmpty,
-    ];
+consort_core::enum_with_all! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    pub enum Bug {
+        /// A mutation is applied before its dependencies.
+        DependenciesIgnored,
+        /// A write is sent to peers before it is locally durable.
+        ToldBeforeDurable,
+        /// A write is stamped with the wall clock, ignoring observed timestamps.
+        ClockTakenRaw,
+        /// A duplicate mutation is applied again.
+        AppliedTwice,
+        /// Applied mutations are reported as durable.
+        HoldsBeforeDurable,
+        /// One origin replica's mutations are applied in arrival order.
+        GapsIgnored,
+        /// Other replicas' mutations are not relayed.
+        NothingRelayed,
+        /// A mutation with a timestamp far ahead waits until the wall clock reaches it.
+        FutureWritesHeld,
+        /// Locally durable mutations are no longer retained, even if peers lack them.
+        ForgottenEarly,
+        /// Local writes are not reapplied to a received state.
+        StateWithoutOwn,
+        /// Writes made during a state transfer may be dropped from the retained log.
+        ForgottenMeanwhile,
+        /// Pieces of two different deltas are combined.
+        ListsMixed,
+        /// Writes and reads are answered before the data is durable.
+        AnsweredBeforeDurable,
+        /// Decrements of a bounded counter ignore the escrow.
+        RightsIgnored,
+        /// A `leaderless` request proceeds before the quorum's mutations are applied locally.
+        ReadBeforeCovered,
+        /// The read quorum is one replica too small.
+        ReadQuorumShort,
+        /// The write quorum is one replica too small.
+        WriteQuorumShort,
+        /// An empty replica counts towards quorums before it has caught up.
+        CountsBeforeCaughtUp,
+        /// A leaving replica is dropped before its peers hold its data.
+        LeavesAtOnce,
+        /// A catalogue record that predates a replica's membership makes it drop its data.
+        OldCatalogueTaken,
+        /// A replica with a new replica id counts itself as a peer.
+        CountsItself,
+        /// A fallback node's copy counts although the quorum is strict.
+        HintCounted,
+        /// A fallback node acknowledges hints that are not durable.
+        HintedBeforeDurable,
+        /// Hints are dropped as soon as one member has them.
+        HintsDroppedEarly,
+        /// The replica count is raised again before all members have confirmed the previous raise.
+        RaisedUnknown,
+        /// New quorums take effect without waiting for confirmation.
+        QuorumsAtOnce,
+        /// The context of removals is discarded while a replica is excluded.
+        SeenForgotten,
+        /// An overwrite or removal also deletes values that its writer had not seen.
+        RemovedWithoutContext,
+        /// A quiesced replica ignores requests for a progress report.
+        QuestionIgnored,
+        /// A new replica reports a complete copy as soon as it is a member.
+        CompleteWhileEmpty,
+    }
 }

@@ -139,47 +139,60 @@ impl Scenario {
     }
 }
 
-/// A bias towards sequences of events that are too rare in unfocused scenarios.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Focus {
-    /// Membership changes, interrupted by network partitions, leader crashes and log trimming.
-    Members,
-    /// Leaders are paused until others take over, and then resume unaware.
-    Pauses,
-    /// Nodes crash and restart during elections.
-    Elections,
-    /// A partition moves back and forth between nodes, while some are isolated or crash.
-    Moves,
-    /// The keys are in a `primary-replica` keyspace.
-    Primary,
-    /// `primary-replica` with relaxed durability and power failures.
-    Relaxed,
-    /// `primary-replica` where a lone primary crashes and an operator forces a failover.
-    Forced,
-    /// The keys are in a `multi-primary` keyspace.
-    Merged,
-    /// `multi-primary` with bounded counters.
-    Bounded,
-    /// The keys are in a `leaderless` keyspace.
-    Leaderless,
-    /// `leaderless` with sloppy quorums.
-    Sloppy,
-    /// Counters are read at every consistency level, in any strategy.
-    Reads,
-    /// Like `Reads` in ordered keyspaces, with enough load that read replicas are added during faults.
-    Hot,
-    /// Nodes crash or are isolated during splits, and logs are trimmed constantly.
-    Splits,
-    /// A Redis replica follows the keys through splits, moves and all kinds of failover.
-    Exports,
-    /// An operator rebuilds all nodes in turn, in any strategy, while links are slow or cut and nodes crash.
-    Rebuilds,
-    /// A rolling upgrade with rollbacks, on any strategy and among its usual faults.
-    Upgrades,
-    /// Hours of simulated time, with occasional bursts of client activity and outages that last minutes.
-    Hours,
-    /// Wall clocks are hours off and are corrected, or virtual machines are paused, in any strategy.
-    Clocks,
+consort_core::enum_with_all! {
+    /// A bias towards sequences of events that are too rare in unfocused scenarios.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Focus {
+        /// Membership changes, interrupted by network partitions, leader crashes and log trimming.
+        Members,
+        /// Leaders are paused until others take over, and then resume unaware.
+        Pauses,
+        /// Nodes crash and restart during elections.
+        Elections,
+        /// A partition moves back and forth between nodes, while some are isolated or crash.
+        Moves,
+        /// The keys are in a `primary-replica` keyspace.
+        Primary,
+        /// `primary-replica` with relaxed durability and power failures.
+        Relaxed,
+        /// `primary-replica` where a lone primary crashes and an operator forces a failover.
+        Forced,
+        /// The keys are in a `multi-primary` keyspace.
+        Merged,
+        /// `multi-primary` with bounded counters.
+        Bounded,
+        /// The keys are in a `leaderless` keyspace.
+        Leaderless,
+        /// `leaderless` with sloppy quorums.
+        Sloppy,
+        /// Counters are read at every consistency level, in any strategy.
+        Reads,
+        /// Like `Reads` in ordered keyspaces, with enough load that read replicas are added during faults.
+        Hot,
+        /// Nodes crash or are isolated during splits, and logs are trimmed constantly.
+        Splits,
+        /// A Redis replica follows the keys through splits, moves and all kinds of failover.
+        Exports,
+        /// An operator rebuilds all nodes in turn, in any strategy, while links are slow or cut and nodes
+        /// crash.
+        Rebuilds,
+        /// A rolling upgrade with rollbacks, on any strategy and among its usual faults.
+        Upgrades,
+        /// Hours of simulated time, with occasional bursts of client activity and outages that last minutes.
+        Hours,
+        /// Wall clocks are hours off and are corrected, or virtual machines are paused, in any strategy.
+        Clocks,
+    }
+}
+
+impl std::str::FromStr for Focus {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Focus, String> {
+        let name = |focus: Focus| format!("{focus:?}").to_lowercase();
+        let found = Focus::ALL.into_iter().find(|&focus| name(focus).eq_ignore_ascii_case(text));
+        found.ok_or_else(|| format!("accepted: {}", Focus::ALL.map(name).join(", ")))
+    }
 }
 
 impl Scenario {

@@ -128,24 +128,7 @@ fn keep_a_scenario() {
     let bug = variable("BUG");
     let focus = match variable("FOCUS").as_str() {
         "" => None,
-        "Members" => Some(Focus::Members),
-        "Pauses" => Some(Focus::Pauses),
-        "Elections" => Some(Focus::Elections),
-        "Moves" => Some(Focus::Moves),
-        "Splits" => Some(Focus::Splits),
-        "Primary" => Some(Focus::Primary),
-        "Forced" => Some(Focus::Forced),
-        "Relaxed" => Some(Focus::Relaxed),
-        "Merged" => Some(Focus::Merged),
-        "Bounded" => Some(Focus::Bounded),
-        "Leaderless" => Some(Focus::Leaderless),
-        "Sloppy" => Some(Focus::Sloppy),
-        "Reads" => Some(Focus::Reads),
-        "Rebuilds" => Some(Focus::Rebuilds),
-        "Hot" => Some(Focus::Hot),
-        "Exports" => Some(Focus::Exports),
-        "Upgrades" => Some(Focus::Upgrades),
-        other => panic!("no such focus: {other}"),
+        name => Some(name.parse().expect("FOCUS names a focus")),
     };
     let consensus = Bug::ALL.into_iter().find(|known| format!("{known:?}") == bug);
     let merged = MergedBug::ALL.into_iter().find(|known| format!("{known:?}") == bug);
