@@ -152,7 +152,7 @@ impl Raft {
     pub(super) fn has_active_majority(&self, voters: &[NodeId], now: Time) -> bool {
         let Some(leading) = &self.leading else { return false };
         let heard = |node: NodeId| {
-            let is_recent = |progress: &crate::progress::Progress| {
+            let is_recent = |progress: &Progress| {
                 progress.acked_round > leading.woken_after_round
                     && progress.last_reply_at + self.options.election_timeout > now
             };

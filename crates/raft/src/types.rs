@@ -189,7 +189,7 @@ pub struct Options {
     /// How many times this node has restarted without its unsynced data, after a machine crash or a disk
     /// failure (`primary::relaxed_durability`).
     pub losses: u64,
-    pub planted: Option<crate::Bug>,
+    pub planted: Option<Bug>,
 }
 
 impl Options {

@@ -104,7 +104,7 @@ fn an_acknowledgement_waits_until_the_entries_are_durable() {
 
 #[test]
 fn token_does_not_cover_entries_rewritten_after_it() {
-    let membership = super::group::voters(&[1, 2, 3]);
+    let membership = voters(&[1, 2, 3]);
     let initial =
         Initial { snapshot: SnapshotMeta { membership, ..SnapshotMeta::default() }, ..Initial::default() };
     let now = Time(0);
@@ -286,7 +286,7 @@ fn startup_resets_a_log_that_does_not_match_the_snapshot() {
         let mut effects = Effects::default();
         raft.finish(Time(0), &mut effects);
         assert_eq!((raft.last_index(), raft.commit()), (last, 3), "{terms:?}");
-        let reset = effects.persist.iter().any(|write| matches!(write, consort_core::Write::Reset { .. }));
+        let reset = effects.persist.iter().any(|write| matches!(write, Write::Reset { .. }));
         assert_eq!(reset, resets, "{terms:?}");
     }
 }
@@ -357,7 +357,7 @@ fn a_group_restarts_with_everything_that_was_committed() {
 /// A single voter commits through its own disk alone, so it writes exactly the entries it has released.
 #[test]
 fn batched_entries_are_not_written_or_committed_until_released() {
-    let membership = super::group::voters(&[1]);
+    let membership = voters(&[1]);
     let initial =
         Initial { snapshot: SnapshotMeta { membership, ..SnapshotMeta::default() }, ..Initial::default() };
     let now = Time(0);
@@ -369,7 +369,7 @@ fn batched_entries_are_not_written_or_committed_until_released() {
         loop {
             raft.finish(now, &mut effects);
             let writes = effects.persist.iter();
-            appended += writes.filter(|write| matches!(write, consort_core::Write::Append { .. })).count();
+            appended += writes.filter(|write| matches!(write, Write::Append { .. })).count();
             let Some(token) = effects.persist_token else { return appended };
             raft.persisted(token, now);
         }
@@ -428,7 +428,7 @@ fn restarted_replica_recovers_a_recent_commit_index() {
 /// The disk may still hold a former leader's entries at indexes that are now committed.
 #[test]
 fn persisted_commit_index_never_exceeds_the_durable_index() {
-    let membership = super::group::voters(&[1, 2, 3]);
+    let membership = voters(&[1, 2, 3]);
     let initial =
         Initial { snapshot: SnapshotMeta { membership, ..SnapshotMeta::default() }, ..Initial::default() };
     let now = Time(1_000_000_000);

@@ -105,7 +105,7 @@ mod tests {
     #[test]
     fn median_clock_picks_the_middle_offset() {
         let median = |own: u64, others: &[i64]| {
-            let now = Now { time: consort_core::Time(5_000_000_000), wall_ms: 5_000 + own };
+            let now = Now { time: Time(5_000_000_000), wall_ms: 5_000 + own };
             MedianClock::from_offsets(others.to_vec()).at(now) - 5_000
         };
         assert_eq!(median(70, &[]), 70);

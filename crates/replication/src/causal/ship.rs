@@ -24,7 +24,7 @@ pub(super) fn first_batch<'a>(
 
 impl Causal {
     /// How many applied mutations each peer lacks. Until it reports, it is assumed to hold the stable ones.
-    pub fn replica_lag(&self) -> Vec<(consort_core::NodeId, u64)> {
+    pub fn replica_lag(&self) -> Vec<(NodeId, u64)> {
         let lag = |durable: &consort_data::crdt::VersionVector| {
             self.vector.iter().map(|dot| dot.counter.saturating_sub(durable.get(dot.origin))).sum()
         };

@@ -41,8 +41,7 @@ impl Causal {
     /// exceeds `max_bytes`, writes nothing and returns that size as the error.
     pub fn write(&mut self, changes: Vec<Change>, max_bytes: usize, now: Now) -> Result<u64, usize> {
         let dot = self.next_dot();
-        let raw = planted!(self.options, Bug::ClockTakenRaw);
-        let time = match raw {
+        let time = match planted!(self.options, Bug::ClockTakenRaw) {
             true => HybridTime { ms: now.wall_ms, logical: 0 },
             false => self.clock.tick(Now { wall_ms: self.wall_ms(now), ..now }),
         };

@@ -387,8 +387,7 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        let planted = planted!(self.options, crate::causal::Bug::AnsweredBeforeDurable);
-        let index = if planted { 0 } else { index };
+        let index = if planted!(self.options, crate::causal::Bug::AnsweredBeforeDurable) { 0 } else { index };
         let persisted = self.causal.as_ref().map_or(0, super::Causal::persisted_index);
         if index <= persisted && written.is_none() {
             return outbox.answers.push((work.requester, Reply::Done(reply)));
@@ -448,8 +447,8 @@ impl Replica {
         }
         if self.replica_set.bounded {
             let checked = bounded::check(&prepared.changes, causal.table(), dot.origin);
-            let planted = planted!(self.options, crate::causal::Bug::RightsIgnored);
-            let checked = if planted { Ok(()) } else { checked };
+            let checked =
+                if planted!(self.options, crate::causal::Bug::RightsIgnored) { Ok(()) } else { checked };
             match checked {
                 Ok(()) => {}
                 Err(EscrowError::Unsupported(text)) => return refuse(work, text, outbox),

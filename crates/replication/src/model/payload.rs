@@ -189,7 +189,7 @@ pub(crate) fn operations_of<T>(
     each: impl FnMut(consort_data::Operation<'_>) -> T,
 ) -> Vec<T> {
     let mutation = Payload::decode(payload.clone()).and_then(|payload| payload.mutation);
-    mutation.iter().flat_map(consort_data::Mutation::operations).filter_map(Result::ok).map(each).collect()
+    mutation.iter().flat_map(Mutation::operations).filter_map(Result::ok).map(each).collect()
 }
 
 #[cfg(test)]

@@ -359,9 +359,9 @@ impl Cluster {
     fn handle_output(&mut self, id: NodeId, output: Output) {
         match output {
             Output::Send {
-                message: Message::Reconfigure(ReconfigurationRequest { reconfiguration: wish, .. }),
+                message: Message::Reconfigure(ReconfigurationRequest { reconfiguration, .. }),
                 ..
-            } => self.reconfigurations.push(wish),
+            } => self.reconfigurations.push(reconfiguration),
             Output::Send { to, message } => self.deliver(id, to, &message),
             Output::Persist(batch) => self.node(id).disk.waiting.push_back(batch),
             Output::Fetch { partition, from, to, .. } => {

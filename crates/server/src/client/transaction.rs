@@ -226,7 +226,7 @@ impl Transaction {
             return Err(if is_unmoved { cross_location_error(location, other) } else { PLACEMENT_CHANGED });
         }
         // Deduplicate, since each fingerprint hashes the key's whole value.
-        let (mut keys, mut seen) = (keys.to_vec(), std::collections::BTreeSet::new());
+        let (mut keys, mut seen) = (keys.to_vec(), BTreeSet::new());
         keys.retain(|key| seen.insert(key.clone()));
         Ok(PendingWatch { location, keys })
     }

@@ -81,7 +81,7 @@ pub enum Action {
         /// The keyspace number.
         keyspace: u16,
         /// Restricts the result to writes to this key.
-        key: Option<bytes::Bytes>,
+        key: Option<Bytes>,
         verb: crate::ops::lost_writes::LostAction,
     },
     /// `KEYSPACE FAILOVER ... FORCE`: query the target node for the state of its replicas.

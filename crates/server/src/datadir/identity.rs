@@ -307,7 +307,7 @@ mod tests {
         assert_eq!(Identity::load(folder.path()), Ok(Some(identity.clone())));
         assert_eq!(identity.check(&config), Ok(()));
         let mut grown = config.clone();
-        grown.nodes.push(crate::config::NodeConfig { name: "n0".into(), ..config.nodes[0].clone() });
+        grown.nodes.push(NodeConfig { name: "n0".into(), ..config.nodes[0].clone() });
         assert_eq!(identity.check(&grown), Ok(()), "the list matters only at founding");
         let mut moved = config.clone();
         moved.nodes[1].client.port += 1;

@@ -176,7 +176,7 @@ pub fn current_fault(catalogue: &Catalogue, state: &ClusterState) -> (Fault, Str
 pub fn local_availability<'a>(
     catalogue: &'a Catalogue,
     state: &ClusterState,
-) -> impl Iterator<Item = (&'a bytes::Bytes, Side)> {
+) -> impl Iterator<Item = (&'a Bytes, Side)> {
     let (fault, _) = current_fault(catalogue, state);
     catalogue.keyspaces.keys().filter_map(move |prefix| {
         let side = explain(catalogue, state, prefix, &fault)?.sides.into_iter().next()?;

@@ -3,24 +3,13 @@
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::{bulk, elements, field};
+use crate::support::client::{bulk, elements, error_of, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
-
-fn error_of(reply: &Value) -> &str {
-    match reply {
-        Value::Error(text) => text,
-        other => panic!("expected an error: {other:?}"),
-    }
-}
-
-fn call_until_ok(client: &mut Client, command: &str) {
-    eventually(command, || (client.call(command) == Value::OK).then_some(()));
-}
 
 /// Logs in, retrying until the new user has reached the node.
 fn login(cluster: &Cluster, node: usize, user: &str, password: &str) -> Client {
     let mut client = cluster.client(node);
-    call_until_ok(&mut client, &format!("AUTH {user} {password}"));
+    client.call_until_ok(&format!("AUTH {user} {password}"));
     client
 }
 
@@ -28,8 +17,7 @@ fn login(cluster: &Cluster, node: usize, user: &str, password: &str) -> Client {
 fn users_are_cluster_wide_and_survive_restarts() {
     let mut cluster = Cluster::start(3, "");
     let mut admin = cluster.client(0);
-    call_until_ok(
-        &mut admin,
+    admin.call_until_ok(
         "ACL SETUSER alice on >pw ~a:* %R~shared +@read +@write -del +acl|whoami +multi +exec",
     );
     let reply = admin.call("ACL SETUSER bob +nosuch");
@@ -38,8 +26,8 @@ fn users_are_cluster_wide_and_survive_restarts() {
         "ERR Error in ACL SETUSER modifier '+nosuch': Unknown command or category name in ACL"
     );
     assert_eq!(admin.call("ACL GETUSER bob"), Value::Null, "an invalid rule creates no user");
-    call_until_ok(&mut admin, "SET a:1 x");
-    call_until_ok(&mut admin, "SET shared s");
+    admin.call_until_ok("SET a:1 x");
+    admin.call_until_ok("SET shared s");
 
     let mut alice = login(&cluster, 2, "alice", "pw");
     assert_eq!(alice.call("ACL WHOAMI"), bulk("alice"));
@@ -72,7 +60,7 @@ fn users_are_cluster_wide_and_survive_restarts() {
     // A new rule applies to existing connections, even inside a transaction.
     assert_eq!(alice.call("MULTI"), Value::OK);
     assert_eq!(alice.call("SET a:1 z"), Value::Simple("QUEUED".into()));
-    call_until_ok(&mut admin, "ACL SETUSER alice -set");
+    admin.call_until_ok("ACL SETUSER alice -set");
     eventually("the rule to reach the other node", || {
         let users = cluster.client(2).call("ACL GETUSER alice");
         matches!(field(&users, "commands"), Value::Bulk(text) if text.ends_with(b"-set")).then_some(())
@@ -89,10 +77,7 @@ fn users_are_cluster_wide_and_survive_restarts() {
         cluster.nodes[node].start(StartMode::Normal);
     }
     let mut alice = login(&cluster, 1, "alice", "pw");
-    assert_eq!(
-        eventually("a read", || Some(alice.call("GET a:1")).filter(|reply| !reply.is_error())),
-        bulk("x")
-    );
+    assert_eq!(alice.call_until_success("GET a:1"), bulk("x"));
     assert!(alice.call("SET a:1 y").is_error());
 
     // A deleted user is disconnected on every node.
@@ -111,15 +96,15 @@ fn users_are_cluster_wide_and_survive_restarts() {
 fn default_user_can_be_disabled() {
     let mut cluster = Cluster::start(3, "");
     let mut admin = cluster.client(0);
-    call_until_ok(&mut admin, "ACL SETUSER root on >pw ~* &* +@all");
+    admin.call_until_ok("ACL SETUSER root on >pw ~* &* +@all");
     let mut root = login(&cluster, 0, "root", "pw");
     let mut early = cluster.client(1);
     assert_eq!(early.call("PING"), Value::Simple("PONG".into()));
-    call_until_ok(&mut root, "ACL SETUSER default off");
+    root.call_until_ok("ACL SETUSER default off");
     let wait_for_noauth = |node: usize| {
         eventually("anonymous clients to be refused", || {
             let reply = cluster.client(node).call("GET a");
-            matches!(&reply, Value::Error(text) if text.starts_with("NOAUTH")).then_some(())
+            is_error(&reply, "NOAUTH").then_some(())
         });
     };
     (0..3).for_each(wait_for_noauth);
@@ -138,7 +123,7 @@ fn default_user_can_be_disabled() {
     let reply = eventually("a reply", || first.try_call("GET a").ok());
     assert!(error_of(&reply).starts_with("NOAUTH"), "{reply:?}");
     let mut root = login(&cluster, 1, "root", "pw");
-    call_until_ok(&mut root, "ACL SETUSER default on nopass");
+    root.call_until_ok("ACL SETUSER default on nopass");
     assert_eq!(
         eventually("anonymous clients to be admitted", || Some(cluster.client(1).call("GET a"))
             .filter(|reply| !reply.is_error())),
@@ -153,13 +138,13 @@ fn user_profile_sets_levels() {
     for create in
         ["p: STRATEGY primary-replica ACK async", "m: STRATEGY multi-primary", "l: STRATEGY leaderless"]
     {
-        call_until_ok(&mut admin, &format!("KEYSPACE CREATE {create}"));
+        admin.call_until_ok(&format!("KEYSPACE CREATE {create}"));
     }
-    call_until_ok(&mut admin, "ACL SETUSER fresh on >pw ~* +@all consistency=strong ack=sync r=all");
-    call_until_ok(&mut admin, "ACL SETUSER near on >pw ~* +@all consistency=eventual");
+    admin.call_until_ok("ACL SETUSER fresh on >pw ~* +@all consistency=strong ack=sync r=all");
+    admin.call_until_ok("ACL SETUSER near on >pw ~* +@all consistency=eventual");
     let mut fresh = login(&cluster, 1, "fresh", "pw");
     assert_eq!(fresh.call("CLIENT CONSISTENCY"), bulk("strong"));
-    eventually("the keyspace", || (fresh.call("SET p:a 1") == Value::OK).then_some(()));
+    fresh.call_until_ok("SET p:a 1");
     eventually("the write to be readable", || (fresh.call("GET p:a") == bulk("1")).then_some(()));
     // A user's level that the strategy does not support fails just as a connection's does.
     let reply = fresh.call("GET m:a");
@@ -182,14 +167,13 @@ fn user_profile_sets_levels() {
 fn revoked_permission_applies_to_blocked_commands() {
     let cluster = Cluster::start(3, "");
     let mut admin = cluster.client(0);
-    call_until_ok(&mut admin, "ACL SETUSER worker on >pw ~q* +@all");
+    admin.call_until_ok("ACL SETUSER worker on >pw ~q* +@all");
     let mut worker = login(&cluster, 1, "worker", "pw");
     worker.send(&crate::support::request("BLPOP q 0")).unwrap();
     eventually("the client to block", || {
-        let Value::Bulk(list) = cluster.client(1).call("CLIENT LIST") else { panic!("a text") };
-        String::from_utf8_lossy(&list).contains("flags=b").then_some(())
+        text_of(&cluster.client(1).call("CLIENT LIST")).contains("flags=b").then_some(())
     });
-    call_until_ok(&mut admin, "ACL SETUSER worker -blpop");
+    admin.call_until_ok("ACL SETUSER worker -blpop");
     eventually("the rule to reach the client's node", || {
         let rules = cluster.client(1).call("ACL GETUSER worker");
         (field(&rules, "commands") == &bulk("+@all -blpop")).then_some(())
@@ -200,7 +184,7 @@ fn revoked_permission_applies_to_blocked_commands() {
     // A login with the old password does not carry over to a new user of the same name.
     let mut former = login(&cluster, 1, "worker", "pw");
     assert_eq!(admin.call("ACL DELUSER worker"), Value::Integer(1));
-    call_until_ok(&mut admin, "ACL SETUSER worker on >other ~* +@all");
+    admin.call_until_ok("ACL SETUSER worker on >other ~* +@all");
     eventually("the connection to close", || former.try_call("PING").is_err().then_some(()));
 }
 
@@ -209,15 +193,15 @@ fn revoked_permission_applies_to_blocked_commands() {
 fn isolated_node_does_not_treat_setuser_as_a_no_op() {
     let mut cluster = Cluster::start(3, "development.faults = \"yes\"\n[timing]\nrequest_timeout = \"2s\"");
     let (mut admin, mut isolated) = (cluster.client(0), cluster.client(2));
-    call_until_ok(&mut admin, "ACL SETUSER bob off");
+    admin.call_until_ok("ACL SETUSER bob off");
     eventually("bob at the other node", || (isolated.call("ACL GETUSER bob") != Value::Null).then_some(()));
     assert_eq!(isolated.call("CONSORT FAULT CUT n0 n1"), Value::OK);
-    call_until_ok(&mut admin, "ACL SETUSER bob on");
+    admin.call_until_ok("ACL SETUSER bob on");
     let reply = isolated.call("ACL SETUSER bob off");
     assert!(reply.is_error(), "bob is on: {reply:?}");
     assert_eq!(isolated.call("CONSORT FAULT HEAL"), Value::OK);
     cluster.wait_until_serving(2);
-    call_until_ok(&mut isolated, "ACL SETUSER bob off");
+    isolated.call_until_ok("ACL SETUSER bob off");
     let bob = admin.call("ACL GETUSER bob");
     assert!(elements(field(&bob, "flags")).contains(&Value::Simple("off".into())), "{bob:?}");
 }

@@ -2,7 +2,7 @@
 
 use consort_resp::Value;
 
-use crate::support::client::bulk;
+use crate::support::client::{bulk, is_error, text_of};
 use crate::support::{Cluster, eventually};
 
 #[test]
@@ -126,8 +126,7 @@ fn killing_a_client_does_not_affect_others() {
     assert!(victim.read().is_err(), "closed");
     assert_eq!(other.call("PING"), Value::Simple("PONG".into()));
     eventually("the killed client to leave CLIENT LIST", || {
-        let Value::Bulk(list) = other.call("CLIENT LIST") else { panic!("text") };
-        (String::from_utf8_lossy(&list).lines().count() == 1).then_some(())
+        (text_of(&other.call("CLIENT LIST")).lines().count() == 1).then_some(())
     });
 }
 
@@ -196,7 +195,7 @@ fn only_cluster_aware_clients_are_redirected() {
         let address = format!("127.0.0.1:{}", cluster.nodes[leader].port);
         (addresses == [address.clone(), address]).then_some(())
     });
-    let moved = |reply: &Value| matches!(reply, Value::Error(text) if text.starts_with("MOVED "));
+    let moved = |reply: &Value| is_error(reply, "MOVED ");
     let two_moved = |replies: &[Value]| replies.iter().filter(|reply| moved(reply)).count() == 2;
     let three_values = |replies: &[Value]| replies.iter().all(|reply| *reply == bulk("value"));
     for aware in ["CLUSTER SHARDS", "READWRITE", "ASKING"] {

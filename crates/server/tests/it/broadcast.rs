@@ -3,7 +3,7 @@
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::{bulk, elements};
+use crate::support::client::{bulk, elements, is_error};
 use crate::support::{Client, Cluster, eventually};
 
 /// Nodes do not wait for a peer that seems dead, which a busy machine must not cause here.
@@ -14,10 +14,6 @@ fn script(number: i64) -> (String, String) {
     let text = format!("return({number})");
     let digest = consort_data::script::sha1_hex(text.as_bytes());
     (text, digest)
-}
-
-fn is_error(reply: &Value, prefix: &str) -> bool {
-    matches!(reply, Value::Error(text) if text.starts_with(prefix))
 }
 
 #[test]
@@ -92,7 +88,7 @@ fn scripts_are_shared_only_after_the_upgrade_is_finalized() {
     assert_eq!(cluster.client(0).call(&format!("SCRIPT LOAD {text}")), bulk(&digest));
     let (mut other, run) = (cluster.client(1), format!("EVALSHA {digest} 1 k"));
     assert!(is_error(&other.call(&run), "NOSCRIPT"));
-    eventually("finalization", || (other.call("NODE UPGRADE FINALIZE") == Value::OK).then_some(()));
+    other.call_until_ok("NODE UPGRADE FINALIZE");
     eventually("the script is shared", || (other.call(&run) == Value::Integer(1)).then_some(()));
 }
 
@@ -155,7 +151,7 @@ fn node_scope_reports_every_key_once() {
     let names = |prefix| (0..50).map(move |number| format!("{prefix}{number}"));
     let keys: Vec<String> = ["", "p:", "m:", "l:"].into_iter().flat_map(names).collect();
     for key in &keys {
-        eventually(key, || (clients[0].call(&format!("SET {key} v")) == Value::OK).then_some(()));
+        clients[0].call_until_ok(&format!("SET {key} v"));
     }
     let sorted = |mut keys: Vec<Value>| {
         keys.sort_by_key(|key| format!("{key:?}"));

@@ -11,7 +11,7 @@ use consort_resp::Value;
 use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
-use crate::support::{Client, Cluster, eventually, request};
+use crate::support::{Cluster, eventually, request};
 
 const HOURS_8_MS: i64 = 8 * 3_600_000;
 
@@ -84,20 +84,16 @@ impl Rig {
     }
 }
 
-fn call_until_ok(client: &mut Client, command: &str) -> Value {
-    eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
-}
-
 #[test]
 fn replication_continues_after_two_of_three_clocks_were_ahead() {
     let mut rig = Rig::start("");
     let mut client = rig.cluster.client(0);
-    call_until_ok(&mut client, "KEYSPACE CREATE m: STRATEGY multi-primary");
-    call_until_ok(&mut client, "KEYSPACE CREATE l: STRATEGY leaderless");
+    client.call_until_success("KEYSPACE CREATE m: STRATEGY multi-primary");
+    client.call_until_success("KEYSPACE CREATE l: STRATEGY leaderless");
     let write_everywhere = |rig: &Rig, round: &str| {
         for (writer, key) in (0..3).flat_map(|writer| [(writer, "m:k"), (writer, "l:k")]) {
             let value = format!("{round}{writer}");
-            call_until_ok(&mut rig.cluster.client(writer), &format!("SET {key} {value}"));
+            rig.cluster.client(writer).call_until_success(&format!("SET {key} {value}"));
             for reader in 0..3 {
                 let mut client = rig.cluster.client(reader);
                 let has_it = || (client.call(&format!("GET {key}")) == bulk(&value)).then_some(());
@@ -110,8 +106,8 @@ fn replication_continues_after_two_of_three_clocks_were_ahead() {
     rig.wait_for_alarm(true);
     // The third node misses these writes until the clocks are right again.
     rig.cluster.nodes[2].kill();
-    call_until_ok(&mut client, "SET m:k future");
-    call_until_ok(&mut client, "SET l:k future");
+    client.call_until_success("SET m:k future");
+    client.call_until_success("SET l:k future");
     (0..2).for_each(|node| rig.set(node, Control::WallClock, 0));
     rig.wait_until_timestamps_are_ahead(0);
     rig.cluster.nodes[2].start(StartMode::Normal);
@@ -125,14 +121,14 @@ fn leader_with_a_wrong_clock_raises_the_alarm_and_expires_nothing() {
     let rig = Rig::start("");
     let leader = rig.leader();
     let mut client = rig.cluster.client(leader);
-    call_until_ok(&mut client, "SET key value EX 3600");
+    client.call_until_success("SET key value EX 3600");
     rig.set(leader, Control::WallClock, HOURS_8_MS);
     rig.wait_for_alarm(true);
     assert!((rig.info(leader, "clock_correction_ms") + HOURS_8_MS).abs() < 60_000);
-    assert_eq!(call_until_ok(&mut client, "GET key"), bulk("value"));
+    assert_eq!(client.call_until_success("GET key"), bulk("value"));
     rig.set(leader, Control::WallClock, 0);
     rig.wait_for_alarm(false);
-    assert_eq!(call_until_ok(&mut client, "GET key"), bulk("value"));
+    assert_eq!(client.call_until_success("GET key"), bulk("value"));
 }
 
 /// Stops the leader, lets the others overwrite a key, and resumes the leader with its clock held back by
@@ -144,19 +140,19 @@ fn resumed_leader_answers_no_stale_read(extra: &str, control: Control) {
     let leader = rig.leader();
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     let mut client = rig.cluster.client(leader);
-    call_until_ok(&mut client, "SET key old");
-    assert_eq!(call_until_ok(&mut client, "GET key"), bulk("old"));
-    call_until_ok(&mut client, &format!("CONSORT FAULT CUT n{} n{}", others[0], others[1]));
+    client.call_until_success("SET key old");
+    assert_eq!(client.call_until_success("GET key"), bulk("old"));
+    client.call_until_success(&format!("CONSORT FAULT CUT n{} n{}", others[0], others[1]));
     rig.cluster.nodes[leader].pause();
     // The signal takes a moment, and the clock must not be held back for longer than the process was stopped.
     std::thread::sleep(Duration::from_millis(100));
     let stopped_at = Instant::now();
-    call_until_ok(&mut rig.cluster.client(others[0]), "SET key new");
+    rig.cluster.client(others[0]).call_until_success("SET key new");
     client.send(&request("GET key")).expect("send");
     rig.set(leader, control, stopped_at.elapsed().as_millis() as i64);
     rig.cluster.nodes[leader].resume();
     std::thread::sleep(Duration::from_millis(300));
-    call_until_ok(&mut rig.cluster.client(leader), "CONSORT FAULT HEAL");
+    rig.cluster.client(leader).call_until_success("CONSORT FAULT HEAL");
     assert_ne!(client.read().expect("a reply"), bulk("old"));
 }
 

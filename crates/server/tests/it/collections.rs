@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::{Client, bulk, elements};
+use crate::support::client::{Client, bulk, elements, text_of};
 use crate::support::{Cluster, eventually};
 
 fn queries(prefix: &str) -> Vec<(String, Value)> {
@@ -42,8 +42,7 @@ fn check_all(cluster: &Cluster, prefixes: &[&str], when: &str) {
         let mut client = cluster.client(node);
         for prefix in prefixes {
             for (query, expected) in queries(prefix) {
-                let reply =
-                    eventually(&query, || Some(client.call(&query)).filter(|reply| !reply.is_error()));
+                let reply = client.call_until_success(&query);
                 assert_eq!(reply, expected, "{query} at node {node} {when}");
             }
         }
@@ -55,16 +54,12 @@ fn collections_match_on_every_node_and_survive_a_full_crash() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(1);
     for keyspace in ["p: STRATEGY primary-replica ACK async", "q: STRATEGY primary-replica ACK sync"] {
-        eventually("the keyspace", || {
-            (client.call(&format!("KEYSPACE CREATE {keyspace}")) == Value::OK).then_some(())
-        });
+        client.call_until_ok(&format!("KEYSPACE CREATE {keyspace}"));
     }
     let prefixes = ["r:", "p:", "q:"];
     for (node, prefix) in prefixes.iter().enumerate() {
         let mut client = cluster.client(node);
-        eventually("the keyspace serves", || {
-            (client.call(&format!("SET {prefix}x 1")) == Value::OK).then_some(())
-        });
+        client.call_until_ok(&format!("SET {prefix}x 1"));
         fill(&mut client, prefix);
     }
     check_all(&cluster, &prefixes, "at first");
@@ -98,8 +93,7 @@ fn collections_match_on_every_node_and_survive_a_full_crash() {
 pub fn wait_until_blocked(cluster: &Cluster, node: usize, count: usize) {
     let mut client = cluster.client(node);
     eventually("clients to block", || {
-        let Value::Bulk(list) = client.call("CLIENT LIST") else { panic!("a list") };
-        let list = String::from_utf8_lossy(&list).into_owned();
+        let list = text_of(&client.call("CLIENT LIST"));
         (list.lines().filter(|row| row.contains("flags=b")).count() == count).then_some(())
     });
 }
@@ -149,7 +143,7 @@ fn pipelined_command_waits_behind_a_blocking_one() {
     let cluster = Cluster::start(3, "");
     let mut other = cluster.client(1);
     let created = "KEYSPACE CREATE p: STRATEGY primary-replica ACK async";
-    eventually("the keyspace", || (other.call(created) == Value::OK).then_some(()));
+    other.call_until_ok(created);
     eventually("its primaries", || (other.call("SET p:before 1") == Value::OK).then_some(()));
     for (blocking, expected) in [("BLPOP nothing 1", Value::NullArray), ("WAIT 9 1000", Value::Integer(2))] {
         assert!(matches!(other.call("DEL after"), Value::Integer(_)));

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use consort_resp::Value;
 
-use crate::support::client::{bulk, elements, field};
+use crate::support::client::{bulk, elements, error_of, field, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 fn client_at_level(cluster: &Cluster, node: usize, level: &str) -> Client {
@@ -14,22 +14,8 @@ fn client_at_level(cluster: &Cluster, node: usize, level: &str) -> Client {
     client
 }
 
-fn error_of(reply: &Value) -> String {
-    match reply {
-        Value::Error(text) => text.to_string(),
-        other => panic!("expected an error: {other:?}"),
-    }
-}
-
-fn call_until_ok(client: &mut Client, command: &str) -> Value {
-    eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
-}
-
 fn token(client: &mut Client) -> String {
-    match client.call("CLIENT SESSION TOKEN") {
-        Value::Bulk(token) => String::from_utf8_lossy(&token).into_owned(),
-        other => panic!("a token: {other:?}"),
-    }
+    text_of(&client.call("CLIENT SESSION TOKEN"))
 }
 
 const ORDERED: [(&str, &str); 3] =
@@ -39,12 +25,10 @@ fn create(cluster: &Cluster) {
     let mut client = cluster.client(0);
     for (prefix, options) in ORDERED {
         if !prefix.is_empty() {
-            eventually("the keyspace", || {
-                (client.call(&format!("KEYSPACE CREATE {prefix} {options}")) == Value::OK).then_some(())
-            });
+            client.call_until_ok(&format!("KEYSPACE CREATE {prefix} {options}"));
         }
         for node in 0..cluster.nodes.len() {
-            call_until_ok(&mut cluster.client(node), &format!("SET {prefix}ready{node} 1"));
+            cluster.client(node).call_until_success(&format!("SET {prefix}ready{node} 1"));
         }
     }
 }
@@ -56,7 +40,7 @@ fn each_level_keeps_its_promise_without_a_majority() {
     let mut writer = cluster.client(0);
     let levels = ["strong", "bounded 300", "session", "eventual"];
     for (prefix, _) in ORDERED {
-        call_until_ok(&mut writer, &format!("SET {prefix}key first"));
+        writer.call_until_success(&format!("SET {prefix}key first"));
         // Until its replica has caught up, the node forwards reads, so their replies prove nothing about its
         // own data.
         cluster.wait_until_caught_up(2);
@@ -108,7 +92,7 @@ fn session_reads_its_writes_on_any_node() {
             if round % 2 == 0 {
                 client.call(&format!("CLIENT CONSISTENCY {level}"));
             }
-            let Value::Integer(written) = call_until_ok(&mut client, &format!("INCR {prefix}sum")) else {
+            let Value::Integer(written) = client.call_until_success(&format!("INCR {prefix}sum")) else {
                 panic!("a number")
             };
             assert!(written > highest);
@@ -133,7 +117,7 @@ fn session_reads_writes_that_reported_no_position() {
         let mut clients = [0, 1, 2].map(|node| client_at_level(&cluster, node, "session"));
         for round in 0..200 {
             let (client, queue) = (&mut clients[round % 3], format!("{prefix}queue{round}"));
-            call_until_ok(client, &format!("RPUSH {queue} a"));
+            client.call_until_success(&format!("RPUSH {queue} a"));
             assert_eq!(client.call(&format!("BLPOP {queue} 1")), Value::Array(vec![bulk(&queue), bulk("a")]));
             assert_eq!(client.call(&format!("LLEN {queue}")), Value::Integer(0), "round {round}");
             let key = format!("{prefix}level{round}");
@@ -160,7 +144,7 @@ fn pipelined_reads_and_writes_keep_their_order() {
         {
             let mut client = client_at_level(&cluster, node, level);
             let key = format!("{prefix}pipe{node}");
-            call_until_ok(&mut client, &format!("SET {key} 0"));
+            client.call_until_success(&format!("SET {key} 0"));
             for round in 1..=40 {
                 let commands = [
                     format!("SET {key} {round}"),
@@ -195,21 +179,21 @@ fn keyspace_sets_the_read_level_and_refuses_unsupported_ones() {
     let level_of = |client: &mut Client, prefix: &str| {
         field(&client.call(&format!("KEYSPACE INFO {prefix}")), "read").clone()
     };
-    call_until_ok(&mut client, "KEYSPACE CREATE s: STRATEGY raft READ eventual");
+    client.call_until_success("KEYSPACE CREATE s: STRATEGY raft READ eventual");
     assert_eq!(level_of(&mut client, "s:"), bulk("eventual"));
-    call_until_ok(&mut client, "KEYSPACE ALTER s: READ bounded 250");
+    client.call_until_success("KEYSPACE ALTER s: READ bounded 250");
     assert_eq!(level_of(&mut client, "s:"), bulk("bounded 250"));
-    call_until_ok(&mut client, "KEYSPACE ALTER s: READ default");
+    client.call_until_success("KEYSPACE ALTER s: READ default");
     assert_eq!(level_of(&mut client, "s:"), bulk("strong"));
-    call_until_ok(&mut client, "KEYSPACE ALTER s: READ session");
-    call_until_ok(&mut client, "SET s:key 1");
+    client.call_until_success("KEYSPACE ALTER s: READ session");
+    client.call_until_success("SET s:key 1");
     assert_eq!(client.call("GET s:key"), bulk("1"), "its own write");
 
-    call_until_ok(&mut client, "KEYSPACE CREATE m: STRATEGY multi-primary");
-    call_until_ok(&mut client, "KEYSPACE CREATE l: STRATEGY leaderless");
-    call_until_ok(&mut client, "KEYSPACE CREATE h: STRATEGY leaderless SLOPPY yes");
+    client.call_until_success("KEYSPACE CREATE m: STRATEGY multi-primary");
+    client.call_until_success("KEYSPACE CREATE l: STRATEGY leaderless");
+    client.call_until_success("KEYSPACE CREATE h: STRATEGY leaderless SLOPPY yes");
     for prefix in ["m:", "l:", "h:"] {
-        call_until_ok(&mut client, &format!("SET {prefix}key 1"));
+        client.call_until_success(&format!("SET {prefix}key 1"));
     }
     for (level, prefix, refusal) in [
         ("strong", "m:", "ERR a multi-primary keyspace has no strong reads"),
@@ -220,8 +204,8 @@ fn keyspace_sets_the_read_level_and_refuses_unsupported_ones() {
         let mut reader = client_at_level(&cluster, 1, level);
         let response = error_of(&reader.call(&format!("GET {prefix}key")));
         assert!(response.starts_with(refusal) && response.contains("session, eventual"), "{response}");
-        call_until_ok(&mut reader, "MULTI");
-        call_until_ok(&mut reader, &format!("GET {prefix}key"));
+        reader.call_until_success("MULTI");
+        reader.call_until_success(&format!("GET {prefix}key"));
         assert_eq!(error_of(&reader.call("EXEC")), response, "in a transaction, too");
         let response = error_of(&client.call(&format!("KEYSPACE ALTER {prefix} READ {level}")));
         assert!(response.starts_with(refusal), "{response}");
@@ -230,12 +214,12 @@ fn keyspace_sets_the_read_level_and_refuses_unsupported_ones() {
     for level in ["strong", "bounded 200"] {
         let mut reader = client_at_level(&cluster, 1, level);
         eventually(level, || (reader.call("DBSIZE") == Value::Integer(4)).then_some(()));
-        assert_eq!(elements(&call_until_ok(&mut reader, "KEYS *")).len(), 4, "{level}");
-        call_until_ok(&mut reader, "RANDOMKEY");
+        assert_eq!(elements(&reader.call_until_success("KEYS *")).len(), 4, "{level}");
+        reader.call_until_success("RANDOMKEY");
         let (mut cursor, mut found) = (bulk("0"), 0);
         loop {
             let Value::Bulk(from) = &cursor else { panic!("{cursor:?}") };
-            let reply = call_until_ok(&mut reader, &format!("SCAN {}", String::from_utf8_lossy(from)));
+            let reply = reader.call_until_success(&format!("SCAN {}", String::from_utf8_lossy(from)));
             found += elements(&elements(&reply)[1]).len();
             cursor = elements(&reply)[0].clone();
             if cursor == bulk("0") {
@@ -260,17 +244,17 @@ fn keyspace_sets_the_read_level_and_refuses_unsupported_ones() {
 fn leaderless_bounded_read_needs_a_read_quorum() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
-    call_until_ok(&mut client, "KEYSPACE CREATE l: STRATEGY leaderless READ bounded 400");
+    client.call_until_success("KEYSPACE CREATE l: STRATEGY leaderless READ bounded 400");
     for round in 0..50 {
-        call_until_ok(&mut cluster.client(round % 3), &format!("SET l:key {round}"));
+        cluster.client(round % 3).call_until_success(&format!("SET l:key {round}"));
         let mut reader = client_at_level(&cluster, (round + 1) % 3, "bounded 1");
         std::thread::sleep(Duration::from_millis(3));
-        assert_eq!(call_until_ok(&mut reader, "GET l:key"), bulk(&round.to_string()));
+        assert_eq!(reader.call_until_success("GET l:key"), bulk(&round.to_string()));
     }
     cluster.nodes[2].kill();
-    call_until_ok(&mut client, "SET l:key last");
+    client.call_until_success("SET l:key last");
     let mut reader = client_at_level(&cluster, 1, "bounded 200");
-    assert_eq!(call_until_ok(&mut reader, "GET l:key"), bulk("last"));
+    assert_eq!(reader.call_until_success("GET l:key"), bulk("last"));
     cluster.nodes[0].kill();
     std::thread::sleep(Duration::from_millis(600));
     let refused = error_of(&reader.call("GET l:key"));
@@ -295,10 +279,7 @@ const EXPLAINED: [(&str, &str); 9] = [
 fn explain(client: &mut Client, prefix: &str, fault: &str) -> (String, String) {
     let response = client.call(format!("KEYSPACE EXPLAIN {prefix} {fault}").trim_end());
     let Value::Array(sides) = field(&response, "sides") else { panic!("{response:?}") };
-    let text = |name: &str| match field(&sides[0], name) {
-        Value::Bulk(text) => String::from_utf8_lossy(text).into_owned(),
-        other => panic!("a text: {other:?}"),
-    };
+    let text = |name: &str| text_of(field(&sides[0], name));
     (text("writes"), text("reads"))
 }
 
@@ -307,11 +288,11 @@ fn explain_predicts_node_failures() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
     for (prefix, options) in EXPLAINED {
-        call_until_ok(&mut client, &format!("KEYSPACE CREATE {prefix} {options}"));
+        client.call_until_success(&format!("KEYSPACE CREATE {prefix} {options}"));
         for node in 0..3 {
             let mut client = cluster.client(node);
-            call_until_ok(&mut client, &format!("SET {prefix}key{node} 1"));
-            call_until_ok(&mut client, &format!("GET {prefix}key{node}"));
+            client.call_until_success(&format!("SET {prefix}key{node} 1"));
+            client.call_until_success(&format!("GET {prefix}key{node}"));
         }
     }
     eventually("all replicas to be active", || {
@@ -345,7 +326,7 @@ fn explain_predicts_node_failures() {
                     let reply = error_of(&client.call(&command));
                     assert!(!reply.starts_with("UNKNOWN"), "{command}, {response}: {reply}");
                 } else {
-                    call_until_ok(&mut client, &command);
+                    client.call_until_success(&command);
                 }
             }
         }
@@ -363,7 +344,7 @@ fn explain_predicts_node_failures() {
     // A refused read does not advance the session, so reads at another level still work.
     let mut client = cluster.client(0);
     assert!(client.call("GET r:key0").is_error());
-    assert_eq!(call_until_ok(&mut client, "GET s:{r:key0}"), Value::Null);
+    assert_eq!(client.call_until_success("GET s:{r:key0}"), Value::Null);
     assert_ne!(token(&mut client), "");
     for wrong in [
         "IF",
@@ -383,18 +364,16 @@ fn explain_predicts_node_failures() {
 fn explain_side(client: &mut Client, prefix: &str, fault: &str, side: usize) -> Vec<(String, String)> {
     let response = client.call(format!("KEYSPACE EXPLAIN {prefix} {fault}").trim_end());
     let Value::Array(sides) = field(&response, "sides") else { panic!("{response:?}") };
-    let text = |value: &Value| match value {
-        Value::Bulk(text) => String::from_utf8_lossy(text).into_owned(),
-        other => panic!("a text: {other:?}"),
-    };
     let mut all: Vec<(String, String)> = ["writes", "reads"]
         .iter()
-        .map(|name| ((*name).to_owned(), text(field(&sides[side], name))))
+        .map(|name| ((*name).to_owned(), text_of(field(&sides[side], name))))
         .collect();
     match field(&sides[side], "reads_by_level") {
-        Value::Map(levels) => all.extend(levels.iter().map(|(level, answer)| (text(level), text(answer)))),
+        Value::Map(levels) => {
+            all.extend(levels.iter().map(|(level, answer)| (text_of(level), text_of(answer))))
+        }
         Value::Array(flat) => {
-            all.extend(flat.chunks(2).map(|pair| (text(&pair[0]), text(&pair[1]))));
+            all.extend(flat.chunks(2).map(|pair| (text_of(&pair[0]), text_of(&pair[1]))));
         }
         other => panic!("{other:?}"),
     }
@@ -417,11 +396,11 @@ fn explain_predicts_both_sides_of_a_network_partition() {
     let cluster = Cluster::start(3, "development.faults = \"yes\"\n");
     let mut client = cluster.client(0);
     for (prefix, options) in EXPLAINED {
-        call_until_ok(&mut client, &format!("KEYSPACE CREATE {prefix} {options}"));
+        client.call_until_success(&format!("KEYSPACE CREATE {prefix} {options}"));
         for node in 0..3 {
             let mut client = cluster.client(node);
-            call_until_ok(&mut client, &format!("SET {prefix}key{node} old"));
-            call_until_ok(&mut client, &format!("GET {prefix}key{node}"));
+            client.call_until_success(&format!("SET {prefix}key{node} old"));
+            client.call_until_success(&format!("GET {prefix}key{node}"));
         }
     }
     eventually("all replicas to be active", || {
@@ -489,7 +468,7 @@ fn explain_predicts_both_sides_of_a_network_partition() {
                             let reply = error_of(&client.call(&set));
                             assert!(!reply.starts_with("UNKNOWN"), "{set}, {writes}: {reply}");
                         }
-                        false => drop(call_until_ok(client, &set)),
+                        false => drop(client.call_until_success(&set)),
                     }
                 }
             };
@@ -512,11 +491,11 @@ fn explain_predicts_both_sides_of_a_network_partition() {
                         let reply = error_of(&reader.call(&get));
                         assert!(!reply.starts_with("UNKNOWN"), "{context}: {reply}");
                     } else if response.contains("possibly stale") && side == 1 {
-                        assert_eq!(call_until_ok(&mut reader, &get), bulk("old"), "{context}");
+                        assert_eq!(reader.call_until_success(&get), bulk("old"), "{context}");
                     } else {
                         let is_stale = side == 1 || response.contains("possibly stale");
                         // The current value on the side that wrote.
-                        let mut is_right = || call_until_ok(&mut reader, &get) == bulk(current) || is_stale;
+                        let mut is_right = || reader.call_until_success(&get) == bulk(current) || is_stale;
                         match level {
                             "strong" => assert!(is_right(), "{context}"),
                             // The nearest replica may receive it a moment later.
@@ -536,7 +515,7 @@ fn explain_predicts_both_sides_of_a_network_partition() {
     }
     for (prefix, _) in EXPLAINED {
         for key in keys(prefix) {
-            call_until_ok(&mut cluster.client(2), &format!("SET {key} healed"));
+            cluster.client(2).call_until_success(&format!("SET {key} healed"));
             for node in 0..3 {
                 let mut reader = cluster.client(node);
                 eventually("all sides to converge", || {
@@ -558,7 +537,7 @@ fn fault_injection_is_off_by_default() {
 fn reset_starts_a_new_session() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
-    call_until_ok(&mut client, "SET k 1");
+    client.call_until_success("SET k 1");
     assert_ne!(token(&mut client), "");
     assert_eq!(client.call("RESET"), Value::Simple("RESET".into()));
     assert_eq!(token(&mut client), "", "nothing was seen since");

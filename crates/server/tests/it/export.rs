@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::bulk;
+use crate::support::client::{bulk, is_error, text_of};
 use crate::support::redis::{Redis, content};
 use crate::support::{Client, Cluster, eventually, request};
 
@@ -16,8 +16,7 @@ const SLOW_ELECTIONS: &str = "[timing]\nelection_timeout = \"2s\"";
 
 /// A number from `INFO replication`, either on its own line or in the first export's row.
 fn replication_info(client: &mut Client, name: &str) -> Option<i64> {
-    let Value::Bulk(text) = client.call("INFO replication") else { panic!("INFO returns a string") };
-    let text = String::from_utf8_lossy(&text);
+    let text = text_of(&client.call("INFO replication"));
     let mut parts = text.lines().filter(|line| line.starts_with("export")).flat_map(|line| line.split(','));
     parts.find_map(|part| part.strip_prefix(name)?.get(1..)?.parse().ok())
 }
@@ -82,7 +81,7 @@ fn redis_follows_through_failovers_and_takes_over() {
         run_all(&mut client, &strings);
         eventually("the group to exist", || {
             let reply = client.call(&format!("XGROUP CREATE {prefix}stream g 0 MKSTREAM"));
-            matches!(reply, Value::Error(text) if text.starts_with("BUSYGROUP")).then_some(())
+            is_error(&reply, "BUSYGROUP").then_some(())
         });
         run_all(&mut client, &(0..200).flat_map(|number| writes(prefix, number)).collect::<Vec<_>>());
     }

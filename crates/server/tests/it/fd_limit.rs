@@ -23,10 +23,6 @@ fn restore_descriptors(node: &Node) {
     limit_descriptors(node, getrlimit(Resource::Nofile).current);
 }
 
-fn call_until_ok(client: &mut Client, command: &str) {
-    eventually(command, || (client.call(command) == Value::OK).then_some(()));
-}
-
 fn knows_keyspace(client: &mut Client, prefix: &str) -> bool {
     format!("{:?}", client.call("KEYSPACE LIST")).contains(prefix)
 }
@@ -36,7 +32,7 @@ fn catalogue_changes_reach_a_node_without_descriptors() {
     let mut cluster = Cluster::start(3, "");
     let (mut starved, mut other) = (cluster.client(0), cluster.client(1));
     assert_eq!(other.call("KEYSPACE CREATE old: STRATEGY primary-replica ACK sync"), Value::OK);
-    call_until_ok(&mut starved, "SET old:k 1");
+    starved.call_until_ok("SET old:k 1");
     let data = cluster.nodes[0].data();
     let read = |name: &str| std::fs::read_to_string(data.join(name)).expect("the file exists");
     limit_descriptors(&cluster.nodes[0], Some(0));
@@ -45,13 +41,13 @@ fn catalogue_changes_reach_a_node_without_descriptors() {
     assert!(matches!(starved.call("INFO"), Value::Bulk(_)));
     let before = read("catalogue.toml");
     assert_eq!(other.call("KEYSPACE CREATE new: STRATEGY multi-primary"), Value::OK);
-    call_until_ok(&mut starved, "SET new:k 2");
+    starved.call_until_ok("SET new:k 2");
     assert_ne!(read("catalogue.toml"), before, "a keyspace is used only once it is checkpointed");
 
     // Dropping a group removes its files.
-    call_until_ok(&mut other, "KEYSPACE DROP old: old:");
+    other.call_until_ok("KEYSPACE DROP old: old:");
     eventually("the drop", || (!knows_keyspace(&mut starved, "old:")).then_some(()));
-    call_until_ok(&mut starved, "SET new:k 3");
+    starved.call_until_ok("SET new:k 3");
 
     let joiner = cluster.add("");
     cluster.join(joiner, 1);
@@ -71,7 +67,7 @@ fn node_without_descriptors_refuses_writes_and_recovers() {
     let admin = free_ports(1)[0];
     let mut cluster = Cluster::start(1, &format!("{SMALL_FILES}[admin]\nlisten = \"127.0.0.1:{admin}\"\n"));
     let mut client = cluster.client(0);
-    call_until_ok(&mut client, "SET first 1");
+    client.call_until_ok("SET first 1");
     limit_descriptors(&cluster.nodes[0], Some(0));
 
     // The kernel completes these connections; the node cannot accept them yet.
@@ -96,7 +92,7 @@ fn node_without_descriptors_refuses_writes_and_recovers() {
     assert_eq!(client.call("GET first"), bulk("1"));
 
     restore_descriptors(&cluster.nodes[0]);
-    call_until_ok(&mut waiting, "SET last 2");
+    waiting.call_until_ok("SET last 2");
     let mut response = String::new();
     page.set_read_timeout(Some(LIMIT)).expect("a socket takes options");
     page.read_to_string(&mut response).expect("the admin port answers");

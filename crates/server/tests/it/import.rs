@@ -8,7 +8,7 @@ use std::time::Duration;
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::{bulk, field};
+use crate::support::client::{bulk, field, text_of};
 use crate::support::redis::{Redis, content};
 use crate::support::{Client, Cluster, eventually};
 
@@ -17,10 +17,7 @@ fn status(cluster: &Cluster, node: usize, prefix: &str) -> Value {
 }
 
 fn phase(status: &Value) -> String {
-    match field(status, "phase") {
-        Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-        other => panic!("{other:?} is not a phase"),
-    }
+    text_of(field(status, "phase"))
 }
 
 #[test]
@@ -210,8 +207,8 @@ fn failed_import_reports_the_reason() {
             let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
             (phase(&status) == "failed").then_some(status)
         });
-        let Value::Bulk(error) = field(&status, "error") else { panic!("{status:?}") };
-        assert!(String::from_utf8_lossy(error).contains(expected_error), "{error:?}");
+        let error = text_of(field(&status, "error"));
+        assert!(error.contains(expected_error), "{error:?}");
     };
     expect_failure(&format!("redis://:wrong@127.0.0.1:{}", redis.port), "rejected the login");
     expect_failure(&format!("redis://127.0.0.1:{}", redis.port), "NOAUTH");
@@ -241,8 +238,7 @@ fn failed_import_reports_the_reason() {
     eventually("the status to suggest STOP NOW", || {
         let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
         assert_eq!(phase(&status), "connecting");
-        let Value::Bulk(reason) = field(&status, "waiting_for") else { panic!("{status:?}") };
-        String::from_utf8_lossy(reason).contains("STOP NOW").then_some(())
+        text_of(field(&status, "waiting_for")).contains("STOP NOW").then_some(())
     });
     assert_eq!(client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"STOP", b"NOW"]), Value::OK);
     eventually("the import to stop", || {

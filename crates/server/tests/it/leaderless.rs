@@ -3,14 +3,14 @@
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::{bulk, elements, field};
+use crate::support::client::{bulk, elements, error_of, field};
 use crate::support::{Client, Cluster, eventually};
 
 /// Creates the keyspace `p:` and waits until all its replicas are active.
 fn create(cluster: &Cluster, options: &str) {
     let mut client = cluster.client(0);
     let command = format!("KEYSPACE CREATE p: STRATEGY leaderless {options}");
-    eventually("the keyspace", || (client.call(command.trim_end()) == Value::OK).then_some(()));
+    client.call_until_ok(command.trim_end());
     for node in 0..cluster.nodes.len() {
         let mut client = cluster.client(node);
         eventually("all replicas to be active", || {
@@ -18,18 +18,7 @@ fn create(cluster: &Cluster, options: &str) {
             (!info.is_error() && *field(&info, "take_part_at_least") == *field(&info, "replicas"))
                 .then_some(())
         });
-        call_until_ok(&mut client, &format!("SET p:ready{node} 1"));
-    }
-}
-
-fn call_until_ok(client: &mut Client, command: &str) -> Value {
-    eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
-}
-
-fn error_of(reply: &Value) -> String {
-    match reply {
-        Value::Error(text) => String::from_utf8_lossy(text.as_bytes()).into_owned(),
-        other => panic!("expected an error: {other:?}"),
+        client.call_until_success(&format!("SET p:ready{node} 1"));
     }
 }
 
@@ -90,7 +79,7 @@ fn requests_succeed_with_a_quorum_and_are_refused_without() {
     cluster.nodes[2].start(StartMode::Normal);
     for node in 0..3 {
         let mut client = cluster.client(node);
-        assert_eq!(call_until_ok(&mut client, "GET p:count"), bulk("60"));
+        assert_eq!(client.call_until_success("GET p:count"), bulk("60"));
         eventually("the write made during the outage", || {
             (client.call("GET p:alone") == bulk("2")).then_some(())
         });
@@ -202,14 +191,14 @@ fn fallback_nodes_store_hints_and_hand_them_off() {
     cluster.nodes[replicas[1]].kill();
     cluster.nodes[replicas[2]].kill();
     let mut client = cluster.client(replicas[0]);
-    call_until_ok(&mut client, "SET p:first 1");
+    client.call_until_success("SET p:first 1");
     // Also write through a node without a replica.
     let mut elsewhere = cluster.client(others[0]);
     for round in 0..50 {
-        call_until_ok(&mut client, &format!("SET p:{round} {round}"));
-        call_until_ok(&mut elsewhere, "INCR p:count");
+        client.call_until_success(&format!("SET p:{round} {round}"));
+        elsewhere.call_until_success("INCR p:count");
     }
-    assert_eq!(call_until_ok(&mut elsewhere, "GET p:49"), bulk("49"));
+    assert_eq!(elsewhere.call_until_success("GET p:49"), bulk("49"));
     eventually("two fallback nodes", || {
         (info(&cluster, replicas[0], "keyspace1_group0", Some("stand_ins"))? == "2").then_some(())
     });
@@ -229,13 +218,13 @@ fn fallback_nodes_store_hints_and_hand_them_off() {
         eventually("the writes made during the outage", || {
             (client.call("GET p:49") == bulk("49")).then_some(())
         });
-        assert_eq!(call_until_ok(&mut client, "GET p:first"), bulk("1"));
+        assert_eq!(client.call_until_success("GET p:first"), bulk("1"));
         eventually("all increments", || {
             let count = client.call("GET p:count");
             matches!(&count, Value::Bulk(bytes) if bytes[..] >= b"50"[..]).then_some(())
         });
     }
-    assert_eq!(call_until_ok(&mut cluster.client(replicas[1]), "DEL p:first"), Value::Integer(1));
+    assert_eq!(cluster.client(replicas[1]).call_until_success("DEL p:first"), Value::Integer(1));
     cluster.nodes[replicas[0]].start(StartMode::Normal);
     for node in 0..5 {
         eventually("all hints to be delivered", || {
@@ -249,7 +238,7 @@ fn fallback_nodes_store_hints_and_hand_them_off() {
     });
     // The restarted node refuses until it has heard from its peers.
     assert_eq!(
-        call_until_ok(&mut cluster.client(replicas[0]), "GET p:first"),
+        cluster.client(replicas[0]).call_until_success("GET p:first"),
         Value::Null,
         "a deleted key stays deleted"
     );
@@ -295,15 +284,15 @@ fn quorum_change_takes_effect_once_all_replicas_have_it() {
     let mut client = cluster.client(0);
     settled(&mut client, "yes");
     cluster.nodes[2].kill();
-    call_until_ok(&mut client, "SET p:a two-of-three");
-    call_until_ok(&mut client, "KEYSPACE ALTER p: R 1 W 3");
+    client.call_until_success("SET p:a two-of-three");
+    client.call_until_success("KEYSPACE ALTER p: R 1 W 3");
     settled(&mut client, "no");
     eventually("a write to be refused", || {
         let reply = client.call("SET p:b three");
         assert!(reply.is_error(), "only two of three replicas are up: {reply:?}");
         error_of(&reply).starts_with("NOQUORUM").then_some(())
     });
-    assert_eq!(call_until_ok(&mut client, "GET p:a"), bulk("two-of-three"));
+    assert_eq!(client.call_until_success("GET p:a"), bulk("two-of-three"));
     // The failed replica lacks a write that two of three hold, so R 1 does not apply until it has caught up.
     cluster.nodes[1].kill();
     eventually("a read to be refused", || {
@@ -314,12 +303,12 @@ fn quorum_change_takes_effect_once_all_replicas_have_it() {
         cluster.nodes[node].start(StartMode::Normal);
     }
     settled(&mut client, "yes");
-    call_until_ok(&mut client, "SET p:a all");
+    client.call_until_success("SET p:a all");
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     let mut last = cluster.client(2);
     assert_eq!(
-        call_until_ok(&mut last, "GET p:a"),
+        last.call_until_success("GET p:a"),
         bulk("all"),
         "any replica has a write that all acknowledged"
     );

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 
 use consort_resp::Value;
 
-use crate::support::client::bulk;
+use crate::support::client::{bulk, text_of};
 use crate::support::{Client, Cluster, eventually, request, request_of};
 
 fn read_until_closed(client: &mut Client) -> String {
@@ -106,8 +106,7 @@ fn client_that_does_not_read_is_disconnected() {
     let commands = request("GET big").repeat(500);
     let sent = slow.send(&commands);
     eventually("the client to be disconnected", || {
-        let Value::Bulk(list) = other.call("CLIENT LIST") else { panic!("text") };
-        (String::from_utf8_lossy(&list).lines().count() == 1).then_some(())
+        (text_of(&other.call("CLIENT LIST")).lines().count() == 1).then_some(())
     });
     let read = read_until_closed(&mut slow).len();
     assert!(sent.is_err() || read < 500 * value.len(), "the client received {read} bytes");
@@ -251,8 +250,7 @@ fn replies_behind_a_stalled_command_are_bounded() {
     client.send(&bytes).unwrap();
     let mut other = cluster.client(0);
     let max_bytes = eventually("buffered output", || {
-        let Value::Bulk(list) = other.call("CLIENT LIST") else { panic!("text") };
-        let list = String::from_utf8_lossy(&list).into_owned();
+        let list = text_of(&other.call("CLIENT LIST"));
         let waiting =
             list.split(" omem=").skip(1).map(|rest| rest.split(' ').next().unwrap().parse::<u64>().unwrap());
         waiting.max().filter(|max_bytes| *max_bytes > 0)
@@ -309,8 +307,7 @@ fn blocked_client_survives_the_idle_timeout_and_a_type_change() {
     assert_eq!(client.call("CONFIG SET timeout 2"), Value::OK);
     waiting.send(&request("BLPOP w 0")).unwrap();
     eventually("the client to block", || {
-        let Value::Bulk(list) = client.call("CLIENT LIST") else { panic!("text") };
-        String::from_utf8_lossy(&list).contains("flags=b").then_some(())
+        text_of(&client.call("CLIENT LIST")).contains("flags=b").then_some(())
     });
     assert_eq!(client.call("SET w x"), Value::OK);
     for _ in 0..25 {
@@ -331,8 +328,7 @@ fn pipeline_of_large_reads_causes_no_election() {
     let value = vec![b'v'; 1 << 20];
     assert_eq!(cluster.client(0).call_args(&[b"SET", b"big", &value]), Value::OK);
     let changes = |node: usize| {
-        let Value::Bulk(info) = cluster.client(node).call("INFO consort") else { panic!("a text") };
-        let info = String::from_utf8_lossy(&info).into_owned();
+        let info = text_of(&cluster.client(node).call("INFO consort"));
         let line = info.lines().find_map(|line| line.strip_prefix("leader_changes:")).unwrap().to_owned();
         line.trim().parse::<u64>().unwrap()
     };
@@ -422,8 +418,7 @@ fn blocked_client_of_a_stopping_node_is_disconnected_without_a_reply() {
     let mut client = cluster.client(0);
     client.send(&request("BLPOP q 0")).unwrap();
     eventually("the client to block", || {
-        let Value::Bulk(list) = cluster.client(0).call("CLIENT LIST") else { panic!("text") };
-        String::from_utf8_lossy(&list).contains("flags=b").then_some(())
+        text_of(&cluster.client(0).call("CLIENT LIST")).contains("flags=b").then_some(())
     });
     cluster.nodes[0].terminate();
     assert_eq!(read_until_closed(&mut client), "");

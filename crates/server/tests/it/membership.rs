@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use consort_resp::Value;
 
 use crate::faults::write_until;
-use crate::support::client::{bulk, elements, field};
+use crate::support::client::{bulk, elements, field, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 /// Waits until no moves remain, and returns each member's name, replica count and leader count.
@@ -21,8 +21,7 @@ fn settled(cluster: &Cluster, via: usize) -> Vec<(String, i64, i64)> {
                 Value::Integer(number) => *number,
                 other => panic!("{other:?}"),
             };
-            let Value::Bulk(name) = field(member, "name") else { panic!("a name") };
-            (String::from_utf8_lossy(name).into_owned(), number("partitions"), number("leads"))
+            (text_of(field(member, "name")), number("partitions"), number("leads"))
         });
         let mut counts: Vec<(String, i64, i64)> = counts.collect();
         counts.sort();
@@ -299,7 +298,7 @@ fn scan_continues_after_its_current_keyspace_is_dropped() {
         );
         for number in 0..50 {
             let set = format!("SET {prefix}{number} v");
-            eventually("a write", || (client.call(&set) == Value::OK).then_some(()));
+            client.call_until_ok(&set);
         }
     }
     let (mut cursor, mut found, mut dropped) = ("0".to_owned(), Vec::new(), false);

@@ -3,25 +3,20 @@
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::{bulk, elements, field};
+use crate::support::client::{bulk, elements, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 fn create(cluster: &Cluster, options: &str) {
     let mut client = cluster.client(0);
     let command = format!("KEYSPACE CREATE m: STRATEGY multi-primary {options}");
-    eventually("the keyspace", || (client.call(command.trim_end()) == Value::OK).then_some(()));
+    client.call_until_ok(command.trim_end());
     for node in 0..cluster.nodes.len() {
         let mut client = cluster.client(node);
-        call_until_ok(&mut client, &format!("SET m:ready{node} 1"));
+        client.call_until_success(&format!("SET m:ready{node} 1"));
         eventually("the local replica to serve", || {
-            let Value::Bulk(info) = client.call("INFO consort") else { panic!("INFO returns a string") };
-            String::from_utf8_lossy(&info).contains("serves=1").then_some(())
+            text_of(&client.call("INFO consort")).contains("serves=1").then_some(())
         });
     }
-}
-
-fn call_until_ok(client: &mut Client, command: &str) -> Value {
-    eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
 }
 
 fn wait_for_reply(cluster: &Cluster, nodes: &[usize], query: &str, expected: &Value) {
@@ -92,10 +87,10 @@ fn node_that_starts_alone_serves_merged_keyspaces() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster, "");
     let mut client = cluster.client(0);
-    call_until_ok(&mut client, "KEYSPACE CREATE l: STRATEGY leaderless R 1 W 1");
-    call_until_ok(&mut client, "SET l:a 1");
-    call_until_ok(&mut client, "SET m:a 1");
-    call_until_ok(&mut client, "SET a 1");
+    client.call_until_success("KEYSPACE CREATE l: STRATEGY leaderless R 1 W 1");
+    client.call_until_success("SET l:a 1");
+    client.call_until_success("SET m:a 1");
+    client.call_until_success("SET a 1");
     wait_for_reply(&cluster, &[0, 1, 2], "GET m:a", &bulk("1"));
     wait_for_reply(&cluster, &[0, 1, 2], "GET l:a", &bulk("1"));
     // Wait for the periodic catalogue checkpoint. Keyspace changes are checkpointed at once.
@@ -107,16 +102,14 @@ fn node_that_starts_alone_serves_merged_keyspaces() {
     let mut client =
         eventually("the node to accept connections", || Client::connect(cluster.nodes[0].port).ok());
     let first = client.call("GET m:a");
-    assert!(matches!(&first, Value::Error(text) if text.starts_with("CLUSTERDOWN")), "{first:?}");
-    assert_eq!(call_until_ok(&mut client, "GET m:a"), bulk("1"), "the node serves after its grace period");
+    assert!(is_error(&first, "CLUSTERDOWN"), "{first:?}");
+    assert_eq!(client.call_until_success("GET m:a"), bulk("1"), "the node serves after its grace period");
     for key in ["m:b", "l:b"] {
-        assert_eq!(call_until_ok(&mut client, &format!("SET {key} 2")), Value::OK);
-        assert_eq!(call_until_ok(&mut client, &format!("GET {key}")), bulk("2"));
+        assert_eq!(client.call_until_success(&format!("SET {key} 2")), Value::OK);
+        assert_eq!(client.call_until_success(&format!("GET {key}")), bulk("2"));
     }
-    let serves_from_checkpoint = |client: &mut Client| {
-        let Value::Bulk(info) = client.call("INFO consort") else { panic!("INFO returns a string") };
-        String::from_utf8_lossy(&info).contains("goes_by_last_known:1")
-    };
+    let serves_from_checkpoint =
+        |client: &mut Client| text_of(&client.call("INFO consort")).contains("goes_by_last_known:1");
     assert!(serves_from_checkpoint(&mut client));
     assert!(client.call("GET a").is_error());
     assert!(client.call("KEYSPACE CREATE n: STRATEGY multi-primary").is_error());
@@ -162,7 +155,7 @@ fn transactions_span_keys_and_unmergeable_commands_are_refused() {
     assert_eq!(client.call("GET m:held"), bulk("1"), "the second write was refused");
     // An expired key disappears everywhere and is deleted once.
     assert_eq!(client.call("CLIENT ACK default"), Value::OK);
-    call_until_ok(&mut client, "SET m:ends 1 PX 300");
+    client.call_until_success("SET m:ends 1 PX 300");
     wait_for_reply(&cluster, &[0, 1, 2], "GET m:ends", &Value::Null);
     wait_for_convergence(&cluster, &[0, 1, 2]);
 }
@@ -190,18 +183,16 @@ fn concurrent_writes_become_siblings_and_can_be_resolved() {
     });
     let values = elements(field(&siblings, "values"));
     wait_for_reply(&cluster, &[0, 1, 2], &format!("GET {key}"), field(&values[0], "value"));
-    let Value::Bulk(context) = field(&siblings, "context") else { panic!("{siblings:?}") };
-    let context = String::from_utf8_lossy(context).into_owned();
+    let context = text_of(field(&siblings, "context"));
     let log = one.call("CONFLICTS LOG m:");
     let is_for_key = |entry: &&Value| *field(entry, "key") == bulk(&key);
     let entry =
         elements(&log).iter().find(is_for_key).unwrap_or_else(|| panic!("{key} is listed in {log:?}"));
     assert_eq!(field(entry, "lost"), field(&values[1], "value"));
-    let Value::Bulk(id) = field(entry, "id") else { panic!("{entry:?}") };
-    let id = String::from_utf8_lossy(id).into_owned();
+    let id = text_of(field(entry, "id"));
     assert_eq!(one.call(&format!("RESOLVE {key} {context} ab")), Value::OK);
     let again = one.call(&format!("RESOLVE {key} {context} c"));
-    assert!(matches!(&again, Value::Error(text) if text.starts_with("CONFLICT")), "{again:?}");
+    assert!(is_error(&again, "CONFLICT"), "{again:?}");
     wait_for_reply(&cluster, &[0, 1, 2], &format!("GET {key}"), &bulk("ab"));
     let settled = one.call(&format!("SIBLINGS {key}"));
     assert_eq!(elements(field(&settled, "values")).len(), 1);
@@ -217,8 +208,8 @@ fn joining_node_gets_the_state_and_leaving_node_loses_nothing() {
     create(&cluster, "REPLICAS 3");
     let mut client = cluster.client(0);
     for number in 0..300 {
-        call_until_ok(&mut client, &format!("SET m:{number} {number}"));
-        call_until_ok(&mut client, "INCR m:sum");
+        client.call_until_success(&format!("SET m:{number} {number}"));
+        client.call_until_success("INCR m:sum");
     }
     let node = cluster.add("");
     cluster.join(node, 0);
@@ -226,14 +217,14 @@ fn joining_node_gets_the_state_and_leaving_node_loses_nothing() {
         let members = client.call("NODE LIST");
         (elements(&members).len() == 4).then_some(())
     });
-    assert_eq!(call_until_ok(&mut client, "NODE REMOVE n2"), Value::OK);
+    assert_eq!(client.call_until_success("NODE REMOVE n2"), Value::OK);
     eventually("the replica to move and the old node to leave", || {
         let members = client.call("NODE LIST");
         let names: Vec<&Value> = elements(&members).iter().map(|member| field(member, "name")).collect();
-        call_until_ok(&mut client, "INCR m:sum");
+        client.call_until_success("INCR m:sum");
         (!names.contains(&&bulk("n2"))).then_some(())
     });
-    let sum = call_until_ok(&mut client, "GET m:sum");
+    let sum = client.call_until_success("GET m:sum");
     wait_for_reply(&cluster, &[0, 1, node], "GET m:sum", &sum);
     wait_for_reply(&cluster, &[0, 1, node], "GET m:299", &bulk("299"));
     wait_for_convergence(&cluster, &[0, 1, node]);
@@ -248,8 +239,7 @@ fn session_resumes_on_another_node() {
     for round in 0..30 {
         let (mut one, mut other) = (cluster.client(round % 3), cluster.client((round + 1) % 3));
         assert_eq!(one.call(&format!("SET m:{round} seen")), Value::OK);
-        let Value::Bulk(token) = one.call("CLIENT SESSION TOKEN") else { panic!("a token") };
-        let token = String::from_utf8_lossy(&token).into_owned();
+        let token = text_of(&one.call("CLIENT SESSION TOKEN"));
         assert_eq!(other.call(&format!("CLIENT SESSION RESUME {token}")), Value::OK);
         // The session's write is visible at once, and the pipeline keeps its order.
         let response = other.pipeline(&[
@@ -262,8 +252,7 @@ fn session_resumes_on_another_node() {
     assert!(one.call("CLIENT SESSION RESUME xyz").is_error());
     // A resumed session is never served from an older state, even after the writer's node has crashed.
     assert_eq!(one.call("SET m:last 1"), Value::OK);
-    let Value::Bulk(token) = one.call("CLIENT SESSION TOKEN") else { panic!("a token") };
-    let token = String::from_utf8_lossy(&token).into_owned();
+    let token = text_of(&one.call("CLIENT SESSION TOKEN"));
     wait_for_reply(&cluster, &[1, 2], "GET m:last", &bulk("1"));
     cluster.nodes[0].kill();
     let mut other = cluster.client(1);
@@ -292,11 +281,9 @@ fn take_all(cluster: &Cluster, node: usize, key: &str) -> i64 {
 fn bounded_counter_stays_non_negative_and_can_be_fully_spent() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
-    eventually("the keyspace", || {
-        (client.call("KEYSPACE CREATE b: STRATEGY multi-primary COUNTERS bounded") == Value::OK).then_some(())
-    });
+    client.call_until_ok("KEYSPACE CREATE b: STRATEGY multi-primary COUNTERS bounded");
     for node in 0..3 {
-        call_until_ok(&mut cluster.client(node), &format!("INCR b:ready{node}"));
+        cluster.client(node).call_until_success(&format!("INCR b:ready{node}"));
         eventually("the local replica to serve", || {
             let Value::Bulk(info) = cluster.client(node).call("INFO consort") else {
                 panic!("INFO returns a string")
@@ -327,29 +314,28 @@ fn bounded_counter_stays_non_negative_and_can_be_fully_spent() {
         }
     }
     // Deleting the counter subtracts its whole value, which needs the other replicas' escrow.
-    call_until_ok(&mut client, "INCRBY b:gone 7");
+    client.call_until_success("INCRBY b:gone 7");
     wait_for_reply(&cluster, &[1], "GET b:gone", &bulk("7"));
     let mut other = cluster.client(1);
-    call_until_ok(&mut other, "DEL b:gone");
+    other.call_until_success("DEL b:gone");
     wait_for_reply(&cluster, &[0, 1, 2], "EXISTS b:gone", &Value::Integer(0));
     // A decrement that needs a dead replica's escrow is refused; local escrow remains usable.
-    call_until_ok(&mut client, "INCRBY b:away 10");
+    client.call_until_success("INCRBY b:away 10");
     wait_for_reply(&cluster, &[1, 2], "GET b:away", &bulk("10"));
     cluster.nodes[0].kill();
-    call_until_ok(&mut other, "INCRBY b:away 3");
+    other.call_until_success("INCRBY b:away 3");
     match other.call("DECRBY b:away 5") {
         Value::Error(text) => assert!(text.starts_with("NORIGHTS"), "{text}"),
         reply => panic!("{reply:?}"),
     }
     assert_eq!(other.call("DECRBY b:away 2"), Value::Integer(11));
     cluster.nodes[0].start(StartMode::Normal);
-    assert_eq!(call_until_ok(&mut other, "DECRBY b:away 11"), Value::Integer(0));
+    assert_eq!(other.call_until_success("DECRBY b:away 11"), Value::Integer(0));
     wait_for_convergence(&cluster, &[0, 1, 2]);
 }
 
 fn info_field(client: &mut Client, name: &str) -> i64 {
-    let Value::Bulk(info) = client.call("INFO consort") else { panic!("INFO returns a string") };
-    let info = String::from_utf8_lossy(&info).into_owned();
+    let info = text_of(&client.call("INFO consort"));
     let line = info.lines().find(|line| line.contains("strategy=multi-primary")).unwrap_or_default();
     let value = line.split(',').find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
     value.and_then(|value| value.parse().ok()).unwrap_or(-1)
@@ -360,27 +346,27 @@ fn excluded_replica_returns_with_its_writes() {
     let mut cluster = Cluster::start(3, "storage.snapshot_log_bytes = \"64KiB\"");
     create(&cluster, "");
     let mut excluded = cluster.client(2);
-    call_until_ok(&mut excluded, "SADD m:set of-the-one-away both");
-    call_until_ok(&mut excluded, "INCRBY m:sum 5");
+    excluded.call_until_success("SADD m:set of-the-one-away both");
+    excluded.call_until_success("INCRBY m:sum 5");
     wait_for_convergence(&cluster, &[0, 1, 2]);
     cluster.nodes[2].kill();
     // Create and delete keys until the dead replica's backlog exceeds the live data.
     let mut client = cluster.client(0);
     eventually("the dead replica to be excluded", || {
         for number in 0..2000 {
-            call_until_ok(&mut client, &format!("SET m:k{number} {}", "x".repeat(200)));
+            client.call_until_success(&format!("SET m:k{number} {}", "x".repeat(200)));
         }
-        call_until_ok(&mut client, "DEL m:sum");
-        call_until_ok(&mut client, "SREM m:set both");
+        client.call_until_success("DEL m:sum");
+        client.call_until_success("SREM m:set both");
         for number in 0..2000 {
-            call_until_ok(&mut client, &format!("DEL m:k{number}"));
+            client.call_until_success(&format!("DEL m:k{number}"));
         }
         (info_field(&mut client, "away") == 1).then_some(())
     });
     for node in 0..2 {
         let mut client = cluster.client(node);
         eventually("the retained log to shrink", || {
-            call_until_ok(&mut client, "INCR m:others");
+            client.call_until_success("INCR m:others");
             (info_field(&mut client, "kept_bytes") < 64 << 10).then_some(())
         });
     }
@@ -389,7 +375,7 @@ fn excluded_replica_returns_with_its_writes() {
     wait_for_convergence(&cluster, &[0, 1, 2]);
     wait_for_reply(&cluster, &[0, 1, 2], "SMEMBERS m:set", &Value::Array(vec![bulk("of-the-one-away")]));
     wait_for_reply(&cluster, &[0, 1, 2], "EXISTS m:sum m:k7", &Value::Integer(0));
-    call_until_ok(&mut cluster.client(2), "INCRBY m:sum 2");
+    cluster.client(2).call_until_success("INCRBY m:sum 2");
     wait_for_reply(&cluster, &[0, 1, 2], "GET m:sum", &bulk("2"));
 }
 
@@ -412,26 +398,23 @@ fn cut(cluster: &Cluster, node: usize, others: &[usize]) {
 /// isolated.
 fn with_unreplicated_write() -> (Cluster, Client) {
     let cluster = Cluster::start(4, "development.faults = \"yes\"\n");
-    call_until_ok(&mut cluster.client(0), "KEYSPACE CREATE m: STRATEGY multi-primary REPLICAS 3");
+    cluster.client(0).call_until_success("KEYSPACE CREATE m: STRATEGY multi-primary REPLICAS 3");
     let replicas = eventually("the replicas to serve", || {
-        let serves = |node: &usize| {
-            let Value::Bulk(info) = cluster.client(*node).call("INFO consort") else { panic!("a text") };
-            String::from_utf8_lossy(&info).contains("serves=1")
-        };
+        let serves = |node: &usize| text_of(&cluster.client(*node).call("INFO consort")).contains("serves=1");
         Some((0..4).filter(serves).collect::<Vec<usize>>()).filter(|replicas| replicas.len() == 3)
     });
     for node in &replicas {
         let mut client = cluster.client(*node);
-        call_until_ok(&mut client, &format!("SET m:of{node} 1"));
+        client.call_until_success(&format!("SET m:of{node} 1"));
         assert_eq!(client.call("WAIT 2 10000"), Value::Integer(2));
     }
     let without = (0..4).find(|node| !replicas.contains(node)).expect("a node without a replica");
     let mut session = cluster.client(without);
-    call_until_ok(&mut session, "SET m:first 1");
+    session.call_until_success("SET m:first 1");
     assert_eq!(session.call("WAIT 2 10000"), Value::Integer(2), "all replicas hold the write");
     cut(&cluster, replicas[0], &replicas[1..]);
     cut(&cluster, without, &replicas[1..]);
-    call_until_ok(&mut session, "SET m:own 1");
+    session.call_until_success("SET m:own 1");
     cut(&cluster, without, &replicas[..1]);
     (cluster, session)
 }
@@ -464,12 +447,12 @@ fn session_ahead_of_all_reachable_replicas_is_refused_with_the_reason() {
 fn isolated_replica_does_not_expire_a_key_that_others_persisted() {
     let cluster = Cluster::start(3, "development.faults = \"yes\"\n");
     create(&cluster, "");
-    call_until_ok(&mut cluster.client(0), "KEYSPACE CREATE l: STRATEGY leaderless");
+    cluster.client(0).call_until_success("KEYSPACE CREATE l: STRATEGY leaderless");
     let keys = ["m:s", "l:s"];
     let (mut first, mut second) = (cluster.client(0), cluster.client(1));
     for key in keys {
-        call_until_ok(&mut first, &format!("HSET {key} user u paid no"));
-        assert_eq!(call_until_ok(&mut first, &format!("PEXPIRE {key} 8000")), Value::Integer(1));
+        first.call_until_success(&format!("HSET {key} user u paid no"));
+        assert_eq!(first.call_until_success(&format!("PEXPIRE {key} 8000")), Value::Integer(1));
         eventually("the expiry to replicate", || match second.call(&format!("PTTL {key}")) {
             Value::Integer(1..) => Some(()),
             _ => None,
@@ -477,7 +460,7 @@ fn isolated_replica_does_not_expire_a_key_that_others_persisted() {
     }
     cut(&cluster, 0, &[1, 2]);
     for key in keys {
-        assert_eq!(call_until_ok(&mut second, &format!("PERSIST {key}")), Value::Integer(1), "{key}");
+        assert_eq!(second.call_until_success(&format!("PERSIST {key}")), Value::Integer(1), "{key}");
     }
     eventually("the key to expire", || (first.call("EXISTS m:s") == Value::Integer(0)).then_some(()));
     // Long enough for expired keys to be deleted.

@@ -3,17 +3,13 @@
 use consort_resp::Value;
 
 use crate::pubsub::wait_for_messages_from_all;
-use crate::support::client::bulk;
+use crate::support::client::{bulk, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 /// The next message, as (channel, payload).
 fn next(subscriber: &mut Client) -> (String, String) {
     let Ok(Value::Array(words)) = subscriber.read() else { panic!("a message") };
-    let text = |word: &Value| match word {
-        Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-        other => panic!("{other:?} is not a string"),
-    };
-    (text(&words[2]), text(&words[3]))
+    (text_of(&words[2]), text_of(&words[3]))
 }
 
 fn subscriber(cluster: &Cluster, node: usize, letters: &str) -> Client {
@@ -76,7 +72,7 @@ fn every_strategy_notifies_once_per_write() {
     for prefix in ["m:", "l:", "p:"] {
         for node in 0..3 {
             let (mut client, key) = (cluster.client(node), format!("{prefix}{node}"));
-            eventually("a write", || (client.call(&format!("SET {key} x")) == Value::OK).then_some(()));
+            client.call_until_ok(&format!("SET {key} x"));
             assert_eq!(client.call(&format!("SET {key} y PX 100")), Value::OK);
             for name in ["set", "set", "expire", "expired"] {
                 assert_eq!(next(&mut listener), (format!("__keyevent@0__:{name}"), key.clone()));
@@ -90,9 +86,7 @@ fn every_strategy_notifies_once_per_write() {
 fn monitor_redacts_passwords() {
     let cluster = Cluster::start(1, "");
     let (mut monitor, mut client) = (cluster.client(0), cluster.client(0));
-    eventually("a user", || {
-        (client.call("ACL SETUSER bob on >secret ~* &* +@all -monitor") == Value::OK).then_some(())
-    });
+    client.call_until_ok("ACL SETUSER bob on >secret ~* &* +@all -monitor");
     assert_eq!(monitor.call("MONITOR"), Value::OK);
     let mut line = || match monitor.read() {
         Ok(Value::Simple(line)) => line.into_owned(),
@@ -102,7 +96,7 @@ fn monitor_redacts_passwords() {
     assert!(line().ends_with("] \"SET\" \"k\" \"v\""));
     assert_eq!(client.call("AUTH bob secret"), Value::OK);
     assert!(line().ends_with("\"AUTH\" \"(redacted)\" \"(redacted)\""));
-    assert!(matches!(client.call("MONITOR"), Value::Error(text) if text.starts_with("NOPERM")));
+    assert!(is_error(&client.call("MONITOR"), "NOPERM"));
     client.call("ECHO last");
     assert!(line().ends_with("\"ECHO\" \"last\""));
     assert_eq!(monitor.call("RESET"), Value::Simple("RESET".into()));

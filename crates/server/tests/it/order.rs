@@ -171,7 +171,7 @@ fn in_pipelines(client: &mut Client, program: &[Piece], run: &str, sizes: &[usiz
     let bytes: Vec<u8> = commands.flat_map(|command| request(&command.replace(RUN, run))).collect();
     client.stream.set_read_timeout(Some(REPLY_TIMEOUT)).expect("the timeout is not zero");
     let mut sender = client.stream.try_clone().expect("a second handle");
-    std::thread::scope(|scope| {
+    thread::scope(|scope| {
         scope.spawn(move || {
             let (mut rest, mut sizes) = (&bytes[..], sizes.iter().cycle());
             while let (false, Some(size)) = (rest.is_empty(), sizes.next()) {
@@ -204,9 +204,7 @@ fn pipelined_and_sequential_replies_match() {
         "m: STRATEGY multi-primary",
         "l: STRATEGY leaderless",
     ] {
-        eventually("the keyspace", || {
-            (client.call(&format!("KEYSPACE CREATE {keyspace}")) == Value::OK).then_some(())
-        });
+        client.call_until_ok(&format!("KEYSPACE CREATE {keyspace}"));
         let prefix = keyspace.split(' ').next().unwrap_or_default();
         for slot in 0..4 {
             let set = format!("SET {prefix}{{{slot}}} 1");

@@ -3,7 +3,7 @@
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::bulk;
+use crate::support::client::{bulk, is_error};
 use crate::support::{Client, Cluster, eventually};
 
 const PASSWORD: &str = "password = \"secret\"";
@@ -23,14 +23,6 @@ const PROTECTED: [&str; 9] = [
     "PSYNC ? -1",
 ];
 
-fn starts_with(reply: &Value, prefix: &str) -> bool {
-    matches!(reply, Value::Error(text) if text.starts_with(prefix))
-}
-
-fn call_until_ok(client: &mut Client, command: &str) {
-    eventually(command, || (client.call(command) == Value::OK).then_some(()));
-}
-
 fn login(cluster: &Cluster, node: usize, password: &str) -> Client {
     eventually("a login", || {
         let mut client = cluster.client(node);
@@ -47,7 +39,7 @@ fn assert_refuses_anonymous(cluster: &Cluster, node: usize) {
     }
     for (client, command) in clients.iter_mut().zip(PROTECTED) {
         let Ok(reply) = client.read() else { continue };
-        assert!(starts_with(&reply, "NOAUTH") || starts_with(&reply, "CLUSTERDOWN"), "{command}: {reply:?}");
+        assert!(is_error(&reply, "NOAUTH") || is_error(&reply, "CLUSTERDOWN"), "{command}: {reply:?}");
     }
 }
 
@@ -56,9 +48,7 @@ fn assert_refuses_anonymous(cluster: &Cluster, node: usize) {
 #[track_caller]
 fn assert_protected(cluster: &Cluster, node: usize) {
     assert_refuses_anonymous(cluster, node);
-    eventually("NOAUTH", || {
-        starts_with(&cluster.client(node).try_call("GET k").ok()?, "NOAUTH").then_some(())
-    });
+    eventually("NOAUTH", || is_error(&cluster.client(node).try_call("GET k").ok()?, "NOAUTH").then_some(()));
     assert_refuses_anonymous(cluster, node);
 }
 
@@ -71,7 +61,7 @@ fn start_protected() -> Cluster {
     cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Bootstrap));
     for node in 0..3 {
         // Answered once the catalogue has this node's password.
-        call_until_ok(&mut login(&cluster, node, "secret"), "CONFIG SET requirepass secret");
+        login(&cluster, node, "secret").call_until_ok("CONFIG SET requirepass secret");
     }
     cluster
 }
@@ -85,14 +75,14 @@ fn restart_without_password(cluster: &mut Cluster, node: usize, start: StartMode
 #[test]
 fn joined_or_rebuilt_node_without_the_setting_requires_the_password() {
     let mut cluster = start_protected();
-    call_until_ok(&mut login(&cluster, 0, "secret"), "SET k v");
+    login(&cluster, 0, "secret").call_until_ok("SET k v");
     restart_without_password(&mut cluster, 2, StartMode::Rebuild(None));
     assert_protected(&cluster, 2);
     let joined = cluster.add(SMALL);
     cluster.join(joined, 0);
     assert_protected(&cluster, joined);
     assert_eq!(login(&cluster, joined, "secret").call("GET k"), bulk("v"));
-    assert!(starts_with(&cluster.client(joined).call("AUTH wrong"), "WRONGPASS"));
+    assert!(is_error(&cluster.client(joined).call("AUTH wrong"), "WRONGPASS"));
 }
 
 #[test]
@@ -109,15 +99,15 @@ fn joined_node_serves_nobody_before_loading_the_catalogue() {
     assert_refuses_anonymous(&cluster, joined);
     let [mut early, mut guesser] = [joined; 2].map(|node| cluster.client(node));
     for command in ["INFO", "CONFIG GET *", "SHUTDOWN", "CLIENT LIST", "ACL LIST"] {
-        assert!(starts_with(&early.call(command), "CLUSTERDOWN"), "{command}");
+        assert!(is_error(&early.call(command), "CLUSTERDOWN"), "{command}");
     }
-    assert!(starts_with(&guesser.call("AUTH default wrong"), "CLUSTERDOWN"));
+    assert!(is_error(&guesser.call("AUTH default wrong"), "CLUSTERDOWN"));
     assert_eq!(early.call("CLIENT TRACKING ON BCAST"), Value::OK);
 
     (0..3).for_each(|node| cluster.nodes[node].resume());
     login(&cluster, joined, "secret");
     assert!(early.try_call("GET k").is_err());
-    assert!(starts_with(&guesser.call("GET k"), "NOAUTH"));
+    assert!(is_error(&guesser.call("GET k"), "NOAUTH"));
 }
 
 #[test]
@@ -130,7 +120,7 @@ fn only_a_command_removes_the_password() {
         assert_protected(&cluster, node);
     }
     let mut admins = [0, 1, 2].map(|node| login(&cluster, node, "secret"));
-    admins.iter_mut().for_each(|admin| call_until_ok(admin, "CONFIG SET requirepass "));
+    admins.iter_mut().for_each(|admin| admin.call_until_ok("CONFIG SET requirepass "));
     (0..3).for_each(|node| eventually("an open node", || is_open(&cluster, node).then_some(())));
 }
 
@@ -148,8 +138,8 @@ fn password_is_rotated_node_by_node() {
     let mut cluster = start_protected();
     restart_without_password(&mut cluster, 2, StartMode::Normal);
     let mut old = login(&cluster, 2, "secret");
-    call_until_ok(&mut login(&cluster, 0, "secret"), "CONFIG SET requirepass next");
-    assert!(starts_with(&cluster.client(0).call("AUTH secret"), "WRONGPASS"));
+    login(&cluster, 0, "secret").call_until_ok("CONFIG SET requirepass next");
+    assert!(is_error(&cluster.client(0).call("AUTH secret"), "WRONGPASS"));
     login(&cluster, 1, "secret");
     login(&cluster, 2, "secret");
     login(&cluster, 2, "next");
@@ -159,7 +149,7 @@ fn password_is_rotated_node_by_node() {
     cluster.nodes[1].start(StartMode::Normal);
     login(&cluster, 1, "next");
     eventually("the old password to be rejected", || {
-        starts_with(&cluster.client(2).call("AUTH secret"), "WRONGPASS").then_some(())
+        is_error(&cluster.client(2).call("AUTH secret"), "WRONGPASS").then_some(())
     });
     assert!(old.try_call("PING").is_ok_and(|reply| !reply.is_error()), "as in Redis, connections stay");
 }
@@ -168,17 +158,17 @@ fn password_is_rotated_node_by_node() {
 fn clients_admitted_by_an_isolated_node_are_rechecked() {
     let cluster = Cluster::start(3, SMALL);
     let mut admins = [0, 1].map(|node| cluster.client(node));
-    admins.iter_mut().for_each(|admin| call_until_ok(admin, "CONSORT FAULT CUT n2"));
-    call_until_ok(&mut admins[0], "CONFIG SET requirepass secret");
+    admins.iter_mut().for_each(|admin| admin.call_until_ok("CONSORT FAULT CUT n2"));
+    admins[0].call_until_ok("CONFIG SET requirepass secret");
     assert_protected(&cluster, 1);
 
     eventually("n2 noticing", || {
-        starts_with(&cluster.client(2).call("CONFIG SET requirepass "), "CLUSTERDOWN").then_some(())
+        is_error(&cluster.client(2).call("CONFIG SET requirepass "), "CLUSTERDOWN").then_some(())
     });
     let [mut idle, mut subscriber, mut intruder] = [2; 3].map(|node| cluster.client(node));
     assert!(!idle.call("PING").is_error() && !subscriber.call("SUBSCRIBE channel").is_error());
     intruder.send(&crate::support::request(PROTECTED[2])).unwrap();
-    admins.iter_mut().for_each(|admin| call_until_ok(admin, "CONSORT FAULT HEAL"));
+    admins.iter_mut().for_each(|admin| admin.call_until_ok("CONSORT FAULT HEAL"));
 
     let mut admin = login(&cluster, 2, "secret");
     assert!(idle.try_call("GET k").is_err() && subscriber.read().is_err());
@@ -191,7 +181,7 @@ fn upgraded_cluster_is_protected_before_and_after_finalization() {
     let mut anonymous = cluster.client(2);
     assert!(!anonymous.call("PING").is_error());
     for node in 0..2 {
-        call_until_ok(&mut cluster.client(node), "CONFIG SET requirepass secret");
+        cluster.client(node).call_until_ok("CONFIG SET requirepass secret");
     }
     let joined = cluster.add(SMALL);
     cluster.join(joined, 0);
@@ -200,7 +190,7 @@ fn upgraded_cluster_is_protected_before_and_after_finalization() {
     assert!(format!("{:?}", cluster.client(joined).call("AUTH secret")).contains("NODE UPGRADE FINALIZE"));
 
     let mut admin = login(&cluster, 0, "secret");
-    eventually("the finalization", || (!admin.call("NODE UPGRADE FINALIZE").is_error()).then_some(()));
+    admin.call_until_success("NODE UPGRADE FINALIZE");
     for node in [2, joined] {
         login(&cluster, node, "secret");
         assert_protected(&cluster, node);

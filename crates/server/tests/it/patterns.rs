@@ -3,7 +3,7 @@
 use consort_resp::Value;
 
 use crate::support::Cluster;
-use crate::support::client::{bulk, elements};
+use crate::support::client::{bulk, elements, is_error};
 
 #[test]
 fn slow_pattern_is_refused_by_every_command() {
@@ -27,8 +27,7 @@ fn slow_pattern_is_refused_by_every_command() {
         "PSUBSCRIBE ",
     ] {
         let reply = client.call(&format!("{command}{slow}"));
-        let is_refused =
-            matches!(&reply, Value::Error(text) if text.starts_with("ERR the pattern is too complex"));
+        let is_refused = is_error(&reply, "ERR the pattern is too complex");
         assert!(is_refused, "{command:.20}: {reply:?}");
         assert!(!client.call(&format!("{command}*a?a*")).is_error(), "{command:.20}");
     }

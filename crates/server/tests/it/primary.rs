@@ -7,7 +7,7 @@ use std::time::Duration;
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::{bulk, elements, field};
+use crate::support::client::{bulk, elements, error_of, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 fn create(cluster: &Cluster, prefix: &str, options: &str) {
@@ -28,13 +28,6 @@ struct StopOnDrop<'a>(&'a AtomicBool);
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-fn error_of(value: &Value) -> &str {
-    match value {
-        Value::Error(text) => text,
-        other => panic!("expected an error: {other:?}"),
     }
 }
 
@@ -123,8 +116,7 @@ fn no_acknowledged_write_is_lost_when_primaries_are_killed() {
 /// Whether the node leads all groups of `a:`, the first keyspace created.
 fn leads_all(cluster: &Cluster, node: usize) -> bool {
     let info = cluster.client(node).call("INFO consort");
-    let Value::Bulk(text) = info else { panic!("a text") };
-    let text = String::from_utf8_lossy(&text).into_owned();
+    let text = text_of(&info);
     let row = text.lines().find(|line| line.starts_with("keyspace1:")).expect("a row").to_owned();
     let groups = field(&cluster.client(node).call("KEYSPACE INFO a:"), "groups").clone();
     let Value::Integer(groups) = groups else { panic!("a number") };
@@ -223,8 +215,7 @@ fn unacknowledgeable_write_is_refused_before_it_takes_effect() {
             let mut client = cluster.client(0);
             let moved = ["a:", "m:"].map(|prefix| client.call(&format!("KEYSPACE FAILOVER {prefix} TO n0")));
             assert_eq!(moved, [Value::OK, Value::OK]);
-            let Value::Bulk(text) = client.call("INFO consort") else { panic!("a text") };
-            let text = String::from_utf8_lossy(&text).into_owned();
+            let text = text_of(&client.call("INFO consort"));
             let is_relevant = |line: &&str| line.contains("prefix=a:,") || line.contains("prefix=m:,");
             let rows: Vec<&str> = text.lines().filter(is_relevant).collect();
             let groups = field(&client.call("KEYSPACE INFO a:"), "groups").clone();
@@ -387,7 +378,7 @@ fn wait_ignores_writes_to_a_dropped_keyspace() {
     assert_eq!(client.call("KEYSPACE DROP a: a:"), Value::OK);
     for _ in 0..10 {
         assert_eq!(client.call("WAIT 1 50"), Value::Integer(0));
-        std::thread::sleep(std::time::Duration::from_millis(50));
+        std::thread::sleep(Duration::from_millis(50));
     }
 }
 
@@ -452,7 +443,7 @@ fn new_primary_serves_reads_while_it_refuses_writes() {
         eventually("a reply", || (client.call(&read) == bulk("1")).then_some(()));
         // Expired keys cannot be deleted now, but reading them must not fail.
         let ended = format!("GET s:short{key}");
-        eventually("a reply", || (!client.call(&ended).is_error()).then_some(()));
+        client.call_until_success(&ended);
     }
     let refused = client.call("SET s:first0 2");
     assert!(error_of(&refused).starts_with("NOREPLICAS"), "{refused:?}");
@@ -464,10 +455,7 @@ fn wait_ends_with_its_term_or_its_client() {
     create(&cluster, "a:", "ACK async");
     let (mut client, mut other) = (cluster.client(0), cluster.client(1));
     assert_eq!(client.call("SET a:k 1"), Value::OK);
-    let waiting = |other: &mut Client| {
-        let Value::Bulk(list) = other.call("CLIENT LIST") else { panic!("a text") };
-        String::from_utf8_lossy(&list).matches("cmd=wait").count()
-    };
+    let waiting = |other: &mut Client| text_of(&other.call("CLIENT LIST")).matches("cmd=wait").count();
     // Ask for more replicas than exist, so that the command waits forever.
     let mut gone = cluster.client(1);
     assert_eq!(gone.call("SET a:k 2"), Value::OK);
@@ -492,7 +480,7 @@ fn paused_primary_keeps_its_in_sync_set() {
         cluster.nodes[0].resume();
         for key in 0..24 {
             let reply = client.call(&format!("SET s:first{key} {pause_ms}"));
-            let refused = matches!(&reply, Value::Error(text) if text.starts_with("NOREPLICAS"));
+            let refused = is_error(&reply, "NOREPLICAS");
             assert!(!refused, "after {pause_ms} ms: {reply:?}");
         }
         std::thread::sleep(Duration::from_millis(500));

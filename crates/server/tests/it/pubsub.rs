@@ -2,7 +2,7 @@
 
 use consort_resp::Value;
 
-use crate::support::client::bulk;
+use crate::support::client::{bulk, is_error};
 use crate::support::{Client, Cluster, eventually};
 
 fn array(words: &[&str]) -> Value {
@@ -40,10 +40,7 @@ fn published_messages_reach_other_nodes_in_order() {
     subscriber.send(b"PSUBSCRIBE n*\r\n").expect("send");
     assert_eq!(next(&mut subscriber), Value::Array(vec![bulk("psubscribe"), bulk("n*"), Value::Integer(2)]));
     let refused = subscriber.call("GET k");
-    assert!(
-        matches!(&refused, Value::Error(text) if text.starts_with("ERR Can't execute 'get'")),
-        "{refused:?}"
-    );
+    assert!(is_error(&refused, "ERR Can't execute 'get'"), "{refused:?}");
     assert_eq!(subscriber.call("PING"), array(&["pong", ""]));
 
     let mut other = cluster.client(2);
@@ -73,7 +70,7 @@ fn aborted_transaction_publishes_nothing() {
     let (mut subscriber, mut client) = (cluster.client(0), cluster.client(0));
     subscriber.call("SUBSCRIBE news");
     for changed in [true, false] {
-        eventually("a leader", || (client.call("SET k 1") == Value::OK).then_some(()));
+        client.call_until_ok("SET k 1");
         assert_eq!(client.call("WATCH k"), Value::OK);
         if changed {
             assert_eq!(cluster.client(0).call("SET k 2"), Value::OK);
@@ -137,7 +134,7 @@ fn channel_permissions_are_enforced() {
     let cluster = Cluster::start(1, "");
     let mut admin = cluster.client(0);
     let rules = "ACL SETUSER alice on >pw ~* &news:* +@all";
-    eventually("a user", || (admin.call(rules) == Value::OK).then_some(()));
+    admin.call_until_ok(rules);
     let mut alice = cluster.client(0);
     assert_eq!(alice.call("AUTH alice pw"), Value::OK);
     let denied = Value::error("NOPERM No permissions to access a channel");
@@ -155,7 +152,7 @@ fn channel_permissions_are_enforced() {
         ["return redis.call('PUBLISH', 'other', 'x')", "return redis.call('publish', 'news:1', 'x')"]
     {
         let reply = alice.call_args(&[b"EVAL", script.as_bytes(), b"0"]);
-        assert!(matches!(&reply, Value::Error(text) if text.starts_with("NOPERM ")), "{reply:?}");
+        assert!(is_error(&reply, "NOPERM "), "{reply:?}");
         assert_eq!(admin.call_args(&[b"EVAL", script.as_bytes(), b"0"]), Value::Integer(0));
     }
     assert!(!alice.call("PSUBSCRIBE news:*").is_error());

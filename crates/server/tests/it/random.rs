@@ -29,9 +29,7 @@ fn reads_and_scripts_use_fresh_randomness_in_every_strategy() {
         assert_eq!(writer.call(&format!("KEYSPACE CREATE {keyspace}")), Value::OK);
     }
     for prefix in ["", "p:", "m:", "l:"] {
-        let mut write = |command: String| {
-            eventually(&command, || Some(writer.call(&command)).filter(|reply| !reply.is_error()))
-        };
+        let mut write = |command: String| writer.call_until_success(&command);
         write(format!("SADD {prefix}s a b c d e"));
         write(format!("HSET {prefix}h a 1 b 2 c 3 d 4 e 5"));
         write(format!("ZADD {prefix}z 1 a 2 b 3 c 4 d 5 e"));

@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 
 use consort_resp::Value;
 
-use crate::support::client::{bulk, elements, field};
+use crate::support::client::{bulk, elements, field, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 fn spawn_reader(
@@ -32,10 +32,7 @@ fn spawn_reader(
 fn name_of(catalogue: &Value, id: &Value) -> String {
     let members = elements(field(catalogue, "members"));
     let member = members.iter().find(|member| field(member, "id") == id).expect("a member");
-    match field(member, "name") {
-        Value::Bulk(name) => String::from_utf8_lossy(name).into_owned(),
-        other => panic!("a name: {other:?}"),
-    }
+    text_of(field(member, "name"))
 }
 
 /// The number of read replicas, and the node names of those that have caught up.
@@ -56,12 +53,10 @@ fn check_read_replicas(prefix: &str, options: &str) {
     let cluster = Cluster::start(5, "partitions = 1\nreads.hot = 100");
     let mut client = cluster.client(0);
     if !prefix.is_empty() {
-        eventually("the keyspace", || {
-            (client.call(&format!("KEYSPACE CREATE {prefix} {options}")) == Value::OK).then_some(())
-        });
+        client.call_until_ok(&format!("KEYSPACE CREATE {prefix} {options}"));
     }
     let key = format!("{prefix}much-read");
-    eventually("a write", || (client.call(&format!("SET {key} 0")) == Value::OK).then_some(()));
+    client.call_until_ok(&format!("SET {key} 0"));
     assert_eq!(read_replicas(&mut client).0, 0);
     assert_eq!(first_range_node_count(&mut client), 3);
     let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
@@ -76,8 +71,7 @@ fn check_read_replicas(prefix: &str, options: &str) {
             (first_range_node_count(&mut client) == 5).then_some(())
         });
     }
-    let Value::Bulk(text) = client.call("INFO") else { panic!("a text") };
-    assert!(String::from_utf8_lossy(&text).contains("read_copies:2"));
+    assert!(text_of(&client.call("INFO")).contains("read_copies:2"));
     // A session moves from the writer to each read replica and sees its own write.
     for round in 1..=40_u64 {
         let written = client.call(&format!("INCR {key}"));
@@ -123,7 +117,7 @@ fn primary_replica_read_replicas_follow_the_load() {
 fn stalled_replica_fails_no_read() {
     let cluster = Cluster::start(5, "partitions = 1");
     let mut client = cluster.client(0);
-    eventually("a write", || (client.call("SET key value") == Value::OK).then_some(()));
+    client.call_until_ok("SET key value");
     let catalogue = client.call("CONSORT CATALOGUE");
     let holders = elements(field(&elements(field(&catalogue, "partitions"))[0], "replicas")).to_vec();
     let number = |id: &Value| {

@@ -3,7 +3,7 @@
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::bulk;
+use crate::support::client::{bulk, is_error};
 use crate::support::{Client, Cluster, eventually};
 
 const FAULTS: &str = "partitions = 2\nstorage.segment_bytes = \"1MiB\"\ndevelopment.faults = \"yes\"\n\
@@ -11,11 +11,7 @@ const FAULTS: &str = "partitions = 2\nstorage.segment_bytes = \"1MiB\"\ndevelopm
 
 #[track_caller]
 fn assert_refused(reply: Value, prefix: &str) {
-    assert!(matches!(&reply, Value::Error(text) if text.starts_with(prefix)), "{prefix}: {reply:?}");
-}
-
-fn call_until_ok(client: &mut Client, command: &str) {
-    eventually(command, || (client.call(command) == Value::OK).then_some(()));
+    assert!(is_error(&reply, prefix), "{prefix}: {reply:?}");
 }
 
 fn create(client: &mut Client, keyspace: &str) {
@@ -23,10 +19,6 @@ fn create(client: &mut Client, keyspace: &str) {
         let reply = client.call(&format!("KEYSPACE CREATE {keyspace}"));
         (reply == Value::OK || format!("{reply:?}").contains("already")).then_some(())
     });
-}
-
-fn read(client: &mut Client, command: &str) -> Value {
-    eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
 }
 
 fn isolate(cluster: &Cluster, verb: &str) {
@@ -44,7 +36,7 @@ fn restart(cluster: &mut Cluster) {
 fn transaction_begun_before_the_catalogue_is_loaded_is_aborted() {
     let mut cluster = Cluster::start(3, FAULTS);
     let mut admin = cluster.client(0);
-    call_until_ok(&mut admin, "MSET {a}from 100 {a}to 0");
+    admin.call_until_ok("MSET {a}from 100 {a}to 0");
     isolate(&cluster, "CUT");
     restart(&mut cluster);
     let [mut transfer, mut watcher, mut retrier, mut selector] = [2; 4].map(|node| cluster.client(node));
@@ -63,9 +55,9 @@ fn transaction_begun_before_the_catalogue_is_loaded_is_aborted() {
     assert_refused(watcher.pipeline(&guarded).remove(2), "EXECABORT");
     assert_refused(selector.call("EXEC"), "EXECABORT");
     assert!(selector.try_call("GET {a}to").is_err(), "it would run without the SELECT");
-    assert_eq!(read(&mut admin, "MGET {a}from {a}to"), Value::Array(vec![bulk("100"), bulk("0")]));
+    assert_eq!(admin.call_until_success("MGET {a}from {a}to"), Value::Array(vec![bulk("100"), bulk("0")]));
 
-    call_until_ok(&mut retrier, "WATCH {a}from");
+    retrier.call_until_ok("WATCH {a}from");
     let reply = retrier.pipeline(&guarded).remove(2);
     assert!(!format!("{reply:?}").contains("EXECABORT"), "the WATCH was repeated: {reply:?}");
 }
@@ -79,7 +71,7 @@ fn watch_without_a_leader_aborts_its_transaction() {
     isolate(&cluster, "HEAL");
     cluster.wait_until_serving(2);
     assert_refused(client.pipeline(&["MULTI", "SET k 1", "EXEC"].map(String::from)).remove(2), "EXECABORT");
-    assert_eq!(read(&mut client, "GET k"), Value::Null);
+    assert_eq!(client.call_until_success("GET k"), Value::Null);
 }
 
 #[test]
@@ -88,31 +80,31 @@ fn session_resumed_on_a_lagging_node_reads_its_writes_or_fails() {
     isolate(&cluster, "CUT");
     let mut writer = cluster.client(0);
     create(&mut writer, "m: STRATEGY multi-primary");
-    call_until_ok(&mut writer, "SET m:k new");
-    let Value::Bulk(token) = read(&mut writer, "CLIENT SESSION TOKEN") else { panic!("a token") };
+    writer.call_until_ok("SET m:k new");
+    let Value::Bulk(token) = writer.call_until_success("CLIENT SESSION TOKEN") else { panic!("a token") };
 
     let mut reader = cluster.client(2);
     assert_eq!(reader.call("CLIENT CONSISTENCY session"), Value::OK);
     reader.call_args(&[b"CLIENT", b"SESSION", b"RESUME", &token]);
     assert_refused(reader.call("GET m:k"), "TRYAGAIN");
     isolate(&cluster, "HEAL");
-    assert_eq!(read(&mut reader, "GET m:k"), bulk("new"));
+    assert_eq!(reader.call_until_success("GET m:k"), bulk("new"));
 }
 
 #[test]
 fn commands_behind_a_refusal_by_outdated_users_do_not_run() {
     let mut cluster = Cluster::start(3, FAULTS);
     let mut admin = cluster.client(0);
-    call_until_ok(&mut admin, "ACL SETUSER bob on >pw ~* +@all -multi");
-    call_until_ok(&mut cluster.client(2), "AUTH bob pw");
+    admin.call_until_ok("ACL SETUSER bob on >pw ~* +@all -multi");
+    cluster.client(2).call_until_ok("AUTH bob pw");
     // A keyspace change makes n2 write its catalogue checkpoint.
     create(&mut cluster.client(2), "p: STRATEGY raft");
     isolate(&cluster, "CUT");
-    call_until_ok(&mut admin, "ACL SETUSER reader on >pw ~* +@read");
-    call_until_ok(&mut admin, "ACL SETUSER bob +multi");
+    admin.call_until_ok("ACL SETUSER reader on >pw ~* +@read");
+    admin.call_until_ok("ACL SETUSER bob +multi");
     restart(&mut cluster);
     let [mut reader, mut greeter, mut careful, mut bob] = [2; 4].map(|node| cluster.client(node));
-    call_until_ok(&mut bob, "AUTH bob pw");
+    bob.call_until_ok("AUTH bob pw");
     assert_refused(bob.call("MULTI"), "NOPERM");
     assert!(reader.call("AUTH reader pw").is_error());
     assert!(greeter.call("HELLO 3 AUTH reader pw").is_error());
@@ -125,20 +117,20 @@ fn commands_behind_a_refusal_by_outdated_users_do_not_run() {
     assert_refused(reader.call("SET k 1"), "NOAUTH");
     assert_refused(greeter.call("SET k 1"), "NOAUTH");
     assert!(!matches!(bob.try_call("SET k 1"), Ok(reply) if !reply.is_error()));
-    assert_eq!(read(&mut admin, "GET k"), Value::Null);
+    assert_eq!(admin.call_until_success("GET k"), Value::Null);
     assert_eq!(reader.call("AUTH reader pw"), Value::OK);
-    assert_eq!(read(&mut reader, "GET k"), Value::Null);
+    assert_eq!(reader.call_until_success("GET k"), Value::Null);
 }
 
 #[test]
 fn lifting_the_password_does_not_admit_the_rest_of_a_refused_transaction() {
     let cluster = Cluster::start(1, "");
     let mut admin = cluster.client(0);
-    call_until_ok(&mut admin, "ACL SETUSER default >pw");
+    admin.call_until_ok("ACL SETUSER default >pw");
     let [mut transfer, mut idle] = [0; 2].map(|node| cluster.client(node));
     assert_refused(transfer.call("MULTI"), "NOAUTH");
     assert_refused(idle.call("GET k"), "NOAUTH");
-    call_until_ok(&mut admin, "ACL SETUSER default nopass");
+    admin.call_until_ok("ACL SETUSER default nopass");
     assert_refused(transfer.call("INCR k"), "NOAUTH");
     assert_eq!(idle.call("GET k"), Value::Null);
 }

@@ -37,7 +37,7 @@ fn script_runs_on_its_keys_leader_in_every_strategy() {
         let key = format!("{prefix}lock");
         for node in 0..3 {
             let mut client = cluster.client(node);
-            eventually(&key, || (client.call(&format!("SET {key} mine")) == Value::OK).then_some(()));
+            client.call_until_ok(&format!("SET {key} mine"));
             assert_eq!(eval(&mut client, "EVAL", RELEASE, &[&key], &["other"]), Value::Integer(0), "{key}");
             assert_eq!(eval(&mut client, "EVAL", RELEASE, &[&key], &["mine"]), Value::Integer(1), "{key}");
             assert_eq!(client.call(&format!("EXISTS {key}")), Value::Integer(0));
@@ -103,7 +103,7 @@ fn script_publishes_after_it_is_done() {
 fn endless_script_is_aborted() {
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
-    eventually("a leader", || (client.call("SET k before") == Value::OK).then_some(()));
+    client.call_until_ok("SET k before");
     for _ in 0..5 {
         let reply =
             eval(&mut client, "EVAL", "redis.call('SET', KEYS[1], 'x') while true do end", &["k"], &[]);

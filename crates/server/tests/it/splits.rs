@@ -6,13 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::elements;
+use crate::support::client::{elements, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 fn partitions(cluster: &Cluster, node: usize) -> usize {
     let info = cluster.client(node).call("INFO");
-    let Value::Bulk(text) = info else { panic!("{info:?}") };
-    let text = String::from_utf8_lossy(&text).into_owned();
+    let text = text_of(&info);
     let line = text.lines().find_map(|line| line.strip_prefix("partitions:")).expect("a line");
     line.trim().parse().expect("a number")
 }

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::{bulk, elements, field};
+use crate::support::client::{bulk, elements, field, text_of};
 use crate::support::process::free_ports;
 use crate::support::{Cluster, eventually};
 
@@ -36,22 +36,21 @@ fn after_a_failover_writes_are_accepted_and_the_dead_replica_lags() {
     }
     (0..3).for_each(|node| cluster.wait_until_serving(node));
     let mut client = cluster.client(0);
-    let mut call_until_ok =
-        |command: &str| eventually(command, || Some(client.call(command)).filter(|it| !it.is_error()));
+    let mut call = |command: &str| client.call_until_success(command);
     let keyspaces = [("p:", "primary-replica ACK async"), ("m:", "multi-primary"), ("l:", "leaderless")];
     for (prefix, strategy) in keyspaces {
-        call_until_ok(&format!("KEYSPACE CREATE {prefix} STRATEGY {strategy}"));
+        call(&format!("KEYSPACE CREATE {prefix} STRATEGY {strategy}"));
     }
     cluster.wait_until_caught_up(2);
-    let write = |call_until_ok: &mut dyn FnMut(&str) -> Value| {
+    let write = |call: &mut dyn FnMut(&str) -> Value| {
         for prefix in ["", "p:", "m:", "l:"] {
-            (0..WRITES).for_each(|number| drop(call_until_ok(&format!("SET {prefix}key {number}"))));
+            (0..WRITES).for_each(|number| drop(call(&format!("SET {prefix}key {number}"))));
         }
     };
-    write(&mut call_until_ok);
+    write(&mut call);
     cluster.wait_until_caught_up(2);
     cluster.nodes[2].kill();
-    write(&mut call_until_ok);
+    write(&mut call);
 
     let survivors = &ports[..2];
     eventually("the end of the failover", || {
@@ -59,7 +58,7 @@ fn after_a_failover_writes_are_accepted_and_the_dead_replica_lags() {
         (is_noticed && samples(survivors, "consort_keyspace_writes{") == [0.0; 8]).then_some(())
     });
     eventually("CLUSTER PARTITIONS and the page to agree", || {
-        let partitions = call_until_ok("CLUSTER PARTITIONS");
+        let partitions = call("CLUSTER PARTITIONS");
         let is_accepted = |keyspace: &Value| *field(keyspace, "writes") == bulk("accepted");
         let all_accepted = elements(field(&partitions, "keyspaces")).iter().all(is_accepted);
         (all_accepted && !get(ports[0], "/api/state").contains("accepted after a failover")).then_some(())
@@ -69,8 +68,7 @@ fn after_a_failover_writes_are_accepted_and_the_dead_replica_lags() {
         let lags = || samples(survivors, &metric).into_iter().any(|lag| lag >= WRITES as f64);
         eventually(&metric, || lags().then_some(()));
     }
-    let Value::Bulk(info) = call_until_ok("INFO consort") else { panic!("INFO is text") };
-    let info = String::from_utf8_lossy(&info);
+    let info = text_of(&call("INFO consort"));
     let peer = info.lines().find(|line| line.starts_with("peer_n2:")).expect("a row for the peer");
     assert!(peer.contains("lag_entries=") && !peer.ends_with("lag_entries=0"), "{peer}");
 

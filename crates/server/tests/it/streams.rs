@@ -73,9 +73,7 @@ fn entry_wakes_all_readers_but_one_consumer_per_group() {
 fn pending_entries_survive_node_failures() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
-    eventually("the node to serve", || {
-        (client.call("XGROUP CREATE s g $ MKSTREAM") == Value::OK).then_some(())
-    });
+    client.call_until_ok("XGROUP CREATE s g $ MKSTREAM");
     for id in 1..=300 {
         client.call(&format!("XADD s {id} f v{id}"));
     }

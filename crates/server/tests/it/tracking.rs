@@ -106,7 +106,7 @@ fn no_stale_value_stays_cached() {
 fn bcast_and_optin_select_the_invalidated_keys() {
     let cluster = Cluster::start(1, "");
     let mut other = cluster.client(0);
-    eventually("a leader", || (other.call("SET user:1 x") == Value::OK).then_some(()));
+    other.call_until_ok("SET user:1 x");
     let mut broadcast = tracking_client(&cluster, 0, " BCAST PREFIX user: PREFIX shop:");
     let mut opt_in = tracking_client(&cluster, 0, " OPTIN");
     for (command, reply) in
@@ -129,7 +129,7 @@ fn bcast_and_optin_select_the_invalidated_keys() {
 fn resp2_client_is_notified_through_a_redirect() {
     let cluster = Cluster::start(1, "");
     let (mut client, mut subscriber, mut other) = (cluster.client(0), cluster.client(0), cluster.client(0));
-    eventually("a leader", || (other.call("SET k 1") == Value::OK).then_some(()));
+    other.call_until_ok("SET k 1");
     let Value::Integer(id) = subscriber.call("CLIENT ID") else { panic!("a number") };
     subscriber.call("SUBSCRIBE __redis__:invalidate");
     assert_eq!(client.call(&format!("CLIENT TRACKING ON REDIRECT {id}")), Value::OK);
@@ -147,7 +147,7 @@ fn unobserved_key_is_invalidated_soon() {
     let cluster = Cluster::start(1, "");
     let mut other = cluster.client(0);
     assert_eq!(other.call("KEYSPACE CREATE m: STRATEGY multi-primary"), Value::OK);
-    eventually("a write", || (other.call("SET m:k 1") == Value::OK).then_some(()));
+    other.call_until_ok("SET m:k 1");
     let mut client = tracking_client(&cluster, 0, "");
     assert_eq!(call_with_cache(&mut client, &mut [], "GET m:k"), bulk("1"));
     assert_invalidated(&mut client, "m:k");

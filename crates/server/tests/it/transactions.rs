@@ -2,7 +2,7 @@
 
 use consort_resp::Value;
 
-use crate::support::client::bulk;
+use crate::support::client::{bulk, is_error, text_of};
 use crate::support::{Cluster, eventually};
 
 fn queued() -> Value {
@@ -126,9 +126,7 @@ fn queued_write_is_refused_after_its_key_changes_keyspace() {
     let (mut client, mut other) = (cluster.client(0), cluster.client(0));
     assert_eq!(client.call("MULTI"), Value::OK);
     assert_eq!(client.call("SET cart:1 x"), queued());
-    crate::support::eventually("the keyspace to be created", || {
-        (other.call("KEYSPACE CREATE cart: STRATEGY primary-replica ACK async") == Value::OK).then_some(())
-    });
+    other.call_until_ok("KEYSPACE CREATE cart: STRATEGY primary-replica ACK async");
     let refused = "TRYAGAIN keyspaces or partitions changed meanwhile, nothing was done";
     assert_eq!(client.call("EXEC"), Value::error(refused));
     assert_eq!(client.call("MULTI"), Value::OK);
@@ -164,10 +162,7 @@ fn single_group_keyspace_allows_cross_slot_commands() {
         client.call("DISCARD");
     }
     let refused = client.call("KEYSPACE ALTER rq: GROUPS 2");
-    assert!(
-        matches!(&refused, Value::Error(text) if text.starts_with("ERR GROUPS cannot be changed")),
-        "{refused:?}"
-    );
+    assert!(is_error(&refused, "ERR GROUPS cannot be changed"), "{refused:?}");
 }
 
 /// While the command is blocked, its keys come to belong to two keyspaces.
@@ -178,8 +173,7 @@ fn blocked_move_loses_nothing_when_a_keyspace_is_created() {
     assert_eq!(client.call("RPUSH any:1 x"), Value::Integer(1), "the partition serves");
     blocked.send(b"BLMOVE source done:1 LEFT RIGHT 0\r\n").unwrap();
     eventually("the client to block", || {
-        let Value::Bulk(list) = cluster.client(1).call("CLIENT LIST") else { panic!("a list") };
-        String::from_utf8_lossy(&list).contains("flags=b").then_some(())
+        text_of(&cluster.client(1).call("CLIENT LIST")).contains("flags=b").then_some(())
     });
     eventually("the keyspace", || {
         let created = client.call("KEYSPACE CREATE done: STRATEGY primary-replica ACK sync GROUPS 1");

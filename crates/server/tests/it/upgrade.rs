@@ -33,7 +33,7 @@ fn finalization_waits_for_every_member_and_then_marks_every_folder() {
     assert!(cluster.nodes.iter().all(|node| folder_version(node) == 2), "the old binary can still return");
 
     cluster.nodes[2].start(StartMode::Normal);
-    eventually("finalization", || (client.call("NODE UPGRADE FINALIZE") == Value::OK).then_some(()));
+    client.call_until_ok("NODE UPGRADE FINALIZE");
     eventually("marked folders", || cluster.nodes.iter().all(|node| folder_version(node) == 3).then_some(()));
 
     cluster.nodes.iter_mut().for_each(Node::kill);

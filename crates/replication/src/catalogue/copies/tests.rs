@@ -226,7 +226,7 @@ fn multi_primary_replica_leaves_only_after_its_replacement_is_complete() {
         cluster.run(&[]);
         cluster.request(4, Reconfiguration::Claim(7));
         cluster.request(1, Reconfiguration::Leave);
-        assert!(cluster.set_member(1).is_some_and(|seat| !seat.leaving));
+        assert!(cluster.set_member(1).is_some_and(|member| !member.leaving));
         cluster.request(4, Reconfiguration::Join);
         let is_listed = !cluster.catalogue.pending_moves(&|_| false).is_empty();
         assert_eq!(is_listed, cluster.down.is_empty(), "a live node is waited for until it has left");
@@ -241,9 +241,9 @@ fn lowering_replica_count_waits_until_remaining_replicas_are_complete() {
     cluster.request(1, Reconfiguration::Claim(99));
     cluster.apply(Change::AlterKeyspace { prefix: "k:".into(), policy: multi_primary(1), read: None });
     cluster.run(&[]);
-    assert!(cluster.set_member(2).is_some_and(|seat| !seat.leaving));
+    assert!(cluster.set_member(2).is_some_and(|member| !member.leaving));
     cluster.request(1, Reconfiguration::Join);
-    assert!(cluster.set_member(2).is_some_and(|seat| seat.leaving));
+    assert!(cluster.set_member(2).is_some_and(|member| member.leaving));
 }
 
 /// The replica asked to leave because the rebuilt one held its data.
@@ -257,7 +257,7 @@ fn replica_does_not_leave_if_its_successor_was_rebuilt() {
     // Its disk is lost.
     cluster.rebuild(2);
     cluster.request(1, Reconfiguration::Leave);
-    assert!(cluster.set_member(1).is_some_and(|seat| !seat.leaving));
+    assert!(cluster.set_member(1).is_some_and(|member| !member.leaving));
 }
 
 #[test]
@@ -290,13 +290,13 @@ fn previous_release_replicas_are_neither_listed_nor_relied_on() {
     let mut cluster = Cluster::new(4, multi_primary(0));
     cluster.catalogue.version = Version::V1;
     let members = cluster.catalogue.replica_sets.values_mut().flat_map(|group| group.members.values_mut());
-    members.for_each(|seat| seat.joined = false);
+    members.for_each(|member| member.joined = false);
     assert_eq!(cluster.incomplete(), [0; 0]);
     let moves = cluster.catalogue.pending_moves(&|node| node == NodeId(2));
     assert_eq!(moves[0].incomplete().collect::<Vec<_>>(), [NodeId(2)]);
     assert!(!cluster.may_rebuild(1));
     cluster.set_state(1, MemberState::Draining);
-    assert!(cluster.set_member(1).is_some_and(|seat| seat.leaving), "a drain does not wait for reports");
+    assert!(cluster.set_member(1).is_some_and(|member| member.leaving), "a drain does not wait for reports");
 }
 
 #[test]

@@ -34,8 +34,8 @@ fn with_keyspace(catalogue: &Catalogue, policy: Policy) -> Catalogue {
     let change = Change::CreateKeyspace { prefix: Bytes::from_static(b"k:"), policy, read: None };
     let (mut after, _) = change.apply(catalogue).expect("the change is valid");
     for group in after.replica_sets.values_mut() {
-        for (number, seat) in group.members.values_mut().enumerate() {
-            *seat = ReplicaSetMember { origin: number as u64 + 1, joined: true, ..*seat };
+        for (number, member) in group.members.values_mut().enumerate() {
+            *member = ReplicaSetMember { origin: number as u64 + 1, joined: true, ..*member };
         }
     }
     after

@@ -6,17 +6,10 @@ use bytes::Bytes;
 use consort_core::NodeId;
 use consort_resp::Value;
 
-use super::{Fixture, field};
+use super::{Fixture, array, field};
 use crate::command::Action;
 use crate::command::cluster_replies::{cached, hex_id};
 use crate::state::cluster_view::tests::status;
-
-fn array(value: &Value) -> &[Value] {
-    match value {
-        Value::Array(elements) => elements,
-        other => panic!("{other:?} is not an array"),
-    }
-}
 
 fn integer(value: &Value) -> i64 {
     match value {

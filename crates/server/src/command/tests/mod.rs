@@ -85,6 +85,13 @@ impl Fixture {
     }
 }
 
+fn array(value: &Value) -> &[Value] {
+    match value {
+        Value::Array(elements) => elements,
+        other => panic!("{other:?} is not an array"),
+    }
+}
+
 fn field<'a>(map: &'a Value, name: &str) -> &'a Value {
     let Value::Map(entries) = map else { panic!("{map:?} is not a map") };
     let is_match = |key: &Value| matches!(key, Value::Bulk(bytes) if bytes == name.as_bytes());
@@ -529,7 +536,7 @@ fn node_commands_resolve_and_change_members() {
 fn create_multi_primary(conflict: Conflict, replicas: Replicas, counters: Counters) -> Action {
     let options = MultiPrimary { conflict, replicas, counters };
     let policy = Policy::MultiPrimary { number: 0, options };
-    Action::Change(Change::CreateKeyspace { prefix: bytes::Bytes::from_static(b"m:"), policy, read: None })
+    Action::Change(Change::CreateKeyspace { prefix: Bytes::from_static(b"m:"), policy, read: None })
 }
 
 #[test]
@@ -539,7 +546,7 @@ fn keyspace_create_validates_options() {
         &fixture.context.cluster,
         fixture.context.cluster.state().nodes.clone(),
     );
-    let prefix = bytes::Bytes::from_static(b"cart:");
+    let prefix = Bytes::from_static(b"cart:");
     let create = Change::CreateKeyspace { prefix: prefix.clone(), policy: Policy::Raft, read: None };
     assert_eq!(fixture.action("KEYSPACE CREATE cart: STRATEGY Raft"), Action::Change(create));
     let options = Leaderless {
@@ -614,11 +621,7 @@ fn keyspace_create_validates_options() {
     assert_eq!(fixture.error("KEYSPACE ALTER cart: STRATEGY raft"), "ERR no keyspace with prefix 'cart:'");
     let create = |options: PrimaryReplica| {
         let policy = Policy::PrimaryReplica { number: 0, options };
-        Action::Change(Change::CreateKeyspace {
-            prefix: bytes::Bytes::from_static(b"p:"),
-            policy,
-            read: None,
-        })
+        Action::Change(Change::CreateKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None })
     };
     let with_ack = PrimaryReplica::new;
     for (words, options) in [

@@ -4,7 +4,7 @@ use consort_data::Command;
 use consort_data::registry::Kind;
 use consort_resp::Value;
 
-use super::{Fixture, field};
+use super::{Fixture, array, field};
 use crate::command::{COMMANDS, CONTAINERS};
 
 /// Commands of kind `Server` that the connection handles itself, because they concern its transaction or
@@ -28,13 +28,6 @@ const CONNECTION_COMMANDS: [&str; 17] = [
     "waitaof",
     "watch",
 ];
-
-fn array(value: &Value) -> &[Value] {
-    match value {
-        Value::Array(elements) => elements,
-        other => panic!("{other:?} is not an array"),
-    }
-}
 
 fn names(value: &Value) -> Vec<String> {
     let name = |value: &Value| match value {

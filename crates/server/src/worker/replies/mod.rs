@@ -49,7 +49,7 @@ const MAX_GATHERED_BYTES: usize = 1 << 30;
 /// A reply's size in memory, excluding its payload.
 const VALUE_BYTES: usize = size_of::<Value>();
 
-const TOO_LARGE: Value = Value::Error(std::borrow::Cow::Borrowed(
+const TOO_LARGE: Value = Value::Error(Cow::Borrowed(
     "ERR the reply would hold more than 1GB, nothing was done: request less at once",
 ));
 

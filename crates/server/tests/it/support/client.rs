@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use bytes::BytesMut;
 use consort_resp::{Limits, Value, ValueDecoder};
 
-use super::{LIMIT, request, request_of};
+use super::{LIMIT, eventually, request, request_of};
 
 pub struct Client {
     pub stream: TcpStream,
@@ -60,6 +60,15 @@ impl Client {
         self.try_call(text).unwrap_or_else(|error| panic!("{text}: {error}"))
     }
 
+    pub fn call_until_ok(&mut self, text: &str) {
+        eventually(text, || (self.call(text) == Value::OK).then_some(()));
+    }
+
+    /// Returns the first reply that is not an error.
+    pub fn call_until_success(&mut self, text: &str) -> Value {
+        eventually(text, || Some(self.call(text)).filter(|reply| !reply.is_error()))
+    }
+
     /// Like [`Client::call`], for arguments that may contain spaces.
     pub fn call_args(&mut self, words: &[&[u8]]) -> Value {
         self.send(&request_of(words)).and_then(|()| self.read()).expect("the connection is open")
@@ -74,6 +83,26 @@ impl Client {
 
 pub fn bulk(text: &str) -> Value {
     Value::bulk(text.as_bytes().to_vec())
+}
+
+#[track_caller]
+pub fn text_of(value: &Value) -> String {
+    match value {
+        Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        other => panic!("{other:?} is not a bulk string"),
+    }
+}
+
+#[track_caller]
+pub fn error_of(reply: &Value) -> String {
+    match reply {
+        Value::Error(text) => text.to_string(),
+        other => panic!("expected an error: {other:?}"),
+    }
+}
+
+pub fn is_error(reply: &Value, prefix: &str) -> bool {
+    matches!(reply, Value::Error(text) if text.starts_with(prefix))
 }
 
 /// A field of a map, or of its flat RESP2 form.

@@ -163,7 +163,7 @@ impl Cluster {
         let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
         let folder = std::env::temp_dir().join(format!("consort-cluster-{}-{number}", std::process::id()));
         // A killed test may have left the folder behind, and process ids are reused.
-        let _ = std::fs::remove_dir_all(&folder);
+        let _ = fs::remove_dir_all(&folder);
         let ports = free_ports(count * 2);
         let list: String = (0..count)
             .map(|index| {
