@@ -6,41 +6,43 @@ use super::rows::{
     sorted_set, stream, string, transaction,
 };
 
-const GROUPS: [&[Command]; 16] = [
-    bitmap::ROWS,
-    conflict::ROWS,
-    connection::ROWS,
-    generic::ROWS,
-    geo::ROWS,
-    hash::ROWS,
-    hyperloglog::ROWS,
-    list::ROWS,
-    pubsub::ROWS,
-    script::ROWS,
-    server::ROWS,
-    set::ROWS,
-    sorted_set::ROWS,
-    stream::ROWS,
-    string::ROWS,
-    transaction::ROWS,
+/// Each module's rows, and the group of the rows that do not name their own.
+const GROUPS: [(&str, &[Command]); 16] = [
+    ("bitmap", bitmap::ROWS),
+    ("generic", conflict::ROWS),
+    ("connection", connection::ROWS),
+    ("generic", generic::ROWS),
+    ("geo", geo::ROWS),
+    ("hash", hash::ROWS),
+    ("hyperloglog", hyperloglog::ROWS),
+    ("list", list::ROWS),
+    ("pubsub", pubsub::ROWS),
+    ("scripting", script::ROWS),
+    ("server", server::ROWS),
+    ("set", set::ROWS),
+    ("sorted-set", sorted_set::ROWS),
+    ("stream", stream::ROWS),
+    ("string", string::ROWS),
+    ("transactions", transaction::ROWS),
 ];
 
 const ROW_COUNT: usize = {
     let (mut count, mut group) = (0, 0);
     while group < GROUPS.len() {
-        count += GROUPS[group].len();
+        count += GROUPS[group].1.len();
         group += 1;
     }
     count
 };
 
 static ROWS: [Command; ROW_COUNT] = {
-    let mut rows = [GROUPS[0][0]; ROW_COUNT];
+    let mut rows = [GROUPS[0].1[0]; ROW_COUNT];
     let (mut at, mut group) = (0, 0);
     while group < GROUPS.len() {
+        let (name, members) = GROUPS[group];
         let mut row = 0;
-        while row < GROUPS[group].len() {
-            rows[at] = GROUPS[group][row];
+        while row < members.len() {
+            rows[at] = if members[row].group.is_empty() { members[row].group(name) } else { members[row] };
             at += 1;
             row += 1;
         }

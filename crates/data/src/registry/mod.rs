@@ -256,14 +256,13 @@ impl Command {
         Command { spread, ..self }
     }
 
-    const fn docs(
-        self,
-        group: &'static str,
-        since: &'static str,
-        complexity: &'static str,
-        summary: &'static str,
-    ) -> Command {
-        Command { group, since, complexity, summary, ..self }
+    /// Needed for subcommands, and for commands outside their module's group.
+    const fn group(self, group: &'static str) -> Command {
+        Command { group, ..self }
+    }
+
+    const fn docs(self, since: &'static str, complexity: &'static str, summary: &'static str) -> Command {
+        Command { since, complexity, summary, ..self }
     }
 
     const fn arguments(self, arguments: &'static [Argument]) -> Command {

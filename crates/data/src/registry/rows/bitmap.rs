@@ -21,22 +21,17 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("setbit", 4, bit::setbit)
         .flags("write denyoom", "bitmap")
         .key()
-        .docs("bitmap", "2.2.0", "O(1)", "Sets or clears a bit of a string and returns its previous value.")
+        .docs("2.2.0", "O(1)", "Sets or clears a bit of a string and returns its previous value.")
         .arguments(&[KEY, OFFSET, VALUE]),
     Command::read("getbit", 3, bit::getbit)
         .flags("readonly fast", "bitmap")
         .key()
-        .docs("bitmap", "2.2.0", "O(1)", "Returns a bit of a string.")
+        .docs("2.2.0", "O(1)", "Returns a bit of a string.")
         .arguments(&[KEY, OFFSET]),
     Command::write("bitfield", -2, bitfield::bitfield)
         .flags("write denyoom", "bitmap")
         .key()
-        .docs(
-            "bitmap",
-            "3.2.0",
-            "O(1) for each integer",
-            "Reads and changes integers of any width in a string.",
-        )
+        .docs("3.2.0", "O(1) for each integer", "Reads and changes integers of any width in a string.")
         .arguments(&[
             KEY,
             A::one_of(
@@ -55,17 +50,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("bitfield_ro", -2, bitfield::bitfield)
         .flags("readonly fast", "bitmap")
         .key()
-        .docs("bitmap", "6.0.0", "O(1) for each integer", "Reads integers of any width in a string.")
+        .docs("6.0.0", "O(1) for each integer", "Reads integers of any width in a string.")
         .arguments(&[KEY, GET_FIELD.optional().multiple()]),
     Command::write("bitop", -4, bitfield::bitop)
         .flags("write denyoom", "bitmap")
         .keys(2, -1, 1)
-        .docs(
-            "bitmap",
-            "2.6.0",
-            "O(N) with N bytes",
-            "Performs a bitwise operation on strings and stores the result.",
-        )
+        .docs("2.6.0", "O(N) with N bytes", "Performs a bitwise operation on strings and stores the result.")
         .arguments(&[
             A::new("operation", ArgumentKind::String),
             A::new("destkey", ArgumentKind::Key),
@@ -74,22 +64,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("bitcount", -2, bit::bitcount)
         .flags("readonly", "bitmap")
         .key()
-        .docs(
-            "bitmap",
-            "2.6.0",
-            "O(N) with N bytes examined",
-            "Counts the set bits in a string or a range of it.",
-        )
+        .docs("2.6.0", "O(N) with N bytes examined", "Counts the set bits in a string or a range of it.")
         .arguments(&[KEY, A::block("range", &[START, END, UNIT]).optional()]),
     Command::read("bitpos", -3, bit::bitpos)
         .flags("readonly", "bitmap")
         .key()
-        .docs(
-            "bitmap",
-            "2.8.7",
-            "O(N) with N bytes examined",
-            "Finds the first set or clear bit in a string.",
-        )
+        .docs("2.8.7", "O(N) with N bytes examined", "Finds the first set or clear bit in a string.")
         .arguments(&[
             KEY,
             BIT,

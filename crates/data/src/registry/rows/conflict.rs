@@ -12,7 +12,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly fast", "keyspace")
         .key()
         .docs(
-            "generic",
             "0.1.0",
             "O(N) with N siblings",
             "Returns all concurrently written values and their causal context.",
@@ -22,7 +21,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly fast", "keyspace")
         .key()
         .docs(
-            "generic",
             "0.1.0",
             "O(N) with N replicas",
             "Returns each replica's escrow: the amount it may subtract from a bounded counter.",
@@ -31,17 +29,11 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("resolve", -4, conflict::resolve)
         .flags("write denyoom fast", "keyspace")
         .key()
-        .docs(
-            "generic",
-            "0.1.0",
-            "O(N) with N siblings",
-            "Replaces all siblings covered by a context with one value.",
-        )
+        .docs("0.1.0", "O(N) with N siblings", "Replaces all siblings covered by a context with one value.")
         .arguments(&[KEY, CONTEXT, VALUE, FIELD]),
     Command::write("conflicts", -2, conflict::conflicts)
         .flags("write", "keyspace")
         .docs(
-            "generic",
             "0.1.0",
             "O(N) with N logged conflicts",
             "A container for commands on values that lost to concurrent writes.",
@@ -53,12 +45,8 @@ const CONFLICTS: &[Command] = &[
     Command::read("conflicts|log", -2, conflict::conflicts)
         .flags("readonly", "keyspace")
         .spread(Spread::Everywhere(Join::Concatenate))
-        .docs(
-            "generic",
-            "0.1.0",
-            "O(N) with N logged conflicts",
-            "Returns the conflicts logged by the local replica.",
-        )
+        .group("generic")
+        .docs("0.1.0", "O(N) with N logged conflicts", "Returns the conflicts logged by the local replica.")
         .arguments(&[
             A::new("prefix", ArgumentKind::String).optional(),
             A::new("count", ArgumentKind::Integer).token("COUNT").optional(),
@@ -66,6 +54,7 @@ const CONFLICTS: &[Command] = &[
     Command::write("conflicts|restore", 3, conflict::conflicts)
         .flags("write", "keyspace")
         .keys(2, 2, 1)
-        .docs("generic", "0.1.0", "O(N) with N logged conflicts", "Restores a value that lost a conflict.")
+        .group("generic")
+        .docs("0.1.0", "O(N) with N logged conflicts", "Restores a value that lost a conflict.")
         .arguments(&[KEY]),
 ];

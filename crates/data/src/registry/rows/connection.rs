@@ -11,7 +11,6 @@ pub(crate) const ROWS: &[Command] = &[
     Command::server("hello", -1)
         .flags(PRE_AUTH_FLAGS, "connection")
         .docs(
-            "connection",
             "6.0.0",
             "O(1)",
             "Negotiates the protocol, and optionally authenticates and names the connection.",
@@ -25,49 +24,44 @@ pub(crate) const ROWS: &[Command] = &[
         ]),
     Command::server("auth", -2)
         .flags(PRE_AUTH_FLAGS, "connection")
-        .docs("connection", "1.0.0", "O(1)", "Authenticates the connection.")
+        .docs("1.0.0", "O(1)", "Authenticates the connection.")
         .arguments(&[A::new("username", STRING).optional(), A::new("password", STRING)]),
     Command::server("ping", -1)
         .flags("fast", "connection")
-        .docs("connection", "1.0.0", "O(1)", "Returns PONG, or the given message.")
+        .docs("1.0.0", "O(1)", "Returns PONG, or the given message.")
         .arguments(&[A::new("message", STRING).optional()]),
     Command::server("echo", 2)
         .flags("loading stale fast", "connection")
-        .docs("connection", "1.0.0", "O(1)", "Returns the given message.")
+        .docs("1.0.0", "O(1)", "Returns the given message.")
         .arguments(&[A::new("message", STRING)]),
     Command::server("quit", -1).flags(PRE_AUTH_FLAGS, "connection").docs(
-        "connection",
         "1.0.0",
         "O(1)",
         "Closes the connection.",
     ),
     Command::server("reset", 1).flags(PRE_AUTH_FLAGS, "connection").docs(
-        "connection",
         "6.2.0",
         "O(1)",
         "Resets the connection to its initial state.",
     ),
     Command::server("select", 2)
         .flags("loading stale fast", "connection")
-        .docs("connection", "1.0.0", "O(1)", "Selects a database. Only database 0 exists.")
+        .docs("1.0.0", "O(1)", "Selects a database. Only database 0 exists.")
         .arguments(&[A::new("index", ArgumentKind::Integer)]),
     Command::server("client", -2)
-        .docs("connection", "2.4.0", "O(1)", "A container for client connection commands.")
+        .docs("2.4.0", "O(1)", "A container for client connection commands.")
         .subcommands(CLIENT),
-    Command::server("readonly", 1).flags("loading stale fast", "connection").docs(
-        "cluster",
+    Command::server("readonly", 1).flags("loading stale fast", "connection").group("cluster").docs(
         "3.0.0",
         "O(1)",
         "Allows a cluster client to read from replicas.",
     ),
-    Command::server("readwrite", 1).flags("loading stale fast", "connection").docs(
-        "cluster",
+    Command::server("readwrite", 1).flags("loading stale fast", "connection").group("cluster").docs(
         "3.0.0",
         "O(1)",
         "Disables READONLY.",
     ),
-    Command::server("asking", 1).flags("fast", "connection").docs(
-        "cluster",
+    Command::server("asking", 1).flags("fast", "connection").group("cluster").docs(
         "3.0.0",
         "O(1)",
         "Accepted for compatibility: ASK redirections are never sent.",
@@ -152,5 +146,5 @@ const fn client_row(
     since: &'static str,
     summary: &'static str,
 ) -> Command {
-    Command::server(name, arity).flags(flags, "connection").docs("connection", since, "O(1)", summary)
+    Command::server(name, arity).flags(flags, "connection").group("connection").docs(since, "O(1)", summary)
 }

@@ -33,95 +33,90 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write", "keyspace")
         .keys(1, -1, 1)
         .spread(Spread::Parts(Join::Sum))
-        .docs("generic", "1.0.0", PER_KEY, "Deletes keys and returns the number that existed.")
+        .docs("1.0.0", PER_KEY, "Deletes keys and returns the number that existed.")
         .arguments(&[KEY.multiple()]),
     Command::write("unlink", -2, keyspace::del)
         .flags("write fast", "keyspace")
         .keys(1, -1, 1)
         .spread(Spread::Parts(Join::Sum))
-        .docs("generic", "4.0.0", PER_KEY, "The same as DEL.")
+        .docs("4.0.0", PER_KEY, "The same as DEL.")
         .arguments(&[KEY.multiple()]),
     Command::read("exists", -2, keyspace::exists)
         .flags("readonly fast", "keyspace")
         .keys(1, -1, 1)
         .spread(Spread::Parts(Join::Sum))
-        .docs("generic", "1.0.0", PER_KEY, "Counts how many of the keys exist.")
+        .docs("1.0.0", PER_KEY, "Counts how many of the keys exist.")
         .arguments(&[KEY.multiple()]),
     Command::read("touch", -2, keyspace::exists)
         .flags("readonly fast", "keyspace")
         .keys(1, -1, 1)
         .spread(Spread::Parts(Join::Sum))
-        .docs("generic", "3.2.1", PER_KEY, "Counts how many of the keys exist; access times are not tracked.")
+        .docs("3.2.1", PER_KEY, "Counts how many of the keys exist; access times are not tracked.")
         .arguments(&[KEY.multiple()]),
     Command::read("type", 2, keyspace::type_of)
         .flags("readonly fast", "keyspace")
         .key()
-        .docs("generic", "1.0.0", "O(1)", "Returns the type of a key's value.")
+        .docs("1.0.0", "O(1)", "Returns the type of a key's value.")
         .arguments(&[KEY]),
     Command::write("expire", -3, expire::expire)
         .flags("write fast", "keyspace")
         .key()
-        .docs("generic", "1.0.0", "O(1)", "Sets a key's time to live in seconds.")
+        .docs("1.0.0", "O(1)", "Sets a key's time to live in seconds.")
         .arguments(&[KEY, SECONDS, CONDITION]),
     Command::write("pexpire", -3, expire::pexpire)
         .flags("write fast", "keyspace")
         .key()
-        .docs("generic", "2.6.0", "O(1)", "Sets a key's time to live in milliseconds.")
+        .docs("2.6.0", "O(1)", "Sets a key's time to live in milliseconds.")
         .arguments(&[KEY, MILLISECONDS, CONDITION]),
     Command::write("expireat", -3, expire::expireat)
         .flags("write fast", "keyspace")
         .key()
-        .docs("generic", "1.2.0", "O(1)", "Sets a key's expiry to a Unix time in seconds.")
+        .docs("1.2.0", "O(1)", "Sets a key's expiry to a Unix time in seconds.")
         .arguments(&[KEY, AT_SECONDS, CONDITION]),
     Command::write("pexpireat", -3, expire::pexpireat)
         .flags("write fast", "keyspace")
         .key()
-        .docs("generic", "2.6.0", "O(1)", "Sets a key's expiry to a Unix time in milliseconds.")
+        .docs("2.6.0", "O(1)", "Sets a key's expiry to a Unix time in milliseconds.")
         .arguments(&[KEY, AT_MILLISECONDS, CONDITION]),
     Command::read("ttl", 2, expire::ttl)
         .flags("readonly fast", "keyspace")
         .key()
-        .docs("generic", "1.0.0", "O(1)", "Returns a key's time to live in seconds.")
+        .docs("1.0.0", "O(1)", "Returns a key's time to live in seconds.")
         .arguments(&[KEY]),
     Command::read("pttl", 2, expire::pttl)
         .flags("readonly fast", "keyspace")
         .key()
-        .docs("generic", "2.6.0", "O(1)", "Returns a key's time to live in milliseconds.")
+        .docs("2.6.0", "O(1)", "Returns a key's time to live in milliseconds.")
         .arguments(&[KEY]),
     Command::read("expiretime", 2, expire::expiretime)
         .flags("readonly fast", "keyspace")
         .key()
-        .docs("generic", "7.0.0", "O(1)", "Returns a key's expiry as a Unix time in seconds.")
+        .docs("7.0.0", "O(1)", "Returns a key's expiry as a Unix time in seconds.")
         .arguments(&[KEY]),
     Command::read("pexpiretime", 2, expire::pexpiretime)
         .flags("readonly fast", "keyspace")
         .key()
-        .docs("generic", "7.0.0", "O(1)", "Returns a key's expiry as a Unix time in milliseconds.")
+        .docs("7.0.0", "O(1)", "Returns a key's expiry as a Unix time in milliseconds.")
         .arguments(&[KEY]),
     Command::write("persist", 2, expire::persist)
         .flags("write fast", "keyspace")
         .key()
-        .docs("generic", "2.2.0", "O(1)", "Removes the expiry of a key.")
+        .docs("2.2.0", "O(1)", "Removes the expiry of a key.")
         .arguments(&[KEY]),
     Command::write("rename", 3, keyspace::rename)
         .flags("write", "keyspace")
         .keys(1, 2, 1)
-        .docs("generic", "1.0.0", "O(N) with N bytes of value", "Renames a key, overwriting the destination.")
+        .docs("1.0.0", "O(N) with N bytes of value", "Renames a key, overwriting the destination.")
         .arguments(&[KEY, NEW_KEY]),
     Command::write("renamenx", 3, keyspace::renamenx)
         .flags("write fast", "keyspace")
         .keys(1, 2, 1)
-        .docs(
-            "generic",
-            "1.0.0",
-            "O(N) with N bytes of value",
-            "Renames a key if the destination does not exist.",
-        )
+        .docs("1.0.0", "O(N) with N bytes of value", "Renames a key if the destination does not exist.")
         .arguments(&[KEY, NEW_KEY]),
     Command::write("copy", -3, keyspace::copy)
         .flags("write denyoom", "keyspace")
         .keys(1, 2, 1)
-        .docs("generic", "6.2.0", "O(N) with N bytes of value", "Copies a key's value to another key.")
+        .docs("6.2.0", "O(N) with N bytes of value", "Copies a key's value to another key.")
         .arguments(&[
             A::new("source", ArgumentKind::Key),
             A::new("destination", ArgumentKind::Key),
@@ -131,18 +126,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("dump", 2, dump::dump)
         .flags("readonly", "keyspace")
         .key()
-        .docs(
-            "generic",
-            "2.6.0",
-            "O(N) with N bytes of value",
-            "Returns a key's value serialized for RESTORE.",
-        )
+        .docs("2.6.0", "O(N) with N bytes of value", "Returns a key's value serialized for RESTORE.")
         .arguments(&[KEY]),
     Command::write("restore", -4, dump::restore)
         .flags("write denyoom", "keyspace dangerous")
         .key()
         .docs(
-            "generic",
             "2.6.0",
             "O(N*log(N)) with N elements",
             "Creates a key from a value serialized by DUMP in Consort, Redis or Valkey.",
@@ -161,7 +150,6 @@ pub(crate) const ROWS: &[Command] = &[
         .key()
         .stores(2)
         .docs(
-            "generic",
             "1.0.0",
             SORT_COST,
             "Sorts the elements of a list, set or sorted set, and returns or stores them.",
@@ -170,16 +158,16 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("sort_ro", -2, sort::sort_ro)
         .flags("readonly movablekeys", "set sortedset list dangerous")
         .key()
-        .docs("generic", "7.0.0", SORT_COST, "Returns the sorted elements of a list, set or sorted set.")
+        .docs("7.0.0", SORT_COST, "Returns the sorted elements of a list, set or sorted set.")
         .arguments(SORT_RO),
     Command::read("randomkey", 1, scan::randomkey)
         .flags("readonly", "keyspace")
         .spread(Spread::Everywhere(Join::PickOne))
-        .docs("generic", "1.0.0", "O(N) with N hundreds of keys", "Returns a random key."),
+        .docs("1.0.0", "O(N) with N hundreds of keys", "Returns a random key."),
     Command::read("scan", -2, scan::scan)
         .flags("readonly", "keyspace")
         .spread(Spread::Cursor)
-        .docs("generic", "2.8.0", "O(COUNT) for each call", "Iterates over the keys.")
+        .docs("2.8.0", "O(COUNT) for each call", "Iterates over the keys.")
         .arguments(&[
             A::new("cursor", ArgumentKind::Integer),
             A::new("pattern", ArgumentKind::Pattern).token("MATCH").optional(),
@@ -189,12 +177,11 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("keys", 2, scan::keys)
         .flags("readonly", "keyspace dangerous")
         .spread(Spread::Everywhere(Join::Concatenate))
-        .docs("generic", "1.0.0", "O(N) with N keys in total", "Returns the keys that match a pattern.")
+        .docs("1.0.0", "O(N) with N keys in total", "Returns the keys that match a pattern.")
         .arguments(&[A::new("pattern", ArgumentKind::Pattern)]),
     Command::server("wait", 3)
         .flags("noscript", "connection")
         .docs(
-            "generic",
             "3.0.0",
             "O(1)",
             "Waits until the connection's writes have reached the given number of replicas.",
@@ -203,7 +190,6 @@ pub(crate) const ROWS: &[Command] = &[
     Command::server("waitaof", 4)
         .flags("noscript", "connection")
         .docs(
-            "generic",
             "7.2.0",
             "O(1)",
             "Waits until the connection's writes are on disk on the primary and the given number of \
@@ -215,7 +201,7 @@ pub(crate) const ROWS: &[Command] = &[
             A::new("timeout", ArgumentKind::Integer),
         ]),
     Command::read("object", -2, inspect::object)
-        .docs("generic", "2.2.3", "O(1)", "A container for object introspection commands.")
+        .docs("2.2.3", "O(1)", "A container for object introspection commands.")
         .subcommands(OBJECT),
 ];
 
@@ -224,18 +210,17 @@ const OBJECT: &[Command] = &[
     object_row("object|freq", "Accepted for compatibility: access frequency is not tracked."),
     object_row("object|idletime", "Accepted for compatibility: idle time is not tracked."),
     object_row("object|refcount", "Returns the value's reference count, which is always 1."),
-    Command::read("object|help", 2, inspect::object).flags("loading stale", "keyspace").docs(
-        "generic",
-        "6.2.0",
-        "O(1)",
-        "Lists the subcommands.",
-    ),
+    Command::read("object|help", 2, inspect::object)
+        .flags("loading stale", "keyspace")
+        .group("generic")
+        .docs("6.2.0", "O(1)", "Lists the subcommands."),
 ];
 
 const fn object_row(name: &'static str, summary: &'static str) -> Command {
     Command::read(name, 3, inspect::object)
         .flags("readonly", "keyspace")
         .keys(2, 2, 1)
-        .docs("generic", "2.2.3", "O(1)", summary)
+        .group("generic")
+        .docs("2.2.3", "O(1)", summary)
         .arguments(&[KEY])
 }

@@ -53,7 +53,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write denyoom", "geo")
         .key()
         .docs(
-            "geo",
             "3.2.0",
             "O(log(N)) with N members, for each member added",
             "Adds members to a geospatial index.",
@@ -67,17 +66,17 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("geopos", -2, geo::geopos)
         .flags("readonly", "geo")
         .key()
-        .docs("geo", "3.2.0", "O(1) for each member", "Returns the longitudes and latitudes of members.")
+        .docs("3.2.0", "O(1) for each member", "Returns the longitudes and latitudes of members.")
         .arguments(&[KEY, MEMBERS]),
     Command::read("geohash", -2, geo::geohash)
         .flags("readonly", "geo")
         .key()
-        .docs("geo", "3.2.0", "O(1) for each member", "Returns the positions of members as geohash strings.")
+        .docs("3.2.0", "O(1) for each member", "Returns the positions of members as geohash strings.")
         .arguments(&[KEY, MEMBERS]),
     Command::read("geodist", -4, geo::geodist)
         .flags("readonly", "geo")
         .key()
-        .docs("geo", "3.2.0", "O(1)", "Returns the distance between two members.")
+        .docs("3.2.0", "O(1)", "Returns the distance between two members.")
         .arguments(&[
             KEY,
             A::new("member1", ArgumentKind::String),
@@ -87,12 +86,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("geosearch", -7, geo::geosearch)
         .flags("readonly", "geo")
         .key()
-        .docs("geo", "6.2.0", SEARCH_COST, "Returns the members within a circle or a box.")
+        .docs("6.2.0", SEARCH_COST, "Returns the members within a circle or a box.")
         .arguments(&[KEY, FROM, BY, ORDER, COUNT, WITHCOORD, WITHDIST, WITHHASH]),
     Command::write("geosearchstore", -8, geo::geosearchstore)
         .flags("write denyoom", "geo")
         .keys(1, 2, 1)
-        .docs("geo", "6.2.0", SEARCH_COST, "Stores the members within a circle or a box in another key.")
+        .docs("6.2.0", SEARCH_COST, "Stores the members within a circle or a box in another key.")
         .arguments(&[
             A::new("destination", ArgumentKind::Key),
             A::new("source", ArgumentKind::Key),
@@ -106,24 +105,24 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write denyoom movablekeys", "geo")
         .key()
         .stores(6)
-        .docs("geo", "3.2.0", SEARCH_COST, "The old form of GEOSEARCH around a coordinate.")
+        .docs("3.2.0", SEARCH_COST, "The old form of GEOSEARCH around a coordinate.")
         .arguments(&[
             KEY, LONGITUDE, LATITUDE, RADIUS, UNIT, WITHCOORD, WITHDIST, WITHHASH, COUNT, ORDER, STORE,
         ]),
     Command::read("georadius_ro", -6, geo::georadius_ro)
         .flags("readonly", "geo")
         .key()
-        .docs("geo", "3.2.10", SEARCH_COST, "The old, read-only form of GEOSEARCH around a coordinate.")
+        .docs("3.2.10", SEARCH_COST, "The old, read-only form of GEOSEARCH around a coordinate.")
         .arguments(&[KEY, LONGITUDE, LATITUDE, RADIUS, UNIT, WITHCOORD, WITHDIST, WITHHASH, COUNT, ORDER]),
     Command::write("georadiusbymember", -5, geo::georadiusbymember)
         .flags("write denyoom movablekeys", "geo")
         .key()
         .stores(5)
-        .docs("geo", "3.2.0", SEARCH_COST, "The old form of GEOSEARCH around a member.")
+        .docs("3.2.0", SEARCH_COST, "The old form of GEOSEARCH around a member.")
         .arguments(&[KEY, MEMBER, RADIUS, UNIT, WITHCOORD, WITHDIST, WITHHASH, COUNT, ORDER, STORE]),
     Command::read("georadiusbymember_ro", -5, geo::georadiusbymember_ro)
         .flags("readonly", "geo")
         .key()
-        .docs("geo", "3.2.10", SEARCH_COST, "The old, read-only form of GEOSEARCH around a member.")
+        .docs("3.2.10", SEARCH_COST, "The old, read-only form of GEOSEARCH around a member.")
         .arguments(&[KEY, MEMBER, RADIUS, UNIT, WITHCOORD, WITHDIST, WITHHASH, COUNT, ORDER]),
 ];

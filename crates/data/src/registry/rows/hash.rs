@@ -13,47 +13,37 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("hset", -4, hash::hset)
         .flags("write denyoom fast", "hash")
         .key()
-        .docs(
-            "hash",
-            "2.0.0",
-            "O(N) with N fields",
-            "Sets fields of a hash and returns the number of new fields.",
-        )
+        .docs("2.0.0", "O(N) with N fields", "Sets fields of a hash and returns the number of new fields.")
         .arguments(&[KEY, FIELDS_AND_VALUES]),
     Command::write("hmset", -4, hash::hmset)
         .flags("write denyoom fast", "hash")
         .key()
-        .docs("hash", "2.0.0", "O(N) with N fields", "Sets fields of a hash, like HSET, and returns OK.")
+        .docs("2.0.0", "O(N) with N fields", "Sets fields of a hash, like HSET, and returns OK.")
         .arguments(&[KEY, FIELDS_AND_VALUES]),
     Command::write("hsetnx", 4, hash::hsetnx)
         .flags("write denyoom fast", "hash")
         .key()
-        .docs("hash", "2.0.0", "O(1)", "Sets a field of a hash if it does not exist.")
+        .docs("2.0.0", "O(1)", "Sets a field of a hash if it does not exist.")
         .arguments(&[KEY, A::new("field", ArgumentKind::String), A::new("value", ArgumentKind::String)]),
     Command::read("hget", 3, hash::hget)
         .flags("readonly fast", "hash")
         .key()
-        .docs("hash", "2.0.0", "O(1)", "Returns the value of a field of a hash.")
+        .docs("2.0.0", "O(1)", "Returns the value of a field of a hash.")
         .arguments(&[KEY, A::new("field", ArgumentKind::String)]),
     Command::read("hmget", -3, hash::hmget)
         .flags("readonly fast", "hash")
         .key()
-        .docs("hash", "2.0.0", "O(N) with N fields", "Returns the values of several fields of a hash.")
+        .docs("2.0.0", "O(N) with N fields", "Returns the values of several fields of a hash.")
         .arguments(&[KEY, FIELDS]),
     Command::write("hdel", -3, hash::hdel)
         .flags("write fast", "hash")
         .key()
-        .docs(
-            "hash",
-            "2.0.0",
-            "O(N) with N fields",
-            "Removes fields of a hash and returns the number removed.",
-        )
+        .docs("2.0.0", "O(N) with N fields", "Removes fields of a hash and returns the number removed.")
         .arguments(&[KEY, FIELDS]),
     Command::write("hgetdel", -5, hash::hgetdel)
         .flags("write fast", "hash")
         .key()
-        .docs("hash", "8.0.0", "O(N) with N fields", "Removes fields of a hash and returns their values.")
+        .docs("8.0.0", "O(N) with N fields", "Removes fields of a hash and returns their values.")
         .arguments(&[
             KEY,
             A::block("fields", &[A::new("numfields", ArgumentKind::Integer), FIELDS]).token("FIELDS"),
@@ -61,47 +51,47 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("hexists", 3, hash::hexists)
         .flags("readonly fast", "hash")
         .key()
-        .docs("hash", "2.0.0", "O(1)", "Returns whether a hash has a field.")
+        .docs("2.0.0", "O(1)", "Returns whether a hash has a field.")
         .arguments(&[KEY, A::new("field", ArgumentKind::String)]),
     Command::read("hlen", 2, hash::hlen)
         .flags("readonly fast", "hash")
         .key()
-        .docs("hash", "2.0.0", "O(1)", "Returns the number of fields in a hash.")
+        .docs("2.0.0", "O(1)", "Returns the number of fields in a hash.")
         .arguments(&[KEY]),
     Command::read("hstrlen", 3, hash::hstrlen)
         .flags("readonly fast", "hash")
         .key()
-        .docs("hash", "3.2.0", "O(1)", "Returns the length of a field's value in bytes.")
+        .docs("3.2.0", "O(1)", "Returns the length of a field's value in bytes.")
         .arguments(&[KEY, A::new("field", ArgumentKind::String)]),
     Command::read("hgetall", 2, hash::hgetall)
         .flags("readonly", "hash")
         .key()
-        .docs("hash", "2.0.0", "O(N) with N fields", "Returns all fields and values of a hash.")
+        .docs("2.0.0", "O(N) with N fields", "Returns all fields and values of a hash.")
         .arguments(&[KEY]),
     Command::read("hkeys", 2, hash::hkeys)
         .flags("readonly", "hash")
         .key()
-        .docs("hash", "2.0.0", "O(N) with N fields", "Returns all field names of a hash.")
+        .docs("2.0.0", "O(N) with N fields", "Returns all field names of a hash.")
         .arguments(&[KEY]),
     Command::read("hvals", 2, hash::hvals)
         .flags("readonly", "hash")
         .key()
-        .docs("hash", "2.0.0", "O(N) with N fields", "Returns all values of a hash.")
+        .docs("2.0.0", "O(N) with N fields", "Returns all values of a hash.")
         .arguments(&[KEY]),
     Command::write("hincrby", 4, hash::hincrby)
         .flags("write denyoom fast", "hash")
         .key()
-        .docs("hash", "2.0.0", "O(1)", "Increments the integer in a field of a hash.")
+        .docs("2.0.0", "O(1)", "Increments the integer in a field of a hash.")
         .arguments(&[KEY, A::new("field", ArgumentKind::String), A::new("increment", ArgumentKind::Integer)]),
     Command::write("hincrbyfloat", 4, hash::hincrbyfloat)
         .flags("write denyoom fast", "hash")
         .key()
-        .docs("hash", "2.6.0", "O(1)", "Increments the floating-point number in a field of a hash.")
+        .docs("2.6.0", "O(1)", "Increments the floating-point number in a field of a hash.")
         .arguments(&[KEY, A::new("field", ArgumentKind::String), A::new("increment", ArgumentKind::Double)]),
     Command::read("hrandfield", -2, hash::hrandfield)
         .flags("readonly", "hash")
         .key()
-        .docs("hash", "6.2.0", "O(N) with N fields returned", "Returns random fields of a hash.")
+        .docs("6.2.0", "O(N) with N fields returned", "Returns random fields of a hash.")
         .arguments(&[
             KEY,
             A::block(
@@ -113,7 +103,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("hscan", -3, hash::hscan)
         .flags("readonly", "hash")
         .key()
-        .docs("hash", "2.8.0", "O(N) with N fields returned", "Iterates over the fields of a hash.")
+        .docs("2.8.0", "O(N) with N fields returned", "Iterates over the fields of a hash.")
         .arguments(&[
             KEY,
             A::new("cursor", ArgumentKind::Integer),

@@ -15,97 +15,67 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("lpush", -3, list::lpush)
         .flags("write denyoom fast", "list")
         .key()
-        .docs("list", "1.0.0", "O(N) with N values", "Prepends values to a list.")
+        .docs("1.0.0", "O(N) with N values", "Prepends values to a list.")
         .arguments(&[KEY, ELEMENTS]),
     Command::write("rpush", -3, list::rpush)
         .flags("write denyoom fast", "list")
         .key()
-        .docs("list", "1.0.0", "O(N) with N values", "Appends values to a list.")
+        .docs("1.0.0", "O(N) with N values", "Appends values to a list.")
         .arguments(&[KEY, ELEMENTS]),
     Command::write("lpushx", -3, list::lpushx)
         .flags("write denyoom fast", "list")
         .key()
-        .docs("list", "2.2.0", "O(N) with N values", "Prepends values to a list if it exists.")
+        .docs("2.2.0", "O(N) with N values", "Prepends values to a list if it exists.")
         .arguments(&[KEY, ELEMENTS]),
     Command::write("rpushx", -3, list::rpushx)
         .flags("write denyoom fast", "list")
         .key()
-        .docs("list", "2.2.0", "O(N) with N values", "Appends values to a list if it exists.")
+        .docs("2.2.0", "O(N) with N values", "Appends values to a list if it exists.")
         .arguments(&[KEY, ELEMENTS]),
     Command::write("lpop", -2, list::lpop)
         .flags("write fast", "list")
         .key()
-        .docs(
-            "list",
-            "1.0.0",
-            "O(N) with N values returned",
-            "Removes and returns the first values of a list.",
-        )
+        .docs("1.0.0", "O(N) with N values returned", "Removes and returns the first values of a list.")
         .arguments(&[KEY, COUNT]),
     Command::write("rpop", -2, list::rpop)
         .flags("write fast", "list")
         .key()
-        .docs(
-            "list",
-            "1.0.0",
-            "O(N) with N values returned",
-            "Removes and returns the last values of a list.",
-        )
+        .docs("1.0.0", "O(N) with N values returned", "Removes and returns the last values of a list.")
         .arguments(&[KEY, COUNT]),
     Command::read("llen", 2, list::llen)
         .flags("readonly fast", "list")
         .key()
-        .docs("list", "1.0.0", "O(1)", "Returns the length of a list.")
+        .docs("1.0.0", "O(1)", "Returns the length of a list.")
         .arguments(&[KEY]),
     Command::read("lindex", 3, list::lindex)
         .flags("readonly", "list")
         .key()
-        .docs(
-            "list",
-            "1.0.0",
-            "O(N) with N runs of elements before it",
-            "Returns the value at an index of a list.",
-        )
+        .docs("1.0.0", "O(N) with N runs of elements before it", "Returns the value at an index of a list.")
         .arguments(&[KEY, A::new("index", ArgumentKind::Integer)]),
     Command::read("lrange", 4, list::lrange)
         .flags("readonly", "list")
         .key()
-        .docs("list", "1.0.0", "O(N) with N values returned", "Returns a range of values from a list.")
+        .docs("1.0.0", "O(N) with N values returned", "Returns a range of values from a list.")
         .arguments(&[KEY, A::new("start", ArgumentKind::Integer), A::new("stop", ArgumentKind::Integer)]),
     Command::write("lset", 4, list::lset)
         .flags("write denyoom", "list")
         .key()
-        .docs(
-            "list",
-            "1.0.0",
-            "O(N) with N runs of elements before it",
-            "Replaces the value at an index of a list.",
-        )
+        .docs("1.0.0", "O(N) with N runs of elements before it", "Replaces the value at an index of a list.")
         .arguments(&[KEY, A::new("index", ArgumentKind::Integer), A::new("element", ArgumentKind::String)]),
     Command::write("lrem", 4, list::lrem)
         .flags("write", "list")
         .key()
-        .docs(
-            "list",
-            "1.0.0",
-            "O(N) with N values in the list",
-            "Removes values equal to a given one from a list.",
-        )
+        .docs("1.0.0", "O(N) with N values in the list", "Removes values equal to a given one from a list.")
         .arguments(&[KEY, A::new("count", ArgumentKind::Integer), A::new("element", ArgumentKind::String)]),
     Command::write("ltrim", 4, list::ltrim)
         .flags("write", "list")
         .key()
-        .docs("list", "1.0.0", "O(N) with N values removed", "Trims a list to a range.")
+        .docs("1.0.0", "O(N) with N values removed", "Trims a list to a range.")
         .arguments(&[KEY, A::new("start", ArgumentKind::Integer), A::new("stop", ArgumentKind::Integer)]),
     Command::write("linsert", 5, list::linsert)
         .flags("write denyoom", "list")
         .key()
-        .docs(
-            "list",
-            "2.2.0",
-            "O(N) with N values before it",
-            "Inserts a value before or after another in a list.",
-        )
+        .docs("2.2.0", "O(N) with N values before it", "Inserts a value before or after another in a list.")
         .arguments(&[
             KEY,
             A::one_of("where", &[A::word("before", "BEFORE"), A::word("after", "AFTER")]),
@@ -115,12 +85,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("lpos", -3, list::lpos)
         .flags("readonly", "list")
         .key()
-        .docs(
-            "list",
-            "6.0.6",
-            "O(N) with N values in the list",
-            "Returns the indexes of matching values in a list.",
-        )
+        .docs("6.0.6", "O(N) with N values in the list", "Returns the indexes of matching values in a list.")
         .arguments(&[
             KEY,
             A::new("element", ArgumentKind::String),
@@ -131,7 +96,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("lmove", 5, list::lmove)
         .flags("write denyoom", "list")
         .keys(1, 2, 1)
-        .docs("list", "6.2.0", "O(1)", "Pops a value from one list and pushes it to another.")
+        .docs("6.2.0", "O(1)", "Pops a value from one list and pushes it to another.")
         .arguments(&[
             A::new("source", ArgumentKind::Key),
             A::new("destination", ArgumentKind::Key),
@@ -141,23 +106,17 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("rpoplpush", 3, list::rpoplpush)
         .flags("write denyoom", "list")
         .keys(1, 2, 1)
-        .docs("list", "1.2.0", "O(1)", "Moves a value from the end of a list to the front of another.")
+        .docs("1.2.0", "O(1)", "Moves a value from the end of a list to the front of another.")
         .arguments(&[A::new("source", ArgumentKind::Key), A::new("destination", ArgumentKind::Key)]),
     Command::write("lmpop", -4, list::lmpop)
         .flags("write movablekeys", "list")
         .numkeys(1)
-        .docs(
-            "list",
-            "7.0.0",
-            "O(N) with N keys and values returned",
-            "Pops values from the first non-empty list.",
-        )
+        .docs("7.0.0", "O(N) with N keys and values returned", "Pops values from the first non-empty list.")
         .arguments(&[A::new("numkeys", ArgumentKind::Integer), KEY.multiple(), WHERE, COUNT_OPTION]),
     Command::write("blpop", -3, list::blpop)
         .flags("write noscript blocking", "blocking list")
         .keys(1, -2, 1)
         .docs(
-            "list",
             "2.0.0",
             "O(N) with N keys",
             "Pops the first value of the first non-empty list, blocking until there is one.",
@@ -167,7 +126,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write noscript blocking", "blocking list")
         .keys(1, -2, 1)
         .docs(
-            "list",
             "2.0.0",
             "O(N) with N keys",
             "Pops the last value of the first non-empty list, blocking until there is one.",
@@ -177,7 +135,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write denyoom noscript blocking", "blocking list")
         .keys(1, 2, 1)
         .docs(
-            "list",
             "6.2.0",
             "O(1)",
             "Pops a value from one list and pushes it to another, blocking until there is one.",
@@ -193,7 +150,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write denyoom noscript blocking", "blocking list")
         .keys(1, 2, 1)
         .docs(
-            "list",
             "2.2.0",
             "O(1)",
             "Moves a value from the end of a list to the front of another, blocking until there is one.",
@@ -207,7 +163,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write blocking movablekeys", "blocking list")
         .numkeys(2)
         .docs(
-            "list",
             "7.0.0",
             "O(N) with N keys and values returned",
             "Pops values from the first non-empty list, blocking until there is one.",
@@ -223,7 +178,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write denyoom", "list")
         .key()
         .docs(
-            "list",
             "0.1.0",
             "O(N) with N values",
             "Sets values at list positions. Used to replay the writes listed by KEYSPACE LOST.",
@@ -240,7 +194,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write", "list")
         .key()
         .docs(
-            "list",
             "0.1.0",
             "O(N) with N positions",
             "Removes the values at list positions. Used to replay the writes listed by KEYSPACE LOST.",

@@ -17,7 +17,7 @@ const fn row(
     complexity: &'static str,
     summary: &'static str,
 ) -> Command {
-    Command::server(name, arity).flags(flags, "pubsub").docs("pubsub", since, complexity, summary)
+    Command::server(name, arity).flags(flags, "pubsub").group("pubsub").docs(since, complexity, summary)
 }
 
 pub(crate) const ROWS: &[Command] = &[
@@ -84,7 +84,6 @@ pub(crate) const ROWS: &[Command] = &[
     .arguments(&[SHARD_CHANNEL, MESSAGE]),
     Command::server("pubsub", -2)
         .docs(
-            "pubsub",
             "2.8.0",
             "Depends on subcommand.",
             "A container for commands that inspect this node's subscriptions.",
@@ -105,8 +104,7 @@ const PUBSUB: &[Command] = &[
         "Lists the channels that have subscribers.",
     )
     .arguments(&[PATTERN.optional()]),
-    Command::server("pubsub|help", 2).flags("loading stale", "").docs(
-        "pubsub",
+    Command::server("pubsub|help", 2).flags("loading stale", "").group("pubsub").docs(
         "6.2.0",
         "O(1)",
         "Lists the subcommands.",

@@ -18,12 +18,11 @@ const fn eval_row(
     flags: &'static str,
     summary: &'static str,
 ) -> Command {
-    Command::new(name, -3, Kind::Write, None).flags(flags, "scripting").numkeys(2).docs(
-        "scripting",
-        since,
-        COST,
-        summary,
-    )
+    Command::new(name, -3, Kind::Write, None)
+        .flags(flags, "scripting")
+        .numkeys(2)
+        .group("scripting")
+        .docs(since, COST, summary)
 }
 
 const EVAL_FLAGS: &str = "noscript stale skip_monitor no_mandatory_keys movablekeys";
@@ -52,14 +51,13 @@ pub(crate) const ROWS: &[Command] = &[
         .arguments(&[FUNCTION, NUMKEYS, KEYS, ARGUMENTS]),
     Command::server("function", -2)
         .docs(
-            "scripting",
             "7.0.0",
             "Depends on subcommand.",
             "A container for commands on the cluster's function libraries.",
         )
         .subcommands(LIBRARIES),
     Command::server("script", -2)
-        .docs("scripting", "2.6.0", "Depends on subcommand.", "A container for script cache commands.")
+        .docs("2.6.0", "Depends on subcommand.", "A container for script cache commands.")
         .subcommands(SCRIPT),
 ];
 
@@ -70,8 +68,7 @@ const fn row(
     since: &'static str,
     summary: &'static str,
 ) -> Command {
-    Command::server(name, arity).flags(flags, "scripting").docs(
-        "scripting",
+    Command::server(name, arity).flags(flags, "scripting").group("scripting").docs(
         since,
         "O(N) with N scripts",
         summary,

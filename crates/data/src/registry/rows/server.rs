@@ -13,91 +13,73 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("dbsize", 1, keyspace::dbsize)
         .flags("readonly fast", "keyspace")
         .spread(Spread::Everywhere(Join::Sum))
-        .docs("server", "1.0.0", "O(1)", "Returns the number of keys."),
+        .docs("1.0.0", "O(1)", "Returns the number of keys."),
     Command::write("flushdb", -1, keyspace::flush)
         .flags("write", "keyspace dangerous")
         .spread(Spread::Everywhere(Join::AllOk))
-        .docs("server", "1.0.0", "O(N) with N keys", "Deletes every key; atomic within a partition.")
+        .docs("1.0.0", "O(N) with N keys", "Deletes every key; atomic within a partition.")
         .arguments(FLUSH_MODE),
     Command::write("flushall", -1, keyspace::flush)
         .flags("write", "keyspace dangerous")
         .spread(Spread::Everywhere(Join::AllOk))
-        .docs("server", "1.0.0", "O(N) with N keys", "Deletes every key; atomic within a partition.")
+        .docs("1.0.0", "O(N) with N keys", "Deletes every key; atomic within a partition.")
         .arguments(FLUSH_MODE),
-    Command::server("acl", -2)
-        .docs("server", "6.0.0", "O(1)", "Manages users and their permissions.")
-        .subcommands(ACL),
+    Command::server("acl", -2).docs("6.0.0", "O(1)", "Manages users and their permissions.").subcommands(ACL),
     Command::server("command", -1)
         .flags(ALWAYS_ALLOWED, "connection")
-        .docs("server", "2.8.13", "O(N) with N commands", "Describes the commands.")
+        .docs("2.8.13", "O(N) with N commands", "Describes the commands.")
         .subcommands(COMMAND),
     Command::server("info", -1)
         .flags(ALWAYS_ALLOWED, "dangerous")
-        .docs("server", "1.0.0", "O(1)", "Returns server information and statistics.")
+        .docs("1.0.0", "O(1)", "Returns server information and statistics.")
         .arguments(&[A::new("section", STRING).optional().multiple()]),
-    Command::server("config", -2)
-        .docs("server", "2.0.0", "O(1)", "Reads and changes settings.")
-        .subcommands(CONFIG),
+    Command::server("config", -2).docs("2.0.0", "O(1)", "Reads and changes settings.").subcommands(CONFIG),
     Command::server("cluster", -2)
-        .docs("cluster", "3.0.0", "O(1)", "Reports cluster state and topology.")
+        .group("cluster")
+        .docs("3.0.0", "O(1)", "Reports cluster state and topology.")
         .subcommands(CLUSTER),
     Command::server("time", 1).flags("loading stale fast", "").docs(
-        "server",
         "2.6.0",
         "O(1)",
         "Returns the server time.",
     ),
     Command::server("role", 1).flags("noscript loading stale fast", "admin dangerous").docs(
-        "server",
         "2.8.12",
         "O(1)",
         "Returns the replication role.",
     ),
     Command::server("shutdown", -1)
         .flags("admin noscript loading stale no_multi allow_busy", "")
-        .docs("server", "1.0.0", "O(1)", "Stops the server.")
+        .docs("1.0.0", "O(1)", "Stops the server.")
         .arguments(&[
             A::one_of("save-selector", &[A::word("nosave", "NOSAVE"), A::word("save", "SAVE")]).optional(),
             A::word("now", "NOW").optional(),
             A::word("force", "FORCE").optional(),
         ]),
     Command::server("monitor", 1).flags("admin noscript loading stale", "").docs(
-        "server",
         "1.0.0",
         "O(1)",
         "Streams the commands that this node receives from clients.",
     ),
     Command::server("psync", -3)
         .flags("admin noscript no_async_loading no_multi", "")
-        .docs(
-            "server",
-            "2.8.0",
-            "O(N) with N keys",
-            "Starts replicating the keys that the connection's user may read.",
-        )
+        .docs("2.8.0", "O(N) with N keys", "Starts replicating the keys that the connection's user may read.")
         .arguments(&[A::new("replicationid", STRING), A::new("offset", ArgumentKind::Integer)]),
     Command::server("sync", 1).flags("admin noscript no_async_loading no_multi", "").docs(
-        "server",
         "1.0.0",
         "O(N) in the keys",
         "Same as PSYNC; used by redis-cli --rdb.",
     ),
     Command::server("replconf", -1).flags("admin noscript loading stale allow_busy", "").docs(
-        "server",
         "3.0.0",
         "O(1)",
         "Configures a replica's connection before PSYNC.",
     ),
-    Command::server("latency", -2)
-        .docs("server", "2.8.13", "O(1)", "Latency monitor commands.")
-        .subcommands(LATENCY),
-    Command::server("slowlog", -2)
-        .docs("server", "2.2.12", "O(1)", "Slow log commands.")
-        .subcommands(SLOWLOG),
+    Command::server("latency", -2).docs("2.8.13", "O(1)", "Latency monitor commands.").subcommands(LATENCY),
+    Command::server("slowlog", -2).docs("2.2.12", "O(1)", "Slow log commands.").subcommands(SLOWLOG),
     Command::server("consort", -2)
         .flags("admin noscript", "")
         .docs(
-            "server",
             "0.1.0",
             "O(1)",
             "Consort administration: cluster status, the catalogue and leadership transfer.",
@@ -105,14 +87,14 @@ pub(crate) const ROWS: &[Command] = &[
         .subcommands(CONSORT),
     Command::server("keyspace", -2)
         .flags("admin noscript", "")
-        .docs("server", "0.1.0", "O(1)", "Manages how the keys with a prefix are replicated.")
+        .docs("0.1.0", "O(1)", "Manages how the keys with a prefix are replicated.")
         .subcommands(KEYSPACE),
     Command::server("node", -2)
         .flags("admin noscript", "")
-        .docs("server", "0.1.0", "O(1)", "Manages cluster membership.")
+        .docs("0.1.0", "O(1)", "Manages cluster membership.")
         .subcommands(NODE),
     Command::read("memory", -2, inspect::memory)
-        .docs("server", "4.0.0", "O(1)", "Reports memory usage.")
+        .docs("4.0.0", "O(1)", "Reports memory usage.")
         .subcommands(MEMORY),
 ];
 
@@ -120,7 +102,8 @@ const MEMORY: &[Command] = &[
     Command::read("memory|usage", -3, inspect::memory)
         .flags("readonly", "")
         .keys(2, 2, 1)
-        .docs("server", "4.0.0", "O(1)", "Returns the memory usage of a key, in bytes.")
+        .group("server")
+        .docs("4.0.0", "O(1)", "Returns the memory usage of a key, in bytes.")
         .arguments(&[
             A::new("key", ArgumentKind::Key),
             A::new("count", ArgumentKind::Integer).token("SAMPLES").optional(),
@@ -128,8 +111,7 @@ const MEMORY: &[Command] = &[
     row("memory|doctor", 2, "", "", "4.0.0", "Summarizes memory usage."),
     row("memory|purge", 2, "", "", "4.0.0", "Does nothing: the allocator releases memory automatically."),
     row("memory|stats", 2, "", "", "4.0.0", "Returns memory statistics."),
-    Command::read("memory|help", 2, inspect::memory).flags(ALWAYS_ALLOWED, "").docs(
-        "server",
+    Command::read("memory|help", 2, inspect::memory).flags(ALWAYS_ALLOWED, "").group("server").docs(
         "4.0.0",
         "O(1)",
         "Lists the subcommands.",
@@ -310,5 +292,5 @@ const fn row(
     since: &'static str,
     summary: &'static str,
 ) -> Command {
-    Command::server(name, arity).flags(flags, categories).docs("server", since, "O(1)", summary)
+    Command::server(name, arity).flags(flags, categories).group("server").docs(since, "O(1)", summary)
 }

@@ -11,52 +11,47 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("sadd", -3, set::sadd)
         .flags("write denyoom fast", "set")
         .key()
-        .docs("set", "1.0.0", "O(N) with N members", "Adds members to a set and returns the number added.")
+        .docs("1.0.0", "O(N) with N members", "Adds members to a set and returns the number added.")
         .arguments(&[KEY, MEMBERS]),
     Command::write("srem", -3, set::srem)
         .flags("write fast", "set")
         .key()
-        .docs(
-            "set",
-            "1.0.0",
-            "O(N) with N members",
-            "Removes members from a set and returns the number removed.",
-        )
+        .docs("1.0.0", "O(N) with N members", "Removes members from a set and returns the number removed.")
         .arguments(&[KEY, MEMBERS]),
     Command::read("sismember", 3, set::sismember)
         .flags("readonly fast", "set")
         .key()
-        .docs("set", "1.0.0", "O(1)", "Checks whether a set contains a member.")
+        .docs("1.0.0", "O(1)", "Checks whether a set contains a member.")
         .arguments(&[KEY, A::new("member", ArgumentKind::String)]),
     Command::read("smismember", -3, set::smismember)
         .flags("readonly fast", "set")
         .key()
-        .docs("set", "6.2.0", "O(N) with N members", "Checks whether a set contains each of several members.")
+        .docs("6.2.0", "O(N) with N members", "Checks whether a set contains each of several members.")
         .arguments(&[KEY, MEMBERS]),
     Command::read("scard", 2, set::scard)
         .flags("readonly fast", "set")
         .key()
-        .docs("set", "1.0.0", "O(1)", "Returns the number of members in a set.")
+        .docs("1.0.0", "O(1)", "Returns the number of members in a set.")
         .arguments(&[KEY]),
     Command::read("smembers", 2, set::smembers)
         .flags("readonly", "set")
         .key()
-        .docs("set", "1.0.0", "O(N) with N members", "Returns all members of a set.")
+        .docs("1.0.0", "O(N) with N members", "Returns all members of a set.")
         .arguments(&[KEY]),
     Command::write("spop", -2, set::spop)
         .flags("write fast", "set")
         .key()
-        .docs("set", "1.0.0", "O(N) with N members returned", "Removes and returns random members of a set.")
+        .docs("1.0.0", "O(N) with N members returned", "Removes and returns random members of a set.")
         .arguments(&[KEY, COUNT]),
     Command::read("srandmember", -2, set::srandmember)
         .flags("readonly", "set")
         .key()
-        .docs("set", "1.0.0", "O(N) with N members returned", "Returns random members of a set.")
+        .docs("1.0.0", "O(N) with N members returned", "Returns random members of a set.")
         .arguments(&[KEY, COUNT]),
     Command::write("smove", 4, set::smove)
         .flags("write fast", "set")
         .keys(1, 2, 1)
-        .docs("set", "1.0.0", "O(1)", "Moves a member from one set to another.")
+        .docs("1.0.0", "O(1)", "Moves a member from one set to another.")
         .arguments(&[
             A::new("source", ArgumentKind::Key),
             A::new("destination", ArgumentKind::Key),
@@ -65,13 +60,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("sunion", -2, set::sunion)
         .flags("readonly", "set")
         .keys(1, -1, 1)
-        .docs("set", "1.0.0", "O(N) with N members in all sets", "Returns the union of several sets.")
+        .docs("1.0.0", "O(N) with N members in all sets", "Returns the union of several sets.")
         .arguments(&[KEY.multiple()]),
     Command::read("sinter", -2, set::sinter)
         .flags("readonly", "set")
         .keys(1, -1, 1)
         .docs(
-            "set",
             "1.0.0",
             "O(N*M) with N members in the smallest of M sets",
             "Returns the intersection of several sets.",
@@ -81,7 +75,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly", "set")
         .keys(1, -1, 1)
         .docs(
-            "set",
             "1.0.0",
             "O(N*M) with N members in the first of M sets",
             "Returns the difference between the first set and the others.",
@@ -90,13 +83,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("sunionstore", -3, set::sunionstore)
         .flags("write denyoom", "set")
         .keys(1, -1, 1)
-        .docs("set", "1.0.0", "O(N) with N members in all sets", "Stores the union of several sets in a key.")
+        .docs("1.0.0", "O(N) with N members in all sets", "Stores the union of several sets in a key.")
         .arguments(&[A::new("destination", ArgumentKind::Key), KEY.multiple()]),
     Command::write("sinterstore", -3, set::sinterstore)
         .flags("write denyoom", "set")
         .keys(1, -1, 1)
         .docs(
-            "set",
             "1.0.0",
             "O(N*M) with N members in the smallest of M sets",
             "Stores the intersection of several sets in a key.",
@@ -106,7 +98,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write denyoom", "set")
         .keys(1, -1, 1)
         .docs(
-            "set",
             "1.0.0",
             "O(N*M) with N members in the first of M sets",
             "Stores the difference between the first set and the others in a key.",
@@ -116,7 +107,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly movablekeys", "set")
         .numkeys(1)
         .docs(
-            "set",
             "7.0.0",
             "O(N*M) with N members in the smallest of M sets",
             "Returns the size of the intersection of several sets.",
@@ -129,12 +119,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("sscan", -3, set::sscan)
         .flags("readonly", "set")
         .key()
-        .docs(
-            "set",
-            "2.8.0",
-            "O(N) with N members returned",
-            "Iterates incrementally over the members of a set.",
-        )
+        .docs("2.8.0", "O(N) with N members returned", "Iterates incrementally over the members of a set.")
         .arguments(&[
             KEY,
             A::new("cursor", ArgumentKind::Integer),

@@ -27,7 +27,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write denyoom fast", "sortedset")
         .key()
         .docs(
-            "sorted-set",
             "1.2.0",
             "O(M*log(N)) with N members and M given",
             "Adds members to a sorted set, or changes their scores.",
@@ -47,7 +46,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("zincrby", 4, sorted_set::zincrby)
         .flags("write denyoom fast", "sortedset")
         .key()
-        .docs("sorted-set", "1.2.0", "O(log(N)) with N members", "Increments a member's score.")
+        .docs("1.2.0", "O(log(N)) with N members", "Increments a member's score.")
         .arguments(&[
             KEY,
             A::new("increment", ArgumentKind::Integer),
@@ -57,7 +56,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write fast", "sortedset")
         .key()
         .docs(
-            "sorted-set",
             "1.2.0",
             "O(M*log(N)) with N members and M given",
             "Removes members from a sorted set and returns the number removed.",
@@ -66,28 +64,27 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("zscore", 3, sorted_set::zscore)
         .flags("readonly fast", "sortedset")
         .key()
-        .docs("sorted-set", "1.2.0", "O(1)", "Returns a member's score.")
+        .docs("1.2.0", "O(1)", "Returns a member's score.")
         .arguments(&[KEY, A::new("member", ArgumentKind::String)]),
     Command::read("zmscore", -3, sorted_set::zmscore)
         .flags("readonly fast", "sortedset")
         .key()
-        .docs("sorted-set", "6.2.0", "O(N) with N members given", "Returns the scores of several members.")
+        .docs("6.2.0", "O(N) with N members given", "Returns the scores of several members.")
         .arguments(&[KEY, MEMBERS]),
     Command::read("zcard", 2, sorted_set::zcard)
         .flags("readonly fast", "sortedset")
         .key()
-        .docs("sorted-set", "1.2.0", "O(1)", "Returns the number of members in a sorted set.")
+        .docs("1.2.0", "O(1)", "Returns the number of members in a sorted set.")
         .arguments(&[KEY]),
     Command::read("zcount", 4, sorted_set::zcount)
         .flags("readonly fast", "sortedset")
         .key()
-        .docs("sorted-set", "2.0.0", "O(log(N)) with N members", "Counts the members in a score range.")
+        .docs("2.0.0", "O(log(N)) with N members", "Counts the members in a score range.")
         .arguments(&[KEY, A::new("min", ArgumentKind::Double), A::new("max", ArgumentKind::Double)]),
     Command::read("zlexcount", 4, sorted_set::zlexcount)
         .flags("readonly fast", "sortedset")
         .key()
         .docs(
-            "sorted-set",
             "2.8.9",
             "O(log(N)+M) with N members and M in the range",
             "Counts the members in a lexicographical range; all scores must be equal.",
@@ -96,12 +93,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("zrank", -3, sorted_set::zrank)
         .flags("readonly fast", "sortedset")
         .key()
-        .docs(
-            "sorted-set",
-            "2.0.0",
-            "O(log(N)) with N members",
-            "Returns a member's rank by ascending score.",
-        )
+        .docs("2.0.0", "O(log(N)) with N members", "Returns a member's rank by ascending score.")
         .arguments(&[
             KEY,
             A::new("member", ArgumentKind::String),
@@ -110,12 +102,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("zrevrank", -3, sorted_set::zrevrank)
         .flags("readonly fast", "sortedset")
         .key()
-        .docs(
-            "sorted-set",
-            "2.0.0",
-            "O(log(N)) with N members",
-            "Returns a member's rank by descending score.",
-        )
+        .docs("2.0.0", "O(log(N)) with N members", "Returns a member's rank by descending score.")
         .arguments(&[
             KEY,
             A::new("member", ArgumentKind::String),
@@ -125,7 +112,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly", "sortedset")
         .key()
         .docs(
-            "sorted-set",
             "1.2.0",
             "O(log(N)+M) with N members and M returned",
             "Returns the members in a rank, score or lexicographical range.",
@@ -143,7 +129,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly", "sortedset")
         .key()
         .docs(
-            "sorted-set",
             "1.2.0",
             "O(log(N)+M) with N members and M returned",
             "Returns the members in a rank range, highest score first.",
@@ -157,12 +142,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("zrangebyscore", -4, sorted_set::zrangebyscore)
         .flags("readonly", "sortedset")
         .key()
-        .docs(
-            "sorted-set",
-            "1.0.5",
-            "O(log(N)+M) with N members and M returned",
-            "Returns the members in a score range.",
-        )
+        .docs("1.0.5", "O(log(N)+M) with N members and M returned", "Returns the members in a score range.")
         .arguments(&[
             KEY,
             A::new("min", ArgumentKind::Double),
@@ -174,7 +154,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly", "sortedset")
         .key()
         .docs(
-            "sorted-set",
             "2.2.0",
             "O(log(N)+M) with N members and M returned",
             "Returns the members in a score range, highest score first.",
@@ -190,7 +169,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly", "sortedset")
         .key()
         .docs(
-            "sorted-set",
             "2.8.9",
             "O(log(N)+M) with N members and M returned",
             "Returns the members in a lexicographical range; all scores must be equal.",
@@ -200,7 +178,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly", "sortedset")
         .key()
         .docs(
-            "sorted-set",
             "2.8.9",
             "O(log(N)+M) with N members and M returned",
             "Returns the members in a lexicographical range in reverse; all scores must be equal.",
@@ -210,7 +187,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write denyoom", "sortedset")
         .keys(1, 2, 1)
         .docs(
-            "sorted-set",
             "6.2.0",
             "O(log(N)+M) with N members and M stored",
             "Stores the members in a rank, score or lexicographical range in a key.",
@@ -228,7 +204,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write", "sortedset")
         .key()
         .docs(
-            "sorted-set",
             "2.0.0",
             "O(log(N)+M*log(N)) with N members and M removed",
             "Removes the members in a rank range.",
@@ -238,7 +213,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write", "sortedset")
         .key()
         .docs(
-            "sorted-set",
             "1.2.0",
             "O(log(N)+M*log(N)) with N members and M removed",
             "Removes the members in a score range.",
@@ -248,7 +222,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write", "sortedset")
         .key()
         .docs(
-            "sorted-set",
             "2.8.9",
             "O(log(N)+M*log(N)) with N members and M removed",
             "Removes the members in a lexicographical range; all scores must be equal.",
@@ -257,28 +230,17 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("zpopmin", -2, sorted_set::zpopmin)
         .flags("write fast", "sortedset")
         .key()
-        .docs(
-            "sorted-set",
-            "5.0.0",
-            "O(M*log(N)) with N members and M popped",
-            "Pops the members with the lowest scores.",
-        )
+        .docs("5.0.0", "O(M*log(N)) with N members and M popped", "Pops the members with the lowest scores.")
         .arguments(&[KEY, COUNT]),
     Command::write("zpopmax", -2, sorted_set::zpopmax)
         .flags("write fast", "sortedset")
         .key()
-        .docs(
-            "sorted-set",
-            "5.0.0",
-            "O(M*log(N)) with N members and M popped",
-            "Pops the members with the highest scores.",
-        )
+        .docs("5.0.0", "O(M*log(N)) with N members and M popped", "Pops the members with the highest scores.")
         .arguments(&[KEY, COUNT]),
     Command::write("zmpop", -4, sorted_set::zmpop)
         .flags("write movablekeys", "sortedset")
         .numkeys(1)
         .docs(
-            "sorted-set",
             "7.0.0",
             "O(K+M*log(N)) with K keys, N members and M popped",
             "Pops members from the first non-empty sorted set.",
@@ -288,7 +250,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write noscript blocking fast", "blocking sortedset")
         .keys(1, -2, 1)
         .docs(
-            "sorted-set",
             "5.0.0",
             "O(K+log(N)) with K keys and N members",
             "Pops the lowest-scoring member of the first non-empty sorted set; blocks if all are empty.",
@@ -298,7 +259,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write noscript blocking fast", "blocking sortedset")
         .keys(1, -2, 1)
         .docs(
-            "sorted-set",
             "5.0.0",
             "O(K+log(N)) with K keys and N members",
             "Pops the highest-scoring member of the first non-empty sorted set; blocks if all are empty.",
@@ -308,7 +268,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write blocking movablekeys", "blocking sortedset")
         .numkeys(2)
         .docs(
-            "sorted-set",
             "7.0.0",
             "O(K+M*log(N)) with K keys, N members and M popped",
             "Pops members from the first non-empty sorted set; blocks if all are empty.",
@@ -323,12 +282,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("zrandmember", -2, sorted_set::zrandmember)
         .flags("readonly", "sortedset")
         .key()
-        .docs(
-            "sorted-set",
-            "6.2.0",
-            "O(N) with N members returned",
-            "Returns random members of a sorted set.",
-        )
+        .docs("6.2.0", "O(N) with N members returned", "Returns random members of a sorted set.")
         .arguments(&[
             KEY,
             A::block(
@@ -340,12 +294,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("zunion", -3, sorted_set::zunion)
         .flags("readonly movablekeys", "sortedset")
         .numkeys(1)
-        .docs(
-            "sorted-set",
-            "6.2.0",
-            "O(N*log(N)) with N members in total",
-            "Returns the union of several sorted sets.",
-        )
+        .docs("6.2.0", "O(N*log(N)) with N members in total", "Returns the union of several sorted sets.")
         .arguments(&[
             A::new("numkeys", ArgumentKind::Integer),
             KEY.multiple(),
@@ -357,7 +306,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly movablekeys", "sortedset")
         .numkeys(1)
         .docs(
-            "sorted-set",
             "6.2.0",
             "O(N*log(N)) with N members in total",
             "Returns the intersection of several sorted sets.",
@@ -373,7 +321,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly movablekeys", "sortedset")
         .numkeys(1)
         .docs(
-            "sorted-set",
             "6.2.0",
             "O(N*log(N)) with N members in total",
             "Returns the difference between the first sorted set and the others.",
@@ -384,7 +331,6 @@ pub(crate) const ROWS: &[Command] = &[
         .key()
         .numkeys(2)
         .docs(
-            "sorted-set",
             "2.0.0",
             "O(N*log(N)) with N members in total",
             "Stores the union of several sorted sets in a key.",
@@ -401,7 +347,6 @@ pub(crate) const ROWS: &[Command] = &[
         .key()
         .numkeys(2)
         .docs(
-            "sorted-set",
             "2.0.0",
             "O(N*log(N)) with N members in total",
             "Stores the intersection of several sorted sets in a key.",
@@ -418,7 +363,6 @@ pub(crate) const ROWS: &[Command] = &[
         .key()
         .numkeys(2)
         .docs(
-            "sorted-set",
             "6.2.0",
             "O(N*log(N)) with N members in total",
             "Stores the difference between the first sorted set and the others in a key.",
@@ -432,7 +376,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly movablekeys", "sortedset")
         .numkeys(1)
         .docs(
-            "sorted-set",
             "7.0.0",
             "O(N*log(N)) with N members in total",
             "Returns the size of the intersection of several sorted sets.",
@@ -446,7 +389,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly", "sortedset")
         .key()
         .docs(
-            "sorted-set",
             "2.8.0",
             "O(N) with N members returned",
             "Iterates incrementally over the members of a sorted set.",

@@ -39,7 +39,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write denyoom fast", "stream")
         .key()
         .docs(
-            "stream",
             "5.0.0",
             "O(log(N)) with N entries",
             "Appends an entry to a stream, creating the stream if needed.",
@@ -54,18 +53,17 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("xlen", 2, stream::xlen)
         .flags("readonly fast", "stream")
         .key()
-        .docs("stream", "5.0.0", "O(1)", "Returns the number of entries in a stream.")
+        .docs("5.0.0", "O(1)", "Returns the number of entries in a stream.")
         .arguments(&[KEY]),
     Command::read("xrange", -4, stream::xrange)
         .flags("readonly", "stream")
         .key()
-        .docs("stream", "5.0.0", "O(log(N)+M) with M entries returned", "Returns the entries in an id range.")
+        .docs("5.0.0", "O(log(N)+M) with M entries returned", "Returns the entries in an id range.")
         .arguments(&[KEY, START_ID, END_ID, COUNT_OPTION]),
     Command::read("xrevrange", -4, stream::xrevrange)
         .flags("readonly", "stream")
         .key()
         .docs(
-            "stream",
             "5.0.0",
             "O(log(N)+M) with M entries returned",
             "Returns the entries in an id range, in reverse order.",
@@ -74,27 +72,22 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("xdel", -3, stream::xdel)
         .flags("write fast", "stream")
         .key()
-        .docs("stream", "5.0.0", "O(log(N)) per id", "Deletes entries and returns the number deleted.")
+        .docs("5.0.0", "O(log(N)) per id", "Deletes entries and returns the number deleted.")
         .arguments(&[KEY, IDS]),
     Command::write("xdelex", -5, stream::xdelex)
         .flags("write fast", "stream")
         .key()
-        .docs(
-            "stream",
-            "8.2.0",
-            "O(log(N)) per id",
-            "Deletes entries, with a policy for consumer group references.",
-        )
+        .docs("8.2.0", "O(log(N)) per id", "Deletes entries, with a policy for consumer group references.")
         .arguments(&[KEY, POLICY, IDS_BLOCK]),
     Command::write("xtrim", -4, stream::xtrim)
         .flags("write", "stream")
         .key()
-        .docs("stream", "5.0.0", "O(N) with N entries deleted", "Deletes the oldest entries of a stream.")
+        .docs("5.0.0", "O(N) with N entries deleted", "Deletes the oldest entries of a stream.")
         .arguments(&[KEY, TRIM]),
     Command::write("xsetid", -3, stream::xsetid)
         .flags("write denyoom fast", "stream")
         .key()
-        .docs("stream", "5.0.0", "O(1)", "Sets the last id of a stream; new ids must be greater.")
+        .docs("5.0.0", "O(1)", "Sets the last id of a stream; new ids must be greater.")
         .arguments(&[
             KEY,
             A::new("last-id", ArgumentKind::String),
@@ -105,7 +98,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly blocking movablekeys", "stream blocking")
         .streams()
         .docs(
-            "stream",
             "5.0.0",
             "O(M) with M entries returned",
             "Returns the entries after given ids in several streams; can block until there are any.",
@@ -115,7 +107,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write blocking movablekeys", "stream blocking")
         .streams()
         .docs(
-            "stream",
             "5.0.0",
             "O(M) with M entries returned",
             "Returns new or pending entries for a consumer in a group; can block until there are any.",
@@ -131,7 +122,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write fast", "stream")
         .key()
         .docs(
-            "stream",
             "5.0.0",
             "O(log(N)) per id",
             "Acknowledges entries for a group and returns the number that were pending.",
@@ -140,13 +130,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("xackdel", -6, stream::xackdel)
         .flags("write fast", "stream")
         .key()
-        .docs("stream", "8.2.0", "O(log(N)) per id", "Acknowledges entries for a group and deletes them.")
+        .docs("8.2.0", "O(log(N)) per id", "Acknowledges entries for a group and deletes them.")
         .arguments(&[KEY, GROUP, POLICY, IDS_BLOCK]),
     Command::read("xpending", -3, stream::xpending)
         .flags("readonly", "stream")
         .key()
         .docs(
-            "stream",
             "5.0.0",
             "O(M) with M consumers or entries returned",
             "Reports the entries that were delivered but not acknowledged.",
@@ -163,7 +152,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("xclaim", -6, stream::xclaim)
         .flags("write fast", "stream")
         .key()
-        .docs("stream", "5.0.0", "O(log(N)) per id", "Transfers pending entries to a consumer.")
+        .docs("5.0.0", "O(log(N)) per id", "Transfers pending entries to a consumer.")
         .arguments(&[
             KEY,
             GROUP,
@@ -181,28 +170,26 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write fast", "stream")
         .key()
         .docs(
-            "stream",
             "6.2.0",
             "O(1) with a small COUNT",
             "Transfers pending entries that have been idle too long to a consumer.",
         )
         .arguments(&[KEY, GROUP, CONSUMER, MIN_IDLE, START_ID, COUNT_OPTION, JUSTID]),
     Command::write("xgroup", -2, stream::xgroup)
-        .docs("stream", "5.0.0", "Depends on subcommand.", "Manages the consumer groups of a stream.")
+        .docs("5.0.0", "Depends on subcommand.", "Manages the consumer groups of a stream.")
         .subcommands(XGROUP),
     Command::read("xinfo", -2, stream::xinfo)
-        .docs("stream", "5.0.0", "Depends on subcommand.", "Describes streams, groups and consumers.")
+        .docs("5.0.0", "Depends on subcommand.", "Describes streams, groups and consumers.")
         .subcommands(XINFO),
     Command::read("xlast", -2, stream::xlast)
         .flags("readonly fast", "stream")
         .keys(1, -1, 1)
-        .docs("stream", "0.1.0", "O(N) with N streams", "Returns the ids that $ stands for in XREAD.")
+        .docs("0.1.0", "O(N) with N streams", "Returns the ids that $ stands for in XREAD.")
         .arguments(&[KEY.multiple()]),
     Command::write("xput", -4, stream::xput)
         .flags("write denyoom", "stream")
         .key()
         .docs(
-            "stream",
             "0.1.0",
             "O(N) with N elements",
             "Sets raw stream elements, to replay writes listed by KEYSPACE LOST.",
@@ -212,7 +199,6 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write", "stream")
         .key()
         .docs(
-            "stream",
             "0.1.0",
             "O(N) with N elements",
             "Removes raw stream elements, to replay writes listed by KEYSPACE LOST.",
@@ -240,12 +226,10 @@ const XGROUP: &[Command] =
         )
         .arguments(&[KEY, GROUP, CONSUMER]),
         xgroup_row("xgroup|destroy", 4, "write", "5.0.0", "Deletes a group.").arguments(&[KEY, GROUP]),
-        Command::read("xgroup|help", 2, stream::xgroup).flags("loading stale", "stream").docs(
-            "stream",
-            "5.0.0",
-            "O(1)",
-            "Lists the subcommands.",
-        ),
+        Command::read("xgroup|help", 2, stream::xgroup)
+            .flags("loading stale", "stream")
+            .group("stream")
+            .docs("5.0.0", "O(1)", "Lists the subcommands."),
         xgroup_row("xgroup|setid", -5, "write", "5.0.0", "Sets the last delivered id of a group.")
             .arguments(&[KEY, GROUP, NEW_ID, ENTRIESREAD]),
     ];
@@ -258,15 +242,14 @@ const fn xgroup_row(
     summary: &'static str,
 ) -> Command {
     let row = Command::write(name, arity, stream::xgroup).flags(flags, "stream").keys(2, 2, 1);
-    row.docs("stream", since, "O(1), or O(N) with N entries removed", summary)
+    row.group("stream").docs(since, "O(1), or O(N) with N entries removed", summary)
 }
 
 const XINFO: &[Command] = &[
     xinfo_row("xinfo|consumers", 4, "O(N) with N consumers", "Describes the consumers of a group.")
         .arguments(&[KEY, GROUP]),
     xinfo_row("xinfo|groups", 3, "O(N) with N groups", "Describes the groups of a stream.").arguments(&[KEY]),
-    Command::read("xinfo|help", 2, stream::xinfo).flags("loading stale", "stream").docs(
-        "stream",
+    Command::read("xinfo|help", 2, stream::xinfo).flags("loading stale", "stream").group("stream").docs(
         "5.0.0",
         "O(1)",
         "Lists the subcommands.",
@@ -282,5 +265,5 @@ const fn xinfo_row(
     summary: &'static str,
 ) -> Command {
     let row = Command::read(name, arity, stream::xinfo).flags("readonly", "stream").keys(2, 2, 1);
-    row.docs("stream", "5.0.0", complexity, summary)
+    row.group("stream").docs("5.0.0", complexity, summary)
 }
