@@ -21,11 +21,11 @@ use consort_core::{
 use crate::disk::Disk;
 use crate::error::{AppendError, Damage, Failure, OpenError, ReadError};
 pub use crate::log::Options;
-use crate::log::{self, Entry, Log, PartitionLog, PreparedWrite, Record};
+use crate::log::{Entry, Log, PartitionLog, PreparedWrite, Record};
 use crate::lost;
 use crate::snapshot::{self, Finished, SnapshotError, Snapshots};
 
-/// Marker file that exists while [`destroy`] is incomplete.
+/// Marker file left by an interrupted deletion of the folder's files. The log may then be partial.
 const DESTROYING: &str = "destroying";
 
 /// The log and snapshots of one shard.
@@ -326,23 +326,6 @@ impl<D: Disk> Journal<D> {
     pub fn try_reclaim(&mut self) -> Result<bool, Failure> {
         self.log.try_reclaim()
     }
-}
-
-/// Removes the log and snapshots, so that the node can be rebuilt from its peers. After an interruption,
-/// [`Journal::open`] rejects the folder until this is called again, so that a partial log is never taken for
-/// a complete one.
-pub fn destroy<D: Disk>(disk: &D) -> Result<(), Failure> {
-    let sync = || disk.sync_folder().map_err(Failure::during("sync", "folder"));
-    disk.open(DESTROYING, true).map_err(Failure::during("create", DESTROYING))?;
-    sync()?;
-    for name in disk.list().map_err(Failure::during("list", "folder"))? {
-        if log::is_log_file(&name) || snapshot::is_snapshot_file(&name) || lost::is_lost_file(&name) {
-            disk.remove(&name).map_err(Failure::during("remove", &name))?;
-        }
-    }
-    sync()?;
-    disk.remove(DESTROYING).map_err(Failure::during("remove", DESTROYING))?;
-    sync()
 }
 
 /// Numbers never decrease: a durable batch implies that all earlier ones are durable.

@@ -25,11 +25,6 @@ const TEMP_SUFFIX: &str = ".tmp";
 const MAGIC: &[u8; 6] = b"CLOST\x01";
 const HEAD_BYTES: usize = 26;
 
-/// Includes temporary files.
-pub(crate) fn is_lost_file(name: &str) -> bool {
-    partition_of(name).is_some()
-}
-
 fn partition_of(name: &str) -> Option<u32> {
     let name = name.strip_suffix(TEMP_SUFFIX).unwrap_or(name);
     let digits = name.strip_prefix(PREFIX)?;

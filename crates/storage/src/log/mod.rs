@@ -48,7 +48,6 @@ use consort_core::Payloads;
 pub use format::{Entry, Record, VERSION};
 use format::{GROUP_HEADER_BYTES, GroupEncoder, GroupHeader, Kind, Location, RecordHeader};
 use index::Index;
-pub(crate) use segments::is_log_file;
 pub use segments::is_segment;
 use segments::{Segment, Segments};
 

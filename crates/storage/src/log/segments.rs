@@ -50,10 +50,6 @@ pub fn is_segment(name: &str) -> bool {
     parse_id(name).is_some()
 }
 
-pub(crate) fn is_log_file(name: &str) -> bool {
-    is_segment(name) || spare_number(name).is_some()
-}
-
 fn is_full(failure: &Failure) -> bool {
     failure.error.kind() == io::ErrorKind::StorageFull
 }

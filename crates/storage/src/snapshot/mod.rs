@@ -83,11 +83,6 @@ fn parse_name(name: &str) -> Option<Finished> {
     Some(Finished { partition, order })
 }
 
-/// Includes unfinished files.
-pub(crate) fn is_snapshot_file(name: &str) -> bool {
-    parse_name(name.strip_suffix(TEMP_SUFFIX).unwrap_or(name)).is_some()
-}
-
 #[derive(Debug)]
 struct Unfinished<F> {
     name: String,

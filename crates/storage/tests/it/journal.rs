@@ -5,7 +5,7 @@ use consort_core::{Batch, Entry, EntryKind, PartitionId, SnapshotWrite, Write};
 use consort_data::{Cursor, MutationBuilder, Operation, Table};
 use consort_replication::contract::Input;
 use consort_replication::contract::recovered::{Recovered, SnapshotContent};
-use consort_storage::journal::{Options, destroy};
+use consort_storage::journal::Options;
 use consort_storage::{AppendError, Disk, Journal, MemoryDisk, OpenError, SnapshotError};
 
 const P: PartitionId = PartitionId(5);
@@ -261,36 +261,16 @@ fn missing_log_or_snapshot_is_detected() {
 }
 
 #[test]
-fn destroy_is_complete_or_detected_as_interrupted() {
+fn folder_with_an_interrupted_deletion_is_rejected() {
     let disk = MemoryDisk::new();
     let (mut journal, _) = open(&disk);
     write(&mut journal, 1, vec![append(1)]);
     finish(&mut journal, 1, b"x");
     journal.sync().unwrap();
-    disk.put("config", b"not ours");
+    disk.put("destroying", b"");
     disk.kill();
-    for changes in 0.. {
-        let copy = disk.copy();
-        copy.stop_after(changes);
-        let done = destroy(&copy).is_ok();
-        copy.crash(changes);
-        match try_open(&copy) {
-            Ok((_, found)) => {
-                let all = found.len() == 1 && found[0].entries.count() == 1 && meta(&found[0]) == Some(b"x");
-                assert!(found.is_empty() || (all && !done), "all or nothing");
-            }
-            Err(error) => {
-                assert!(error.to_string().contains("an earlier rebuild was interrupted"), "{error}")
-            }
-        }
-        destroy(&copy).unwrap();
-        assert_eq!(copy.list().unwrap(), ["config"]);
-        assert!(open(&copy).1.is_empty());
-        if done {
-            assert!(changes > 5);
-            break;
-        }
-    }
+    let error = try_open(&disk).unwrap_err();
+    assert!(error.to_string().contains("an earlier rebuild was interrupted"), "{error}");
 }
 
 #[test]
