@@ -6,8 +6,7 @@ use std::time::Instant;
 use clap::Args;
 use consort_check::model::{Register, RegisterInput, RegisterOutput};
 use consort_check::{Budget, Registers, check};
-
-use crate::fuzz::Random;
+use consort_core::Random;
 
 #[derive(Args, Debug)]
 pub struct Arguments {
@@ -26,8 +25,8 @@ pub struct Arguments {
 }
 
 pub fn run(arguments: &Arguments) -> Result<(), String> {
-    let mut random = Random(1);
-    let mut below = |bound: u64| random.below(bound.max(1) as usize) as u64;
+    let mut random = Random::new(1);
+    let mut below = |bound: u64| random.below(bound.max(1));
     let mut history = Registers::new();
     let mut values = vec![None; arguments.keys as usize];
     // Each operation takes effect at a random instant between its start and end.

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use consort_core::{Entry, EntryKind, NodeId, PartitionId};
+use consort_core::{Entry, EntryKind, NodeId, PartitionId, Random};
 use consort_data::Cursor;
 use consort_raft as raft;
 use consort_raft::{Membership, SnapshotMeta};
@@ -98,7 +98,7 @@ struct Tally {
 }
 
 pub fn run(arguments: &Arguments) -> Result<(), String> {
-    let mut random = Random(arguments.seed.wrapping_mul(2) | 1);
+    let mut random = Random::new(arguments.seed.wrapping_mul(2) | 1);
     let requests = requests();
     let frames: Vec<Vec<u8>> = messages().iter().map(encoded).collect();
     type Decoder = fn(&[u8], &mut Random) -> (u64, bool);
@@ -170,7 +170,7 @@ fn decode_in_chunks(
 ) -> (u64, bool) {
     let mut buffer = BytesMut::new();
     let mut decoded = 0;
-    for chunk in input.chunks(1 + random.below(200)) {
+    for chunk in input.chunks(1 + below(random, 200)) {
         buffer.extend_from_slice(chunk);
         loop {
             match next(&mut buffer) {
@@ -192,33 +192,33 @@ fn decode_frame(input: &[u8], _: &mut Random) -> (u64, bool) {
 
 fn mutate(samples: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     const LARGE: [u64; 6] = [0x7f, 0xff, 0xffff, 0x7fff_ffff, 0xffff_ffff, u64::MAX];
-    let mut input = samples[random.below(samples.len())].clone();
+    let mut input = samples[below(random, samples.len())].clone();
     for _ in 0..random.below(5) {
-        let at = random.below(input.len().max(1));
+        let at = below(random, input.len().max(1));
         match random.below(8) {
             0 if !input.is_empty() => input[at] ^= 1 << random.below(8),
             1 => input.truncate(at),
-            2 => input.extend_from_slice(&samples[random.below(samples.len())]),
+            2 => input.extend_from_slice(&samples[below(random, samples.len())]),
             3 => {
-                let other = &samples[random.below(samples.len())];
-                let from = random.below(other.len().max(1));
+                let other = &samples[below(random, samples.len())];
+                let from = below(random, other.len().max(1));
                 input.splice(at..at, other[from..].iter().copied());
             }
             4 => {
-                let number = LARGE[random.below(LARGE.len())].to_le_bytes();
+                let number = LARGE[below(random, LARGE.len())].to_le_bytes();
                 let end = (at + 8).min(input.len());
                 input[at..end].copy_from_slice(&number[..end - at]);
             }
             5 => {
-                let digits = LARGE[random.below(LARGE.len())].to_string();
+                let digits = LARGE[below(random, LARGE.len())].to_string();
                 input.splice(at..at, digits.bytes());
             }
             6 if !input.is_empty() => {
                 let byte = input[at];
-                input.splice(at..at, std::iter::repeat_n(byte, random.below(64)));
+                input.splice(at..at, std::iter::repeat_n(byte, below(random, 64)));
             }
             _ => {
-                let noise: Vec<u8> = (0..random.below(32)).map(|_| random.next() as u8).collect();
+                let noise: Vec<u8> = (0..random.below(32)).map(|_| random.draw() as u8).collect();
                 input.splice(at..at, noise);
             }
         }
@@ -309,21 +309,8 @@ fn messages() -> Vec<Message> {
     ]
 }
 
-/// A small deterministic generator (splitmix64).
-pub struct Random(pub u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut number = self.0;
-        number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        number ^ (number >> 31)
-    }
-
-    pub fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound.max(1) as u64) as usize
-    }
+fn below(random: &mut Random, bound: usize) -> usize {
+    random.below(bound as u64) as usize
 }
 
 #[cfg(test)]
@@ -338,8 +325,8 @@ mod tests {
             (1, false)
         };
         let mut tally = Tally::default();
-        assert!(feed(b"1000", trusting, FRAME_ALLOWANCE, &mut Random(1), &mut tally).is_ok());
-        assert!(feed(b"90000", trusting, FRAME_ALLOWANCE, &mut Random(1), &mut tally).is_err());
+        assert!(feed(b"1000", trusting, FRAME_ALLOWANCE, &mut Random::new(1), &mut tally).is_ok());
+        assert!(feed(b"90000", trusting, FRAME_ALLOWANCE, &mut Random::new(1), &mut tally).is_err());
     }
 
     #[test]
@@ -347,6 +334,6 @@ mod tests {
         for message in messages() {
             assert_eq!(wire::decode(encoded(&message).into()), Ok(message));
         }
-        assert_eq!(decode_requests(&requests()[0], &mut Random(1)), (1, false));
+        assert_eq!(decode_requests(&requests()[0], &mut Random::new(1)), (1, false));
     }
 }

@@ -24,6 +24,11 @@ impl Random {
         if bound == 0 { 0 } else { self.draw() % bound }
     }
 
+    /// A number in `low..=high`.
+    pub fn between(&mut self, low: u64, high: u64) -> u64 {
+        low + self.below(high - low + 1)
+    }
+
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }

@@ -4,38 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use consort_core::Random;
 use serde::{Deserialize, Serialize};
-
-/// A deterministic, portable random number generator (splitmix64).
-#[derive(Clone, Debug)]
-pub struct Rng(u64);
-
-impl Rng {
-    pub fn new(seed: u64) -> Rng {
-        Rng(seed)
-    }
-
-    pub fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut word = self.0;
-        word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        word ^ (word >> 31)
-    }
-
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next_u64() % bound.max(1)
-    }
-
-    /// A number in `low..=high`.
-    pub fn between(&mut self, low: u64, high: u64) -> u64 {
-        low + self.below(high - low + 1)
-    }
-
-    pub fn one_in(&mut self, times: u64) -> bool {
-        self.below(times) == 0
-    }
-}
 
 /// A fault. Nodes are identified by their zero-based index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -537,7 +507,7 @@ pub fn generate(
         alias.map_or_else(|| name.clone(), |(released, _)| (*released).to_owned())
     };
     let only: Vec<String> = only.iter().map(released).collect();
-    let mut probe = Rng::new(1);
+    let mut probe = Random::new(1);
     let total = KINDS as u64 + user.len() as u64;
     let mut possible: BTreeMap<String, u64> = BTreeMap::new();
     for kind in 0..total {
@@ -563,7 +533,7 @@ fn schedule(
     user: &[Fault],
     kinds: &[u64],
 ) -> Vec<Planned> {
-    let mut rng = Rng::new(seed);
+    let mut rng = Random::new(seed);
     let mut plan: Vec<Planned> = Vec::new();
     let mut deck: Vec<u64> = Vec::new();
     let length = length.as_millis() as u64;
@@ -607,7 +577,7 @@ fn schedule(
 
 const KINDS: usize = 42;
 
-fn fault(kind: u64, rng: &mut Rng, capabilities: Capabilities, user: &[Fault]) -> Option<Fault> {
+fn fault(kind: u64, rng: &mut Random, capabilities: Capabilities, user: &[Fault]) -> Option<Fault> {
     if kind as usize >= KINDS {
         return user.get(kind as usize - KINDS).cloned();
     }

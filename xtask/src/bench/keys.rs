@@ -1,5 +1,6 @@
 //! Benchmark keys and values. Keys are 16 bytes and evenly spread over the slots.
 
+use consort_core::Random;
 use consort_data::slot::{SLOTS, key_slot};
 
 pub const KEY_BYTES: usize = 16;
@@ -22,7 +23,7 @@ pub fn value(number: u64) -> [u8; VALUE_BYTES] {
     let mut value = [0; VALUE_BYTES];
     for chunk in value.chunks_mut(8) {
         // Keep values printable, so that they can be inspected.
-        let word = random.next() & 0x0f0f_0f0f_0f0f_0f0f | 0x6060_6060_6060_6060;
+        let word = random.draw() & 0x0f0f_0f0f_0f0f_0f0f | 0x6060_6060_6060_6060;
         chunk.copy_from_slice(&(word + 0x0101_0101_0101_0101).to_le_bytes()[..chunk.len()]);
     }
     value
@@ -33,7 +34,7 @@ pub fn keys_of(count: u32, seed: u64, belongs: impl Fn(u16) -> bool) -> Vec<Key>
     let mut keys: Vec<Key> = (0..count).map(key).filter(|key| belongs(key_slot(key))).collect();
     let mut random = Random::new(seed);
     for last in (1..keys.len()).rev() {
-        keys.swap(last, random.below(last as u64 + 1) as usize);
+        keys.swap(last, ((u128::from(random.draw()) * (last as u128 + 1)) >> 64) as usize);
     }
     keys
 }
@@ -45,27 +46,6 @@ pub fn key_of_every_slot(count: u32) -> Vec<Key> {
         by_slot[usize::from(key_slot(&key))].get_or_insert(key);
     }
     by_slot.into_iter().flatten().collect()
-}
-
-/// A small seeded generator (splitmix64, Steele et al. 2014), so that every run has the same load.
-pub struct Random(u64);
-
-impl Random {
-    pub fn new(seed: u64) -> Self {
-        Random(seed)
-    }
-
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    pub fn below(&mut self, limit: u64) -> u64 {
-        ((u128::from(self.next()) * u128::from(limit)) >> 64) as u64
-    }
 }
 
 #[cfg(test)]

@@ -10,11 +10,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use consort_core::Random;
 use hdrhistogram::Histogram;
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 
-use super::keys::{self, Key, Random};
+use super::keys::{self, Key};
 use super::wire::{OpResult, Wire};
 
 /// How long to wait for replies after the last request.
@@ -146,7 +147,7 @@ impl Generator {
             KeyOrder::Once => self.pipeline.min(keys.len() - connection.issued),
         };
         for _ in 0..size {
-            let number = self.random.next();
+            let number = self.random.draw();
             let key = match self.order {
                 KeyOrder::Random => &keys[(number >> 32) as usize % keys.len()],
                 KeyOrder::Once => &keys[connection.issued],

@@ -11,10 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use consort_core::Random;
 use consort_resp::Value;
 
 use super::children::Supervisor;
-use super::keys::{Random, key};
+use super::keys::key;
 use super::systems::{FAULT_SETTINGS, Keyspace, Route, System};
 use super::wire::resp::{Client, field};
 
@@ -143,7 +144,7 @@ fn write(address: SocketAddr, stop: &AtomicBool, writes: &Writes) -> Result<(), 
     let (mut client, mut random) = (Client::connect(address)?, Random::new(1));
     let (mut indices, mut due) = ((0..KEYS).cycle(), Instant::now());
     while !stop.load(Relaxed) {
-        let value: Vec<u8> = (0..VALUE_BYTES / 8).flat_map(|_| random.next().to_le_bytes()).collect();
+        let value: Vec<u8> = (0..VALUE_BYTES / 8).flat_map(|_| random.draw().to_le_bytes()).collect();
         let keys: Vec<_> = indices.by_ref().take(BATCH).map(key).collect();
         let batch: Vec<Vec<&[u8]>> = keys.iter().map(|key| vec![&b"SET"[..], key, &value]).collect();
         for reply in client.pipeline(&batch)? {

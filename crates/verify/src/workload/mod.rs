@@ -19,11 +19,11 @@ use consort_check::model::{
     CounterInput, CounterOutput, RegisterInput, RegisterOutput, Step, StringsInput, StringsOutput,
 };
 use consort_check::{History, Operation, Outcome};
+use consort_core::Random;
 use consort_resp::Value;
 
 use crate::client::{Client, CommandOutcome, Process, Target, TimedOutcome};
 use crate::keyspaces::Keyspace;
-use crate::plan::Rng;
 use crate::record::Recorder;
 use crate::staleness::Measurements;
 
@@ -211,7 +211,7 @@ impl Load {
             load: self.clone(),
             process: Process::new(number, client, self.recorder.clone(), &self.target),
             index,
-            rng: Rng::new(self.seed ^ number.wrapping_mul(0x5851_f42d_4c95_7f2d)),
+            rng: Random::new(self.seed ^ number.wrapping_mul(0x5851_f42d_4c95_7f2d)),
             iteration: 0,
             led_slots: Vec::new(),
             token: String::new(),
@@ -226,7 +226,7 @@ struct Worker {
     process: Process,
     /// The index within its workload.
     index: u64,
-    rng: Rng,
+    rng: Random,
     /// The number of operations that this process has run.
     iteration: u64,
     /// For a pinned process, the slots whose last write its node accepted.

@@ -76,10 +76,7 @@ fn assert_uniform(line: &str, outcomes: usize, counts: &BTreeMap<Vec<String>, us
 
 #[test]
 fn random_reply_distributions_match_redis() {
-    let Some(mut redis) = Redis::start() else {
-        println!("skipped: redis-server is not on the PATH");
-        return;
-    };
+    let Some(mut redis) = Redis::start() else { return };
     let mut sides = [Ours::new(false), Ours::new(true)];
     for line in SETUP {
         redis.request_line(line);

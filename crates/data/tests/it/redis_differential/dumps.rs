@@ -12,10 +12,7 @@ const COMMANDS: usize = 3000;
 
 #[test]
 fn dumps_round_trip_through_redis() {
-    let Some(mut redis) = Redis::start() else {
-        println!("skipped: redis-server is not on the PATH");
-        return;
-    };
+    let Some(mut redis) = Redis::start() else { return };
     for (seed, is_merged) in [(1, false), (2, false), (3, true)] {
         redis.request_line("FLUSHALL");
         let (mut random, mut ours) = (Random::new(seed), Ours::new(is_merged));
@@ -48,10 +45,7 @@ fn dumps_round_trip_through_redis() {
 
 #[test]
 fn redis_restores_our_stream_dumps() {
-    let Some(mut redis) = Redis::start() else {
-        println!("skipped: redis-server is not on the PATH");
-        return;
-    };
+    let Some(mut redis) = Redis::start() else { return };
     assert_eq!(redis.request_line("CONFIG SET sanitize-dump-payload yes"), Value::OK);
     let words = |text: &str| -> Vec<Bytes> { text.split(' ').map(|word| word.to_owned().into()).collect() };
     let mut streams = 0;

@@ -57,10 +57,7 @@ fn read_events(listener: &mut Redis) -> Vec<(Bytes, Bytes)> {
 
 #[test]
 fn notifications_match_redis() {
-    let Some(mut redis) = Redis::start() else {
-        println!("skipped: redis-server is not on the PATH");
-        return;
-    };
+    let Some(mut redis) = Redis::start() else { return };
     let mut listener = redis.connect();
     redis.request_line("CONFIG SET notify-keyspace-events EAn");
     listener.request_line("PSUBSCRIBE *");

@@ -77,10 +77,7 @@ const WHOLE_STATE: [&str; 2] = ["keys", "dbsize"];
 
 #[test]
 fn examples_match_redis_exactly() {
-    let Some(mut redis) = Redis::start() else {
-        println!("skipped: redis-server is not on the PATH");
-        return;
-    };
+    let Some(mut redis) = Redis::start() else { return };
     let mut ours = Ours::new(false);
     let mut differences = Vec::new();
     for line in EXAMPLES {
@@ -108,10 +105,7 @@ fn negative_xinfo_stream_count_means_ten() {
 
 #[test]
 fn every_redis_key_command_is_covered() {
-    let Some(mut redis) = Redis::start() else {
-        println!("skipped: redis-server is not on the PATH");
-        return;
-    };
+    let Some(mut redis) = Redis::start() else { return };
     let lines = EXAMPLES.iter().copied().chain(distributions::DRAWS.iter().map(|(line, ..)| *line));
     let mut compared: BTreeSet<_> = lines.map(|line| command(&words(line)).name).collect();
     compared.extend(generator::names().chain(WHOLE_STATE));

@@ -3,7 +3,8 @@
 //! are applied late, and runs some commands in transactions. [`agree`] tolerates clock skew and the intended
 //! differences listed in `docs/commands.md`.
 //!
-//! Without `redis-server` on the PATH, the tests print a notice and pass.
+//! Without `redis-server` on the PATH, the tests print a notice and pass, unless
+//! `CONSORT_REQUIRE_CLIENTS` is set.
 
 // Both sides must agree on the current time, so these tests need the real clock.
 #![allow(clippy::disallowed_methods)]
@@ -200,10 +201,7 @@ fn merged_replies_match_redis() {
 }
 
 fn compare(is_merged: bool, seeds: std::ops::Range<u64>) {
-    let Some(mut redis) = Redis::start() else {
-        println!("skipped: redis-server is not on the PATH");
-        return;
-    };
+    let Some(mut redis) = Redis::start() else { return };
     for seed in seeds {
         println!("seed {seed}");
         let mut random = Random::new(seed);
@@ -232,10 +230,7 @@ fn compare(is_merged: bool, seeds: std::ops::Range<u64>) {
 
 #[test]
 fn command_table_matches_redis() {
-    let Some(mut redis) = Redis::start() else {
-        println!("skipped: redis-server is not on the PATH");
-        return;
-    };
+    let Some(mut redis) = Redis::start() else { return };
     let mut compared = 0;
     for command in Command::all() {
         compared += usize::from(compare_spec(&mut redis, command));

@@ -34,7 +34,13 @@ impl Redis {
             .spawn();
         let process = match process {
             Ok(process) => process,
-            Err(error) if error.kind() == ErrorKind::NotFound => return None,
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                let required =
+                    std::env::var_os("CONSORT_REQUIRE_CLIENTS").is_some_and(|value| !value.is_empty());
+                assert!(!required, "redis-server is not on the PATH");
+                println!("skipped: redis-server is not on the PATH");
+                return None;
+            }
             Err(error) => panic!("failed to start redis-server: {error}"),
         };
         for _ in 0..200 {

@@ -25,10 +25,7 @@ fn types(reply: &Value) -> String {
 
 #[test]
 fn reply_types_match_redis() {
-    let Some(mut redis) = Redis::start() else {
-        println!("skipped: redis-server is not on the PATH");
-        return;
-    };
+    let Some(mut redis) = Redis::start() else { return };
     redis.request_line("HELLO 3");
     let (mut random, mut ours, mut differences) = (Random::new(3), Ours::new(false), BTreeMap::new());
     for _ in 0..COMMANDS {

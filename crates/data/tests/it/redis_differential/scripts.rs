@@ -435,10 +435,7 @@ fn strip_location(value: Value) -> Value {
 }
 
 fn compare(is_merged: bool) {
-    let Some(mut redis) = Redis::start() else {
-        println!("skipped: redis-server is not on the PATH");
-        return;
-    };
+    let Some(mut redis) = Redis::start() else { return };
     let mut ours = Ours::new(is_merged);
     let mut mismatches = 0;
     let calls = SCRIPTS.iter().flat_map(|script| ["EVAL", "EVAL_RO"].map(|name| (name, script)));

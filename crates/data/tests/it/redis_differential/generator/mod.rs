@@ -8,14 +8,14 @@ mod streams;
 
 /// SplitMix64.
 pub struct Random {
-    state: u64,
+    source: consort_core::Random,
     /// Milliseconds part of the latest stream id.
     last_id: u64,
 }
 
 impl Random {
     pub fn new(seed: u64) -> Random {
-        Random { state: seed, last_id: 1 }
+        Random { source: consort_core::Random::new(seed), last_id: 1 }
     }
 
     fn next_id(&mut self) -> u64 {
@@ -24,10 +24,7 @@ impl Random {
     }
 
     pub fn next(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.state ^ (self.state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        self.source.draw()
     }
 
     pub fn below(&mut self, end: usize) -> usize {
