@@ -22,7 +22,7 @@
 //!   behind it. Wrong clocks are corrected before a write is stamped.
 //!
 //! This module does no I/O and uses no clock or randomness. The applied state may not be durable yet;
-//! a reply waits for [`Causal::durable`] to cover it, so that a session never goes back in time.
+//! the caller holds a reply until its keys are durable, so that a session never goes back in time.
 //!
 //! Start reading at `write`, then `receive`, `ship` and `repair`.
 
