@@ -218,10 +218,6 @@ impl Scenario {
                 scenario.nodes = 5;
                 scenario.replication_factor = 3;
                 scenario.partitions = 1;
-                if focus == Focus::Sloppy {
-                    scenario.nodes = 5;
-                    scenario.sync_time = (0..scenario.nodes).map(|_| disk_speed(random)).collect();
-                }
                 scenario.snapshot_log_bytes = *random.pick(&[1 << 10, 64 << 10]);
                 scenario.sync_time = (0..scenario.nodes).map(|_| disk_speed(random)).collect();
                 scenario.faults = membership_changes(scenario.breaks_until, random);

@@ -4,7 +4,7 @@
 //!
 //! Unspecified details derive from a scenario's `chance` seed, so after a change to the product the
 //! bug may appear only with another seed; a few hundred are tried. `ONLY=TokenLost CHANCES=5000 cargo
-//! test --release -p consort-sim --test it -- each_planted_bug --nocapture` prints the first that
+//! test --release -p consort-sim --test it -- each_planted_bug --ignored --nocapture` prints the first that
 //! works, to be written into the file.
 
 use std::path::PathBuf;
@@ -75,6 +75,7 @@ fn with_seed_offset(scenario: &Scenario, offset: u64) -> Scenario {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn each_planted_bug_is_detected() {
     let chances: u64 = std::env::var("CHANCES").ok().and_then(|text| text.parse().ok()).unwrap_or(400);
     let only = std::env::var("ONLY").ok();
@@ -100,6 +101,7 @@ fn each_planted_bug_is_detected() {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn scenarios_pass_without_the_planted_bug() {
     for (name, scenario) in stored_scenarios() {
         for offset in 0..4 {

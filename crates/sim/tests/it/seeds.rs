@@ -46,6 +46,7 @@ fn seed_is_deterministic_with_or_without_its_story() {
 /// Regression seeds that found bugs, now fixed. Changes to the product alter their runs, but these few are
 /// cheap enough to keep.
 #[test]
+#[ignore = "long: ./test simulator"]
 fn regression_seeds_pass() {
     // The bugs that these seeds found:
     // - A session took one replica's position as complete, because the replica queried for it had refused.

@@ -28,6 +28,7 @@ fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn replicas_stay_causal_and_converge() {
     let mut sum = Counters::default();
     for seed in seeds(0..360) {
@@ -47,6 +48,7 @@ fn first_failing_seed(bug: Bug) -> Option<u64> {
 macro_rules! planted {
     ($($name:ident: $bug:ident,)*) => {$(
         #[test]
+#[ignore = "long: ./test simulator"]
         fn $name() {
             let found = first_failing_seed(Bug::$bug);
             println!("{:?} found by seed {found:?}", Bug::$bug);
