@@ -27,7 +27,7 @@ impl HardState {
 
 impl Raft {
     pub(super) fn is_unadmitted(&self) -> bool {
-        if planted!(self.options, Bug::NewcomerVotes) {
+        if planted!(self.options, Bug::UnadmittedVotes) {
             return false;
         }
         self.unadmitted

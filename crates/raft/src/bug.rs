@@ -49,18 +49,18 @@ consort_core::enum_with_all! {
         /// The last index is persisted as the commit index.
         CommitIndexAhead,
         /// A replica that has lost acknowledged entries votes before it has caught up.
-        NewcomerVotes,
+        UnadmittedVotes,
         /// A replica is dropped as soon as the local catalogue omits it, regardless of its log.
-        GivenUpTooEarly,
+        DroppedTooEarly,
         /// A replica that the catalogue omits is dropped unless it knows of a newer membership change,
         /// although it may be becoming a voter.
-        GivenUpByRecord,
+        DroppedByRecord,
         /// A member joins the in-sync set although it may know only configurations from before it was added.
-        AdmitsUnvouched,
+        AdmitsWithStaleConfiguration,
         /// The controller's catalogue changes apply at any epoch.
         ChangeOfAnyEpoch,
         /// A split partition keeps serving its child's keys.
-        ServesWhatWasSplitOff,
+        ServesChildKeys,
         /// The parent's log is trimmed after a split before a majority holds the child.
         SplitForgottenTooEarly,
         /// A split's child is not made durable promptly, and the parent's log does not wait for it.
@@ -76,11 +76,11 @@ consort_core::enum_with_all! {
         /// A deposed primary drops the entries that its successor lacks without reporting them.
         SuffixNotSaved,
         /// A replica that lost the end of its log treats the log as complete.
-        NeverInDoubt,
+        LostTailIgnored,
         /// A primary treats entries as stable that members have not synced.
         StableBeforeDurable,
         /// A replica ignores the session position of a read.
-        SeenIgnored,
+        SessionIgnored,
         /// A replica ignores the staleness bound of a read.
         BoundIgnored,
         /// A follower mistakes a new leader's rounds for delayed rounds of the former leader.
@@ -90,7 +90,7 @@ consort_core::enum_with_all! {
         /// An export continues although the leader has not tracked all changes since the last request.
         ExportSkipsChanges,
         /// An export reports keys that were split off as missing.
-        ExportOfWhatWasSplitOff,
+        ExportMissesChildKeys,
         /// An upgrade is finalized although a member did not report its version.
         FinalizeIgnoresAbsent,
         /// Replicas use the local wall clock instead of cluster time.

@@ -19,7 +19,7 @@ impl Raft {
         // Failovers may rely on the policy only once writes acknowledged under a weaker one also satisfy it.
         let satisfies_policy =
             self.group().is_some_and(|group| self.held_by(group.policy.acknowledgement) >= self.commit);
-        let admits_unvouched = planted!(self.options, Bug::AdmitsUnvouched);
+        let admits_unvouched = planted!(self.options, Bug::AdmitsWithStaleConfiguration);
         let missing_fence = planted!(self.options, Bug::MissingFence);
         let Some(appointed) = &mut self.appointed else { return };
         let Some(leading) = &mut self.leading else { return };

@@ -64,7 +64,7 @@ impl Raft {
 
     /// Whether this replica may have lost entries that it reported as held.
     pub fn is_in_doubt(&self) -> bool {
-        if planted!(self.options, Bug::NeverInDoubt) {
+        if planted!(self.options, Bug::LostTailIgnored) {
             return false;
         }
         self.appointed.as_ref().is_some_and(|appointed| appointed.relaxed.in_doubt)

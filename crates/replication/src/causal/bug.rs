@@ -9,31 +9,31 @@ consort_core::enum_with_all! {
         /// A mutation is applied before its dependencies.
         DependenciesIgnored,
         /// A write is sent to peers before it is locally durable.
-        ToldBeforeDurable,
+        SentBeforeDurable,
         /// A write is stamped with the wall clock, ignoring observed timestamps.
         ClockTakenRaw,
         /// A duplicate mutation is applied again.
         AppliedTwice,
         /// Applied mutations are reported as durable.
-        HoldsBeforeDurable,
+        ReportedBeforeDurable,
         /// One origin replica's mutations are applied in arrival order.
         GapsIgnored,
         /// Other replicas' mutations are not relayed.
         NothingRelayed,
         /// A mutation with a timestamp far ahead waits until the wall clock reaches it.
-        FutureWritesHeld,
+        FutureWritesBuffered,
         /// Locally durable mutations are no longer retained, even if peers lack them.
-        ForgottenEarly,
+        RetentionEndsEarly,
         /// Local writes are not reapplied to a received state.
-        StateWithoutOwn,
+        LocalWritesNotReapplied,
         /// Writes made during a state transfer may be dropped from the retained log.
-        ForgottenMeanwhile,
+        TrimmedDuringTransfer,
         /// Pieces of two different deltas are combined.
-        ListsMixed,
+        DeltasMixed,
         /// Writes and reads are answered before the data is durable.
         AnsweredBeforeDurable,
         /// Decrements of a bounded counter ignore the escrow.
-        RightsIgnored,
+        EscrowIgnored,
         /// A `leaderless` request proceeds before the quorum's mutations are applied locally.
         ReadBeforeCovered,
         /// The read quorum is one replica too small.
@@ -55,15 +55,15 @@ consort_core::enum_with_all! {
         /// Hints are dropped as soon as one member has them.
         HintsDroppedEarly,
         /// The replica count is raised again before all members have confirmed the previous raise.
-        RaisedUnknown,
+        RaiseUnconfirmed,
         /// New quorums take effect without waiting for confirmation.
         QuorumsAtOnce,
         /// The context of removals is discarded while a replica is excluded.
-        SeenForgotten,
+        RemovalContextDropped,
         /// An overwrite or removal also deletes values that its writer had not seen.
         RemovedWithoutContext,
         /// A quiesced replica ignores requests for a progress report.
-        QuestionIgnored,
+        ReportRequestIgnored,
         /// A new replica reports a complete copy as soon as it is a member.
         CompleteWhileEmpty,
     }

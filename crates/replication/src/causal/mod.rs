@@ -465,7 +465,7 @@ impl Causal {
     /// The mutations known to be durable on all active members.
     pub fn stable(&self) -> VersionVector {
         let mut stable = self.durable.clone();
-        if planted!(self.options, Bug::ForgottenEarly) {
+        if planted!(self.options, Bug::RetentionEndsEarly) {
             return stable;
         }
         self.peers.values().filter(|peer| !peer.excluded).for_each(|peer| stable.meet(&peer.durable));
@@ -619,7 +619,7 @@ impl Causal {
     }
 
     fn trim_retained(&mut self, now: Now) {
-        let forgets = planted!(self.options, Bug::ForgottenMeanwhile);
+        let forgets = planted!(self.options, Bug::TrimmedDuringTransfer);
         if !self.knows_all_members || self.retention_pin.is_pinned() {
             return;
         }
@@ -642,7 +642,7 @@ impl Causal {
         let counted: Vec<u64> = counted.chain([self.options.origin]).collect();
         let is_awaited = |origin: u64| !counted.contains(&origin);
         let any_excluded = self.peers.values().any(|peer| peer.excluded);
-        let any_excluded = any_excluded && !planted!(self.options, Bug::SeenForgotten);
+        let any_excluded = any_excluded && !planted!(self.options, Bug::RemovalContextDropped);
         self.retained.discard_stable(&stable, self.persisted, any_excluded.then_some(&is_awaited));
         self.trim_removal_context(any_excluded);
         self.retained.shrink(COMPACTION_BATCH);

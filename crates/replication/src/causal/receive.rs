@@ -72,7 +72,7 @@ impl Causal {
 
     /// A planted bug: the origin's later mutations would wait too, even after its clock is corrected.
     fn waits_for_clock(&self, _mutation: &CrdtMutation, _now: Now) -> bool {
-        planted!(self.options, Bug::FutureWritesHeld)
+        planted!(self.options, Bug::FutureWritesBuffered)
             && _mutation.time.ms > _now.wall_ms + self.options.max_skew.as_millis() as u64
     }
 
@@ -132,7 +132,7 @@ impl Causal {
         }
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.note_message(now);
-        let wants_report = wants_report && !planted!(self.options, Bug::QuestionIgnored);
+        let wants_report = wants_report && !planted!(self.options, Bug::ReportRequestIgnored);
         if wants_report && peer.quiesced {
             peer.unquiesce(now);
             peer.last_report_at = None;

@@ -489,7 +489,7 @@ impl Causal {
             return;
         };
         let number = &delta.number;
-        let delta_id = if planted!(self.options, Bug::ListsMixed) { *number } else { delta_id };
+        let delta_id = if planted!(self.options, Bug::DeltasMixed) { *number } else { delta_id };
         let received = if delta_id == *number { received as usize } else { 0 };
         delta.received = received;
         if flow.on_ack(received as u64, now.time) {
@@ -548,7 +548,7 @@ impl Causal {
                 self.send_repair_request(now);
             }
             (PieceBody::Delta { delta_id, number, total, vector, bytes }, Stage::Delta) => {
-                if planted!(self.options, Bug::ListsMixed) {
+                if planted!(self.options, Bug::DeltasMixed) {
                     incoming.delta_id = delta_id;
                 }
                 if delta_id != incoming.delta_id {
@@ -609,7 +609,7 @@ impl Causal {
         let Ok(steps) = resolve(steps, &state.table, known, &Vec::new) else { return };
         state.table.apply_entries(&steps, known);
         let own = self.retained.all_entries(u64::MAX);
-        let own = if planted!(self.options, Bug::StateWithoutOwn) { Vec::new() } else { own };
+        let own = if planted!(self.options, Bug::LocalWritesNotReapplied) { Vec::new() } else { own };
         let Ok(own) = resolve(own, &state.table, |_, _| &vector, &|| removal_context.clone()) else { return };
         state.table.apply_entries(&own, |_, _| &vector);
         (state.delta, state.removal_context, state.donor_vector) = (steps, removal_context, vector.clone());

@@ -64,7 +64,7 @@ impl Causal {
     /// The pair quiesces once the peer holds the same mutations and the report has been sent twice; a peer
     /// that received neither copy requests another.
     fn report_progress(&mut self, node: NodeId, now: Now) {
-        let early = planted!(self.options, Bug::HoldsBeforeDurable);
+        let early = planted!(self.options, Bug::ReportedBeforeDurable);
         let holds = if early { &self.vector } else { &self.durable };
         let holds = self.frozen_progress.as_ref().unwrap_or(holds);
         let is_exact = self.durable == self.vector && *holds == self.vector;
@@ -99,7 +99,7 @@ impl Causal {
 
     fn send_own(&mut self, node: NodeId, now: Now) {
         let (own_origin, durable) = (self.options.origin, self.durable.get(self.options.origin));
-        let durable = if planted!(self.options, Bug::ToldBeforeDurable) {
+        let durable = if planted!(self.options, Bug::SentBeforeDurable) {
             self.vector.get(own_origin)
         } else {
             durable

@@ -344,7 +344,7 @@ impl Replica {
         }
         let me = self.options.node;
         let others: Vec<NodeId> = self.replica_set.counted().filter(|node| *node != me).collect();
-        let others = if planted!(self.options, causal::Bug::RaisedUnknown) { Vec::new() } else { others };
+        let others = if planted!(self.options, causal::Bug::RaiseUnconfirmed) { Vec::new() } else { others };
         if self.causal.as_mut().is_some_and(|causal| causal.is_version_confirmed(&others, raised)) {
             self.request_reconfiguration(Reconfiguration::ConfirmQuorums, now, outbox);
         }

@@ -448,7 +448,7 @@ impl Replica {
         if self.replica_set.bounded {
             let checked = bounded::check(&prepared.changes, causal.table(), dot.origin);
             let checked =
-                if planted!(self.options, crate::causal::Bug::RightsIgnored) { Ok(()) } else { checked };
+                if planted!(self.options, crate::causal::Bug::EscrowIgnored) { Ok(()) } else { checked };
             match checked {
                 Ok(()) => {}
                 Err(EscrowError::Unsupported(text)) => return refuse(work, text, outbox),

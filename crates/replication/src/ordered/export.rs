@@ -108,7 +108,7 @@ impl Replica {
 
     /// The exporter may not know of a split yet.
     fn holds_slot(&self, slot: u16) -> bool {
-        if planted!(self.options.raft, Bug::ExportOfWhatWasSplitOff) {
+        if planted!(self.options.raft, Bug::ExportMissesChildKeys) {
             return true;
         }
         let (first, last) = self.state.slots();

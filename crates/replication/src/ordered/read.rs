@@ -454,7 +454,7 @@ impl Replica {
         if !self.state.is_exact() || !is_member {
             return false;
         }
-        let covers_session = planted!(self.options.raft, consort_raft::Bug::SeenIgnored)
+        let covers_session = planted!(self.options.raft, consort_raft::Bug::SessionIgnored)
             || position.is_none_or(|position| {
                 position.is_covered_by(self.state.applied_term(), self.state.applied())
             });

@@ -176,12 +176,12 @@ impl Replica {
 
     /// Whether this replica, which the catalogue no longer wants, may safely discard its data.
     pub fn may_be_dropped(&self) -> bool {
-        if planted!(self.options.raft, consort_raft::Bug::GivenUpTooEarly) {
+        if planted!(self.options.raft, consort_raft::Bug::DroppedTooEarly) {
             return true;
         }
         let is_recorded =
             |placement: &PartitionPlacement| placement.settled_at >= self.raft.membership_index();
-        if planted!(self.options.raft, consort_raft::Bug::GivenUpByRecord)
+        if planted!(self.options.raft, consort_raft::Bug::DroppedByRecord)
             && self.reconfiguration.placement().is_some_and(is_recorded)
         {
             return true;

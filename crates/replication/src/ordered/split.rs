@@ -184,7 +184,7 @@ impl Replica {
         if work.partition_count >= self.state.split().partition_count && self.splits.proposed.is_none() {
             return Some(work);
         }
-        if planted!(self.options.raft, consort_raft::Bug::ServesWhatWasSplitOff) {
+        if planted!(self.options.raft, consort_raft::Bug::ServesChildKeys) {
             return Some(work);
         }
         let (first, last) = self.state.split().slots.unwrap_or((0, u16::MAX));

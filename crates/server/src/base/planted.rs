@@ -14,7 +14,7 @@ pub enum Mutant {
     /// Peer messages are accepted regardless of their checksum.
     ChecksumIgnored,
     /// `KEYSPACE CREATE`, `ALTER` and `DROP` reply before the other nodes have applied the change.
-    ToldBeforeAllKnow,
+    RepliesBeforeApplied,
     /// Dropping a keyspace that shares its groups with others leaves its keys behind.
     DroppedKeysStay,
 }
@@ -22,7 +22,7 @@ pub enum Mutant {
 const MUTANTS: [Mutant; 4] = [
     Mutant::KeysBeforeCatalogue,
     Mutant::ChecksumIgnored,
-    Mutant::ToldBeforeAllKnow,
+    Mutant::RepliesBeforeApplied,
     Mutant::DroppedKeysStay,
 ];
 

@@ -52,7 +52,7 @@ pub async fn change(
         0 => reason,
         _ => failed_after(&format!("{deleted} keys were deleted, and the keyspace may still exist"), &reason),
     })?;
-    if planted::has(planted::Mutant::ToldBeforeAllKnow) {
+    if planted::has(planted::Mutant::RepliesBeforeApplied) {
         return Ok(());
     }
     // Keyspace notifications are emitted by each key's leader, so every node needs the new filter.

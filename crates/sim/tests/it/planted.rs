@@ -110,7 +110,7 @@ fn detects_expiry_by_follower_clocks() {
 #[ignore = "a tool: reports how soon each bug is detected"]
 fn report_seeds_for_merged_bugs() {
     for bug in MergedBug::ALL {
-        let focus = if bug == MergedBug::RightsIgnored { Focus::Bounded } else { Focus::Merged };
+        let focus = if bug == MergedBug::EscrowIgnored { Focus::Bounded } else { Focus::Merged };
         let found =
             (1..=300).find_map(|seed| Some((seed, violation(seed, Some(focus), Sabotage::Merged(bug))?)));
         println!("{bug:?}: {found:?}");

@@ -13,13 +13,12 @@ use consort_raft::Bug;
 use consort_replication::causal::Bug as MergedBug;
 use consort_sim::Scenario;
 
-/// Bugs that whole-cluster simulations have not exposed within a thousand seeds of each kind. Raft's own
-/// tests detect them, except `SplitForgottenTooEarly` (exposed by one of 1900 seeds of `Focus::Splits`) and
-/// `GivenUpByRecord`, which the tests of `shard::splits` detect. `GivenUpByRecord`, `AdmitsUnvouched` and
-/// `OwnVoteBeforeDurable` had scenarios, which stopped exposing them once stalled nodes got a grace period.
+/// Bugs without a stored scenario. Raft's own simulator detects most of them, and `cargo xtask mutants`
+/// detects `VoteNotPersisted`. No test enables `AdmitsWithStaleConfiguration`, `DroppedByRecord` or
+/// `SplitForgottenTooEarly`; the last needs about 2,000 seeds of `Focus::Splits`.
 const UNDETECTED: [Bug; 9] = [
-    Bug::AdmitsUnvouched,
-    Bug::GivenUpByRecord,
+    Bug::AdmitsWithStaleConfiguration,
+    Bug::DroppedByRecord,
     Bug::OwnVoteBeforeDurable,
     Bug::SplitForgottenTooEarly,
     Bug::VoteNotPersisted,
@@ -29,29 +28,27 @@ const UNDETECTED: [Bug; 9] = [
     Bug::SnapshotDropsSuffix,
 ];
 
-/// The same for merged replicas. The causal replication tests detect each of these. The simulator misses them
-/// because:
+/// The same for merged replicas. Unit tests detect them, but no test enables `LeavesAtOnce`,
+/// `RaiseUnconfirmed` or `QuorumsAtOnce`. The simulator misses these bugs because:
 ///
 /// - mutations that are not relayed are requested once they are compacted;
 /// - other replicas usually have a leaving replica's mutations;
 /// - clients write after healing, and new mutations are sent without a request;
-/// - the rest take over a hundred seeds, and different ones after each change. Seed 456 of `--focus
-///   leaderless` exposes `QuorumsAtOnce`. `RaisedUnknown` was a real bug, exposed by two seeds in a thousand
-///   together with another that is also fixed.
+/// - the rest take hundreds of seeds, and different ones after each change.
 ///
 /// `OldCatalogueTaken` is masked because starting nodes wait for the current catalogue; the shard's tests
 /// detect it.
 const UNDETECTED_MERGED: [MergedBug; 10] = [
     MergedBug::OldCatalogueTaken,
     MergedBug::NothingRelayed,
-    MergedBug::SeenForgotten,
-    MergedBug::HoldsBeforeDurable,
-    MergedBug::ListsMixed,
+    MergedBug::RemovalContextDropped,
+    MergedBug::ReportedBeforeDurable,
+    MergedBug::DeltasMixed,
     MergedBug::LeavesAtOnce,
-    MergedBug::RaisedUnknown,
+    MergedBug::RaiseUnconfirmed,
     MergedBug::QuorumsAtOnce,
-    MergedBug::ForgottenMeanwhile,
-    MergedBug::QuestionIgnored,
+    MergedBug::TrimmedDuringTransfer,
+    MergedBug::ReportRequestIgnored,
 ];
 
 fn stored_scenarios() -> Vec<(String, Scenario)> {

@@ -59,16 +59,16 @@ macro_rules! planted {
 
 planted! {
     finds_dependencies_ignored: DependenciesIgnored,
-    finds_told_before_durable: ToldBeforeDurable,
+    finds_sent_before_durable: SentBeforeDurable,
     finds_clock_taken_raw: ClockTakenRaw,
     finds_applied_twice: AppliedTwice,
-    finds_holds_before_durable: HoldsBeforeDurable,
-    finds_question_ignored: QuestionIgnored,
+    finds_reported_before_durable: ReportedBeforeDurable,
+    finds_report_request_ignored: ReportRequestIgnored,
     finds_gaps_ignored: GapsIgnored,
     finds_nothing_relayed: NothingRelayed,
-    finds_forgotten_early: ForgottenEarly,
-    finds_state_without_own: StateWithoutOwn,
-    finds_lists_mixed: ListsMixed,
+    finds_retention_ends_early: RetentionEndsEarly,
+    finds_local_writes_not_reapplied: LocalWritesNotReapplied,
+    finds_deltas_mixed: DeltasMixed,
     finds_removed_without_context: RemovedWithoutContext,
 }
 
@@ -216,7 +216,10 @@ fn counts_increment_made_while_excluded(bug: Option<Bug>) -> bool {
 #[test]
 fn only_increments_made_while_excluded_survive_a_delete() {
     assert!(counts_increment_made_while_excluded(None));
-    assert!(!counts_increment_made_while_excluded(Some(Bug::SeenForgotten)), "the planted bug is detected");
+    assert!(
+        !counts_increment_made_while_excluded(Some(Bug::RemovalContextDropped)),
+        "the planted bug is detected"
+    );
 }
 
 /// Found by the cluster simulator (`--focus merged --first-seed 391`).
@@ -259,7 +262,10 @@ fn local_writes_stay_retained_after_restart_from_a_received_state() {
 #[test]
 fn writes_during_a_state_transfer_are_reapplied() {
     assert!(keeps_write_made_during_transfer(None));
-    assert!(!keeps_write_made_during_transfer(Some(Bug::ForgottenMeanwhile)), "the planted bug is detected");
+    assert!(
+        !keeps_write_made_during_transfer(Some(Bug::TrimmedDuringTransfer)),
+        "the planted bug is detected"
+    );
 }
 
 #[test]

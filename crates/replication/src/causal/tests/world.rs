@@ -328,7 +328,7 @@ impl World {
             self.counters.duplicates += self.nodes[node].replica.as_ref().map_or(0, Causal::duplicates);
         }
         // Other planted bugs must be caught by a different check.
-        let checks_quiescence = self.bug.is_none_or(|bug| bug == Bug::QuestionIgnored);
+        let checks_quiescence = self.bug.is_none_or(|bug| bug == Bug::ReportRequestIgnored);
         if checks_quiescence && self.living().count() > 1 {
             self.require_quiescence();
         }
