@@ -17,8 +17,8 @@
 //! make writes unique.
 //!
 //! ```
-//! use check::model::{Counter, CounterInput, CounterOutput};
-//! use check::{Budget, History, check};
+//! use consort_check::model::{Counter, CounterInput, CounterOutput};
+//! use consort_check::{Budget, History, check};
 //!
 //! let mut history = History::new();
 //! let add = history.invoke(1, "hits", CounterInput::Add(1), 10);
