@@ -163,6 +163,7 @@ impl Log {
         runs.map(|run| (run.first, run.term)).collect()
     }
 
+    #[inline]
     pub fn term_at(&self, index: u64) -> Option<u64> {
         if index > self.last {
             return None;
@@ -346,6 +347,7 @@ impl Log {
     }
 }
 
+#[inline]
 fn extend(runs: &mut VecDeque<Run>, last: u64, index: u64, term: u64) {
     assert_eq!(index, last + 1, "log indexes must be consecutive");
     let before = runs.back().map_or(0, |run| run.term);

@@ -19,6 +19,7 @@ impl Raft {
     }
 
     /// Records activity on the leader and wakes the group if it is quiesced.
+    #[inline]
     pub(super) fn wake_up(&mut self, now: Time) {
         let next_heartbeat = self.next_heartbeat(now);
         let Some(leading) = &mut self.leading else { return };

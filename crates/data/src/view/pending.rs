@@ -70,6 +70,7 @@ impl Pending {
     }
 
     /// Discards writes up to `position`, which have been applied to the table.
+    #[inline]
     pub fn applied(&mut self, position: u64) {
         if self.last_position.is_none_or(|last_position| last_position <= position) {
             self.clear();

@@ -116,6 +116,7 @@ impl Payload {
     }
 
     /// `None` means corruption or a newer format version.
+    #[inline]
     pub fn decode(mut bytes: Bytes) -> Option<Payload> {
         if bytes.first() == Some(&VERSION_SPLIT_RECORD) {
             bytes.advance(1);

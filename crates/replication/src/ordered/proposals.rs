@@ -83,6 +83,7 @@ impl Proposals {
 
     /// Decides the proposals up to `index`, where an entry of `term` is now applied: passes that entry's
     /// proposal to `done` and refuses the others. `leads` is whether this replica leads `term`.
+    #[inline]
     pub fn resolve(
         &mut self,
         (index, term): (u64, u64),

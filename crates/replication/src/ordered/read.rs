@@ -581,7 +581,14 @@ impl Replica {
         self.reads.reroute(PendingRead::survives_leadership, self.partition, &self.raft, outbox);
     }
 
+    #[inline]
     pub(super) fn wake_applied(&mut self, now: Now, outbox: &mut Outbox) -> bool {
+        // This runs for every applied entry, and usually no read is waiting.
+        let is_waiting = !self.reads.unapplied.is_empty() || !self.reads.freshness.unapplied.is_empty();
+        is_waiting && self.wake_waiting(now, outbox)
+    }
+
+    fn wake_waiting(&mut self, now: Now, outbox: &mut Outbox) -> bool {
         let mut more = false;
         // An installed snapshot must not be read until it is exact, whatever index a read was waiting for.
         if !self.state.is_exact() {

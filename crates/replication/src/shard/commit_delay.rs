@@ -98,6 +98,7 @@ impl CommitDelay {
 
     /// Updates the credit and records the current state. `waits_anyway` means that the batch has another
     /// reason to wait.
+    #[inline]
     pub fn observe(&mut self, backlog: Backlog, waits_anyway: bool, now: Time) {
         // A stall of this process reveals nothing about its clients.
         let elapsed = now.since(self.observed_at).min(self.longest_wait);

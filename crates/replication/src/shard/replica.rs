@@ -34,6 +34,7 @@ pub(super) enum Replica {
 impl Replica {
     /// Whether requests go to this replica rather than to another node. An ordered one must be a member of
     /// its group: neither removed nor waiting to be added.
+    #[inline]
     pub fn accepts_requests(&self, node: NodeId) -> bool {
         match self {
             Replica::Ordered(replica) => replica.membership().contains(node) && !replica.is_removed(),

@@ -107,6 +107,7 @@ impl Shard {
         self.outbox.answers.push((work.requester, Reply::Refused(text)));
     }
 
+    #[inline]
     fn serve(&mut self, partition: PartitionId, work: Work, now: Now) {
         let Some(work) = self.check_keyspace_routing(partition, work) else { return };
         self.with(partition, |replica, outbox| replica.handle(work, now, outbox));
@@ -177,6 +178,13 @@ impl Shard {
 
     /// Emits replies and reroutes unserved requests, in arrival order.
     pub(super) fn settle(&mut self, now: Now, outputs: &mut Vec<Output>) {
+        // Most inputs produce none of these.
+        if self.outbox.answers.is_empty()
+            && self.outbox.redirected.is_empty()
+            && self.outbox.timed_out.is_empty()
+        {
+            return;
+        }
         let mut redirected = std::mem::take(&mut self.outbox.redirected);
         redirected.sort_by_key(|(_, work, _)| work.arrival);
         for (partition, work, leader) in redirected {

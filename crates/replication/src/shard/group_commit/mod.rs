@@ -58,6 +58,7 @@ impl GroupCommit {
     }
 
     /// `None` means that the replica is gone.
+    #[inline]
     pub fn update_backlog(&mut self, partition: PartitionId, replica: Option<&Replica>) {
         self.writes.update_backlog(partition, replica.map(Replica::commit_backlog).unwrap_or_default());
         self.shipments.update_backlog(partition, replica.map(Replica::shipping_backlog).unwrap_or_default());
