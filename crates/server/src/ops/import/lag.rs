@@ -1,6 +1,6 @@
 //! Measures how far an import is behind its source.
 //!
-//! What the source has written but not delivered waits in its output buffer, so the replication stream cannot
+//! Data that the source has not yet delivered waits in its output buffer, so the replication stream cannot
 //! show the lag. The source's own offset is polled on a second connection.
 
 use std::convert::Infallible;
