@@ -133,7 +133,7 @@ impl<'a> Context<'a> {
         self.now_ms.saturating_sub(self.ahead_ms)
     }
 
-    /// Also fails for a stream in a merged keyspace.
+    /// Fails if the key has another type, or for a stream in a merged keyspace.
     pub fn collection(&mut self, key: &Bytes, kind: Kind) -> Result<Option<FoundCollection<'a>>, Value> {
         if kind == Kind::Stream && self.merged().is_some() {
             return Err(errors::NO_MERGED_STREAMS);

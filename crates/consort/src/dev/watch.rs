@@ -88,7 +88,7 @@ impl Watch {
         self.statuses().count() == self.nodes.len() && all > 0 && led == all
     }
 
-    /// Also true if there are fewer partitions than nodes.
+    /// Whether each node leads a partition, or there are fewer partitions than nodes.
     fn every_node_leads(&self) -> bool {
         let partitions = self.statuses().next().map_or(0, |status| status.partitions.len());
         partitions < self.nodes.len() || self.statuses().all(|status| !status.led_partitions().is_empty())

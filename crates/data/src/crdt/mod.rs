@@ -55,13 +55,13 @@ use crate::table::Malformed;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum CrdtKind {
-    /// Its name is empty.
+    /// The single element of a string has an empty name.
     String = 0,
     Hash = 1,
     Set = 2,
     List = 3,
     SortedSet = 4,
-    /// The key's expiry, as eight little-endian bytes. Its name is empty. Among siblings the latest expiry
+    /// The key's expiry, as eight little-endian bytes. The single element of a string has an empty name. Among siblings the latest expiry
     /// wins. A value with the top bit set is not an expiry: it cancels all expiries up to the time in its
     /// other bits (`u64::MAX` cancels all, so the key never expires).
     Expiry = 5,

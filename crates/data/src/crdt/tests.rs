@@ -388,7 +388,7 @@ fn steps_with_repairs() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..160)
 }
 
-/// Also when the collection outgrows one block, or some entries are already applied.
+/// This must hold even when the collection outgrows one block, or some entries are already applied.
 #[test]
 fn batched_apply_matches_individual_apply() {
     const MANY: u64 = 700;

@@ -88,7 +88,7 @@ pub struct Dumped {
 }
 
 impl Dumped {
-    /// Also dumps an expired key.
+    /// Dumps the key even if it has expired.
     pub fn from_table(table: &Table, key: &[u8]) -> Option<Dumped> {
         let expire_at_ms = table.get(key)?.expire_at_ms;
         let payload = write(&View::new(table, None, 0).find(None, key)?).into();

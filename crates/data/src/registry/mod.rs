@@ -128,7 +128,7 @@ impl Command {
         arguments.get(1).and_then(|name| self.subcommand(name)).unwrap_or(self)
     }
 
-    /// Also checks subcommands, except those of server commands, which the server checks itself.
+    /// Checks the arity, including that of subcommands, except for server commands, which check their own.
     pub fn check_arity(&self, arguments: &[Bytes]) -> Result<(), Value> {
         self.check_count(arguments.len())?;
         if self.subcommands.is_empty() || self.kind == Kind::Server {

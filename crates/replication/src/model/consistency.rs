@@ -35,7 +35,7 @@ pub enum Consistency {
 pub const MAX_BOUND_MS: u32 = 86_400_000;
 
 impl Consistency {
-    /// Also returns the number of leading `words` consumed.
+    /// Returns the level and the number of leading `words` consumed.
     pub fn parse(words: &[Bytes]) -> Option<(Consistency, usize)> {
         let word = words.first()?.to_ascii_lowercase();
         match &word[..] {

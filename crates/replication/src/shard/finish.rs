@@ -34,7 +34,7 @@ impl Shard {
         self.assign_drops_to_batch();
     }
 
-    /// Also starts the children of splits, so that they exist before the shard reconciles with the catalogue.
+    /// Finishes the replicas and starts the children of splits, which must exist before the shard reconciles.
     fn finish_replicas(&mut self, deferrals: (Deferral, Deferral), now: Now) {
         self.finish_touched(deferrals, now);
         while self.start_children(now) {

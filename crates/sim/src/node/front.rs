@@ -49,7 +49,7 @@ struct Connection {
     router: SessionRouter,
     /// A command that waits until the requests in flight are answered.
     held: Option<(Slot, Vec<Part>)>,
-    /// That of the requests in flight. If it grows, no commands are read until they are answered.
+    /// The partition count of the requests in flight. If it grows, reading pauses until they are answered.
     partition_count: u32,
     /// The partition count of the resumed session, if any.
     resumed_at: u32,

@@ -165,13 +165,13 @@ pub struct Scenario {
     /// If set, all keys are in a `primary-replica` keyspace with this level, instead of `raft`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acknowledgement: Option<Acknowledgement>,
-    /// That keyspace is `DURABILITY relaxed`.
+    /// The `primary-replica` keyspace is `DURABILITY relaxed`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub relaxed: bool,
     /// All keys are in a `multi-primary` keyspace.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub merged: bool,
-    /// That keyspace is `COUNTERS bounded`.
+    /// The `multi-primary` keyspace is `COUNTERS bounded`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bounded: bool,
     /// All keys are in a `leaderless` keyspace with these options. `merged` is then set too.

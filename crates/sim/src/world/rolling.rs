@@ -29,7 +29,7 @@ pub(super) struct RollingRebuild {
     waits_for_moves: bool,
     /// The nodes still to rebuild; the first is in progress.
     queue: VecDeque<usize>,
-    /// That node's old and new id, once requested. A request may be granted after the operator has given up.
+    /// The node's old and new id, once requested. A request may be granted after the operator has given up.
     ids: Option<(NodeId, NodeId)>,
     stopped_at: Option<TrueTime>,
     retry_at: TrueTime,

@@ -309,7 +309,7 @@ fn is_closed<F: File>(segment: &Segment<F>) -> Result<bool, Failure> {
     Ok(format::decode_group_header(&bytes, MARK_MAGIC, segment.id, format::CLOSING_MARK).is_some())
 }
 
-/// Those groups may exist only in the page cache.
+/// Rewrites the newest segment's trailing groups, which may exist only in the page cache.
 fn rewrite_unsynced_tail<F: File>(found: &VecDeque<Segment<F>>, walk: &Walk) -> Result<(), Failure> {
     let Some(newest) = found.back() else { return Ok(()) };
     let Some((_, from)) = walk.groups.iter().find(|(sequence, _)| *sequence > walk.durable) else {
