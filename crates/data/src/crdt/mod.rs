@@ -61,8 +61,7 @@ pub enum CrdtKind {
     Set = 2,
     List = 3,
     SortedSet = 4,
-    /// The key's expiry, as eight little-endian bytes. The single element of a string has an empty name.
-    /// Among siblings the latest expiry
+    /// The key's expiry, as eight little-endian bytes. Its name is empty. Among siblings the latest expiry
     /// wins. A value with the top bit set is not an expiry: it cancels all expiries up to the time in its
     /// other bits (`u64::MAX` cancels all, so the key never expires).
     Expiry = 5,
