@@ -15,7 +15,7 @@ use consort_replication::client::session::SessionHistory;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
 use crate::config::Config;

@@ -25,7 +25,7 @@ use std::{fmt, io};
 
 use bytes::{BufMut, BytesMut};
 use consort_replication::Version;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

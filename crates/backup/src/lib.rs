@@ -1,0 +1,1 @@
+//! Backups: their format, the stores that hold them, and restoring them into a cluster.
