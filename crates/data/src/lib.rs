@@ -18,6 +18,7 @@ pub mod crdt;
 mod entry;
 pub mod errors;
 pub mod events;
+pub mod eviction;
 pub mod glob;
 pub mod mutation;
 mod number;
@@ -39,6 +40,7 @@ pub use commands::sort::key_prefixes;
 pub use commands::stream::{last_ids_query, ready_waiters};
 pub use consort_core::Watch;
 pub use entry::ValueRef;
+pub use eviction::Eviction;
 pub use mutation::{Mutation, MutationBuilder, Operation};
 pub use prepare::{
     Answer, Prepared, answer, fingerprint, prepare, prepare_merged, prepare_merged_transaction,

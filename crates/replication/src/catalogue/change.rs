@@ -9,13 +9,14 @@ use consort_raft::group::Configuration;
 
 use super::failover::{Target, failover};
 use super::keyspaces::{
-    alter_keyspace, check_options, check_quorums, configure, create_keyspace, drop_keyspace, set_read_level,
-    update_replica_set,
+    alter_keyspace, check_options, check_quorums, configure, create_keyspace, drop_keyspace,
+    set_memory_limit, set_read_level, update_replica_set,
 };
 use super::{
     Catalogue, Member, MemberState, Record, Report, Settings, libraries, read_replicas, rebuild, upgrade,
 };
 use crate::model::consistency::Consistency;
+use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, ReadReplica, Split};
 use crate::model::policy::Policy;
 use crate::model::replica_set::ReplicaSet;
@@ -82,6 +83,12 @@ pub enum Change {
         /// The default consistency level; `None` uses the strategy's default.
         read: Option<Consistency>,
     },
+    LimitMemory {
+        prefix: Bytes,
+        limit: MemoryLimit,
+    },
+    /// Applies all of the changes in order, or none.
+    Sequence(Vec<Change>),
     /// Changes the primaries of a keyspace's groups.
     Failover {
         prefix: Bytes,
@@ -284,6 +291,10 @@ impl Change {
             Change::AlterKeyspace { prefix, policy, read } => {
                 set_read_level(catalogue, touched, prefix, policy, *read)?;
                 alter_keyspace(catalogue, touched, prefix, policy)
+            }
+            Change::LimitMemory { prefix, limit } => set_memory_limit(catalogue, touched, prefix, *limit),
+            Change::Sequence(changes) => {
+                changes.iter().try_for_each(|change| change.edit(catalogue, touched))
             }
             Change::DropKeyspace { prefix } => drop_keyspace(catalogue, touched, prefix),
         }

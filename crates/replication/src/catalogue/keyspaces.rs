@@ -4,14 +4,17 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consort_core::PartitionId;
+use consort_data::Eviction;
 use consort_raft::group::{Acknowledgement, Configuration, PrimaryReplica};
 
 use super::change::{Refusal, no_keyspace, refuse};
 use super::{Catalogue, Record};
 use crate::model::consistency::Consistency;
+use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::Placement;
 use crate::model::policy::{Keyspace, Policy};
 use crate::model::replica_set::{Leaderless, Level, MultiPrimary, ReplicaSet, Replicas};
+use crate::model::version::Version;
 
 const MAX_PREFIX_BYTES: usize = 512;
 const MAX_KEYSPACES: usize = 10_000;
@@ -126,6 +129,46 @@ pub(super) fn drop_keyspace(
     if catalogue.reads.remove(prefix).is_some() {
         touched.insert(Record::Read(prefix.clone()));
     }
+    if catalogue.memory_limits.remove(prefix).is_some() {
+        touched.insert(Record::MemoryLimit(prefix.clone()));
+    }
+    Ok(())
+}
+
+pub(super) fn set_memory_limit(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    prefix: &Bytes,
+    limit: MemoryLimit,
+) -> Result<(), Refusal> {
+    let Some(keyspace) = catalogue.keyspaces.get(prefix) else { return no_keyspace(prefix) };
+    if !limit.is_set() && !catalogue.memory_limits.contains_key(prefix) {
+        return Ok(());
+    }
+    catalogue.version.require(Version::V2, "a memory limit or eviction policy").map_err(Refusal)?;
+    if limit.max_bytes > MemoryLimit::MAX_BYTES {
+        return refuse("MAXMEMORY is out of range");
+    }
+    let evicts = limit.eviction != Eviction::Never;
+    if evicts && matches!(keyspace.policy, Policy::MultiPrimary { .. } | Policy::Leaderless { .. }) {
+        return refuse(format!(
+            "a {} keyspace cannot evict: every replica would choose other keys, each deletion would apply \
+             on all of them, and a replica that is cut off could delete keys that are in use elsewhere; use \
+             MAXMEMORY with EVICT noeviction, or the strategy raft or primary-replica",
+            keyspace.policy.strategy().name()
+        ));
+    }
+    if evicts && limit.max_bytes == 0 && !prefix.is_empty() {
+        return refuse(format!(
+            "EVICT {} needs MAXMEMORY; to remove the limit, use MAXMEMORY 0 EVICT noeviction",
+            limit.eviction.name()
+        ));
+    }
+    match limit.is_set() || prefix.is_empty() {
+        true => catalogue.memory_limits.insert(prefix.clone(), limit),
+        false => catalogue.memory_limits.remove(prefix),
+    };
+    touched.insert(Record::MemoryLimit(prefix.clone()));
     Ok(())
 }
 

@@ -49,6 +49,7 @@ pub use record::{Record, RecordError, epoch_of, load, read_epoch};
 use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;
+use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, Placement, ReadReplica, Split};
 use crate::model::policy::{Keyspace, Policy};
 use crate::model::replica_set::ReplicaSet;
@@ -73,6 +74,9 @@ pub struct Catalogue {
     pub keyspaces: BTreeMap<Bytes, Keyspace>,
     /// Default consistency levels for reads, by keyspace prefix.
     pub reads: BTreeMap<Bytes, Consistency>,
+    /// Memory limits by keyspace prefix. The default keyspace keeps its entry when its limit is removed, so
+    /// that a node's `maxmemory_policy` setting does not bring eviction back.
+    pub memory_limits: BTreeMap<Bytes, MemoryLimit>,
     /// One line of ACL rules per user name. Only the server interprets them.
     pub users: BTreeMap<Bytes, Bytes>,
     /// The SHA-256 of each member's configured password. While this is not empty, every node requires a
@@ -193,6 +197,7 @@ impl Catalogue {
                 .collect(),
             prefixes: self.numbered_prefixes(),
             reads: self.read_levels(),
+            memory_limits: self.placed_memory_limits(),
             keyspaces_numbered: self.keyspaces_numbered,
             ..Placement::new(self.partitions.clone())
         }
@@ -245,6 +250,17 @@ impl Catalogue {
             return BTreeMap::new();
         }
         self.keyspaces.keys().map(|prefix| (prefix.clone(), self.reads.get(prefix).copied())).collect()
+    }
+
+    pub fn memory_limit(&self, prefix: &[u8]) -> MemoryLimit {
+        self.memory_limits.get(prefix).copied().unwrap_or_default()
+    }
+
+    fn placed_memory_limits(&self) -> BTreeMap<Bytes, MemoryLimit> {
+        if !self.memory_limits.values().any(|limit| limit.is_set()) {
+            return BTreeMap::new();
+        }
+        self.keyspaces.keys().map(|prefix| (prefix.clone(), self.memory_limit(prefix))).collect()
     }
 
     /// Returns the desired nodes of a group: the first `replicas` nodes of the partition that holds its first

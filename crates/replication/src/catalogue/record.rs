@@ -31,6 +31,7 @@ pub enum Record {
     Removed(NodeId),
     Keyspace(Bytes),
     Read(Bytes),
+    MemoryLimit(Bytes),
     User(Bytes),
     Passwords,
     Library(Bytes),
@@ -61,7 +62,7 @@ impl Record {
             | KeyspacesNumbered | NotificationFilter | ReplicaSet(_) | ReadReplicas(_) => {
                 crate::model::version::Version::V1
             }
-            Passwords => crate::model::version::Version::V2,
+            Passwords | MemoryLimit(_) => crate::model::version::Version::V2,
             Version => crate::model::version::Version::V2,
         }
     }
@@ -94,6 +95,10 @@ impl Record {
             }
             Record::Read(prefix) => {
                 key.put_slice(b"read/");
+                key.put_slice(prefix);
+            }
+            Record::MemoryLimit(prefix) => {
+                key.put_slice(b"memory/");
                 key.put_slice(prefix);
             }
             Record::User(name) => {
@@ -129,6 +134,7 @@ impl Record {
                     b"removed/" => Record::Removed(NodeId(hexadecimal(rest)?)),
                     b"keyspace/" => Record::Keyspace(Bytes::copy_from_slice(rest)),
                     b"read/" => Record::Read(Bytes::copy_from_slice(rest)),
+                    b"memory/" => Record::MemoryLimit(Bytes::copy_from_slice(rest)),
                     b"user/" => Record::User(Bytes::copy_from_slice(rest)),
                     b"library/" => Record::Library(Bytes::copy_from_slice(rest)),
                     b"group/" => Record::Group(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
@@ -152,6 +158,7 @@ impl Record {
             Record::Removed(id) => catalogue.removed.get(id).map(encode),
             Record::Keyspace(prefix) => catalogue.keyspaces.get(prefix).map(encode_keyspace),
             Record::Read(prefix) => catalogue.reads.get(prefix).map(encode),
+            Record::MemoryLimit(prefix) => catalogue.memory_limits.get(prefix).map(encode),
             Record::User(name) => catalogue.users.get(name).map(|text| encode(&&text[..])),
             Record::Library(name) => catalogue.libraries.get(name).map(|text| encode(&&text[..])),
             Record::Partition(number) => catalogue.partitions.get(*number as usize).map(encode),
@@ -179,6 +186,7 @@ impl Record {
         let removed = catalogue.removed.keys().map(|id| Record::Removed(*id));
         let keyspaces = catalogue.keyspaces.keys().map(|prefix| Record::Keyspace(prefix.clone()));
         let reads = catalogue.reads.keys().map(|prefix| Record::Read(prefix.clone()));
+        let memory_limits = catalogue.memory_limits.keys().map(|prefix| Record::MemoryLimit(prefix.clone()));
         let users = catalogue.users.keys().map(|name| Record::User(name.clone()));
         let libraries = catalogue.libraries.keys().map(|name| Record::Library(name.clone()));
         let partitions = (0..catalogue.partitions.len() as u32).map(Record::Partition);
@@ -203,6 +211,7 @@ impl Record {
             .chain(removed)
             .chain(keyspaces)
             .chain(reads)
+            .chain(memory_limits)
             .chain(users)
             .chain(libraries)
             .chain(partitions)
@@ -309,6 +318,9 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::Read(prefix) => {
                 let level: Consistency = decode(&record, bytes)?;
                 catalogue.reads.insert(prefix.clone(), level);
+            }
+            Record::MemoryLimit(prefix) => {
+                catalogue.memory_limits.insert(prefix.clone(), decode(&record, bytes)?);
             }
             Record::User(name) => {
                 let text: Vec<u8> = decode(&record, bytes)?;

@@ -12,6 +12,7 @@ use consort_raft::group::Group;
 use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;
+use crate::model::memory_limit::MemoryLimit;
 use crate::model::policy::StrategyKind;
 use crate::model::replica_set::ReplicaSet;
 use crate::model::version::Version;
@@ -58,6 +59,9 @@ pub struct Placement {
     /// The default consistency level by keyspace prefix, if any keyspace sets one.
     #[serde(skip)]
     pub reads: BTreeMap<Bytes, Option<Consistency>>,
+    /// The memory limit of every keyspace by prefix, if any keyspace sets one.
+    #[serde(skip)]
+    pub memory_limits: BTreeMap<Bytes, MemoryLimit>,
     /// Read replicas by partition or group.
     #[serde(skip)]
     pub read_replicas: BTreeMap<PartitionId, Vec<ReadReplica>>,
