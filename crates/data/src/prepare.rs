@@ -35,11 +35,14 @@ pub struct Prepared {
     pub mutation: Option<Mutation>,
     /// The [selected](Stamp::notify) keyspace events, to publish once the mutation has taken effect.
     pub events: Vec<KeyspaceEvent>,
+    /// Whether a command that [may grow data](Command::may_grow) contributed to the mutation, other than from
+    /// a script with the flag `allow-oom`.
+    pub grows: bool,
 }
 
 impl Prepared {
     pub fn reply_only(reply: Value) -> Prepared {
-        Prepared { reply, mutation: None, events: Vec::new() }
+        Prepared { reply, mutation: None, events: Vec::new(), grows: false }
     }
 
     /// A committed mutation that cannot be decoded would crash the leader and each of its successors.
@@ -77,7 +80,8 @@ pub fn prepare(command: &Command, arguments: &[Bytes], view: &View<'_>, stamp: &
     let context = Context::new(view, None, stamp.time_ms, stamp.seed, command.name);
     let (reply, mutation, _) = context.run(handler, arguments);
     let emitted = events::for_command((command, arguments), mutation.as_ref(), (view, None), stamp);
-    Prepared { reply, mutation, events: emitted }.checked()
+    let grows = mutation.is_some() && command.may_grow(arguments);
+    Prepared { reply, mutation, events: emitted, grows }.checked()
 }
 
 /// Prepares `MULTI ... EXEC`. Every command, including reads, sees the effects of the previous ones, and the
@@ -142,6 +146,9 @@ pub(crate) struct Transaction<'a> {
     max_changed_bytes: usize,
     count: u64,
     scripts: u64,
+    grows: bool,
+    /// Whether the running script has the flag `allow-oom`.
+    allows_oom: bool,
 }
 
 impl<'a> Transaction<'a> {
@@ -158,6 +165,8 @@ impl<'a> Transaction<'a> {
             max_changed_bytes: MAX_MUTATION_BYTES,
             count: 0,
             scripts: 0,
+            grows: false,
+            allows_oom: false,
         }
     }
 
@@ -168,9 +177,15 @@ impl<'a> Transaction<'a> {
             Ok(reply) => {
                 let mut combined = MutationBuilder::new();
                 self.changes.iter().for_each(|change| combined.append(change));
-                Prepared { reply, mutation: combined.finish(), events: self.events }.checked()
+                Prepared { reply, mutation: combined.finish(), events: self.events, grows: self.grows }
+                    .checked()
             }
         }
+    }
+
+    /// Exempts the rest of the running script from [`Prepared::grows`].
+    pub fn allow_oom(&mut self) {
+        self.allows_oom = true;
     }
 
     pub fn is_first_script(&self) -> bool {
@@ -218,6 +233,7 @@ impl<'a> Transaction<'a> {
                 self.stamp,
             );
             self.events.extend(emitted);
+            self.grows |= !self.allows_oom && command.may_grow(arguments);
             self.pending.record(self.count, &mutation);
             self.changed_bytes += mutation.0.len();
             self.changes.push(mutation);
@@ -236,13 +252,14 @@ impl<'a> Transaction<'a> {
             return Ok(Value::error(format!("ERR '{}' is not a command on keys", command.name)));
         }
         self.scripts += 1;
-        let (before, event_count) = (self.changes.len(), self.events.len());
+        let (before, event_count, grew) = (self.changes.len(), self.events.len(), self.grows);
         self.max_changed_bytes = self.changed_bytes.saturating_add(MAX_BYTES).min(MAX_MUTATION_BYTES);
         let reply = script::run(self, command, arguments);
-        self.max_changed_bytes = MAX_MUTATION_BYTES;
+        (self.max_changed_bytes, self.allows_oom) = (MAX_MUTATION_BYTES, false);
         if reply.is_err() && self.changes.len() > before {
             self.changes.truncate(before);
             self.events.truncate(event_count);
+            self.grows = grew;
             self.pending = Pending::default();
             for (at, change) in self.changes.iter().enumerate() {
                 self.pending.record(at as u64, change);

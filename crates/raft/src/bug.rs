@@ -97,5 +97,11 @@ consort_core::enum_with_all! {
         OwnClockTrusted,
         /// Reads rely on the monotonic clock although `lease_reads` is off.
         LeaseSettingIgnored,
+        /// A write is proposed and then refused with `OOM`.
+        OomAfterProposing,
+        /// Writes are refused only for the memory of the node that prepares them.
+        FollowerPressureIgnored,
+        /// Deletes are refused too when memory is full.
+        DeletesRefused,
     }
 }

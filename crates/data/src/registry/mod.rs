@@ -95,6 +95,8 @@ pub struct Command {
     pub arguments: &'static [Argument],
     pub subcommands: &'static [Command],
     pub(crate) handler: Option<Handler>,
+    /// Whether `flags` has `denyoom`.
+    grows: bool,
 }
 
 impl Command {
@@ -153,6 +155,11 @@ impl Command {
         self.kind == Kind::Read
     }
 
+    /// Whether the command may grow data, and is therefore refused when memory is full (`denyoom`).
+    pub fn may_grow(&self, arguments: &[Bytes]) -> bool {
+        self.grows || (!self.subcommands.is_empty() && self.resolve(arguments).grows)
+    }
+
     pub fn has_keys(&self) -> bool {
         self.keys.first > 0 || self.numkeys > 0 || self.streams
     }
@@ -208,6 +215,7 @@ impl Command {
             arguments: &[],
             subcommands: &[],
             handler,
+            grows: false,
         }
     }
 
@@ -224,7 +232,7 @@ impl Command {
     }
 
     const fn flags(self, flags: &'static str, categories: &'static str) -> Command {
-        Command { flags, categories, ..self }
+        Command { flags, categories, grows: contains(flags.as_bytes(), b"denyoom"), ..self }
     }
 
     const fn keys(self, first: u32, last: i32, step: u32) -> Command {
@@ -272,6 +280,15 @@ impl Command {
     const fn subcommands(self, subcommands: &'static [Command]) -> Command {
         Command { subcommands, ..self }
     }
+}
+
+const fn contains(text: &[u8], word: &[u8]) -> bool {
+    let (mut start, mut matched) = (0, 0);
+    while matched < word.len() && start + matched < text.len() {
+        (start, matched) =
+            if text[start + matched] == word[matched] { (start, matched + 1) } else { (start + 1, 0) };
+    }
+    matched == word.len()
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ const HAS_RULES: u8 = 4;
 const READ_ONLY: u8 = 8;
 /// The seed follows the text as a Lua comment, so that a release that does not know this flag skips it.
 const HAS_SEED: u8 = 16;
+const ALLOWS_OOM: u8 = 32;
 const SEED_PREFIX: &str = "\n--";
 const SEED_DIGITS: usize = 16;
 
@@ -40,6 +41,8 @@ pub struct ScriptEnvelope {
     pub function: Option<Bytes>,
     /// The function is declared `no-writes`.
     pub read_only: bool,
+    /// The function is declared `allow-oom`.
+    pub allows_oom: bool,
     /// The user's key permissions; `None` permits everything.
     pub rules: Option<Vec<KeyRule>>,
     /// The seed for `math.random`, if the script drew numbers during key inference. It must draw the same
@@ -62,6 +65,7 @@ impl ScriptEnvelope {
             (self.rules.is_some(), HAS_RULES),
             (self.read_only, READ_ONLY),
             (self.seed.is_some(), HAS_SEED),
+            (self.allows_oom, ALLOWS_OOM),
         ];
         let flags = flags.iter().filter(|(is_set, _)| *is_set).fold(0, |all, (_, flag)| all | flag);
         if flags == 0 {
@@ -121,6 +125,7 @@ fn read(argument: &Bytes) -> Option<ScriptEnvelope> {
         is_keyless: has(IS_KEYLESS),
         function,
         read_only: has(READ_ONLY),
+        allows_oom: has(ALLOWS_OOM),
         rules,
         seed,
         text,
@@ -140,8 +145,15 @@ mod tests {
                 for rules in [None, Some(Vec::new()), Some(vec![rule.clone(), rule.clone()])] {
                     let (function, text) = (function.clone(), text.clone());
                     let seed = is_keyless.then_some(0xabc);
-                    let envelope =
-                        ScriptEnvelope { is_keyless, function, read_only: !is_keyless, rules, seed, text };
+                    let envelope = ScriptEnvelope {
+                        is_keyless,
+                        function,
+                        read_only: !is_keyless,
+                        allows_oom: is_keyless,
+                        rules,
+                        seed,
+                        text,
+                    };
                     let encoded = envelope.encode();
                     assert_eq!(ScriptEnvelope::decode(&encoded), envelope);
                     for length in 0..encoded.len() {

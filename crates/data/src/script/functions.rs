@@ -12,6 +12,7 @@ use super::{Engine, Failure, MAX_SCRIPT_BYTES, convert, failure_of, with_engine}
 /// The script and function flags of Redis.
 const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 const NO_WRITES: &str = FLAGS[0];
+const ALLOW_OOM: &str = FLAGS[1];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Library {
@@ -32,6 +33,10 @@ impl Function {
     pub fn is_read_only(&self) -> bool {
         self.flags.iter().any(|flag| flag == NO_WRITES)
     }
+
+    pub fn allows_oom(&self) -> bool {
+        self.flags.iter().any(|flag| flag == ALLOW_OOM)
+    }
 }
 
 /// The parsed shebang line (`#!lua name=library`), which is not valid Lua.
@@ -41,6 +46,7 @@ pub(super) struct Shebang<'t> {
     pub name: Option<&'t str>,
     /// `None` if unspecified.
     pub may_write: Option<bool>,
+    pub allows_oom: bool,
 }
 
 impl<'t> Shebang<'t> {
@@ -71,6 +77,7 @@ impl<'t> Shebang<'t> {
             if let Some(flag) = flags.clone().find(|flag| !FLAGS.contains(flag)) {
                 return Err(Value::error(format!("ERR Unexpected flag in script shebang: {flag}")));
             }
+            line.allows_oom = flags.clone().any(|flag| flag == ALLOW_OOM);
             line.may_write = Some(!flags.any(|flag| flag == NO_WRITES));
         }
         if line.name.is_none() && line.may_write.is_none() {

@@ -242,6 +242,9 @@ impl Engine {
             }
             environment.read_only |= shebang.may_write == Some(false);
         }
+        if shebang.allows_oom || environment.envelope.allows_oom {
+            transaction.allow_oom();
+        }
         self.settings.take();
         self.meter.random.reset(environment.envelope.seed.unwrap_or_else(|| transaction.script_seed()));
         self.meter.uses_resp3.set(false);

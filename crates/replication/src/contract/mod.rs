@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Input  : Request | Message | Persisted | Written | Fetched | SnapshotWritten | SnapshotFailed
-//!        | Disk | PeerLost | Placement | AppliedEpoch | Wake
+//!        | Disk | Memory | PeerLost | Placement | AppliedEpoch | Wake
 //! Output : Send | Persist | Fetch | Snapshot | Reply | Event
 //! ```
 //!
@@ -34,6 +34,7 @@ use consort_core::{Batch, Entry, NodeId, PartitionId, SnapshotWrite};
 use crate::contract::event::Event;
 use crate::contract::wire::Message;
 use crate::model::consistency::SessionPosition;
+use crate::model::memory::MemoryUsage;
 use crate::model::placement::Placement;
 use crate::model::request::{Reply, Request, RequestId};
 
@@ -79,6 +80,8 @@ pub enum Input {
     Disk {
         full: bool,
     },
+    /// The node's memory use or limit has changed noticeably.
+    Memory(MemoryUsage),
     /// The link to a peer broke. This only speeds up failure detection.
     PeerLost {
         node: NodeId,

@@ -14,6 +14,7 @@ use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::wire::Message;
 use crate::model::consistency::{Consistency, SessionPosition};
+use crate::model::memory::MemoryPressure;
 use crate::model::placement::Placement;
 use crate::model::request::{Call, Reply, RequestId, RequestOptions};
 use crate::model::split::ChildState;
@@ -116,6 +117,8 @@ pub(crate) fn has_reads(call: &Call) -> bool {
 pub(crate) struct Outbox {
     /// Key locations, needed to prepare scripts, which can compute key names.
     pub locations: Arc<Placement>,
+    /// The nodes that are short of memory, which replicas consult before they write.
+    pub memory: MemoryPressure,
     pub answers: Vec<(Requester, Reply)>,
     /// The connections whose writes were proposed ([`Work::connection`]).
     pub writers: Vec<u64>,

@@ -16,6 +16,7 @@ use consort_data::crdt::bounded::EscrowError;
 use consort_data::crdt::{Change, Dot, VersionVector, bounded};
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_data::{Answer, Stamp, View, crdt, events};
+use consort_raft::Bug;
 use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 
@@ -25,6 +26,7 @@ use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::consistency::{Consistency, SessionPosition};
+use crate::model::memory::oom_refusal;
 use crate::model::replica_set::Level;
 use crate::model::request::{Admin, Call, Reply, RequestOptions};
 
@@ -403,8 +405,26 @@ impl Replica {
         }
     }
 
+    /// The error for writes that grow data, if a replica of this set is full.
+    fn oom_refusal(&self, outbox: &Outbox) -> Option<String> {
+        if outbox.memory.is_empty() {
+            return None;
+        }
+        let ignores_peers = planted!(self.options.raft, Bug::FollowerPressureIgnored);
+        let holds = |node| {
+            node == self.options.node || (!ignores_peers && self.replica_set.members.contains_key(&node))
+        };
+        oom_refusal(outbox.memory.highest(holds))
+    }
+
     /// Returns the write unexecuted if it exceeds this replica's escrow for a counter.
     pub(super) fn try_write(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<EscrowShortfall> {
+        let oom = self.oom_refusal(outbox);
+        if let Some(refusal) = &oom
+            && (work.call.may_grow() || planted!(self.options.raft, Bug::DeletesRefused))
+        {
+            return refuse(work, refusal, outbox);
+        }
         let (time_ms, seed) = (self.now_ms(now), self.next_seed());
         let causal = self.causal.as_mut()?;
         // A write that finds a key expired must not be stamped before that expiry, even if the local clock is
@@ -425,6 +445,9 @@ impl Replica {
             }
             _ => unreachable!("not a write"),
         };
+        if let Some(refusal) = oom.filter(|_| prepared.grows) {
+            return refuse(work, refusal, outbox);
+        }
         let prepared = crdt::Prepared::new(prepared, causal.table(), dot, time_ms);
         if prepared.changes.is_empty() {
             let minimum = self.barrier_for(&work.call);

@@ -3,6 +3,7 @@
 pub mod cluster_clock;
 pub mod consistency;
 pub mod export;
+pub mod memory;
 pub mod memory_limit;
 pub mod payload;
 pub mod placement;

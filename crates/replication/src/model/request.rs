@@ -81,6 +81,20 @@ pub enum Call {
     Admin(Admin),
 }
 
+impl Call {
+    /// Whether the call has a command that [may grow data](Command::may_grow). For a script that is known
+    /// only once it has run: see [`Prepared::grows`](consort_data::Prepared::grows).
+    pub fn may_grow(&self) -> bool {
+        match self {
+            Call::Command { command, arguments, .. } => command.may_grow(arguments),
+            Call::Transaction { commands, .. } => {
+                commands.iter().any(|(command, arguments)| command.may_grow(arguments))
+            }
+            Call::Fingerprint { .. } | Call::Admin(_) => false,
+        }
+    }
+}
+
 /// The reply to [`Admin::Wait`] from a primary whose term differs from the requested one.
 pub const TERM_CHANGED: i64 = -1;
 

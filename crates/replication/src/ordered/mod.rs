@@ -21,6 +21,7 @@ mod digests;
 mod export;
 mod idempotency;
 mod leadership;
+mod memory;
 mod proposals;
 mod read;
 mod reconfiguration;

@@ -683,7 +683,7 @@ impl Replica {
         match (Answer { reply: Value::Null, expired: due }).expire() {
             Some(mutation) => {
                 let events = self.expiry_events(&mutation);
-                let prepared = Prepared { reply, mutation: Some(mutation), events };
+                let prepared = Prepared { reply, mutation: Some(mutation), events, grows: false };
                 self.propose(work, prepared, None, clock_ms, now, outbox);
             }
             None => self.confirm(work, reply, pending.unwrap_or(0), now, outbox),

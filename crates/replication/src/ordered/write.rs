@@ -6,15 +6,15 @@ use bytes::Bytes;
 use consort_core::{Now, Time, Watch, planted};
 use consort_data::events::KeyspaceEvent;
 use consort_data::{Mutation, Prepared, Stamp, View, events};
-use consort_raft::ProposeRefused;
 use consort_raft::group::Acknowledgement;
+use consort_raft::{Bug, ProposeRefused};
 use consort_resp::Value;
 
 use super::acks::check_ack_level;
 use super::proposals::Proposal;
 use super::read::PendingRead;
 use super::{Replica, TOKEN_BYTES};
-use crate::contract::outbox::{Outbox, Work, is_read_only};
+use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
 use crate::contract::wire::call::{decode_value, encode_value};
 use crate::model::consistency::SessionPosition;
 use crate::model::payload::Payload;
@@ -126,8 +126,24 @@ impl Replica {
         if let Some(refusal) = self.refusal(work.options.ack_level).filter(|_| !read_only) {
             return outbox.answers.push((work.requester, Reply::Refused(refusal)));
         }
+        let oom = self.oom_refusal(outbox);
+        if let Some(refusal) = &oom
+            && (work.call.may_grow() || planted!(self.options.raft, Bug::DeletesRefused))
+        {
+            let requester = work.requester;
+            if planted!(self.options.raft, Bug::OomAfterProposing) {
+                let stamp = self.stamp(now);
+                let prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
+                let work = Work { requester: Requester::Internal, ..work };
+                self.propose(work, prepared, None, stamp.time_ms, now, outbox);
+            }
+            return outbox.answers.push((requester, Reply::Refused(refusal.clone())));
+        }
         let mut stamp = self.stamp(now);
         let mut prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
+        if let Some(refusal) = oom.filter(|_| prepared.grows) {
+            return outbox.answers.push((work.requester, Reply::Refused(refusal)));
+        }
         if let Some(deleted) = prepared.mutation.as_ref().filter(|_| read_only && !self.may_delete()) {
             // As in `evaluate_at`.
             let keys = deleted.operations().filter_map(Result::ok).filter_map(|operation| operation.key());
@@ -193,7 +209,7 @@ impl Replica {
     pub(super) fn propose(
         &mut self,
         work: Work,
-        Prepared { reply, mutation, events }: Prepared,
+        Prepared { reply, mutation, events, .. }: Prepared,
         token: Option<Bytes>,
         time_ms: u64,
         now: Now,
@@ -302,7 +318,7 @@ impl Replica {
     pub(super) fn expire_due(&mut self, now: Now) {
         const MAX_EXPIRY_BATCH: usize = 512;
         let clock_ms = self.clock_ms(now);
-        if planted!(self.options.raft, consort_raft::Bug::ExpiryByFollower) && !self.raft.is_leader() {
+        if planted!(self.options.raft, Bug::ExpiryByFollower) && !self.raft.is_leader() {
             let expired = self.state.table().expired(now.wall_ms, MAX_EXPIRY_BATCH);
             if let Some(mutation) = (consort_data::Answer { reply: Value::Null, expired }).expire() {
                 self.state.apply(&mutation, None).expect("a locally built mutation is well formed");

@@ -16,6 +16,7 @@ mod hints;
 mod inspect;
 mod liveness;
 pub mod lost_writes;
+mod memory;
 pub(crate) mod read_balancer;
 mod read_load;
 mod reads;
@@ -52,6 +53,7 @@ use crate::contract::recovered::Recovered;
 use crate::contract::wire::Message;
 use crate::contract::{Input, Output};
 use crate::model::cluster_clock::{ClusterClock, OWN_CLOCK_AFTER};
+use crate::model::memory::MemoryUsage;
 use crate::model::placement::Placement;
 use crate::ordered;
 
@@ -89,6 +91,7 @@ pub struct Shard {
     read_load: ReadLoad,
     pending_children: PendingChildren,
     disk_full: bool,
+    memory: MemoryUsage,
     lost: BTreeMap<PartitionId, LostWrites>,
 }
 
@@ -145,6 +148,7 @@ impl Shard {
             read_load: ReadLoad::new(),
             pending_children,
             disk_full: false,
+            memory: MemoryUsage::default(),
             lost,
         };
         shard.update_peers(&placement, now);
@@ -184,6 +188,7 @@ impl Shard {
                 self.replicas.all_mut().for_each(|(_, replica)| replica.set_disk_full(full));
                 self.touch_ordered();
             }
+            Input::Memory(usage) => self.on_memory(usage),
             Input::PeerLost { node } => self.on_peer_lost(node, now),
             Input::Placement(placement) if placement.epoch < self.placement.epoch => {}
             Input::Placement(placement) => self.set_placement(placement, now),
@@ -217,6 +222,7 @@ impl Shard {
                 self.peers.record_clock(from, wall_ms, now.time);
                 self.compare_clocks();
             }
+            Message::Memory(usage) => self.on_peer_memory(from, usage, now),
             Message::Forward {
                 partition,
                 receiver_incarnation,
@@ -334,6 +340,7 @@ impl Shard {
     fn wake(&mut self, now: Now) {
         if self.peers.wake_at() <= now.time {
             self.compare_clocks();
+            self.refresh_pressure(now);
         }
         let silent = self.peers.wake(self.clock.local(), &mut self.outbox);
         if let Some(grace_period) = self.peers.update_grace_period(now.time) {

@@ -142,7 +142,7 @@ impl Sink for Worker {
                     }
                 }
             }
-            Message::NodeHeartbeat { .. } => {
+            Message::NodeHeartbeat { .. } | Message::Memory(_) => {
                 (0..inboxes.len()).for_each(|owner| send_to(owner, message.clone()))
             }
             Message::Forwarded { sequence, .. } => {

@@ -21,6 +21,8 @@ use consort_core::{NodeId, PartitionId};
 use consort_raft::group::{Acknowledgement, Reconfiguration, ReconfigurationRequest};
 use fields::{Reader, put_bytes, put_cursor, put_number, put_option};
 
+use crate::model::memory::MemoryUsage;
+
 #[derive(Clone, Debug, PartialEq)]
 pub enum Message {
     Raft {
@@ -78,6 +80,8 @@ pub enum Message {
         partition: PartitionId,
         message: Box<crate::causal::Message>,
     },
+    /// The sender's memory: repeated while it is near its limit, and sent once more when that ends.
+    Memory(MemoryUsage),
 }
 
 /// Part of a snapshot for a replica that is too far behind to catch up from the log.
@@ -123,6 +127,7 @@ mod tag {
     pub const RECONFIGURE: u8 = 12;
     pub const CAUSAL: u8 = 13;
     pub const FORWARDED_WITH_POSITION: u8 = 14;
+    pub const MEMORY: u8 = 20;
 }
 
 /// The transport adds the length prefix.
@@ -197,6 +202,11 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
             put_number(out, u64::from(partition.0));
             put_number(out, *index);
             out.put_u128_le(*digest);
+        }
+        Message::Memory(usage) => {
+            out.put_u8(tag::MEMORY);
+            put_number(out, usage.used_bytes);
+            put_number(out, usage.limit_bytes);
         }
         Message::Members(report) => {
             out.put_u8(tag::MEMBERS);
@@ -294,6 +304,9 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
             index: reader.number()?,
             digest: reader.long_word()?,
         },
+        tag::MEMORY => {
+            Message::Memory(MemoryUsage { used_bytes: reader.number()?, limit_bytes: reader.number()? })
+        }
         tag::MEMBERS => Message::Members(crate::catalogue::Report {
             partition: reader.partition()?,
             index: reader.number()?,

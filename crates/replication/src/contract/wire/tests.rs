@@ -403,6 +403,10 @@ fn fixtures() -> Vec<(Message, &'static str)> {
         ),
         (Message::NodeHeartbeat { stalled_ms: 300, wall_ms: 5 }, "0103ac0205"),
         (
+            Message::Memory(crate::model::memory::MemoryUsage { used_bytes: 300, limit_bytes: 5 }),
+            "0114ac0205",
+        ),
+        (
             Message::Forward {
                 partition: PartitionId(1),
                 receiver_incarnation: 0x0102_0304_0506_0708,

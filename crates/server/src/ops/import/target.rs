@@ -200,7 +200,7 @@ fn outcome_of(reply: Value) -> Outcome {
     let prefix = text.split(' ').next().unwrap_or_default();
     match prefix {
         "UNKNOWN" | "TRYAGAIN" | "CLUSTERDOWN" | "TIMEOUT" | "NOREPLICAS" | "NOQUORUM" | "DISKFULL"
-        | "BUSY" | "NOAUTH" => Outcome::Retry(text.into_owned()),
+        | "OOM" | "BUSY" | "NOAUTH" => Outcome::Retry(text.into_owned()),
         _ => Outcome::Rejected(text.into_owned()),
     }
 }

@@ -35,6 +35,7 @@ pub struct Registry {
 #[derive(Debug)]
 struct Callable {
     read_only: bool,
+    allows_oom: bool,
     /// The source of the function's library.
     text: Bytes,
 }
@@ -56,7 +57,11 @@ impl Registry {
             };
             for function in &library.functions {
                 let name = Bytes::copy_from_slice(function.name.as_bytes());
-                let callable = Callable { read_only: function.is_read_only(), text: text.clone() };
+                let callable = Callable {
+                    read_only: function.is_read_only(),
+                    allows_oom: function.allows_oom(),
+                    text: text.clone(),
+                };
                 registry.functions.insert(name, callable);
             }
             registry.libraries.insert(name.clone(), (library, text.clone()));
@@ -114,7 +119,14 @@ impl Functions {
         let eval_name = if command.name == "fcall_ro" { "eval_ro" } else { "eval" };
         arguments[0] = Bytes::from_static(eval_name.as_bytes());
         let (function, read_only, text) = (Some(arguments[1].clone()), found.read_only, found.text.clone());
-        arguments[1] = ScriptEnvelope { function, read_only, text, ..ScriptEnvelope::default() }.encode();
+        arguments[1] = ScriptEnvelope {
+            function,
+            read_only,
+            allows_oom: found.allows_oom,
+            text,
+            ..ScriptEnvelope::default()
+        }
+        .encode();
         Ok(Command::lookup(eval_name.as_bytes()).expect("known command"))
     }
 }

@@ -1,0 +1,29 @@
+//! An ordered replica under [memory pressure](crate::model::memory).
+
+use consort_core::{CATALOGUE, NodeId, planted};
+use consort_raft::Bug;
+
+use super::Replica;
+use crate::contract::outbox::Outbox;
+use crate::model::memory::{MemoryUsage, oom_refusal};
+
+impl Replica {
+    /// The replica of this group that is shortest of memory, if any is near its limit. The catalogue is
+    /// exempt: an operator needs it to add nodes and to drop keyspaces.
+    #[inline]
+    pub(super) fn memory_pressure(&self, outbox: &Outbox) -> Option<(NodeId, MemoryUsage)> {
+        if outbox.memory.is_empty() || self.partition == CATALOGUE {
+            return None;
+        }
+        let ignores_followers = planted!(self.options.raft, Bug::FollowerPressureIgnored);
+        let holds =
+            |node| node == self.options.node || (!ignores_followers && self.membership().contains(node));
+        outbox.memory.highest(holds)
+    }
+
+    /// The error for writes that grow data, if a replica of this group is full.
+    #[inline]
+    pub(super) fn oom_refusal(&self, outbox: &Outbox) -> Option<String> {
+        oom_refusal(self.memory_pressure(outbox))
+    }
+}
