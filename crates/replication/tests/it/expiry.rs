@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use consort_core::NodeId;
+use consort_raft::group::Acknowledgement;
 use consort_replication::Reply;
 use consort_resp::Value;
 
@@ -38,4 +39,21 @@ fn keys_expire_without_being_accessed() {
     for id in cluster.ids() {
         assert_eq!(cluster.shard(id).status()[0].keys, 0);
     }
+}
+
+/// `consort verify` permits this delay, and the manual states it.
+#[test]
+fn key_outlives_its_deadline_while_the_primary_refuses_writes() {
+    let mut cluster = Cluster::primary_replica(2, Acknowledgement::SemiSync(1), |_| {});
+    let (primary, replica) = (NodeId(1), NodeId(2));
+    assert_eq!(cluster.execute(primary, &["SET", "key", "value", "PX", "5000"]), ok());
+    cluster.set_disk_full(replica, true);
+    cluster.configure(|configuration| configuration.in_sync = vec![primary]);
+    cluster.run_for(Duration::from_millis(100));
+    cluster.advance_wall(5_000);
+    assert_eq!(cluster.execute(primary, &["GET", "key"]), bulk("value"));
+    cluster.set_disk_full(replica, false);
+    cluster.configure(|configuration| configuration.in_sync = vec![primary, replica]);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(cluster.execute(primary, &["GET", "key"]), Reply::Done(Value::Null));
 }

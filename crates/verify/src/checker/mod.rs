@@ -80,7 +80,7 @@ pub fn check_keyspace(
     histories: SharedHistories,
     evidence: &Evidence<'_>,
 ) -> CheckedKeyspace {
-    tolerance::assign(&mut histories.lock().expiring, evidence.fault_records);
+    tolerance::assign(&mut histories.lock().expiring, evidence.fault_records, keyspace.needs_replicas);
     let mut checker = Checker {
         shades: evidence
             .fault_records

@@ -1,5 +1,5 @@
-//! Computes the tolerance for key expiry under faults that shift it: a wrong clock, or a full disk on which
-//! the expiry cannot be logged.
+//! Computes the tolerance for key expiry under faults that shift it: a wrong clock, or a leader that cannot
+//! log the deletion, because its disk is full or too few replicas are in sync.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +13,15 @@ use crate::faults::FaultRecord;
 const CLOCK_RECOVERY_US: u64 = 1_000_000;
 /// How long a node takes to notice that its disk has space again.
 const DISK_RECOVERY_US: u64 = 2_000_000;
+/// How long a replica takes to be in sync again after a fault.
+const REJOIN_US: u64 = 3_000_000;
 
 /// Sets, on every `SET`, how early or late the key may expire given the faults during its lifetime.
-pub fn assign(history: &mut History<ExpiringInput, RegisterOutput>, faults: &[FaultRecord]) {
+pub fn assign(
+    history: &mut History<ExpiringInput, RegisterOutput>,
+    faults: &[FaultRecord],
+    needs_replicas: bool,
+) {
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();
     for operation in history.operations() {
         let latest = last.entry(&operation.key).or_default();
@@ -26,14 +32,20 @@ pub fn assign(history: &mut History<ExpiringInput, RegisterOutput>, faults: &[Fa
         let mut operation = operation.clone();
         if let ExpiringInput::Set { lives, leeway, .. } = &mut operation.input {
             let (set_at, last_read) = (operation.invoked_at, last[operation.key.as_str()]);
-            *leeway = key_tolerance(set_at, set_at + *lives, last_read, faults);
+            *leeway = key_tolerance(set_at, set_at + *lives, last_read, faults, needs_replicas);
         }
         updated.push(operation);
     }
     *history = updated;
 }
 
-fn key_tolerance(set_at: u64, ends_at: u64, last_read: u64, faults: &[FaultRecord]) -> Tolerance {
+fn key_tolerance(
+    set_at: u64,
+    ends_at: u64,
+    last_read: u64,
+    faults: &[FaultRecord],
+    needs_replicas: bool,
+) -> Tolerance {
     let overlaps = |from: u64, to: u64| set_at <= to && from <= last_read;
     // A leader whose clock was set back continues from its previous time at half speed, until the clock
     // catches up.
@@ -48,14 +60,20 @@ fn key_tolerance(set_at: u64, ends_at: u64, last_read: u64, faults: &[FaultRecor
     // Accumulated drift persists.
     let drifted: u64 =
         faults.iter().filter(|fault| fault.from <= last_read).map(|fault| fault.drifted_us).sum();
-    let full = faults
+    let refuses_writes_until = |fault: &FaultRecord| match fault.kind.as_str() {
+        "clock jump" | "clocks apart" | "clock drift" | "keyspaces" => None,
+        _ if needs_replicas => Some(fault.to + REJOIN_US),
+        "disk full" => Some(fault.to + DISK_RECOVERY_US),
+        _ => None,
+    };
+    let undeletable = faults
         .iter()
-        .filter(|fault| fault.kind == "disk full" && overlaps(fault.from, fault.to + DISK_RECOVERY_US))
-        .map(|fault| (fault.to + DISK_RECOVERY_US).saturating_sub(ends_at))
+        .filter_map(|fault| refuses_writes_until(fault).filter(|until| overlaps(fault.from, *until)))
+        .map(|until| until.saturating_sub(ends_at))
         .max()
         .unwrap_or(0);
     let off = jumped + drifted;
-    Tolerance { early: off, late: off.max(full) }
+    Tolerance { early: off, late: off.max(undeletable) }
 }
 
 #[cfg(test)]
@@ -78,7 +96,7 @@ mod tests {
     /// little longer.
     fn leeway(set_at: u64, faults: &[FaultRecord]) -> (u64, u64) {
         let set_at = set_at * SECOND;
-        let computed = key_tolerance(set_at, set_at + SECOND, set_at + SECOND + SECOND / 2, faults);
+        let computed = key_tolerance(set_at, set_at + SECOND, set_at + SECOND + SECOND / 2, faults, false);
         (computed.early / SECOND, computed.late / SECOND)
     }
 
@@ -110,5 +128,26 @@ mod tests {
         };
         assert_eq!(leeway(12, std::slice::from_ref(&full)), (0, 9));
         assert_eq!(leeway(30, &[full]), (0, 0));
+    }
+
+    #[test]
+    fn lost_replicas_delay_expiry_only_where_writes_need_them() {
+        let late = |kind: &str, set_at: u64, needs_replicas| {
+            let fault = FaultRecord {
+                from: 10 * SECOND,
+                to: 20 * SECOND,
+                kind: kind.into(),
+                ..FaultRecord::default()
+            };
+            let set_at = set_at * SECOND;
+            let tolerance =
+                key_tolerance(set_at, set_at + SECOND, set_at + 2 * SECOND, &[fault], needs_replicas);
+            assert_eq!(tolerance.early, 0);
+            tolerance.late / SECOND
+        };
+        assert_eq!(late("kill overlap", 9, true), 13);
+        assert_eq!(late("kill overlap", 9, false), 0);
+        assert_eq!((late("kill overlap", 5, true), late("kill overlap", 24, true)), (0, 0));
+        assert_eq!(late("keyspaces", 12, true), 0);
     }
 }
