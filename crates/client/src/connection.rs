@@ -7,6 +7,10 @@ use consort_resp::{Limits, Value, ValueDecoder, encode_request, redact};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+/// Tried in order when `--addr` is not given.
+const DEFAULT_ADDRESSES: [&str; 2] = ["127.0.0.1:7001", "127.0.0.1:7000"];
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Login {
     /// The user to log in as (default: the user named default)
@@ -15,6 +19,20 @@ pub struct Login {
     /// The password, if the cluster requires one
     #[arg(long, global = true, env = "CONSORT_PASSWORD", hide_env_values = true, value_name = "PASSWORD")]
     pub password: Option<String>,
+}
+
+/// Connects to the node that `--addr` names, or to a default one. Also returns its address.
+pub async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, Connection), String> {
+    let addresses: Vec<&str> = requested.map_or(DEFAULT_ADDRESSES.to_vec(), |address| vec![address]);
+    let mut failures = Vec::new();
+    for address in addresses {
+        match Connection::open(address, login, CONNECT_TIMEOUT).await {
+            Ok(connection) => return Ok((address.to_string(), connection)),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    let hint = if requested.is_none() { "\nspecify a node of the cluster with --addr HOST:PORT" } else { "" };
+    Err(failures.join("\n") + hint)
 }
 
 /// A RESP3 connection.
@@ -56,13 +74,25 @@ impl Connection {
 
     /// An error reply is `Ok`. After an `Err` the connection must not be used again.
     pub async fn request(&mut self, command: &[&str], timeout: Duration) -> Result<Value, String> {
+        self.request_bytes(command, timeout).await
+    }
+
+    /// Like [`Connection::request`], for arguments that need not be text.
+    pub async fn request_bytes(
+        &mut self,
+        command: &[impl AsRef<[u8]>],
+        timeout: Duration,
+    ) -> Result<Value, String> {
         match tokio::time::timeout(timeout, self.exchange(command)).await {
             Ok(result) => result,
-            Err(_) => Err(format!("no reply to {} within {timeout:?}", command[0])),
+            Err(_) => Err(format!(
+                "no reply to {} within {timeout:?}",
+                String::from_utf8_lossy(command[0].as_ref())
+            )),
         }
     }
 
-    async fn exchange(&mut self, command: &[&str]) -> Result<Value, String> {
+    async fn exchange(&mut self, command: &[impl AsRef<[u8]>]) -> Result<Value, String> {
         let broken = |error: std::io::Error| format!("connection lost: {error}");
         let mut request = BytesMut::new();
         encode_request(command, &mut request);

@@ -1,6 +1,6 @@
 //! The `consort` binary. `dev` runs a local cluster, `server` runs one node, `ctl` inspects and administers a
-//! cluster, `verify` tests a cluster's guarantees under faults, `check` checks recorded histories, and
-//! `config` prints a node's effective configuration.
+//! cluster, `backup` backs it up and restores it, `verify` tests its guarantees under faults, `check` checks
+//! recorded histories, and `config` prints a node's effective configuration.
 #![allow(clippy::disallowed_methods)]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
@@ -44,6 +44,8 @@ enum Command {
     Config(serve::ShowOptions),
     /// Inspect or administer a running cluster
     Ctl(ctl::Options),
+    /// Back up a running cluster, and restore backups and Redis' files
+    Backup(consort_backup::cli::Options),
     /// Test a cluster's guarantees: run a workload, inject faults and check the recorded history
     Verify(consort_verify::Options),
     /// Check recorded histories
@@ -57,6 +59,7 @@ fn main() -> ExitCode {
         Command::Server(options) => in_runtime(serve::run(options)),
         Command::Config(options) => serve::show(&options),
         Command::Ctl(options) => in_runtime(ctl::run(options)),
+        Command::Backup(options) => in_runtime(consort_backup::cli::run(options)),
         Command::Verify(options) => in_runtime(consort_verify::run(options, PEER_FRAMING)),
         Command::Check(options) => check::run(&options),
     };

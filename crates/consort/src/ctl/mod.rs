@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use consort_client::connection::{Connection, Login};
+use consort_client::connection::{Connection, Login, connect};
 use consort_client::status::{Keyspace, Partition, Replica, Status};
 use consort_resp::Value;
 use serde::Serialize;
@@ -53,8 +53,6 @@ enum CtlCommand {
     },
 }
 
-/// Tried in order when `--addr` is not given.
-const DEFAULT_ADDRESSES: [&str; 2] = ["127.0.0.1:7001", "127.0.0.1:7000"];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// `moves --wait` ends after `IDLE_POLLS` consecutive idle polls. The controller schedules the next move
 /// within 250 ms.
@@ -112,19 +110,6 @@ async fn moves(connection: &mut Connection, wait: bool) -> Result<ExitCode, Stri
         printed = lines;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, Connection), String> {
-    let addresses: Vec<&str> = requested.map_or(DEFAULT_ADDRESSES.to_vec(), |address| vec![address]);
-    let mut failures = Vec::new();
-    for address in addresses {
-        match Connection::open(address, login, REQUEST_TIMEOUT).await {
-            Ok(connection) => return Ok((address.to_string(), connection)),
-            Err(failure) => failures.push(failure),
-        }
-    }
-    let hint = if requested.is_none() { "\nspecify a node of the cluster with --addr HOST:PORT" } else { "" };
-    Err(failures.join("\n") + hint)
 }
 
 #[derive(Debug, Serialize)]
