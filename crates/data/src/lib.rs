@@ -20,6 +20,7 @@ pub mod errors;
 pub mod events;
 pub mod eviction;
 pub mod glob;
+pub mod load;
 pub mod mutation;
 mod number;
 pub mod prepare;

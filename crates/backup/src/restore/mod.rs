@@ -1,5 +1,9 @@
 //! `consort backup restore`: writes a backup into a running cluster.
 
+mod dataset;
+
+pub use dataset::{Dataset, Item, Keyspace};
+
 use std::process::ExitCode;
 
 use crate::cli::{Cluster, Source};

@@ -1,0 +1,94 @@
+//! The input of a restore: metadata and keys, from a backup or from Redis' files.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use consort_data::load::Packed;
+use consort_data::table::position_of;
+use consort_data::{Kind, Position, Table, ValueRef};
+use consort_replication::model::consistency::Consistency;
+use consort_replication::model::memory_limit::MemoryLimit;
+use consort_replication::model::policy::Policy;
+
+#[derive(Debug, Default)]
+pub struct Dataset {
+    /// By prefix. Redis' files have none.
+    pub keyspaces: BTreeMap<Bytes, Keyspace>,
+    /// The catalogue record of each user, by name.
+    pub users: BTreeMap<Bytes, Bytes>,
+    /// The source of each function library, by name.
+    pub libraries: BTreeMap<Bytes, Bytes>,
+    /// Each key, followed by its packed value.
+    bytes: Vec<u8>,
+    spans: Vec<Span>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Keyspace {
+    pub policy: Policy,
+    pub read: Option<Consistency>,
+    pub memory_limit: MemoryLimit,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Span {
+    position: Position,
+    key: usize,
+    value: usize,
+    end: usize,
+    kind: Option<Kind>,
+    expire_at_ms: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Item<'a> {
+    pub key: &'a [u8],
+    pub value: Packed<'a>,
+    /// Since the Unix epoch. It may have passed.
+    pub expire_at_ms: Option<u64>,
+}
+
+impl Dataset {
+    /// Each key may be inserted only once.
+    pub fn insert(&mut self, key: &[u8], value: ValueRef<'_>, expire_at_ms: Option<u64>) {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(key);
+        let kind = Packed::write(value, &mut self.bytes);
+        let (position, value, end) = (position_of(key), start + key.len(), self.bytes.len());
+        self.spans.push(Span { position, key: start, value, end, kind, expire_at_ms });
+    }
+
+    pub fn insert_table(&mut self, table: &Table) {
+        self.bytes.reserve(table.bytes() as usize);
+        self.spans.reserve(table.len());
+        for (_, entry) in table.entries_from(0) {
+            self.insert(entry.key, entry.value, entry.expire_at_ms);
+        }
+    }
+
+    pub fn len(&self) -> usize {
+        self.spans.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.spans.is_empty()
+    }
+
+    pub fn get(&self, index: usize) -> Item<'_> {
+        let Span { key, value, end, kind, expire_at_ms, .. } = self.spans[index];
+        Item {
+            key: &self.bytes[key..value],
+            value: Packed { kind, bytes: &self.bytes[value..end] },
+            expire_at_ms,
+        }
+    }
+
+    pub fn items(&self) -> impl Iterator<Item = Item<'_>> {
+        (0..self.len()).map(|index| self.get(index))
+    }
+
+    /// Puts the keys in table order, so that neighbours belong to the same group and are cheap to insert.
+    pub fn sort(&mut self) {
+        self.spans.sort_by_key(|span| span.position);
+    }
+}

@@ -1,0 +1,5 @@
+//! Loading the keys of a backup.
+
+mod value;
+
+pub use value::Packed;
