@@ -171,7 +171,7 @@ pub(crate) fn for_command(
             continue;
         }
         // These commands delete the previous value first.
-        let is_recreated = matches!(command.name, "rename" | "copy" | "restore");
+        let is_recreated = matches!(command.name, "rename" | "copy" | "restore" | "backup");
         if (!existed || is_recreated) && !change.is_deleted {
             sink.emit(NotificationFilter::NEW, "new", key);
         }
@@ -291,6 +291,7 @@ fn event_name(command: &Command, arguments: &[Bytes]) -> &'static str {
             }
         }
         "copy" => "copy_to",
+        "backup" => "restore",
         name => name,
     }
 }

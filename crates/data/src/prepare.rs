@@ -358,7 +358,11 @@ impl KeyLocator for SingleLocation {
 fn check_allowed_in_transaction(command: &Command, arguments: &[Bytes]) -> Result<(), Value> {
     command.check_arity(arguments)?;
     match route::route(command, arguments, &SingleLocation, 0)? {
-        Route::Location(_) if command.spread != Spread::Cursor => Ok(()),
+        Route::Location(_)
+            if !matches!(command.resolve(arguments).spread, Spread::Cursor | Spread::Batch) =>
+        {
+            Ok(())
+        }
         _ => Err(Value::error(format!("ERR '{}' is not allowed in a transaction", command.name))),
     }
 }

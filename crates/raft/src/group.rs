@@ -35,6 +35,15 @@ impl Acknowledgement {
         }
     }
 
+    /// As written in commands.
+    pub fn name(self) -> String {
+        match self {
+            Acknowledgement::Async => "async".into(),
+            Acknowledgement::SemiSync(copies) => format!("semi-sync {copies}"),
+            Acknowledgement::Sync => "sync".into(),
+        }
+    }
+
     pub fn from_rank(rank: u32) -> Acknowledgement {
         match rank {
             0 => Acknowledgement::Async,

@@ -64,7 +64,7 @@ fn integer(argument: &[u8]) -> Result<i64, Value> {
     parse_integer(argument).ok_or(errors::NOT_INTEGER)
 }
 
-fn is_word(argument: &Bytes, word: &str) -> bool {
+pub(crate) fn is_word(argument: &Bytes, word: &str) -> bool {
     argument.eq_ignore_ascii_case(word.as_bytes())
 }
 

@@ -1,5 +1,146 @@
-//! Loading the keys of a backup.
+//! `BACKUP LOAD`: writes many keys of a backup in one log entry per group.
+//!
+//! ```text
+//! BACKUP LOAD CHECK|KEEP|REPLACE [BOUNDED] VALUES | FIRST <digest> | NEXT | LAST <digest> <batch> ...
+//! ```
+//!
+//! A batch is an encoded [`Mutation`], cut into as many arguments as the argument size limit requires. It is
+//! never logged as it arrives: `handler` validates it and prepares an ordinary mutation from it.
+//!
+//! Every request may be repeated. A key that already holds the value being loaded is not a conflict, so a
+//! retry after an unknown outcome cannot be mistaken for an overwrite.
+//!
+//! A value that is too large for one request is loaded in pieces. From `FIRST` until `LAST` has checked
+//! its digest, the key has the expiry [`PARTIAL_EXPIRY_MS`], by which a later attempt recognises it.
 
+mod handler;
+#[cfg(test)]
+mod tests;
 mod value;
 
+use bytes::Bytes;
+use consort_resp::Value;
+pub(crate) use handler::load;
 pub use value::Packed;
+
+use crate::commands::is_word;
+use crate::route::{Gather, KeyLocation, KeyLocator, Part, Route};
+use crate::table::Malformed;
+use crate::{Mutation, MutationBuilder, errors};
+
+/// The last second of the year 9999.
+pub const PARTIAL_EXPIRY_MS: u64 = 253_402_300_799_000;
+
+/// The treatment of a key that exists with another value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// The key is listed in the reply, and nothing at all is written.
+    Check,
+    /// The key is listed in the reply and left unchanged.
+    Keep,
+    Replace,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Any number of whole values.
+    Values,
+    /// The first piece of the value with this digest. The reply is `OK` if the key needs no more pieces.
+    First(u128),
+    /// A further piece. The reply lists the key if it has lost the earlier pieces.
+    Next,
+    /// An `Expire` operation that completes the value. The reply lists the key if its digest differs.
+    Last(u128),
+}
+
+/// The arguments of `BACKUP LOAD` before the batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Header {
+    pub mode: Mode,
+    /// The keyspace has `COUNTERS bounded`: its strings are counters, and its keys cannot expire.
+    pub bounded: bool,
+    pub step: Step,
+}
+
+impl Header {
+    /// The whole command. No argument is longer than `bulk_bytes`.
+    pub fn command(self, batch: &Mutation, bulk_bytes: usize) -> Vec<Bytes> {
+        let mode = match self.mode {
+            Mode::Check => "CHECK",
+            Mode::Keep => "KEEP",
+            Mode::Replace => "REPLACE",
+        };
+        let (step, digest) = match self.step {
+            Step::Values => ("VALUES", None),
+            Step::First(digest) => ("FIRST", Some(digest)),
+            Step::Next => ("NEXT", None),
+            Step::Last(digest) => ("LAST", Some(digest)),
+        };
+        let words = ["BACKUP", "LOAD", mode].into_iter().chain(self.bounded.then_some("BOUNDED"));
+        let mut arguments: Vec<Bytes> = words.chain([step]).map(Bytes::from).collect();
+        arguments.extend(digest.map(|digest| Bytes::from(format!("{digest:032x}"))));
+        arguments.extend(batch.0.chunks(bulk_bytes).map(|chunk| batch.0.slice_ref(chunk)));
+        arguments
+    }
+
+    fn parse(arguments: &[Bytes]) -> Option<(Header, Mutation)> {
+        let [_, verb, mode, rest @ ..] = arguments else { return None };
+        let modes = [("CHECK", Mode::Check), ("KEEP", Mode::Keep), ("REPLACE", Mode::Replace)];
+        let (_, mode) = modes.into_iter().find(|(word, _)| is_word(verb, "LOAD") && is_word(mode, word))?;
+        let bounded = is_word(rest.first()?, "BOUNDED");
+        let hex = |digest: &Bytes| u128::from_str_radix(std::str::from_utf8(digest).ok()?, 16).ok();
+        let (step, chunks) = match &rest[usize::from(bounded)..] {
+            [step, chunks @ ..] if is_word(step, "VALUES") => (Step::Values, chunks),
+            [step, chunks @ ..] if is_word(step, "NEXT") => (Step::Next, chunks),
+            [step, digest, chunks @ ..] if is_word(step, "FIRST") => (Step::First(hex(digest)?), chunks),
+            [step, digest, chunks @ ..] if is_word(step, "LAST") => (Step::Last(hex(digest)?), chunks),
+            _ => return None,
+        };
+        let batch = match chunks {
+            [] => return None,
+            [only] => only.clone(),
+            _ => chunks.concat().into(),
+        };
+        Some((Header { mode, bounded, step }, Mutation(batch)))
+    }
+}
+
+fn invalid(Malformed(reason): Malformed) -> Value {
+    Value::error(format!("ERR invalid batch, nothing was loaded: {reason}"))
+}
+
+/// Splits a batch by group. Like `MSET`, it is atomic only within each group.
+pub(crate) fn route(arguments: &[Bytes], locator: &dyn KeyLocator) -> Result<Route, Value> {
+    let (header, batch) = Header::parse(arguments).ok_or(errors::SYNTAX)?;
+    // A restore sends keys in slot order, so there are few runs of keys in one group.
+    let mut runs: Vec<(u32, KeyLocation, usize)> = Vec::new();
+    let mut previous = None;
+    for (index, operation) in batch.operations().enumerate() {
+        let operation = operation.map_err(invalid)?;
+        let location = locator.location_of(handler::check(header, index, &operation)?);
+        if previous.replace(location) != Some(location) {
+            let group = locator.group_of(location);
+            if runs.last().is_none_or(|(last, ..)| *last != group) {
+                runs.push((group, location, 0));
+            }
+        }
+        if let Some((.., count)) = runs.last_mut() {
+            *count += 1;
+        }
+    }
+    match runs[..] {
+        [] => return Ok(Route::Location(KeyLocation::default())),
+        [(_, location, _)] => return Ok(Route::Location(location)),
+        _ => {}
+    }
+    let mut groups = std::collections::BTreeMap::new();
+    let mut operations = batch.operations().flatten();
+    for (group, location, count) in runs {
+        let (_, builder) = groups.entry(group).or_insert_with(|| (location, MutationBuilder::new()));
+        operations.by_ref().take(count).for_each(|operation| builder.push(&operation));
+    }
+    let part = |(group, (location, builder)): (u32, (KeyLocation, MutationBuilder))| {
+        Some(Part { group, location, arguments: header.command(&builder.finish()?, usize::MAX) })
+    };
+    Ok(Route::Scatter { parts: groups.into_iter().filter_map(part).collect(), gather: Gather::Concatenate })
+}

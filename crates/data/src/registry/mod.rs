@@ -40,6 +40,8 @@ pub enum Spread {
     Everywhere(Join),
     /// The command is routed by its cursor.
     Cursor,
+    /// The keys are inside a batch, by which the command is split ([`crate::load`]).
+    Batch,
 }
 
 /// How replies are joined. [`Gather`](crate::route::Gather) adds the data needed to do so.

@@ -171,6 +171,7 @@ pub fn route(
         Spread::OneSlot => common_location(command, arguments, locator)
             .map(|location| Route::Location(location.unwrap_or_default())),
         Spread::Parts(join) => scatter(command, arguments, locator, join, seed),
+        Spread::Batch => crate::load::route(arguments, locator),
     }
 }
 

@@ -13,11 +13,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, Now, Time};
+use consort_data::crdt::Change;
 use consort_data::crdt::bounded::{ALL, escrow, print};
 
 use super::Replica;
 use crate::contract::outbox::{Outbox, Work};
-use crate::model::request::Reply;
+use crate::model::replica_set::ReplicaSet;
+use crate::model::request::{Call, Reply};
 
 const ESCROW_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_RETRY: Duration = Duration::from_millis(150);
@@ -84,6 +86,17 @@ impl EscrowWaits {
         behind.push(work);
         None
     }
+}
+
+/// The node that must run the call, if it is a `BACKUP LOAD` of bounded counters. They are loaded as
+/// increments, so a retry on a replica that lacks the first attempt would double them.
+pub(super) fn counter_loader(replica_set: &ReplicaSet, call: &Call, changes: &[Change]) -> Option<NodeId> {
+    let is_load = matches!(call, Call::Command { command, .. } if command.name == "backup");
+    if !is_load || !changes.iter().any(|change| matches!(change, Change::Add { .. })) {
+        return None;
+    }
+    let staying = replica_set.origins().filter(|(node, _)| !replica_set.members[node].leaving);
+    staying.min_by_key(|(_, origin)| *origin).map(|(node, _)| node)
 }
 
 impl Replica {

@@ -21,7 +21,7 @@ use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 
 use super::Replica;
-use super::escrow::EscrowShortfall;
+use super::escrow::{EscrowShortfall, counter_loader};
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
@@ -469,6 +469,12 @@ impl Replica {
             return refuse(work, text, outbox);
         }
         if self.replica_set.bounded {
+            if let Some(node) = counter_loader(&self.replica_set, &work.call, &prepared.changes)
+                && node != self.options.node
+            {
+                outbox.redirected.push((self.partition, work, Some(node)));
+                return None;
+            }
             let checked = bounded::check(&prepared.changes, causal.table(), dot.origin);
             let checked =
                 if planted!(self.options, crate::causal::Bug::EscrowIgnored) { Ok(()) } else { checked };

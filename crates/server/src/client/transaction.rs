@@ -276,7 +276,7 @@ fn single_location(
     arguments: &[Bytes],
     locator: &dyn KeyLocator,
 ) -> Result<Option<KeyLocation>, Value> {
-    if command.name == "scan" {
+    if matches!(command.name, "scan" | "backup") {
         return Err(Value::error("ERR Command not allowed inside a transaction"));
     }
     // Atomicity is per slot, so each slot counts as its own group here.

@@ -13,7 +13,6 @@ use super::node::{members, moves_reply, no_catalogue, target_partitions};
 use super::process::process;
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map};
-use crate::config::profile::format_ack_level;
 use crate::state::cluster_view::{ClusterState, NodeView};
 use crate::state::replication_lag::LagReport;
 
@@ -258,7 +257,7 @@ fn keyspace_entry(report: &LagReport) -> Value {
     let (records, bytes, ms) = report.worst_loss();
     map([
         ("prefix", Value::Bulk(report.prefix.clone())),
-        ("ack", bulk(format_ack_level(report.acknowledgement))),
+        ("ack", bulk(report.acknowledgement.name())),
         ("groups_led", integer(report.groups_led)),
         ("in_sync_at_least", integer(report.min_in_sync)),
         ("lag_records", integer(report.lag_records)),

@@ -12,7 +12,6 @@ use super::connection::uptime_ms;
 use super::process::{operating_system, process, total_memory};
 use super::{Action, Call, Context, REDIS_VERSION, text};
 use crate::base::aliases::{INFO_FIELDS, ROW_FIELDS};
-use crate::config::profile::format_ack_level;
 use crate::state::clients::ExportProgress;
 use crate::state::cluster_view::ClusterState;
 use crate::state::pubsub::ChannelKind;
@@ -412,7 +411,7 @@ fn primary_replica_row(lines: &mut Lines, report: &LagReport) {
         "prefix={},ack={},groups_led={},in_sync_at_least={},lag_records={},lag_bytes={},lag_ms={},\
          worst_loss_records={records},worst_loss_bytes={bytes},worst_loss_ms={ms},zones={}",
         field_value(&report.prefix),
-        format_ack_level(report.acknowledgement).replace(' ', "-"),
+        report.acknowledgement.name().replace(' ', "-"),
         report.groups_led,
         report.min_in_sync,
         report.lag_records,

@@ -16,7 +16,7 @@ use super::node::{from_catalogue, no_catalogue};
 use super::prefix::{check_new_prefix, pattern_error};
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, ChangeBuilder, bulk, error, integer, lossy};
-use crate::config::profile::{format_ack_level, parse_ack_level};
+use crate::config::profile::parse_ack_level;
 use crate::ops::lost_writes::LostAction;
 use crate::state::imports::Source;
 
@@ -617,7 +617,7 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue) -> Value {
             let in_sync = catalogue.groups_of(*number).map(|(_, group)| group.in_sync.len()).min();
             fields.extend([
                 ("replicas", integer(copies)),
-                ("ack", bulk(format_ack_level(options.acknowledgement))),
+                ("ack", bulk(options.acknowledgement.name())),
                 ("durability", bulk(if options.relaxed { "relaxed" } else { "durable" })),
                 ("min_in_sync", integer(options.min_in_sync)),
                 ("max_lag_bytes", integer(options.max_lag_bytes)),

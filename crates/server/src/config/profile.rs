@@ -26,7 +26,7 @@ impl Profile {
             self.consistency.map(|level| format!("consistency={}", to_rule_value(level.name())));
         let acknowledgement = self
             .acknowledgement
-            .map(|acknowledgement| format!("ack={}", to_rule_value(format_ack_level(acknowledgement))));
+            .map(|acknowledgement| format!("ack={}", to_rule_value(acknowledgement.name())));
         let read = self.quorum.read.map(|level| format!("r={}", to_rule_value(level.name())));
         let write = self.quorum.write.map(|level| format!("w={}", to_rule_value(level.name())));
         [consistency, acknowledgement, read, write].into_iter().flatten()
@@ -103,12 +103,4 @@ pub fn parse_ack_level(words: &[Bytes]) -> Result<(Acknowledgement, usize), &'st
         .filter(|copies| *copies > 0)
         .ok_or("ERR ACK semi-sync takes the number of replicas besides the primary: at least 1")?;
     Ok((Acknowledgement::SemiSync(copies), 2))
-}
-
-pub fn format_ack_level(level: Acknowledgement) -> String {
-    match level {
-        Acknowledgement::Async => "async".into(),
-        Acknowledgement::SemiSync(copies) => format!("semi-sync {copies}"),
-        Acknowledgement::Sync => "sync".into(),
-    }
 }

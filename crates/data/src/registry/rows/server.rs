@@ -1,6 +1,7 @@
 //! Server, cluster and whole-database commands.
 
 use crate::commands::{inspect, keyspace};
+use crate::load;
 use crate::registry::{Argument as A, ArgumentKind, Command, Join, Spread};
 
 const FLUSH_MODE: &[A] =
@@ -96,7 +97,18 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("memory", -2, inspect::memory)
         .docs("4.0.0", "O(1)", "Reports memory usage.")
         .subcommands(MEMORY),
+    // A write, because `LOAD` is routed to the keys' groups. The other subcommands are server commands.
+    Command::write("backup", -2, load::load)
+        .flags("admin noscript write", "")
+        .docs("0.1.0", "O(1)", "Serves consort backup.")
+        .subcommands(BACKUP),
 ];
+
+const BACKUP: &[Command] = &[Command::write("backup|load", -5, load::load)
+    .flags("admin noscript write denyoom", "keyspace")
+    .spread(Spread::Batch)
+    .group("server")
+    .docs("0.1.0", "O(N) with N bytes", "Writes a batch of keys from a backup.")];
 
 const MEMORY: &[Command] = &[
     Command::read("memory|usage", -3, inspect::memory)

@@ -23,6 +23,7 @@ use bytes::Bytes;
 use consort_core::Time;
 use consort_data::Command;
 use consort_data::registry::Kind;
+use consort_replication::model::version::Version;
 use consort_resp::{Protocol, Value};
 
 use self::last_write::WrittenGroups;
@@ -324,6 +325,10 @@ impl Dispatch {
             // A subcommand may be of kind `Server` even if its container is not (`MEMORY DOCTOR`, unlike
             // `MEMORY USAGE key`).
             _ if command.resolve(&arguments).kind == Kind::Server => self.run_local(command, &arguments),
+            "backup" => match self.worker.placement().version.require(Version::V2, "BACKUP LOAD") {
+                Ok(()) => self.route(command, arguments, None),
+                Err(reason) => self.fail(Value::error(format!("ERR {reason}"))),
+            },
             _ => match consort_data::blocking(command, &arguments) {
                 Some(blocking) => self.block(command, arguments, blocking),
                 None => self.route(command, arguments, None),

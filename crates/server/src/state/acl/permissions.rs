@@ -222,6 +222,10 @@ impl Permissions {
         if let Some(index) = self.denied_key(command, arguments) {
             return Err(Denied::Key(arguments[index].clone()));
         }
+        // A batch may hold any key.
+        if name == "backup|load" && !self.keys.iter().any(KeyPattern::is_all) {
+            return Err(Denied::Key(Bytes::from_static(b"*")));
+        }
         // Keys whose names the command builds from patterns.
         let prefixes = consort_data::key_prefixes(name, arguments);
         if let Some(denied_prefix) = prefixes.into_iter().find(|prefix| !self.can_read_prefix(prefix)) {

@@ -1,0 +1,205 @@
+//! Prepares the mutation of a `BACKUP LOAD`.
+
+use bytes::Bytes;
+use consort_resp::Value;
+
+use super::value::{counter, digest_of_elements};
+use super::{Header, Mode, PARTIAL_EXPIRY_MS, Packed, Step, invalid};
+use crate::collection::{Kind, block};
+use crate::context::{Context, Increment, MAX_BYTES};
+use crate::number::Decimal;
+use crate::table::Malformed;
+use crate::view::Found;
+use crate::{Operation, errors};
+
+/// Absolute expiries are shifted by the leader's clock offset, which differs between attempts.
+const EXPIRY_TOLERANCE_MS: u64 = 1000;
+/// Merged keyspaces reserve the top bit of an expiry.
+const MAX_EXPIRY_MS: u64 = i64::MAX as u64;
+
+/// Checks that the operation may be at this index of a batch, and returns its key.
+pub(super) fn check<'a>(header: Header, index: usize, operation: &Operation<'a>) -> Result<&'a [u8], Value> {
+    let refuse = |reason| Err(invalid(Malformed(reason)));
+    match (header.step, operation) {
+        (step, _) if index > 0 && step != Step::Values => refuse("a piece with several operations"),
+        (Step::Next | Step::Last(_), _) if header.mode == Mode::Check => refuse("a later piece to check"),
+        (_, Operation::SetCollection { content: [], .. }) => refuse("an empty collection"),
+        (Step::Values | Step::First(_), Operation::Set { value, .. })
+            if header.bounded && counter(value).is_none() =>
+        {
+            refuse("a bounded counter that is negative or not a number")
+        }
+        (Step::Values | Step::First(_), Operation::Set { key, .. })
+        | (Step::Values | Step::First(_) | Step::Next, Operation::SetCollection { key, .. })
+        | (Step::Next, Operation::SetRange { key, .. })
+        | (Step::Last(_), Operation::Expire { key, .. }) => Ok(key),
+        _ => refuse("an operation that this step does not take"),
+    }
+}
+
+/// Replies with the keys that were not loaded.
+pub(crate) fn load(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    let (header, batch) = Header::parse(arguments).ok_or(errors::SYNTAX)?;
+    let mut skipped = Vec::new();
+    for (index, operation) in batch.operations().enumerate() {
+        let operation = operation.map_err(invalid)?;
+        let key = batch.0.slice_ref(check(header, index, &operation)?);
+        let outcome = match (header.step, operation) {
+            (Step::Next, operation) => extend(context, header, &key, &operation)?,
+            (Step::Last(digest), Operation::Expire { expire_at_ms, .. }) => {
+                complete(context, header, &key, digest, expire_at_ms)
+            }
+            (_, Operation::Set { value, expire_at_ms, .. }) => {
+                put(context, header, &key, Packed { kind: None, bytes: value }, expire_at_ms)?
+            }
+            (_, Operation::SetCollection { kind, content, expire_at_ms, .. }) => {
+                put(context, header, &key, Packed { kind: Some(kind), bytes: content }, expire_at_ms)?
+            }
+            _ => unreachable!("the operation was checked"),
+        };
+        match outcome {
+            Outcome::Complete if matches!(header.step, Step::First(_)) => return Ok(Value::OK),
+            Outcome::Skipped => skipped.push(Value::Bulk(key)),
+            Outcome::Loaded | Outcome::Complete => {}
+        }
+    }
+    Ok(Value::Array(skipped))
+}
+
+enum Outcome {
+    Loaded,
+    /// Nothing is left to do for the key.
+    Complete,
+    Skipped,
+}
+
+/// Loads a whole value or a first piece.
+fn put(
+    context: &mut Context<'_>,
+    header: Header,
+    key: &Bytes,
+    value: Packed<'_>,
+    expire_at_ms: Option<u64>,
+) -> Result<Outcome, Value> {
+    let expire_at_ms = shifted(context, expire_at_ms);
+    if expire_at_ms.is_some_and(|at_ms| at_ms <= context.now_ms) {
+        return Ok(Outcome::Complete);
+    }
+    let first = if let Step::First(digest) = header.step { Some(digest) } else { None };
+    let is_blind = header.mode == Mode::Replace && first.is_none() && !header.bounded;
+    let found = if is_blind { None } else { context.find(key) };
+    if let Some(found) = found.as_ref().filter(|found| !is_partial(found)) {
+        let is_same_expiry = match (found.expire_at_ms(), expire_at_ms) {
+            (Some(one), Some(other)) => one.abs_diff(other) <= EXPIRY_TOLERANCE_MS,
+            (one, other) => one == other,
+        };
+        match is_same_expiry && digest_of(found) == first.unwrap_or_else(|| value.digest()) {
+            true if first.is_some() || header.bounded => return Ok(Outcome::Complete),
+            // An equal value is written again, so that the reply to a retry also waits for the replicas.
+            true => {}
+            false if header.mode == Mode::Replace => {}
+            false => return Ok(Outcome::Skipped),
+        }
+    }
+    let expire_at_ms =
+        if first.is_some() && !header.bounded { Some(PARTIAL_EXPIRY_MS) } else { expire_at_ms };
+    match value.kind {
+        _ if header.mode == Mode::Check => {}
+        Some(Kind::Stream) if context.merges() => return Err(errors::NO_MERGED_STREAMS),
+        Some(kind) => context.set_collection(key, kind, value.bytes, expire_at_ms),
+        None if header.bounded => set_counter(context, key, value.bytes, found, expire_at_ms)?,
+        None => context.set(key, value.bytes, expire_at_ms),
+    }
+    Ok(Outcome::Loaded)
+}
+
+/// A bounded counter changes only by increments, so this adds the difference.
+fn set_counter(
+    context: &mut Context<'_>,
+    key: &Bytes,
+    value: &[u8],
+    found: Option<Found<'_>>,
+    expire_at_ms: Option<u64>,
+) -> Result<(), Value> {
+    let current = match &found {
+        Some(Found::String(string)) => counter(&string.bytes()),
+        _ => None,
+    };
+    if found.is_some() && current.is_none() {
+        context.delete(key);
+    }
+    let difference = |wanted: Decimal| wanted.add(current.unwrap_or(Decimal::ZERO).negated());
+    let amount = counter(value).and_then(difference).ok_or(errors::NOT_FLOAT)?;
+    let increment = Increment { kind: None, name: b"", value, amount, is_new: current.is_none() };
+    context.increase(key, increment, None)?;
+    if expire_at_ms.is_some() {
+        // A keyspace of bounded counters refuses this, with its reason.
+        context.expire(key, expire_at_ms);
+    }
+    Ok(())
+}
+
+fn extend(
+    context: &mut Context<'_>,
+    header: Header,
+    key: &Bytes,
+    piece: &Operation<'_>,
+) -> Result<Outcome, Value> {
+    let found = context.find(key).filter(|found| header.bounded || is_partial(found));
+    match (found, piece) {
+        (Some(Found::String(string)), &Operation::SetRange { offset, bytes, .. })
+            if offset <= string.len() =>
+        {
+            context.set_range(key, offset, bytes);
+        }
+        (Some(Found::Collection(found)), &Operation::SetCollection { kind, content, .. })
+            if found.kind == kind =>
+        {
+            let mut bytes = found.bytes();
+            for element in block::elements(content) {
+                let is_new = !found.contains(element.name);
+                bytes += if is_new { element.name.len() + element.value.len() } else { 0 };
+                context.set_element(key, kind, element, is_new);
+            }
+            if bytes > MAX_BYTES {
+                return Err(errors::COLLECTION_TOO_LARGE);
+            }
+        }
+        _ => return Ok(Outcome::Skipped),
+    }
+    Ok(Outcome::Loaded)
+}
+
+fn complete(
+    context: &mut Context<'_>,
+    header: Header,
+    key: &Bytes,
+    digest: u128,
+    expire_at_ms: Option<u64>,
+) -> Outcome {
+    let expire_at_ms = shifted(context, expire_at_ms);
+    if context.find(key).is_none_or(|found| digest_of(&found) != digest) {
+        return Outcome::Skipped;
+    }
+    match expire_at_ms {
+        Some(at_ms) if at_ms <= context.now_ms => context.delete(key),
+        None if header.bounded => {}
+        _ => context.expire(key, expire_at_ms),
+    }
+    Outcome::Complete
+}
+
+fn shifted(context: &Context<'_>, expire_at_ms: Option<u64>) -> Option<u64> {
+    expire_at_ms.map(|at_ms| at_ms.saturating_add(context.ahead_ms).min(MAX_EXPIRY_MS))
+}
+
+fn is_partial(found: &Found<'_>) -> bool {
+    found.expire_at_ms() == Some(PARTIAL_EXPIRY_MS)
+}
+
+fn digest_of(found: &Found<'_>) -> u128 {
+    match found {
+        Found::String(string) => Packed { kind: None, bytes: &string.bytes() }.digest(),
+        Found::Collection(collection) => digest_of_elements(collection.kind, collection.elements()),
+    }
+}

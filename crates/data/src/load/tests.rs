@@ -1,0 +1,223 @@
+//! Tests of `BACKUP LOAD` on ordered and merged tables.
+
+use super::*;
+use crate::crdt::{CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
+use crate::{Command, Kind, Operation, Stamp, Table, View, prepare, prepare_merged, prepare_transaction};
+
+const NOW_MS: u64 = 1_000_000;
+const KEEP: Header = Header { mode: Mode::Keep, bounded: false, step: Step::Values };
+const NONE: Value = Value::Array(Vec::new());
+
+/// One replica of either family.
+#[derive(Default)]
+struct Replica {
+    table: Table,
+    merged: Option<(MergedTable, VersionVector)>,
+}
+
+fn both() -> [Replica; 2] {
+    [Replica::default(), Replica { merged: Some(Default::default()), ..Replica::default() }]
+}
+
+fn words(text: &str) -> Vec<Bytes> {
+    text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+}
+
+fn batch(operations: &[Operation<'_>]) -> Mutation {
+    operations.iter().cloned().collect::<MutationBuilder>().finish().expect("not empty")
+}
+
+fn set<'a>(key: &'a str, value: &'a str) -> Operation<'a> {
+    Operation::Set { key: key.as_bytes(), value: value.as_bytes(), expire_at_ms: None }
+}
+
+fn listed(key: &'static str) -> Value {
+    Value::Array(vec![Value::bulk(key)])
+}
+
+impl Replica {
+    fn run(&mut self, arguments: &[Bytes]) -> Value {
+        let command = Command::lookup(&arguments[0]).expect("a command");
+        let stamp = Stamp { time_ms: NOW_MS, ..Stamp::default() };
+        let Some((table, vector)) = &mut self.merged else {
+            let prepared = prepare(command, arguments, &View::new(&self.table, None, NOW_MS), &stamp);
+            prepared.mutation.inspect(|mutation| self.table.apply(mutation).expect("well formed"));
+            return prepared.reply;
+        };
+        let dot = Dot { origin: 1, counter: vector.get(1) + 1 };
+        let prepared = prepare_merged(command, arguments, table, dot, &stamp);
+        let time = HybridTime::default();
+        table.apply(&CrdtMutation { dot, time, vector: vector.clone(), changes: prepared.changes });
+        vector.raise(1, dot.counter);
+        prepared.reply
+    }
+
+    fn call(&mut self, text: &str) -> Value {
+        self.run(&words(text))
+    }
+
+    /// Uses short arguments, so that the batch spans several.
+    fn load(&mut self, header: Header, operations: &[Operation<'_>]) -> Value {
+        self.run(&header.command(&batch(operations), 7))
+    }
+}
+
+#[test]
+fn only_a_different_value_or_expiry_is_a_conflict() {
+    for mut replica in both() {
+        for command in ["SET same 1", "SET other 2", "SET expiring 1 EX 100"] {
+            replica.call(command);
+        }
+        let expired = Operation::Set { key: b"other", value: b"3", expire_at_ms: Some(NOW_MS) };
+        let operations = [set("same", "1"), set("other", "1"), set("expiring", "1"), set("new", "1")];
+        let conflicts = Value::Array(vec![Value::bulk("other"), Value::bulk("expiring")]);
+        assert_eq!(replica.load(Header { mode: Mode::Check, ..KEEP }, &operations), conflicts);
+        assert_eq!(replica.call("GET new"), Value::Null);
+        for _ in 0..2 {
+            assert_eq!(replica.load(KEEP, &operations), conflicts);
+        }
+        assert_eq!([replica.call("GET new"), replica.call("GET other")], ["1", "2"].map(Value::bulk));
+        assert_eq!(replica.load(Header { mode: Mode::Replace, ..KEEP }, &operations), NONE);
+        assert_eq!(replica.load(Header { mode: Mode::Replace, ..KEEP }, &[expired]), NONE);
+        assert_eq!(replica.call("GET other"), Value::bulk("1"));
+        assert_eq!(replica.call("TTL expiring"), Value::Integer(-1));
+    }
+}
+
+#[test]
+fn repeated_load_does_not_double_a_bounded_counter() {
+    let [_, mut replica] = both();
+    let bounded = Header { bounded: true, ..KEEP };
+    for _ in 0..2 {
+        assert_eq!(replica.load(bounded, &[set("stock", "7"), set("zero", "0")]), NONE);
+    }
+    assert_eq!([replica.call("GET stock"), replica.call("GET zero")], ["7", "0"].map(Value::bulk));
+    for _ in 0..2 {
+        assert_eq!(replica.load(Header { mode: Mode::Replace, ..bounded }, &[set("stock", "2.5")]), NONE);
+    }
+    assert_eq!(replica.call("GET stock"), Value::bulk("2.5"));
+    for value in ["-1", "text", "1e3", "inf"] {
+        assert!(replica.load(bounded, &[set("bad", value)]).is_error(), "{value}");
+    }
+}
+
+#[test]
+fn interrupted_pieces_can_be_loaded_again() {
+    let mut source = Replica::default();
+    let reads = [
+        ("SET k 0123456789", "GET k"),
+        ("RPUSH k a b a c", "LRANGE k 0 -1"),
+        ("ZADD k 2 a 1 b 3 c", "ZRANGE k 0 -1"),
+    ];
+    for (write, read) in reads {
+        source.call("DEL k");
+        source.call(write);
+        let mut bytes = Vec::new();
+        let kind = Packed::write(source.table.get(b"k").expect("exists").value, &mut bytes);
+        let value = Packed { kind, bytes: &bytes };
+        let (pieces, digest, expire_at_ms) = (value.pieces(b"k", 4), value.digest(), Some(NOW_MS + 5000));
+        assert!(pieces.len() >= 3);
+        let step = |step| Header { step, ..KEEP };
+        let (first, last) =
+            ([pieces[0].1.operation(b"k", expire_at_ms)], [Operation::Expire { key: b"k", expire_at_ms }]);
+        let next = |index: usize| match pieces[index] {
+            (offset, Packed { kind: None, bytes }) => {
+                [Operation::SetRange { key: b"k", offset: offset as u64, bytes }]
+            }
+            (_, piece) => [piece.operation(b"k", None)],
+        };
+        for mut replica in both() {
+            assert_eq!(replica.load(step(Step::Next), &next(1)), listed("k"), "there is no first piece");
+            assert_eq!(replica.load(step(Step::First(digest)), &first), NONE);
+            assert_eq!(replica.load(step(Step::Next), &next(1)), NONE);
+            assert_eq!(replica.load(step(Step::Last(digest)), &last), listed("k"), "a piece is missing");
+            assert_eq!(replica.load(step(Step::First(digest)), &first), NONE, "a partial key is no conflict");
+            for index in (1..pieces.len()).flat_map(|index| [index, index]) {
+                assert_eq!(replica.load(step(Step::Next), &next(index)), NONE);
+            }
+            assert_eq!(replica.load(step(Step::Last(digest)), &last), NONE);
+            assert_eq!(replica.load(step(Step::First(digest)), &first), Value::OK, "a late duplicate");
+            assert_eq!(replica.load(step(Step::First(!digest)), &first), listed("k"));
+            assert_eq!(replica.call(read), source.call(read));
+            assert_eq!(replica.call("PTTL k"), Value::Integer(5000));
+        }
+    }
+}
+
+#[test]
+fn batch_is_split_by_group() {
+    let keys: Vec<String> = (0..50).map(|number| format!("key{number}")).collect();
+    let operations: Vec<_> = keys.iter().map(|key| set(key, "v")).collect();
+    let arguments = KEEP.command(&batch(&operations), 100);
+    let locator = |slot: u16| u32::from(slot % 3);
+    let Ok(Route::Scatter { parts, .. }) = route(&arguments, &locator) else { panic!("not split") };
+    let mut count = 0;
+    for part in &parts {
+        let (header, batch) = Header::parse(&part.arguments).expect("a command");
+        assert_eq!(header, KEEP);
+        for key in batch.operations().map(|operation| operation.unwrap().key().unwrap()) {
+            assert_eq!(locator(crate::slot::key_slot(key)), part.group);
+            count += 1;
+        }
+    }
+    assert_eq!((parts.len(), count), (3, 50));
+    assert!(matches!(route(&arguments, &|_| 0), Ok(Route::Location(_))));
+}
+
+#[test]
+fn invalid_input_loads_nothing() {
+    let collection =
+        |kind, content| Operation::SetCollection { key: b"k", kind, content, expire_at_ms: None };
+    let invalid = [
+        Operation::Flush,
+        Operation::Delete { key: b"k" },
+        collection(Kind::Set, b""),
+        collection(Kind::Set, b"\x01a\x00\x01a\x00"),
+        collection(Kind::SortedSet, b"\x01a\x01x"),
+        collection(Kind::Stream, b"\x01\x09\x00"),
+    ];
+    for mut replica in both() {
+        for operation in &invalid {
+            let arguments = KEEP.command(&batch(&[set("good", "1"), operation.clone()]), 100);
+            assert!(route(&arguments, &|_| 0).is_err(), "{operation:?}");
+            assert!(replica.run(&arguments).is_error(), "{operation:?}");
+        }
+        for text in [
+            "BACKUP START",
+            "BACKUP LOAD KEEP VALUES",
+            "BACKUP LOAD KEEP FIRST x y",
+            "BACKUP LOAD KEEP VALUES x",
+        ] {
+            assert!(replica.call(text).is_error(), "{text}");
+        }
+        assert_eq!(replica.call("EXISTS good k"), Value::Integer(0));
+        // No damage to a batch may panic.
+        let whole = batch(&[set("a", "1"), collection(Kind::Hash, b"\x01f\x01v")]).0;
+        for (at, byte) in
+            (0..whole.len()).flat_map(|at| (0..16).chain([0x80, 0xff]).map(move |byte| (at, byte)))
+        {
+            let mut damaged = whole.to_vec();
+            damaged[at] = byte;
+            replica.run(&Header { mode: Mode::Replace, ..KEEP }.command(&Mutation(damaged.into()), 100));
+        }
+    }
+}
+
+#[test]
+fn stream_is_refused_in_a_merged_keyspace() {
+    let [mut ordered, mut merged] = both();
+    ordered.call("XADD s 1-1 f v");
+    let mut bytes = Vec::new();
+    let kind = Packed::write(ordered.table.get(b"s").expect("exists").value, &mut bytes);
+    let stream = Packed { kind, bytes: &bytes }.operation(b"s", None);
+    assert_eq!(merged.load(KEEP, &[stream]), errors::NO_MERGED_STREAMS);
+}
+
+/// A transaction is routed by its key arguments, and a batch has none.
+#[test]
+fn load_is_refused_in_a_transaction() {
+    let commands = [(Command::lookup(b"backup").unwrap(), KEEP.command(&batch(&[set("k", "v")]), 100))];
+    let table = Table::new();
+    let prepared = prepare_transaction(&commands, &[], &View::new(&table, None, 0), &Stamp::default());
+    assert_eq!(prepared.mutation, None);
+}
