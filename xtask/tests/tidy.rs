@@ -169,7 +169,10 @@ fn links_and_headings_are_recognized() {
 
 /// The folders of each layered crate, lowest first. Folders in one entry may not import each other.
 const LAYERS: [(&str, &[&str]); 2] = [
-    ("replication", &["causal", "model", "catalogue", "contract", "ordered merged", "shard", "client"]),
+    (
+        "replication",
+        &["causal", "model", "catalogue", "contract", "ordered merged", "shard", "client backup"],
+    ),
     ("server", &["base", "config", "datadir", "state", "peer", "worker", "ops", "command", "client", "node"]),
 ];
 

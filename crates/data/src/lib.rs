@@ -20,6 +20,7 @@ pub mod errors;
 pub mod events;
 pub mod eviction;
 pub mod glob;
+mod item;
 pub mod load;
 pub mod mutation;
 mod number;
@@ -42,6 +43,7 @@ pub use commands::stream::{last_ids_query, ready_waiters};
 pub use consort_core::Watch;
 pub use entry::ValueRef;
 pub use eviction::Eviction;
+pub use item::{Item, ItemValue};
 pub use mutation::{Mutation, MutationBuilder, Operation};
 pub use prepare::{
     Answer, Prepared, answer, fingerprint, prepare, prepare_merged, prepare_merged_transaction,

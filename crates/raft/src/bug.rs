@@ -97,6 +97,19 @@ consort_core::enum_with_all! {
         OwnClockTrusted,
         /// Reads rely on the monotonic clock although `lease_reads` is off.
         LeaseSettingIgnored,
+        /// A backup is cut before the log entries that make its slices exact have been read.
+        BackupEndsEarly,
+        /// A tap returns entries that are not stable.
+        BackupTakesUnstable,
+        /// A backup is cut although the child of a split is not among its groups.
+        BackupMissesChild,
+        /// Each leader names its state at about the same time, without holding its proposals.
+        BackupCutByClock,
+        /// A backup continues on another merged replica without copying it, so its state is not causally
+        /// closed.
+        BackupMixesReplicas,
+        /// A merged replica names its state without catching up with its peers.
+        BackupSkipsCatchUp,
         /// A write is proposed and then refused with `OOM`.
         OomAfterProposing,
         /// Writes are refused only for the memory of the node that prepares them.

@@ -6,6 +6,7 @@
 //! (slots to partitions, partitions to nodes) and `catalogue` (cluster metadata and its controller).
 //! Consensus is in the `consort-raft` crate.
 
+pub mod backup;
 pub mod causal;
 pub mod client;
 pub mod model;

@@ -29,6 +29,7 @@ mod apply;
 pub mod bounded;
 pub mod change;
 mod conflicts;
+mod copy;
 mod delta;
 mod delta_apply;
 mod delta_codec;

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 
 use super::change::Block;
+use super::copy::RecordedChanges;
 use super::element::{self, CausalContext, CounterIncrement, Element, HybridTime, Version};
 use super::view::{value_of, visible_kind};
 use super::{Change, Conflicts, CrdtKind, Dot};
@@ -41,6 +42,8 @@ pub struct MergedTable {
     /// Caches whether a large collection has outlived its expiry: finding out reads all elements, and every
     /// command checks. Invalidated when the key changes; not part of the replicated state.
     outlived: RefCell<BTreeMap<Bytes, bool>>,
+    /// Set while the table is being copied. Every function that changes an element records it.
+    pub(super) recorded: Option<Box<RecordedChanges>>,
 }
 
 impl MergedTable {
@@ -50,6 +53,11 @@ impl MergedTable {
 
     pub(crate) fn table_of(&self, crdt_kind: CrdtKind) -> &Table {
         &self.tables[crdt_kind as usize]
+    }
+
+    pub(super) fn table_mut(&mut self, crdt_kind: CrdtKind) -> &mut Table {
+        self.outlived.get_mut().clear();
+        &mut self.tables[crdt_kind as usize]
     }
 
     pub fn conflicts(&self) -> &Conflicts {
@@ -278,14 +286,17 @@ impl MergedTable {
     }
 
     pub fn element(&self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) -> Element {
-        let bytes = match self.table_of(crdt_kind).get(key).map(|entry| entry.value) {
+        self.element_bytes(key, crdt_kind, name).map_or_else(Element::default, read)
+    }
+
+    pub(super) fn element_bytes(&self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) -> Option<&[u8]> {
+        match self.table_of(crdt_kind).get(key).map(|entry| entry.value) {
             Some(ValueRef::String(bytes)) => Some(bytes),
             Some(ValueRef::Collection(collection)) => {
                 collection.get(name).map(|value| crdt_kind.bytes_in(value))
             }
             None => None,
-        };
-        bytes.map_or_else(Element::default, read)
+        }
     }
 
     pub fn elements(&self, key: &[u8]) -> Vec<(CrdtKind, Bytes, Element)> {
@@ -340,6 +351,7 @@ impl MergedTable {
             }
             Some(bytes)
         });
+        self.record_change(key, CrdtKind::String, b"");
         true
     }
 
@@ -350,6 +362,7 @@ impl MergedTable {
             element.add(dot, addition);
             Some(CrdtKind::String.bytes_of(&element))
         });
+        self.record_change(key, CrdtKind::String, b"");
     }
 
     /// Whether the key is absent or holds only a string without increments.
@@ -404,6 +417,7 @@ impl MergedTable {
                 remove_if_empty(table, key);
             }
         }
+        self.record_change(key, crdt_kind, name);
     }
 
     /// Applies changes, in order, to the elements of one collection and stores them in one batch.
@@ -419,7 +433,7 @@ impl MergedTable {
         let name = |change: &'a Change<B>| change.element().map_or(&b""[..], |(_, name)| name.as_ref());
         let names = changes.clone().map(|(.., change)| name(change));
         let mut changes = changes;
-        table.change_elements(key, kind, names, |before| {
+        table.change_elements(key, kind, names.clone(), |before| {
             let mut element = before.map_or_else(Element::default, |value| read(crdt_kind.bytes_in(value)));
             if let Some((context, time, change)) = changes.next() {
                 element.apply_change(context, time, change);
@@ -428,6 +442,9 @@ impl MergedTable {
             (!element.is_absent()).then(|| crdt_kind.bytes_of(&element))
         });
         remove_if_empty(table, key);
+        if self.recorded.is_some() {
+            names.for_each(|name| self.record_change(key, crdt_kind, name));
+        }
     }
 
     /// Appends a snapshot slice of about `max_bytes`. Returns the next slice's start, or `None` at the end.
@@ -446,8 +463,7 @@ impl MergedTable {
 
     /// Loads a slice that [`MergedTable::slice`] wrote for this kind. On error nothing is loaded.
     pub fn load(&mut self, crdt_kind: CrdtKind, slice: &[u8]) -> Result<(), Malformed> {
-        self.outlived.get_mut().clear();
-        self.tables[crdt_kind as usize].load_whole(slice, |entry| check(crdt_kind, entry))
+        self.table_mut(crdt_kind).load_whole(slice, |entry| check(crdt_kind, entry))
     }
 
     pub(crate) fn memory_bytes(&self, key: &[u8]) -> Option<usize> {
@@ -533,7 +549,7 @@ fn read(bytes: &[u8]) -> Element {
     Element::read(bytes).expect("stored elements are well formed")
 }
 
-fn check(crdt_kind: CrdtKind, entry: &Entry<'_>) -> Result<(), Malformed> {
+pub(super) fn check(crdt_kind: CrdtKind, entry: &Entry<'_>) -> Result<(), Malformed> {
     let element = |bytes: &[u8]| match Element::read(bytes)?.is_absent() {
         true => Err(Malformed("an empty element")),
         false => Ok(()),

@@ -108,8 +108,16 @@ impl Table {
 
     /// Loads the output of [`Table::slice`] over existing entries, or nothing if it is malformed.
     pub fn load(&mut self, slice: &[u8]) -> Result<(), Malformed> {
+        self.load_checked(slice, |entry| entry.check_value())
+    }
+
+    pub(crate) fn load_checked(
+        &mut self,
+        slice: &[u8],
+        check: impl Fn(&Entry<'_>) -> Result<(), Malformed>,
+    ) -> Result<(), Malformed> {
         let pieces = || read_all(slice, read_piece);
-        pieces().try_for_each(|piece| piece.and_then(|(entry, _)| entry.check_value()))?;
+        pieces().try_for_each(|piece| piece.and_then(|(entry, _)| check(&entry)))?;
         pieces().try_for_each(|piece| {
             piece.map(|(entry, part)| match (part, entry.value) {
                 (None, _) => self.put(&entry),

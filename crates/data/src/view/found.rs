@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::entry::{Entry, ValueRef};
 use crate::view::collection::FoundCollection;
 use crate::view::overlay::Patch;
 
@@ -20,7 +21,18 @@ pub enum Found<'a> {
     Collection(FoundCollection<'a>),
 }
 
-impl Found<'_> {
+impl<'a> Found<'a> {
+    /// For an entry of an ordered table.
+    #[inline]
+    pub(crate) fn from_entry(entry: &Entry<'a>) -> Found<'a> {
+        match entry.value {
+            ValueRef::String(bytes) => Found::String(FoundString::new(bytes, entry.expire_at_ms)),
+            ValueRef::Collection(collection) => {
+                Found::Collection(FoundCollection::new(collection, collection.kind, entry.expire_at_ms, None))
+            }
+        }
+    }
+
     pub fn type_name(&self) -> &'static str {
         match self {
             Found::String(_) => "string",

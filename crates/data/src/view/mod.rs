@@ -103,13 +103,7 @@ impl<'a> View<'a> {
                 }
             });
         }
-        let entry = self.table.get(key)?;
-        Some(match entry.value {
-            ValueRef::String(bytes) => Found::String(FoundString::new(bytes, entry.expire_at_ms)),
-            ValueRef::Collection(collection) => {
-                Found::Collection(FoundCollection::new(collection, collection.kind, entry.expire_at_ms, None))
-            }
-        })
+        Some(Found::from_entry(&self.table.get(key)?))
     }
 }
 

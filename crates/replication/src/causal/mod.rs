@@ -454,6 +454,15 @@ impl Causal {
         &self.table
     }
 
+    /// See [`MergedTable::record_changes`].
+    pub fn record_changes(&mut self, is_on: bool) {
+        self.table.record_changes(is_on);
+    }
+
+    pub fn take_changes(&mut self) -> Vec<Bytes> {
+        self.table.take_changes()
+    }
+
     pub fn vector(&self) -> &VersionVector {
         &self.vector
     }

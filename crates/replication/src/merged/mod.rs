@@ -17,6 +17,7 @@ mod expiry;
 pub mod leaderless;
 mod serve;
 mod snapshot;
+mod tap;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,6 +33,7 @@ use self::leaderless::quorum::Rounds;
 use self::leaderless::sloppy::FallbackSelection;
 use self::serve::PendingReplies;
 use self::snapshot::Snapshots;
+use self::tap::Tap;
 use crate::causal;
 use crate::causal::hlc::MedianClock;
 use crate::causal::{Causal, Message};
@@ -95,6 +97,7 @@ pub(crate) struct Replica {
     zones: BTreeMap<NodeId, u16>,
     escrow_waits: EscrowWaits,
     snapshots: Snapshots,
+    tap: Option<Box<Tap>>,
     writes: Vec<Write>,
     /// The time last used by a command.
     last_clock_ms: u64,
@@ -148,6 +151,7 @@ impl Replica {
             sloppy: FallbackSelection::default(),
             zones: BTreeMap::new(),
             escrow_waits: EscrowWaits::default(),
+            tap: None,
             writes: Vec::new(),
             last_clock_ms: 0,
             median_clock: MedianClock::default(),
@@ -496,7 +500,8 @@ impl Replica {
             .wake_at()
             .min(self.escrow_waits.wake_at())
             .min(self.rounds.wake_at())
-            .min(self.sloppy.wake_at());
+            .min(self.sloppy.wake_at())
+            .min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at));
         if let Some(requested_at) = self.requested_at {
             at = at.min(requested_at + REQUEST_INTERVAL);
         }
@@ -515,6 +520,9 @@ impl Replica {
         self.retry_escrow_waits(now, outbox);
         self.choose_fallbacks(now);
         self.run_rounds(now, outbox);
+        if self.tap.is_some() {
+            self.finish_tap(now, outbox);
+        }
         self.expire_due(now);
         self.resume_parked(now, outbox);
         self.emit_effects(now, outbox);
@@ -557,6 +565,9 @@ impl Replica {
         self.replies.fail_pending(outbox);
         self.rounds.fail_pending(outbox);
         self.escrow_waits.fail_pending(outbox);
+        if let Some(tap) = self.tap.take() {
+            tap.fail_pending(outbox);
+        }
     }
 
     pub fn merged_table(&self) -> Option<&MergedTable> {

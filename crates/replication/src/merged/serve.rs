@@ -30,7 +30,7 @@ use crate::model::memory::oom_refusal;
 use crate::model::replica_set::Level;
 use crate::model::request::{Admin, Call, Reply, RequestOptions};
 
-/// How long the reply to a session position request waits for durability.
+/// How long a reply that names a position waits for durability.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(10);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// A forwarding node gives up at the request's deadline without knowing the cause, so it is sent the error
@@ -131,6 +131,11 @@ impl PendingReplies {
     fn wait(&mut self, index: u64, waiting: Waiting, now: Now) {
         self.durable.entry(index).or_default().push(waiting);
         self.next_sweep.get_or_insert(now.time + SWEEP_INTERVAL);
+    }
+
+    pub fn answer_when_durable(&mut self, index: u64, requester: Requester, reply: Value, now: Now) {
+        let deadline = now.time + POSITION_TIMEOUT;
+        self.wait(index, Waiting { requester, reply, deadline, written: None }, now);
     }
 
     pub fn queue_notifications(&mut self, index: u64, notifications: Vec<KeyspaceEvent>) {
@@ -303,11 +308,10 @@ impl Replica {
                 let Some(causal) = &self.causal else { return };
                 let mut vector = BytesMut::new();
                 causal.vector().encode(&mut vector);
-                let (index, reply) = (causal.last_index(), Value::Bulk(vector.freeze()));
-                let deadline = now.time + POSITION_TIMEOUT;
-                self.replies.wait(index, Waiting { requester, reply, deadline, written: None }, now);
-                return;
+                let reply = Value::Bulk(vector.freeze());
+                return self.replies.answer_when_durable(causal.last_index(), requester, reply, now);
             }
+            Admin::Tap(request) => return self.on_tap(requester, request, now, outbox),
             Admin::Transfer { .. } => {
                 refuse("ERR a multi-primary or leaderless keyspace has no leadership to transfer")
             }
@@ -323,7 +327,7 @@ impl Replica {
         outbox.answers.push((requester, reply));
     }
 
-    fn next_seed(&mut self) -> u64 {
+    pub(super) fn next_seed(&mut self) -> u64 {
         self.seed = self.seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         self.seed ^ (self.seed >> 31)
     }

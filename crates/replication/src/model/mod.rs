@@ -11,4 +11,5 @@ pub mod policy;
 pub mod replica_set;
 pub mod request;
 pub mod split;
+pub mod tap;
 pub mod version;

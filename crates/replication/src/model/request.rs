@@ -9,6 +9,7 @@ use consort_resp::Value;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::export::ExportRequest;
 use crate::model::replica_set::Quorum;
+use crate::model::tap::TapRequest;
 
 /// An id assigned by the worker to match a reply to its request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -132,6 +133,9 @@ pub enum Admin {
     /// Fetches the keys changed since a log position, and current values. The reply is an
     /// [`ExportReply`](crate::model::export::ExportReply).
     Export(Box<ExportRequest>),
+    /// Reads a group's changes and keys, or takes part in a cut. The reply is a
+    /// [`TapReply`](crate::model::tap::TapReply).
+    Tap(Box<TapRequest>),
     /// Returns an array of the group's lost writes stored on this node, whether or not it leads.
     Lost {
         node: NodeId,

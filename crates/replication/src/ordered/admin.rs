@@ -62,6 +62,10 @@ impl Replica {
                 let answer = self.export(request, now);
                 self.confirm(work, Value::Bulk(answer.encode()), 0, now, outbox);
             }
+            Call::Admin(Admin::Tap(request)) => {
+                let request = (**request).clone();
+                self.on_tap(work, request, now, outbox);
+            }
             _ => unreachable!("not an admin command for a leader"),
         }
     }

@@ -45,6 +45,9 @@ impl Replica {
     fn apply(&mut self, mut entry: Entry, hint: Option<Hint>, now: Now, outbox: &mut Outbox) {
         assert_eq!(entry.index, self.state.applied() + 1, "entries are applied in order, each once");
         self.snapshots.grow_log(entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES);
+        if let Some(tap) = &mut self.tap {
+            tap.grow_log(entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES);
+        }
         let hash = if self.options.announce_applied { hash_of(entry.term, &entry.payload) } else { 0 };
         let payload = (entry.kind == EntryKind::Normal).then(|| self.take_payload(&mut entry));
         let (partition, index, term) = (self.partition, entry.index, entry.term);

@@ -29,6 +29,7 @@ mod snapshot;
 mod snapshot_transfer;
 pub(crate) mod split;
 mod state;
+mod tap;
 mod undo;
 mod watch;
 mod write;
@@ -55,6 +56,7 @@ use self::snapshot::Snapshots;
 use self::snapshot_transfer::Transfers;
 use self::split::Splits;
 use self::state::StateMachine;
+use self::tap::Tap;
 use self::undo::UndoLog;
 use self::watch::Watched;
 use crate::contract::Output;
@@ -81,6 +83,7 @@ pub(crate) struct Replica {
     watched: Watched,
     /// Tracked on the leader while an export polls it.
     changes: Option<Changes>,
+    tap: Option<Box<Tap>>,
     undo: UndoLog,
     digests: Digests,
     snapshots: Snapshots,
@@ -145,6 +148,7 @@ impl Replica {
             blocked: BlockedClients::default(),
             watched: Watched::new(seed),
             changes: None,
+            tap: None,
             undo: UndoLog::default(),
             digests: Digests::default(),
             snapshots: Snapshots::new(log_bytes, last_file),
@@ -188,8 +192,10 @@ impl Replica {
         self.raft.written(token);
     }
 
-    pub fn fetched(&mut self, from: u64, entries: Vec<consort_core::Entry>, now: Now) {
-        self.raft.fetched(from, entries, now.time);
+    pub fn fetched(&mut self, from: u64, entries: Vec<consort_core::Entry>, now: Now, outbox: &mut Outbox) {
+        if let Some(entries) = self.tap_fetched(from, entries, now, outbox) {
+            self.raft.fetched(from, entries, now.time);
+        }
     }
 
     pub fn suspect(&mut self, node: NodeId, now: Now) {
@@ -274,6 +280,7 @@ impl Replica {
             self.sweep(now, outbox);
         }
         self.changes.take_if(|changes| changes.expires_at() <= now.time);
+        self.expire_readers(now.time);
         self.reroute_reads_if_lagging(now.time, outbox);
         self.transfer_wake(now, outbox);
         self.leadership.wake(&mut self.raft, now.time, alive);
@@ -285,6 +292,7 @@ impl Replica {
         at = at.min(self.transfers.wake_at()).min(self.reconfiguration.wake_at(&self.raft));
         at = at.min(self.leadership.wake_at(&self.raft, now.time));
         at = at.min(self.changes.as_ref().map_or(Time::NEVER, Changes::expires_at));
+        at = at.min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at));
         if self.raft.has_more_to_apply() {
             at = now.time;
         }
@@ -330,6 +338,9 @@ impl Replica {
         }
         self.acks.answer_due(&self.raft, now.time, outbox);
         self.blocked.time_out(now.time, outbox);
+        if self.tap.is_some() {
+            self.finish_tap(now, outbox);
+        }
         if !self.reconfiguration.is_settled(&self.raft) {
             let is_serving = self.is_serving();
             self.reconfiguration.reconcile(self.partition, &mut self.raft, is_serving, now.time, outbox);
@@ -468,6 +479,9 @@ impl Replica {
         self.proposals.step_down();
         self.watched.forget();
         self.changes = None;
+        if let Some(tap) = &mut self.tap {
+            tap.step_down(outbox);
+        }
         self.transfers.step_down();
         self.splits.step_down();
         self.leadership.step_down();

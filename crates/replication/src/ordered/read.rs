@@ -396,7 +396,9 @@ impl Replica {
         if !self.raft.is_leader() {
             return self.reads.open.push(PendingRead { work, min_index: 0, stage: Stage::NeedsIndex });
         }
-        if !self.is_serving() {
+        // A read that finds an expired key proposes its deletion, which must wait for a cut.
+        let may_expire = || self.state.table().next_expiry_ms().is_some_and(|at| at <= self.clock_ms(now));
+        if !self.is_serving() || (self.is_held(now.time) && may_expire()) {
             return self.parked.push(work);
         }
         if let Call::Fingerprint { keys } = &work.call {

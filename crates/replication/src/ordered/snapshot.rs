@@ -286,10 +286,10 @@ impl Replica {
         self.snapshots.durable_index > 0
     }
 
-    /// Trims the log up to the newest durable snapshot, keeping entries that are unstable or that a transfer
-    /// or split still needs.
+    /// Trims the log up to the newest durable snapshot, keeping entries that are unstable or that a transfer,
+    /// split or tap still needs.
     pub(super) fn compact(&mut self) {
-        let needed = self.needed_for_split().min(self.transfers.needed_after());
+        let needed = self.needed_for_split().min(self.transfers.needed_after()).min(self.needed_by_readers());
         let index = self.snapshots.durable_index.min(needed).min(self.raft.stable());
         if index > self.raft.log_start() {
             self.raft.compact(index);

@@ -96,8 +96,11 @@ impl Replica {
         self.raft.request_sync();
     }
 
-    /// Whether a write must wait until earlier ones are applied or held by the in-sync members.
+    /// Whether a write must wait for a cut, or until earlier ones are applied or held by the in-sync members.
     pub(super) fn must_delay_writes(&self, now: Now) -> bool {
+        if self.is_held(now.time) {
+            return true;
+        }
         let limit = || self.raft.group().map_or(u64::MAX, |group| group.policy.max_lag_bytes);
         let removed_bytes = self.proposals.pending().displaced_bytes();
         if removed_bytes > 0 && removed_bytes > limit() {

@@ -173,7 +173,7 @@ impl Shard {
             Input::Persisted { number } => self.on_persisted(number, now),
             Input::Written { number } => self.on_written(number),
             Input::Fetched { partition, from, entries } => {
-                self.with_ordered(partition, |replica, _| replica.fetched(from, entries, now));
+                self.with_ordered(partition, |replica, outbox| replica.fetched(from, entries, now, outbox));
             }
             Input::SnapshotWritten { partition, snapshot, sequence } => {
                 self.with(partition, |replica, outbox| {

@@ -14,7 +14,7 @@ use crate::contract::Output;
 use crate::contract::outbox::{Requester, Work, is_read};
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::placement::Family;
-use crate::model::request::{Reply, Request};
+use crate::model::request::{Admin, Call, Reply, Request};
 
 impl Shard {
     pub(super) fn on_request(&mut self, request: Request, now: Now) {
@@ -89,7 +89,9 @@ impl Shard {
             let to = match work.weak_level() {
                 // Had others been in flight it would have followed them, so an ordered read here has waited.
                 Some(_) => self.pick_for_weak_read(partition, work.ordered, now),
-                None if family == Family::Merged => self.pick_merged_replica(partition, work.connection, now),
+                None if family == Family::Merged => self
+                    .tapped_replica(&work.call)
+                    .or_else(|| self.pick_merged_replica(partition, work.connection, now)),
                 None => self.pick_member(partition),
             };
             return self.outbox.redirected.push((partition, work, to));
@@ -105,6 +107,12 @@ impl Shard {
         }
         let text = format!("ERR there is no partition {}", partition.0);
         self.outbox.answers.push((work.requester, Reply::Refused(text)));
+    }
+
+    /// The merged replica that holds the changes for a tap's reader, if it is reachable.
+    fn tapped_replica(&self, call: &Call) -> Option<NodeId> {
+        let Call::Admin(Admin::Tap(request)) = call else { return None };
+        request.replica.filter(|node| *node != self.options.node && self.peers.reachable(*node).is_some())
     }
 
     #[inline]

@@ -7,6 +7,7 @@
 //! table, which also provides `HELP`, the arity checks and `COMMAND INFO`.
 
 mod acl;
+mod backup;
 mod client;
 mod cluster;
 mod cluster_replies;
@@ -76,6 +77,8 @@ pub enum Action {
     /// Broadcast a script cache change to the other nodes, then send this reply.
     Scripts(crate::peer::script_exchange::Request, Value),
     SessionToken,
+    BackupStart,
+    BackupNext,
     /// `KEYSPACE LOST`: query every node.
     Lost {
         /// The keyspace number.
@@ -166,6 +169,7 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("acl", acl::acl),
     ("asking", connection::asking),
     ("auth", connection::auth),
+    ("backup", backup::backup),
     ("client", client::client),
     ("cluster", cluster::cluster),
     ("command", introspection::command),
@@ -199,6 +203,7 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
 #[cfg(test)]
 const CONTAINERS: &[&subcommand::Container] = &[
     &acl::ACL,
+    &backup::BACKUP,
     &client::CLIENT,
     &cluster::CLUSTER,
     &introspection::COMMAND,

@@ -2,6 +2,7 @@
 
 pub mod acl;
 pub mod admit;
+pub mod backup;
 pub mod catalogue;
 pub mod export;
 pub mod force_failover;

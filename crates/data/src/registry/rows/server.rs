@@ -104,11 +104,16 @@ pub(crate) const ROWS: &[Command] = &[
         .subcommands(BACKUP),
 ];
 
-const BACKUP: &[Command] = &[Command::write("backup|load", -5, load::load)
-    .flags("admin noscript write denyoom", "keyspace")
-    .spread(Spread::Batch)
-    .group("server")
-    .docs("0.1.0", "O(N) with N bytes", "Writes a batch of keys from a backup.")];
+const BACKUP: &[Command] = &[
+    Command::write("backup|load", -5, load::load)
+        .flags("admin noscript write denyoom", "keyspace")
+        .spread(Spread::Batch)
+        .group("server")
+        .docs("0.1.0", "O(N) with N bytes", "Writes a batch of keys from a backup."),
+    row("backup|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
+    row("backup|next", 2, "admin noscript no_multi", "", "0.1.0", "Returns the next records of a backup."),
+    row("backup|start", 2, "admin noscript no_multi", "", "0.1.0", "Begins a backup stream."),
+];
 
 const MEMORY: &[Command] = &[
     Command::read("memory|usage", -3, inspect::memory)

@@ -10,6 +10,7 @@ use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::export::ExportRequest;
 use crate::model::replica_set::{Level, Quorum};
 use crate::model::request::{Admin, Call, RequestOptions};
+use crate::model::tap::TapRequest;
 
 const COMMAND: u8 = 0;
 const COMMAND_WITH_TOKEN: u8 = 1;
@@ -31,6 +32,8 @@ const IS_COMPLETE: u8 = 16;
 const LIVE_NODES: u8 = 17;
 const AWAIT_NEWS: u8 = 18;
 const EXPORT: u8 = 19;
+/// Since cluster version 2.
+const TAP: u8 = 20;
 
 /// Encodes the options that are set, each behind its tag and in a fixed order, followed by the call.
 pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
@@ -69,6 +72,10 @@ pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
         Call::Admin(Admin::SessionPosition) => out.put_u8(SESSION_POSITION),
         Call::Admin(Admin::Export(request)) => {
             out.put_u8(EXPORT);
+            put_string(&request.encode(), &mut out);
+        }
+        Call::Admin(Admin::Tap(request)) => {
+            out.put_u8(TAP);
             put_string(&request.encode(), &mut out);
         }
         Call::Admin(Admin::Wait { term, copies, milliseconds, durably }) => {
@@ -144,6 +151,7 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
         TRANSFER => Call::Admin(Admin::Transfer { to: get_node(&mut bytes)? }),
         SESSION_POSITION => Call::Admin(Admin::SessionPosition),
         EXPORT => Call::Admin(Admin::Export(Box::new(ExportRequest::decode(&get_string(&mut bytes)?)?))),
+        TAP => Call::Admin(Admin::Tap(Box::new(TapRequest::decode(&get_string(&mut bytes)?)?))),
         kind @ (WAIT | WAIT_DURABLY) => Call::Admin(Admin::Wait {
             term: bytes.try_get_u64_le().ok()?,
             copies: bytes.try_get_u32_le().ok()?,

@@ -326,6 +326,9 @@ impl Replica {
         let Some(causal) = &mut self.causal else { return };
         let replies = causal.take_quorum_replies();
         self.expiry.on_replies(&replies);
+        if let Some(tap) = &mut self.tap {
+            tap.on_replies(&replies);
+        }
         if self.rounds.is_empty() {
             return;
         }

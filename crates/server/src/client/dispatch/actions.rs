@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use consort_data::Command;
+use consort_replication::backup::Batch;
 use consort_replication::catalogue::Catalogue;
 use consort_replication::model::request::{Call, Reply};
 use consort_resp::Value;
@@ -31,6 +32,7 @@ impl Dispatch {
             Action::Reset(reply) => {
                 self.transaction = Transaction::default();
                 self.subscriptions.unsubscribe_all();
+                self.backup.end();
                 self.context().tracking.end(self.session.client.id);
                 self.update_client_transaction();
                 self.reply(reply);
@@ -53,6 +55,8 @@ impl Dispatch {
             | Action::Lost { .. }
             | Action::Force { .. }
             | Action::Upgrade(_)
+            | Action::BackupStart
+            | Action::BackupNext
             | Action::SessionToken => {
                 self.defer(Deferred::Begin(action));
             }
@@ -138,6 +142,14 @@ impl Dispatch {
                 self.collect_positions();
                 let history = self.session.router.history().clone();
                 self.reply_with(async move { crate::ops::session_token::token(&worker, history).await });
+            }
+            Action::BackupStart => {
+                let backup = self.backup.clone();
+                self.reply_with(async move { change_reply(backup.start(&worker).await.map(|()| Value::OK)) });
+            }
+            Action::BackupNext => {
+                let backup = self.backup.clone();
+                self.reply_with(async move { change_reply(backup.next().await.map(Batch::into_value)) });
             }
             _ => unreachable!("other actions complete immediately"),
         }

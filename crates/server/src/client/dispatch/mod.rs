@@ -34,6 +34,7 @@ use crate::base::random;
 use crate::client::blocking::BlockedCommand;
 use crate::client::transaction::{PendingWatch, Transaction};
 use crate::command::Action;
+use crate::ops::backup::ConnectionStream;
 use crate::ops::export::RedisReplica;
 use crate::state::Context;
 use crate::state::pubsub::{ChannelKind, Subscriber, Subscriptions};
@@ -85,6 +86,7 @@ pub struct Dispatch {
     closing: bool,
     /// If set, the connection switches to exporting to this Redis replica instead of closing.
     pub follower: Option<RedisReplica>,
+    backup: ConnectionStream,
     /// No command is accepted while this many reply bytes are unsent.
     pub max_reply_bytes: usize,
     in_flight_limit: usize,
@@ -121,6 +123,7 @@ impl Dispatch {
             blocked: false,
             closing: false,
             follower: None,
+            backup: ConnectionStream::default(),
             in_flight_limit,
             partition_count,
             written: WrittenGroups::default(),

@@ -1,0 +1,147 @@
+//! Copies a merged table while it changes, and keeps the copy current.
+//!
+//! Mutations of a CRDT are relative, so they cannot be applied to a partial copy. The table therefore records
+//! the resulting state of each changed element. These changes are absolute, like the mutations of an ordered
+//! table: slices and changes, applied in the order in which they were produced, give the exact state.
+//!
+//! ```text
+//! change  CRDT kind (1), key, element name, encoded element (empty if absent); each with a varint length
+//! ```
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::table::{MergedTable, check};
+use super::view::{Scratch, visible_kind, visible_value};
+use super::{CrdtKind, Element};
+use crate::collection;
+use crate::entry::ValueRef;
+use crate::item::{Item, ItemValue};
+use crate::table::{Cursor, Malformed};
+use crate::varint::{self, Reader};
+
+/// A chunk of changes ends once it has this size.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// The changes since they were last taken.
+#[derive(Debug, Default)]
+pub(super) struct RecordedChanges {
+    chunks: Vec<Vec<u8>>,
+    bytes: usize,
+}
+
+impl MergedTable {
+    /// Starts or stops recording changes. Either discards those recorded so far.
+    pub fn record_changes(&mut self, is_on: bool) {
+        self.recorded = is_on.then(Box::default);
+    }
+
+    /// The size of the recorded changes; `None` if the table does not record them.
+    pub fn recorded_bytes(&self) -> Option<usize> {
+        self.recorded.as_ref().map(|recorded| recorded.bytes)
+    }
+
+    /// Takes the recorded changes, in chunks for [`MergedTable::load_changes`].
+    pub fn take_changes(&mut self) -> Vec<Bytes> {
+        let recorded = self.recorded.as_deref_mut().map(std::mem::take).unwrap_or_default();
+        recorded.chunks.into_iter().map(|chunk| chunk.into_boxed_slice().into()).collect()
+    }
+
+    #[inline]
+    pub(super) fn record_change(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
+        if let Some(mut recorded) = self.recorded.take() {
+            recorded
+                .push(crdt_kind, [key, name, self.element_bytes(key, crdt_kind, name).unwrap_or_default()]);
+            self.recorded = Some(recorded);
+        }
+    }
+
+    /// On error, the earlier changes of the chunk have been applied.
+    pub fn load_changes(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
+        let mut reader = Reader::new(chunk);
+        while !reader.is_empty() {
+            let crdt_kind = CrdtKind::from_number(reader.byte()?)?;
+            let (key, name, bytes) = (reader.block()?, reader.block()?, reader.block()?);
+            crdt_kind.check_name(name)?;
+            let element = if bytes.is_empty() { Element::default() } else { Element::read(bytes)? };
+            element.versions().iter().try_for_each(|version| crdt_kind.check_value(&version.value))?;
+            self.store(key, crdt_kind, name, &element);
+        }
+        Ok(())
+    }
+
+    /// Like [`Table::slice`](crate::Table::slice), for the elements of one kind: a large value spans several
+    /// slices.
+    pub fn slice_in_parts(
+        &self,
+        crdt_kind: CrdtKind,
+        from: &Cursor,
+        max_bytes: usize,
+        out: &mut BytesMut,
+    ) -> Option<Cursor> {
+        self.table_of(crdt_kind).slice(from, max_bytes, out)
+    }
+
+    /// Loads the output of [`MergedTable::slice_in_parts`]. Strings may be incomplete at this point, so
+    /// [`MergedTable::items`] validates them.
+    pub fn load_parts(&mut self, crdt_kind: CrdtKind, slice: &[u8]) -> Result<(), Malformed> {
+        self.table_mut(crdt_kind).load_checked(slice, |entry| match (entry.value, crdt_kind.container()) {
+            (ValueRef::String(_), None) => Ok(()),
+            _ => check(crdt_kind, entry),
+        })
+    }
+
+    /// The keys as clients see them at `now_ms`, including expired ones: the winning sibling of each element,
+    /// and counters as numbers.
+    pub fn items(&self, now_ms: u64) -> Result<impl Iterator<Item = Item>, Malformed> {
+        for crdt_kind in [CrdtKind::String, CrdtKind::Expiry] {
+            self.table_of(crdt_kind).entries_from(0).try_for_each(|(_, entry)| check(crdt_kind, &entry))?;
+        }
+        let stored = CrdtKind::VISIBLE.into_iter().flat_map(|crdt_kind| {
+            self.table_of(crdt_kind).entries_from(0).map(move |(_, entry)| (crdt_kind, entry))
+        });
+        let is_visible = |crdt_kind, key| visible_kind(self, key).is_some_and(|(kind, _)| kind == crdt_kind);
+        Ok(stored.filter(move |(crdt_kind, entry)| is_visible(*crdt_kind, entry.key)).filter_map(
+            move |(crdt_kind, entry)| {
+                let value = visible_item_value(crdt_kind, entry.value)?;
+                let expire_at_ms = self.visible_expire_at_ms(entry.key, now_ms);
+                Some(Item { key: entry.key_bytes(), value, expire_at_ms })
+            },
+        ))
+    }
+}
+
+fn visible_item_value(crdt_kind: CrdtKind, value: ValueRef<'_>) -> Option<ItemValue> {
+    match value {
+        ValueRef::String(bytes) => Some(ItemValue::String(Bytes::copy_from_slice(visible_value(
+            crdt_kind,
+            bytes,
+            &Scratch::default(),
+        )))),
+        ValueRef::Collection(stored) => {
+            let mut content = Vec::new();
+            for element in stored.elements() {
+                let scratch = Scratch::default();
+                let value = visible_value(crdt_kind, element.value, &scratch);
+                collection::Element { name: element.name, value }.write(&mut content);
+            }
+            Some(ItemValue::Collection(crdt_kind.kind()?, content.into()))
+        }
+    }
+}
+
+impl RecordedChanges {
+    #[cold]
+    fn push(&mut self, crdt_kind: CrdtKind, blocks: [&[u8]; 3]) {
+        if self.chunks.last().is_none_or(|chunk| chunk.len() >= CHUNK_BYTES) {
+            self.chunks.push(Vec::new());
+        }
+        let chunk = self.chunks.last_mut().expect("a chunk is open");
+        let before = chunk.len();
+        chunk.put_u8(crdt_kind as u8);
+        for block in blocks {
+            varint::put(chunk, block.len() as u64);
+            chunk.put_slice(block);
+        }
+        self.bytes += chunk.len() - before;
+    }
+}

@@ -1,0 +1,54 @@
+//! A key with its whole value, independent of any table or replication strategy. Backups are read as items.
+
+use bytes::Bytes;
+
+use crate::collection::{CollectionRef, Kind};
+use crate::entry::{Entry, ValueRef};
+use crate::rdb::{self, Dumped};
+use crate::view::Found;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Item {
+    pub key: Bytes,
+    pub value: ItemValue,
+    /// Since the Unix epoch.
+    pub expire_at_ms: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ItemValue {
+    String(Bytes),
+    /// Valid elements in the packed format of [`collection`](crate::collection), as
+    /// [`Operation::SetCollection`](crate::Operation::SetCollection) takes them. A stream includes its groups.
+    Collection(Kind, Bytes),
+}
+
+impl Item {
+    pub fn from_entry(entry: &Entry<'_>) -> Item {
+        let value = match entry.value {
+            ValueRef::String(bytes) => ItemValue::String(Bytes::copy_from_slice(bytes)),
+            ValueRef::Collection(collection) => {
+                let mut content = Vec::with_capacity(collection.bytes());
+                collection.write_content(&mut content);
+                ItemValue::Collection(collection.kind, content.into())
+            }
+        };
+        Item { key: entry.key_bytes(), value, expire_at_ms: entry.expire_at_ms }
+    }
+
+    pub fn as_entry(&self) -> Entry<'_> {
+        let value = match &self.value {
+            ItemValue::String(bytes) => ValueRef::String(bytes),
+            ItemValue::Collection(kind, content) => {
+                ValueRef::Collection(CollectionRef::packed(*kind, content))
+            }
+        };
+        Entry { key: &self.key, value, expire_at_ms: self.expire_at_ms }
+    }
+
+    /// The value in the format of `DUMP`.
+    pub fn dumped(&self) -> Dumped {
+        let payload = rdb::write(&Found::from_entry(&self.as_entry())).into();
+        Dumped { payload, expire_at_ms: self.expire_at_ms }
+    }
+}

@@ -1,0 +1,114 @@
+//! The coordinator's reader of one group: where it stands, and the records that each reply yields.
+
+use std::time::Duration;
+
+use consort_core::{NodeId, PartitionId, Time};
+
+use super::record::Record;
+use crate::model::export::LogPosition;
+use crate::model::tap::{SliceCursor, TapBatch, TapRead};
+
+/// The pause after a reply with changes. It doubles after each reply without any, up to the maximum.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_millis(320);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum InFlight {
+    Read(TapRead),
+    Mark,
+    Release,
+}
+
+#[derive(Debug)]
+pub(super) struct GroupReader {
+    pub is_merged: bool,
+    pub in_flight: Option<InFlight>,
+    /// Whether its leader may be holding proposals for this stream.
+    pub is_held: bool,
+    pub replica: Option<NodeId>,
+    /// The position after the emitted records; `None` until a copy begins.
+    pub position: Option<LogPosition>,
+    /// The start of the next slice; `None` once the copy is complete.
+    pub next_slice: Option<SliceCursor>,
+    pub read_at: Time,
+    pub sent_at: Time,
+    pause: Duration,
+    /// Set while the last request has failed.
+    pub failing_since: Option<Time>,
+    /// The copies abandoned since the last cut.
+    pub restarts: u32,
+    pub keys: u64,
+    pub bytes: u64,
+    sliced_bytes: u64,
+}
+
+impl GroupReader {
+    pub fn new(is_merged: bool) -> GroupReader {
+        GroupReader {
+            is_merged,
+            in_flight: None,
+            is_held: false,
+            replica: None,
+            position: None,
+            next_slice: Some(SliceCursor::default()),
+            read_at: Time::default(),
+            sent_at: Time::default(),
+            pause: MIN_PAUSE,
+            failing_since: None,
+            restarts: 0,
+            keys: 0,
+            bytes: 0,
+            sliced_bytes: 0,
+        }
+    }
+
+    /// Whether the group can take part in a cut.
+    pub fn is_ready(&self) -> bool {
+        self.next_slice.is_none() && self.failing_since.is_none()
+    }
+
+    pub fn is_slicing(&self) -> bool {
+        matches!(&self.in_flight, Some(InFlight::Read(read)) if read.slice.is_some())
+    }
+
+    pub fn copied_bytes(&self) -> u64 {
+        if self.next_slice.is_none() { self.bytes } else { self.sliced_bytes.min(self.bytes) }
+    }
+
+    pub fn on_failure(&mut self, now: Time) {
+        self.failing_since.get_or_insert(now);
+        self.replica = None;
+        self.pause = (2 * self.pause).min(MAX_PAUSE);
+        self.read_at = now + self.pause;
+    }
+
+    /// The changes since the position are gone, so the group is copied again.
+    pub fn restart(&mut self, now: Time) {
+        let (restarts, keys, bytes) = (self.restarts + 1, self.keys, self.bytes);
+        *self = GroupReader { restarts, keys, bytes, read_at: now, ..GroupReader::new(self.is_merged) };
+    }
+
+    pub fn on_batch(&mut self, group: PartitionId, read: TapRead, batch: TapBatch, now: Time) -> Vec<Record> {
+        let TapBatch { replica, position, changes, has_more, slice, keys, bytes } = batch;
+        (self.replica, self.keys, self.bytes, self.failing_since) = (Some(replica), keys, bytes, None);
+        self.pause = if changes.is_empty() { (2 * self.pause).min(MAX_PAUSE) } else { MIN_PAUSE };
+        self.read_at = if has_more { now } else { now + self.pause };
+        if read.after.is_none() && slice.is_none() {
+            // Only the size was wanted.
+            return Vec::new();
+        }
+        let mut records = Vec::new();
+        match self.position.replace(position) {
+            None => records.push(Record::Begin { group, is_merged: self.is_merged, position }),
+            Some(after) if after != position => {
+                records.push(Record::Changes { group, after, position, changes })
+            }
+            Some(_) => {}
+        }
+        if let (Some(from), Some((bytes, next))) = (read.slice, slice) {
+            (self.next_slice, self.sliced_bytes) = (next, self.sliced_bytes + bytes.len() as u64);
+            records.extend((!bytes.is_empty()).then_some(Record::Slice { group, table: from.table, bytes }));
+        }
+        records
+    }
+}

@@ -1,0 +1,105 @@
+//! The records of a backup stream. They are stored data that every later release reads: a version byte
+//! followed by postcard. Variants are added only at the end, and no type here gains a field.
+
+use bytes::Bytes;
+use consort_core::PartitionId;
+use serde::{Deserialize, Serialize};
+
+use super::replay::ReplayError;
+use crate::catalogue::{self, Catalogue};
+use crate::model::export::LogPosition;
+use crate::model::tap::Mark;
+
+const VERSION: u8 = 1;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Record {
+    /// The catalogue records that define keyspaces, users and functions, as keys and values. They replace
+    /// those of an earlier record.
+    Catalogue(Vec<(Bytes, Bytes)>),
+    /// Starts a copy of a group from an empty table, discarding any earlier copy.
+    Begin {
+        group: PartitionId,
+        is_merged: bool,
+        position: LogPosition,
+    },
+    /// Keys as of the group's current position. `table` is the number of the CRDT kind in a merged group.
+    Slice {
+        group: PartitionId,
+        table: u8,
+        bytes: Bytes,
+    },
+    /// The mutations of an ordered group, or the changed elements of a merged one.
+    Changes {
+        group: PartitionId,
+        after: LogPosition,
+        position: LogPosition,
+        changes: Vec<Bytes>,
+    },
+    Cut(Cut),
+}
+
+/// Declares that the records so far are a whole backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cut {
+    /// The backup includes the writes acknowledged before this cluster time, except those that a failover
+    /// lost or that only missing replicas hold.
+    pub began_ms: u64,
+    /// The backup includes no write made after this cluster time.
+    pub time_ms: u64,
+    /// The state of every group. Groups that are not listed were dropped.
+    pub groups: Vec<(PartitionId, Mark)>,
+    /// The names of the nodes whose replicas of merged groups could not be consulted.
+    pub missing: Vec<String>,
+}
+
+impl Record {
+    pub fn encode(&self) -> Bytes {
+        let content_bytes = match self {
+            Record::Slice { bytes, .. } => bytes.len(),
+            Record::Changes { changes, .. } => changes.iter().map(|change| change.len() + 4).sum(),
+            _ => 0,
+        };
+        let mut out = Vec::with_capacity(content_bytes + 64);
+        out.push(VERSION);
+        postcard::to_extend(self, out).expect("all fields are serializable").into()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Record, ReplayError> {
+        match bytes.split_first() {
+            Some((&VERSION, rest)) => match postcard::take_from_bytes(rest) {
+                Ok((record, [])) => Ok(record),
+                _ => Err(ReplayError("a record is damaged, or a later release wrote it".into())),
+            },
+            Some((version, _)) => Err(ReplayError(format!(
+                "a record has version {version}, and this release reads only version {VERSION}"
+            ))),
+            None => Err(ReplayError("a record is empty".into())),
+        }
+    }
+
+    /// Leaves out the cluster's nodes, their passwords and the placement, which a restore does not use.
+    pub(super) fn from_catalogue(catalogue: &Catalogue) -> Record {
+        use catalogue::Record::*;
+        let describes_cluster = |record: &catalogue::Record| {
+            matches!(record, Epoch | Settings | Version | Voters | Member(_) | Removed(_) | Passwords)
+                || matches!(record, Partition(_) | PartitionsWanted | Split | Parents)
+                || matches!(record, Group(_) | ReplicaSet(_) | ReadReplicas(_))
+        };
+        let records =
+            catalogue::Record::all(catalogue).into_iter().filter(|record| !describes_cluster(record));
+        Record::Catalogue(
+            records.filter_map(|record| Some((record.key(), record.value(catalogue)?))).collect(),
+        )
+    }
+}
+
+/// Whether the slot ranges cover every slot exactly once.
+pub(super) fn covers_all_slots(ranges: impl Iterator<Item = (u16, u16)>) -> bool {
+    let mut ranges: Vec<_> = ranges.collect();
+    ranges.sort_unstable();
+    let follows = |next: u32, (first, last): (u16, u16)| {
+        (u32::from(first) == next && first <= last).then_some(u32::from(last) + 1)
+    };
+    ranges.into_iter().try_fold(0, follows) == Some(consort_data::slot::SLOTS.into())
+}

@@ -1,0 +1,239 @@
+//! A merged replica's side of a [tap](crate::model::tap): its changed elements, slices of its table, and the
+//! state that it contributes to a cut.
+//!
+//! Replicas apply mutations in different orders, so a reader can continue only on the replica where it began.
+//! The changes are kept in memory, up to a budget.
+//!
+//! The applied state is always causally closed. Before it names one, the replica asks its peers what they
+//! hold and waits until it has applied that. It answers once the named state is durable.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use consort_core::{NodeId, Now, Time, planted};
+use consort_data::Cursor;
+use consort_data::crdt::{CrdtKind, MergedTable, VersionVector};
+use consort_raft::Bug;
+
+use super::Replica;
+use crate::causal::Causal;
+use crate::contract::outbox::{Outbox, Requester};
+use crate::model::export::LogPosition;
+use crate::model::request::Reply;
+use crate::model::tap::{
+    Mark, READER_TIMEOUT, SliceCursor, TapBatch, TapRead, TapReply, TapRequest, TapVerb, reply_limits,
+};
+
+const QUERY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a mark waits for a peer that seems reachable. After that the peer counts as missing.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// A peer that has sent nothing for this long gets one query.
+const SILENT_AFTER: Duration = Duration::from_secs(2);
+/// The least budget for changes, for snapshot thresholds smaller than a few writes.
+const MIN_BUDGET_BYTES: u64 = 16 << 10;
+
+/// Exists while there are readers.
+#[derive(Debug)]
+pub(super) struct Tap {
+    /// The term of all positions. It distinguishes this recording from those of other replicas and times.
+    id: u64,
+    /// The chunks of changes after the index `start`.
+    chunks: VecDeque<Bytes>,
+    start: u64,
+    bytes: usize,
+    /// For each reader, the index that it has reached and when it is forgotten.
+    cursors: BTreeMap<u64, (u64, Time)>,
+    marks: Vec<PendingMark>,
+}
+
+#[derive(Debug)]
+struct PendingMark {
+    requester: Requester,
+    began: Now,
+    round: u64,
+    query_at: Time,
+    /// What each peer held after the request arrived.
+    held: BTreeMap<NodeId, VersionVector>,
+}
+
+impl Tap {
+    pub fn wake_at(&self) -> Time {
+        let expiries = self.cursors.values().map(|(_, expires_at)| *expires_at);
+        expiries.chain(self.marks.iter().map(|mark| mark.query_at)).min().unwrap_or(Time::NEVER)
+    }
+
+    pub fn on_replies(&mut self, replies: &[(NodeId, u64, VersionVector)]) {
+        for mark in &mut self.marks {
+            for (node, _, vector) in replies.iter().filter(|(_, round, _)| *round >= mark.round) {
+                mark.held.entry(*node).or_insert_with(|| vector.clone());
+            }
+        }
+    }
+
+    pub fn fail_pending(self, outbox: &mut Outbox) {
+        for mark in self.marks {
+            let text = "TRYAGAIN the replica no longer records its changes, nothing was done";
+            outbox.answers.push((mark.requester, Reply::Refused(text.into())));
+        }
+    }
+
+    /// Returns the position of the table's current state.
+    fn collect(&mut self, causal: &mut Causal) -> LogPosition {
+        for chunk in causal.take_changes() {
+            self.bytes += chunk.len();
+            self.chunks.push_back(chunk);
+        }
+        LogPosition { term: self.id, index: self.start + self.chunks.len() as u64 }
+    }
+
+    /// Discards the chunks that every reader has, and the oldest beyond `budget`.
+    fn trim(&mut self, budget: usize) {
+        let needed = self.cursors.values().map(|(index, _)| *index).min().unwrap_or(u64::MAX);
+        while (self.start < needed || self.bytes > budget)
+            && let Some(chunk) = self.chunks.pop_front()
+        {
+            (self.start, self.bytes) = (self.start + 1, self.bytes - chunk.len());
+        }
+    }
+}
+
+impl Replica {
+    pub(super) fn on_tap(
+        &mut self,
+        requester: Requester,
+        request: &TapRequest,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
+        self.close_tap_if_replaced(outbox);
+        let reply = match &request.verb {
+            TapVerb::Read(read) => self.read_tap(request.reader, read, now),
+            TapVerb::Mark { .. } => match (&mut self.tap, &mut self.causal) {
+                (Some(tap), Some(causal)) => {
+                    let (round, query_at) = (causal.start_quorum_round(), now.time + QUERY_INTERVAL);
+                    let held = BTreeMap::new();
+                    return tap.marks.push(PendingMark { requester, began: now, round, query_at, held });
+                }
+                _ => None,
+            },
+            TapVerb::Release => None,
+        };
+        outbox
+            .answers
+            .push((requester, Reply::Done(reply.map_or(TapReply::Gone, TapReply::Batch).to_value())));
+    }
+
+    /// A state received from a peer replaces the table, and no changes lead to it.
+    fn close_tap_if_replaced(&mut self, outbox: &mut Outbox) {
+        let is_replaced = self.merged_table().and_then(MergedTable::recorded_bytes).is_none();
+        if let Some(tap) = self.tap.take_if(|_| is_replaced) {
+            tap.fail_pending(outbox);
+        }
+    }
+
+    fn read_tap(&mut self, reader: u64, read: &TapRead, now: Now) -> Option<TapBatch> {
+        let mixes = planted!(self.options.raft, Bug::BackupMixesReplicas);
+        if self.tap.is_none() && (read.after.is_none() || mixes) {
+            self.causal.as_mut()?.record_changes(true);
+            let (chunks, cursors, marks) = Default::default();
+            self.tap =
+                Some(Box::new(Tap { id: self.next_seed(), chunks, start: 0, bytes: 0, cursors, marks }));
+        }
+        let (tap, causal) = (self.tap.as_mut()?, self.causal.as_mut()?);
+        let end = tap.collect(causal);
+        let after = read.after.filter(|after| !mixes || after.term == tap.id).unwrap_or(end);
+        if after.term != tap.id || !(tap.start..=end.index).contains(&after.index) {
+            return None;
+        }
+        tap.cursors.insert(reader, (after.index, now.time + READER_TIMEOUT));
+        let (slice_bytes, max_bytes) = reply_limits(self.options.snapshot_log_bytes);
+        let last = end.index.min(read.until.unwrap_or(u64::MAX));
+        let (mut position, mut changes, mut bytes) = (after, Vec::new(), 0);
+        while position.index < last && bytes < max_bytes {
+            let chunk = &tap.chunks[(position.index - tap.start) as usize];
+            (position.index, bytes) = (position.index + 1, bytes + chunk.len());
+            changes.push(chunk.clone());
+        }
+        let table = causal.table();
+        let slice =
+            read.slice.as_ref().filter(|_| position == end).and_then(|from| slice(table, from, slice_bytes));
+        let (replica, has_more) = (self.options.node, position.index < last);
+        Some(TapBatch {
+            replica,
+            position,
+            changes,
+            has_more,
+            slice,
+            keys: table.len() as u64,
+            bytes: table.bytes(),
+        })
+    }
+
+    /// Answers the marks that have caught up, and limits the changes in memory.
+    pub(super) fn finish_tap(&mut self, now: Now, outbox: &mut Outbox) {
+        self.close_tap_if_replaced(outbox);
+        let (Some(tap), Some(causal)) = (&mut self.tap, &mut self.causal) else { return };
+        let me = self.options.node;
+        for mut pending in std::mem::take(&mut tap.marks) {
+            let lacks =
+                |node: &NodeId| pending.held.get(node).is_none_or(|held| !causal.vector().includes(held));
+            let peers = self.replica_set.origins().map(|(node, _)| node).filter(|node| *node != me);
+            let mut missing: Vec<NodeId> = peers.filter(lacks).collect();
+            if planted!(self.options.raft, Bug::BackupSkipsCatchUp) {
+                missing.clear();
+            }
+            let waited = now.time.since(pending.began.time);
+            let is_awaited =
+                |node: &NodeId| waited < QUERY_INTERVAL || causal.is_peer_live(*node, SILENT_AFTER, now);
+            if waited < CATCH_UP_TIMEOUT && missing.iter().any(is_awaited) {
+                if pending.query_at <= now.time {
+                    pending.query_at = now.time + QUERY_INTERVAL;
+                    // A repeated query also makes the peer send what this replica lacks.
+                    causal.resend_quorum_query(pending.round, |node| missing.contains(&node));
+                }
+                tap.marks.push(pending);
+                continue;
+            }
+            let mark = Mark {
+                position: tap.collect(causal),
+                digest: causal.table().digest(),
+                slots: self.replica_set.slots,
+                began_ms: pending.began.wall_ms,
+                time_ms: now.wall_ms,
+                ahead_ms: 0,
+                vector: causal.vector().iter().map(|dot| (dot.origin, dot.counter)).collect(),
+                missing,
+            };
+            let reply = TapReply::Mark(mark).to_value();
+            self.replies.answer_when_durable(causal.last_index(), pending.requester, reply, now);
+        }
+        let budget = self.options.snapshot_log_bytes.max(MIN_BUDGET_BYTES) as usize;
+        if causal.table().recorded_bytes() > Some(budget / 16) {
+            tap.collect(causal);
+        }
+        tap.cursors.retain(|_, (_, expires_at)| now.time < *expires_at);
+        tap.trim(budget);
+        if tap.cursors.is_empty() && tap.marks.is_empty() {
+            causal.record_changes(false);
+            self.tap = None;
+        }
+    }
+}
+
+/// Returns a slice of one CRDT kind, and the start of the next slice.
+fn slice(table: &MergedTable, from: &SliceCursor, max_bytes: usize) -> Option<(Bytes, Option<SliceCursor>)> {
+    let mut out = BytesMut::new();
+    let next = match table.slice_in_parts(
+        CrdtKind::from_number(from.table).ok()?,
+        &from.in_table(),
+        max_bytes,
+        &mut out,
+    ) {
+        Some(cursor) => Some(SliceCursor::new(from.table, cursor)),
+        None => CrdtKind::from_number(from.table + 1)
+            .ok()
+            .map(|kind| SliceCursor::new(kind as u8, Cursor::default())),
+    };
+    Some((out.freeze(), next))
+}

@@ -1,0 +1,294 @@
+//! The leader's side of a [tap](crate::model::tap): log entries, slices of the table, and the hold that lets
+//! a backup cut all groups at one moment.
+//!
+//! Entries come from memory or from the log on disk. A reply is sent once everything in it is stable, so a
+//! reader never receives a write that a failover can undo, and any later leader can continue from its
+//! position. A reader's cursor keeps the log from being trimmed, up to a budget.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use consort_core::{Entry, EntryKind, Now, Time, planted};
+use consort_raft::Bug;
+use consort_resp::Value;
+
+use super::Replica;
+use super::apply::ENTRY_OVERHEAD_BYTES;
+use crate::contract::Output;
+use crate::contract::outbox::{Outbox, Work};
+use crate::model::export::LogPosition;
+use crate::model::payload::Payload;
+use crate::model::request::Reply;
+use crate::model::tap::{
+    Mark, READER_TIMEOUT, SliceCursor, TapBatch, TapRead, TapReply, TapRequest, TapVerb, reply_limits,
+};
+
+/// No request holds proposals for longer.
+const MAX_HOLD: Duration = Duration::from_secs(1);
+/// A cursor holds back this multiple of the log size at which a snapshot is due.
+const BUDGET_FACTOR: u64 = 4;
+
+const NOT_SERVING: &str = "TRYAGAIN the leader is new or has changed, nothing was done";
+const NOT_HELD: &str = "TRYAGAIN the leader's log was not applied within the hold, nothing was done";
+const NOT_STABLE: &str = "TIMEOUT the log entries are not on enough disks yet, nothing was done";
+
+/// Exists while there are readers.
+#[derive(Debug, Default)]
+pub(super) struct Tap {
+    cursors: BTreeMap<u64, Cursor>,
+    /// The size of the entries applied since the tap was created.
+    log_bytes: u64,
+    /// The first index of each disk read in progress, and the request that waits for it.
+    fetches: Vec<(u64, Option<(Work, u64, TapRead)>)>,
+    /// Replies that wait until their position is stable.
+    unstable: Vec<(Work, LogPosition, Value)>,
+    hold: Option<Hold>,
+}
+
+#[derive(Debug)]
+struct Cursor {
+    /// The reader has the entries up to this index.
+    index: u64,
+    /// Approximately [`Tap::log_bytes`] at that entry.
+    log_bytes: u64,
+    expires_at: Time,
+}
+
+#[derive(Debug)]
+struct Hold {
+    /// A reader that joins a hold does not extend it.
+    until: Time,
+    readers: Vec<u64>,
+    /// Requests that wait until the whole log is applied, with the cluster time of their arrival.
+    marks: Vec<(Work, u64)>,
+}
+
+fn refuse(work: Work, text: &str, outbox: &mut Outbox) {
+    outbox.answers.push((work.requester, Reply::Refused(text.into())));
+}
+
+impl Tap {
+    pub fn grow_log(&mut self, bytes: u64) {
+        self.log_bytes += bytes;
+    }
+
+    pub fn wake_at(&self) -> Time {
+        let expiries = self.cursors.values().map(|cursor| cursor.expires_at);
+        let deadlines = self.unstable.iter().map(|(work, ..)| work.deadline);
+        let hold = self.hold.iter().map(|hold| hold.until);
+        expiries.chain(deadlines).chain(hold).min().unwrap_or(Time::NEVER)
+    }
+
+    /// Cursors stay, because leadership may return.
+    pub fn step_down(&mut self, outbox: &mut Outbox) {
+        let fetching =
+            self.fetches.iter_mut().filter_map(|(_, waiting)| waiting.take()).map(|(work, ..)| work);
+        let marks = self.hold.take().into_iter().flat_map(|hold| hold.marks).map(|(work, _)| work);
+        for work in fetching.chain(marks).chain(self.unstable.drain(..).map(|(work, ..)| work)) {
+            refuse(work, NOT_SERVING, outbox);
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.cursors.is_empty() && self.fetches.is_empty() && self.unstable.is_empty() && self.hold.is_none()
+    }
+}
+
+impl Replica {
+    pub(super) fn on_tap(&mut self, work: Work, request: TapRequest, now: Now, outbox: &mut Outbox) {
+        if !self.is_serving() {
+            return refuse(work, NOT_SERVING, outbox);
+        }
+        match request.verb {
+            TapVerb::Read(read) => self.read_tap(work, (request.reader, read), None, now, outbox),
+            TapVerb::Mark { hold_ms } => self.hold(work, request.reader, hold_ms, now, outbox),
+            TapVerb::Release => {
+                if let Some(hold) = self.tap.as_mut().and_then(|tap| tap.hold.as_mut()) {
+                    hold.readers.retain(|reader| *reader != request.reader);
+                }
+                let position = LogPosition { term: self.raft.term(), index: self.raft.commit() };
+                self.confirm(work, TapReply::Released(position).to_value(), 0, now, outbox);
+            }
+        }
+    }
+
+    /// Whether proposals must wait for a cut.
+    #[inline]
+    pub(super) fn is_held(&self, now: Time) -> bool {
+        let hold = self.tap.as_ref().and_then(|tap| tap.hold.as_ref());
+        hold.is_some_and(|hold| now < hold.until && !hold.readers.is_empty())
+    }
+
+    fn hold(&mut self, work: Work, reader: u64, hold_ms: u32, now: Now, outbox: &mut Outbox) {
+        if planted!(self.options.raft, Bug::BackupCutByClock) {
+            let mark = TapReply::Mark(self.mark(now.wall_ms, now));
+            return outbox.answers.push((work.requester, Reply::Done(mark.to_value())));
+        }
+        // Requests that one hold delayed run before the next hold begins.
+        if !self.parked.is_empty() && !self.is_held(now.time) {
+            return refuse(work, "TRYAGAIN writes are waiting at the leader, nothing was done", outbox);
+        }
+        let until = now.time + Duration::from_millis(hold_ms.into()).min(MAX_HOLD);
+        let tap = self.tap.get_or_insert_default();
+        let hold = tap.hold.get_or_insert_with(|| Hold { until, readers: Vec::new(), marks: Vec::new() });
+        hold.readers.push(reader);
+        hold.marks.push((work, now.wall_ms));
+    }
+
+    fn mark(&self, began_ms: u64, now: Now) -> Mark {
+        Mark {
+            position: LogPosition { term: self.state.applied_term(), index: self.state.applied() },
+            digest: self.state.table().digest(),
+            slots: self.state.slots(),
+            began_ms,
+            time_ms: now.wall_ms,
+            ahead_ms: self.state.clock().ahead_ms(now),
+            vector: Vec::new(),
+            missing: Vec::new(),
+        }
+    }
+
+    /// Returns the entries if they are not meant for the tap.
+    pub(super) fn tap_fetched(
+        &mut self,
+        from: u64,
+        entries: Vec<Entry>,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Option<Vec<Entry>> {
+        let fetches = self.tap.as_mut().map(|tap| &mut tap.fetches);
+        let fetch = fetches.and_then(|fetches| fetches.extract_if(.., |(first, _)| *first == from).next());
+        match fetch {
+            None => return Some(entries),
+            Some((_, None)) => {}
+            Some((_, Some((work, ..)))) if !self.is_serving() => refuse(work, NOT_SERVING, outbox),
+            Some((_, Some((work, reader, read)))) => {
+                self.read_tap(work, (reader, read), Some(entries), now, outbox);
+            }
+        }
+        None
+    }
+
+    /// `fetched` is the result of a disk read that this request started.
+    fn read_tap(
+        &mut self,
+        work: Work,
+        (reader, read): (u64, TapRead),
+        fetched: Option<Vec<Entry>>,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
+        let applied = LogPosition { term: self.state.applied_term(), index: self.state.applied() };
+        let after = read.after.unwrap_or(applied);
+        if after.index > applied.index || self.raft.term_at(after.index) != Some(after.term) {
+            // Only the current leader can tell that entries are gone.
+            return self.confirm(work, TapReply::Gone.to_value(), 0, now, outbox);
+        }
+        let (slice_bytes, max_bytes) = reply_limits(self.options.snapshot_log_bytes);
+        let last = applied.index.min(read.until.unwrap_or(u64::MAX));
+        let (position, changes, bytes) = self.changes_after(after, last, fetched.as_deref(), max_bytes);
+        self.move_cursor(reader, after.index, if position == applied { u64::MAX } else { bytes }, now.time);
+        if position == after && after.index < last {
+            if fetched.is_some() || after.index < self.raft.log_start() {
+                return self.confirm(work, TapReply::Gone.to_value(), 0, now, outbox);
+            }
+            let (from, to) = (after.index + 1, last.min(self.raft.durable_index()));
+            outbox.outputs.push(Output::Fetch { partition: self.partition, from, to, max_bytes });
+            return self.tap.get_or_insert_default().fetches.push((from, Some((work, reader, read))));
+        }
+        let table = self.state.table();
+        let slice = read.slice.filter(|_| position == applied).map(|from| {
+            let mut out = BytesMut::with_capacity(slice_bytes.min(table.bytes() as usize));
+            let next = table.slice(&from.in_table(), slice_bytes, &mut out);
+            (out.freeze(), next.map(|next| SliceCursor::new(0, next)))
+        });
+        let (replica, has_more) = (self.options.node, position.index < last);
+        let (keys, bytes) = (table.len() as u64, table.bytes());
+        let batch = TapBatch { replica, position, changes, has_more, slice, keys, bytes };
+        if position.index > self.raft.stable() {
+            self.raft.request_sync();
+        }
+        self.tap.get_or_insert_default().unstable.push((work, position, TapReply::Batch(batch).to_value()));
+    }
+
+    /// Returns the position reached, the mutations up to it, and the size of their entries.
+    fn changes_after(
+        &self,
+        mut position: LogPosition,
+        last: u64,
+        fetched: Option<&[Entry]>,
+        max_bytes: usize,
+    ) -> (LogPosition, Vec<Bytes>, u64) {
+        let (mut changes, mut bytes, mut fetched) = (Vec::new(), 0, fetched.unwrap_or_default().iter());
+        while position.index < last && bytes < max_bytes as u64 {
+            let index = position.index + 1;
+            let is_next =
+                |entry: &&Entry| entry.index == index && self.raft.term_at(index) == Some(entry.term);
+            let Some(entry) = fetched.next().filter(is_next).or_else(|| self.raft.entry_at(index)) else {
+                break;
+            };
+            if entry.kind == EntryKind::Normal {
+                let payload = Payload::decode(entry.payload.clone()).expect("the entry has been applied");
+                changes.extend(payload.mutation.map(|mutation| mutation.0));
+            }
+            bytes += entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES;
+            position = LogPosition { term: entry.term, index };
+        }
+        (position, changes, bytes)
+    }
+
+    /// The cursor stays before the entries that are being sent, because the reply may be lost.
+    fn move_cursor(&mut self, reader: u64, index: u64, read_bytes: u64, now: Time) {
+        let tap = self.tap.get_or_insert_default();
+        let before = tap.cursors.get(&reader).map_or(tap.log_bytes, |cursor| cursor.log_bytes);
+        let log_bytes = before.saturating_add(read_bytes).min(tap.log_bytes);
+        tap.cursors.insert(reader, Cursor { index, log_bytes, expires_at: now + READER_TIMEOUT });
+        self.compact();
+    }
+
+    /// The highest index up to which the readers within their budget allow the log to be trimmed.
+    pub(super) fn needed_by_readers(&self) -> u64 {
+        let Some(tap) = &self.tap else { return u64::MAX };
+        let budget =
+            self.options.snapshot_log_bytes.max(self.state.table().bytes()).saturating_mul(BUDGET_FACTOR);
+        let within = tap.cursors.values().filter(|cursor| tap.log_bytes - cursor.log_bytes <= budget);
+        within.map(|cursor| cursor.index).min().unwrap_or(u64::MAX)
+    }
+
+    /// Forgets readers that have stopped asking.
+    pub(super) fn expire_readers(&mut self, now: Time) {
+        let Some(tap) = &mut self.tap else { return };
+        if tap.cursors.extract_if(.., |_, cursor| cursor.expires_at <= now).count() > 0 {
+            self.compact();
+        }
+    }
+
+    /// Sends the replies that have become certain or have timed out.
+    pub(super) fn finish_tap(&mut self, now: Now, outbox: &mut Outbox) {
+        let is_held = self.is_held(now.time);
+        let Some(mut tap) = self.tap.take() else { return };
+        if let Some(hold) = tap.hold.as_mut().filter(|_| self.state.applied() == self.raft.last_index()) {
+            for (work, began_ms) in hold.marks.drain(..) {
+                let mark = TapReply::Mark(self.mark(began_ms, now));
+                outbox.answers.push((work.requester, Reply::Done(mark.to_value())));
+            }
+        }
+        for (work, _) in tap.hold.take_if(|_| !is_held).into_iter().flat_map(|hold| hold.marks) {
+            refuse(work, NOT_HELD, outbox);
+        }
+        let takes_unstable = planted!(self.options.raft, Bug::BackupTakesUnstable);
+        for (work, position, reply) in std::mem::take(&mut tap.unstable) {
+            if self.raft.term_at(position.index).is_some_and(|term| term != position.term) {
+                refuse(work, NOT_SERVING, outbox);
+            } else if position.index <= self.raft.stable() || takes_unstable {
+                outbox.answers.push((work.requester, Reply::Done(reply)));
+            } else if work.deadline <= now.time {
+                refuse(work, NOT_STABLE, outbox);
+            } else {
+                tap.unstable.push((work, position, reply));
+            }
+        }
+        self.tap = Some(tap).filter(|tap| !tap.is_idle());
+    }
+}

@@ -1,0 +1,156 @@
+//! Runs a backup's [`Coordinator`] as a task on a worker, for `BACKUP START` and for the node's own backups.
+//!
+//! The task reads a few batches ahead of its consumer, and completes a cut on its own, so a slow consumer
+//! never prolongs a hold.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use consort_replication::Version;
+use consort_replication::backup::{Batch, Coordinator};
+use tokio::sync::Notify;
+use tokio::task::{JoinHandle, JoinSet};
+
+use crate::base::random;
+use crate::ops::catalogue::confirmed_catalogue;
+use crate::worker::Worker;
+
+/// [`Stream::next`] returns an incomplete batch after this long, so that its caller sees progress.
+const MAX_WAIT: Duration = Duration::from_millis(500);
+/// A stream that is not read for this long ends, because replicas keep changes for it.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Dropping it ends the stream.
+#[derive(Debug)]
+pub struct Stream {
+    shared: Rc<Shared>,
+    task: JoinHandle<()>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    coordinator: RefCell<Coordinator>,
+    /// The reason, once the stream has ended.
+    end: RefCell<Option<String>>,
+    taken_at: Cell<Instant>,
+    produced: Notify,
+    taken: Notify,
+}
+
+impl Stream {
+    /// The error is a prefixed text for the client.
+    pub async fn start(worker: &Rc<Worker>) -> Result<Stream, String> {
+        // Confirming the catalogue changes nothing, so its outcome is never unknown.
+        let catalogue =
+            confirmed_catalogue(worker).await.map_err(|reason| match reason.strip_prefix("UNKNOWN ") {
+                Some(reason) => format!("TRYAGAIN the catalogue could not be read: {reason}"),
+                None => reason,
+            })?;
+        catalogue.version.require(Version::V2, "a backup").map_err(|reason| format!("ERR {reason}"))?;
+        let shared = Rc::new(Shared {
+            coordinator: RefCell::new(Coordinator::new(random::number(), catalogue)),
+            end: RefCell::new(None),
+            taken_at: Cell::new(Instant::now()),
+            produced: Notify::new(),
+            taken: Notify::new(),
+        });
+        let (worker, state) = (worker.clone(), shared.clone());
+        let task = tokio::task::spawn_local(async move {
+            let reason = run(&worker, &state).await;
+            tracing::warn!(reason, "a backup stream ended");
+            state.end.replace(Some(reason));
+            state.produced.notify_one();
+        });
+        Ok(Stream { shared, task })
+    }
+
+    /// Returns the next batch, which may be empty, or the prefixed reason why the stream has ended. Nothing
+    /// is lost if the future is dropped.
+    pub async fn next(&self) -> Result<Batch, String> {
+        let Shared { coordinator, end, taken_at, produced, taken } = &*self.shared;
+        let until = tokio::time::Instant::now() + MAX_WAIT;
+        while !coordinator.borrow().has_batch() {
+            if let Some(reason) = &*end.borrow() {
+                return Err(format!("TRYAGAIN the backup stream has ended, start another: {reason}"));
+            }
+            if tokio::time::timeout_at(until, produced.notified()).await.is_err() {
+                break;
+            }
+        }
+        taken_at.set(Instant::now());
+        taken.notify_one();
+        Ok(coordinator.borrow_mut().take_batch())
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Returns the reason why the stream ended.
+async fn run(worker: &Rc<Worker>, shared: &Shared) -> String {
+    let (clock, mut requests) = (&worker.node.clock, JoinSet::new());
+    loop {
+        if worker.is_draining() {
+            return "this node is stopping".into();
+        }
+        if shared.taken_at.get().elapsed() > IDLE_TIMEOUT {
+            return format!("it was not read for {} s", IDLE_TIMEOUT.as_secs());
+        }
+        let wake_at = {
+            let mut coordinator = shared.coordinator.borrow_mut();
+            if let Some(catalogue) = &worker.node.context.cluster.state().catalogue {
+                coordinator.update_catalogue(catalogue);
+            }
+            for (group, call) in coordinator.poll(clock.now().time) {
+                let (worker, deadline) = (worker.clone(), worker.deadline());
+                requests.spawn_local(async move { (group, worker.request(group, call, deadline).await) });
+            }
+            if coordinator.has_batch() {
+                shared.produced.notify_one();
+            }
+            let latest = Instant::now() + MAX_WAIT;
+            clock.instant_of(coordinator.wake_at()).map_or(latest, |at| at.min(latest))
+        };
+        let first = tokio::select! {
+            Some(answered) = requests.join_next() => Some(answered),
+            () = shared.taken.notified() => None,
+            () = tokio::time::sleep_until(wake_at.into()) => None,
+        };
+        for answered in first.into_iter().chain(std::iter::from_fn(|| requests.try_join_next())) {
+            let handled = answered.map_err(|error| error.to_string()).and_then(|(group, reply)| {
+                let outcome = shared.coordinator.borrow_mut().handle_reply(group, &reply, clock.now().time);
+                outcome.map_err(|end| end.to_string())
+            });
+            if let Err(reason) = handled {
+                return reason;
+            }
+        }
+    }
+}
+
+/// The stream of one connection.
+#[derive(Clone, Debug, Default)]
+pub struct ConnectionStream(Rc<RefCell<Option<Rc<Stream>>>>);
+
+impl ConnectionStream {
+    /// Ends the previous stream first.
+    pub async fn start(&self, worker: &Rc<Worker>) -> Result<(), String> {
+        self.end();
+        let stream = Stream::start(worker).await?;
+        self.0.replace(Some(Rc::new(stream)));
+        Ok(())
+    }
+
+    pub async fn next(&self) -> Result<Batch, String> {
+        let stream = self.0.borrow().clone();
+        stream.ok_or("ERR this connection has no backup stream: send BACKUP START first")?.next().await
+    }
+
+    pub fn end(&self) {
+        self.0.take();
+    }
+}
