@@ -112,9 +112,14 @@ impl<'a> Context<'a> {
         if fits { Ok(()) } else { Err(errors::REPLY_TOO_LARGE) }
     }
 
+    /// Whether a key with this expiry is gone.
+    pub fn has_passed(&self, at_ms: u64) -> bool {
+        at_ms <= self.now_ms && !self.view.keeps_expired
+    }
+
     pub fn find(&mut self, key: &Bytes) -> Option<Found<'a>> {
         let found = self.view.find(self.transaction, key)?;
-        if found.is_expired(self.now_ms) {
+        if found.expire_at_ms().is_some_and(|at_ms| self.has_passed(at_ms)) {
             self.expired.push(key.clone());
             return None;
         }

@@ -27,12 +27,12 @@ pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
     if ttl_ms < 0 {
         return Err(errors::NEGATIVE_TTL);
     }
-    let restored = rdb::read(bytes, &mut list::positions(context))?;
+    let restored = rdb::read(bytes, list::positions(context))?;
     let start_ms = if options.is_absolute { context.ahead_ms } else { context.now_ms };
     let end_ms =
         ttl_ms.checked_add(start_ms as i64).ok_or_else(|| errors::invalid_expire_time(context.name))?;
     let expire_at_ms = (ttl_ms > 0).then_some(end_ms as u64);
-    if expire_at_ms.is_some_and(|at_ms| at_ms <= context.now_ms) {
+    if expire_at_ms.is_some_and(|at_ms| context.has_passed(at_ms)) {
         if exists {
             context.delete(key);
         }

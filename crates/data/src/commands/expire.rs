@@ -121,7 +121,7 @@ fn set_expiry(
         return Ok(Value::Integer(0));
     }
     match u64::try_from(at_ms) {
-        Ok(at_ms) if at_ms > context.now_ms => {
+        Ok(at_ms) if !context.has_passed(at_ms) => {
             if found.expire_at_ms() != Some(at_ms) {
                 context.expire(key, Some(at_ms));
             }

@@ -171,7 +171,7 @@ pub(crate) fn getex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Va
     let Some(found) = context.string(key)? else { return Ok(Value::Null) };
     match options.expiry {
         Expiry::Given(unit, number) => match expire_at_ms(context, unit, number)? {
-            at_ms if at_ms <= context.now_ms => context.delete(key),
+            at_ms if context.has_passed(at_ms) => context.delete(key),
             at_ms if found.expire_at_ms == Some(at_ms) => {}
             at_ms => context.expire(key, Some(at_ms)),
         },
@@ -213,7 +213,7 @@ fn set_with_expiry(
     expire_at_ms: Option<u64>,
     present: bool,
 ) {
-    if expire_at_ms.is_none_or(|at_ms| at_ms > context.now_ms) {
+    if expire_at_ms.is_none_or(|at_ms| !context.has_passed(at_ms)) {
         context.set(key, value, expire_at_ms);
     } else if present {
         context.delete(key);

@@ -112,7 +112,7 @@ pub(crate) fn increx(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
         Expiry::Remove if expire_at_ms.is_some() => context.expire(key, None),
         _ if options.enx && expire_at_ms.is_some() => {}
         _ => match given {
-            Some(at_ms) if at_ms <= context.now_ms => context.delete(key),
+            Some(at_ms) if context.has_passed(at_ms) => context.delete(key),
             Some(at_ms) => context.expire(key, Some(at_ms)),
             None => {}
         },

@@ -1,29 +1,34 @@
-//! The `DUMP` and `RESTORE` payload format of Redis and Valkey: a value in RDB encoding, followed by the RDB
-//! version and a checksum.
+//! The RDB format of Redis and Valkey: whole files, and the payload of `DUMP` and `RESTORE`, which is one
+//! value followed by the RDB version and a checksum.
 //!
 //! Values are written in the simplest encoding, which Redis 4 and later can read (streams: Redis 7). All
-//! encodings up to Redis 8.8 and Valkey 9.1 can be read. Input is untrusted: it is validated completely
-//! before any of it is used.
+//! encodings up to Redis 8.8 and Valkey 9.1 can be read. `RESTORE`, imports and restores of Redis' files
+//! share one [`Reader`], whose input is untrusted.
 //!
-//! Submodules: `packed` (compact collections), `stream`, `snapshot` (whole RDB files). The server parses
-//! whole RDB files with the same code.
+//! Submodules: `input` (lengths and strings), `packed` (compact collections), `reader`, `stream` and
+//! `snapshot` (writing streams and files), `functions` (`FUNCTION DUMP`), `commands` (replicated commands).
 
-pub mod packed;
+mod commands;
+pub mod functions;
+mod input;
+mod packed;
+mod reader;
 mod snapshot;
 mod stream;
-
-use std::borrow::Cow;
 
 use bytes::Bytes;
 use consort_resp::Value;
 use crc::{CRC_64_REDIS, Crc};
 
-use self::packed::{DecodeError, Input};
+use self::code::{HASH, LIST, SET, SORTED_SET, STREAM, STRING};
+pub use self::commands::simplify_stream_options;
+pub use self::input::{Error, Input, Source, complete};
+use self::packed::DecodeError;
+pub use self::reader::{Item, Key, Loaded, Part, Reader, Restored, Type, Visitor, in_key};
 pub use self::snapshot::Snapshot;
+pub use self::stream::has_disputed_length;
 use crate::collection::{Element, Kind, score};
-use crate::context::MAX_BYTES;
 use crate::errors;
-use crate::number::Decimal;
 use crate::table::Table;
 use crate::view::{Found, View};
 
@@ -43,41 +48,61 @@ const VALKEY_VERSION: u16 = 80;
 /// Version and checksum.
 const FOOTER_BYTES: usize = 2 + 8;
 
-const STRING: u8 = 0;
-const LIST: u8 = 1;
-const SET: u8 = 2;
-const OLD_SORTED_SET: u8 = 3;
-const HASH: u8 = 4;
-const SORTED_SET: u8 = 5;
-const QUICKLIST_2: u8 = 18;
-const STREAM: u8 = 19;
+/// The consumer that owns the pending stream entries that were returned to their group (`XNACK`).
+pub const RETURNED_CONSUMER: &str = "(returned)";
+
+/// The codes of value types. `RC` marks the formats of the release candidates of Redis 7.4.
+mod code {
+    pub const STRING: u8 = 0;
+    pub const LIST: u8 = 1;
+    pub const SET: u8 = 2;
+    pub const OLD_SORTED_SET: u8 = 3;
+    pub const HASH: u8 = 4;
+    pub const SORTED_SET: u8 = 5;
+    pub const MODULE: u8 = 7;
+    pub const ZIPMAP: u8 = 9;
+    pub const LIST_ZIPLIST: u8 = 10;
+    pub const INTSET: u8 = 11;
+    pub const SORTED_SET_ZIPLIST: u8 = 12;
+    pub const HASH_ZIPLIST: u8 = 13;
+    pub const QUICKLIST: u8 = 14;
+    pub const OLD_STREAM: u8 = 15;
+    pub const HASH_LISTPACK: u8 = 16;
+    pub const SORTED_SET_LISTPACK: u8 = 17;
+    pub const QUICKLIST_2: u8 = 18;
+    pub const STREAM: u8 = 19;
+    pub const SET_LISTPACK: u8 = 20;
+    pub const STREAM_ACTIVE_TIMES: u8 = 21;
+    /// Valkey uses this code for its own format of the same type.
+    pub const EXPIRING_HASH_RC: u8 = 22;
+    pub const EXPIRING_LISTPACK_RC: u8 = 23;
+    pub const EXPIRING_HASH: u8 = 24;
+    pub const EXPIRING_LISTPACK: u8 = 25;
+    pub const STREAM_PRODUCERS: u8 = 26;
+    pub const STREAM_RETURNED: u8 = 27;
+    pub const ARRAY: u8 = 28;
+}
+
+/// The codes of everything else in a file.
+mod opcode {
+    pub const KEY_METADATA: u8 = 0xf3;
+    pub const SLOT_INFO: u8 = 0xf4;
+    pub const FUNCTION: u8 = 0xf5;
+    pub const MODULE: u8 = 0xf7;
+    pub const IDLE: u8 = 0xf8;
+    pub const FREQUENCY: u8 = 0xf9;
+    pub const AUXILIARY: u8 = 0xfa;
+    pub const SIZES: u8 = 0xfb;
+    pub const EXPIRE_MS: u8 = 0xfc;
+    pub const EXPIRE_S: u8 = 0xfd;
+    pub const DATABASE: u8 = 0xfe;
+    pub const END: u8 = 0xff;
+}
 
 /// The per-element overhead counted towards the size limit, for the memory that validation needs.
 const ELEMENT_BYTES: usize = 48;
-const TOO_LARGE: DecodeError = "a collection that is too large";
-
-pub fn kind_of(code: u8) -> Option<Kind> {
-    match code {
-        LIST | 10 | 14 | QUICKLIST_2 => Some(Kind::List),
-        SET | 11 | 20 => Some(Kind::Set),
-        OLD_SORTED_SET | SORTED_SET | 12 | 17 => Some(Kind::SortedSet),
-        HASH | 13 | 16 => Some(Kind::Hash),
-        15 | 19 | 21 | 26 | 27 => Some(Kind::Stream),
-        _ => None,
-    }
-}
-
-/// Whether the value starts with a count of its elements, pairs or packed nodes.
-pub fn is_counted(code: u8) -> bool {
-    matches!(code, LIST..=SORTED_SET | 14 | 15 | QUICKLIST_2 | 19 | 21 | 26 | 27)
-}
-
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Restored {
-    String(Vec<u8>),
-    /// The elements in the packed format of [`collection`](crate::collection).
-    Collection(Kind, Vec<u8>),
-}
+const TOO_LARGE: DecodeError = "a value of more than 512 MiB";
+const BAD_FOOTER: DecodeError = "a payload with a wrong version or checksum";
 
 /// A key's value and expiry, as `RESTORE ... ABSTTL` takes them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -164,187 +189,28 @@ fn put_number(out: &mut Vec<u8>, length: u64) {
     }
 }
 
-/// List elements take their positions from `positions`.
-pub(crate) fn read(bytes: &[u8], positions: &mut dyn Iterator<Item = Vec<u8>>) -> Result<Restored, Value> {
-    let (value, tail) =
-        bytes.len().checked_sub(FOOTER_BYTES).map(|end| bytes.split_at(end)).ok_or(errors::DUMP_CHECKSUM)?;
-    let (version, checksum) = tail.split_at(2);
-    let version = u16::from_le_bytes([version[0], version[1]]);
-    let expected = self::checksum(&bytes[..value.len() + 2]).to_le_bytes();
-    if checksum != expected || version > LATEST_VERSION && version != VALKEY_VERSION {
-        return Err(errors::DUMP_CHECKSUM);
-    }
-    let (&code, content) = value.split_first().ok_or(errors::DUMP_FORMAT)?;
-    if let Some(other) = unsupported_type(code) {
+/// Reads the payload of `RESTORE`. List elements take their positions from `positions`.
+pub(crate) fn read(payload: &Bytes, positions: impl Iterator<Item = Vec<u8>>) -> Result<Restored, Value> {
+    let reply = |error| match error {
+        Error::Malformed(text) if text == BAD_FOOTER => errors::DUMP_CHECKSUM,
+        Error::Malformed(text) if text == TOO_LARGE => errors::COLLECTION_TOO_LARGE,
+        _ => errors::DUMP_FORMAT,
+    };
+    let (mut reader, value_type) = Reader::for_payload(payload).map_err(reply)?;
+    let unsupported = match &value_type {
+        Type::Collection(Kind::Stream) => Some("a stream"),
+        Type::ExpiringHash => Some("a hash with field expiry"),
+        Type::Other(description) => Some(&description[..]),
+        Type::String | Type::Collection(_) => None,
+    };
+    if let Some(other) = unsupported {
         return Err(Value::error(format!("ERR Bad data format: it is {other}, which is not supported")));
     }
-    read_value(code, content, positions).map_err(|error| match error {
-        TOO_LARGE => errors::COLLECTION_TOO_LARGE,
-        _ => errors::DUMP_FORMAT,
-    })
-}
-
-fn unsupported_type(code: u8) -> Option<&'static str> {
-    match code {
-        6 | 7 => Some("a module value"),
-        15 | 19 | 21 | 26 | 27 => Some("a stream"),
-        22 | 24 | 25 => Some("a hash with field expiry"),
-        28 => Some("an array"),
-        _ => None,
-    }
-}
-
-fn read_value(
-    code: u8,
-    content: &[u8],
-    positions: &mut dyn Iterator<Item = Vec<u8>>,
-) -> Result<Restored, DecodeError> {
-    let mut rest = Input(content);
-    let restored = if code == STRING {
-        Restored::String(string(&mut rest)?.into_owned())
-    } else {
-        let kind = kind_of(code).ok_or("a value of an unknown type")?;
-        let mut elements = Elements { kind, content: Vec::new(), name: None, bytes: 0, positions };
-        let count = if is_counted(code) { length(&mut rest)? } else { 1 };
-        for _ in 0..count {
-            read_part(code, &mut rest, &mut elements)?;
-        }
-        let Elements { content, name: None, .. } = elements else { return Err("an incomplete pair") };
-        // Rejects duplicate names.
-        kind.check_content(&content).map_err(|_| "invalid or duplicate elements")?;
-        if content.is_empty() {
-            return Err("an empty collection");
-        }
-        Restored::Collection(kind, content)
-    };
-    if rest.0.is_empty() { Ok(restored) } else { Err("trailing bytes after the value") }
-}
-
-/// Reads one element, pair or packed node.
-fn read_part(code: u8, rest: &mut Input<'_>, elements: &mut Elements<'_>) -> Result<(), DecodeError> {
-    if code == QUICKLIST_2 && length(rest)? == 1 {
-        return elements.add(&string(rest)?);
-    }
-    let first = string(rest)?;
-    let each: packed::EntryVisitor<'_> = &mut |part| elements.add(&part);
-    match code {
-        LIST | SET => each(first.into_owned().into()),
-        HASH => {
-            each(first.into_owned().into())?;
-            each(string(rest)?.into_owned().into())
-        }
-        OLD_SORTED_SET => {
-            let score = match rest.byte()? {
-                253 => return Err("a score that is not a number"),
-                254 => &b"inf"[..],
-                255 => b"-inf",
-                length => rest.take(length.into())?,
-            };
-            elements.add(&first)?;
-            elements.add(score)
-        }
-        SORTED_SET => {
-            let score = rest.number(8)? as u64;
-            elements.add_scored(&first, f64::from_bits(score))
-        }
-        11 => packed::intset(&first, each),
-        10 | 12 | 13 | 14 => packed::ziplist(&first, each),
-        _ => packed::listpack(&first, each),
-    }
-}
-
-struct Elements<'p> {
-    kind: Kind,
-    content: Vec<u8>,
-    /// The first half of an incomplete pair.
-    name: Option<Vec<u8>>,
-    bytes: usize,
-    positions: &'p mut dyn Iterator<Item = Vec<u8>>,
-}
-
-impl Elements<'_> {
-    fn add(&mut self, part: &[u8]) -> Result<(), DecodeError> {
-        match (self.kind, self.name.take()) {
-            (Kind::Set, _) => self.put(part, &[]),
-            (Kind::Stream, _) => Err("a stream"),
-            (Kind::List, _) => {
-                let position = self.positions.next().unwrap_or_default();
-                self.put(&position, part)
-            }
-            (Kind::Hash | Kind::SortedSet, None) => {
-                self.name = Some(part.to_vec());
-                Ok(())
-            }
-            (Kind::Hash, Some(name)) => self.put(&name, part),
-            (Kind::SortedSet, Some(name)) => {
-                let score = Decimal::parse(part).ok_or("a score that is not a number")?;
-                self.add_scored(&name, score.to_f64())
-            }
-        }
-    }
-
-    fn add_scored(&mut self, member: &[u8], score: f64) -> Result<(), DecodeError> {
-        if score.is_nan() {
-            return Err("a score that is not a number");
-        }
-        self.put(member, &score::encode(score))
-    }
-
-    fn put(&mut self, name: &[u8], value: &[u8]) -> Result<(), DecodeError> {
-        self.bytes += name.len() + value.len() + ELEMENT_BYTES;
-        if self.bytes > MAX_BYTES {
-            return Err(TOO_LARGE);
-        }
-        Element { name, value }.write(&mut self.content);
-        Ok(())
-    }
-}
-
-/// Reads a length, or the code of a special string encoding as the inner `Err`.
-fn length_or_encoding(rest: &mut Input<'_>) -> Result<Result<u64, u8>, DecodeError> {
-    let first = rest.byte()?;
-    let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
-    Ok(Ok(match first {
-        0..0x40 => first.into(),
-        0x40..0x80 => u64::from(first & 0x3f) << 8 | u64::from(rest.byte()?),
-        0x80 => number(rest.take(4)?),
-        0x81 => number(rest.take(8)?),
-        0xc0.. => return Ok(Err(first & 0x3f)),
-        _ => return Err("an invalid length"),
-    }))
-}
-
-fn length(rest: &mut Input<'_>) -> Result<u64, DecodeError> {
-    length_or_encoding(rest)?.map_err(|_| "a string encoding instead of a length")
-}
-
-fn string<'a>(rest: &mut Input<'a>) -> Result<Cow<'a, [u8]>, DecodeError> {
-    string_up_to(rest, MAX_BYTES)
-}
-
-/// A compressed string may expand to at most `max_bytes`.
-pub fn take_string<'a>(bytes: &mut &'a [u8], max_bytes: usize) -> Result<Cow<'a, [u8]>, DecodeError> {
-    let mut rest = Input(bytes);
-    let taken = string_up_to(&mut rest, max_bytes)?;
-    *bytes = rest.0;
-    Ok(taken)
-}
-
-fn string_up_to<'a>(rest: &mut Input<'a>, max_bytes: usize) -> Result<Cow<'a, [u8]>, DecodeError> {
-    let digits = |number: i64| Ok(Cow::Owned(number.to_string().into_bytes()));
-    match length_or_encoding(rest)? {
-        // A length that overflows `usize` fails as reading past the end.
-        Ok(length) => rest.take(usize::try_from(length).unwrap_or(usize::MAX)).map(Cow::Borrowed),
-        Err(0) => digits(rest.number(1)?),
-        Err(1) => digits(rest.number(2)?),
-        Err(2) => digits(rest.number(4)?),
-        Err(3) => {
-            let (packed, plain) = (length(rest)?, length(rest)?);
-            let plain = usize::try_from(plain).ok().filter(|plain| *plain <= max_bytes).ok_or(TOO_LARGE)?;
-            let packed = rest.take(usize::try_from(packed).unwrap_or(usize::MAX))?;
-            packed::lzf(packed, plain).map(Cow::Owned)
-        }
-        Err(_) => Err("a string with an unknown encoding"),
+    let Loaded { value, .. } = complete(reader.value_with(positions, ELEMENT_BYTES)).map_err(reply)?;
+    let is_empty = matches!(&value, Restored::Collection(_, content) if content.is_empty());
+    match complete(reader.input().peek()) {
+        Ok(None) if !is_empty => Ok(value),
+        _ => Err(errors::DUMP_FORMAT),
     }
 }
 

@@ -1,5 +1,5 @@
-//! Decoders for the compact RDB encodings (listpack, ziplist, intset) and for LZF-compressed strings. Entries
-//! are passed to a callback one at a time, because a few bytes can encode very many.
+//! Decoders for the compact RDB encodings (listpack, ziplist, zipmap, intset) and for LZF-compressed strings.
+//! Entries are passed to a callback one at a time, because a few bytes can encode very many.
 
 use bytes::Bytes;
 
@@ -10,21 +10,21 @@ const TRUNCATED: DecodeError = "a truncated packed collection";
 /// An `Err` stops decoding.
 pub type EntryVisitor<'e> = &'e mut dyn FnMut(Bytes) -> Result<(), DecodeError>;
 
-pub(super) struct Input<'a>(pub &'a [u8]);
+struct Rest<'a>(&'a [u8]);
 
-impl<'a> Input<'a> {
-    pub fn take(&mut self, count: usize) -> Result<&'a [u8], DecodeError> {
+impl<'a> Rest<'a> {
+    fn take(&mut self, count: usize) -> Result<&'a [u8], DecodeError> {
         let (taken, rest) = self.0.split_at_checked(count).ok_or(TRUNCATED)?;
         self.0 = rest;
         Ok(taken)
     }
 
-    pub fn byte(&mut self) -> Result<u8, DecodeError> {
+    fn byte(&mut self) -> Result<u8, DecodeError> {
         self.take(1).map(|byte| byte[0])
     }
 
     /// Reads a signed little-endian integer of `bytes` bytes.
-    pub fn number(&mut self, bytes: usize) -> Result<i64, DecodeError> {
+    fn number(&mut self, bytes: usize) -> Result<i64, DecodeError> {
         let taken = self.take(bytes)?;
         let negative = taken.last().is_some_and(|last| last & 0x80 != 0);
         let mut extended = if negative { [0xff; 8] } else { [0; 8] };
@@ -42,7 +42,7 @@ fn digits(number: i64) -> Bytes {
 }
 
 pub fn listpack(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> {
-    let mut rest = Input(bytes);
+    let mut rest = Rest(bytes);
     rest.take(4 + 2)?;
     loop {
         let before = rest.0.len();
@@ -87,7 +87,7 @@ pub fn listpack(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError
 }
 
 pub fn ziplist(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> {
-    let mut rest = Input(bytes);
+    let mut rest = Rest(bytes);
     rest.take(4 + 4 + 2)?;
     loop {
         // The length of the previous entry.
@@ -118,8 +118,26 @@ pub fn ziplist(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError>
     }
 }
 
+/// The hashes of Redis before 2.6: alternating fields and values.
+pub fn zipmap(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> {
+    let mut rest = Rest(bytes);
+    rest.take(1)?;
+    let length = |rest: &mut Rest<'_>| match rest.byte()? {
+        0xff => Ok(None),
+        0xfe => rest.number(4).map(|length| Some(length as u32 as usize)),
+        length => Ok(Some(usize::from(length))),
+    };
+    while let Some(field_bytes) = length(&mut rest)? {
+        visit(rest.text(field_bytes)?)?;
+        let (value_bytes, unused_bytes) = (length(&mut rest)?.ok_or(TRUNCATED)?, rest.byte()?);
+        visit(rest.text(value_bytes)?)?;
+        rest.take(unused_bytes.into())?;
+    }
+    Ok(())
+}
+
 pub fn intset(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> {
-    let mut rest = Input(bytes);
+    let mut rest = Rest(bytes);
     let width = rest.number(4)?;
     let count = rest.number(4)? & 0xffff_ffff;
     let width = match width {
@@ -131,7 +149,7 @@ pub fn intset(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> 
 
 /// The output must have exactly `length` bytes.
 pub fn lzf(packed: &[u8], length: usize) -> Result<Vec<u8>, DecodeError> {
-    let (mut rest, mut plain) = (Input(packed), Vec::new());
+    let (mut rest, mut plain) = (Rest(packed), Vec::new());
     while plain.len() < length {
         let control = usize::from(rest.byte()?);
         if control < 32 {

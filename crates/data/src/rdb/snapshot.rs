@@ -3,11 +3,8 @@
 use bytes::{BufMut, BytesMut};
 use crc::{Digest, Table};
 
+use super::opcode::{AUXILIARY, DATABASE, END, EXPIRE_MS, FUNCTION};
 use super::{CRC64, Dumped, FOOTER_BYTES, STREAM_VERSION, put_string};
-
-const EXPIRY_MS: u8 = 0xfc;
-const DATABASE: u8 = 0xfe;
-const END: u8 = 0xff;
 
 /// Appends to `out`, which the caller may drain at any time.
 pub struct Snapshot(Digest<'static, u64, Table<16>>);
@@ -21,11 +18,27 @@ impl Snapshot {
         snapshot
     }
 
+    /// Records the time of the data, as Redis does.
+    pub fn add_time(&mut self, time_ms: u64, out: &mut BytesMut) {
+        self.add_strings(AUXILIARY, &[b"ctime", (time_ms / 1000).to_string().as_bytes()], out);
+    }
+
+    pub fn add_library(&mut self, text: &[u8], out: &mut BytesMut) {
+        self.add_strings(FUNCTION, &[text], out);
+    }
+
+    fn add_strings(&mut self, opcode: u8, strings: &[&[u8]], out: &mut BytesMut) {
+        let mut item = vec![opcode];
+        strings.iter().for_each(|string| put_string(&mut item, string));
+        self.0.update(&item);
+        out.extend_from_slice(&item);
+    }
+
     /// Keys must be unique: Redis exits if it loads a duplicate.
     pub fn add(&mut self, key: &[u8], dumped: &Dumped, out: &mut BytesMut) {
         let start = out.len();
         if let Some(at_ms) = dumped.expire_at_ms {
-            out.put_u8(EXPIRY_MS);
+            out.put_u8(EXPIRE_MS);
             out.extend_from_slice(&at_ms.to_le_bytes());
         }
         let (code, value) = dumped.payload[..dumped.payload.len() - FOOTER_BYTES].split_at(1);

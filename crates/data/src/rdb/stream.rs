@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use super::{put_length, put_number, put_string};
 use crate::collection::stream::{self, Consumer, Delivery, Group, Id, StreamMetadata, VarintFields};
-use crate::collection::{Element, block};
+use crate::collection::{CollectionRef, Element, Kind, block};
+use crate::entry::ValueRef;
 use crate::view::FoundCollection;
 
 /// The default node limits of Redis.
@@ -15,6 +16,22 @@ const NODE_ENTRIES: usize = 100;
 const NODE_BYTES: usize = 4096;
 /// Entry flag: it has the same fields as the first entry of its node.
 const HAS_SAME_FIELDS: i64 = 2;
+
+/// The lengths of listpack entries whose back-length Redis 8.8 and Valkey 9.1 encode in one byte less than
+/// Redis 7.0. No encoding suits both.
+const DISPUTED_LENGTHS: [usize; 3] = [16_383, 2_097_151, 268_435_455];
+
+/// Whether `value` is a stream that Redis 8.8 and Valkey 9.1 cannot load as it is written here.
+pub fn has_disputed_length(value: ValueRef<'_>) -> bool {
+    let ValueRef::Collection(collection @ CollectionRef { kind: Kind::Stream, .. }) = value else {
+        return false;
+    };
+    let entries = collection.elements().filter(|element| stream::is_entry(element.name));
+    let mut texts =
+        entries.flat_map(|entry| block::elements(entry.value)).flat_map(|field| [field.name, field.value]);
+    // Long texts have a header of five bytes.
+    texts.any(|text| DISPUTED_LENGTHS.contains(&(5 + text.len())))
+}
 
 pub(super) fn write(found: &FoundCollection<'_>, out: &mut Vec<u8>) {
     let entries = || found.elements_at(&stream::entry(Id::FIRST));
@@ -144,10 +161,10 @@ impl Listpack {
         self.parts.extend_from_slice(head);
         self.parts.extend_from_slice(content);
         self.count += 1;
-        // The back-length. The size thresholds are those of Redis 7.0, each one less than would fit.
-        // Redis 8.8 and Valkey 9.1 changed them, and no encoding suits both.
+        // The back-length, in the size that Redis 7.0 expects.
         let length = head.len() + content.len();
-        let more = [128, 16_383, 2_097_151, 268_435_455].iter().filter(|bound| length >= **bound).count();
+        let more =
+            usize::from(length >= 128) + DISPUTED_LENGTHS.iter().filter(|bound| length >= **bound).count();
         self.parts.push((length >> (7 * more)) as u8);
         self.parts.extend((0..more).rev().map(|index| (length >> (7 * index)) as u8 | 0x80));
     }

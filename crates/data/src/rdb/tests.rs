@@ -1,5 +1,6 @@
 //! Tests with payloads from Redis and Valkey, and with invalid ones.
 
+use super::code::QUICKLIST_2;
 use super::*;
 use crate::collection::block;
 use crate::view::FoundString;
@@ -10,8 +11,8 @@ fn unhex(text: &str) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Result<Restored, Value> {
-    let mut positions = (1u64..).map(|number| number.to_be_bytes().to_vec());
-    read(bytes, &mut positions)
+    let positions = (1u64..).map(|number| number.to_be_bytes().to_vec());
+    read(&Bytes::copy_from_slice(bytes), positions)
 }
 
 fn to_text(restored: &Restored) -> String {
@@ -74,7 +75,7 @@ fn strings_of_any_length_round_trip() {
     for length in [0, 1, 63, 64, 16_383, 16_384, 70_000] {
         let string = vec![b'x'; length];
         let payload = write(&Found::String(FoundString::new(&string, None)));
-        assert_eq!(decode(&payload), Ok(Restored::String(string)));
+        assert_eq!(decode(&payload), Ok(Restored::String(string.into())));
     }
 }
 

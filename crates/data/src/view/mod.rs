@@ -39,6 +39,9 @@ pub struct View<'a> {
     pub now_ms: u64,
     /// How far `now_ms` is ahead of the wall clock, in which clients specify times.
     pub ahead_ms: u64,
+    /// Set while replaying an append-only file of Redis, which records every expiry as a deletion. Keys then
+    /// outlive their expiry, since a later command may extend it.
+    pub keeps_expired: bool,
     /// A script may construct key names, but can access only keys located with its declared keys.
     pub locator: &'a dyn KeyLocator,
     /// For CRDT tables: the dot of the mutation being prepared, the table, and space for rendered values.
@@ -50,7 +53,7 @@ pub struct View<'a> {
 impl<'a> View<'a> {
     pub fn new(table: &'a Table, pending: Option<&'a Pending>, now_ms: u64) -> Self {
         let (ahead_ms, crdt, slots) = (0, None, table.slots());
-        View { table, pending, now_ms, ahead_ms, locator: ONE_KEYSPACE, crdt, slots }
+        View { table, pending, now_ms, ahead_ms, keeps_expired: false, locator: ONE_KEYSPACE, crdt, slots }
     }
 
     /// `dot` identifies the mutation being prepared, if any.
@@ -58,7 +61,16 @@ impl<'a> View<'a> {
         let crdt = Some((dot, table, Scratch::default()));
         let table = table.table_of(CrdtKind::String);
         let (ahead_ms, slots) = (0, (0, SLOTS - 1));
-        View { table, pending: None, now_ms, ahead_ms, locator: ONE_KEYSPACE, crdt, slots }
+        View {
+            table,
+            pending: None,
+            now_ms,
+            ahead_ms,
+            keeps_expired: false,
+            locator: ONE_KEYSPACE,
+            crdt,
+            slots,
+        }
     }
 
     /// The range is inclusive.

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use consort_resp::Value;
 
+use super::group::release;
 use super::id::{self, IdSpec};
+use super::references::Policy;
 use super::{Entry, Result, Stream, entry_values, id_value};
 use crate::collection::stream::{self, Id, StreamMetadata, VarintFields};
 use crate::collection::{Element, End, Kind};
@@ -57,12 +59,13 @@ struct Options {
     id: Option<IdSpec>,
     only_present: bool,
     trim: Option<Trim>,
+    policy: Option<Policy>,
 }
 
 impl Options {
     /// Returns the options and the arguments after the id.
     fn parse(mut rest: &[Bytes], is_add: bool) -> Result<(Options, &[Bytes])> {
-        let mut options = Options { id: None, only_present: false, trim: None };
+        let mut options = Options { id: None, only_present: false, trim: None, policy: None };
         let mut limit = None;
         while let (None, Some((word, after))) = (options.id, rest.split_first()) {
             rest = after;
@@ -91,6 +94,9 @@ impl Options {
                     rest = &rest[1..];
                 }
                 () if is_add && is_word(word, "NOMKSTREAM") => options.only_present = true,
+                () if options.policy.is_none() && Policy::parse(word).is_some() => {
+                    options.policy = Policy::parse(word);
+                }
                 () if is_add => options.id = Some(IdSpec::parse(word)?),
                 () => return Err(errors::SYNTAX),
             }
@@ -132,31 +138,46 @@ pub(crate) fn xadd(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     };
     edit.add(stream::entry(id).into(), stream::fields(fields));
     if let Some(trim) = options.trim {
-        let before = stream.iter().flat_map(|stream| stream.entries(Id::FIRST, Id::LAST));
-        // The new entry can be trimmed too.
-        let surplus = trim.surplus(before.chain([(id, &[][..])]), metadata.length);
-        remove_first(&mut edit, &mut metadata, &surplus, Some(id));
+        remove_surplus(&mut edit, &mut metadata, stream.as_ref(), (trim, options.policy), Some(id));
     }
     edit.set(Bytes::from_static(stream::METADATA), metadata.pack());
     edit.finish(context)?;
     Ok(id_value(id))
 }
 
-/// `new` is the entry added by this command, if any.
-fn remove_first<'a>(
+/// Returns the number of entries removed. `new` is the entry added by this command, which may be among them.
+fn remove_surplus<'a>(
     edit: &mut Edit<'a, '_>,
     metadata: &mut StreamMetadata,
-    entries: &[Entry<'a>],
+    stream: Option<&Stream<'a>>,
+    (trim, policy): (Trim, Option<Policy>),
     new: Option<Id>,
-) {
-    for &(id, packed) in entries {
-        if new == Some(id) {
+) -> usize {
+    let groups_for = |wanted| -> Vec<_> {
+        let stream = stream.filter(|_| policy == Some(wanted));
+        stream.into_iter().flat_map(Stream::groups).map(|(_, group)| group).collect()
+    };
+    let (awaited, released) = (groups_for(Policy::Acked), groups_for(Policy::DelRef));
+    let is_pending =
+        |id| awaited.iter().any(|group| stream.and_then(|all| all.delivery(group, id)).is_some());
+    let entries = stream.into_iter().flat_map(|stream| stream.entries(Id::FIRST, Id::LAST));
+    let removable = entries
+        .chain(new.map(|id| (id, &[][..])))
+        .take_while(|(id, _)| awaited.iter().all(|group| group.last >= *id))
+        .filter(|(id, _)| !is_pending(*id));
+    let surplus = trim.surplus(removable, metadata.length);
+    for &(id, packed) in &surplus {
+        if new == Some(id) || !awaited.is_empty() {
             edit.remove(stream::entry(id).into());
         } else {
             edit.remove_existing(&stream::entry(id), packed, Some(End::First));
         }
+        for group in &released {
+            release(edit, group.number, id);
+        }
     }
-    metadata.length = metadata.length.saturating_sub(entries.len() as u64);
+    metadata.length = metadata.length.saturating_sub(surplus.len() as u64);
+    surplus.len()
 }
 
 pub(crate) fn xtrim(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
@@ -166,13 +187,12 @@ pub(crate) fn xtrim(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         return Ok(Value::Integer(0));
     };
     let mut metadata = stream.metadata;
-    let surplus = trim.surplus(stream.entries(Id::FIRST, Id::LAST), metadata.length);
-    if !surplus.is_empty() {
-        remove_first(&mut edit, &mut metadata, &surplus, None);
+    let removed = remove_surplus(&mut edit, &mut metadata, Some(&stream), (trim, options.policy), None);
+    if removed > 0 {
         edit.set(Bytes::from_static(stream::METADATA), metadata.pack());
         edit.finish(context)?;
     }
-    Ok(Value::Integer(surplus.len() as i64))
+    Ok(Value::Integer(removed as i64))
 }
 
 pub(crate) fn xdel(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {

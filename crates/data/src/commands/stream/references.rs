@@ -14,7 +14,7 @@ use crate::errors;
 use crate::number::parse_integer;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Policy {
+pub(super) enum Policy {
     /// `KEEPREF`: references remain and are reported as deleted.
     KeepRef,
     DelRef,
@@ -22,21 +22,26 @@ enum Policy {
     Acked,
 }
 
+impl Policy {
+    pub fn parse(word: &Bytes) -> Option<Policy> {
+        let names = [("KEEPREF", Policy::KeepRef), ("DELREF", Policy::DelRef), ("ACKED", Policy::Acked)];
+        names.into_iter().find(|(name, _)| is_word(word, name)).map(|(_, policy)| policy)
+    }
+}
+
 /// `[KEEPREF|DELREF|ACKED] IDS numids id ...`, in either order.
 fn parse(mut rest: &[Bytes]) -> Result<(Policy, Vec<Id>)> {
     let (mut policy, mut ids) = (Policy::KeepRef, &rest[..0]);
     while let [word, after @ ..] = rest {
         rest = after;
-        match () {
-            () if is_word(word, "KEEPREF") => policy = Policy::KeepRef,
-            () if is_word(word, "DELREF") => policy = Policy::DelRef,
-            () if is_word(word, "ACKED") => policy = Policy::Acked,
-            () if is_word(word, "IDS") && !rest.is_empty() => {
+        match Policy::parse(word) {
+            Some(named) => policy = named,
+            None if is_word(word, "IDS") && !rest.is_empty() => {
                 let count = parse_integer(&rest[0]).and_then(|count| usize::try_from(count).ok());
                 let count = count.filter(|count| *count > 0).ok_or(errors::NUMIDS_POSITIVE)?;
                 (ids, rest) = rest[1..].split_at_checked(count).ok_or(errors::NUMIDS_DIFFER)?;
             }
-            () => return Err(errors::SYNTAX),
+            None => return Err(errors::SYNTAX),
         }
     }
     if ids.is_empty() {

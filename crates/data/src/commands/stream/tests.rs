@@ -200,6 +200,28 @@ fn deletion_follows_the_reference_policy() {
     ]);
 }
 
+#[test]
+fn trimming_follows_the_reference_policy() {
+    for lag in [0, 9] {
+        let mut fixture = Fixture::new(lag);
+        for id in 1..=6 {
+            fixture.run(&format!("XADD s {id} f v"));
+        }
+        fixture.run("XGROUP CREATE s g 0");
+        fixture.run("XREADGROUP GROUP g c COUNT 5 STREAMS s >");
+        fixture.expect(&[
+            ("XACK s g 2 4", "2"),
+            ("XTRIM s MAXLEN 0 ACKED", "2"),
+            ("XRANGE s - + COUNT 2", "[[1-0 [f v]] [3-0 [f v]]]"),
+            ("XTRIM s KEEPREF MINID 2", "1"),
+            ("XADD s DELREF MAXLEN 3 7 f v", "7-0"),
+            ("XPENDING s g", "[2 1-0 5-0 [[c 2]]]"),
+            ("XLEN s", "3"),
+            ("XTRIM s MAXLEN 0 ACKED DELREF", "ERR syntax error"),
+        ]);
+    }
+}
+
 /// Otherwise hundreds of blocked consumers would fill the log.
 #[test]
 fn empty_group_reads_rarely_write() {

@@ -46,6 +46,7 @@ pub(crate) const ROWS: &[Command] = &[
         .arguments(&[
             KEY,
             A::word("nomkstream", "NOMKSTREAM").optional(),
+            POLICY,
             TRIM.optional(),
             A::one_of("id-selector", &[A::word("auto-id", "*"), ID]),
             A::block("data", &[A::new("field", ArgumentKind::String), VALUE]).multiple(),
@@ -83,7 +84,7 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write", "stream")
         .key()
         .docs("5.0.0", "O(N) with N entries deleted", "Deletes the oldest entries of a stream.")
-        .arguments(&[KEY, TRIM]),
+        .arguments(&[KEY, TRIM, POLICY]),
     Command::write("xsetid", -3, stream::xsetid)
         .flags("write denyoom fast", "stream")
         .key()

@@ -71,7 +71,8 @@ impl From<std::io::Error> for Interruption {
 impl From<rdb::Error> for Interruption {
     fn from(error: rdb::Error) -> Interruption {
         match error {
-            rdb::Error::Broken(error) => error.into(),
+            rdb::Error::Io(error) => error.into(),
+            rdb::Error::Truncated => std::io::Error::from(std::io::ErrorKind::UnexpectedEof).into(),
             rdb::Error::Malformed(text) => Interruption::Failed(format!("the source's snapshot: {text}")),
         }
     }
@@ -370,7 +371,7 @@ async fn load(
             Item::Unsupported { key, kind } => {
                 let value_kind =
                     if kind == rdb::EXPIRING_HASH { SkippedType::Hash } else { SkippedType::Other };
-                translator.skip_key(import, &key, value_kind, kind)?;
+                translator.skip_key(import, &key, value_kind, &kind)?;
             }
             Item::Collection { key, kind, parts, expires_at_ms } => {
                 collections.begin(&key, kind, &parts, expires_at_ms);

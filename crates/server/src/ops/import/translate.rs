@@ -368,18 +368,7 @@ fn normalize(name: &str, mut arguments: Vec<Bytes>) -> Vec<Vec<Bytes>> {
             arguments.truncate(4);
             arguments.extend([word("REPLACE"), word("ABSTTL")]);
         }
-        // The source has made an approximate trim exact, so its `LIMIT` no longer applies.
-        ("xadd" | "xtrim", 6..) => {
-            let is = |at: usize, one: &str| arguments[at].eq_ignore_ascii_case(one.as_bytes());
-            let first = 2 + usize::from(is(2, "nomkstream"));
-            if (is(first, "maxlen") || is(first, "minid"))
-                && arguments.len() > first + 4
-                && is(first + 1, "=")
-                && is(first + 3, "limit")
-            {
-                arguments.drain(first + 3..first + 5);
-            }
-        }
+        ("xadd" | "xtrim", _) => drop(consort_data::rdb::simplify_stream_options(&mut arguments)),
         ("delex", 2..) => {
             arguments.truncate(2);
             arguments[0] = word("DEL");
@@ -504,6 +493,10 @@ mod tests {
             ("XDEL a:s 5-1", &["XDEL a:s 5-1"]),
             ("XTRIM a:s MAXLEN = 3 LIMIT 1", &["IDEMPOTENT t XTRIM a:s MAXLEN = 3"]),
             ("XADD a:s MAXLEN = 3 LIMIT 9 5-1 LIMIT 2", &["IDEMPOTENT t XADD a:s MAXLEN = 3 5-1 LIMIT 2"]),
+            (
+                "XADD a:s IDMP p i ACKED MINID = 3 LIMIT 9 5-1 f v",
+                &["IDEMPOTENT t XADD a:s ACKED MINID = 3 5-1 f v"],
+            ),
             ("REPLCONF GETACK *", &[]),
         ]);
         for wrong in [

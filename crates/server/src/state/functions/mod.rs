@@ -5,13 +5,13 @@
 //! library yet.
 
 mod broadcast;
-mod payload;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use consort_data::Command;
+use consort_data::rdb::functions as payload;
 use consort_data::script::ScriptEnvelope;
 use consort_data::script::functions::{Library, load_library};
 use consort_replication::catalogue::{Catalogue, Change, Refusal, check_libraries};

@@ -2,20 +2,18 @@
 //! the two.
 
 use bytes::{BufMut, Bytes};
-use consort_data::rdb::{checksum, take_string};
 
-const LIBRARY_OPCODE: u8 = 0xf5;
+use super::{FOOTER_BYTES, Input, checksum, complete, opcode};
+
 /// The first RDB version with libraries, for the widest compatibility.
 const VERSION: u16 = 10;
 /// The maximum library size, whatever length a dump declares.
 const MAX_LIBRARY_BYTES: usize = 1 << 20;
-/// The trailer: the version, and a checksum of everything before the checksum.
-const TRAILER_BYTES: usize = 2 + 8;
 
 pub fn dump<'t>(texts: impl Iterator<Item = &'t Bytes>) -> Bytes {
     let mut out = Vec::new();
     for text in texts {
-        out.push(LIBRARY_OPCODE);
+        out.push(opcode::FUNCTION);
         out.push(0x80);
         out.put_u32(text.len() as u32);
         out.extend_from_slice(text);
@@ -30,15 +28,17 @@ pub fn read(bytes: &[u8]) -> Option<Vec<Bytes>> {
     let (body, sum) = bytes.split_last_chunk::<8>()?;
     let sum = u64::from_le_bytes(*sum);
     // Redis writes zero if checksums are disabled.
-    if bytes.len() < TRAILER_BYTES || (sum != 0 && sum != checksum(body)) {
+    if bytes.len() < FOOTER_BYTES || (sum != 0 && sum != checksum(body)) {
         return None;
     }
-    let (mut rest, mut texts) = (&body[..body.len() - 2], Vec::new());
-    while let Some((&LIBRARY_OPCODE, after)) = rest.split_first() {
-        rest = after;
-        texts.push(Bytes::from(take_string(&mut rest, MAX_LIBRARY_BYTES).ok()?.into_owned()));
+    let (mut input, mut texts) = (Input::new(Bytes::copy_from_slice(&body[..body.len() - 2])), Vec::new());
+    while let Ok(code) = complete(input.byte()) {
+        if code != opcode::FUNCTION {
+            return None;
+        }
+        texts.push(Bytes::copy_from_slice(&complete(input.string_up_to(MAX_LIBRARY_BYTES)).ok()?));
     }
-    rest.is_empty().then_some(texts)
+    Some(texts)
 }
 
 #[cfg(test)]
