@@ -6,9 +6,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use consort_client::connection::{self, Connection, Login};
 
-use crate::restore;
 use crate::store::{Access, Store};
 use crate::time::{parse_duration, parse_time};
+use crate::{create, follow, list, restore, verify};
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -124,6 +124,9 @@ pub(crate) struct List {
 pub async fn run(options: Options) -> Result<ExitCode, String> {
     match options.command {
         Command::Restore(options) => restore::run(options).await,
-        _ => Err("this subcommand is not available yet".into()),
+        Command::Create(options) => create::run(options).await,
+        Command::Follow(options) => follow::run(options).await,
+        Command::List(options) => list::run(options).await,
+        Command::Verify(source) => verify::run(source).await,
     }
 }

@@ -1,14 +1,40 @@
 //! Backups: their format, the stores that hold them, and restoring them into a cluster.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `store` | folders and S3 |
+//! | `format` | objects and manifests |
+//! | `source` | the backup stream of a cluster |
+//! | `write`, `read` | a stream to objects, and objects to a replay in memory |
+//! | `inventory`, `retention` | the backups in a store, and which to use or delete |
+//! | `redis` | RDB and append-only files |
+//! | `cli` and the rest | `consort backup`, one module for each subcommand |
 #![allow(clippy::disallowed_methods)]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 pub mod cli;
+mod create;
+mod follow;
+mod format;
+mod inventory;
+mod list;
 pub mod progress;
+mod read;
 pub mod restore;
+mod retention;
+mod source;
 pub mod store;
 pub mod time;
+mod verify;
+mod write;
+
+pub use create::save;
+pub use read::open;
 
 /// For unique names, not for secrets.
 fn random() -> u64 {
     std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), std::process::id())
 }
+
+#[cfg(test)]
+mod tests;

@@ -119,9 +119,15 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     };
     let stop = stop_signal(options.stop_with_stdin)?;
     tokio::spawn(release_memory());
-    consort_server::run(config, start, stop).await.map_err(|failure| failure.to_string())?;
+    consort_server::run(config, start, WRITE_BACKUP, stop).await.map_err(|failure| failure.to_string())?;
     Ok(ExitCode::SUCCESS)
 }
+
+const WRITE_BACKUP: consort_server::BackupWriter = |config, batches| {
+    let access = consort_backup::store::Access { instance_credentials: config.backup.instance_credentials };
+    let destination = config.backup.destination.as_deref().unwrap_or_default();
+    consort_backup::save(destination, access, &config.cluster, batches)
+};
 
 /// The allocator returns freed memory to the system only during a later call. Without this task, a node that
 /// applies a long log and then idles would hold twice the memory it needs.

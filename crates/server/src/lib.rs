@@ -37,3 +37,4 @@ pub use datadir::identity::StartMode;
 pub use node::{Failure, run};
 pub use peer::frame::HEADER_BYTES as PEER_HEADER_BYTES;
 pub use peer::handshake::dialer_name;
+pub use state::saves::BackupWriter;

@@ -92,6 +92,23 @@ impl Store {
         .map_err(|reason| format!("cannot create {self}: {reason}"))
     }
 
+    /// Fails if the store cannot be reached or the folder does not exist.
+    pub async fn check(&self) -> Result<(), String> {
+        match self.clone() {
+            Store::Folder(path) => blocking(move || std::fs::read_dir(path).map(drop)).await,
+            Store::S3(prefix) => prefix.list().await.map(drop),
+        }
+        .map_err(|reason| format!("cannot list {self}: {reason}"))
+    }
+
+    pub async fn contains(&self, name: &str) -> Result<bool, String> {
+        match self.child(name) {
+            Store::Folder(path) => blocking(move || path.try_exists()).await,
+            Store::S3(object) => object.exists().await,
+        }
+        .map_err(|reason| format!("cannot read {}: {reason}", self.locate(name)))
+    }
+
     pub async fn put(&self, name: &str, content: Bytes) -> Result<(), String> {
         match self.child(name) {
             Store::Folder(path) => {

@@ -113,6 +113,14 @@ impl Prefix {
         }
     }
 
+    pub async fn exists(&self) -> Result<bool, String> {
+        match self.bucket.client.head(&self.path).await {
+            Ok(_) => Ok(true),
+            Err(Error::NotFound { .. }) => Ok(false),
+            Err(error) => Err(self.explain(error)),
+        }
+    }
+
     pub async fn list(&self) -> Result<Listing, String> {
         let found = self.bucket.client.list_with_delimiter(Some(&self.path)).await;
         let found = found.map_err(|error| self.explain(error))?;

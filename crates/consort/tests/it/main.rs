@@ -1,5 +1,6 @@
 //! Integration tests, in one binary so that they link once.
 
+mod backup;
 mod clients;
 mod local_cluster;
 mod releases;

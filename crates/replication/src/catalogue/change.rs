@@ -106,6 +106,7 @@ pub enum Change {
     /// Sets the source of function libraries; `None` deletes the library.
     Libraries(BTreeMap<Bytes, Option<Bytes>>),
     NotificationFilter(String),
+    LastBackup(super::LastBackup),
     /// Activates cluster version `to`; `supported` is the newest version that each member has reported.
     Finalize {
         to: Version,
@@ -280,6 +281,11 @@ impl Change {
             Change::NotificationFilter(flags) => {
                 catalogue.notification_filter.clone_from(flags);
                 touched.insert(Record::NotificationFilter);
+                Ok(())
+            }
+            Change::LastBackup(last) => {
+                catalogue.last_backup = *last;
+                touched.insert(Record::LastBackup);
                 Ok(())
             }
             Change::Finalize { to, supported } => upgrade::finalize(catalogue, touched, *to, supported),

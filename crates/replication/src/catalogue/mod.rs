@@ -24,6 +24,7 @@ mod copies;
 mod explain;
 mod failover;
 mod keyspaces;
+mod last_backup;
 mod libraries;
 pub mod plan;
 mod read_replicas;
@@ -44,6 +45,7 @@ pub use controller::{ControllerInput, LIVENESS_WINDOW, next_change};
 pub use copies::Move;
 pub use explain::{Answer, Answers, Explanation, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
+pub use last_backup::LastBackup;
 pub use libraries::check_libraries;
 pub use record::{Record, RecordError, epoch_of, load, read_epoch};
 use serde::{Deserialize, Serialize};
@@ -86,6 +88,7 @@ pub struct Catalogue {
     pub libraries: BTreeMap<Bytes, Bytes>,
     /// The keyspace notifications to publish, as `notify-keyspace-events` flags.
     pub notification_filter: String,
+    pub last_backup: LastBackup,
     /// Indexed by partition id.
     pub partitions: Vec<PartitionPlacement>,
     /// The target partition count, reached by splitting one partition at a time; 0 keeps the current count.

@@ -34,6 +34,7 @@ pub enum Record {
     MemoryLimit(Bytes),
     User(Bytes),
     Passwords,
+    LastBackup,
     Library(Bytes),
     Partition(u32),
     PartitionsWanted,
@@ -62,7 +63,7 @@ impl Record {
             | KeyspacesNumbered | NotificationFilter | ReplicaSet(_) | ReadReplicas(_) => {
                 crate::model::version::Version::V1
             }
-            Passwords | MemoryLimit(_) => crate::model::version::Version::V2,
+            Passwords | LastBackup | MemoryLimit(_) => crate::model::version::Version::V2,
             Version => crate::model::version::Version::V2,
         }
     }
@@ -79,6 +80,7 @@ impl Record {
             Record::KeyspacesNumbered => key.put_slice(b"keyspaces-numbered"),
             Record::NotificationFilter => key.put_slice(b"told"),
             Record::Passwords => key.put_slice(b"passwords"),
+            Record::LastBackup => key.put_slice(b"last-backup"),
             Record::Version => key.put_slice(b"version"),
             Record::Group(PartitionId(number)) => key.put_slice(format!("group/{number:08x}").as_bytes()),
             Record::ReplicaSet(PartitionId(number)) => {
@@ -126,6 +128,7 @@ impl Record {
             b"keyspaces-numbered" => Record::KeyspacesNumbered,
             b"told" => Record::NotificationFilter,
             b"passwords" => Record::Passwords,
+            b"last-backup" => Record::LastBackup,
             b"version" => Record::Version,
             _ => {
                 let (kind, rest) = key.split_at(key.iter().position(|&byte| byte == b'/')? + 1);
@@ -176,6 +179,9 @@ impl Record {
             Record::NotificationFilter => {
                 (!catalogue.notification_filter.is_empty()).then(|| encode(&catalogue.notification_filter))
             }
+            Record::LastBackup => {
+                (catalogue.last_backup != Default::default()).then(|| encode(&catalogue.last_backup))
+            }
             Record::Version => (catalogue.version > Version::V1).then(|| encode(&catalogue.version)),
             Record::Parents => (!catalogue.parents.is_empty()).then(|| encode(&catalogue.parents)),
         }
@@ -201,6 +207,7 @@ impl Record {
             Record::KeyspacesNumbered,
             Record::NotificationFilter,
             Record::Passwords,
+            Record::LastBackup,
             Record::Version,
         ];
         let optional = optional.into_iter().filter(|record| record.value(catalogue).is_some());
@@ -339,6 +346,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::KeyspacesNumbered => catalogue.keyspaces_numbered = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,
+            Record::LastBackup => catalogue.last_backup = decode(&record, bytes)?,
             Record::Version => catalogue.version = decode(&record, bytes)?,
             Record::Group(number) => {
                 catalogue.groups.insert(*number, decode_group(&record, bytes)?);

@@ -15,6 +15,7 @@ pub(super) const BACKUP: Container = Container {
         row("next", 2, "NEXT", "Return the next records of this connection's backup stream.", |call| {
             if_reads_all_keys(call, Action::BackupNext)
         }),
+        row("report", 3, "REPORT <time-ms>|FAILED", "Record the outcome of a backup.", super::save::report),
         row("start", 2, "START", "Begin a backup stream on this connection.", |call| {
             if_reads_all_keys(call, Action::BackupStart)
         }),

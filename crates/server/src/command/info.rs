@@ -163,14 +163,18 @@ fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
 }
 
 /// Reported as Redis' append-only file with `appendfsync always`, because acknowledged writes are on disk.
-fn persistence(lines: &mut Lines, context: &Context, _: &ClusterState) {
+fn persistence(lines: &mut Lines, context: &Context, state: &ClusterState) {
+    let (last, save) = (context.saves.last(state), context.saves.local());
+    let seconds = |duration: Option<std::time::Duration>| duration.map_or(-1, |time| time.as_secs() as i64);
     let full = context.stats.full_logs.get() != 0;
     lines.add("loading", 0);
     lines.add("async_loading", 0);
     lines.add("rdb_changes_since_last_save", 0);
-    lines.add("rdb_bgsave_in_progress", 0);
-    lines.add("rdb_last_save_time", context.started_ms / 1000);
-    lines.add("rdb_last_bgsave_status", "ok");
+    lines.add("rdb_bgsave_in_progress", u8::from(save.running_since.is_some()));
+    lines.add("rdb_last_save_time", last.time_ms / 1000);
+    lines.add("rdb_last_bgsave_status", if last.has_failed { "err" } else { "ok" });
+    lines.add("rdb_last_bgsave_time_sec", seconds(save.last_duration));
+    lines.add("rdb_current_bgsave_time_sec", seconds(save.running_since.map(|since| since.elapsed())));
     lines.add("aof_enabled", 1);
     lines.add("aof_rewrite_in_progress", 0);
     lines.add("aof_rewrite_scheduled", 0);
@@ -287,6 +291,9 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("fsync_max_us", stats.fsync_max_us.get());
     lines.add("log_bytes_written", stats.log_bytes.get());
     lines.add("disk_full", u64::from(stats.full_logs.get() != 0));
+    let last_backup = context.saves.last(state);
+    lines.add("backup_last_time_seconds", last_backup.time_ms / 1000);
+    lines.add("backup_last_failed", u8::from(last_backup.has_failed));
     lines.add("cluster_version", state.placement.version);
     lines.add("binary_version", consort_replication::Version::NEWEST);
     let clock = state.clock();

@@ -25,6 +25,7 @@ mod node;
 pub mod prefix;
 mod process;
 mod pubsub;
+mod save;
 mod script;
 mod subcommand;
 mod tracking;
@@ -79,6 +80,10 @@ pub enum Action {
     SessionToken,
     BackupStart,
     BackupNext,
+    /// `SAVE` or `BGSAVE`.
+    Save {
+        in_background: bool,
+    },
     /// `KEYSPACE LOST`: query every node.
     Lost {
         /// The keyspace number.
@@ -170,6 +175,7 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("asking", connection::asking),
     ("auth", connection::auth),
     ("backup", backup::backup),
+    ("bgsave", save::bgsave),
     ("client", client::client),
     ("cluster", cluster::cluster),
     ("command", introspection::command),
@@ -180,6 +186,7 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("hello", connection::hello),
     ("info", info::info),
     ("keyspace", keyspace::keyspace),
+    ("lastsave", save::lastsave),
     ("latency", diagnostics::latency),
     ("memory", diagnostics::memory),
     ("node", node::node),
@@ -192,6 +199,7 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("replconf", export::replconf),
     ("reset", connection::reset),
     ("role", connection::role),
+    ("save", save::save),
     ("script", script::script),
     ("select", connection::select),
     ("shutdown", connection::shutdown),

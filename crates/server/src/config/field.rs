@@ -213,6 +213,35 @@ pub const FIELDS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "backup.destination",
+        about: "The folder on this node, or the S3 bucket, to which SAVE and BGSAVE write a backup of the \
+             whole cluster. S3 is configured by the node's AWS_* environment variables. If empty, both \
+             commands are refused. Old backups are not deleted.",
+        accepts: "a path or s3://BUCKET/PREFIX, empty for none",
+        set: |draft, text| {
+            let is_valid = |(scheme, rest): (&str, &str)| {
+                let bucket = rest.split('/').next().unwrap_or_default();
+                scheme == "s3" && !bucket.is_empty() && !bucket.contains([':', '@'])
+            };
+            text.split_once("://").is_none_or(is_valid).then_some(())?;
+            put(&mut draft.config.backup.destination, (!text.is_empty()).then(|| text.to_string()))
+        },
+        get: |config| quoted(config.backup.destination.as_deref().unwrap_or_default()),
+        secret: false,
+    },
+    Field {
+        path: "backup.instance_credentials",
+        about: "Whether a node without AWS_ACCESS_KEY_ID uses the role of its instance, container or service \
+             account for S3, which means asking the cloud's metadata service.",
+        accepts: "no or yes",
+        set: |draft, text| {
+            let is_enabled = ["no", "yes"].iter().position(|word| *word == text)? == 1;
+            put(&mut draft.config.backup.instance_credentials, is_enabled)
+        },
+        get: |config| quoted(if config.backup.instance_credentials { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
         path: "development.faults",
         about: "Enables CONSORT FAULT, which lets any client that may run it cut or delay this node's peer \
              links. For test clusters only; consort dev enables it.",

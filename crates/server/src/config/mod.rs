@@ -79,6 +79,13 @@ pub struct NodeConfig {
     pub weight: u32,
 }
 
+/// The store that `SAVE` and `BGSAVE` write to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Backup {
+    pub destination: Option<String>,
+    pub instance_credentials: bool,
+}
+
 /// Settings for test clusters only.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Development {
@@ -123,6 +130,7 @@ pub struct Config {
     pub tokens: Tokens,
     pub hints: Hints,
     pub membership: Membership,
+    pub backup: Backup,
     pub development: Development,
     /// The filter for the log on standard error: a level, or directives such as `info,server=debug`.
     pub log: String,

@@ -17,6 +17,7 @@ use crate::config::Config;
 use crate::datadir::identity::StartMode;
 use crate::node::workers::Workers;
 use crate::state::Shared;
+use crate::state::saves::BackupWriter;
 
 /// The reason why a node could not start or continue. The text tells the operator what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +37,7 @@ impl std::error::Error for Failure {}
 pub async fn run(
     config: Config,
     start: StartMode,
+    backup_writer: BackupWriter,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
     let mut shutdown = std::pin::pin!(shutdown);
@@ -46,6 +48,7 @@ pub async fn run(
     let clients = acceptor::listen(&config.listen_client, "listen.client").await.map_err(Failure)?;
     let peers = acceptor::listen(&config.listen_peer, "listen.peer").await.map_err(Failure)?;
     let node = Arc::new(Shared::new(config, opened));
+    node.context.saves.writer.get_or_init(|| backup_writer);
     let mut workers = Workers::start(&node).await.map_err(Failure)?;
     http::start(&node.context).map_err(Failure)?;
     tracing::info!(node = node.identity.name, clients = %node.context.config.listen_client, "ready");

@@ -20,6 +20,7 @@ use crate::state::functions::Functions;
 use crate::state::imports::Imports;
 use crate::state::link_faults::LinkFaults;
 use crate::state::pubsub::{ChannelKind, Channels, Topic};
+use crate::state::saves::Saves;
 use crate::state::scripts::Scripts;
 use crate::state::tracking::Tracking;
 
@@ -37,10 +38,9 @@ pub struct Context {
     pub channels: Arc<Channels>,
     pub notification_filter: Arc<SharedNotificationFilter>,
     pub tracking: Arc<Tracking>,
+    pub saves: Arc<Saves>,
     pub scripts: Arc<Scripts>,
     pub functions: Arc<Functions>,
-    /// The wall clock time at process start.
-    pub started_ms: u64,
     pub started: std::time::Instant,
     /// Random for each process; shown as `run_id` in `INFO`.
     pub incarnation: u64,
@@ -62,11 +62,11 @@ impl Context {
             imports: Arc::default(),
             channels: Arc::default(),
             notification_filter,
+            saves: Arc::default(),
             scripts: Arc::default(),
             functions: Arc::default(),
             stats: Arc::default(),
             cluster,
-            started_ms: crate::base::clock::wall_clock_ms(),
             started: std::time::Instant::now(),
             incarnation,
             cluster_replies: Arc::default(),

@@ -35,7 +35,7 @@ impl Cluster {
         Self::start_with(test, &[])
     }
 
-    fn start_with(test: &str, options: &[&str]) -> Self {
+    pub fn start_with(test: &str, options: &[&str]) -> Self {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{test}-{}", std::process::id()));
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir_all(&folder).unwrap();

@@ -6,7 +6,7 @@
 //! notice and passes; with `CONSORT_REQUIRE_CLIENTS=1`, which `.ci/run` sets, it fails instead.
 #![allow(clippy::disallowed_methods)]
 
-mod cluster;
+pub mod cluster;
 mod moves;
 mod node;
 mod python;

@@ -4,7 +4,7 @@
 //! Each folder under `fixtures/` was recorded with a release's own binary; see `fixtures/README.md`.
 #![allow(clippy::disallowed_methods)]
 
-mod cluster;
+pub mod cluster;
 mod contents;
 mod interface;
 mod record;

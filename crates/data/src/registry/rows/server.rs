@@ -57,6 +57,20 @@ pub(crate) const ROWS: &[Command] = &[
             A::word("now", "NOW").optional(),
             A::word("force", "FORCE").optional(),
         ]),
+    Command::server("save", 1).flags("admin noscript no_async_loading no_multi", "").docs(
+        "1.0.0",
+        "O(N) with N keys",
+        "Backs up the cluster to the configured destination, and replies when the backup is complete.",
+    ),
+    Command::server("bgsave", -1)
+        .flags("admin noscript no_async_loading no_multi", "")
+        .docs("1.0.0", "O(1)", "Starts a backup of the cluster to the configured destination.")
+        .arguments(&[A::word("schedule", "SCHEDULE").optional()]),
+    Command::server("lastsave", 1).flags("loading stale fast", "admin dangerous").docs(
+        "1.0.0",
+        "O(1)",
+        "Returns the Unix time of the cluster's last backup.",
+    ),
     Command::server("monitor", 1).flags("admin noscript loading stale", "").docs(
         "1.0.0",
         "O(1)",
@@ -112,6 +126,7 @@ const BACKUP: &[Command] = &[
         .docs("0.1.0", "O(N) with N bytes", "Writes a batch of keys from a backup."),
     row("backup|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
     row("backup|next", 2, "admin noscript no_multi", "", "0.1.0", "Returns the next records of a backup."),
+    row("backup|report", 3, "admin noscript no_multi", "", "0.1.0", "Records the outcome of a backup."),
     row("backup|start", 2, "admin noscript no_multi", "", "0.1.0", "Begins a backup stream."),
 ];
 

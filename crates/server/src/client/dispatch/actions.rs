@@ -57,6 +57,7 @@ impl Dispatch {
             | Action::Upgrade(_)
             | Action::BackupStart
             | Action::BackupNext
+            | Action::Save { .. }
             | Action::SessionToken => {
                 self.defer(Deferred::Begin(action));
             }
@@ -137,6 +138,11 @@ impl Dispatch {
             }),
             Action::Upgrade(upgrade) => {
                 self.reply_with(async move { change_reply(upgrade.run(&worker).await) });
+            }
+            Action::Save { in_background } => {
+                self.reply_with(
+                    async move { change_reply(crate::ops::save::run(worker, in_background).await) },
+                );
             }
             Action::SessionToken => {
                 self.collect_positions();

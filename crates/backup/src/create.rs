@@ -1,0 +1,96 @@
+//! `consort backup create`, and the same for `BGSAVE`.
+
+use std::process::ExitCode;
+use std::time::Instant;
+
+use consort_client::terminal;
+use consort_replication::backup::Batch;
+use indicatif::HumanBytes;
+use tokio::sync::mpsc;
+
+use crate::cli::{Create, Format};
+use crate::format::manifest::Origin;
+use crate::progress::Progress;
+use crate::source::{Backoff, Failure, Nodes, Stream, warn_of_missing};
+use crate::store::{Access, Store};
+use crate::time::{format_duration, format_time};
+use crate::write;
+
+/// The pauses between these add up to about 45 seconds.
+const ATTEMPTS: u32 = 9;
+
+pub async fn run(options: Create) -> Result<ExitCode, String> {
+    let started = Instant::now();
+    let (location, time_ms, details) = match options.format {
+        Format::Consort => {
+            let destination = Store::open(&options.destination, options.access)?;
+            let nodes = Nodes::connect(&options.cluster).await?;
+            let written = with_retries(&nodes, async |stream| {
+                let (progress, next) = (Progress::new("backing up"), async || stream.next().await);
+                write::base(&destination, &nodes.cluster, Origin::Create, progress, next).await
+            });
+            let written = written.await;
+            nodes.report(written.as_ref().ok().map(|written| written.manifest.time_ms)).await;
+            let written = written?;
+            warn_of_missing(&written.missing);
+            (written.folder.to_string(), written.manifest.time_ms, HumanBytes(written.bytes).to_string())
+        }
+        Format::Rdb => {
+            let (store, name) = Store::open_parent(&options.destination, options.access)?;
+            let nodes = Nodes::connect(&options.cluster).await?;
+            let saved = async {
+                store.create().await?;
+                let (replay, time_ms) = with_retries(&nodes, Stream::replay).await?;
+                warn_of_missing(replay.cut().map_or(&[], |cut| &cut.missing));
+                store
+                    .put_with(&name, |_| Err(std::io::Error::other("--format rdb is not available yet")))
+                    .await?;
+                Ok::<_, String>(time_ms)
+            };
+            let saved = saved.await;
+            nodes.report(saved.as_ref().ok().copied()).await;
+            (store.locate(&name), saved?, "RDB".into())
+        }
+    };
+    let elapsed = format_duration(started.elapsed().as_millis() as u64);
+    terminal::line(format_args!("created {location}"));
+    terminal::line(format_args!("restore point {}, {details}, {elapsed}", format_time(time_ms)));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Starts again with a new stream, on any node, when one breaks.
+async fn with_retries<T>(
+    nodes: &Nodes,
+    mut attempt: impl AsyncFnMut(&mut Stream) -> Result<T, Failure>,
+) -> Result<T, String> {
+    let (mut backoff, mut attempts) = (Backoff::default(), 1);
+    loop {
+        match async { attempt(&mut nodes.start().await?).await }.await {
+            Ok(done) => return Ok(done),
+            Err(Failure::Temporary(reason)) if attempts < ATTEMPTS => {
+                terminal::error(format_args!("warning: {reason}; starting again"));
+            }
+            Err(failure) => return Err(format!("the backup failed: {failure}")),
+        }
+        attempts += 1;
+        backoff.pause().await;
+    }
+}
+
+/// Stores the batches of a node's own `BGSAVE`, up to the first cut. Blocks,
+/// and returns the backup's location and the time of the cut.
+pub fn save(
+    destination: &str,
+    access: Access,
+    cluster: &str,
+    mut batches: mpsc::Receiver<Batch>,
+) -> Result<(String, u64), String> {
+    let destination = Store::open(destination, access)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let next = async || batches.recv().await.ok_or_else(|| Failure::Temporary("the stream has ended".into()));
+    let written = runtime
+        .map_err(|error| format!("cannot start the async runtime: {error}"))?
+        .block_on(write::base(&destination, cluster, Origin::Save, Progress::hidden(), next))
+        .map_err(|failure| failure.to_string())?;
+    Ok((written.folder.to_string(), written.manifest.time_ms))
+}

@@ -1,0 +1,279 @@
+//! `consort backup follow`: a base, then its changes, until the stream breaks or a new base is due.
+//!
+//! The changes of a backup are shipped until the next base is complete, so a planned renewal leaves no gap.
+//! While the store is down, changes wait in a bounded queue. Once that is full the stream stalls, the cluster
+//! ends it, and a new base follows.
+
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use consort_client::terminal;
+use consort_replication::backup::Batch;
+use indicatif::HumanBytes;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+
+use crate::cli::Follow;
+use crate::format::frames::{Chunk, Encoder};
+use crate::format::manifest::{self, Origin};
+use crate::format::object::{self, Name};
+use crate::progress::Progress;
+use crate::source::{Backoff, Failure, Nodes, Stream, warn_of_missing};
+use crate::store::{Store, blocking};
+use crate::time::{format_time, now_ms};
+use crate::write::{self, Written};
+use crate::{inventory, retention};
+
+/// With 4 MiB in a chunk, this bounds the queue to 256 MiB.
+const QUEUED_CHUNKS: usize = 64;
+/// The final cut must begin after the request to finish. Its time tells, unless the clocks disagree. So at
+/// least the cut in progress is passed over, and at most all those that a node may have queued.
+const FINAL_CUTS: RangeInclusive<u32> = 2..=6;
+const FINAL_CUTS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Below the 30 seconds that Kubernetes allows by default.
+const STOP_TIMEOUT: Duration = Duration::from_secs(25);
+/// Each report changes the catalogue, so not every object gets one.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A condition that is set once and can be awaited.
+#[derive(Default)]
+struct Flag(watch::Sender<bool>);
+
+impl Flag {
+    fn set(&self) {
+        self.0.send_replace(true);
+    }
+
+    fn is_set(&self) -> bool {
+        *self.0.borrow()
+    }
+
+    async fn wait(&self) {
+        let _ = self.0.subscribe().wait_for(|is_set| *is_set).await;
+    }
+}
+
+struct Follower {
+    options: Follow,
+    destination: Store,
+    nodes: Nodes,
+    stop: Flag,
+}
+
+pub async fn run(options: Follow) -> Result<ExitCode, String> {
+    let listen = |kind| signal(kind).map_err(|error| format!("cannot listen for signals: {error}"));
+    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let destination = Store::open(&options.destination, options.access)?;
+    let nodes = Nodes::connect(&options.cluster).await?;
+    let follower = Follower { options, destination, nodes, stop: Flag::default() };
+    let mut signalled = async || tokio::select! { _ = interrupt.recv() => {}, _ = terminate.recv() => {} };
+    let give_up = async {
+        signalled().await;
+        follower.stop.set();
+        let _ = tokio::time::timeout(STOP_TIMEOUT, signalled()).await;
+    };
+    tokio::select! {
+        followed = follower.follow() => followed.map(|()| ExitCode::SUCCESS),
+        () = give_up => Err("stopped before the latest changes were stored".into()),
+    }
+}
+
+impl Follower {
+    async fn follow(&self) -> Result<(), String> {
+        self.destination.create().await?;
+        let mut next = self.base(true).await?;
+        while let Some((written, stream)) = next {
+            let (ended, finish) = (Flag::default(), Flag::default());
+            let ship = async {
+                let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS);
+                let receive = async {
+                    if let Err(failure) = self.receive(stream, sender, &finish).await {
+                        warn(format_args!("the changes of {} end here: {failure}", written.folder));
+                    }
+                    ended.set();
+                };
+                tokio::join!(receive, self.upload(&written, receiver)).1
+            };
+            let renew = async {
+                let prune_and_wait =
+                    async { tokio::join!(self.prune(&written), sleep(self.options.base_every)) };
+                tokio::select! {
+                    _ = prune_and_wait => {}
+                    () = ended.wait() => {}
+                    () = self.stop.wait() => {}
+                }
+                let next = self.base(false).await;
+                finish.set();
+                next
+            };
+            let (last_ms, renewed) = tokio::join!(ship, renew);
+            next = renewed?;
+            if next.is_none() {
+                self.nodes.report(last_ms).await;
+                let last_ms = last_ms.ok_or_else(|| format!("stopped, and {} is gone", written.folder))?;
+                log(format_args!("stopped at restore point {}", format_time(last_ms)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Retries until a base is stored, or returns `None` when asked to stop. A permanent failure of the first
+    /// base ends the command, since it is most likely a mistake in the arguments.
+    async fn base(&self, is_first: bool) -> Result<Option<(Written, Stream)>, String> {
+        let (mut backoff, mut is_reported) = (Backoff::default(), false);
+        while !self.stop.is_set() {
+            let attempt = async {
+                // The cluster is spared a stream that could not be stored.
+                self.destination.check().await.map_err(Failure::Permanent)?;
+                let mut stream = self.unless_stopped(self.nodes.start()).await?;
+                let next = async || self.unless_stopped(stream.next()).await;
+                let (cluster, progress) = (&self.nodes.cluster, Progress::new("backing up"));
+                let written = write::base(&self.destination, cluster, Origin::Follow, progress, next).await?;
+                Ok::<_, Failure>((written, stream))
+            };
+            let failure = match attempt.await {
+                Ok((written, stream)) => {
+                    let (time, size) = (format_time(written.manifest.time_ms), HumanBytes(written.bytes));
+                    log(format_args!("created {}: restore point {time}, {size}", written.folder));
+                    return Ok(Some((written, stream)));
+                }
+                Err(_) if self.stop.is_set() => break,
+                Err(failure) => failure,
+            };
+            if !std::mem::replace(&mut is_reported, true) {
+                self.nodes.report(None).await;
+            }
+            if is_first && matches!(failure, Failure::Permanent(_)) {
+                return Err(format!("the backup failed: {failure}"));
+            }
+            warn(format_args!("{failure}; trying again"));
+            tokio::select! { () = backoff.pause() => {}, () = self.stop.wait() => {} }
+        }
+        if is_first { Err("stopped before the first backup was complete".into()) } else { Ok(None) }
+    }
+
+    async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        tokio::select! {
+            result = work => result,
+            () = self.stop.wait() => Err(Failure::Permanent("stopped".into())),
+        }
+    }
+
+    /// Queues the stream's changes, until it breaks or `finish` is set.
+    async fn receive(
+        &self,
+        mut stream: Stream,
+        chunks: mpsc::Sender<Chunk>,
+        finish: &Flag,
+    ) -> Result<(), Failure> {
+        let mut timeout = std::pin::pin!(async {
+            finish.wait().await;
+            sleep(FINAL_CUTS_TIMEOUT).await;
+        });
+        let (mut encoder, mut flushed, mut missing) = (Encoder::default(), Instant::now(), Vec::new());
+        let (mut finish_ms, mut final_cuts) = (None, 0);
+        loop {
+            let batch = tokio::select! {
+                batch = stream.next() => batch,
+                () = &mut timeout => Err(Failure::Temporary("the cluster made no final cut".into())),
+            };
+            let mut is_last = batch.is_err();
+            if let Ok(batch) = &batch {
+                write::append(&mut encoder, batch);
+            }
+            if let Ok(Batch { cut: Some(cut), .. }) = &batch {
+                if cut.missing != missing {
+                    missing.clone_from(&cut.missing);
+                    warn_of_missing(&missing);
+                }
+                if finish.is_set() {
+                    final_cuts += 1;
+                    let is_later = cut.began_ms >= *finish_ms.get_or_insert_with(now_ms);
+                    is_last = final_cuts >= *if is_later { FINAL_CUTS.start() } else { FINAL_CUTS.end() };
+                }
+            }
+            // Behind a waiting chunk, the next one is filled further, so that the queue's capacity is used.
+            let is_due = flushed.elapsed() >= self.options.interval && chunks.capacity() == QUEUED_CHUNKS;
+            if encoder.has_cut() && (is_due || is_last) {
+                encoder.flush();
+                flushed = Instant::now();
+            }
+            while let Some(chunk) = encoder.next_chunk() {
+                chunks.send(chunk).await.map_err(|_| Failure::Permanent("the backup is gone".into()))?;
+            }
+            if is_last {
+                return batch.map(drop);
+            }
+        }
+    }
+
+    /// Stores the chunks one by one, so that no crash leaves a hole. Returns the last restore point, or
+    /// `None` if the backup was deleted meanwhile.
+    async fn upload(&self, written: &Written, mut chunks: mpsc::Receiver<Chunk>) -> Option<u64> {
+        let (mut sequence, mut last_ms) = (written.manifest.objects, written.manifest.time_ms);
+        self.nodes.report(Some(last_ms)).await;
+        let mut reported = Instant::now();
+        while let Some(chunk) = chunks.recv().await {
+            let (name, id) = (Name::Changes { sequence, cut_ms: chunk.cut_ms }, written.manifest.id.clone());
+            let object = blocking(move || object::encode(&id, sequence, &chunk)).await.map_err(warn).ok()?;
+            let (mut backoff, mut has_failed) = (Backoff::default(), false);
+            while let Err(reason) = written.folder.put(&name.to_string(), object.clone()).await {
+                warn(format_args!("{reason}; trying again"));
+                if !std::mem::replace(&mut has_failed, true) {
+                    self.nodes.report(None).await;
+                }
+                if self.is_deleted(written).await {
+                    return None;
+                }
+                backoff.pause().await;
+            }
+            (sequence, last_ms) = (sequence + 1, name.cut_ms().unwrap_or(last_ms));
+            if has_failed {
+                log(format_args!("{} is writable again", written.folder));
+            }
+            if has_failed || reported.elapsed() >= REPORT_INTERVAL {
+                if self.is_deleted(written).await {
+                    return None;
+                }
+                self.nodes.report(Some(last_ms)).await;
+                reported = Instant::now();
+            }
+        }
+        Some(last_ms)
+    }
+
+    /// Changes are useless without their base, and S3 would accept them silently.
+    async fn is_deleted(&self, written: &Written) -> bool {
+        written.folder.contains(manifest::NAME).await == Ok(false)
+            && self.destination.check().await.is_ok()
+            // The destination may have returned between the two questions.
+            && written.folder.contains(manifest::NAME).await == Ok(false)
+    }
+
+    /// Ages are measured from the new base, so a wrong clock on this machine cannot expire anything.
+    async fn prune(&self, newest: &Written) {
+        let pruned = async {
+            let backups = inventory::scan(&self.destination).await?;
+            let (now_ms, retain_ms) = (newest.manifest.time_ms, self.options.retain.as_millis() as u64);
+            for backup in retention::expired(&backups, &self.nodes.cluster, now_ms, retain_ms) {
+                retention::delete(backup).await?;
+                log(format_args!("deleted {}", backup.store));
+            }
+            Ok::<_, String>(())
+        };
+        if let Err(reason) = pruned.await {
+            warn(format_args!("old backups are kept for now: {reason}"));
+        }
+    }
+}
+
+fn log(text: impl Display) {
+    terminal::line(format_args!("{} {text}", format_time(now_ms())));
+}
+
+fn warn(text: impl Display) {
+    terminal::error(format_args!("{} warning: {text}", format_time(now_ms())));
+}

@@ -1,0 +1,22 @@
+//! The stored form of a backup, which every later release must read. docs/formats.md gives the layout.
+//!
+//! The records of a backup stream are opaque here. They are [framed](frames) into one byte sequence, which is
+//! divided into compressed [objects](object). The [manifest] is written after the objects of the base, and
+//! makes them a backup. Objects with changes may follow it.
+
+pub mod frames;
+pub mod manifest;
+pub mod object;
+
+/// The version in manifests and objects. It also rises when the records gain a kind or change.
+pub const VERSION: u32 = 1;
+
+fn check_version(version: u64) -> Result<(), String> {
+    match version {
+        0 => Err("is damaged: it has format 0".into()),
+        _ if version <= u64::from(VERSION) => Ok(()),
+        _ => Err(format!(
+            "has format {version}, but this release reads only up to format {VERSION}; use a newer release"
+        )),
+    }
+}

@@ -1,0 +1,110 @@
+//! Reads a backup up to a restore point, checking every object on the way.
+
+use bytes::Bytes;
+use consort_client::terminal;
+use consort_replication::backup::Replay;
+use futures_util::{StreamExt, stream};
+
+use crate::format::frames::{Decoder, Frame};
+use crate::format::object::{self, Name};
+use crate::inventory::{self, Backup};
+use crate::progress::Progress;
+use crate::source::warn_of_missing;
+use crate::store::{Store, blocking};
+use crate::time::{format_duration, format_time};
+
+const CONCURRENT_READS: usize = 8;
+/// Cuts are about a second apart, so a restore point this much before the requested time deserves a warning.
+const GAP_WARNING_MS: u64 = 10_000;
+
+/// Replays a backup in memory, up to the latest restore point at or before `to_ms`. `store` is a destination
+/// or the folder of one backup in it. Returns the state and the time of the restore point.
+pub async fn open(store: &Store, to_ms: Option<u64>) -> Result<(Replay, u64), String> {
+    let backups = inventory::scan(store).await?;
+    let backup = inventory::select(store, &backups, to_ms)?;
+    let (replay, time_ms) = replay(backup, to_ms).await.map_err(|error| match backups.len() {
+        1 => error,
+        _ => format!("{error}\nchoose another restore point with --to, or name the folder of another backup"),
+    })?;
+    let is_passed_over = |other: &&Backup| {
+        let started_ms = other.started_ms().filter(|started_ms| *started_ms <= to_ms.unwrap_or(u64::MAX));
+        other.manifest == Ok(None) && started_ms >= Some(time_ms - time_ms % 1000)
+    };
+    for other in backups.iter().filter(is_passed_over) {
+        terminal::error(format_args!("warning: using an older backup, because {}", other.incomplete_error()));
+    }
+    if let Some(gap_ms) = to_ms.map(|to_ms| to_ms.saturating_sub(time_ms)).filter(|ms| *ms > GAP_WARNING_MS) {
+        terminal::error(format_args!(
+            "warning: the nearest restore point is {}, {} before the requested time",
+            format_time(time_ms),
+            format_duration(gap_ms)
+        ));
+    }
+    Ok((replay, time_ms))
+}
+
+pub(crate) async fn replay(backup: &Backup, to_ms: Option<u64>) -> Result<(Replay, u64), String> {
+    let mut replay = Replay::default();
+    let time_ms = records(backup, to_ms, |record| replay.apply(&record).map_err(|error| error.0)).await?;
+    // Only a cut record compares the digests, so a frame alone does not make a restore point.
+    let cut = replay.cut().filter(|cut| cut.time_ms == time_ms);
+    let cut = cut.ok_or_else(|| format!("{} lacks the cut of {}", backup.store, format_time(time_ms)))?;
+    warn_of_missing(&cut.missing);
+    Ok((replay, time_ms))
+}
+
+/// Passes on the records up to the last cut at or before `to_ms`, and returns that cut's time.
+pub(crate) async fn records(
+    backup: &Backup,
+    to_ms: Option<u64>,
+    mut apply: impl FnMut(Bytes) -> Result<(), String>,
+) -> Result<u64, String> {
+    let manifest = backup.manifest.clone()?.ok_or_else(|| backup.incomplete_error())?;
+    let to_ms = to_ms.unwrap_or(u64::MAX);
+    let (readable, error) = backup.readable(&manifest);
+    let reaches_target = |(name, count): &(&Name, u64)| {
+        name.cut_ms().or((*count == manifest.objects).then_some(manifest.time_ms)) >= Some(to_ms)
+    };
+    let needed = match (readable.iter().zip(1..).find(reaches_target), error) {
+        (Some((_, count)), _) => &readable[..count as usize],
+        (None, Some(error)) => return Err(error),
+        (None, None) => readable,
+    };
+    let locate = |name: Name| backup.store.locate(&name.to_string());
+    let damaged = |name: Name, reason: String| format!("{} cannot be restored: {reason}", locate(name));
+    let fetch = |&name: &Name| {
+        let id = manifest.id.clone();
+        async move {
+            let object = backup.store.get(&name.to_string(), object::MAX_BYTES).await?;
+            let chunk = blocking(move || object::decode(&id, name, &object)).await;
+            Ok::<_, String>((name, chunk.map_err(|reason| format!("{} {reason}", locate(name)))?))
+        }
+    };
+    let mut chunks = stream::iter(needed).map(fetch).buffered(CONCURRENT_READS);
+    let progress = Progress::new("reading");
+    let (mut decoder, mut reached_ms) = (Decoder::default(), None);
+    // Changes wait here until a cut shows that they precede the restore point.
+    let mut pending = Vec::new();
+    while let Some(chunk) = chunks.next().await {
+        let (name, chunk) = chunk?;
+        decoder.feed(&chunk);
+        while let Some(frame) = decoder.next_frame().map_err(|reason| damaged(name, reason))? {
+            match (frame, reached_ms) {
+                (Frame::Record(record), None) => apply(record).map_err(|reason| damaged(name, reason))?,
+                (Frame::Record(record), Some(_)) => pending.push((name, record)),
+                (Frame::Cut { time_ms }, Some(reached_ms)) if time_ms > to_ms => return Ok(reached_ms),
+                (Frame::Cut { time_ms }, _) => {
+                    for (name, record) in pending.drain(..) {
+                        apply(record).map_err(|reason| damaged(name, reason))?;
+                    }
+                    reached_ms = Some(time_ms);
+                }
+            }
+        }
+        if name.sequence() + 1 == manifest.objects && reached_ms != Some(manifest.time_ms) {
+            return Err(damaged(name, "it does not end with the cut that the manifest names".into()));
+        }
+        progress.set(name.sequence() + 1, needed.len() as u64);
+    }
+    Ok(reached_ms.expect("the base was read, and it ends with a cut"))
+}

@@ -1,0 +1,243 @@
+//! Tests of the stored form with opaque records: round trips, damage, the choice of a backup and retention.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use consort_replication::backup::{Batch, CutSummary};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::format::frames::{CHUNK_BYTES, Encoder};
+use crate::format::manifest::{Manifest, Origin};
+use crate::format::object::{self, Name};
+use crate::progress::Progress;
+use crate::source::Failure;
+use crate::store::Store;
+use crate::time::{DAY_MS, now_ms};
+use crate::{inventory, list, read, retention, write};
+
+/// A destination whose times count from the start of the test, as those in folder names must.
+struct Destination {
+    path: PathBuf,
+    start_ms: u64,
+}
+
+fn batch(record: impl Into<Bytes>, time_ms: Option<u64>) -> Batch {
+    let cut = time_ms.map(|time_ms| CutSummary { time_ms, ..CutSummary::default() });
+    Batch { records: vec![record.into()], cut, ..Batch::default() }
+}
+
+impl Destination {
+    fn new() -> Destination {
+        let path = std::env::temp_dir().join(format!("consort-backup-{:x}", crate::random()));
+        Destination { path, start_ms: now_ms() }
+    }
+
+    fn store(&self) -> Store {
+        Store::Folder(self.path.clone())
+    }
+
+    async fn base(
+        &self,
+        cluster: &str,
+        origin: Origin,
+        batches: Vec<Batch>,
+    ) -> Result<write::Written, Failure> {
+        let mut batches = batches.into_iter();
+        let next = async || batches.next().ok_or(Failure::Temporary("ended".into()));
+        write::base(&self.store(), cluster, origin, Progress::hidden(), next).await
+    }
+
+    /// Writes a base at `first`, and an object for each list of later cuts. A record is its cut's time.
+    async fn backup(&self, origin: Origin, first: u64, changes: &[&[u64]]) -> PathBuf {
+        let batch = |time: u64| batch(time.to_string(), Some(self.start_ms + time));
+        let written = self.base("c", origin, vec![batch(first)]).await.unwrap();
+        for (cuts, sequence) in changes.iter().zip(1..) {
+            let mut encoder = Encoder::default();
+            cuts.iter().for_each(|time| write::append(&mut encoder, &batch(*time)));
+            encoder.flush();
+            let chunk = encoder.next_chunk().unwrap();
+            let name = Name::Changes { sequence, cut_ms: chunk.cut_ms }.to_string();
+            written
+                .folder
+                .put(&name, object::encode(&written.manifest.id, sequence, &chunk).unwrap())
+                .await
+                .unwrap();
+        }
+        self.path.join(written.manifest.id)
+    }
+
+    async fn records(&self, to: Option<u64>) -> Result<Vec<Bytes>, String> {
+        let (store, to_ms) = (self.store(), to.map(|to| self.start_ms + to));
+        let (backups, mut records) = (inventory::scan(&store).await?, Vec::new());
+        let collect = |record| {
+            records.push(record);
+            Ok(())
+        };
+        read::records(inventory::select(&store, &backups, to_ms)?, to_ms, collect).await?;
+        Ok(records)
+    }
+
+    async fn text(&self, to: Option<u64>) -> Result<String, String> {
+        Ok(String::from_utf8(self.records(to).await?.join(&b' ')).unwrap())
+    }
+
+    async fn expect_error(&self, file: &Path, expected: &str) {
+        let error = self.text(None).await.unwrap_err();
+        assert!(error.contains(file.to_str().unwrap()) && error.contains(expected), "{file:?}: {error}");
+    }
+
+    async fn prune(&self, now: u64, retain_ms: u64) -> usize {
+        let backups = inventory::scan(&self.store()).await.unwrap();
+        let expired = retention::expired(&backups, "c", self.start_ms + now, retain_ms);
+        for backup in &expired {
+            retention::delete(backup).await.unwrap();
+        }
+        expired.len()
+    }
+}
+
+impl Drop for Destination {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.path);
+    }
+}
+
+fn files(folder: &Path) -> Vec<PathBuf> {
+    let mut files: Vec<PathBuf> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    files.sort();
+    files
+}
+
+#[tokio::test]
+async fn records_and_cuts_span_objects() {
+    // The first cut's frame straddles the boundary, or ends exactly on it. The record does not compress.
+    for length in [CHUNK_BYTES * 2 - 12, CHUNK_BYTES - 18] {
+        let destination = Destination::new();
+        let random =
+            (0..length.div_ceil(8) as u64).flat_map(|number| xxh3_64(&number.to_le_bytes()).to_le_bytes());
+        let record: Bytes = random.take(length).collect();
+        destination.base("c", Origin::Create, vec![batch(record.clone(), Some(7))]).await.unwrap();
+        assert!(destination.records(None).await.unwrap() == [record]);
+    }
+}
+
+#[tokio::test]
+async fn broken_stream_leaves_nothing() {
+    let destination = Destination::new();
+    let batches = vec![batch(vec![0; CHUNK_BYTES * 2], None)];
+    assert!(matches!(destination.base("c", Origin::Create, batches).await, Err(Failure::Temporary(_))));
+    assert!(files(&destination.path).is_empty());
+}
+
+#[tokio::test]
+async fn time_selects_the_last_cut_before_it() {
+    let destination = Destination::new();
+    destination.backup(Origin::Follow, 10, &[&[11, 12], &[14, 16]]).await;
+    destination.backup(Origin::Follow, 15, &[&[17]]).await;
+    destination.backup(Origin::Create, 30, &[]).await;
+    for (to, expected) in [(10, "10"), (11, "10 11"), (13, "10 11 12"), (14, "10 11 12 14"), (29, "15 17")] {
+        assert_eq!(destination.text(Some(to)).await.unwrap(), expected);
+    }
+    assert_eq!(destination.text(None).await.unwrap(), "30");
+    assert!(destination.text(Some(9)).await.unwrap_err().contains("the earliest is"));
+    let report = list::Report::new(&inventory::scan(&destination.store()).await.unwrap());
+    assert_eq!(report.gaps.iter().map(|gap| gap.duration_ms).collect::<Vec<_>>(), [13]);
+
+    destination.base("other", Origin::Create, vec![batch("x", Some(1))]).await.unwrap();
+    assert!(destination.text(None).await.unwrap_err().contains("several clusters (c, other)"));
+}
+
+#[tokio::test]
+async fn damage_is_named_and_never_hidden_by_an_older_backup() {
+    let destination = Destination::new();
+    let older = destination.backup(Origin::Follow, 1, &[&[2]]).await;
+    let folder = destination.backup(Origin::Follow, 10, &[&[11], &[12]]).await;
+    let [base, first, second, manifest] = &files(&folder)[..] else { panic!() };
+    for file in [base, first, second, manifest] {
+        let intact = fs::read(file).unwrap();
+        // The manifest ends with a line feed, which carries no information.
+        for at in 0..intact.len() - usize::from(file == manifest) {
+            fs::write(file, &intact[..at]).unwrap();
+            destination.expect_error(file, if file == manifest { "damaged" } else { "truncated" }).await;
+            let mut flipped = intact.clone();
+            flipped[at] ^= 1;
+            fs::write(file, flipped).unwrap();
+            destination.expect_error(file, "damaged").await;
+        }
+        fs::File::create(file).unwrap().set_len(1 << 40).unwrap();
+        destination.expect_error(file, "at most").await;
+        fs::write(file, intact).unwrap();
+    }
+
+    let intact = fs::read(first).unwrap();
+    fs::copy(second, first).unwrap();
+    destination.expect_error(first, "has the content of changes-00000002").await;
+    fs::copy(&files(&older)[1], first).unwrap();
+    destination.expect_error(first, "belongs to another backup").await;
+    fs::remove_file(first).unwrap();
+    destination.expect_error(&folder.join("changes-00000001"), "is missing").await;
+    assert_eq!(destination.text(Some(10)).await.unwrap(), "10");
+    fs::write(first, intact).unwrap();
+    assert_eq!(destination.text(None).await.unwrap(), "10 11 12");
+    for file in [base, manifest] {
+        fs::remove_file(file).unwrap();
+        destination.expect_error(file, "is missing").await;
+    }
+}
+
+#[tokio::test]
+async fn forged_headers_with_valid_checksums_are_refused() {
+    let destination = Destination::new();
+    let folder = destination.backup(Origin::Create, 1, &[]).await;
+    let [base, path] = &files(&folder)[..] else { panic!() };
+    let intact = fs::read(base).unwrap();
+    for (offset, number, expected) in [(8, 2, "use a newer release"), (16, u32::MAX, "recorded size")] {
+        let mut forged = intact[..intact.len() - 8].to_vec();
+        forged[offset..offset + 4].copy_from_slice(&number.to_le_bytes());
+        forged.extend(xxh3_64(&forged).to_le_bytes());
+        fs::write(base, forged).unwrap();
+        destination.expect_error(base, expected).await;
+    }
+    fs::write(base, intact).unwrap();
+
+    let manifest = Manifest::decode(&fs::read(path).unwrap()).unwrap();
+    fs::write(path, Manifest { objects: u64::MAX, ..manifest.clone() }.encode()).unwrap();
+    destination.expect_error(&folder.join("base-00000001"), "is missing").await;
+    fs::write(path, Manifest { id: "../../etc".into(), ..manifest.clone() }.encode()).unwrap();
+    destination.expect_error(base, "belongs to another backup").await;
+    fs::write(path, Manifest { time_ms: u64::MAX, ..manifest }.encode()).unwrap();
+    destination.expect_error(base, "does not end with the cut").await;
+    fs::write(path, r#"{"format": 2, "other": []}"#).unwrap();
+    destination.expect_error(path, "use a newer release").await;
+}
+
+#[tokio::test]
+async fn retention_keeps_every_retained_time_restorable() {
+    let destination = Destination::new();
+    let created = destination.backup(Origin::Create, 1, &[]).await;
+    let first = destination.backup(Origin::Follow, 3, &[&[4], &[6]]).await;
+    destination.backup(Origin::Follow, 5, &[&[7, 8]]).await;
+    destination.backup(Origin::Follow, 12, &[&[14]]).await;
+    let interrupted = destination.backup(Origin::Create, 2, &[]).await;
+    fs::remove_file(interrupted.join("manifest.json")).unwrap();
+    fs::write(first.join("notes"), "not a backup object").unwrap();
+
+    let mut deleted_at = Vec::new();
+    for cutoff in 1..15 {
+        let restore_all =
+            async || futures_util::future::join_all((cutoff..15).map(|to| destination.text(Some(to)))).await;
+        let before = restore_all().await;
+        if destination.prune(15, 15 - cutoff).await > 0 {
+            deleted_at.push(cutoff);
+        }
+        assert_eq!(restore_all().await, before);
+    }
+    assert_eq!(deleted_at, [7, 12]);
+    assert!(interrupted.exists());
+
+    destination.prune(2 * DAY_MS, 1).await;
+    assert!(!interrupted.exists() && created.exists());
+    assert_eq!(files(&first), [first.join("notes")]);
+    assert_eq!(destination.text(None).await.unwrap(), "12 14");
+}

@@ -1,0 +1,41 @@
+//! `consort backup verify`: replays backups in memory, which compares the digests at every cut.
+
+use std::process::ExitCode;
+
+use consort_client::terminal;
+
+use crate::cli::Source;
+use crate::time::format_time;
+use crate::{inventory, read};
+
+/// Checks every backup, or with `--to` the one that a restore would use.
+pub async fn run(source: Source) -> Result<ExitCode, String> {
+    let store = source.store()?;
+    let backups = inventory::scan(&store).await?;
+    let chosen = match source.to.is_some() || backups.iter().all(|backup| backup.manifest == Ok(None)) {
+        true => std::slice::from_ref(inventory::select(&store, &backups, source.to)?),
+        false => &backups,
+    };
+    let mut failures = 0;
+    for backup in chosen {
+        if backup.manifest == Ok(None) {
+            terminal::error(format_args!("warning: {}", backup.incomplete_error()));
+            continue;
+        }
+        let counted = read::replay(backup, source.to).await.and_then(|(replay, time_ms)| {
+            let items =
+                replay.items().map_err(|error| format!("{} cannot be restored: {error}", backup.store))?;
+            Ok((items.count(), format_time(time_ms)))
+        });
+        match counted {
+            Ok((keys, time)) => {
+                terminal::line(format_args!("{} is intact: {keys} keys at {time}", backup.store))
+            }
+            Err(reason) => {
+                terminal::error(reason);
+                failures += 1;
+            }
+        }
+    }
+    Ok(if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

@@ -1,0 +1,8 @@
+//! Backups of real clusters, made and read with the command line.
+#![allow(clippy::disallowed_methods)]
+
+mod create;
+mod follow;
+mod save;
+mod support;
+mod survival;

@@ -1,0 +1,4 @@
+//! Longer tests: backups while nodes die, and backups in S3.
+
+mod nodes;
+mod s3;
