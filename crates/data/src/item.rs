@@ -19,7 +19,7 @@ pub struct Item {
 pub enum ItemValue {
     String(Bytes),
     /// Valid elements in the packed format of [`collection`](crate::collection), as
-    /// [`Operation::SetCollection`](crate::Operation::SetCollection) takes them. A stream includes its groups.
+    /// [`Operation::SetCollection`](crate::Operation::SetCollection) takes them. Streams include groups.
     Collection(Kind, Bytes),
 }
 
