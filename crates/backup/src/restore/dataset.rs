@@ -6,6 +6,7 @@ use bytes::Bytes;
 use consort_data::load::Packed;
 use consort_data::table::position_of;
 use consort_data::{Kind, Position, Table, ValueRef};
+use consort_replication::backup::{Replay, ReplayError};
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::memory_limit::MemoryLimit;
 use consort_replication::model::policy::Policy;
@@ -49,6 +50,26 @@ pub struct Item<'a> {
 }
 
 impl Dataset {
+    /// The replay must be at a cut.
+    pub fn from_replay(replay: &Replay) -> Result<Dataset, ReplayError> {
+        let metadata = replay.metadata();
+        let keyspaces = metadata.keyspaces.iter().map(|(prefix, keyspace)| {
+            let (read, memory_limit) = (metadata.reads.get(prefix).copied(), metadata.memory_limit(prefix));
+            (prefix.clone(), Keyspace { policy: keyspace.policy.clone(), read, memory_limit })
+        });
+        let mut dataset = Dataset {
+            keyspaces: keyspaces.collect(),
+            users: metadata.users.clone(),
+            libraries: metadata.libraries.clone(),
+            bytes: Vec::new(),
+            spans: Vec::with_capacity(replay.key_count() as usize),
+        };
+        for item in replay.items()? {
+            dataset.insert(&item.key, item.as_entry().value, item.expire_at_ms);
+        }
+        Ok(dataset)
+    }
+
     /// Each key may be inserted only once.
     pub fn insert(&mut self, key: &[u8], value: ValueRef<'_>, expire_at_ms: Option<u64>) {
         let start = self.bytes.len();

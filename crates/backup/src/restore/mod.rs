@@ -1,12 +1,33 @@
-//! `consort backup restore`: writes a backup into a running cluster.
+//! `consort backup restore`: writes a [`Dataset`] into a running cluster.
+//!
+//! Everything is checked first. Keyspaces, libraries, keys and users are then written, in that order. Data
+//! that already equals the backup is never a conflict, so an interrupted restore can be run again.
 
 mod dataset;
-
-pub use dataset::{Dataset, Item, Keyspace};
+mod definitions;
+mod findings;
+mod keys;
+mod keyspaces;
+mod target;
 
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
+use consort_client::status::text;
+use consort_client::terminal;
+use consort_data::load::Mode;
+use consort_data::mutation::MUTATION_VERSION;
+use consort_resp::Value;
+pub use dataset::{Dataset, Item, Keyspace};
+use tokio::signal::unix::{SignalKind, signal};
+
+use self::definitions::Definitions;
+use self::findings::{Findings, Tally, counted};
+use self::keys::{Limits, Loader};
+use self::keyspaces::{Existing, Plan};
+use self::target::{Link, Target};
 use crate::cli::{Cluster, Source};
+use crate::time::{format_time, parse_duration};
 
 #[derive(clap::Args, Debug)]
 pub struct Options {
@@ -14,8 +35,192 @@ pub struct Options {
     source: Source,
     #[command(flatten)]
     cluster: Cluster,
+    /// Restore only this keyspace, without users and functions; '' is the default keyspace. Any other prefix
+    /// selects the keys that begin with it. May be repeated
+    #[arg(long = "keyspace", value_name = "PREFIX")]
+    only: Vec<String>,
+    /// Overwrite keys, users and function libraries that differ from the backup
+    #[arg(long)]
+    replace: bool,
+    /// Keep keys, users and function libraries that differ from the backup, and restore the rest
+    #[arg(long, conflicts_with = "replace")]
+    keep_existing: bool,
+    /// Accept other guarantees: lower replica counts that exceed the cluster, and restore into existing
+    /// keyspaces that have another strategy
+    #[arg(long)]
+    adapt: bool,
+    /// Run all checks, but write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// How long to retry a request while the cluster is unavailable
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_duration)]
+    retry_for: Duration,
 }
 
-pub async fn run(_: Options) -> Result<ExitCode, String> {
-    Err("restore is not available yet".into())
+pub async fn run(options: Options) -> Result<ExitCode, String> {
+    let started = Instant::now();
+    let target = Target::connect(&options.cluster, options.retry_for).await?;
+    let unwritten = |reason: String| format!("{reason}\nnothing was written");
+    let mut dataset = read(&options.source).await.map_err(unwritten)?;
+    dataset.sort();
+    if !options.only.is_empty() {
+        dataset.users.clear();
+        dataset.libraries.clear();
+    }
+
+    let mut findings = Findings::default();
+    let plan = Restore::plan(&options, &target, &dataset, &mut findings).await.map_err(unwritten)?;
+    let loader = Loader::new(&dataset, &plan.keyspaces.destinations, plan.limits, &mut findings);
+    let is_strict = !options.replace && !options.keep_existing;
+    // A dry run reports the conflicts even if they would not stop the restore.
+    let conflicts = match plan.has_keys && (is_strict || options.dry_run) && findings.problems.is_empty() {
+        true => loader.run(&target, Mode::Check).await.map_err(unwritten)?,
+        false => Tally::default(),
+    };
+    if let Some(names) = plan.differences(&conflicts).filter(|_| is_strict) {
+        findings.problems.push(format!(
+            "the cluster has other values for {names}: pass --replace to overwrite them, or --keep-existing \
+             to restore the rest"
+        ));
+    }
+    if !findings.problems.is_empty() {
+        return Err(unwritten(findings.problems.join("\n")));
+    }
+    findings.notes.iter().for_each(|note| terminal::line(format_args!("note: {note}")));
+    if options.dry_run {
+        plan.report(&options, "would restore", &loader, &conflicts);
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let written = tokio::select! {
+        written = plan.write(&options, &target, &loader) => written,
+        interruption = interrupted() => Err(interruption),
+    };
+    let kept = written.map_err(|reason| {
+        format!(
+            "{reason}\nthe restore is incomplete, after {} of {}: run the same command again to finish it",
+            loader.done.get(),
+            counted(loader.total, "key")
+        )
+    })?;
+    plan.report(&options, "restored", &loader, &kept);
+    terminal::line(format_args!("finished in {:.1} s", started.elapsed().as_secs_f64()));
+    match is_strict && kept.count > 0 {
+        true => Err("clients wrote some keys during the restore: pass --replace to overwrite them".into()),
+        false => Ok(ExitCode::SUCCESS),
+    }
+}
+
+async fn read(source: &Source) -> Result<Dataset, String> {
+    let (replay, time_ms) = crate::open(&source.store()?, source.to).await?;
+    terminal::line(format_args!("restore point {}", format_time(time_ms)));
+    Dataset::from_replay(&replay).map_err(|error| format!("{} cannot be restored: {error}", source.location))
+}
+
+async fn interrupted() -> String {
+    let (Ok(mut interrupt), Ok(mut terminate)) =
+        (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
+    else {
+        return std::future::pending().await;
+    };
+    tokio::select! {
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+    "interrupted".into()
+}
+
+/// The changes to make, other than the keys.
+struct Restore {
+    keyspaces: Plan,
+    libraries: Definitions,
+    users: Definitions,
+    limits: Limits,
+    has_keys: bool,
+}
+
+impl Restore {
+    async fn plan(
+        options: &Options,
+        target: &Target,
+        dataset: &Dataset,
+        findings: &mut Findings,
+    ) -> Result<Restore, String> {
+        let link = &mut target.link();
+        // An empty batch tests the permission and the cluster version.
+        link.call(&[&b"BACKUP"[..], b"LOAD", b"CHECK", b"VALUES", &[MUTATION_VERSION]]).await?;
+        let (nodes, partitions) = (target.status.nodes.len() as u32, target.status.partitions.len() as u32);
+        let existing = Existing::fetch(link, nodes, partitions).await?;
+        let now_ms = cluster_time_ms(link).await?;
+        let keyspaces = Plan::new(dataset, &existing, (&options.only, options.adapt), now_ms, findings);
+        keyspaces.check(link, &existing, findings).await?;
+        let libraries =
+            definitions::plan_libraries(link, &dataset.libraries, options.replace, findings).await?;
+        let users = definitions::plan_users(link, &dataset.users, options.replace).await?;
+        let needed: [(bool, &[&str]); 4] = [
+            (true, &["CLIENT", "ACK", "sync"]),
+            (keyspaces.created().next().is_some(), &["KEYSPACE", "CREATE", "", "STRATEGY", "raft"]),
+            (!libraries.changed.is_empty(), &["FUNCTION", "RESTORE", ""]),
+            (!users.changed.is_empty(), &["ACL", "SETUSER", ""]),
+        ];
+        for (_, command) in needed.into_iter().filter(|(is_needed, _)| *is_needed) {
+            // A denial is a string. An error means that the user may not ask.
+            if let Value::Bulk(denial) =
+                link.request(&[&["ACL", "DRYRUN", target.user()], command].concat()).await?
+            {
+                findings.problems.push(String::from_utf8_lossy(&denial).into_owned());
+            }
+        }
+        let limits = Limits::fetch(link).await?;
+        Ok(Restore { keyspaces, libraries, users, limits, has_keys: existing.has_keys })
+    }
+
+    /// Returns the keys that were left unchanged.
+    async fn write(&self, options: &Options, target: &Target, loader: &Loader<'_>) -> Result<Tally, String> {
+        let link = &mut target.link();
+        self.keyspaces.apply(link).await?;
+        definitions::write_libraries(link, &self.libraries).await?;
+        let kept = loader.run(target, if options.replace { Mode::Replace } else { Mode::Keep }).await?;
+        definitions::write_users(link, &self.users, target.user()).await?;
+        Ok(kept)
+    }
+
+    fn differences(&self, keys: &Tally) -> Option<String> {
+        let tallies =
+            [(keys, "key"), (&self.users.conflicts, "user"), (&self.libraries.conflicts, "library")];
+        let parts: Vec<String> = tallies.iter().filter_map(|(tally, noun)| tally.describe(noun)).collect();
+        (!parts.is_empty()).then(|| parts.join(", "))
+    }
+
+    fn report(&self, options: &Options, verb: &str, loader: &Loader<'_>, differing: &Tally) {
+        terminal::line(format_args!(
+            "{verb} {}, {}, {} and {}",
+            counted(loader.total - if options.replace { 0 } else { differing.count }, "key"),
+            counted(self.keyspaces.created().count(), "keyspace"),
+            counted(self.users.changed.len(), "user"),
+            counted(self.libraries.changed.len(), "function library"),
+        ));
+        if self.keyspaces.expired > 0 {
+            terminal::line(format_args!(
+                "expired since the backup: {}",
+                counted(self.keyspaces.expired, "key")
+            ));
+        }
+        if let Some(names) = self.differences(differing) {
+            let action = if options.replace { "to be overwritten" } else { "left unchanged" };
+            terminal::line(format_args!("{action}, with other values in the cluster: {names}"));
+        }
+    }
+}
+
+/// Expiry is decided by the cluster's clock, not by this machine's.
+async fn cluster_time_ms(link: &mut Link<'_>) -> Result<u64, String> {
+    let parts =
+        consort_client::status::list(&link.call(&["TIME"]).await?, |part| text(part)?.parse::<u64>().ok());
+    match parts.as_deref() {
+        Some(&[seconds, microseconds]) => {
+            Ok(seconds.saturating_mul(1000).saturating_add(microseconds / 1000))
+        }
+        _ => Err("cannot parse the reply to TIME".into()),
+    }
 }

@@ -1,0 +1,367 @@
+//! Decides which keys are restored, the keyspace that each goes to, and the keyspaces to create.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use consort_client::status::{field, list, number, text};
+use consort_replication::model::policy::{Policy, StrategyKind};
+use consort_replication::model::replica_set::{Counters, Level, Replicas};
+use consort_resp::{Escaped, Value};
+
+use super::dataset::{Dataset, Keyspace};
+use super::findings::Findings;
+use super::target::Link;
+
+/// An option of `KEYSPACE CREATE` and its value, which may have several words.
+type Setting = (&'static str, String);
+
+/// The properties of a keyspace that decide which values it can hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Strategy {
+    pub kind: StrategyKind,
+    pub bounded: bool,
+}
+
+impl Strategy {
+    fn of(policy: &Policy) -> Strategy {
+        let bounded =
+            matches!(policy, Policy::MultiPrimary { options, .. } if options.counters == Counters::Bounded);
+        Strategy { kind: policy.strategy(), bounded }
+    }
+
+    pub fn is_merged(self) -> bool {
+        matches!(self.kind, StrategyKind::MultiPrimary | StrategyKind::Leaderless)
+    }
+
+    pub fn name(self) -> String {
+        format!("{}{}", self.kind.name(), if self.bounded { " with bounded counters" } else { "" })
+    }
+}
+
+/// The keyspaces and the size of the cluster before the restore.
+#[derive(Debug)]
+pub struct Existing {
+    /// Each with its entry in `KEYSPACE LIST`.
+    pub keyspaces: BTreeMap<Bytes, (Strategy, Value)>,
+    pub nodes: u32,
+    pub partitions: u32,
+    /// The replication factor, or the number of nodes if that is less.
+    pub copies: u32,
+    pub has_keys: bool,
+}
+
+impl Existing {
+    pub async fn fetch(link: &mut Link<'_>, nodes: u32, partitions: u32) -> Result<Existing, String> {
+        let parse = |entry: &Value| {
+            let Value::Bulk(prefix) = field(entry, "prefix")? else { return None };
+            let kind = StrategyKind::parse(text(field(entry, "strategy")?)?.as_bytes())?;
+            let bounded = field(entry, "counters").and_then(text).is_some_and(|name| name == "bounded");
+            Some((prefix.clone(), (Strategy { kind, bounded }, entry.clone())))
+        };
+        let listed = list(&link.call(&["KEYSPACE", "LIST"]).await?, parse);
+        let keyspaces: BTreeMap<_, _> = listed.into_iter().flatten().collect();
+        let factor = keyspaces.get(&b""[..]).and_then(|(_, entry)| number(field(entry, "replicas")?));
+        let copies = nodes.min(factor.ok_or("cannot parse the reply to KEYSPACE LIST")? as u32);
+        // Unlike DBSIZE, RANDOMKEY covers all nodes whatever their scan scope.
+        let has_keys = link.call(&["RANDOMKEY"]).await? != Value::Null;
+        Ok(Existing { keyspaces, nodes, partitions, copies, has_keys })
+    }
+}
+
+/// The keys that go to one keyspace of the cluster.
+#[derive(Debug)]
+pub struct Destination {
+    pub prefix: Bytes,
+    pub strategy: Strategy,
+    /// Indexes into the dataset, in order.
+    pub keys: Vec<usize>,
+}
+
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// `KEYSPACE CREATE` commands by prefix, and `KEYSPACE ALTER` for the empty prefix.
+    commands: BTreeMap<Bytes, Vec<Bytes>>,
+    pub destinations: Vec<Destination>,
+    pub expired: usize,
+}
+
+/// Finds the longest prefix of a key among a fixed set.
+struct Prefixes<'a, T> {
+    map: &'a BTreeMap<Bytes, T>,
+    lengths: BTreeSet<usize>,
+}
+
+impl<'a, T> Prefixes<'a, T> {
+    fn new(map: &'a BTreeMap<Bytes, T>) -> Self {
+        Prefixes { map, lengths: map.keys().map(Bytes::len).collect() }
+    }
+
+    fn of(&self, key: &[u8]) -> Option<(&'a Bytes, &'a T)> {
+        self.lengths.iter().rev().find_map(|length| self.map.get_key_value(key.get(..*length)?))
+    }
+}
+
+impl Plan {
+    /// `only` holds the prefixes given with `--keyspace`.
+    pub fn new(
+        dataset: &Dataset,
+        existing: &Existing,
+        (only, adapt): (&[String], bool),
+        now_ms: u64,
+        findings: &mut Findings,
+    ) -> Plan {
+        let (sources, mut plan) = (Prefixes::new(&dataset.keyspaces), Plan::default());
+        let (mut keys, wanted) = select(dataset, &sources, only, findings);
+        let selected = keys.len();
+        keys.retain(|index| dataset.get(*index).expire_at_ms.is_none_or(|at_ms| at_ms > now_ms));
+        plan.expired = selected - keys.len();
+
+        let mut strategies: BTreeMap<Bytes, Strategy> =
+            existing.keyspaces.iter().map(|(prefix, (strategy, _))| (prefix.clone(), *strategy)).collect();
+        for (prefix, keyspace) in dataset.keyspaces.iter().filter(|(prefix, _)| wanted.contains(prefix)) {
+            plan.add_keyspace(prefix, keyspace, existing, adapt, findings);
+            strategies.entry(prefix.clone()).or_insert(Strategy::of(&keyspace.policy));
+        }
+        for (prefix, strategy) in &strategies {
+            plan.destinations.push(Destination {
+                prefix: prefix.clone(),
+                strategy: *strategy,
+                keys: Vec::new(),
+            });
+        }
+        let numbers: BTreeMap<Bytes, usize> = strategies.into_keys().zip(0..).collect();
+        let numbers = Prefixes::new(&numbers);
+        for index in keys {
+            let number = numbers.of(dataset.get(index).key).map_or(0, |(_, number)| *number);
+            plan.destinations[number].keys.push(index);
+        }
+        for Destination { prefix, strategy, keys } in &plan.destinations {
+            let source = sources.of(prefix).map(|(_, keyspace)| Strategy::of(&keyspace.policy));
+            let Some(source) = source.filter(|source| source != strategy) else { continue };
+            if !keys.is_empty() || wanted.contains(prefix) {
+                let (name, here, there) = (Escaped(prefix), strategy.name(), source.name());
+                let text =
+                    format!("the keyspace '{name}' is {here} in the cluster, but {there} in the backup");
+                findings.weakening(adapt, text, "drop it first, or pass --adapt to restore into it as it is");
+            }
+        }
+        plan
+    }
+
+    fn add_keyspace(
+        &mut self,
+        prefix: &Bytes,
+        keyspace: &Keyspace,
+        existing: &Existing,
+        adapt: bool,
+        findings: &mut Findings,
+    ) {
+        let (name, strategy) = (Escaped(prefix), Strategy::of(&keyspace.policy));
+        let mut settings = settings(keyspace);
+        let command = |head: &[&str], settings: &[Setting]| {
+            let options =
+                settings.iter().flat_map(|(name, value)| [*name].into_iter().chain(value.split(' ')));
+            let words = head.iter().copied().chain(options).map(|word| Bytes::from(word.to_owned()));
+            let mut command: Vec<Bytes> = words.collect();
+            command.insert(2, prefix.clone());
+            command
+        };
+        if let Some((present, entry)) = existing.keyspaces.get(prefix) {
+            settings.retain(|setting| setting.0 != "GROUPS" && !is_listed(entry, setting));
+            if settings.is_empty() || *present != strategy {
+                return;
+            }
+            // The default keyspace always exists, so in a new cluster its options are nobody's choice.
+            if prefix.is_empty() && !existing.has_keys {
+                self.commands.insert(prefix.clone(), command(&["KEYSPACE", "ALTER"], &settings));
+            } else {
+                let options = describe(&settings);
+                findings
+                    .notes
+                    .push(format!("the keyspace '{name}' keeps its options; the backup has {options}"));
+            }
+            return;
+        }
+        let original = settings.clone();
+        fit(&mut settings, existing);
+        let (before, after): (Vec<_>, Vec<_>) = original
+            .into_iter()
+            .zip(settings.clone())
+            .filter(|(old, new)| old != new && old.0 != "GROUPS")
+            .unzip();
+        if !before.is_empty() {
+            let (before, after) = (describe(&before), describe(&after));
+            let text =
+                format!("the cluster is too small for {before} of the keyspace '{name}'; {after} fits");
+            findings.weakening(adapt, text, "add nodes, or pass --adapt to create it that way");
+        }
+        let mut create = command(&["KEYSPACE", "CREATE", "STRATEGY", strategy.kind.name()], &settings);
+        create.push(Bytes::from_static(b"LITERAL"));
+        self.commands.insert(prefix.clone(), create);
+    }
+
+    pub fn created(&self) -> impl Iterator<Item = &Bytes> {
+        self.commands.keys().filter(|prefix| !prefix.is_empty())
+    }
+
+    /// Looks for keys that a new keyspace would hide, for which the cluster refuses to create it.
+    pub async fn check(
+        &self,
+        link: &mut Link<'_>,
+        existing: &Existing,
+        findings: &mut Findings,
+    ) -> Result<(), String> {
+        let present = Prefixes::new(&existing.keyspaces);
+        let is_raft = |prefix: &Bytes| {
+            let mut enclosing =
+                self.destinations.iter().filter(|other| prefix.starts_with(&other.prefix)).rev();
+            enclosing.by_ref().take(2).all(|keyspace| keyspace.strategy.kind == StrategyKind::Raft)
+        };
+        for prefix in self.created().filter(|prefix| existing.has_keys && !is_raft(prefix)) {
+            let pattern: Vec<u8> = prefix.iter().flat_map(|byte| [b'\\', *byte]).chain([b'*']).collect();
+            let is_hidden =
+                |key: &&Bytes| present.of(key).is_some_and(|(owner, _)| owner.len() < prefix.len());
+            let mut cursor = Bytes::from_static(b"0");
+            loop {
+                let reply = link.call(&[b"SCAN", &cursor[..], b"MATCH", &pattern, b"COUNT", b"5000"]).await?;
+                let (next, keys) = scan_page(&reply).ok_or("cannot parse the reply to SCAN")?;
+                if let Some(key) = keys.iter().find(is_hidden) {
+                    findings.problems.push(format!(
+                        "the keyspace '{}' must be created, but would hide existing keys such as '{}': move \
+                         or delete them first",
+                        Escaped(prefix),
+                        Escaped(key)
+                    ));
+                    break;
+                }
+                if next == "0" {
+                    break;
+                }
+                cursor = next;
+            }
+        }
+        Ok(())
+    }
+
+    pub async fn apply(&self, link: &mut Link<'_>) -> Result<(), String> {
+        for (prefix, command) in &self.commands {
+            let failed = |reason| format!("cannot restore the keyspace '{}': {reason}", Escaped(prefix));
+            let Value::Error(reason) = link.request(command).await.map_err(failed)? else { continue };
+            // An attempt with an unknown outcome may have created it.
+            let entry = link.request(&[&b"KEYSPACE"[..], b"INFO", prefix]).await.map_err(failed)?;
+            let strategy = field(&entry, "strategy").and_then(text);
+            if prefix.is_empty() || strategy.is_none_or(|name| command[4] != name) {
+                return Err(failed(reason.into_owned()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the keys to restore and the prefixes of their keyspaces. A prefix in `only` that names no keyspace
+/// selects the keys that begin with it.
+fn select<'a>(
+    dataset: &'a Dataset,
+    sources: &Prefixes<'a, Keyspace>,
+    only: &[String],
+    findings: &mut Findings,
+) -> (Vec<usize>, BTreeSet<&'a Bytes>) {
+    if only.is_empty() {
+        return ((0..dataset.len()).collect(), dataset.keyspaces.keys().collect());
+    }
+    let (mut selected, mut keyspaces) = (vec![false; dataset.len()], BTreeSet::new());
+    for prefix in only.iter().map(String::as_bytes) {
+        let named = dataset.keyspaces.get_key_value(prefix).map(|(prefix, _)| prefix);
+        keyspaces.extend(named);
+        let mut is_found = named.is_some();
+        for (index, item) in dataset.items().enumerate().filter(|(_, item)| item.key.starts_with(prefix)) {
+            let owner = sources.of(item.key).map(|(prefix, _)| prefix);
+            if named.is_none() || named == owner {
+                (selected[index], is_found) = (true, true);
+                keyspaces.extend(owner);
+            }
+        }
+        if !is_found {
+            let text =
+                format!("the backup has no keyspace '{}' and no key with that prefix", Escaped(prefix));
+            findings.problems.push(text);
+        }
+    }
+    ((0..dataset.len()).filter(|index| selected[*index]).collect(), keyspaces)
+}
+
+/// Omits `REPLICAS` if it follows the replication factor, and `GROUPS` if it follows the partitions.
+fn settings(keyspace: &Keyspace) -> Vec<Setting> {
+    let count = |name, count: u32| (count > 0).then(|| (name, count.to_string()));
+    let word = |name, word: &str| Some((name, word.to_owned()));
+    let own = match &keyspace.policy {
+        Policy::Raft => Vec::new(),
+        Policy::PrimaryReplica { options, .. } => vec![
+            word("ACK", &options.acknowledgement.name()),
+            word("DURABILITY", if options.relaxed { "relaxed" } else { "durable" }),
+            count("REPLICAS", options.replicas),
+            count("MIN-IN-SYNC", options.min_in_sync),
+            word("MAX-LAG-BYTES", &options.max_lag_bytes.to_string()),
+            word("MAX-LAG-MS", &options.max_lag_ms.to_string()),
+            count("GROUPS", options.groups),
+        ],
+        Policy::MultiPrimary { options, .. } => vec![
+            match options.replicas {
+                Replicas::Count(replicas) => count("REPLICAS", replicas),
+                Replicas::AllZones => word("REPLICAS", "all-zones"),
+            },
+            word("CONFLICT", options.conflict.name()),
+            word("COUNTERS", options.counters.name()),
+        ],
+        Policy::Leaderless { options, .. } => vec![
+            count("REPLICAS", options.replicas),
+            word("R", &options.read.name()),
+            word("W", &options.write.name()),
+            word("CONFLICT", options.conflict.name()),
+            word("SLOPPY", if options.sloppy { "yes" } else { "no" }),
+        ],
+    };
+    let limit = keyspace.memory_limit;
+    let common = [
+        keyspace.read.map(|level| ("READ", level.name())),
+        limit.is_set().then(|| ("MAXMEMORY", limit.max_bytes.to_string())),
+        limit.is_set().then(|| ("EVICT", limit.eviction.name().to_owned())),
+    ];
+    own.into_iter().chain(common).flatten().collect()
+}
+
+/// Lowers the counts that exceed the cluster.
+fn fit(settings: &mut [Setting], existing: &Existing) {
+    // Only a primary-replica keyspace is limited by the replication factor.
+    let is_primary = settings.iter().any(|(name, _)| *name == "ACK");
+    let max_replicas = if is_primary { existing.copies } else { existing.nodes };
+    let replicas = settings.iter().find(|(name, _)| *name == "REPLICAS").and_then(|(_, n)| n.parse().ok());
+    let copies = replicas.unwrap_or(existing.copies).min(max_replicas);
+    for (name, value) in settings {
+        let Some(count) = value.rsplit(' ').next().and_then(|count| count.parse::<u32>().ok()) else {
+            continue;
+        };
+        match *name {
+            "ACK" if count >= copies => *value = "sync".into(),
+            "R" | "W" if count > copies => *value = Level::All.name(),
+            "REPLICAS" | "MIN-IN-SYNC" => *value = count.min(copies).to_string(),
+            "GROUPS" => *value = count.min(existing.partitions).to_string(),
+            _ => {}
+        }
+    }
+}
+
+fn is_listed(entry: &Value, (name, value): &Setting) -> bool {
+    let listed = field(entry, &name.to_lowercase().replace('-', "_"));
+    listed.and_then(|listed| text(listed).or(number(listed).map(|n| n.to_string()))).as_ref() == Some(value)
+}
+
+fn describe(settings: &[Setting]) -> String {
+    settings.iter().map(|(name, value)| format!("{name} {value}")).collect::<Vec<_>>().join(" ")
+}
+
+fn scan_page(reply: &Value) -> Option<(Bytes, Vec<Bytes>)> {
+    let bulk = |value: &Value| if let Value::Bulk(bytes) = value { Some(bytes.clone()) } else { None };
+    let Value::Array(parts) = reply else { return None };
+    Some((bulk(parts.first()?)?, list(parts.get(1)?, bulk)?))
+}

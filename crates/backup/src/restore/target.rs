@@ -1,0 +1,142 @@
+//! Connections to the cluster being restored. They retry, and move to other nodes.
+//!
+//! Every command of a restore may run twice, so an unknown outcome is retried like a temporary refusal.
+
+use std::time::{Duration, Instant};
+
+use consort_client::connection::{Connection, Login};
+use consort_client::status::Status;
+use consort_resp::Value;
+
+use crate::cli::Cluster;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longer than a node's own request timeout, so that its reason arrives.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// Buffers count towards `maxmemory`, so `OOM` may pass. A refused login may too, while a node starts.
+const SHORT_RETRY: Duration = Duration::from_secs(10);
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+const TEMPORARY: [&str; 10] = [
+    "BUSY",
+    "CLUSTERDOWN",
+    "DISKFULL",
+    "LOADING",
+    "NOQUORUM",
+    "NOREPLICAS",
+    "NORIGHTS",
+    "TIMEOUT",
+    "TRYAGAIN",
+    "UNKNOWN",
+];
+
+#[derive(Debug)]
+pub struct Target {
+    pub status: Status,
+    /// The address and id of each node, starting with the one that the user named.
+    nodes: Vec<(String, String)>,
+    login: Login,
+    retry_for: Duration,
+}
+
+impl Target {
+    pub async fn connect(cluster: &Cluster, retry_for: Duration) -> Result<Target, String> {
+        let (address, mut connection) = cluster.connect().await?;
+        let status = Status::fetch(&mut connection, REQUEST_TIMEOUT).await?;
+        let others = status.nodes.iter().filter(|node| node.id != status.id);
+        let mut nodes = vec![(address, status.id.clone())];
+        nodes.extend(others.map(|node| (node.client.clone(), node.id.clone())));
+        Ok(Target { status, nodes, login: cluster.login.clone(), retry_for })
+    }
+
+    pub fn user(&self) -> &str {
+        self.login.user.as_deref().unwrap_or("default")
+    }
+
+    pub fn link(&self) -> Link<'_> {
+        Link { target: self, node: 0, connection: None, ack_sync: false, wants_sync: false }
+    }
+}
+
+#[derive(Debug)]
+pub struct Link<'a> {
+    target: &'a Target,
+    node: usize,
+    connection: Option<Connection>,
+    /// Whether the connection has `CLIENT ACK sync`.
+    ack_sync: bool,
+    /// Whether writes must reach all in-sync replicas.
+    pub wants_sync: bool,
+}
+
+impl Link<'_> {
+    /// An error reply is an `Err`.
+    pub async fn call(&mut self, command: &[impl AsRef<[u8]>]) -> Result<Value, String> {
+        match self.request(command).await? {
+            Value::Error(text) => Err(text.into_owned()),
+            reply => Ok(reply),
+        }
+    }
+
+    /// An error reply that a retry would not change is `Ok`.
+    pub async fn request(&mut self, command: &[impl AsRef<[u8]>]) -> Result<Value, String> {
+        let (started, mut backoff) = (Instant::now(), MIN_BACKOFF);
+        // A node's refusal explains more than a later failure to reach another node.
+        let mut refusal = None;
+        loop {
+            let (failure, is_lasting) = match self.attempt(command).await {
+                Ok(Value::Error(text)) => {
+                    let code = text.split(' ').next().unwrap_or_default();
+                    if code != "OOM" && !TEMPORARY.contains(&code) {
+                        return Ok(Value::Error(text));
+                    }
+                    (refusal.insert(text.to_string()).clone(), code == "OOM")
+                }
+                Ok(reply) => return Ok(reply),
+                Err(failure) if failure.contains("WRONGPASS") || failure.contains("NOAUTH") => {
+                    (failure, true)
+                }
+                Err(failure) => (refusal.clone().unwrap_or(failure), false),
+            };
+            let limit = self.target.retry_for;
+            if started.elapsed() >= if is_lasting { limit.min(SHORT_RETRY) } else { limit } {
+                return Err(format!("{failure} (retried for {} s)", started.elapsed().as_secs()));
+            }
+            self.connection = None;
+            self.node = (self.node + 1) % self.target.nodes.len();
+            tokio::time::sleep(backoff).await;
+            backoff = (2 * backoff).min(MAX_BACKOFF);
+        }
+    }
+
+    async fn attempt(&mut self, command: &[impl AsRef<[u8]>]) -> Result<Value, String> {
+        let mut connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => self.open().await?,
+        };
+        if self.ack_sync != self.wants_sync {
+            let level = if self.wants_sync { "sync" } else { "default" };
+            let reply = connection.request(&["CLIENT", "ACK", level], REQUEST_TIMEOUT).await?;
+            if reply.is_error() {
+                return Ok(reply);
+            }
+            self.ack_sync = self.wants_sync;
+        }
+        let reply = connection.request_bytes(command, REQUEST_TIMEOUT).await?;
+        self.connection = Some(connection);
+        Ok(reply)
+    }
+
+    async fn open(&mut self) -> Result<Connection, String> {
+        let (address, id) = &self.target.nodes[self.node];
+        let mut connection = Connection::open(address, &self.target.login, CONNECT_TIMEOUT).await?;
+        // From here, an address that a node advertises may lead to another cluster, such as a local one.
+        let status = Status::fetch(&mut connection, CONNECT_TIMEOUT).await?;
+        if !self.target.nodes.iter().any(|(_, known)| *known == status.id) {
+            return Err(format!("{address} is not the cluster's node {id}"));
+        }
+        self.ack_sync = false;
+        Ok(connection)
+    }
+}
