@@ -171,7 +171,7 @@ fn links_and_headings_are_recognized() {
 const LAYERS: [(&str, &[&str]); 2] = [
     (
         "replication",
-        &["causal", "model", "catalogue", "contract", "ordered merged", "shard", "client backup"],
+        &["causal", "model", "catalogue", "recovery", "contract", "ordered merged", "shard", "client backup"],
     ),
     ("server", &["base", "config", "datadir", "state", "peer", "worker", "ops", "command", "client", "node"]),
 ];

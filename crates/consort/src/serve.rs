@@ -44,6 +44,10 @@ pub struct Options {
     /// peers
     #[arg(long)]
     rebuild: bool,
+    /// Make this node, the lone survivor of its cluster, the only member. Writes that it lacks are lost. Acts
+    /// once, and only if no other member answers
+    #[arg(long)]
+    force_new_cluster: bool,
     /// Stop when standard input closes, so that the node cannot outlive its parent process
     #[arg(long, hide = true)]
     stop_with_stdin: bool,
@@ -117,6 +121,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
         (.., Some(seed)) => StartMode::Join(seed),
         _ => StartMode::Normal,
     };
+    let start = if options.force_new_cluster { StartMode::ForceNewCluster(Box::new(start)) } else { start };
     let stop = stop_signal(options.stop_with_stdin)?;
     tokio::spawn(release_memory());
     consort_server::run(config, start, WRITE_BACKUP, stop).await.map_err(|failure| failure.to_string())?;

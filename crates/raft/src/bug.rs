@@ -110,6 +110,10 @@ consort_core::enum_with_all! {
         BackupMixesReplicas,
         /// A merged replica names its state without catching up with its peers.
         BackupSkipsCatchUp,
+        /// A forced recovery continues a group from the survivor with the shortest log.
+        ShorterSurvivorChosen,
+        /// After a forced recovery, survivors exchange messages with the nodes that were declared dead.
+        OldMajorityReadmitted,
         /// A write is proposed and then refused with `OOM`.
         OomAfterProposing,
         /// Writes are refused only for the memory of the node that prepares them.

@@ -92,7 +92,7 @@ impl Raft {
 
     /// Voters may campaign. So may a replica that loses its vote in a membership not known to be committed,
     /// because only such replicas may hold that entry (4.2.2).
-    pub(super) fn may_campaign(&self) -> bool {
+    pub fn may_campaign(&self) -> bool {
         self.memberships.is_voter_since(self.id, self.commit)
             && !self.is_removed()
             && !self.disk_full

@@ -19,6 +19,7 @@ mod batching;
 mod bug;
 mod elect;
 mod finish;
+mod force;
 pub mod group;
 mod lead;
 mod log;
@@ -45,6 +46,7 @@ pub use batching::{Backlog, Deferral};
 pub use bug::Bug;
 use consort_core::{Entry, EntryKind, NodeId, PartitionId, PersistToken, Random, Role, Time, planted};
 use finish::Outbox;
+pub use force::ForcedEntry;
 use lead::LeaderState;
 use log::Log;
 use membership::Memberships;
@@ -126,6 +128,7 @@ pub struct Raft {
     loaded: SnapshotMeta,
     /// `Some` if leaders are appointed rather than elected.
     appointed: Option<Box<primary::Appointed>>,
+    forced: Option<Box<force::Forced>>,
     /// The last index that the table has applied.
     applied_by_table: u64,
     outbox: Outbox,
@@ -203,6 +206,7 @@ impl Raft {
             loss_count_at_start: hard_state.loss_count,
             diverged,
             appointed: None,
+            forced: None,
             applied_by_table: applied,
             loaded: snapshot,
             outbox: Outbox { reset, role_changed: true, ..Outbox::default() },
@@ -382,7 +386,10 @@ impl Raft {
         self.log.set_durable(index);
         self.report_durable();
         self.admit_if_caught_up();
-        if self.role == Role::Candidate && self.persistence.durable() == self.ballot {
+        if self.role == Role::Candidate
+            && self.persistence.durable() == self.ballot
+            && !self.lead_if_forced(now)
+        {
             self.count_vote(self.id, now);
         }
         self.advance_commit();

@@ -15,6 +15,7 @@ pub mod catalogue;
 pub mod contract;
 pub mod merged;
 pub mod ordered;
+pub mod recovery;
 pub mod shard;
 
 pub use contract::event::Event;

@@ -52,5 +52,7 @@ pub fn founder(config: Config) -> Shared {
     let founding = Some(format::founding_catalogue(&config).placement());
     let checkpoint = CatalogueCheckpoint::open(&config.data).unwrap();
     let lock = consort_storage::FolderLock::acquire(&config.data).unwrap();
-    Shared::new(config, DataFolder { identity, roster, founding, losses: 0, checkpoint, lock })
+    let recovery = crate::datadir::recovery::RecoveryFile::open(&config.data, identity.node(), false, true);
+    let recovery = recovery.expect("the folder is new");
+    Shared::new(config, DataFolder { identity, roster, founding, losses: 0, checkpoint, recovery, lock })
 }

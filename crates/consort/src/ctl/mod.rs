@@ -2,6 +2,7 @@
 
 pub(crate) mod catalogue;
 mod clocks;
+mod recover;
 pub(crate) mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +52,9 @@ enum CtlCommand {
         #[arg(long)]
         wait: bool,
     },
+    /// Continue without nodes that are lost for good, after they have taken a majority with them
+    #[command(subcommand)]
+    Recover(recover::Command),
 }
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -81,6 +85,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
             Ok(ExitCode::SUCCESS)
         }
         CtlCommand::Moves { wait } => moves(&mut connection, wait).await,
+        CtlCommand::Recover(command) => recover::run(command, &address, connection, login).await,
     }
 }
 
@@ -211,6 +216,14 @@ impl Report {
             if partition.leader.is_none() {
                 alarms.push(format!("partition {number} has no reachable leader"));
             }
+        }
+        // A node that has just started is not connected yet, which alone is no cause for alarm.
+        if !alarms.is_empty() && statuses.values().any(|status| status.counter("without_quorum") != 0) {
+            alarms.push(
+                "a group has no reachable majority. If its other nodes are lost for good, run consort ctl \
+                 recover plan, or restart a lone survivor with --force-new-cluster"
+                    .into(),
+            );
         }
         alarms.extend(incomplete_copies(&statuses));
         let node = |node: &consort_client::status::Node| {

@@ -3,5 +3,6 @@
 mod backup;
 mod clients;
 mod local_cluster;
+mod lost_quorum;
 mod releases;
 mod verify;

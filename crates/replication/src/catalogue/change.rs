@@ -116,6 +116,8 @@ pub enum Change {
     DropKeyspace {
         prefix: Bytes,
     },
+    /// A step of a forced recovery.
+    Recover(Box<super::Repair>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -303,6 +305,7 @@ impl Change {
                 changes.iter().try_for_each(|change| change.edit(catalogue, touched))
             }
             Change::DropKeyspace { prefix } => drop_keyspace(catalogue, touched, prefix),
+            Change::Recover(repair) => super::repair::repair(catalogue, touched, repair),
         }
     }
 }
@@ -502,7 +505,7 @@ fn split(
 }
 
 /// Creates the child's record. Its leader's first report proves that the child exists on a majority.
-fn end_split(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, split: Split) {
+pub(super) fn end_split(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, split: Split) {
     catalogue.parents.push(split.parent);
     let parent = &mut catalogue.partitions[split.parent.0 as usize];
     let child = PartitionPlacement {

@@ -270,7 +270,8 @@ fn alter_leaderless_sets(
     number: u16,
     options: &Leaderless,
 ) -> Result<(), Refusal> {
-    check_quorums(catalogue, options)?;
+    // REPLICAS cannot change, and exceeds the number of nodes after a forced recovery.
+    check_levels(catalogue, options)?;
     let previous = catalogue.replica_sets_of(number).find_map(|(_, group)| group.leaderless);
     if previous.is_some_and(|previous| previous.replicas != options.replicas) {
         return refuse(
@@ -296,6 +297,10 @@ pub(super) fn check_quorums(catalogue: &Catalogue, options: &Leaderless) -> Resu
     if options.replicas as usize > members {
         return refuse(format!("REPLICAS {} exceeds the {members} nodes of the cluster", options.replicas));
     }
+    check_levels(catalogue, options)
+}
+
+fn check_levels(catalogue: &Catalogue, options: &Leaderless) -> Result<(), Refusal> {
     let copies = options.copies(catalogue.settings.replication_factor);
     for (name, level) in [("R", options.read), ("W", options.write)] {
         if let Level::Count(count) = level

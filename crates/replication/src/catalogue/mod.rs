@@ -30,6 +30,7 @@ pub mod plan;
 mod read_replicas;
 mod rebuild;
 mod record;
+mod repair;
 #[cfg(test)]
 mod tests;
 mod upgrade;
@@ -48,6 +49,7 @@ pub use failover::Target;
 pub use last_backup::LastBackup;
 pub use libraries::check_libraries;
 pub use record::{Record, RecordError, epoch_of, load, read_epoch};
+pub use repair::{Finish, Repair, first_of_generation, generation};
 use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;

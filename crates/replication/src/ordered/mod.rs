@@ -25,6 +25,7 @@ mod memory;
 mod proposals;
 mod read;
 mod reconfiguration;
+mod recovery;
 mod snapshot;
 mod snapshot_transfer;
 pub(crate) mod split;

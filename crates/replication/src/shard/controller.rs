@@ -247,6 +247,9 @@ impl Shard {
             }
             Some(catalogue) => {
                 self.reconcile_catalogue_members(catalogue, now);
+                if self.is_recovering(catalogue) {
+                    return;
+                }
                 self.controller.next_change(catalogue, &self.peers, &self.options, now.time)
             }
         };
@@ -256,7 +259,7 @@ impl Shard {
     }
 
     /// Submits a change that commits only if the catalogue is still `base`.
-    fn propose(&mut self, change: Change, base: &Catalogue, now: Now) {
+    pub(super) fn propose(&mut self, change: Change, base: &Catalogue, now: Now) {
         let call = match change.call(base) {
             Ok(Some(Call::Transaction { commands, .. }))
                 if planted!(self.options.raft, raft::Bug::ChangeOfAnyEpoch) =>

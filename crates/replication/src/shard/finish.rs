@@ -31,6 +31,7 @@ impl Shard {
         self.update_lost_writes();
         self.settle(now, outputs);
         self.barrier.flush(&mut self.outbox, outputs);
+        self.drop_fenced(outputs);
         self.assign_drops_to_batch();
     }
 

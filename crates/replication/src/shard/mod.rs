@@ -21,6 +21,7 @@ pub(crate) mod read_balancer;
 mod read_load;
 mod reads;
 mod reconcile;
+mod recovery;
 mod replica;
 mod replica_sets;
 mod routing;
@@ -93,6 +94,7 @@ pub struct Shard {
     disk_full: bool,
     memory: MemoryUsage,
     lost: BTreeMap<PartitionId, LostWrites>,
+    fence: recovery::Fence,
 }
 
 impl Shard {
@@ -150,6 +152,7 @@ impl Shard {
             disk_full: false,
             memory: MemoryUsage::default(),
             lost,
+            fence: recovery::Fence::default(),
         };
         shard.update_peers(&placement, now);
         for found in initial {
@@ -203,6 +206,9 @@ impl Shard {
     }
 
     fn on_message(&mut self, from: NodeId, incarnation: u64, message: Message, now: Now) {
+        if self.is_fenced(from) {
+            return;
+        }
         // A message from another local shard proves nothing about other nodes.
         let is_own = from == self.options.node;
         if !is_own {

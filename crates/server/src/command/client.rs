@@ -219,7 +219,14 @@ fn session(call: &mut Call<'_>) -> Action {
             };
             // Accepted even if this node lags: commands on keys are then refused until it has caught up.
             let before = call.session.resumed_at.unwrap_or_default();
-            call.session.resumed_at = Some(before.advanced_to(token.partition_count, token.keyspaces));
+            let generation = (!token.positions.is_empty()).then_some(token.generation);
+            let resumed =
+                before.advanced_to(token.partition_count, token.keyspaces).in_generation(generation);
+            let epoch = call.context.cluster.state().catalogue.as_ref().map_or(0, |known| known.epoch);
+            if resumed.precedes_recovery(epoch) {
+                return error(crate::state::session::ResumedAt::BEFORE_RECOVERY).into();
+            }
+            call.session.resumed_at = Some(resumed);
             call.session
                 .router
                 .resume(SessionHistory { positions: token.positions, ..SessionHistory::default() });

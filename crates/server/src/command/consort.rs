@@ -5,6 +5,7 @@ use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::status::PartitionStatus;
 use consort_replication::model::placement::{PartitionPlacement, ReadReplica, Split};
 use consort_replication::model::request::Admin;
+use consort_replication::recovery;
 use consort_resp::Value;
 
 use super::connection::uptime_ms;
@@ -13,6 +14,7 @@ use super::node::{members, moves_reply, no_catalogue, target_partitions};
 use super::process::process;
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map};
+use crate::ops::recover;
 use crate::state::cluster_view::{ClusterState, NodeView};
 use crate::state::replication_lag::LagReport;
 
@@ -33,6 +35,13 @@ pub(super) const CONSORT: Container = Container {
             about: "Drop or delay traffic to and from nodes, or list the injected faults. Requires \
                  development.faults.",
             run: fault,
+        },
+        Subcommand {
+            name: "recover",
+            arity: -2,
+            usage: "RECOVER [<plan> <orders>]",
+            about: "Survey this node's replicas, or take a step of a forced recovery. For consort ctl recover.",
+            run: recover,
         },
         Subcommand {
             name: "status",
@@ -62,6 +71,20 @@ fn transfer(call: &mut Call<'_>) -> Action {
         (Ok(partition), Ok(to)) => Action::Admin { partition, admin: Admin::Transfer { to } },
         (Err(error), _) | (_, Err(error)) => error.into(),
     }
+}
+
+fn recover(call: &mut Call<'_>) -> Action {
+    let number = |digits: &[u8]| u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
+    let request = || match &call.arguments[2..] {
+        [] => Some(recover::Request::default()),
+        [plan, orders] => {
+            let bytes: Option<Vec<u8>> = orders.chunks(2).map(|digits| Some(number(digits)? as u8)).collect();
+            Some(recover::Request { plan: number(plan)?, orders: recovery::decode(&bytes?)? })
+        }
+        _ => None,
+    };
+    let malformed = "ERR these are not orders from consort ctl recover of this release, nothing was done";
+    request().map_or_else(|| error(malformed).into(), Action::Recover)
 }
 
 fn fault(call: &mut Call<'_>) -> Action {
@@ -337,6 +360,7 @@ fn counters(context: &Context, state: &ClusterState) -> Value {
         ("fsync_max_us", integer(stats.fsync_max_us.get())),
         ("log_bytes", integer(stats.log_bytes.get())),
         ("disk_full", Value::Boolean(stats.full_logs.get() != 0)),
+        ("without_quorum", Value::Boolean(state.group_without_quorum().is_some())),
         ("clock_skew_alarm", Value::Boolean(state.clock().alarm)),
         ("clock_skew_ms", integer(state.clock().skew_ms)),
         ("clock_ahead_ms", integer(state.clock().correction_ms.min(0).unsigned_abs())),

@@ -75,6 +75,7 @@ pub enum Action {
     Functions(functions::Edit),
     /// `NODE UPGRADE`: asks every member for its version.
     Upgrade(crate::ops::upgrade::Upgrade),
+    Recover(crate::ops::recover::Request),
     /// Broadcast a script cache change to the other nodes, then send this reply.
     Scripts(crate::peer::script_exchange::Request, Value),
     SessionToken,

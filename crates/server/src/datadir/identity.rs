@@ -39,6 +39,9 @@ pub enum StartMode {
     /// Formats an empty data folder and joins the cluster through this peer address. A formatted one is used
     /// as it is.
     Join(Address),
+    /// Starts in the given mode, and then continues as the only member if no other answers. This happens only
+    /// once, so it may stay in a start script.
+    ForceNewCluster(Box<StartMode>),
 }
 
 /// The contents of `node.toml`.

@@ -4,6 +4,7 @@ pub mod catalogue_checkpoint;
 pub mod format;
 pub mod identity;
 pub mod rebuild;
+pub mod recovery;
 pub mod roster;
 pub mod shard_marker;
 pub mod unclean_shutdown;
@@ -16,6 +17,7 @@ use consort_storage::FolderLock;
 
 use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
 use crate::datadir::identity::Identity;
+use crate::datadir::recovery::RecoveryFile;
 use crate::datadir::roster::Roster;
 
 #[derive(Debug)]
@@ -27,6 +29,7 @@ pub struct DataFolder {
     /// The number of times the node may have lost unsynced writes ([`crate::datadir::unclean_shutdown`]).
     pub losses: u64,
     pub checkpoint: CatalogueCheckpoint,
+    pub recovery: RecoveryFile,
     /// Keeps other processes out of the folder.
     pub lock: FolderLock,
 }

@@ -7,11 +7,16 @@ use consort_storage::FolderLock;
 use crate::config::Config;
 use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
 use crate::datadir::identity::{Identity, StartMode};
+use crate::datadir::recovery::RecoveryFile;
 use crate::datadir::roster::Roster;
 use crate::datadir::{DataFolder, format, rebuild, shard_marker, unclean_shutdown};
 use crate::peer::join;
 
 pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, String> {
+    let (start, has_force_flag) = match start {
+        StartMode::ForceNewCluster(start) => (*start, true),
+        start => (start, false),
+    };
     let folder = &config.data;
     let lock = FolderLock::acquire(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     rebuild::mark_untracked(folder)?;
@@ -27,6 +32,7 @@ pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, Strin
     let roster = Roster::load(folder)
         .or_else(|reason| ignore_if_rebuilding(reason).map(|()| Roster::empty(folder)))?;
     let finished = found.as_ref().is_some_and(|found| !found.rebuilding);
+    let is_new = !finished || matches!(start, StartMode::Rebuild(_));
     let identity = match (found, start) {
         (found, StartMode::Rebuild(seed)) => join::join_cluster(config, &roster, found, seed, true).await?,
         (Some(found), _) if finished => {
@@ -39,19 +45,20 @@ pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, Strin
             join::join_cluster(config, &roster, found, Some(seed), false).await?
         }
         (found, StartMode::Bootstrap) => format::bootstrap(config, &roster, found)?,
-        (Some(_), StartMode::Normal) => {
+        (Some(_), _) => {
             return Err(format!(
                 "formatting {} was begun and not finished: start this node again with the same flag \
                  (--bootstrap, --join or --rebuild)",
                 folder.display()
             ));
         }
-        (None, StartMode::Normal) => return Err(unformatted_error(folder)),
+        (None, _) => return Err(unformatted_error(folder)),
     };
+    let recovery = RecoveryFile::open(folder, identity.node(), has_force_flag, is_new)?;
     let founding = if identity.joined { None } else { Some(format::read_founding(config)?) };
     let losses = unclean_shutdown::record_start(folder)?;
     let checkpoint = CatalogueCheckpoint::open(folder)?;
-    Ok(DataFolder { identity, roster, founding, losses, checkpoint, lock })
+    Ok(DataFolder { identity, roster, founding, losses, checkpoint, recovery, lock })
 }
 
 fn unformatted_error(folder: &Path) -> String {

@@ -13,6 +13,7 @@ use tokio::task::LocalSet;
 
 use crate::ops::acl::{freshness, passwords};
 use crate::ops::catalogue::change_catalogue;
+use crate::ops::recover;
 use crate::peer::{link, script_exchange};
 use crate::state::{Shared, or_fail};
 use crate::worker::Worker;
@@ -35,6 +36,8 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     local.spawn_local(or_fail(node.clone(), passwords::keep_published(worker.clone())));
     local.spawn_local(or_fail(node.clone(), flush_checkpoint_periodically(node.clone())));
     local.spawn_local(or_fail(node.clone(), sweep_tracking(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), recover::force_new_cluster(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), recover::warn_without_quorum(node.clone())));
     let worker = worker.clone();
     local.spawn_local(async move {
         script_exchange::copy_from_peers(&*worker, || worker.is_catalogue_loaded()).await

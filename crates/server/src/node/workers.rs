@@ -12,6 +12,7 @@ use consort_replication::Shard;
 use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::options::Options;
 use consort_replication::contract::recovered::Recovered;
+use consort_replication::recovery::Order;
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
@@ -216,7 +217,9 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
         !consort_replication::contract::recovered::is_dropped(found) || found.partition == CATALOGUE
     });
     let held: Vec<PartitionId> = held.map(|found| found.partition).collect();
-    Shard::new(options, node.first_placement.clone(), held, recovered, node.clock.now())
+    let mut shard = Shard::new(options, node.first_placement.clone(), held, recovered, node.clock.now());
+    shard.recover(&Order::Fence(node.recovery.fenced()), node.clock.now());
+    shard
 }
 
 fn founding_catalogue(node: &Shared) -> Option<Arc<Catalogue>> {

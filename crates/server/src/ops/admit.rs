@@ -1,7 +1,7 @@
 //! A member's side of a join or a rebuild: admits the node through the catalogue.
 
 use consort_core::NodeId;
-use consort_replication::catalogue::{Catalogue, Change, Member, MemberState};
+use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, generation};
 use tokio::net::TcpStream;
 
 use crate::datadir::roster::MemberList;
@@ -28,9 +28,15 @@ pub async fn admit(worker: &Worker, stream: &mut TcpStream, request: JoinRequest
     let change = |catalogue: &Catalogue| {
         // Checked against the catalogue that the change applies to, since a finalization may race with it.
         check_binary(catalogue.version, &request.name, request.newest)?;
+        if node.recovery.is_unfinished(catalogue) {
+            return Err("TRYAGAIN a forced recovery is not finished".into());
+        }
         let former = catalogue.member_named(&request.name).map(|(former, _)| former);
         let rebuilds = request.rebuilds != Rebuilds::No;
-        if rebuilds && former.is_none() {
+        // A forced recovery has already removed the nodes that it declared dead.
+        let was_lost =
+            generation(catalogue.epoch) > 0 && catalogue.removed.values().any(|name| *name == request.name);
+        if rebuilds && former.is_none() && !was_lost {
             return Err(format!(
                 "ERR there is no node '{}' in the cluster for this one to replace; start it with --join",
                 request.name

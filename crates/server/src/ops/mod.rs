@@ -9,6 +9,7 @@ pub mod force_failover;
 pub mod import;
 pub mod lost_writes;
 pub mod prefix_scan;
+pub mod recover;
 pub mod save;
 pub mod session_token;
 pub mod upgrade;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::PartitionId;
 use consort_data::crdt::VersionVector;
+use consort_replication::catalogue::generation;
 use consort_replication::client::session::SessionHistory;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Admin, Call, Reply};
@@ -23,6 +24,8 @@ use crate::worker::Worker;
 
 const MAX_TOKEN_BYTES: usize = 1 << 20;
 const VERSION: u8 = 2;
+/// The version of a token from a cluster that has been recovered by force. The generation follows it.
+const VERSION_RECOVERED: u8 = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// An attacker has to guess the MAC online, with one request per attempt.
 const MAC_BYTES: usize = 8;
@@ -42,6 +45,8 @@ fn mac(key: &[u8], bytes: &[u8]) -> Hmac<Sha256> {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Token {
+    /// The number of forced recoveries before the token was issued.
+    pub generation: u64,
     /// The partition count at the node that issued the token.
     pub partition_count: u32,
     /// The number of keyspaces that had been given their own groups by then.
@@ -61,9 +66,14 @@ pub fn parse(token: &[u8], key: &[u8]) -> Option<Token> {
     let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
     let mut bytes = Bytes::from(bytes?);
     let tag = (bytes.len() >= MAC_BYTES).then(|| bytes.split_to(MAC_BYTES))?;
-    if mac(key, &bytes).verify_truncated_left(&tag).is_err() || bytes.try_get_u8().ok()? != VERSION {
+    if mac(key, &bytes).verify_truncated_left(&tag).is_err() {
         return None;
     }
+    let generation = match bytes.try_get_u8().ok()? {
+        VERSION => 0,
+        VERSION_RECOVERED => bytes.try_get_u64_le().ok()?,
+        _ => return None,
+    };
     let (partition_count, keyspaces) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u16_le().ok()?);
     while !bytes.is_empty() {
         let partition = PartitionId(bytes.try_get_u32_le().ok()?);
@@ -73,16 +83,21 @@ pub fn parse(token: &[u8], key: &[u8]) -> Option<Token> {
         }
         positions.insert(partition, SessionPosition::decode(&bytes.split_to(length))?);
     }
-    Some(Token { partition_count, keyspaces, positions })
+    Some(Token { generation, partition_count, keyspaces, positions })
 }
 
 fn encode(token: &Token, key: &[u8]) -> String {
-    let Token { partition_count, keyspaces, positions: seen } = token;
+    let Token { generation, partition_count, keyspaces, positions: seen } = token;
     if seen.is_empty() {
         return String::new();
     }
     let mut bytes = BytesMut::new();
-    bytes.put_u8(VERSION);
+    if *generation == 0 {
+        bytes.put_u8(VERSION);
+    } else {
+        bytes.put_u8(VERSION_RECOVERED);
+        bytes.put_u64_le(*generation);
+    }
     bytes.put_u32_le(*partition_count);
     bytes.put_u16_le(*keyspaces);
     for (partition, seen) in seen {
@@ -126,7 +141,8 @@ pub async fn token(worker: &Worker, mut history: SessionHistory) -> Reply {
         history.advance(partition, position);
     }
     let (partition_count, keyspaces) = (worker.partition_count(), worker.placement().keyspaces_numbered);
-    let token = Token { partition_count, keyspaces, positions: history.positions };
+    let generation = generation(worker.placement().epoch);
+    let token = Token { generation, partition_count, keyspaces, positions: history.positions };
     Reply::Done(Value::bulk(encode(&token, &key(&worker.node.context.config))))
 }
 
@@ -152,10 +168,11 @@ mod tests {
         #[test]
         fn token_round_trips_and_rejects_changes(
             (partition_count, keyspaces) in any::<(u32, u16)>(),
+            generation in 0_u64..3,
             seen in proptest::collection::btree_map(any::<u32>().prop_map(PartitionId), seen(), 1..5),
             (index, digit) in (any::<prop::sample::Index>(), 0_u8..16),
         ) {
-            let groups = Token { partition_count, keyspaces, positions: seen };
+            let groups = Token { generation, partition_count, keyspaces, positions: seen };
             let token = encode(&groups, b"a");
             prop_assert_eq!(parse(token.as_bytes(), b"a"), Some(groups.clone()));
             prop_assert_eq!(parse(token.as_bytes(), b"b"), None, "a token of another cluster");
@@ -202,7 +219,12 @@ mod tests {
                 };
                 seen.insert(PartitionId(next() as u32), position);
             }
-            let token = Token { partition_count: next() as u32, keyspaces: next() as u16, positions: seen };
+            let token = Token {
+                generation: 0,
+                partition_count: next() as u32,
+                keyspaces: next() as u16,
+                positions: seen,
+            };
             let encoded = encode(&token, b"key").into_bytes();
             assert_eq!(parse(&encoded, b"key").as_ref(), Some(&token), "token {number}");
             assert_eq!(parse(&encoded, b"other"), None, "token {number}");

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use consort_data::Command;
 use consort_raft::group::Acknowledgement;
 use consort_replication::Placement;
+use consort_replication::catalogue::generation;
 use consort_replication::client::session::SessionRouter;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::replica_set::Quorum;
@@ -250,16 +251,36 @@ impl Drop for Session {
 pub struct ResumedAt {
     partitions: u32,
     keyspaces: u16,
+    /// The generation of the oldest token that has positions.
+    generation: Option<u64>,
 }
 
 impl ResumedAt {
+    pub const BEFORE_RECOVERY: &str = "ERR the session began before a forced recovery, which may have lost \
+        writes that it has seen: start a new session";
+
+    pub fn in_generation(self, generation: Option<u64>) -> ResumedAt {
+        ResumedAt { generation: self.generation.into_iter().chain(generation).min(), ..self }
+    }
+
+    /// Whether a forced recovery lies between the session and the catalogue of this epoch.
+    pub fn precedes_recovery(self, epoch: u64) -> bool {
+        self.generation.is_some_and(|own| own < generation(epoch))
+    }
+
     pub fn advanced_to(self, partitions: u32, keyspaces: u16) -> ResumedAt {
-        ResumedAt { partitions: self.partitions.max(partitions), keyspaces: self.keyspaces.max(keyspaces) }
+        ResumedAt {
+            partitions: self.partitions.max(partitions),
+            keyspaces: self.keyspaces.max(keyspaces),
+            ..self
+        }
     }
 
     /// Whether `placement` is at least as recent.
     pub fn is_covered_by(self, placement: &Placement) -> bool {
-        self.partitions <= placement.partition_count() && self.keyspaces <= placement.keyspaces_numbered
+        self.partitions <= placement.partition_count()
+            && self.keyspaces <= placement.keyspaces_numbered
+            && self.generation <= Some(generation(placement.epoch))
     }
 }
 

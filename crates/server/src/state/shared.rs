@@ -17,6 +17,7 @@ use crate::config::{Address, Config};
 use crate::datadir::DataFolder;
 use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
 use crate::datadir::identity::Identity;
+use crate::datadir::recovery::RecoveryFile;
 use crate::datadir::roster::Roster;
 use crate::datadir::version::ActiveVersion;
 use crate::state::Context;
@@ -39,6 +40,7 @@ pub struct Shared {
     /// known. Without a catalogue majority, this is the checkpoint's epoch.
     pub startup_epoch: AtomicU64,
     pub checkpoint: CatalogueCheckpoint,
+    pub recovery: RecoveryFile,
     /// Keeps other processes out of the data folder.
     _folder: FolderLock,
     pub clock: Clock,
@@ -51,7 +53,7 @@ pub struct Shared {
 impl Shared {
     pub fn new(config: Config, opened: DataFolder) -> Shared {
         assert!(planted::is_known(), "CONSORT_PLANTED names an unknown bug");
-        let DataFolder { identity, roster, founding, losses, checkpoint, lock } = opened;
+        let DataFolder { identity, roster, founding, losses, checkpoint, recovery, lock } = opened;
         let content = roster.content();
         let views = content.nodes.iter().map(|(name, record)| NodeView {
             id: NodeId(record.node),
@@ -77,6 +79,7 @@ impl Shared {
             first_placement: Arc::new(placement),
             startup_epoch: AtomicU64::new(u64::MAX),
             checkpoint,
+            recovery,
             _folder: lock,
             clock: Clock::start(),
             stop_now: AtomicBool::new(false),
@@ -167,6 +170,14 @@ impl Shared {
 
     pub async fn stop_requested(&self) {
         self.stop.notified().await;
+    }
+
+    /// Stops the node because `peer` has rejected it for good.
+    pub fn fail_rejected(&self, peer: &str, reason: &str) {
+        if let Err(reason) = self.recovery.record_refusal(reason) {
+            tracing::warn!(reason, "cannot record that this node is fenced out");
+        }
+        self.fail(format!("{peer} rejected this node: {reason}"));
     }
 
     /// Records a fatal error, which stops the node.

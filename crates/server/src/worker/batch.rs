@@ -172,6 +172,12 @@ impl Worker {
             }
             Delivery::Published(delivery) => self.deliver(state, delivery),
             Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
+            Delivery::Recover(orders, reply) => {
+                let now = self.node.clock.now();
+                orders.iter().for_each(|order| state.shard.recover(order, now));
+                let _ = reply.send(state.shard.survey(now));
+                state.inputs.push_back(Input::Wake);
+            }
             Delivery::HandOver => {
                 state.handing_over = true;
                 state.shard.hand_over(self.node.clock.now());

@@ -4,12 +4,14 @@
 //! worker takes everything at once.
 
 use std::net::TcpStream;
+use std::sync::Arc;
 
 use consort_core::PartitionId;
 use consort_replication::contract::Input;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Reply, Request};
-use tokio::sync::Notify;
+use consort_replication::recovery::{Order, Survey};
+use tokio::sync::{Notify, oneshot};
 
 use crate::base::preauth::PreAuthPermit;
 use crate::base::sync::Mutex;
@@ -56,6 +58,8 @@ pub enum Delivery {
     },
     Published(Push),
     Connection(Accepted),
+    /// Carry out the orders of a forced recovery, then survey the shard.
+    Recover(Arc<[Order]>, oneshot::Sender<Survey>),
     /// Transfer leadership to other nodes.
     HandOver,
     /// Close each connection once its replies are sent.

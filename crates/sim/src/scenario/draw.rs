@@ -182,6 +182,8 @@ consort_core::enum_with_all! {
         Hours,
         /// Wall clocks are hours off and are corrected, or virtual machines are paused, in any strategy.
         Clocks,
+        /// A majority is lost and the survivors are recovered by force, in any strategy.
+        Recovery,
     }
 }
 
@@ -214,6 +216,7 @@ impl Scenario {
                 scenario.faults.sort_by_key(|planned| planned.at);
             }
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
+            Focus::Recovery => scenario = Scenario::draw_with_lost_quorum(random),
             Focus::Members => {
                 scenario.nodes = 5;
                 scenario.replication_factor = 3;

@@ -7,6 +7,7 @@
 
 mod clocks;
 mod draw;
+mod recovery;
 mod text;
 
 use consort_raft::group::Acknowledgement;
@@ -89,6 +90,8 @@ pub enum Fault {
     /// A node is restarted with the new binary, or with the previous one.
     SwapBinary,
     Finalize,
+    /// Most nodes are lost for good. An operator recovers the survivors by force and rebuilds the others.
+    LoseQuorum,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

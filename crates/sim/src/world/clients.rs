@@ -90,6 +90,9 @@ impl World {
         let id = self.next_connection;
         let is_plain = self.is_plain(client);
         let node_id = self.nodes[node].id;
+        if self.disaster.is_dead(node_id) {
+            return false;
+        }
         let Some(process) = &mut self.nodes[node].process else { return false };
         self.next_connection += 1;
         let checks_sessions = !self.scenario.workload.levels.is_empty();

@@ -25,6 +25,9 @@ impl World {
         if !matches!(event, ShardEvent::Applied { .. } | ShardEvent::Lease { .. }) {
             self.log(|| format!("node {} reports {event:?}", id.0));
         }
+        if self.disaster.has_struck() && self.on_event_after_loss(node, &event)? {
+            return Ok(());
+        }
         match event {
             ShardEvent::Causal { event: causal::Event::DigestMismatch { from, .. }, .. } => {
                 self.check_merged_replicas()?;

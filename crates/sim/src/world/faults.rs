@@ -115,6 +115,7 @@ impl World {
             Fault::Split => self.request_split(),
             Fault::SwapBinary => self.swap_binary(lasts),
             Fault::Finalize => self.finalize_upgrade(),
+            Fault::LoseQuorum => self.lose_quorum(),
             Fault::Rest => {
                 self.rest_until = self.at + lasts;
                 if lasts > MINUTE {

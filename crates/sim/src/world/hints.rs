@@ -48,7 +48,7 @@ impl World {
 
     /// A removed node counts as a lost disk.
     pub(super) fn check_disks(&mut self) -> Result<(), Violation> {
-        if self.scenario.leaderless.is_none() {
+        if self.scenario.leaderless.is_none() || self.disaster.has_struck() {
             return Ok(());
         }
         let newest = self.operator.newest().clone();

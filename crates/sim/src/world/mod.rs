@@ -16,6 +16,7 @@ mod hints;
 mod nodes;
 mod operator;
 mod promises;
+mod recovery;
 mod rolling;
 mod stages;
 mod upgrade;
@@ -200,6 +201,7 @@ pub struct World {
     history: History,
     follower: export::Follower,
     upgrade: upgrade::Upgrade,
+    disaster: recovery::Disaster,
     pub counters: Counters,
     pub story: Story,
 }
@@ -273,6 +275,7 @@ impl World {
             history: History::default(),
             follower: export::Follower::default(),
             upgrade: upgrade::Upgrade::default(),
+            disaster: recovery::Disaster::default(),
             counters: Counters::default(),
             story: Story::new(keep_story),
             scenario,
@@ -330,6 +333,9 @@ impl World {
             if let Some(violation) = self.pending_violation.take() {
                 return Err(violation);
             }
+        }
+        if self.disaster.has_struck() {
+            return self.check_recovery();
         }
         let lost_keys = self.check_acknowledged_writes()?;
         self.history.forget(&lost_keys);

@@ -27,7 +27,7 @@ impl World {
     }
 
     pub(super) fn start_node(&mut self, node: usize) -> Result<(), Violation> {
-        if self.nodes[node].outside {
+        if self.nodes[node].outside && !self.disaster.has_returned(self.nodes[node].id) {
             return Ok(());
         }
         if self.nodes[node].disk_lost {
@@ -95,6 +95,7 @@ impl World {
             self.digests.on_loaded(id, partition, self.logs.highest(partition));
         }
         self.nodes[node].corrupted = false;
+        self.restore_fence(node);
         Ok(())
     }
 
@@ -258,6 +259,7 @@ impl World {
                             self.merged.on_sent(*partition, payload)?;
                         }
                     }
+                    self.disaster.check_sent(self.nodes[node].id, to)?;
                     self.on_hint_sent(&message)?;
                     self.check_message_version(node, &message)?;
                     if let wire::Message::Causal { message, .. } = &message

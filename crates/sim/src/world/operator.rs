@@ -122,6 +122,16 @@ impl Operator {
         self.pending.retain(|change| !matches!(change, Change::Place(_)));
     }
 
+    /// Forgets the pending changes, and the catalogues that a lost majority may have taken with it.
+    pub fn forget_after(&mut self, epoch: u64) {
+        self.pending.clear();
+        self.catalogues.retain(|known, _| *known <= epoch);
+    }
+
+    pub fn last_pending(&mut self) -> Option<&mut Change> {
+        self.pending.last_mut()
+    }
+
     pub fn is_founder(&self, node: NodeId) -> bool {
         self.founding.members.contains_key(&node)
     }

@@ -32,11 +32,13 @@ impl World {
         self.queue.push(self.at + TICK, Event::Tick);
         self.periodic_checks()?;
         self.step_rolling_rebuild()?;
+        self.step_recovery()?;
         if (self.at / TICK).is_multiple_of(5) {
             self.submit_changes();
         }
         let idle = self.clients.iter().all(crate::client::Client::is_idle);
         let reached = match self.stage {
+            Stage::Calm if self.disaster.has_struck() => !self.disaster.is_in_progress(),
             Stage::Break | Stage::Calm => self.at >= self.stage_ends,
             Stage::Drain => idle,
             Stage::Probe | Stage::Audit => idle && self.tasks.is_empty(),
@@ -60,6 +62,10 @@ impl World {
             }
             Stage::Calm => Stage::Drain,
             Stage::Drain => {
+                if self.disaster.has_struck() {
+                    // Clients have seen writes that are lost.
+                    self.history = Default::default();
+                }
                 self.plan_probes();
                 Stage::Probe
             }
@@ -72,6 +78,7 @@ impl World {
             Stage::Rest | Stage::Over => Stage::Over,
         };
         let duration = match self.stage {
+            Stage::Calm if self.disaster.has_struck() => super::recovery::RECOVERY_BOUND,
             Stage::Calm => CALM,
             // Merged replicas scan 500 keys a second before they quiesce, and may have to start over.
             Stage::Rest => PROGRESS_BOUND + 4 * MILLISECOND * self.max_keys(),

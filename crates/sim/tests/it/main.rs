@@ -2,5 +2,6 @@
 
 mod moves;
 mod planted;
+mod recovery;
 mod scenarios;
 mod seeds;

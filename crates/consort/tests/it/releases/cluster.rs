@@ -54,6 +54,11 @@ pub fn node_named(wanted: &str) -> usize {
 
 impl Cluster {
     pub fn new(binary: &Path) -> Cluster {
+        Cluster::with_nodes(binary, NODES)
+    }
+
+    /// A cluster of only the first `count` nodes.
+    pub fn with_nodes(binary: &Path, count: usize) -> Cluster {
         static COUNT: AtomicU32 = AtomicU32::new(1);
         let (process, number) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let folder = std::env::temp_dir().join(format!("consort-release-{process}-{number}"));
@@ -66,7 +71,7 @@ impl Cluster {
             let (client, peer) = (cluster.address(6100, node), cluster.address(6200, node));
             format!("[[nodes]]\nname = \"{}\"\nclient = \"{client}\"\npeer = \"{peer}\"\n", name(node))
         };
-        let nodes: String = (0..NODES).map(entry).collect();
+        let nodes: String = (0..count).map(entry).collect();
         fs::write(cluster.config(), format!("{SETTINGS}{nodes}")).unwrap();
         cluster
     }
@@ -122,6 +127,18 @@ impl Cluster {
             let _ = child.kill();
             let _ = child.wait();
         }
+    }
+
+    /// Waits for the process to exit by itself.
+    pub fn wait(&mut self, node: usize) -> std::process::ExitStatus {
+        let child = self.children[node].as_mut().expect("the node was started");
+        let status = eventually("an exit", || child.try_wait().unwrap().ok_or(name(node)));
+        self.children[node] = None;
+        status
+    }
+
+    pub fn log(&self, node: usize) -> String {
+        fs::read_to_string(self.folder.join(format!("{}.log", name(node)))).unwrap_or_default()
     }
 
     pub fn kill_all(&mut self) {

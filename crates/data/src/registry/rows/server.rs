@@ -278,6 +278,7 @@ const CONSORT: &[Command] = &[
         "Disconnects this node from other nodes; for test clusters only.",
     ),
     row("consort|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
+    row("consort|recover", -2, ADMIN, "", "0.1.0", "Takes a step of a forced recovery."),
     row("consort|status", 2, ADMIN, "", "0.1.0", "Returns nodes, partitions and counters."),
     row("consort|transfer", 4, ADMIN, "", "0.1.0", "Transfers a partition's leadership to a node."),
 ];

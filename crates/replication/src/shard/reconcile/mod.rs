@@ -74,6 +74,15 @@ impl Reconciler {
         self.dropping.contains_key(&partition)
     }
 
+    pub fn is_dropping_any(&self) -> bool {
+        !self.dropping.is_empty()
+    }
+
+    /// The partitions that have stored state but no open replica.
+    pub fn stored(&self) -> impl Iterator<Item = PartitionId> {
+        self.dropped.keys().copied()
+    }
+
     /// Whether this shard once held the partition.
     pub fn was_dropped(&self, partition: PartitionId) -> bool {
         self.dropped.contains_key(&partition)

@@ -51,6 +51,10 @@ impl PendingChildren {
         PendingChildren { awaiting_split, parents: BTreeMap::new() }
     }
 
+    pub fn awaits_any(&self) -> bool {
+        !self.awaiting_split.is_empty()
+    }
+
     pub fn awaits(&self, partition: PartitionId) -> bool {
         self.awaiting_split.contains_key(&partition)
     }

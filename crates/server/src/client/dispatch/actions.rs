@@ -58,6 +58,7 @@ impl Dispatch {
             | Action::BackupStart
             | Action::BackupNext
             | Action::Save { .. }
+            | Action::Recover(_)
             | Action::SessionToken => {
                 self.defer(Deferred::Begin(action));
             }
@@ -143,6 +144,9 @@ impl Dispatch {
                 self.reply_with(
                     async move { change_reply(crate::ops::save::run(worker, in_background).await) },
                 );
+            }
+            Action::Recover(request) => {
+                self.reply_with(async move { change_reply(request.run(&worker).await) });
             }
             Action::SessionToken => {
                 self.collect_positions();

@@ -18,6 +18,7 @@ use super::Dispatch;
 use crate::command::{self, NO_CATALOGUE, is_temporary};
 use crate::state::acl::needs_authentication;
 use crate::state::clients::Client;
+use crate::state::session::ResumedAt;
 
 const LOCKED: &str = "NOAUTH other members require a password and this node has none: set it in this node's configuration, \
      or run NODE UPGRADE FINALIZE";
@@ -94,6 +95,9 @@ impl Dispatch {
             return Err(NO_CATALOGUE);
         }
         match self.session.resumed_at {
+            Some(resumed) if resumed.precedes_recovery(self.worker.placement().epoch) => {
+                Err(Value::error(ResumedAt::BEFORE_RECOVERY))
+            }
             Some(resumed) if !resumed.is_covered_by(&self.worker.placement()) => {
                 Err(Value::error(BEHIND_SESSION))
             }

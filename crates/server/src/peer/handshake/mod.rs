@@ -25,6 +25,7 @@ use std::{fmt, io};
 
 use bytes::{BufMut, BytesMut};
 use consort_replication::Version;
+use consort_replication::catalogue::generation;
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
@@ -33,6 +34,7 @@ use tokio::net::TcpStream;
 
 use crate::base::random;
 use crate::datadir::identity::{FoundingParams, Identity};
+use crate::datadir::recovery::fenced_out;
 use crate::datadir::roster::{IdentityMismatch, MemberList};
 use crate::peer::link::Peers;
 use crate::state::Shared;
@@ -224,10 +226,12 @@ pub async fn accept(stream: &mut TcpStream, node: &Shared) -> Result<Incoming, R
     write(stream, &Frame::Welcome(ours, proof)).await?;
     let proof = match read(stream).await? {
         Frame::Proof(proof) => proof,
-        // Any host can dial, so without a secret the refusal cannot be authenticated.
+        // Any host can dial, so without a secret the refusal cannot be authenticated. An old majority that
+        // ran on may have removed this node.
         other => {
             return Err(parse_refusal(other, |proof| {
                 secret.is_some()
+                    && !is_fenced_out(node, &theirs)
                     && check_proof(secret, ProofPurpose::DialerRefuses, &transcript, proof).is_ok()
             }));
         }
@@ -358,6 +362,9 @@ fn check_name(theirs: &Hello, expected: &str) -> Result<(), Refusal> {
 fn check_peer(node: &Shared, theirs: &Hello) -> Result<(), Refusal> {
     let (ours, identity) = (&node.identity, &theirs.identity);
     ours.founding_params().check_same(&identity.founding_params())?;
+    if is_fenced_out(node, theirs) {
+        return Err(Refusal { wiped: true, unknown_peer: false, reason: fenced_out(&identity.name) });
+    }
     node.version.admits(&identity.name, theirs.newest)?;
     if identity.name == ours.name || identity.node == ours.node {
         return Err(format!("two nodes claim to be '{}'", identity.name).into());
@@ -370,6 +377,15 @@ fn check_peer(node: &Shared, theirs: &Hello) -> Result<(), Refusal> {
         Err(IdentityMismatch::Unknown(reason)) => Err(Refusal { wiped: false, unknown_peer: true, reason }),
         Err(IdentityMismatch::Disk(reason)) => Err(reason.into()),
     }
+}
+
+/// Whether a forced recovery has left the peer behind. The survivors never knew of a node that joined only
+/// the old majority, but its member list is of an earlier generation.
+fn is_fenced_out(node: &Shared, theirs: &Hello) -> bool {
+    let members = node.roster.content();
+    let is_member = members.nodes.values().any(|record| record.node == theirs.identity.node);
+    node.recovery.fenced().contains(&theirs.identity.node())
+        || (!is_member && generation(theirs.members_epoch) < generation(members.epoch))
 }
 
 /// The purpose of a proof, which is part of the HMAC so that it cannot be reused for another.

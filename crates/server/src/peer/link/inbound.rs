@@ -50,7 +50,7 @@ pub async fn receive<S: Sink>(
         Ok(Ok(Incoming::MembersOnly)) => return None,
         Ok(Ok(Incoming::Join(request))) => return Some((stream, *request, permit)),
         Ok(Err(Rejection::WeAreWiped(reason))) => {
-            node.fail(format!("{address} rejected this node: {reason}"));
+            node.fail_rejected(&address, &reason);
             return None;
         }
         Ok(Err(rejection)) => {

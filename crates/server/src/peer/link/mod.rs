@@ -194,14 +194,16 @@ impl Peers {
         peers
     }
 
-    /// Ensures that there is a link to every other member in the roster.
+    /// Ensures that there is a link to every other member in the roster that is not fenced.
     pub fn follow_roster(&self, node: &Shared) {
         let configured = |name: &str| {
             let member = node.context.config.nodes.iter().find(|member| member.name == name);
             member.map(|member| member.peer.clone())
         };
+        let fenced = node.recovery.fenced();
+        let is_peer = |id: NodeId| id != node.identity.node() && !fenced.contains(&id);
         let members =
-            node.roster.content().nodes.into_iter().filter(|(_, record)| record.node != node.identity.node);
+            node.roster.content().nodes.into_iter().filter(|(_, record)| is_peer(NodeId(record.node)));
         let members = members.map(|(name, record)| {
             let mut addresses: Vec<Address> = Address::parse(&record.peer).into_iter().collect();
             addresses.extend(configured(&name).filter(|address| !addresses.contains(address)));

@@ -58,7 +58,7 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
                 tracing::info!(peer = link.name, %error, "connection lost");
             }
             Err(Rejection::WeAreWiped(reason)) => {
-                node.fail(format!("node '{}' rejected this node: {reason}", link.name));
+                node.fail_rejected(&format!("node '{}'", link.name), &reason);
             }
             Err(rejection) => {
                 let reason = rejection.to_string();

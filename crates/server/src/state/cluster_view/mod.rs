@@ -80,6 +80,20 @@ impl ClusterState {
         self.nodes.iter().find(|node| node.id == id)
     }
 
+    /// Names the catalogue or a partition of whose voters no majority is connected to this node.
+    pub fn group_without_quorum(&self) -> Option<String> {
+        let is_lost =
+            |nodes: &[NodeId]| 2 * nodes.iter().filter(|node| self.is_alive(**node)).count() <= nodes.len();
+        let Some(catalogue) = &self.catalogue else {
+            let members: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
+            return is_lost(&members).then(|| "the catalogue".into());
+        };
+        let partitions =
+            (0..).map(PartitionId).zip(catalogue.partitions.iter().map(|record| &record.replicas));
+        let mut all = [(consort_core::CATALOGUE, &catalogue.voters)].into_iter().chain(partitions);
+        all.find(|(_, voters)| is_lost(voters)).map(|(partition, _)| catalogue.describe(partition))
+    }
+
     pub fn is_alive(&self, id: NodeId) -> bool {
         id == self.myself || self.node(id).is_some_and(|node| node.alive)
     }

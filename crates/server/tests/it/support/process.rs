@@ -22,7 +22,8 @@ pub fn run() {
     let text = fs::read_to_string(&path).expect("read the configuration");
     let sources = Sources { file: Some((&path, &text)), ..Sources::default() };
     let config = load(sources).expect("the configuration is valid").config;
-    let start = match start.as_str() {
+    let is_forced = start.starts_with("force ");
+    let start = match start.trim_start_matches("force ") {
         "bootstrap" => StartMode::Bootstrap,
         "rebuild" => StartMode::Rebuild(None),
         start => match start.strip_prefix("join ") {
@@ -30,6 +31,7 @@ pub fn run() {
             None => StartMode::Normal,
         },
     };
+    let start = if is_forced { StartMode::ForceNewCluster(Box::new(start)) } else { start };
     let log = tracing_subscriber::fmt().with_max_level(tracing::Level::INFO).with_ansi(false);
     log.with_writer(std::io::stderr).init();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -50,6 +52,16 @@ pub fn run() {
     }
 }
 
+fn mode_name(start: StartMode) -> String {
+    match start {
+        StartMode::Normal => "normal".to_string(),
+        StartMode::Bootstrap => "bootstrap".to_string(),
+        StartMode::Rebuild(_) => "rebuild".to_string(),
+        StartMode::Join(address) => format!("join {address}"),
+        StartMode::ForceNewCluster(start) => format!("force {}", mode_name(*start)),
+    }
+}
+
 pub struct Node {
     pub name: String,
     pub port: u16,
@@ -63,12 +75,7 @@ pub struct Node {
 impl Node {
     pub fn start(&mut self, start: StartMode) {
         assert!(self.child.is_none(), "the node is already running");
-        let start = match start {
-            StartMode::Normal => "normal".to_string(),
-            StartMode::Bootstrap => "bootstrap".to_string(),
-            StartMode::Rebuild(_) => "rebuild".to_string(),
-            StartMode::Join(address) => format!("join {address}"),
-        };
+        let start = mode_name(start);
         let log = fs::OpenOptions::new().create(true).append(true).open(self.log_path()).expect("a log file");
         let child = Command::new(std::env::current_exe().expect("this program has a path"))
             .args(["--exact", "node_process", "--ignored", "--nocapture", "--test-threads", "1"])

@@ -1,0 +1,150 @@
+//! The catalogue changes that a forced recovery makes. The module `recovery` decides them.
+//!
+//! The lost nodes may have used epochs, terms, versions and replica ids that no survivor knows. A recovery
+//! therefore starts a new *generation* of these numbers, far above any that was in use.
+
+use std::collections::BTreeSet;
+
+use consort_core::{NodeId, PartitionId};
+use serde::{Deserialize, Serialize};
+
+use super::change::{end_split, refuse};
+use super::{Catalogue, Change, Record, Refusal, plan};
+use crate::model::placement::Split;
+
+const GENERATION_STEP: u64 = 1_000_000_000_000;
+/// Replica ids are stored with every mutation, so they skip fewer numbers.
+const REPLICA_ID_STEP: u64 = 1_000;
+
+/// The generation of an epoch or term; 0 before the first recovery.
+pub fn generation(number: u64) -> u64 {
+    number / GENERATION_STEP
+}
+
+/// The first epoch or term of a generation.
+pub fn first_of_generation(generation: u64) -> u64 {
+    generation.saturating_mul(GENERATION_STEP)
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Repair {
+    /// Records splits that partitions have made, given by the first slot of each child in id order.
+    Splits(Vec<u16>),
+    /// Has a node open an empty replica of a partition that has no other.
+    Open(PartitionId, NodeId),
+    Finish(Finish),
+}
+
+/// The last step of a recovery: removes the dead nodes and records what the survivors hold.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finish {
+    pub epoch: u64,
+    pub dead: BTreeSet<NodeId>,
+    /// The highest keyspace number that a survivor has stored.
+    pub keyspaces_numbered: u16,
+    /// The forced partitions, each with the log index of its membership and its voters.
+    pub partitions: Vec<(PartitionId, u64, Vec<NodeId>)>,
+    /// The `primary-replica` groups, each with its new primary and the other survivors that hold data.
+    pub primaries: Vec<(PartitionId, NodeId, Vec<NodeId>)>,
+}
+
+pub(super) fn repair(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    repair: &Repair,
+) -> Result<(), Refusal> {
+    match repair {
+        Repair::Splits(first_slots) => {
+            first_slots.iter().try_for_each(|first_slot| record_split(catalogue, touched, *first_slot))
+        }
+        Repair::Open(partition, node) => {
+            Change::Place(vec![(*partition, vec![*node])]).edit(catalogue, touched)
+        }
+        Repair::Finish(finish) => {
+            touched.extend(Record::all(catalogue));
+            finish.edit(catalogue)?;
+            touched.extend(Record::all(catalogue));
+            Ok(())
+        }
+    }
+}
+
+fn record_split(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    first_slot: u16,
+) -> Result<(), Refusal> {
+    let mut records = catalogue.partitions.iter();
+    let parent = records.position(|record| record.first_slot < first_slot && first_slot <= record.last_slot);
+    let Some(parent) = parent else {
+        return refuse(format!("no partition can be split at slot {first_slot}"));
+    };
+    let (parent, child) = (PartitionId(parent as u32), PartitionId(catalogue.partitions.len() as u32));
+    end_split(catalogue, touched, Split { parent, child, first_slot });
+    Ok(())
+}
+
+impl Finish {
+    fn edit(&self, catalogue: &mut Catalogue) -> Result<(), Refusal> {
+        for node in &self.dead {
+            let name = catalogue.members.remove(node).map(|member| member.name);
+            catalogue.removed.entry(*node).or_insert(name.unwrap_or_default());
+        }
+        let survivors: Vec<NodeId> = catalogue.members.keys().copied().collect();
+        if survivors.is_empty() || self.epoch <= catalogue.epoch {
+            return refuse("a recovery needs a survivor and a later epoch");
+        }
+        let survives = |node: &NodeId| survivors.contains(node);
+        // Every change adds one.
+        catalogue.epoch = self.epoch - 1;
+        catalogue.keyspaces_numbered = catalogue.keyspaces_numbered.max(self.keyspaces_numbered);
+        catalogue.voters.retain(survives);
+        catalogue.voters = plan::catalogue_voters(catalogue);
+        if catalogue.voters.is_empty() {
+            catalogue.voters.push(survivors[0]);
+        }
+        catalogue.read_replicas.retain(|_, readers| {
+            readers.retain(|reader| survives(&reader.node));
+            !readers.is_empty()
+        });
+        for (partition, index, voters) in &self.partitions {
+            let Some(record) = catalogue.partitions.get_mut(partition.0 as usize) else { continue };
+            (record.replicas, record.settled_at) = (voters.clone(), *index);
+            record.moving_to.clear();
+        }
+        for (partition, primary, others) in &self.primaries {
+            let Some(group) = catalogue.groups.get_mut(partition) else { continue };
+            (group.version, group.term) = (self.epoch, self.epoch);
+            (group.primary, group.in_sync, group.handed_over) = (*primary, vec![*primary], false);
+            // The primary consults every other copy, and yields to one that has grown since the survey.
+            group.witnesses = others.iter().chain(others.first().and(Some(primary))).copied().collect();
+            group.consult = group.witnesses.len() as u32;
+            group.settling.retain(|node| survives(node) && node != primary && !others.contains(node));
+            group.settling.extend(others);
+            group.dismissed.clear();
+            group.pinned = group.pinned.filter(survives);
+            group.replicas.retain(survives);
+            if !group.replicas.contains(primary) {
+                group.replicas.insert(0, *primary);
+            }
+        }
+        for set in catalogue.replica_sets.values_mut() {
+            set.version = self.epoch;
+            set.last_origin += REPLICA_ID_STEP;
+            if set.members.keys().all(survives) {
+                continue;
+            }
+            set.members.retain(|node, _| survives(node));
+            // Without a complete copy to catch up with, the incomplete ones are all that there is.
+            let has_complete = set.counted().next().is_some();
+            for member in set.members.values_mut() {
+                (member.leaving, member.excluded) = (false, false);
+                member.joined |= !has_complete && member.origin != 0;
+            }
+            if set.members.is_empty() {
+                set.members.entry(survivors[0]).or_default();
+            }
+        }
+        Ok(())
+    }
+}

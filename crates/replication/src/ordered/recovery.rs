@@ -1,0 +1,70 @@
+//! An ordered replica's part in a [forced recovery](crate::recovery).
+
+use consort_core::{EntryKind, NodeId, Now};
+use consort_raft::{ForcedEntry, Membership};
+
+use super::Replica;
+use crate::model::payload::{Payload, SplitRecord};
+use crate::recovery::{LogSurvey, MissedSplit};
+
+/// A voter that never answers. No node has this id.
+const NOBODY: NodeId = NodeId(0);
+
+impl Replica {
+    pub fn survey(&self) -> LogSurvey {
+        let raft = &self.raft;
+        let unapplied =
+            (self.state.applied() + 1..=raft.last_index()).filter_map(|index| raft.entry_at(index));
+        let unapplied = unapplied.filter(|entry| entry.kind == EntryKind::Normal);
+        let logged_splits = unapplied.filter_map(|entry| match Payload::split_record_in(&entry.payload)? {
+            SplitRecord::Split { child, first_slot, .. } => Some((child, first_slot)),
+            SplitRecord::Settled { .. } => None,
+        });
+        LogSurvey {
+            term: raft.term(),
+            last_index: raft.last_index(),
+            terms: raft.terms(),
+            commit: raft.stable(),
+            membership: raft.membership().clone(),
+            membership_index: raft.membership_index(),
+            leads: raft.is_leader() && self.state.applied_term() == raft.term(),
+            may_vote: raft.may_vote(),
+            may_campaign: raft.may_campaign(),
+            is_exact: raft.log_covers_state(),
+            is_busy: raft.is_being_forced() || self.transfers.is_installing(),
+            version: raft.version_known(),
+            slots: self.state.split().slots,
+            partition_count: self.state.split().partition_count,
+            logged_splits: logged_splits.collect(),
+        }
+    }
+
+    pub fn forget_removal(&mut self, now: Now) {
+        self.raft.forget_removal(now.time);
+    }
+
+    pub fn pad_log(&mut self) {
+        self.raft.pad_log();
+    }
+
+    /// Whether a child still depends on this replica's log.
+    pub fn backs_children(&self) -> bool {
+        self.splits.has_pending_children()
+    }
+
+    pub fn force(&mut self, term: u64, splits: &[MissedSplit], membership: &Membership, now: Now) {
+        let mut entries = Vec::new();
+        for &MissedSplit { child, first_slot, slots, creates_child } in splits {
+            // A split creates the child on the voters at its entry. That child must not elect a leader before
+            // the recovery has compared it with the other survivors.
+            let voters = [NOBODY].into_iter().chain(creates_child.then_some(self.options.node)).collect();
+            let split_record = Some(SplitRecord::Split { child, first_slot, slots });
+            let time_ms = self.state.clock().latest_ms();
+            let payload = Payload { time_ms, token: None, mutation: None, split_record };
+            entries.push(ForcedEntry::Membership(Membership { voters, ..Membership::default() }));
+            entries.push(ForcedEntry::Normal(payload.encode()));
+        }
+        entries.push(ForcedEntry::Membership(membership.clone()));
+        self.raft.force_leadership(term, entries, now.time);
+    }
+}

@@ -1,0 +1,148 @@
+//! What the surveys of all survivors show together: which groups have lost their majority, and which copy
+//! of each is the best.
+
+use std::cmp::Reverse;
+
+use consort_core::{CATALOGUE, NodeId, PartitionId, planted};
+use consort_raft::group::Configuration;
+use consort_raft::quorum::joint_agrees;
+use consort_raft::{Bug, Membership};
+
+use super::survey::{LogSurvey, Survey};
+use crate::catalogue::{Catalogue, generation};
+use crate::model::replica_set::ReplicaSet;
+
+/// A survivor's replica of an ordered group.
+pub(super) type Holder<'a> = (NodeId, &'a LogSurvey);
+
+pub(super) struct Survivors<'a> {
+    /// Sorted by node, and not empty.
+    pub surveys: Vec<&'a Survey>,
+    /// The newest catalogue that any of them has loaded; empty if none has.
+    pub catalogue: Catalogue,
+    planted: Option<Bug>,
+}
+
+impl<'a> Survivors<'a> {
+    pub fn new(surveys: &'a [Survey], planted: Option<Bug>) -> Survivors<'a> {
+        let newest = surveys.iter().filter_map(Survey::catalogue).max_by_key(|catalogue| catalogue.epoch);
+        let mut surveys: Vec<&Survey> = surveys.iter().collect();
+        surveys.sort_by_key(|survey| survey.node);
+        Survivors { surveys, catalogue: newest.unwrap_or_default(), planted }
+    }
+
+    pub fn includes(&self, node: NodeId) -> bool {
+        self.surveys.iter().any(|survey| survey.node == node)
+    }
+
+    /// Spreads the groups that have no copy over the survivors.
+    pub fn any_for(&self, partition: PartitionId) -> NodeId {
+        self.surveys[partition.0 as usize % self.surveys.len()].node
+    }
+
+    pub fn holders(&self, partition: PartitionId) -> impl Iterator<Item = Holder<'a>> {
+        self.surveys.iter().filter_map(move |survey| Some((survey.node, survey.logs.get(&partition)?)))
+    }
+
+    pub fn has_data(&self, partition: PartitionId) -> bool {
+        self.holders(partition).any(|(_, log)| log.last_index > 0)
+    }
+
+    pub fn highest_term(&self, partition: PartitionId) -> u64 {
+        self.holders(partition).map(|(_, log)| log.term).max().unwrap_or(0)
+    }
+
+    /// Whether the partition was forced since the catalogue last recorded a recovery.
+    pub fn is_forced(&self, partition: PartitionId) -> bool {
+        generation(self.highest_term(partition)) > generation(self.catalogue.epoch)
+    }
+
+    fn is_majority(
+        &self,
+        partition: PartitionId,
+        of: &Membership,
+        agrees: impl Fn(&LogSurvey) -> bool,
+    ) -> bool {
+        let votes =
+            |node| self.holders(partition).any(|(own, log)| own == node && log.may_vote && agrees(log));
+        !of.voters.is_empty() && joint_agrees(&of.voters, &of.outgoing, votes)
+    }
+
+    /// The leader of a `raft` partition, if a majority of its voters survives.
+    pub fn leader(&self, partition: PartitionId) -> Option<Holder<'a>> {
+        self.holders(partition).find(|(_, log)| {
+            let is_deposed = self
+                .holders(partition)
+                .any(|(node, other)| other.term > log.term && (other.leads || log.membership.contains(node)));
+            log.leads && !is_deposed && self.is_majority(partition, &log.membership, |_| true)
+        })
+    }
+
+    /// Whether the survivors have or can elect a leader of a `raft` partition. If not, their logs gain no
+    /// more committed entries. Each replica goes by the membership in its own log, as in an election.
+    pub fn has_majority(&self, partition: PartitionId) -> bool {
+        let can_win = |(_, own): Holder<'_>| {
+            own.may_campaign && self.is_majority(partition, &own.membership, |voter| voter.end() <= own.end())
+        };
+        self.leader(partition).is_some() || self.holders(partition).any(can_win)
+    }
+
+    /// The replica from which an ordered group continues.
+    ///
+    /// The last term alone does not decide: a deposed leader's suffix can have a later term than an entry
+    /// that was committed afterwards (Ongaro 2014, figure 3.7). In a `primary-replica` group a later term
+    /// always supersedes.
+    pub fn best(&self, partition: PartitionId) -> Option<Holder<'a>> {
+        let committed = self.holders(partition).map(|(_, log)| log).max_by_key(|log| log.commit)?;
+        if planted!(self, Bug::ShorterSurvivorChosen) && partition != CATALOGUE {
+            return self.holders(partition).min_by_key(|(_, log)| (log.last_index == 0, log.last_index));
+        }
+        self.holders(partition).max_by_key(|(node, log)| {
+            let is_sound = partition.is_raft().then(|| (log.covers(committed), log.is_exact));
+            (is_sound, log.end(), log.is_exact, Reverse(*node))
+        })
+    }
+
+    /// Whether a `primary-replica` group counts on a lost node, or has seen a lost configuration.
+    pub fn needs_primary(&self, partition: PartitionId, group: &Configuration) -> bool {
+        group.consulted().into_iter().any(|node| !self.includes(node))
+            || self.holders(partition).any(|(_, log)| log.term > group.term || log.version > group.version)
+    }
+
+    /// Whether a `primary-replica` group may have lost acknowledged writes that an ordinary failover keeps.
+    pub fn has_lost_group(&self, partition: PartitionId, group: &Configuration) -> bool {
+        let (holders, enough) = group.holders();
+        // A catalogue that has lost changes may list members that have long left the in-sync set.
+        let is_stale = !self.has_majority(CATALOGUE) || self.is_forced(CATALOGUE);
+        self.needs_primary(partition, group)
+            && (is_stale || holders.iter().filter(|node| self.includes(**node)).count() < enough)
+    }
+
+    pub fn has_lost_set(&self, set: &ReplicaSet) -> bool {
+        let lost = set.members.keys().filter(|node| !self.includes(**node)).count();
+        lost > 0 && 2 * lost >= set.members.len()
+    }
+
+    /// The recorded partitions, and those of splits that the catalogue has not recorded.
+    pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
+        let logs = self.surveys.iter().flat_map(|survey| &survey.logs);
+        let logs = logs.filter(|(partition, _)| partition.is_raft() && **partition != CATALOGUE);
+        let count = logs.map(|(partition, log)| log.partition_count.max(partition.0 + 1)).max();
+        (0..count.unwrap_or(0).max(self.catalogue.partitions.len() as u32)).map(PartitionId)
+    }
+
+    /// Whether a recovery has begun and the catalogue has not recorded it.
+    pub fn is_unfinished(&self) -> bool {
+        let mut fenced = self.surveys.iter().flat_map(|survey| &survey.fenced);
+        fenced.any(|node| self.catalogue.members.contains_key(node))
+            || self.partitions().chain([CATALOGUE]).any(|partition| self.is_forced(partition))
+    }
+
+    pub fn needs_recovery(&self) -> bool {
+        let Catalogue { groups, replica_sets, .. } = &self.catalogue;
+        self.is_unfinished()
+            || self.partitions().chain([CATALOGUE]).any(|partition| !self.has_majority(partition))
+            || groups.iter().any(|(partition, group)| self.has_lost_group(*partition, group))
+            || replica_sets.values().any(|set| self.has_lost_set(set))
+    }
+}

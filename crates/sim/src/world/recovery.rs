@@ -1,0 +1,380 @@
+//! The loss of a majority, the forced recovery by an unreliable operator, and the return of the old majority.
+//!
+//! From the loss on there is no single history, so the oracles on logs and acknowledged writes rest. Instead,
+//! *markers* are written throughout the run: keys that nothing deletes. Every marker that a fenced survivor
+//! holds durably and committed must exist at the end, and none that was written to the old majority may.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use consort_core::{NodeId, PartitionId, Role};
+use consort_data::{Command, KeyLocator};
+use consort_replication::catalogue::{Change, generation};
+use consort_replication::contract::Input;
+use consort_replication::contract::event::Event as ShardEvent;
+use consort_replication::model::request::Call;
+use consort_replication::recovery::{Action, Obstacle, Order, Recovery, Step, Survey};
+use consort_replication::shard::Shard;
+
+use super::{Stage, World};
+use crate::clock::{SECOND, TrueTime};
+use crate::oracle::Violation;
+use crate::random::Random;
+use crate::scenario::Fault;
+
+/// The time allowed after healing for the recovery and for filling the rebuilt nodes.
+pub(super) const RECOVERY_BOUND: TrueTime = 60 * SECOND;
+const OLD_MAJORITY_RUNS: TrueTime = 2 * SECOND;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Intact,
+    Recovering,
+    /// The old majority runs until this time.
+    Recovered(TrueTime),
+    Rebuilding,
+    Rebuilt,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Disaster {
+    phase: Phase,
+    recovery: Recovery,
+    /// The members that were lost, by index.
+    lost: Vec<usize>,
+    has_returned: bool,
+    /// The nodes that have durably fenced the dead ones.
+    fenced: BTreeSet<NodeId>,
+    /// Orders that arrive a tick late.
+    delayed: Vec<(NodeId, Order)>,
+    random: Option<Random>,
+    markers: u64,
+    /// The markers that must survive, and a survivor that held each.
+    held: BTreeMap<Bytes, NodeId>,
+}
+
+impl Disaster {
+    pub fn has_struck(&self) -> bool {
+        self.phase != Phase::Intact
+    }
+
+    pub fn is_in_progress(&self) -> bool {
+        !matches!(self.phase, Phase::Intact | Phase::Rebuilt)
+    }
+
+    pub fn is_dead(&self, node: NodeId) -> bool {
+        self.recovery.dead.contains(&node)
+    }
+
+    /// Whether `node` is part of the old majority and is running again.
+    pub fn has_returned(&self, node: NodeId) -> bool {
+        self.has_returned && self.is_dead(node)
+    }
+
+    pub fn check_sent(&self, from: NodeId, to: NodeId) -> Result<(), Violation> {
+        if self.fenced.contains(&from) && self.has_returned(to) {
+            return Err(Violation::new(
+                "old majority",
+                format!("node {} talks to fenced node {}", from.0, to.0),
+            ));
+        }
+        Ok(())
+    }
+
+    fn chance(&mut self, per_mille: u32) -> bool {
+        self.random.as_mut().is_some_and(|random| random.chance(per_mille))
+    }
+}
+
+fn marker(side: &str, number: u64) -> Bytes {
+    format!("{side} marker {number}").into()
+}
+
+fn holds(shard: &Shard, partition: PartitionId, key: &[u8]) -> bool {
+    shard.table(partition).is_some_and(|table| table.get(key).is_some())
+        || shard.causal(partition).is_some_and(|causal| causal.table().holds(key))
+}
+
+impl World {
+    pub(super) fn lose_quorum(&mut self) {
+        let catalogue = self.operator.newest().clone();
+        let mut members = self.member_nodes();
+        self.random.shuffle(&mut members);
+        let is_member = |node: &usize| catalogue.members.contains_key(&self.nodes[*node].id);
+        let count = (members.len() / 2).saturating_sub(usize::from(self.random.chance(300))).max(1);
+        let survivors: Vec<usize> = members.iter().copied().filter(is_member).take(count).collect();
+        let others = (0..self.nodes.len()).filter(|node| !survivors.contains(node));
+        let mut recovery = Recovery::new(others.map(|node| self.nodes[node].id).collect());
+        recovery.planted = self.scenario.raft().planted;
+        members.retain(|node| !survivors.contains(node));
+        self.log(|| format!("nodes {:?} are lost", recovery.dead));
+        for &node in &members {
+            self.kill_node(node, true);
+            self.nodes[node].outside = true;
+        }
+        let known = survivors.iter().filter_map(|&node| self.nodes[node].process.as_ref()?.shard.catalogue());
+        self.operator.forget_after(known.map(|catalogue| catalogue.epoch).max().unwrap_or(0));
+        let placement = self.operator.newest().placement();
+        self.members.retain(|partition, _| placement.has(*partition));
+        (self.logs, self.digests, self.leaders) = Default::default();
+        let (markers, random) = (self.disaster.markers, Some(Random::new(self.random.next())));
+        self.disaster = Disaster {
+            phase: Phase::Recovering,
+            recovery,
+            lost: members,
+            markers,
+            random,
+            ..Disaster::default()
+        };
+        self.counters.add("fault.lose_quorum");
+    }
+
+    /// Does what the server does with `recovery.toml` at each start.
+    pub(super) fn restore_fence(&mut self, node: usize) {
+        if self.disaster.fenced.contains(&self.nodes[node].id) {
+            self.deliver_order(node, &Order::Fence(self.disaster.recovery.dead.clone()));
+        }
+    }
+
+    /// Returns true if the ordinary oracles must not see the event.
+    pub(super) fn on_event_after_loss(&mut self, node: usize, event: &ShardEvent) -> Result<bool, Violation> {
+        let id = self.nodes[node].id;
+        match event {
+            ShardEvent::Applied { .. } => {
+                self.nodes[node].process.iter_mut().for_each(|process| process.immediate_wakes = 0);
+            }
+            ShardEvent::Role { term, .. } if self.disaster.is_dead(id) && generation(*term) > 0 => {
+                return Err(Violation::new("old majority", format!("node {} has learned term {term}", id.0)));
+            }
+            _ if self.disaster.is_dead(id) => {}
+            ShardEvent::Role { partition, term, role: Role::Leader, .. } => {
+                // A forced log may be shorter than the one whose memberships are known.
+                if generation(*term) > generation(self.leaders.latest_term(*partition)) {
+                    self.members.remove(partition);
+                }
+                return Ok(false);
+            }
+            ShardEvent::SnapshotInstalled { .. }
+            | ShardEvent::Split { .. }
+            | ShardEvent::ChildCreated { .. }
+            | ShardEvent::Acknowledged { .. }
+            | ShardEvent::Covered { .. } => {}
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    pub(super) fn step_recovery(&mut self) -> Result<(), Violation> {
+        if !self.scenario.faults.iter().any(|planned| planned.fault == Fault::LoseQuorum) {
+            return Ok(());
+        }
+        match self.disaster.phase {
+            Phase::Intact => self.write_marker("live", self.member_nodes()),
+            Phase::Recovering => {
+                self.write_marker("live", self.member_nodes());
+                self.collect_markers();
+                self.drive_recovery()?;
+            }
+            Phase::Recovered(until) if self.at >= until => self.rebuild_lost_nodes()?,
+            Phase::Rebuilding
+                if self.stage != Stage::Break && self.operator.unsettled(&self.members).is_none() =>
+            {
+                self.disaster.phase = Phase::Rebuilt;
+            }
+            _ => {}
+        }
+        let is_fenced = |node: &usize| self.disaster.fenced.contains(&self.nodes[*node].id);
+        let may_return = match self.disaster.phase {
+            Phase::Recovering | Phase::Recovered(_) => self.member_nodes().iter().all(is_fenced),
+            _ => false,
+        };
+        if may_return && self.disaster.has_returned {
+            self.write_marker("old", self.disaster.lost.clone());
+        } else if may_return && self.disaster.chance(200) {
+            self.disaster.has_returned = true;
+            self.counters.add("recovery.old_majority_returned");
+            for node in self.disaster.lost.clone() {
+                if self.nodes[node].down_faults == 0 {
+                    self.start_node(node)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn write_marker(&mut self, side: &str, nodes: Vec<usize>) {
+        self.disaster.markers += 1;
+        let key = marker(side, self.disaster.markers);
+        let turn = (self.disaster.markers as usize).checked_rem(nodes.len());
+        let Some(node) = turn.map(|turn| nodes[turn]) else { return };
+        let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
+        let Some(process) = self.process(node, generation) else { return };
+        let Some(placement) = process.shard.catalogue().map(|catalogue| catalogue.placement()) else {
+            return;
+        };
+        let command = Command::lookup(b"set").expect("SET is a command");
+        let partition = placement.group_at(placement.location_of(&key));
+        let call = Call::Command { command, arguments: vec!["SET".into(), key, "1".into()], token: None };
+        let mut request = process.frontend.request(partition, call, now);
+        (request.partition_count, request.keyspaces) =
+            (placement.partition_count(), placement.keyspaces_numbered);
+        self.enqueue(node, generation, Input::Request(request));
+    }
+
+    fn collect_markers(&mut self) {
+        let markers: Vec<Bytes> = (1..=self.disaster.markers).map(|number| marker("live", number)).collect();
+        for node in self.nodes.iter().filter(|node| self.disaster.fenced.contains(&node.id)) {
+            let is_durable = |process: &&crate::node::Process| {
+                process.synced == process.store.written && !process.store.is_full()
+            };
+            let Some(process) = node.process.as_ref().filter(is_durable) else { continue };
+            // A primary applies entries that are not committed yet.
+            let statuses = process.shard.status().into_iter();
+            for status in
+                statuses.filter(|status| status.merged().is_some() || status.applied <= status.stable)
+            {
+                for key in markers.iter().filter(|key| holds(&process.shard, status.partition, key)) {
+                    self.disaster.held.entry(key.clone()).or_insert(node.id);
+                }
+            }
+        }
+    }
+
+    fn drive_recovery(&mut self) -> Result<(), Violation> {
+        let mut orders = std::mem::take(&mut self.disaster.delayed);
+        if self.disaster.chance(30) {
+            let Recovery { dead, planted, .. } = self.disaster.recovery.clone();
+            self.disaster.recovery = Recovery::new(dead);
+            self.disaster.recovery.planted = planted;
+            self.counters.add("recovery.interrupted");
+        }
+        let survey = |node: usize| {
+            let node = &self.nodes[node];
+            let process = node.process.as_ref().filter(|_| node.paused_until <= self.at)?;
+            Some(process.shard.survey(node.now(self.at)))
+        };
+        let surveys: Option<Vec<Survey>> = self.member_nodes().into_iter().map(survey).collect();
+        let step = match surveys {
+            None => Ok(Step::Continue("a survivor is down", Vec::new())),
+            Some(surveys) if surveys.is_empty() => Err(Obstacle::NoCatalogue),
+            Some(surveys) => self.disaster.recovery.next(&surveys),
+        };
+        self.log(|| format!("recovery: {step:?}"));
+        match step {
+            Ok(Step::Done) => {
+                self.counters.add("recovery.done");
+                self.disaster.phase = Phase::Recovered(self.at + OLD_MAJORITY_RUNS);
+            }
+            Ok(Step::Continue(_, next)) => {
+                for order in next {
+                    self.check_order(&order)?;
+                    match (self.disaster.chance(100), self.disaster.chance(200)) {
+                        (true, _) => {}
+                        (_, true) => self.disaster.delayed.push(order),
+                        _ => orders.push(order),
+                    }
+                }
+            }
+            Err(Obstacle::Answers(_) | Obstacle::DiskFull(_)) => {}
+            Err(Obstacle::NoCatalogue | Obstacle::IncompleteCatalogue(_)) => {
+                // The survivors had only just joined, or had been removed.
+                self.counters.add("recovery.impossible");
+                self.stage = Stage::Over;
+            }
+            Err(obstacle) => return Err(Violation::new("recovery", format!("{obstacle:?}"))),
+        }
+        for (to, order) in orders {
+            self.deliver_order(self.index_of[&to], &order);
+        }
+        Ok(())
+    }
+
+    fn check_order(&mut self, (to, order): &(NodeId, Order)) -> Result<(), Violation> {
+        let Order::Replica { partition, end: (_, last_index), action, .. } = order else { return Ok(()) };
+        self.counters.add(match action {
+            Action::Discard => "recovery.discarded",
+            Action::Pad => "recovery.padded",
+            Action::Force { .. } if *last_index == 0 => "recovery.forced_empty",
+            Action::Force { splits, .. } if splits.is_empty() => "recovery.forced",
+            Action::Force { .. } => "recovery.forced_with_split",
+        });
+        for node in self.member_nodes().into_iter().filter(|_| matches!(action, Action::Force { .. })) {
+            let node = &self.nodes[node];
+            let applied = node.process.as_ref().and_then(|process| process.shard.applied(*partition));
+            if let Some(applied) = applied.filter(|applied| applied > last_index) {
+                let text = format!(
+                    "partition {} continues from node {} at {last_index}, but node {} has applied {applied}",
+                    partition.0, to.0, node.id.0
+                );
+                return Err(Violation::new("survivors' writes", text));
+            }
+        }
+        Ok(())
+    }
+
+    fn deliver_order(&mut self, node: usize, order: &Order) {
+        let (id, generation, now) =
+            (self.nodes[node].id, self.nodes[node].generation, self.nodes[node].now(self.at));
+        let Some(process) = self.process(node, generation) else { return };
+        assert!(order.is_valid_for(id), "{order:?}");
+        process.shard.recover(order, now);
+        if matches!(order, Order::Fence(_)) {
+            self.disaster.fenced.insert(id);
+        }
+        self.enqueue(node, generation, Input::Wake);
+    }
+
+    fn rebuild_lost_nodes(&mut self) -> Result<(), Violation> {
+        (self.disaster.phase, self.disaster.has_returned) = (Phase::Rebuilding, false);
+        let catalogue = self.operator.newest().clone();
+        // This includes a survivor whose admission was lost.
+        let unlisted = self
+            .member_nodes()
+            .into_iter()
+            .filter(|node| !catalogue.members.contains_key(&self.nodes[*node].id));
+        let nodes: Vec<usize> = unlisted.chain(self.disaster.lost.clone()).collect();
+        for node in nodes {
+            let is_member = catalogue.members.contains_key(&self.nodes[node].id);
+            self.kill_node(node, true);
+            self.lose_disk(node);
+            if let Some(Change::Join { replaces, .. }) = self.operator.last_pending() {
+                *replaces = replaces.filter(|_| is_member);
+            }
+            // A joining node receives the list of removed nodes.
+            if !is_member {
+                self.disaster.fenced.insert(self.nodes[node].id);
+            }
+            if self.nodes[node].down_faults == 0 {
+                self.start_node(node)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_recovery(&mut self) -> Result<(), Violation> {
+        if self.disaster.is_in_progress() {
+            return Ok(());
+        }
+        let placement = self.operator.newest().placement();
+        let shards = || self.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.shard));
+        let exists = |key: &Bytes| {
+            let partition = placement.group_at(placement.location_of(key));
+            shards().any(|shard| holds(shard, partition, key))
+        };
+        if let Some((key, holder)) = self.disaster.held.iter().find(|(key, _)| !exists(key)) {
+            return Err(Violation::new(
+                "survivors' writes",
+                format!("node {} held {key:?}, which is lost", holder.0),
+            ));
+        }
+        if let Some(key) = (1..=self.disaster.markers).map(|number| marker("old", number)).find(exists) {
+            return Err(Violation::new("old majority", format!("{key:?} has reached the recovered cluster")));
+        }
+        self.counters.add_many("check.markers_kept", self.disaster.held.len() as u64);
+        match self.scenario.merged {
+            true => self.check_merged_replicas(),
+            false => self.history.check(&mut self.counters),
+        }
+    }
+}
