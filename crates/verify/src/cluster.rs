@@ -52,6 +52,7 @@ pub struct Cluster {
     /// The founders, followed by any nodes that joined temporarily.
     pub nodes: Vec<Node>,
     pub proxies: Proxies,
+    framing: crate::PeerFraming,
     binary: PathBuf,
     previous: Option<PathBuf>,
     folder: PathBuf,
@@ -103,6 +104,7 @@ impl Cluster {
         let mut cluster = Cluster {
             nodes: Vec::new(),
             proxies: Proxies::start(spec.framing)?,
+            framing: spec.framing,
             binary: spec.binary,
             previous: spec.previous,
             folder: spec.folder.to_owned(),
@@ -127,6 +129,30 @@ impl Cluster {
             cluster.spawn(index, StartMode::Bootstrap)?;
         }
         Ok(cluster)
+    }
+
+    /// Starts another cluster of one node without faults, in a subfolder.
+    pub fn start_single(&self, subfolder: &str) -> Result<Cluster, String> {
+        Cluster::start(ClusterSpec {
+            framing: self.framing,
+            binary: self.binary.clone(),
+            previous: None,
+            folder: &self.folder.join(subfolder),
+            nodes: 1,
+            base_port: self.ports.0,
+            settings: vec!["partitions=2".into(), "workers=1".into()],
+            environment: Vec::new(),
+            preload: None,
+            machines: false,
+        })
+    }
+
+    pub fn binary(&self) -> &Path {
+        &self.binary
+    }
+
+    pub fn folder(&self) -> &Path {
+        &self.folder
     }
 
     /// Returns the new node's index.

@@ -7,6 +7,7 @@
 #![allow(clippy::disallowed_methods)]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod backup;
 mod checker;
 mod client;
 mod cluster;
@@ -34,6 +35,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use backup::Backup;
 use checker::{CheckedKeyspace, Evidence};
 use clap::Args;
 use client::Target;
@@ -294,7 +296,7 @@ async fn test(
     options: &Options,
     seed: u64,
     mut cluster: Option<&mut Cluster>,
-    left_out: Vec<String>,
+    mut left_out: Vec<String>,
     screen: &Screen,
     mut interrupted: watch::Receiver<bool>,
 ) -> Result<Run, String> {
@@ -339,6 +341,9 @@ async fn test(
     });
     let all =
         keyspaces.iter().map(|keyspace| (keyspace.prefix.clone(), keyspace.freshness.is_some())).collect();
+    // Backups need the newest cluster version, and one of an external cluster would copy its users' data.
+    let backup = cluster.as_deref().filter(|_| options.upgrade_from.is_none());
+    let backup = backup.map(|cluster| Backup::schedule(cluster, &target, &plan, length));
     let mut injector = FaultInjector::new(cluster.as_deref_mut(), target.started, primaries, all, alter);
     let mut last_progress = Instant::now();
     while !target.is_over() || upgrade::is_pending(&plan) {
@@ -381,19 +386,24 @@ async fn test(
         screen.print("reading the final state");
         (end, healed_in, read_final_state(&target, &loads, seed, local, &listed).await)
     };
+    let restore = async {
+        let keyspaces = loads.iter().map(|load| (load.keyspace.prefix.clone(), load.histories.clone()));
+        Some(backup?.restore(cluster.as_deref()?, keyspaces.collect()).await)
+    };
     let read_result = tokio::select! {
-        read_result = final_read => Some(read_result),
+        read_result = async { tokio::join!(final_read, restore) } => Some(read_result),
         _ = interrupted.wait_for(|is_interrupted| *is_interrupted) => None,
     };
     if !local {
         clean_up(&target, &loads, seed, screen).await;
     }
-    let Some(((recovered, version), healed_in, evidence)) = read_result else {
+    let Some((((recovered, version), healed_in, evidence), restored)) = read_result else {
         return Err("interrupted".into());
     };
     screen.print("checking");
     let check_start = Instant::now();
-    let results = tokio::select! {
+    let settled: Vec<_> = evidence.iter().map(|(settled, _)| settled.clone().ok()).collect();
+    let mut results = tokio::select! {
         judged = check_all(loads, evidence, fault_records.clone()) => judged?,
         _ = interrupted.wait_for(|is_interrupted| *is_interrupted) => return Err("interrupted".into()),
     };
@@ -415,6 +425,14 @@ async fn test(
     verdicts.extend(
         (transient_count > 0).then(|| checker::transient_verdict(&transient_violations, transient_count)),
     );
+    match restored {
+        Some(backup::Outcome::Skipped(reason)) => {
+            screen.print(&format!("the backup is not checked: {reason}"));
+            left_out.push(format!("the backup: {reason}"));
+        }
+        Some(outcome) => verdicts.extend(backup::check(&outcome, &mut results, &settled, &fault_records)),
+        None => {}
+    }
     if let Some(cluster) = cluster.filter(|_| options.upgrade_from.is_some()) {
         verdicts.push(upgrade::verdict(&fault_records, cluster.unreadable_messages(), &results));
     }

@@ -6,6 +6,7 @@
 //! measurement applies one load (operation, connections, pipeline) to each system. Throughput is the median
 //! over rounds; latencies are pooled from all rounds. No timing is ever asserted.
 
+mod backup;
 mod children;
 mod failover;
 mod growth;
@@ -75,6 +76,9 @@ pub struct Arguments {
     /// Also measure memory per key and restart time, with a million keys
     #[arg(long)]
     memory: bool,
+    /// Also measure backup and restore of this many keys against Redis, and latency during a backup
+    #[arg(long, value_name = "KEYS", num_args = 0..=1, default_missing_value = "1000000")]
+    backup: Option<u32>,
     /// Also measure throughput and latency while the cluster grows from three nodes to six
     #[arg(long)]
     growth: bool,
@@ -144,6 +148,9 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     }
     if arguments.memory {
         memory::measure(&folder, program.as_deref(), &arguments.keyspaces, &arguments.peers, &mut report)?;
+    }
+    if let (Some(keys), Some(program)) = (arguments.backup, &program) {
+        backup::measure(&folder, program, &arguments.keyspaces, keys)?;
     }
     if let (true, Some(program)) = (arguments.growth, &program) {
         growth::measure(

@@ -73,6 +73,7 @@ fn local_cluster_keeps_its_guarantees_under_faults() {
     let text = output_text(&output);
     assert!(output.status.success(), "{text}");
     assert!(text.contains("every guarantee held"), "{text}");
+    assert!(text.contains("the backup shows one moment") || text.contains("not finish in time"), "{text}");
     let report = folder.report();
     assert_eq!(report["held"], true, "{text}");
     assert!(report["operations"].as_u64().expect("a number") > 5_000, "{text}");

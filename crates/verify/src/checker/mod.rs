@@ -583,7 +583,7 @@ impl Checker {
         let gone = |at: u64| self.exemption.may_be_lost_with_disk(at);
         let name = |member: u32| names.get(member as usize).map_or("?", String::as_str);
         let report = durable(
-            counted.iter().map(|(set, member, ended, at)| {
+            counted.iter().map(|(set, member, ended, (_, at))| {
                 let may_be_gone = *ended == WriteOutcome::Acknowledged && gone(*at);
                 (set.as_str(), name(*member), if may_be_gone { WriteOutcome::Unknown } else { *ended })
             }),
@@ -599,8 +599,8 @@ impl Checker {
                 check: "every added member is present".into(),
                 workload: "sets",
                 finding: durability_finding(&report),
-                operations: counted.iter().filter(|(.., at)| !gone(*at)).count(),
-                exempt: histories.members.len() - counted.iter().filter(|(.., at)| !gone(*at)).count(),
+                operations: counted.iter().filter(|(.., (_, at))| !gone(*at)).count(),
+                exempt: histories.members.len() - counted.iter().filter(|(.., (_, at))| !gone(*at)).count(),
                 milliseconds: started.elapsed().as_millis() as u64,
                 picture: None,
                 note: None,
@@ -675,7 +675,7 @@ fn durability_finding(report: &Report) -> Finding {
     }
 }
 
-pub(super) fn invalid(pattern: &'static str, text: String) -> Finding {
+pub fn invalid(pattern: &'static str, text: String) -> Finding {
     Finding::Invalid(Box::new(Counterexample { pattern, operations: Vec::new(), text }))
 }
 

@@ -39,8 +39,8 @@ pub struct Histories {
     pub transactions: History<Vec<Step>, Vec<StringsOutput>>,
     pub expiring: History<ExpiringInput, RegisterOutput>,
     pub unique_writes: Vec<UniqueWrite>,
-    /// Additions to sets: set, member, outcome and completion time.
-    pub members: Vec<(String, u32, consort_check::durable::WriteOutcome, u64)>,
+    /// Additions to sets: set, member, outcome, and start and completion times.
+    pub members: Vec<(String, u32, consort_check::durable::WriteOutcome, (u64, u64))>,
     pub staleness: Measurements,
     /// Replies of a type that the command cannot return.
     pub impossible_replies: Vec<String>,
@@ -351,7 +351,7 @@ fn integer(value: Value) -> Result<i64, Value> {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct FinalState {
     /// The values of the unique keys that exist.
     pub values: BTreeMap<String, String>,

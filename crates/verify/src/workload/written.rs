@@ -94,7 +94,7 @@ impl Worker {
                 "key {set:?}: member {member} was added only once, but SADD returned {added:?}"
             ));
         }
-        all.members.push((set, member as u32, durable_outcome(&timed.outcome), timed.to));
+        all.members.push((set, member as u32, durable_outcome(&timed.outcome), (timed.from, timed.to)));
     }
 }
 

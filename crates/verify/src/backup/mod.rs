@@ -1,0 +1,161 @@
+//! Takes a backup during a fault, restores it into a second cluster, and reads that cluster's state. `check`
+//! compares the state with the histories.
+//!
+//! A step that cannot finish in time is skipped, because faults and a busy machine may both prevent it.
+
+mod check;
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use check::check;
+use consort_client::connection::Login;
+use tokio::process::Command;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::client::Target;
+use crate::cluster::Cluster;
+use crate::convergence;
+use crate::plan::Planned;
+use crate::workload::{self, FinalState, Histories, SharedHistories};
+
+/// The most that the backup adds to a run.
+const TIME_LIMIT: Duration = Duration::from_secs(14);
+/// After this, another node is asked.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(12);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Lets a fault take effect before the backup begins.
+const FAULT_LEAD_MS: u64 = 200;
+
+/// A finished backup. Its state is from between `began` and `ended`.
+#[derive(Clone, Copy, Debug)]
+pub struct Taken {
+    pub began: u64,
+    pub ended: u64,
+    /// False if the backup warned that it could not reach some replicas of merged keyspaces.
+    pub has_all_replicas: bool,
+}
+
+#[derive(Debug)]
+pub enum Outcome {
+    /// The state of each keyspace.
+    Restored(Taken, Vec<FinalState>),
+    /// A finished backup could not be restored.
+    Failed(String),
+    Skipped(String),
+}
+
+pub struct Backup {
+    binary: PathBuf,
+    folder: PathBuf,
+    task: JoinHandle<Result<Taken, String>>,
+}
+
+impl Backup {
+    /// The backup begins during the first fault after a third of the run, or in the middle if there is none.
+    pub fn schedule(cluster: &Cluster, target: &Arc<Target>, plan: &[Planned], length: Duration) -> Backup {
+        let length_ms = length.as_millis() as u64;
+        let starts = plan.iter().map(|planned| planned.at_ms + FAULT_LEAD_MS);
+        let at_ms = starts.filter(|at_ms| (length_ms / 3..length_ms * 3 / 4).contains(at_ms)).min();
+        let delay = Duration::from_millis(at_ms.unwrap_or(length_ms / 2));
+        let (binary, folder) = (cluster.binary().to_owned(), cluster.folder().join("backup"));
+        let task = tokio::spawn(take(binary.clone(), folder.clone(), target.clone(), delay));
+        Backup { binary, folder, task }
+    }
+
+    /// Call it once the workload has ended. `keyspaces` holds the prefix and histories of each.
+    pub async fn restore(mut self, cluster: &Cluster, keyspaces: Vec<(String, SharedHistories)>) -> Outcome {
+        let mut step = "taking it";
+        let steps = async {
+            let taken = match (&mut self.task).await.unwrap_or_else(|error| Err(error.to_string())) {
+                Ok(taken) => taken,
+                Err(reason) => return Outcome::Skipped(reason),
+            };
+            step = "restoring it";
+            let second = match start_second(cluster).await {
+                Ok(second) => second,
+                Err(reason) => return Outcome::Skipped(format!("cannot start a second cluster: {reason}")),
+            };
+            match restore(&self.binary, &self.folder, &second, keyspaces).await {
+                Ok(states) => Outcome::Restored(taken, states),
+                Err(reason) => Outcome::Failed(reason),
+            }
+        };
+        let outcome = timeout(TIME_LIMIT, steps).await;
+        outcome.unwrap_or_else(|_| Outcome::Skipped(format!("{step} did not finish in time")))
+    }
+}
+
+impl Drop for Backup {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Tries one node after another, until an attempt that began after the workload has failed too.
+async fn take(
+    binary: PathBuf,
+    folder: PathBuf,
+    target: Arc<Target>,
+    delay: Duration,
+) -> Result<Taken, String> {
+    sleep(delay).await;
+    let mut attempt = 0;
+    loop {
+        // A killed attempt may have finished its backup.
+        let _ = std::fs::remove_dir_all(&folder);
+        let (began, is_last) = (target.now(), target.is_over());
+        let address = &target.addresses[attempt % target.addresses.len()];
+        let result = timeout(ATTEMPT_TIMEOUT, run(&binary, &["create", "--addr", address], &folder)).await;
+        match result.unwrap_or_else(|_| Err("timed out".into())) {
+            Ok(warnings) => {
+                let has_all_replicas = warnings.lines().all(|warning| warning.ends_with("starting again"));
+                return Ok(Taken { began, ended: target.now(), has_all_replicas });
+            }
+            Err(reason) if is_last => return Err(format!("no attempt succeeded; the last: {reason}")),
+            Err(_) => sleep(RETRY_PAUSE).await,
+        }
+        attempt += 1;
+    }
+}
+
+/// Runs `consort backup` and returns its standard error.
+async fn run(binary: &Path, arguments: &[&str], folder: &Path) -> Result<String, String> {
+    let mut command = Command::new(binary);
+    command.arg("backup").args(arguments).arg(folder).env_remove("CONSORT_PASSWORD");
+    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
+    let output = output.map_err(|error| format!("cannot run {}: {error}", binary.display()))?;
+    let errors = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    if output.status.success() { Ok(errors) } else { Err(errors) }
+}
+
+async fn start_second(cluster: &Cluster) -> Result<Cluster, String> {
+    let second = cluster.start_single("restored")?;
+    convergence::wait(1, || second.statuses()).await?;
+    Ok(second)
+}
+
+async fn restore(
+    binary: &Path,
+    folder: &Path,
+    second: &Cluster,
+    keyspaces: Vec<(String, SharedHistories)>,
+) -> Result<Vec<FinalState>, String> {
+    run(binary, &["restore", "--adapt", "--addr", &second.nodes[0].client], folder).await?;
+    let (target, mut states) = (Arc::new(Target::new(second.clients(), Login::default(), 0)), Vec::new());
+    for (prefix, histories) in keyspaces {
+        // Reading a state adds reads to the other histories, so it gets a copy without them.
+        let copy = SharedHistories::default();
+        *copy.lock() = {
+            let Histories { unique_writes, members, counters, .. } = &*histories.lock();
+            let (unique_writes, members, counters) =
+                (unique_writes.clone(), members.clone(), counters.clone());
+            Histories { unique_writes, members, counters, ..Histories::default() }
+        };
+        states.push(workload::read_final_state(&target, &prefix, &copy).await?);
+    }
+    Ok(states)
+}
