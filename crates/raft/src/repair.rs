@@ -319,6 +319,12 @@ impl Raft {
         self.memberships.forget_before(self.log.start());
         self.outbox.trim = Some(index);
     }
+
+    /// Trims the log on disk to the start of the log in memory. They differ after a crash between a snapshot
+    /// and its trim.
+    pub fn repeat_trim(&mut self) {
+        self.outbox.trim = Some(self.log.start());
+    }
 }
 
 /// Returns the entries after the snapshot and, if the log on disk may not continue it, the index at which to

@@ -110,6 +110,11 @@ impl DirectWriter {
         self.event.try_clone()
     }
 
+    /// Closes the most recently written segment, whose space cannot be freed while it is open.
+    pub fn close_segment(&mut self) {
+        self.file = None;
+    }
+
     /// The write must be block-aligned, and the previous one must have been seen to complete.
     /// `ErrorKind::StorageFull` means too many open files, and that nothing was submitted. After any other
     /// error the state of the disk is unknown.

@@ -218,6 +218,22 @@ impl<D: Disk> Journal<D> {
         }
     }
 
+    /// Begins returning unused space ([`Log::begin_reclaim`]). Call it at regular intervals, each time
+    /// followed by [`Journal::continue_reclaim`]. All errors are fatal.
+    pub fn begin_reclaim(&mut self, on_demand: bool) -> Result<(), AppendError> {
+        self.sync().map_err(AppendError::Failed)?;
+        self.log.begin_reclaim(on_demand)
+    }
+
+    /// Returns true if it must be called again. Other calls may come in between. All errors are fatal.
+    pub fn continue_reclaim(&mut self) -> Result<bool, AppendError> {
+        // The segment with a `Forget` record must stay until the partition's snapshot is removed.
+        if !self.forgetting.is_empty() {
+            self.sync().map_err(AppendError::Failed)?;
+        }
+        self.log.continue_reclaim()
+    }
+
     /// May be synced concurrently with appends, leaving less work for [`Journal::sync`].
     pub fn newest_file(&self) -> D::File {
         self.log.newest_file()
@@ -315,6 +331,11 @@ impl<D: Disk> Journal<D> {
             self.forgotten.remove(&partition);
         }
         Ok(())
+    }
+
+    /// The size of the segments, spares and finished snapshots.
+    pub fn bytes(&self) -> u64 {
+        self.log.bytes() + self.log.spare_bytes() + self.snapshots.bytes()
     }
 
     /// Small writes still fit for a while ([`Log::is_full`]).

@@ -69,6 +69,12 @@ pub(super) fn delta_chunk(entries: &[u8], kind: ChunkKind) -> Bytes {
 }
 
 impl State {
+    /// The approximate size of the table and the entries.
+    pub fn bytes(&self) -> u64 {
+        let entries = self.retained.iter().chain(&self.own).chain(&self.removal_context);
+        self.table.bytes() + entries.map(DeltaEntry::weight).sum::<usize>() as u64
+    }
+
     pub fn load(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
         let (&kind, rest) = chunk.split_first().ok_or(Malformed("an empty chunk"))?;
         if kind >= RETAINED_DELTA {

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! Input  : Request | Message | Persisted | Written | Fetched | SnapshotWritten | SnapshotFailed
-//!        | Disk | Memory | PeerLost | Placement | AppliedEpoch | Wake
-//! Output : Send | Persist | Fetch | Snapshot | Reply | Event
+//!        | Disk | Reclaim | Memory | PeerLost | Placement | AppliedEpoch | Wake
+//! Output : Send | Persist | Fetch | Snapshot | Reclaim | Reply | Event
 //! ```
 //!
 //! The worker calls [`Shard::step`](crate::Shard::step) for each available input and then
@@ -21,6 +21,7 @@
 //!   must also report when the batch would survive a process crash ([`Input::Written`]).
 
 pub mod event;
+pub(crate) mod footprint;
 pub mod options;
 pub(crate) mod outbox;
 pub mod recovered;
@@ -82,6 +83,11 @@ pub enum Input {
     },
     /// The node's memory use or limit has changed noticeably.
     Memory(MemoryUsage),
+    /// Returns the disk space of deleted and overwritten data. The worker sends it at regular intervals, and
+    /// with `on_demand` to have every replica take a snapshot.
+    Reclaim {
+        on_demand: bool,
+    },
     /// The link to a peer broke. This only speeds up failure detection.
     PeerLost {
         node: NodeId,
@@ -114,6 +120,12 @@ pub enum Output {
         max_bytes: usize,
     },
     Snapshot(SnapshotWrite),
+    /// Ends an [`Input::Reclaim`], or several that overlapped: the journal can return its unused space, after
+    /// writing the earlier batches. `is_complete` is false if a replica could not take its snapshot.
+    Reclaim {
+        on_demand: bool,
+        is_complete: bool,
+    },
     /// Answers a request. If it asked for one, `position` is the resulting session position and its group.
     Reply {
         id: RequestId,

@@ -38,6 +38,7 @@ use crate::causal;
 use crate::causal::hlc::MedianClock;
 use crate::causal::{Causal, Message};
 use crate::contract::event::Event;
+use crate::contract::footprint::{ENTRY_OVERHEAD_BYTES, Footprint};
 use crate::contract::options::Options;
 use crate::contract::outbox::Outbox;
 use crate::contract::recovered::{Recovered, SnapshotContent};
@@ -411,6 +412,9 @@ impl Replica {
             recovered.entries.into_entries().map(|entry| (entry.index, entry.payload)).collect();
         // Otherwise each restart would postpone the next snapshot, and the log could grow without limit.
         self.snapshots.log_bytes = log.iter().map(|(_, payload)| payload.len() as u64).sum();
+        let snapshot_bytes = state.as_ref().map_or(0, |(state, _)| state.bytes());
+        let log_bytes = self.snapshots.log_bytes + (end - recovered.log_start) * ENTRY_OVERHEAD_BYTES;
+        self.snapshots.footprint = Footprint::recovered(snapshot_bytes, log_bytes);
         let mut options =
             causal::Options { incarnation: self.options.incarnation, ..causal::Options::new(origin) };
         options.planted = self.options.planted;
@@ -541,6 +545,7 @@ impl Replica {
             let last = persist.last().map(|(index, _)| *index);
             for (index, payload) in persist {
                 self.snapshots.log_bytes += payload.len() as u64;
+                self.snapshots.footprint.grow_log(payload.len() as u64 + ENTRY_OVERHEAD_BYTES);
                 let entry = Entry { index, term: TERM, kind: EntryKind::Normal, payload };
                 self.writes.push(Write::Append { partition, entry });
             }

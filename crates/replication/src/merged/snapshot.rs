@@ -6,9 +6,10 @@ use bytes::Bytes;
 use consort_core::{Now, PartitionId, SnapshotWrite, Write};
 
 use super::Replica;
-use crate::causal::{PendingSnapshot, StateFile};
+use crate::causal::{Causal, PendingSnapshot, StateFile};
 use crate::contract::Output;
 use crate::contract::event::Event;
+use crate::contract::footprint::Footprint;
 use crate::contract::outbox::Outbox;
 
 const MAX_CHUNKS_IN_FLIGHT: u64 = 2;
@@ -20,6 +21,7 @@ pub(super) struct Snapshots {
     pub log_bytes: u64,
     /// The log starts after this index.
     pub log_start: u64,
+    pub footprint: Footprint,
     local: Option<(File, PendingSnapshot)>,
     incoming: Option<Incoming>,
 }
@@ -86,15 +88,43 @@ impl Snapshots {
         }
         let file = self.next_file();
         let StateFile { chunks, meta, index } = state;
+        self.footprint.snapshot_begun(chunks.iter().map(|chunk| chunk.len() as u64).sum());
         self.incoming = Some(Incoming { file, index, chunks: chunks.into(), meta });
     }
 }
 
+/// A snapshot holds the table and the mutations retained for other replicas.
+fn data_bytes(causal: &Causal) -> u64 {
+    causal.table().bytes() + causal.retained_bytes()
+}
+
 impl Replica {
+    /// Returns true if it requested a snapshot.
+    pub fn reclaim(&mut self, on_demand: bool) -> bool {
+        let Some(causal) = self.causal.as_ref().filter(|causal| causal.last_index() > 0) else {
+            return false;
+        };
+        let footprint = &mut self.snapshots.footprint;
+        let is_due = footprint.check(data_bytes(causal), Footprint::min_bytes(&self.options)) || on_demand;
+        if is_due {
+            footprint.request();
+        }
+        is_due
+    }
+
+    pub fn is_reclaimed(&self) -> bool {
+        self.snapshots.footprint.is_reclaimed()
+    }
+
+    pub fn snapshot_progress(&self) -> Option<(u64, u64)> {
+        self.snapshots.local.as_ref().map(|(file, _)| (file.number, file.written))
+    }
+
     pub(super) fn take_snapshot(&mut self, now: Now, outbox: &mut Outbox) {
         let partition = self.partition;
         let Some(causal) = &self.causal else { return };
         let snapshots = &mut self.snapshots;
+        let is_requested = snapshots.footprint.take_request();
         if let Some(incoming) = &mut snapshots.incoming {
             while incoming.file.has_room() {
                 match incoming.chunks.pop_front() {
@@ -108,11 +138,13 @@ impl Replica {
             let threshold = self.options.snapshot_log_bytes.max(causal.table().bytes());
             // A snapshot includes the retained log, most of which is about to be discarded after a repair.
             let threshold = if causal.is_healing(now) { 2 * threshold } else { threshold };
-            if snapshots.log_bytes <= threshold || self.disk_full {
+            // A snapshot that returns space is tried even on a full disk.
+            if !is_requested && (snapshots.log_bytes <= threshold || self.disk_full) {
                 return;
             }
             let Some(local) = causal.begin_snapshot() else { return };
             snapshots.log_bytes = 0;
+            snapshots.footprint.snapshot_begun(data_bytes(causal));
             snapshots.local = Some((snapshots.next_file(), local));
         }
         let Some((file, local)) = &mut snapshots.local else { return };
@@ -154,6 +186,7 @@ impl Replica {
         } else {
             return;
         };
+        snapshots.footprint.snapshot_finished(self.causal.as_ref().map_or(0, data_bytes));
         if index > snapshots.log_start {
             snapshots.log_start = index;
             self.writes.push(Write::Trim { partition, index });
@@ -165,6 +198,7 @@ impl Replica {
         let snapshots = &mut self.snapshots;
         if snapshots.local.take_if(|(file, _)| file.number == number).is_some() {
             snapshots.log_bytes = self.options.snapshot_log_bytes / 2;
+            snapshots.footprint.snapshot_failed();
         }
         if snapshots.incoming.take_if(|incoming| incoming.file.number == number).is_some()
             && let Some(causal) = &mut self.causal

@@ -7,11 +7,9 @@ use consort_raft::Bug;
 
 use super::Replica;
 use crate::contract::event::Event;
+use crate::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use crate::contract::outbox::Outbox;
 use crate::model::payload::Payload;
-
-/// The approximate size of a log entry, excluding its payload.
-pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 40;
 
 /// The hash by which oracles identify an entry.
 pub(super) fn hash_of(term: u64, payload: &[u8]) -> u64 {

@@ -121,8 +121,9 @@ impl Replica {
         // The seed must differ for each replica and incarnation, whatever seed the worker supplies.
         let incarnation = options.incarnation.rotate_left(32) ^ u64::from(partition.0);
         let seed = options.seed ^ incarnation.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let last_file = recovered.newest_snapshot;
+        let (last_file, log_start) = (recovered.newest_snapshot, recovered.log_start);
         let (mut state, mut initial) = StateMachine::recover(recovered, placement, now.time);
+        let (snapshot_bytes, is_untrimmed) = (state.table().bytes(), log_start < state.applied());
         let mut preferred = placement.and_then(|placement| placement.replicas.first().copied());
         if let Some(Group { configuration, .. }) = group {
             preferred = configuration.preferred();
@@ -152,7 +153,7 @@ impl Replica {
             tap: None,
             undo: UndoLog::default(),
             digests: Digests::default(),
-            snapshots: Snapshots::new(log_bytes, last_file),
+            snapshots: Snapshots::new(snapshot_bytes, log_bytes, last_file, is_untrimmed),
             transfers: Transfers::default(),
             reconfiguration: Reconfiguration::default(),
             leadership: Leadership::new(options.node, preferred),

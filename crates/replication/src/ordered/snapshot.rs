@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::{Now, PartitionId, SnapshotWrite, planted};
 use consort_data::{Cursor, Table};
+use consort_raft::group::Group;
 use consort_raft::{Bug, Raft, SnapshotMeta};
 
 use super::Replica;
@@ -19,6 +20,7 @@ use super::state::StateMachine;
 use super::undo::UndoLog;
 use crate::contract::Output;
 use crate::contract::event::Event;
+use crate::contract::footprint::Footprint;
 use crate::contract::options::Options;
 use crate::contract::outbox::Outbox;
 
@@ -57,6 +59,10 @@ pub(super) struct Snapshots {
     last_file: u64,
     /// The index of the newest durable snapshot.
     durable_index: u64,
+    footprint: Footprint,
+    /// Whether the log on disk still has entries that the recovered snapshot covers, because the process
+    /// stopped before it trimmed them.
+    is_untrimmed: bool,
 }
 
 /// Scales with the snapshot threshold, so that the simulator's small states span several slices.
@@ -131,12 +137,15 @@ impl Trailer {
 }
 
 impl Snapshots {
-    pub fn new(log_bytes: u64, last_file: u64) -> Snapshots {
-        Snapshots { log_bytes, last_file, ..Snapshots::default() }
+    /// `snapshot_bytes` is the size of the data in the recovered snapshot.
+    pub fn new(snapshot_bytes: u64, log_bytes: u64, last_file: u64, is_untrimmed: bool) -> Snapshots {
+        let footprint = Footprint::recovered(snapshot_bytes, log_bytes);
+        Snapshots { log_bytes, last_file, footprint, is_untrimmed, ..Snapshots::default() }
     }
 
     pub fn grow_log(&mut self, bytes: u64) {
         self.log_bytes += bytes;
+        self.footprint.grow_log(bytes);
     }
 
     pub fn request(&mut self) {
@@ -239,10 +248,13 @@ impl Snapshots {
             let is_first = self.durable_index == 0 && state.applied() > 0;
             self.wanted = is_first && *state.split() != SplitState::default();
             self.log_bytes = options.snapshot_log_bytes / 2;
+            self.footprint.snapshot_failed();
         }
     }
 
-    fn installed(&mut self, index: u64) {
+    fn installed(&mut self, index: u64, data_bytes: u64) {
+        self.footprint.snapshot_begun(data_bytes);
+        self.footprint.snapshot_finished(data_bytes);
         (self.log_bytes, self.durable_index) = (0, index);
     }
 }
@@ -250,17 +262,20 @@ impl Snapshots {
 impl Replica {
     pub(super) fn take_snapshot(&mut self, outbox: &mut Outbox) {
         self.transfers.abort_if_overtaken(self.state.applied(), self.partition, outbox);
+        // A snapshot that returns space is tried even on a full disk.
+        let is_due = (self.snapshots.footprint.take_request() && self.snapshots.writing.is_none())
+            || (self.snapshots.is_due(self.state.table(), &self.options) && !self.disk_full);
         // A local snapshot is useless while another one is being received.
-        if self.snapshots.is_due(self.state.table(), &self.options)
+        if is_due
             && !self.is_needed_by_children()
             && !self.transfers.is_receiving()
-            && !self.disk_full
             && self.state.is_exact()
             && let Some(meta) = self.raft.meta_at(self.state.applied().min(self.raft.stable()))
         {
             if planted!(self.options.raft, Bug::LogTruncatedTooEarly) {
                 self.raft.compact(self.state.applied());
             }
+            self.snapshots.footprint.snapshot_begun(self.state.table().bytes());
             self.snapshots.begin(meta);
         }
         self.snapshots.write(self.partition, &self.state, &self.undo, &self.raft, &self.options, outbox);
@@ -270,6 +285,7 @@ impl Replica {
         if !self.incoming_written(snapshot, sequence, now, outbox)
             && let Some(index) = self.snapshots.written(snapshot, sequence)
         {
+            self.snapshots.footprint.snapshot_finished(self.state.table().bytes());
             outbox.event(Event::SnapshotTaken { partition: self.partition, index });
             self.compact();
         }
@@ -280,6 +296,39 @@ impl Replica {
     pub fn snapshot_failed(&mut self, snapshot: u64) {
         self.snapshots.failed(snapshot, &self.state, &self.options);
         self.transfers.file_failed(snapshot);
+    }
+
+    /// Returns true if it requested a snapshot.
+    pub fn reclaim(&mut self, on_demand: bool) -> bool {
+        // After a forced failover to a member that is out of sync, the lost writes are listed from this log.
+        let is_degraded = self.raft.group().is_some_and(|Group { configuration, .. }| {
+            configuration.replicas.iter().any(|node| !configuration.in_sync.contains(node))
+        });
+        let min_bytes =
+            if is_degraded { self.options.snapshot_log_bytes } else { Footprint::min_bytes(&self.options) };
+        let mut is_due = self.snapshots.footprint.check(self.state.table().bytes(), min_bytes) || on_demand;
+        if self.snapshots.is_untrimmed
+            && !self.is_needed_by_children()
+            && self.needed_for_split() >= self.raft.log_start()
+        {
+            self.snapshots.is_untrimmed = false;
+            self.raft.repeat_trim();
+            is_due = true;
+        }
+        // Without a stable entry there is nothing to trim.
+        is_due &= self.state.applied().min(self.raft.stable()) > 0;
+        if is_due {
+            self.snapshots.footprint.request();
+        }
+        is_due
+    }
+
+    pub fn is_reclaimed(&self) -> bool {
+        self.snapshots.footprint.is_reclaimed()
+    }
+
+    pub fn snapshot_progress(&self) -> Option<(u64, u64)> {
+        self.snapshots.writing.as_ref().map(|writing| (writing.id, writing.written))
     }
 
     pub fn has_snapshot(&self) -> bool {
@@ -303,7 +352,7 @@ impl Replica {
         }
         let index = trailer.meta.index;
         self.snapshots.abort(self.partition, outbox);
-        self.snapshots.installed(index);
+        self.snapshots.installed(index, table.bytes());
         self.state.observe(trailer.last_stamp_ms, now.time);
         self.state.install(table, trailer);
         self.undo = UndoLog::default();

@@ -11,11 +11,12 @@ use consort_data::table::{Hint, Malformed};
 use consort_data::{Inverse, Mutation, Table};
 use consort_raft::{HardState, Initial, SnapshotMeta};
 
-use super::apply::{ENTRY_OVERHEAD_BYTES, hash_of};
+use super::apply::hash_of;
 use super::idempotency::Tokens;
 use super::snapshot::Trailer;
 use super::split::SplitState;
 use crate::contract::event::Event;
+use crate::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use crate::contract::options::Options;
 use crate::contract::outbox::Outbox;
 use crate::contract::recovered::{Recovered, SnapshotContent};

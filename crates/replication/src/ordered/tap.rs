@@ -14,8 +14,8 @@ use consort_raft::Bug;
 use consort_resp::Value;
 
 use super::Replica;
-use super::apply::ENTRY_OVERHEAD_BYTES;
 use crate::contract::Output;
+use crate::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::export::LogPosition;
 use crate::model::payload::Payload;

@@ -21,6 +21,10 @@ impl Shard {
             // Replicas were opened or dropped.
             self.finish_replicas(deferrals, now);
         }
+        // A replica that is about to be reset must not be finished again.
+        while self.outbox.to_reset.is_empty() && self.continue_reclaim() {
+            self.finish_replicas(deferrals, now);
+        }
         for partition in std::mem::take(&mut self.outbox.to_reset) {
             // The replica is reopened empty once the drop is durable.
             self.drop_replica(partition);
@@ -33,6 +37,7 @@ impl Shard {
         self.barrier.flush(&mut self.outbox, outputs);
         self.drop_fenced(outputs);
         self.assign_drops_to_batch();
+        self.end_reclaim(outputs);
     }
 
     /// Finishes the replicas and starts the children of splits, which must exist before the shard reconciles.

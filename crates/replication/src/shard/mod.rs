@@ -20,6 +20,7 @@ mod memory;
 pub(crate) mod read_balancer;
 mod read_load;
 mod reads;
+mod reclaim;
 mod reconcile;
 mod recovery;
 mod replica;
@@ -92,6 +93,7 @@ pub struct Shard {
     read_load: ReadLoad,
     pending_children: PendingChildren,
     disk_full: bool,
+    reclaim: Option<reclaim::Round>,
     memory: MemoryUsage,
     lost: BTreeMap<PartitionId, LostWrites>,
     fence: recovery::Fence,
@@ -150,6 +152,7 @@ impl Shard {
             read_load: ReadLoad::new(),
             pending_children,
             disk_full: false,
+            reclaim: None,
             memory: MemoryUsage::default(),
             lost,
             fence: recovery::Fence::default(),
@@ -192,6 +195,7 @@ impl Shard {
                 self.touch_ordered();
             }
             Input::Memory(usage) => self.on_memory(usage),
+            Input::Reclaim { on_demand } => self.on_reclaim(on_demand),
             Input::PeerLost { node } => self.on_peer_lost(node, now),
             Input::Placement(placement) if placement.epoch < self.placement.epoch => {}
             Input::Placement(placement) => self.set_placement(placement, now),

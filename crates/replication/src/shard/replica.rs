@@ -85,6 +85,35 @@ impl Replica {
         }
     }
 
+    /// Requests a snapshot if that would return enough disk space, or any with `on_demand`. Returns true if
+    /// it did.
+    pub fn reclaim(&mut self, on_demand: bool) -> bool {
+        match self {
+            Replica::Ordered(replica) => replica.reclaim(on_demand),
+            Replica::Merged(replica) => replica.reclaim(on_demand),
+            // Its log is deleted as soon as all hints are delivered.
+            Replica::Hints(_) => false,
+        }
+    }
+
+    /// Whether the snapshot requested by [`Replica::reclaim`] is durable.
+    pub fn is_reclaimed(&self) -> bool {
+        match self {
+            Replica::Ordered(replica) => replica.is_reclaimed(),
+            Replica::Merged(replica) => replica.is_reclaimed(),
+            Replica::Hints(_) => true,
+        }
+    }
+
+    /// The file number and the written chunks of the local snapshot in progress.
+    pub fn snapshot_progress(&self) -> Option<(u64, u64)> {
+        match self {
+            Replica::Ordered(replica) => replica.snapshot_progress(),
+            Replica::Merged(replica) => replica.snapshot_progress(),
+            Replica::Hints(_) => None,
+        }
+    }
+
     pub fn set_disk_full(&mut self, full: bool) {
         match self {
             Replica::Ordered(replica) => replica.set_disk_full(full),

@@ -57,6 +57,8 @@ pub struct Stats {
     pub log_bytes: Counter,
     /// A gauge.
     pub fsync_max_us: Counter,
+    /// The size of the logs, spares and snapshots when space was last reclaimed (a gauge).
+    pub disk_bytes: Counter,
     /// Logs waiting for disk space (a gauge; each worker has one log).
     pub full_logs: Counter,
     /// 1 while this node serves from its catalogue checkpoint because no catalogue majority is reachable.

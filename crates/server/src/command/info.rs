@@ -176,9 +176,15 @@ fn persistence(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("rdb_last_bgsave_time_sec", seconds(save.last_duration));
     lines.add("rdb_current_bgsave_time_sec", seconds(save.running_since.map(|since| since.elapsed())));
     lines.add("aof_enabled", 1);
-    lines.add("aof_rewrite_in_progress", 0);
+    let rewrite = context.rewrite.status();
+    let seconds = |time: Option<std::time::Duration>| time.map_or(-1, |time| time.as_secs() as i64);
+    lines.add("aof_rewrite_in_progress", u8::from(rewrite.started.is_some()));
     lines.add("aof_rewrite_scheduled", 0);
-    lines.add("aof_last_bgrewrite_status", "ok");
+    lines.add("aof_last_rewrite_time_sec", seconds(rewrite.last_duration));
+    lines.add("aof_current_rewrite_time_sec", seconds(rewrite.started.map(|started| started.elapsed())));
+    lines.add("aof_last_bgrewrite_status", if rewrite.last_failed { "err" } else { "ok" });
+    lines.add("aof_rewrites", rewrite.count);
+    lines.add("aof_current_size", context.stats.disk_bytes.get());
     lines.add("aof_last_write_status", if full { "err" } else { "ok" });
 }
 
@@ -290,6 +296,7 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("fsync_batches", stats.batches.get());
     lines.add("fsync_max_us", stats.fsync_max_us.get());
     lines.add("log_bytes_written", stats.log_bytes.get());
+    lines.add("disk_bytes", stats.disk_bytes.get());
     lines.add("disk_full", u64::from(stats.full_logs.get() != 0));
     let last_backup = context.saves.last(state);
     lines.add("backup_last_time_seconds", last_backup.time_ms / 1000);

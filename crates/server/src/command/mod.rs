@@ -60,6 +60,8 @@ pub enum Action {
     Shutdown {
         now: bool,
     },
+    /// `BGREWRITEAOF`: have every worker reclaim disk space.
+    Rewrite,
     /// Send an admin command to a partition's leader and relay its reply.
     Admin {
         partition: PartitionId,
@@ -176,6 +178,7 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("asking", connection::asking),
     ("auth", connection::auth),
     ("backup", backup::backup),
+    ("bgrewriteaof", |_| Action::Rewrite),
     ("bgsave", save::bgsave),
     ("client", client::client),
     ("cluster", cluster::cluster),

@@ -438,7 +438,7 @@ pub const FIELDS: &[Field] = &[
     Field {
         path: "storage.snapshot_log_bytes",
         about: "A partition takes a snapshot when its log exceeds this size, or the size of its data if that \
-             is larger. Smaller values give faster restarts and more frequent snapshots. The log uses up to \
+             is larger. Smaller values give faster restarts and more frequent snapshots. Under load, the log uses up to \
              about partitions x this on disk. Multi-primary and leaderless replicas retain up to four times \
              this in memory for a silent peer.",
         accepts: "a size from 4KiB to 64GiB",
@@ -448,8 +448,8 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "storage.segment_bytes",
-        about: "The size of the log's segment files. They are preallocated and reused, so up to 16 remain \
-             after the log shrinks, unless the disk fills up.",
+        about: "The largest size of the log's segment files, which are preallocated and reused. They start at \
+             2MiB, grow with the write rate and the log, and shrink when both do.",
         accepts: "a multiple of 4KiB from 64KiB to 4GiB",
         set: |draft, text| {
             let bytes = size(text, 64 << 10, 4 << 30)?;

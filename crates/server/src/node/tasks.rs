@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use consort_core::CATALOGUE;
 use consort_replication::catalogue::{Change, Record, read_epoch};
+use consort_replication::contract::Input;
 use consort_replication::model::request::{Call, Reply};
 use consort_resp::Value;
 use tokio::task::LocalSet;
@@ -17,12 +18,16 @@ use crate::ops::recover;
 use crate::peer::{link, script_exchange};
 use crate::state::{Shared, or_fail};
 use crate::worker::Worker;
+use crate::worker::inbox::Delivery;
 
 const INTRODUCE_INTERVAL: Duration = Duration::from_millis(500);
 const CATALOGUE_RETRY_DELAY: Duration = Duration::from_millis(20);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long clients may cache keys whose changes this node cannot observe.
 const TRACKING_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// Disk space returns within three of these: the interval of the deletion, one to see that the writes have
+/// ended, and one for the log to see the same.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(10);
 const CATALOGUE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a starting node waits before it falls back to its checkpoint. Other nodes may be starting too.
 const CATALOGUE_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -38,6 +43,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     local.spawn_local(or_fail(node.clone(), sweep_tracking(worker.clone())));
     local.spawn_local(or_fail(node.clone(), recover::force_new_cluster(worker.clone())));
     local.spawn_local(or_fail(node.clone(), recover::warn_without_quorum(node.clone())));
+    local.spawn_local(or_fail(node.clone(), reclaim_periodically(worker.clone())));
     let worker = worker.clone();
     local.spawn_local(async move {
         script_exchange::copy_from_peers(&*worker, || worker.is_catalogue_loaded()).await
@@ -96,6 +102,13 @@ async fn flush_checkpoint_periodically(node: Arc<Shared>) {
             // The next start may have to wait for the catalogue.
             tracing::warn!(reason, "cannot write the catalogue checkpoint");
         }
+    }
+}
+
+async fn reclaim_periodically(worker: Rc<Worker>) {
+    loop {
+        tokio::time::sleep(RECLAIM_INTERVAL).await;
+        worker.bus.broadcast(|| Delivery::Input(Input::Reclaim { on_demand: false }));
     }
 }
 

@@ -20,6 +20,7 @@ use crate::state::functions::Functions;
 use crate::state::imports::Imports;
 use crate::state::link_faults::LinkFaults;
 use crate::state::pubsub::{ChannelKind, Channels, Topic};
+use crate::state::rewrite::Rewrite;
 use crate::state::saves::Saves;
 use crate::state::scripts::Scripts;
 use crate::state::tracking::Tracking;
@@ -35,6 +36,7 @@ pub struct Context {
     pub link_faults: Arc<LinkFaults>,
     pub availability: Arc<AvailabilityLog>,
     pub imports: Arc<Imports>,
+    pub rewrite: Arc<Rewrite>,
     pub channels: Arc<Channels>,
     pub notification_filter: Arc<SharedNotificationFilter>,
     pub tracking: Arc<Tracking>,
@@ -60,6 +62,7 @@ impl Context {
             link_faults: Arc::default(),
             availability: Arc::default(),
             imports: Arc::default(),
+            rewrite: Arc::default(),
             channels: Arc::default(),
             notification_filter,
             saves: Arc::default(),

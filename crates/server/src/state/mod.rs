@@ -13,6 +13,7 @@ pub mod monitor;
 pub mod publish;
 pub mod pubsub;
 pub mod replication_lag;
+pub mod rewrite;
 pub mod saves;
 pub mod scripts;
 pub mod session;

@@ -257,6 +257,9 @@ impl Worker {
                     state.jobs.push(Job::Fetch { partition, from, to, max_bytes });
                 }
                 Output::Snapshot(write) => state.jobs.push(Job::Snapshot(write)),
+                Output::Reclaim { on_demand, is_complete } => {
+                    state.jobs.push(Job::Reclaim { on_demand, is_complete, has_begun: false });
+                }
                 Output::Reply { id, reply, position } => self.reply(state, id.0, reply, position),
                 Output::Event(event) => {
                     state.roles_changed |= events::record(&event, &self.node.context.stats);

@@ -11,6 +11,7 @@ mod clocks;
 mod collections;
 mod consistency;
 mod damage;
+mod disk;
 mod export;
 mod faults;
 mod fd_limit;

@@ -137,6 +137,19 @@ impl Store {
         Ok(())
     }
 
+    /// Does a part of the work, and returns true if more remains.
+    pub fn reclaim(&mut self, begin_on_demand: Option<bool>) -> Result<bool, StoreError> {
+        self.finish_direct_write()?;
+        if let Some(on_demand) = begin_on_demand {
+            self.journal.begin_reclaim(on_demand)?;
+        }
+        Ok(self.journal.continue_reclaim()?)
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.journal.bytes()
+    }
+
     pub fn is_full(&self) -> bool {
         self.snapshot_failed || !self.held_back.is_empty() || self.journal.is_full()
     }

@@ -115,6 +115,7 @@ impl Scenario {
             alters: false,
             exports: false,
             upgrades: false,
+            reclaims: false,
             hot_reads: 0,
             clients: random.between(4, 9) as usize,
             workload: Workload::draw(random),
@@ -184,6 +185,8 @@ consort_core::enum_with_all! {
         Clocks,
         /// A majority is lost and the survivors are recovered by force, in any strategy.
         Recovery,
+        /// Nodes reclaim disk space all the time, on any strategy and among its usual faults.
+        Disk,
     }
 }
 
@@ -214,6 +217,16 @@ impl Scenario {
                 let steps = [Fault::SwapBinary, Fault::Finalize];
                 scenario.faults.extend(frequent_faults(&steps, (50, 600), scenario.breaks_until, random));
                 scenario.faults.sort_by_key(|planned| planned.at);
+            }
+            Focus::Disk => {
+                use Focus::{Elections, Forced, Leaderless, Merged, Moves, Primary, Relaxed, Sloppy, Splits};
+                let bases = [Elections, Moves, Splits, Primary, Relaxed, Forced, Merged, Leaderless, Sloppy];
+                if random.chance(800) {
+                    scenario = Scenario::draw_focused(*random.pick(&bases), random);
+                }
+                scenario.reclaims = true;
+                // The garbage that a replica may keep scales with this threshold.
+                scenario.snapshot_log_bytes = scenario.snapshot_log_bytes.min(1 << 20);
             }
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
             Focus::Recovery => scenario = Scenario::draw_with_lost_quorum(random),

@@ -189,6 +189,9 @@ pub struct Scenario {
     /// The cluster is founded by the previous release.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgrades: bool,
+    /// Nodes reclaim disk space at intervals and on demand, and their segments vary in size.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reclaims: bool,
     /// The reads per second and replica at which a read replica is added.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hot_reads: u32,

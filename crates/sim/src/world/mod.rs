@@ -16,6 +16,7 @@ mod hints;
 mod nodes;
 mod operator;
 mod promises;
+mod reclaim;
 mod recovery;
 mod rolling;
 mod stages;

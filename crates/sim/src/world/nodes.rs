@@ -52,6 +52,7 @@ impl World {
         }
         let journal = consort_storage::journal::Options {
             segment_bytes: self.scenario.segment_bytes,
+            min_segment_bytes: if self.scenario.reclaims { 4 << 10 } else { self.scenario.segment_bytes },
             maintain_bytes: self.scenario.segment_bytes / 4,
             ..consort_storage::journal::Options::default()
         };
@@ -283,6 +284,7 @@ impl World {
                     }
                 }
                 Output::Snapshot(write) => self.on_snapshot_write(node, generation, write),
+                Output::Reclaim { on_demand, .. } => self.reclaim_journal(node, Some(on_demand)),
                 Output::Reply { id, reply, position } => {
                     self.on_export_reply((node, generation, id), &reply)?;
                     let mut effects = Default::default();
@@ -448,7 +450,7 @@ impl World {
         self.on_disk_result(node, result);
     }
 
-    fn on_disk_result(&mut self, node: usize, result: Result<(), StoreError>) {
+    pub(super) fn on_disk_result(&mut self, node: usize, result: Result<(), StoreError>) {
         if let Err(StoreError(text)) = result {
             let id = self.nodes[node].id.0;
             self.log(|| format!("node {id}: {text}"));

@@ -19,7 +19,7 @@ pub enum Stage {
     Audit,
     /// All replicas must converge.
     Converge,
-    /// There is no load, and every replica must quiesce at some point.
+    /// There is no load, and every replica must quiesce at some point. Unused disk space must return.
     Rest,
     Over,
 }
@@ -33,6 +33,7 @@ impl World {
         self.periodic_checks()?;
         self.step_rolling_rebuild()?;
         self.step_recovery()?;
+        self.step_reclaims();
         if (self.at / TICK).is_multiple_of(5) {
             self.submit_changes();
         }
@@ -43,7 +44,7 @@ impl World {
             Stage::Drain => idle,
             Stage::Probe | Stage::Audit => idle && self.tasks.is_empty(),
             Stage::Converge => self.differences().is_none() && self.export_is_complete()?,
-            Stage::Rest => self.unquiesced_replica().is_none(),
+            Stage::Rest => self.unquiesced_replica().is_none() && self.oversized_folder().is_none(),
             Stage::Over => return Ok(()),
         };
         if reached {
@@ -250,7 +251,9 @@ impl World {
         if self.stage == Stage::Converge && !matches!(self.export_is_complete(), Ok(true)) {
             text.push_str("\n    the export is not complete");
         }
-        if let Some(missing) = self.differences().or_else(|| self.unquiesced_replica()) {
+        if let Some(missing) =
+            self.differences().or_else(|| self.unquiesced_replica()).or_else(|| self.oversized_folder())
+        {
             text.push_str(&format!("\n    {missing}"));
         }
         for node in &self.nodes {

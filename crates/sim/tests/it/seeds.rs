@@ -96,3 +96,16 @@ fn rolling_upgrades_roll_back_and_finalize_under_faults() {
         assert!(counters.get(name) > 0, "{name} never happened");
     }
 }
+
+#[test]
+fn disk_space_returns_under_faults() {
+    let mut counters = Counters::default();
+    for seed in 1..=6 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Disk), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    for name in ["disk.reclaimed", "disk.compaction_steps"] {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}

@@ -29,12 +29,13 @@
 //! middle. Only the oldest segment is freed, once it has no live records and their replacements are durable.
 //! If a few live records from rarely written partitions pin it, they are rewritten at the head (`rewrite`).
 //!
-//! See also `format` (encoding), `segments` (files), `index` (live records), `recovery`, `rewrite` and
-//! `read`.
+//! See also `format` (encoding), `segments` (files), `index` (live records), `recovery`, `rewrite`, `reclaim`
+//! and `read`.
 
 mod format;
 mod index;
 mod read;
+mod reclaim;
 mod recovery;
 mod replay;
 mod rewrite;
@@ -66,9 +67,11 @@ const PREZERO_MAX_SYNC_BYTES: u64 = 24 << 10;
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Length of a segment. One spare is kept in reserve, so the log takes at least twice this on disk. A
-    /// larger batch gets a segment of its own.
+    /// The length up to which segments grow with the write rate. A larger batch gets a segment of its own.
     pub segment_bytes: u64,
+    /// The length of an idle log's segments, unless `segment_bytes` is less. One spare is kept in reserve, so
+    /// the log takes at least twice this on disk.
+    pub min_segment_bytes: u64,
     /// Live records are moved out of the oldest segment once the log has this many segments and is less than
     /// half live. The log therefore takes about twice its live size, and each byte is rewritten at most about
     /// once.
@@ -80,7 +83,12 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Options { segment_bytes: 64 << 20, rewrite_segments: 4, maintain_bytes: 256 << 10 }
+        Options {
+            segment_bytes: 64 << 20,
+            min_segment_bytes: 2 << 20,
+            rewrite_segments: 4,
+            maintain_bytes: 256 << 10,
+        }
     }
 }
 
@@ -161,6 +169,7 @@ pub struct Log<D: Disk> {
     /// Segment id and offset up to which the page cache has been warmed.
     cached: (u32, u64),
     rewrite: rewrite::Cursor,
+    reclaim: reclaim::State,
     /// Bytes appended since the last [`Log::maintain`].
     unmaintained_bytes: u64,
     unsynced_bytes: u64,
@@ -279,6 +288,7 @@ impl<D: Disk> Log<D> {
         self.sequence += 1;
         self.unmaintained_bytes += size;
         self.unsynced_bytes += size;
+        self.reclaim.appended_bytes += size;
         for (header, location) in &self.records {
             self.index.apply(header, *location);
         }
@@ -374,6 +384,10 @@ impl<D: Disk> Log<D> {
         self.segments.list().iter().map(|segment| segment.length).sum()
     }
 
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        self.segments.spare_bytes()
+    }
+
     fn roll(&mut self, size: u64) -> Result<(), AppendError> {
         if let Err(error) = self.segments.roll(size, self.sequence) {
             return Err(self.poison_unless_full(error));
@@ -383,6 +397,7 @@ impl<D: Disk> Log<D> {
         if let Some(before) = self.segments.list().len().checked_sub(2) {
             self.write_mark_at(before, format::CLOSING_MARK).map_err(AppendError::Failed)?;
         }
+        self.grow_segments();
         self.segments.ensure_spare().map_err(|failure| self.poison(failure))?;
         Ok(())
     }

@@ -160,10 +160,9 @@ impl Walk {
 
 impl<D: Disk> Log<D> {
     pub fn open(disk: D, options: Options) -> Result<(Log<D>, Vec<PartitionLog<Payloads>>), OpenError> {
-        assert!(
-            options.segment_bytes >= 4096 && options.segment_bytes.is_multiple_of(4096),
-            "segment size must be a multiple of 4096 bytes"
-        );
+        for bytes in [options.segment_bytes, options.min_segment_bytes] {
+            assert!(bytes >= 4096 && bytes.is_multiple_of(4096), "segment size must be a multiple of 4096");
+        }
         // A process killed between a rename and its sync may have left names that are not durable.
         disk.sync_folder().map_err(Failure::during("sync", "folder"))?;
         let names = disk.list().map_err(Failure::during("list", "folder"))?;
@@ -195,6 +194,7 @@ impl<D: Disk> Log<D> {
             next_block: Default::default(),
             cached: (0, 0),
             rewrite: Cursor::default(),
+            reclaim: Default::default(),
             unmaintained_bytes: 0,
             unsynced_bytes: 0,
             bytes_per_sync: 0,

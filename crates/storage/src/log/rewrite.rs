@@ -25,6 +25,12 @@ pub(super) struct Cursor {
     offset: u64,
 }
 
+pub(super) struct Rewritten {
+    pub bytes: u64,
+    /// Whether a full disk stopped the rewrite.
+    pub was_refused: bool,
+}
+
 struct LiveGroup {
     body: Vec<u8>,
     records: Vec<(RecordHeader, Range<usize>)>,
@@ -40,9 +46,18 @@ impl<D: Disk> Log<D> {
         if self.bytes_per_sync <= PREZERO_MAX_SYNC_BYTES {
             self.segments.prezero(budget).map_err(|failure| AppendError::Failed(self.poison(failure)))?;
         }
-        let mut written = 0;
-        let mut read = 0;
-        while read < budget && self.should_rewrite() {
+        self.rewrite_while(budget, Log::should_rewrite).map(|rewritten| rewritten.bytes)
+    }
+
+    /// Reads about `budget` bytes of the oldest segment, and moves the live records among them.
+    pub(super) fn rewrite_while(
+        &mut self,
+        budget: u64,
+        should_rewrite: impl Fn(&Self) -> bool,
+    ) -> Result<Rewritten, AppendError> {
+        let appended_bytes = self.reclaim.appended_bytes;
+        let (mut written, mut read, mut was_refused) = (0, 0, false);
+        while read < budget && should_rewrite(self) {
             // Coalesce small groups, whose headers could otherwise take as much space as their contents.
             let (mut groups, mut size) = (Vec::new(), 0);
             while read < budget && size < BATCH_BYTES {
@@ -67,14 +82,15 @@ impl<D: Disk> Log<D> {
                     // These records were not moved, so restart from the beginning of the segment.
                     self.rewrite = Cursor::default();
                     self.segments.clear_refusal();
+                    was_refused = true;
                     break;
                 }
                 Err(error) => return Err(error),
             }
         }
-        // Rewritten bytes must not increase the next call's budget.
-        self.unmaintained_bytes = 0;
-        Ok(written)
+        // Rewritten bytes must not increase the next call's budget, or count towards the write rate.
+        (self.unmaintained_bytes, self.reclaim.appended_bytes) = (0, appended_bytes);
+        Ok(Rewritten { bytes: written, was_refused })
     }
 
     fn should_rewrite(&self) -> bool {

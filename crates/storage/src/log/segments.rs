@@ -1,6 +1,6 @@
 //! The log's files: the segments in use, of which only the newest is written, and the spares.
 //!
-//! `wal-<id>` is a segment in use. `free-<n>` is a spare of the right length with all its space allocated
+//! `wal-<id>` is a segment in use. `free-<n>` is a spare of a regular length with all its space allocated
 //! (copied files may have lost their allocation, see [`try_allocate`]). To become a segment, a spare gets a
 //! header (synced), then its new name (folder synced), and only then groups. Once the oldest segment has no
 //! live records, a rename turns it into a spare and is synced immediately. Therefore every `wal-` file has a
@@ -12,6 +12,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::RangeInclusive;
 
 use super::Options;
 use super::format::{self, FIRST_GROUP, GroupEncoder};
@@ -24,7 +25,8 @@ const SPARE_PREFIX: &str = "free-";
 const LARGE_UNIT: u64 = 4096;
 /// Spares are worth keeping: partitions that grow alike snapshot together, freeing nearly the whole log, and
 /// soon need the space again. Fresh segments must be zeroed, and deleting files stalls syncs across the file
-/// system. A full disk releases them ([`Segments::release_spares`]).
+/// system. A full disk releases them ([`Segments::release_spares`]), and so does a falling write rate
+/// ([`Segments::trim_spares`]).
 const MAX_SPARES: usize = 16;
 /// A spare is synced after this many bytes of zeros, so that no later sync has to flush them all.
 const ZERO_SYNC_BYTES: u64 = 4 << 20;
@@ -75,7 +77,7 @@ impl<F> Segment<F> {
 struct Spare<F> {
     name: String,
     file: F,
-    /// The segment size, or more if the spare was made for a large refused batch.
+    /// A regular length, or more if the spare was made for a large refused batch.
     length: u64,
     /// Bytes that have been written before, by earlier use or by zeroing.
     written: u64,
@@ -84,6 +86,9 @@ struct Spare<F> {
 #[derive(Debug)]
 pub(super) struct Segments<D: Disk> {
     disk: D,
+    /// The regular lengths. Only a segment for a large batch is longer.
+    lengths: RangeInclusive<u64>,
+    /// The length of new spares.
     segment_bytes: u64,
     list: VecDeque<Segment<D::File>>,
     spares: Vec<Spare<D::File>>,
@@ -102,9 +107,10 @@ impl<D: Disk> Segments<D> {
         list: VecDeque<Segment<D::File>>,
         names: &[String],
     ) -> Result<Segments<D>, Failure> {
-        let segment_bytes = options.segment_bytes;
+        let segment_bytes = options.min_segment_bytes.min(options.segment_bytes);
         let mut segments = Segments {
             disk,
+            lengths: segment_bytes..=options.segment_bytes,
             segment_bytes,
             list,
             spares: Vec::new(),
@@ -121,14 +127,30 @@ impl<D: Disk> Segments<D> {
             segments.next_spare = segments.next_spare.max(number + 1);
             let file = segments.disk.open(name, false).map_err(Failure::during("open", name))?;
             let length = file.length().map_err(Failure::during("measure", name))?;
-            let is_wanted = length == segment_bytes && segments.spares.len() < MAX_SPARES;
-            if is_wanted && try_allocate(&file, name, length)? {
+            if segments.wants_spare(length) && try_allocate(&file, name, length)? {
                 segments.spares.push(Spare { name: name.clone(), file, length, written: length });
             } else {
                 segments.disk.remove(name).map_err(Failure::during("remove", name))?;
             }
         }
         Ok(segments)
+    }
+
+    fn wants_spare(&self, length: u64) -> bool {
+        (self.segment_bytes..=*self.lengths.end()).contains(&length)
+            && length.is_multiple_of(LARGE_UNIT)
+            && self.spares.len() < MAX_SPARES
+    }
+
+    /// The length of new spares.
+    pub fn segment_bytes(&self) -> u64 {
+        self.segment_bytes
+    }
+
+    /// Rounds `bytes` up to a power of two, so that freed segments tend to have a length that is reused.
+    pub fn set_segment_bytes(&mut self, bytes: u64) {
+        let (min, max) = (*self.lengths.start(), *self.lengths.end());
+        self.segment_bytes = if bytes <= min { min } else { bytes.next_power_of_two().min(max) };
     }
 
     /// Oldest first.
@@ -148,6 +170,10 @@ impl<D: Disk> Segments<D> {
         self.list.back().map_or(0, |newest| newest.length - newest.tail)
     }
 
+    pub fn spare_bytes(&self) -> u64 {
+        self.spares.iter().map(|spare| spare.length).sum()
+    }
+
     pub fn is_full(&self) -> bool {
         self.refused_bytes > 0 || (self.full && self.spares.is_empty())
     }
@@ -159,7 +185,7 @@ impl<D: Disk> Segments<D> {
 
     /// Starts a new segment with space for `bytes`, after syncing the current one.
     pub fn roll(&mut self, bytes: u64, first_sequence: u64) -> Result<(), AppendError> {
-        let needed = (FIRST_GROUP + bytes).next_multiple_of(LARGE_UNIT).max(self.segment_bytes);
+        let needed = (FIRST_GROUP + bytes).next_multiple_of(LARGE_UNIT);
         let spare = self.take_spare(needed).inspect_err(|failure| {
             self.refused_bytes = if is_full(failure) { needed } else { 0 };
         })?;
@@ -169,7 +195,7 @@ impl<D: Disk> Segments<D> {
         let id = self
             .list
             .back()
-            .map_or(1, |newest| newest.id.checked_add(1).expect("segment ids last for 2^58 bytes"));
+            .map_or(1, |newest| newest.id.checked_add(1).expect("segment ids last for at least 2^53 bytes"));
         let header = format::encode_segment_header(id, first_sequence, spare.length);
         if let Err(error) = spare.file.write_at(0, &header) {
             let failure = Failure::during("write", &spare.name)(error);
@@ -219,7 +245,7 @@ impl<D: Disk> Segments<D> {
     pub fn release_oldest(&mut self) -> Result<(), Failure> {
         let oldest = self.list.pop_front().expect("log has an older segment");
         let old_name = oldest.name();
-        if oldest.length == self.segment_bytes && self.spares.len() < MAX_SPARES {
+        if self.wants_spare(oldest.length) {
             let name = self.spare_name();
             self.disk.rename(&old_name, &name).map_err(Failure::during("rename", &old_name))?;
             self.sync_folder()?;
@@ -282,7 +308,7 @@ impl<D: Disk> Segments<D> {
         let fitting = self.spares.iter().enumerate().filter(|(_, spare)| spare.length >= length);
         match fitting.min_by_key(|(_, spare)| spare.length) {
             Some((index, _)) => Ok(self.spares.swap_remove(index)),
-            None => self.make_spare(length),
+            None => self.make_spare(length.max(self.segment_bytes)),
         }
     }
 
@@ -294,6 +320,31 @@ impl<D: Disk> Segments<D> {
             self.disk.remove(&spare.name).map_err(Failure::during("remove", &spare.name))?;
         }
         Ok(!released.is_empty())
+    }
+
+    /// Deletes spares beyond a total of `kept_bytes`, leaving at least one of the current length. If that one
+    /// cannot be created, the others stay.
+    pub fn trim_spares(&mut self, kept_bytes: u64) -> Result<(), Failure> {
+        let wanted = self.segment_bytes;
+        let mut total = self.spare_bytes();
+        if total <= kept_bytes {
+            return Ok(());
+        }
+        if !self.spares.iter().any(|spare| spare.length == wanted) {
+            match self.allocate_spare(wanted) {
+                Ok(spare) => self.spares.push(spare),
+                Err(failure) if is_full(&failure) => return Ok(()),
+                Err(failure) => return Err(failure),
+            }
+            total += wanted;
+        }
+        self.spares.sort_by_key(|spare| (spare.length != wanted, spare.length));
+        while total > kept_bytes && self.spares.len() > 1 {
+            let spare = self.spares.pop().expect("there are several spares");
+            self.disk.remove(&spare.name).map_err(Failure::during("remove", &spare.name))?;
+            total -= spare.length;
+        }
+        Ok(())
     }
 
     /// Deletes other spares if necessary. Leaves no file behind if the disk is full.

@@ -123,6 +123,8 @@ impl<F: File> Unfinished<F> {
 pub struct Snapshots<D: Disk> {
     disk: D,
     finished: BTreeMap<u32, u64>,
+    /// The length of each partition's finished file.
+    lengths: BTreeMap<u32, u64>,
     unfinished: BTreeMap<(u32, u64), Unfinished<D::File>>,
     newest_unfinished: BTreeMap<u32, u64>,
 }
@@ -150,11 +152,22 @@ impl<D: Disk> Snapshots<D> {
                 disk.remove(&name).map_err(Failure::during("remove", &name))?;
             }
         }
-        Ok(Snapshots { disk, finished, unfinished: BTreeMap::new(), newest_unfinished })
+        let mut lengths = BTreeMap::new();
+        for (&partition, &order) in &finished {
+            let name = finished_name(Finished { partition, order });
+            let length = disk.open(&name, false).and_then(|file| file.length());
+            lengths.insert(partition, length.map_err(Failure::during("measure", &name))?);
+        }
+        Ok(Snapshots { disk, finished, lengths, unfinished: BTreeMap::new(), newest_unfinished })
     }
 
     pub fn finished(&self) -> impl Iterator<Item = Finished> + '_ {
         self.finished.iter().map(|(partition, order)| Finished { partition: *partition, order: *order })
+    }
+
+    /// The size of the finished files.
+    pub fn bytes(&self) -> u64 {
+        self.lengths.values().sum()
     }
 
     /// The highest number among the partition's unfinished snapshots removed at startup, or 0.
@@ -198,7 +211,8 @@ impl<D: Disk> Snapshots<D> {
             self.abort(partition, snapshot);
             return Err(Failure::during("rename", &from)(error).into());
         }
-        self.unfinished.remove(&(partition, snapshot));
+        self.lengths
+            .extend(self.unfinished.remove(&(partition, snapshot)).map(|file| (partition, file.length)));
         self.sync_folder().map_err(SnapshotError::Failed)?;
         if let Some(older) = self.finished.insert(partition, order) {
             let name = finished_name(Finished { partition, order: older });
@@ -226,6 +240,7 @@ impl<D: Disk> Snapshots<D> {
     /// Durably removes a partition's finished snapshot.
     pub fn remove(&mut self, partition: u32) -> Result<(), Failure> {
         if let Some(order) = self.finished.remove(&partition) {
+            self.lengths.remove(&partition);
             let name = finished_name(Finished { partition, order });
             self.disk.remove(&name).map_err(Failure::during("remove", &name))?;
             self.sync_folder()?;

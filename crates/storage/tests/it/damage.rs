@@ -8,7 +8,7 @@ use consort_storage::snapshot::Finished;
 use consort_storage::{Damage, Disk, Log, MemoryDisk, OpenError, ReadError, Record, Snapshots, snapshot};
 
 fn options() -> Options {
-    Options { segment_bytes: 8 << 10, rewrite_segments: 8, maintain_bytes: 8 << 10 }
+    Options { segment_bytes: 8 << 10, rewrite_segments: 8, maintain_bytes: 8 << 10, ..Options::default() }
 }
 
 fn append(partition: u32, position: u64, length: usize) -> Record {

@@ -20,7 +20,7 @@ fn folder(version: &str) -> PathBuf {
 }
 
 fn options() -> Options {
-    Options { segment_bytes: 4096, rewrite_segments: 2, maintain_bytes: 4096 }
+    Options { segment_bytes: 4096, rewrite_segments: 2, maintain_bytes: 4096, ..Options::default() }
 }
 
 fn entry(position: u64, epoch: u64) -> Entry {

@@ -11,7 +11,7 @@ use consort_storage::{AppendError, Disk, Journal, MemoryDisk, OpenError, Snapsho
 const P: PartitionId = PartitionId(5);
 
 fn options() -> Options {
-    Options { segment_bytes: 16 << 10, rewrite_segments: 4, maintain_bytes: 8 << 10 }
+    Options { segment_bytes: 16 << 10, rewrite_segments: 4, maintain_bytes: 8 << 10, ..Options::default() }
 }
 
 fn try_open(disk: &MemoryDisk) -> Result<(Journal<MemoryDisk>, Vec<Recovered>), OpenError> {

@@ -8,7 +8,7 @@ use consort_storage::log::{Entry, Options, PartitionLog};
 use consort_storage::{AppendError, Disk, Log, MemoryDisk, OpenError, RealDisk, Record};
 
 fn options() -> Options {
-    Options { segment_bytes: 16 << 10, rewrite_segments: 4, maintain_bytes: 8 << 10 }
+    Options { segment_bytes: 16 << 10, rewrite_segments: 4, maintain_bytes: 8 << 10, ..Options::default() }
 }
 
 fn open(disk: &MemoryDisk) -> (Log<MemoryDisk>, Vec<PartitionLog>) {
@@ -440,7 +440,12 @@ fn unsupported_version_is_reported() {
 fn segments_are_prezeroed_only_for_small_batches() {
     let write_amplification = |bytes: usize, batches: u64| {
         let disk = MemoryDisk::new();
-        let options = Options { segment_bytes: 8 << 20, maintain_bytes: 256 << 10, ..options() };
+        let options = Options {
+            segment_bytes: 8 << 20,
+            min_segment_bytes: 8 << 20,
+            maintain_bytes: 256 << 10,
+            ..options()
+        };
         let (mut log, _) = Log::open(disk.clone(), options).unwrap();
         let before = disk.counts().written_bytes;
         for position in 1..=batches {

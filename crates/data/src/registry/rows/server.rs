@@ -49,6 +49,11 @@ pub(crate) const ROWS: &[Command] = &[
         "O(1)",
         "Returns the replication role.",
     ),
+    Command::server("bgrewriteaof", 1).flags("admin noscript no_multi", "").docs(
+        "1.0.0",
+        "O(1)",
+        "Compacts this node's log in the background and returns unused disk space.",
+    ),
     Command::server("shutdown", -1)
         .flags("admin noscript loading stale no_multi allow_busy", "")
         .docs("1.0.0", "O(1)", "Stops the server.")

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use consort_data::Command;
 use consort_replication::backup::Batch;
 use consort_replication::catalogue::Catalogue;
+use consort_replication::contract::Input;
 use consort_replication::model::request::{Call, Reply};
 use consort_resp::Value;
 
@@ -13,7 +14,7 @@ use crate::command::{self, Action};
 use crate::ops::acl::passwords;
 use crate::ops::catalogue::{change_catalogue, wait_until_applied};
 use crate::state::acl;
-use crate::worker::inbox::KeysInSlot;
+use crate::worker::inbox::{Delivery, KeysInSlot};
 use crate::worker::replies::Finisher;
 
 impl Dispatch {
@@ -40,6 +41,13 @@ impl Dispatch {
             Action::Shutdown { now } => {
                 self.closing = true;
                 self.worker.node.request_stop(now);
+            }
+            Action::Rewrite if self.context().rewrite.begin(self.worker.node.workers()) => {
+                self.worker.bus.broadcast(|| Delivery::Input(Input::Reclaim { on_demand: true }));
+                self.reply(Value::Simple("Background append only file rewriting started".into()));
+            }
+            Action::Rewrite => {
+                self.reply(Value::error("ERR Background append only file rewriting already in progress"));
             }
             // The remaining actions involve the cluster.
             _ if !self.context().users.is_known() => self.reply(command::NO_CATALOGUE),

@@ -1,8 +1,8 @@
 //! The log writer: performs one shard's disk I/O so that its worker never waits for the disk.
 //!
 //! The log thread takes everything queued, appends all batches, syncs once and reports the number of the last
-//! batch (group commit). Between two syncs it does at most one other job (a snapshot chunk or a fetch), so
-//! that those do not delay commits for long.
+//! batch (group commit). Between two syncs it does at most one other job (a snapshot chunk, a fetch or a
+//! step of a compaction), so that those do not delay commits for long.
 //!
 //! Batches with a lower [`Urgency`] are written at once and synced a little later. The worker writes relaxed
 //! batches itself when the log is free ([`LogHandle::write_now`]), which is cheaper than two thread wakeups.
@@ -45,8 +45,9 @@ const SOON_INTERVAL: Duration = Duration::from_millis(25);
 /// nearly all syncs, and well below [`RELAXED_SYNC`] because replicas cannot apply the batch until then.
 const RELAXED_INTERVAL: Duration = Duration::from_millis(50);
 const RELAXED_BYTES: u64 = 8 << 20;
-/// With less room than this, the worker leaves a batch to the thread, because it may need a new segment.
-const MIN_ROOM_BYTES: u64 = 1 << 20;
+/// With less room than this beyond twice a batch's estimated size, the worker leaves the batch to the thread,
+/// because it may need a new segment.
+const MIN_ROOM_BYTES: u64 = 4 << 10;
 const _: () = assert!(RELAXED_INTERVAL.as_millis() * 2 < RELAXED_SYNC.as_millis());
 /// Larger writes go through the thread.
 const MAX_DIRECT_BYTES: u64 = 256 << 10;
@@ -68,6 +69,12 @@ pub enum Job {
         max_bytes: usize,
     },
     Snapshot(SnapshotWrite),
+    /// Returns unused space. It is queued again, with `has_begun`, until the compaction is done.
+    Reclaim {
+        on_demand: bool,
+        is_complete: bool,
+        has_begun: bool,
+    },
 }
 
 /// The current writer of the log.
@@ -143,7 +150,7 @@ impl LogHandle {
             return false;
         }
         let Some(mut journal) = self.writer.journal.try_lock() else { return false };
-        if journal.is_full() || journal.remaining_bytes() < MIN_ROOM_BYTES + batch_bytes(batch) {
+        if journal.is_full() || journal.remaining_bytes() < MIN_ROOM_BYTES + 2 * batch_bytes(batch) {
             return false;
         }
         match journal.append_now(batch) {
@@ -200,7 +207,8 @@ pub fn open(
     let direct = direct.inspect_err(|error| tracing::info!(folder, %error, "asynchronous writes are unavailable; the log thread does all writes"));
     let writer =
         Arc::new(Writer { node, folder, journal: Mutex::new(journal), direct: Mutex::new(direct.ok()) });
-    let log = LogThread::new(inbox, shared.clone(), writer.clone());
+    let mut log = LogThread::new(inbox, shared.clone(), writer.clone());
+    log.measure_folder();
     let thread = std::thread::Builder::new().name(format!("log-{index}")).spawn(move || run_or_exit(log));
     let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
     *shared.thread.lock() = Some(thread);

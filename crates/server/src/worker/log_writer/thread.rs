@@ -1,4 +1,4 @@
-//! The log thread: group commit, snapshots, fetches, housekeeping and retries on a full disk.
+//! The log thread: group commit, snapshots, fetches, housekeeping, compaction and retries on a full disk.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,18 +28,29 @@ pub(super) struct LogThread<D: Disk> {
     pub(super) writer: Arc<Writer<D>>,
     /// Not appended yet.
     pub(super) batches: VecDeque<Batch>,
-    /// Pending fetches and snapshot writes.
+    /// Pending fetches, snapshot writes and compactions.
     other_jobs: VecDeque<Job>,
     /// Whether the shard was notified that the disk is full.
     full: bool,
     /// When the full disk was last retried.
     pub(super) reclaimed_at: Instant,
+    /// This log's share of the node's `disk_bytes`.
+    disk_bytes: u64,
 }
 
 impl<D: Disk> LogThread<D> {
     pub(super) fn new(inbox: Arc<Inbox>, shared: Arc<SharedQueue>, writer: Arc<Writer<D>>) -> LogThread<D> {
         let (batches, other_jobs) = (VecDeque::new(), VecDeque::new());
-        LogThread { inbox, shared, writer, batches, other_jobs, full: false, reclaimed_at: Instant::now() }
+        LogThread {
+            inbox,
+            shared,
+            writer,
+            batches,
+            other_jobs,
+            full: false,
+            reclaimed_at: Instant::now(),
+            disk_bytes: 0,
+        }
     }
 
     fn run(mut self) {
@@ -193,11 +204,54 @@ impl<D: Disk> LogThread<D> {
                     Err(error) => self.writer.die(&error),
                 }
             }
+            Some(Job::Reclaim { on_demand, is_complete, has_begun }) => {
+                return self.reclaim(on_demand, is_complete, has_begun);
+            }
             Some(Job::Persist(_)) | None => None,
         };
         if let Some(input) = input {
             self.report(input);
         }
+    }
+
+    fn reclaim(&mut self, on_demand: bool, is_complete: bool, has_begun: bool) {
+        if !has_begun && let Some(direct) = self.writer.direct.lock().as_mut() {
+            direct.close_segment();
+        }
+        let mut journal = self.writer.journal.lock();
+        if !has_begun {
+            journal.begin_reclaim(on_demand).unwrap_or_else(|error| self.writer.die(&error));
+        }
+        let has_more = journal.continue_reclaim().unwrap_or_else(|error| self.writer.die(&error));
+        let is_full = journal.is_full();
+        drop(journal);
+        if has_more {
+            return self.other_jobs.push_back(Job::Reclaim { on_demand, is_complete, has_begun: true });
+        }
+        if is_full {
+            self.set_full(true);
+        }
+        self.measure_folder();
+        if on_demand {
+            let (folder, succeeded) = (&self.writer.folder, is_complete && !is_full);
+            match succeeded {
+                true => tracing::info!(folder, bytes = self.disk_bytes, "rewrote the log"),
+                false => tracing::warn!(
+                    folder,
+                    bytes = self.disk_bytes,
+                    "rewrote only part of the log: the disk is full, or a replica is catching up, being \
+                     split or waiting for a quorum"
+                ),
+            }
+            self.writer.node.context.rewrite.finish_worker(succeeded);
+        }
+    }
+
+    pub(super) fn measure_folder(&mut self) {
+        let bytes = self.writer.journal.lock().bytes();
+        let total = &self.writer.node.context.stats.disk_bytes;
+        total.add(bytes);
+        total.sub(std::mem::replace(&mut self.disk_bytes, bytes));
     }
 
     /// Retries the waiting batches if there is space. The shard is notified only once all of them are

@@ -81,7 +81,8 @@ impl World {
     fn new(seed: u64) -> World {
         let mut random = Random::new(seed);
         let options = Options {
-            segment_bytes: 4096 << random.below(3),
+            segment_bytes: 4096 << random.below(4),
+            min_segment_bytes: 4096 << random.below(2),
             rewrite_segments: 2 + random.below(4) as usize,
             maintain_bytes: 512 << random.below(6),
         };
@@ -308,9 +309,11 @@ impl World {
             self.disk.stop_after(self.random.below(120));
         }
         for _ in 0..self.random.below(60) {
-            let result = match self.random.below(10) {
+            let result = match self.random.below(13) {
                 0..6 => self.batch(journal),
                 6 => self.finish(journal),
+                7 => journal.begin_reclaim(self.random.one_in(2)).map_err(drop),
+                8..10 => journal.continue_reclaim().map(drop).map_err(drop),
                 _ => match journal.sync() {
                     Ok(_) => {
                         self.candidates.drain(..self.candidates.len() - 1).for_each(drop);

@@ -82,7 +82,8 @@ impl World {
     fn new(seed: u64) -> World {
         let mut random = Random::new(seed);
         let options = Options {
-            segment_bytes: 4096 << random.below(3),
+            segment_bytes: 4096 << random.below(4),
+            min_segment_bytes: 4096 << random.below(2),
             rewrite_segments: 2 + random.below(4) as usize,
             maintain_bytes: 512 << random.below(6),
         };
@@ -174,6 +175,13 @@ impl World {
                     Err(_) => return self.stopped(),
                 }
             }
+            if self.random.one_in(10) && log.begin_reclaim(self.random.one_in(2)).is_err() {
+                return self.stopped();
+            }
+            match log.continue_reclaim() {
+                Ok(has_more) => self.coverage.compactions += u64::from(has_more),
+                Err(_) => return self.stopped(),
+            }
             if self.random.one_in(20) {
                 self.check_reads(log);
             }
@@ -216,12 +224,14 @@ fn recovery_finds_synced_data_and_a_prefix_of_the_rest() {
         total.lost_batches += coverage.lost_batches;
         total.kept_unsynced += coverage.kept_unsynced;
         total.full += coverage.full;
+        total.compactions += coverage.compactions;
         total.rewritten += coverage.rewritten;
         total.segments = total.segments.max(coverage.segments);
     }
     println!("{total:?}");
     assert!(total.stopped_in_open > 100 && total.stopped_in_work > 500 && total.full > 100, "{total:?}");
     assert!(total.lost_batches > 500 && total.kept_unsynced > 500 && total.rewritten > 10_000, "{total:?}");
+    assert!(total.compactions > 500, "{total:?}");
 }
 
 /// A workload that rolls, trims and recycles segments, and rewrites a slow partition's records.
@@ -247,7 +257,8 @@ fn scenario(log: &mut Log<MemoryDisk>, synced: &mut u64) -> Result<(), ()> {
 
 #[test]
 fn log_survives_a_stop_at_every_change() {
-    let options = Options { segment_bytes: 4096, rewrite_segments: 2, maintain_bytes: 4096 };
+    let options =
+        Options { segment_bytes: 4096, rewrite_segments: 2, maintain_bytes: 4096, ..Options::default() };
     for changes in 0.. {
         let disk = MemoryDisk::new();
         disk.stop_after(changes);

@@ -7,6 +7,7 @@
 
 mod journal;
 mod log;
+mod reclaim;
 mod snapshot;
 
 use bytes::Bytes;
@@ -38,4 +39,5 @@ struct Coverage {
     full: u64,
     rewritten: u64,
     segments: u64,
+    compactions: u64,
 }
