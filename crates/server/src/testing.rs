@@ -54,5 +54,17 @@ pub fn founder(config: Config) -> Shared {
     let lock = consort_storage::FolderLock::acquire(&config.data).unwrap();
     let recovery = crate::datadir::recovery::RecoveryFile::open(&config.data, identity.node(), false, true);
     let recovery = recovery.expect("the folder is new");
-    Shared::new(config, DataFolder { identity, roster, founding, losses: 0, checkpoint, recovery, lock })
+    Shared::new(
+        config,
+        DataFolder {
+            identity,
+            roster,
+            founding,
+            losses: 0,
+            checkpoint,
+            recovery,
+            pending_rebuild: None,
+            lock,
+        },
+    )
 }

@@ -33,6 +33,11 @@ pub enum Change {
         /// The node's previous id, if it is rejoining after losing its disk.
         replaces: Option<NodeId>,
     },
+    /// Makes sure that `node`'s request to be rebuilt as `requested` is never admitted.
+    WithdrawRebuild {
+        node: NodeId,
+        requested: NodeId,
+    },
     /// Records a member's addresses and zone, on first contact or after they change.
     Introduce {
         node: NodeId,
@@ -127,6 +132,9 @@ pub(super) fn refuse<T>(text: impl Into<String>) -> Result<T, Refusal> {
     Err(Refusal(text.into()))
 }
 
+/// Ends the refusal of a join under a removed or withdrawn id. Joining nodes look for this text.
+pub const RETIRED_ID: &str = "was removed or replaced and cannot rejoin";
+
 const MAX_USERS: usize = 10_000;
 const MAX_RULES_BYTES: usize = 64 << 10;
 const MAX_USER_NAME_BYTES: usize = 256;
@@ -186,6 +194,9 @@ impl Change {
         match self {
             Change::Found(_) => unreachable!("handled in apply"),
             Change::Join { node, member, replaces } => join(catalogue, touched, *node, member, *replaces),
+            Change::WithdrawRebuild { node, requested } => {
+                rebuild::withdraw(catalogue, touched, *node, *requested)
+            }
             Change::Introduce { node, client, peer, zone, format } => {
                 let member = edit_member(catalogue, touched, *node)?;
                 if member.format != 0 && member.format != *format {
@@ -406,7 +417,7 @@ fn join(
     replaces: Option<NodeId>,
 ) -> Result<(), Refusal> {
     if let Some(name) = catalogue.removed.get(&node) {
-        return refuse(format!("node {:016x} ('{name}') was removed or replaced and cannot rejoin", node.0));
+        return refuse(format!("node {:016x} ('{name}') {RETIRED_ID}", node.0));
     }
     if let Some(known) = catalogue.members.get(&node) {
         if known.format == member.format {

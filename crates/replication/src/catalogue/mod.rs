@@ -38,7 +38,7 @@ mod upgrade;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-pub use change::{Change, Refusal, unchanged};
+pub use change::{Change, RETIRED_ID, Refusal, unchanged};
 use consort_core::{NodeId, PartitionId};
 use consort_data::slot::SLOTS;
 use consort_raft::group::{Configuration, Group};

@@ -42,6 +42,23 @@ pub(super) fn replace_member(
     Ok(())
 }
 
+/// Lists the requested id as removed, which every release refuses to admit. A new epoch alone would not do,
+/// because a member that receives the request late builds it on its current catalogue.
+pub(super) fn withdraw(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    node: NodeId,
+    requested: NodeId,
+) -> Result<(), Refusal> {
+    let Some(member) = catalogue.members.get(&node).filter(|_| !catalogue.members.contains_key(&requested))
+    else {
+        return refuse(format!("node {:016x} was already replaced or removed", node.0));
+    };
+    catalogue.removed.insert(requested, member.name.clone());
+    touched.insert(Record::Removed(requested));
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use consort_core::PartitionId;
@@ -82,6 +99,17 @@ mod tests {
 
     fn needs(catalogue: &Catalogue, node: u64) -> Option<String> {
         catalogue.needs_copies_of(NodeId(node), &|_| true)
+    }
+
+    #[test]
+    fn request_is_either_admitted_or_withdrawn() {
+        let (node, requested) = (NodeId(3), NodeId(13));
+        let join = Change::Join { node: requested, member: member(3), replaces: Some(node) };
+        let withdraw = Change::WithdrawRebuild { node, requested };
+        let withdrawn = after(&founded(3, 3), withdraw.clone());
+        assert!(join.apply(&withdrawn).unwrap_err().0.ends_with(super::super::RETIRED_ID));
+        assert_eq!(after(&withdrawn, withdraw.clone()), withdrawn);
+        assert!(withdraw.apply(&after(&founded(3, 3), join)).is_err());
     }
 
     #[test]

@@ -66,5 +66,7 @@ consort_core::enum_with_all! {
         ReportRequestIgnored,
         /// A new replica reports a complete copy as soon as it is a member.
         CompleteWhileEmpty,
+        /// A node takes writes although its request to be rebuilt may still be admitted.
+        WritesWhileRebuildPending,
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Input  : Request | Message | Persisted | Written | Fetched | SnapshotWritten | SnapshotFailed
-//!        | Disk | Reclaim | Memory | PeerLost | Placement | AppliedEpoch | Wake
+//!        | Disk | Reclaim | Memory | PeerLost | Placement | AppliedEpoch | RebuildWithdrawn | Wake
 //! Output : Send | Persist | Fetch | Snapshot | Reclaim | Reply | Event
 //! ```
 //!
@@ -98,6 +98,8 @@ pub enum Input {
         shard: u8,
         epoch: u64,
     },
+    /// The catalogue can no longer admit this node's request to be rebuilt.
+    RebuildWithdrawn,
     Wake,
 }
 

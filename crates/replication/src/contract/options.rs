@@ -52,6 +52,9 @@ pub struct Options {
     /// that.
     pub ship_interval: Duration,
     pub notification_filter: Arc<SharedNotificationFilter>,
+    /// Whether the node asked to be rebuilt and may still be admitted, which would discard its data. Its
+    /// merged replicas then serve no requests until [`Input::RebuildWithdrawn`](super::Input).
+    pub rebuild_pending: bool,
     /// Whether to report every applied entry, for the simulator's oracles.
     pub announce_applied: bool,
     pub planted: Option<crate::causal::Bug>,
@@ -83,6 +86,7 @@ impl Options {
             commit_delay: Options::COMMIT_DELAY,
             ship_interval: Options::SHIP_INTERVAL,
             notification_filter: Arc::default(),
+            rebuild_pending: false,
             announce_applied: false,
             planted: None,
             founding: None,

@@ -216,9 +216,19 @@ impl Replica {
         self.replica_set.members.get(&self.options.node).copied()
     }
 
+    /// A write is acknowledged before other replicas hold it, so a late rebuild would lose it.
+    fn is_fenced(&self) -> bool {
+        self.options.rebuild_pending && !planted!(self.options, causal::Bug::WritesWhileRebuildPending)
+    }
+
+    pub fn rebuild_withdrawn(&mut self) {
+        self.options.rebuild_pending = false;
+    }
+
     pub fn is_serving(&self) -> bool {
         self.is_filled
             && !self.stopping
+            && !self.is_fenced()
             && self.knows_time
             && self.causal.is_some()
             && self.member().is_some_and(|member| {
@@ -445,7 +455,7 @@ impl Replica {
 
     pub fn receive(&mut self, from: NodeId, message: Message, now: Now) {
         // Granting escrow requires a write.
-        let may_write = self.knows_time && !self.disk_full;
+        let may_write = self.knows_time && !self.is_fenced() && !self.disk_full;
         if matches!(message, Message::EscrowRequest { .. }) && !(may_write && self.replica_set.bounded) {
             return;
         }

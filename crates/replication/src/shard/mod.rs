@@ -200,6 +200,7 @@ impl Shard {
             Input::Placement(placement) if placement.epoch < self.placement.epoch => {}
             Input::Placement(placement) => self.set_placement(placement, now),
             Input::AppliedEpoch { shard: shard_index, epoch } => self.record_shard_epoch(shard_index, epoch),
+            Input::RebuildWithdrawn => self.on_rebuild_withdrawn(),
             Input::Wake => self.wake(now),
         }
         self.settle(now, outputs);

@@ -12,6 +12,7 @@ pub mod version;
 
 use std::path::{Path, PathBuf};
 
+use consort_core::NodeId;
 use consort_replication::Placement;
 use consort_storage::FolderLock;
 
@@ -30,6 +31,8 @@ pub struct DataFolder {
     pub losses: u64,
     pub checkpoint: CatalogueCheckpoint,
     pub recovery: RecoveryFile,
+    /// The new id of a rebuild that this node asked for, and that the cluster may still admit.
+    pub pending_rebuild: Option<NodeId>,
     /// Keeps other processes out of the folder.
     pub lock: FolderLock,
 }

@@ -2,17 +2,43 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use consort_core::PartitionId;
+use consort_replication::catalogue::Change;
+use consort_replication::contract::Input;
 
+use crate::datadir::identity::Identity;
 use crate::datadir::rebuild::{old_files, record_unreplicated};
+use crate::ops::catalogue::change_catalogue;
 use crate::state::cluster_view::ClusterState;
 use crate::state::{Shared, copies};
+use crate::worker::Worker;
+use crate::worker::inbox::Delivery;
 
 /// A write that no other replica holds after this long is recorded on disk.
 const INTERVAL: Duration = Duration::from_secs(1);
+const WITHDRAW_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Withdraws the request of an earlier `--rebuild`, and then lets the merged replicas serve. If the request
+/// was admitted instead, the node stops as soon as it learns that.
+pub async fn withdraw(worker: Rc<Worker>) {
+    let node = &worker.node;
+    let Some(requested) = node.pending_rebuild else { return };
+    tracing::warn!(
+        "this node asked to be rebuilt (asked.toml). Until the catalogue's majority has withdrawn that \
+         request, it passes multi-primary and leaderless requests to other replicas"
+    );
+    let change = Change::WithdrawRebuild { node: node.identity.node(), requested };
+    while change_catalogue(&worker, &|_| Ok(change.clone())).await.is_err() {
+        tokio::time::sleep(WITHDRAW_RETRY_DELAY).await;
+    }
+    worker.bus.broadcast(|| Delivery::Input(Input::RebuildWithdrawn));
+    Identity::remove_pending(&node.context.config.data);
+    tracing::info!("withdrew the request to rebuild this node");
+}
 
 pub async fn watch(node: &Shared) {
     let data = &node.context.config.data;

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use consort_core::NodeId;
 use consort_storage::FolderLock;
 
 use crate::config::Config;
@@ -38,7 +39,6 @@ pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, Strin
         (Some(found), _) if finished => {
             found.check(config)?;
             shard_marker::check(config, &found)?;
-            Identity::remove_pending(folder);
             found
         }
         (found, StartMode::Join(seed)) => {
@@ -54,11 +54,26 @@ pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, Strin
         }
         (None, _) => return Err(unformatted_error(folder)),
     };
+    let pending_rebuild = pending_rebuild(folder, &identity)?;
     let recovery = RecoveryFile::open(folder, identity.node(), has_force_flag, is_new)?;
     let founding = if identity.joined { None } else { Some(format::read_founding(config)?) };
     let losses = unclean_shutdown::record_start(folder)?;
     let checkpoint = CatalogueCheckpoint::open(folder)?;
-    Ok(DataFolder { identity, roster, founding, losses, checkpoint, recovery, lock })
+    Ok(DataFolder { identity, roster, founding, losses, checkpoint, recovery, pending_rebuild, lock })
+}
+
+fn pending_rebuild(folder: &Path, identity: &Identity) -> Result<Option<NodeId>, String> {
+    let pending = Identity::load_pending(folder).map_err(|reason| {
+        format!(
+            "{reason}. The file records a request to rebuild this node: start with --rebuild, or remove the \
+             file if the request was refused"
+        )
+    })?;
+    if pending.as_ref().is_some_and(|pending| pending.node == identity.node) {
+        Identity::remove_pending(folder);
+        return Ok(None);
+    }
+    Ok(pending.map(|pending| pending.node()))
 }
 
 fn unformatted_error(folder: &Path) -> String {
@@ -76,7 +91,7 @@ mod tests {
     use std::fs;
     use std::time::Duration;
 
-    use consort_core::{CATALOGUE, NodeId};
+    use consort_core::CATALOGUE;
     use consort_raft::HardState;
     use consort_replication::Version;
 
@@ -143,8 +158,12 @@ mod tests {
         assert!(tokio::time::timeout(Duration::from_millis(300), attempt).await.is_err());
         let pending = Identity::load_pending(folder.path()).unwrap().expect("the pending identity is saved");
         assert_ne!(pending.node, identity.node);
-        assert_eq!(open(&config, StartMode::Normal).await.unwrap().identity, identity);
-        assert_eq!(Identity::load_pending(folder.path()), Ok(None));
+        for _ in 0..2 {
+            let opened = open(&config, StartMode::Normal).await.unwrap();
+            assert_eq!((&opened.identity, opened.pending_rebuild), (&identity, Some(pending.node())));
+        }
+        fs::write(folder.path().join("asked.toml"), "no = sense").unwrap();
+        assert!(open(&config, StartMode::Normal).await.unwrap_err().contains("asked.toml is damaged"));
     }
 
     #[tokio::test]
@@ -182,6 +201,7 @@ mod tests {
         assert!(open(&config, StartMode::Normal).await.unwrap_err().contains("node.toml is damaged"));
 
         let joined = Identity { joined: true, ..Identity::new(&config, NodeId(7), 1) };
+        Identity::remove_pending(folder.path());
         Roster::empty(folder.path()).replace(MemberList::founders(&config)).unwrap();
         finish_format(&config, joined, vec![(CATALOGUE, HardState::default().after_drop())]).unwrap();
         let opened = open(&config, StartMode::Normal).await.unwrap();

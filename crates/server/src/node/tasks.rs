@@ -44,6 +44,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     local.spawn_local(or_fail(node.clone(), recover::force_new_cluster(worker.clone())));
     local.spawn_local(or_fail(node.clone(), recover::warn_without_quorum(node.clone())));
     local.spawn_local(or_fail(node.clone(), reclaim_periodically(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), super::rebuild::withdraw(worker.clone())));
     let worker = worker.clone();
     local.spawn_local(async move {
         script_exchange::copy_from_peers(&*worker, || worker.is_catalogue_loaded()).await

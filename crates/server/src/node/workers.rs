@@ -207,6 +207,7 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
         commit_delay: config.timing.commit_delay,
         ship_interval: config.timing.ship_interval,
         notification_filter: node.context.notification_filter.clone(),
+        rebuild_pending: node.pending_rebuild.is_some(),
         founding: founding_catalogue(node),
         planted: planted::merged_bug(),
         ..Options::new(node.identity.node(), node.context.incarnation, random::number())

@@ -5,6 +5,7 @@ use std::time::Duration;
 use consort_core::{CATALOGUE, NodeId};
 use consort_raft::HardState;
 use consort_replication::Version;
+use consort_replication::catalogue::RETIRED_ID;
 
 use crate::base::clock::wall_clock_ms;
 use crate::base::random;
@@ -52,14 +53,15 @@ pub async fn join_cluster(
             attempt => attempt.ok().flatten().filter(|attempt| attempt.check(config).is_ok()),
         },
     };
-    let mut identity = pending.unwrap_or_else(|| {
-        let created_ms = wall_clock_ms().max(found.map_or(0, |found| found.created_ms + 1));
+    let mut is_resumed = pending.is_some();
+    let new_identity = || {
+        let created_ms = wall_clock_ms().max(found.as_ref().map_or(0, |found| found.created_ms + 1));
         let id = NodeId(random::number().max(1));
         Identity { joined: true, rebuilding: true, ..Identity::new(config, id, created_ms) }
-    });
-    identity.save_pending(&config.data)?;
+    };
+    let mut identity = pending.unwrap_or_else(new_identity);
     let myself = config.myself();
-    let request = JoinRequest {
+    let request = |identity: &Identity| JoinRequest {
         cluster: config.cluster.clone(),
         name: config.node.clone(),
         node: identity.node,
@@ -75,7 +77,17 @@ pub async fn join_cluster(
             true => Rebuilds::Lost,
         },
     };
-    let Joined { layout, members } = request_admission(config, &seeds, &request).await?;
+    let Joined { layout, members } = loop {
+        identity.save_pending(&config.data)?;
+        match request_admission(config, &seeds, &request(&identity)).await {
+            // The node stopped after withdrawing this request, but before deleting its file.
+            Err(reason) if rebuilds && is_resumed && reason.contains(RETIRED_ID) => {
+                tracing::info!("the earlier request was withdrawn; asking again under a new id");
+                (identity, is_resumed) = (new_identity(), false);
+            }
+            admitted => break admitted?,
+        }
+    };
     if has_old_files {
         rebuild::set_aside(&config.data, identity.node);
     }

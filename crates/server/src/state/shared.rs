@@ -41,6 +41,8 @@ pub struct Shared {
     pub startup_epoch: AtomicU64,
     pub checkpoint: CatalogueCheckpoint,
     pub recovery: RecoveryFile,
+    /// [`DataFolder::pending_rebuild`], as found at the start.
+    pub pending_rebuild: Option<NodeId>,
     /// Keeps other processes out of the data folder.
     _folder: FolderLock,
     pub clock: Clock,
@@ -53,7 +55,8 @@ pub struct Shared {
 impl Shared {
     pub fn new(config: Config, opened: DataFolder) -> Shared {
         assert!(planted::is_known(), "CONSORT_PLANTED names an unknown bug");
-        let DataFolder { identity, roster, founding, losses, checkpoint, recovery, lock } = opened;
+        let DataFolder { identity, roster, founding, losses, checkpoint, recovery, pending_rebuild, lock } =
+            opened;
         let content = roster.content();
         let views = content.nodes.iter().map(|(name, record)| NodeView {
             id: NodeId(record.node),
@@ -80,6 +83,7 @@ impl Shared {
             startup_epoch: AtomicU64::new(u64::MAX),
             checkpoint,
             recovery,
+            pending_rebuild,
             _folder: lock,
             clock: Clock::start(),
             stop_now: AtomicBool::new(false),

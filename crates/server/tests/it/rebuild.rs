@@ -134,6 +134,43 @@ fn node_with_the_only_copy_of_a_write_is_not_rebuilt() {
 }
 
 #[test]
+fn node_takes_no_merged_writes_until_its_rebuild_request_is_withdrawn() {
+    let mut cluster = Cluster::start(3, FAULTS);
+    create(&cluster, "m:", "multi-primary");
+    stop(&mut cluster, 0);
+    (1..3).for_each(|node| cluster.nodes[node].kill());
+    let asked = cluster.nodes[0].data().join("asked.toml");
+    cluster.nodes[0].start(StartMode::Rebuild(None));
+    let request = eventually("the request", || std::fs::read_to_string(&asked).ok());
+    cluster.nodes[0].kill();
+
+    cluster.nodes[0].start(StartMode::Normal);
+    let is_serving = || cluster.nodes[0].log().contains("serving from the catalogue checkpoint");
+    eventually("the start without a majority", || is_serving().then_some(()));
+    let reply = eventually("the end of the start", || {
+        let reply = cluster.client(0).call("SET m:fenced 1");
+        (!format!("{reply:?}").contains("has not read the catalogue")).then_some(reply)
+    });
+    assert!(matches!(&reply, Value::Error(text) if !text.starts_with("UNKNOWN")), "{reply:?}");
+
+    (1..3).for_each(|node| cluster.nodes[node].start(StartMode::Normal));
+    eventually("the withdrawal", || (!asked.exists()).then_some(()));
+    cluster.client(0).call_until_success("CONSORT FAULT CUT n1 n2");
+    ok(&cluster, 0, "SET m:alone 1");
+    cluster.client(0).call_until_success("CONSORT FAULT HEAL");
+    eventually("the write", || (cluster.client(1).call("GET m:alone") == bulk("1")).then_some(()));
+    eventually("the marker", || (!cluster.nodes[0].data().join("unreplicated").exists()).then_some(()));
+
+    // The same request is refused when it arrives late, and the node asks again under a new id.
+    stop(&mut cluster, 0);
+    std::fs::write(&asked, request).unwrap();
+    cluster.nodes[0].start(StartMode::Rebuild(None));
+    wait_for_moves(&cluster, 0);
+    assert!(cluster.nodes[0].log().contains("the earlier request was withdrawn"));
+    assert_eq!(cluster.client(0).call_until_success("EXISTS m:fenced"), Value::Integer(0));
+}
+
+#[test]
 fn first_release_folder_is_not_rebuilt_until_its_writes_are_replicated() {
     let mut cluster = Cluster::start(3, FAULTS);
     create(&cluster, "m:", "multi-primary");

@@ -467,7 +467,7 @@ impl World {
         let victim = &mut self.nodes[node];
         victim.id = new;
         victim.disk = consort_storage::MemoryDisk::new();
-        self.merged.on_loss(old, self.operator.newest().removed.len());
+        self.merged.on_loss(old, self.removed_nodes().len());
         let victim = &mut self.nodes[node];
         (victim.lying, victim.corrupted, victim.disk_lost) = (false, false, false);
         self.request_replacement(node, old);

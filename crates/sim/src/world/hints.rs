@@ -43,7 +43,7 @@ impl World {
                 replica.is_some_and(|replica| replica.durable().includes(&acknowledged[partition]))
             })
         };
-        removed == newest.removed.len() && acknowledged.keys().all(everywhere)
+        removed == self.removed_nodes().len() && acknowledged.keys().all(everywhere)
     }
 
     /// A removed node counts as a lost disk.
@@ -52,10 +52,10 @@ impl World {
             return Ok(());
         }
         let newest = self.operator.newest().clone();
-        let removed = newest.removed.len();
-        if self.merged.at_loss().1 != removed {
-            for node in newest.removed.keys() {
-                self.merged.on_loss(*node, removed);
+        let removed = self.removed_nodes();
+        if self.merged.at_loss().1 != removed.len() {
+            for node in &removed {
+                self.merged.on_loss(*node, removed.len());
             }
         }
         for (&partition, group) in &newest.replica_sets {

@@ -42,6 +42,7 @@ impl World {
         options.snapshot_log_bytes = self.scenario.snapshot_log_bytes;
         options.replay_from = if self.scenario.consensus.quick_start { 1 } else { u64::MAX };
         options.announce_applied = true;
+        options.rebuild_pending = self.rolling.asked.contains_key(&node);
         options.commit_delay = Duration::from_nanos(self.scenario.consensus.commit_delay);
         options.ship_interval = Duration::from_nanos(self.scenario.consensus.ship_interval);
         options.hot_reads = self.scenario.hot_reads;

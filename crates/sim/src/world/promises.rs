@@ -150,7 +150,7 @@ impl World {
                 if let Some(replica) = replica {
                     // A removed replica's unreplicated writes are lost, but a rolling rebuild is no excuse.
                     let is_excused =
-                        self.rolling.rebuilt == 0 || self.rolling.rebuilt < catalogue.removed.len();
+                        self.rolling.rebuilt == 0 || self.rolling.rebuilt < self.removed_nodes().len();
                     self.merged.check_acknowledged(partition, replica, |replica_id| {
                         is_excused && !is_member(replica_id)
                     })?;
@@ -236,7 +236,7 @@ impl World {
                     continue;
                 }
                 // A removed node's log is lost too.
-                if self.unlisted.contains(&partition) || !self.operator.newest().removed.is_empty() {
+                if self.unlisted.contains(&partition) || !self.removed_nodes().is_empty() {
                     self.counters.add("check.acknowledged_unlisted_after_force");
                     continue;
                 }

@@ -4,14 +4,13 @@
 //! catalogue admits it; if that takes long, the operator restarts it unchanged and tries again later. A
 //! careful operator first waits for `NODE MOVES` to be empty; a hasty one does not.
 //!
-//! As the manual requires, the node is not restarted unchanged while its request may still be granted.
-//! Otherwise a late admission would retire it together with the writes that it has taken since
-//! (docs/limitations.md).
+//! The request may reach a member only after such a restart. The node withdraws it, as the server does, and
+//! a late admission must not retire it together with writes that it has taken since.
 //!
 //! No acknowledged write may be lost, and a `multi-primary` copy that `NODE MOVES` no longer lists must hold
 //! everything that the discarded one held.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_data::crdt::VersionVector;
@@ -21,8 +20,11 @@ use consort_replication::contract::Input;
 use super::{Stage, World};
 use crate::clock::{SECOND, TrueTime};
 use crate::oracle::Violation;
+use crate::random::Random;
 
 const ADMISSION_TIMEOUT: TrueTime = 2 * SECOND;
+/// Longer than a restarted node waits for its peers before it serves alone.
+const MAX_DELAY: TrueTime = 20 * SECOND;
 
 #[derive(Debug, Default)]
 pub(super) struct RollingRebuild {
@@ -33,8 +35,12 @@ pub(super) struct RollingRebuild {
     ids: Option<(NodeId, NodeId)>,
     stopped_at: Option<TrueTime>,
     retry_at: TrueTime,
-    /// The latest epoch that a request was submitted for. It can be granted until the epoch has passed.
-    requested_epoch: u64,
+    /// Whether the request reaches no member until the operator has given up.
+    is_delayed: bool,
+    /// The new id in each node's `asked.toml`.
+    pub asked: BTreeMap<usize, NodeId>,
+    /// The ids that were requested and not admitted.
+    unadmitted: BTreeSet<NodeId>,
     /// Its version vectors when it stopped.
     held: BTreeMap<PartitionId, VersionVector>,
     /// The mutations that rebuilt nodes must hold once their copies count as complete.
@@ -53,16 +59,26 @@ impl World {
 
     pub(super) fn step_rolling_rebuild(&mut self) -> Result<(), Violation> {
         self.check_rebuilt_copies()?;
+        self.withdraw_requests();
         let Some(&node) = self.rolling.queue.front() else { return Ok(()) };
         let newest = self.operator.newest().clone();
+        if self.rolling.ids.take_if(|(_, new)| newest.removed.contains_key(new)).is_some() {
+            self.counters.add("rolling.withdrawn");
+            self.rolling.retry_at = self.rolling.retry_at.min(self.at + ADMISSION_TIMEOUT);
+            if self.rolling.stopped_at.is_some() {
+                self.ask(node);
+            }
+        }
         if let Some((_, new)) = self.rolling.ids.filter(|(_, new)| newest.members.contains_key(new)) {
             self.discard_disk(node, new);
         } else if let Some(since) = self.rolling.stopped_at {
-            let is_undecided = self.rolling.requested_epoch >= newest.epoch;
-            match (is_undecided || self.at < since + ADMISSION_TIMEOUT) && self.stage == Stage::Break {
+            match self.at < since + ADMISSION_TIMEOUT && self.stage == Stage::Break {
+                true if self.rolling.is_delayed => {}
                 true => self.request_admission(node),
                 false => {
-                    self.rolling.retry_at = self.at + ADMISSION_TIMEOUT;
+                    let delay =
+                        if self.rolling.is_delayed { self.rolling_random().below(MAX_DELAY) } else { 0 };
+                    self.rolling.retry_at = self.at + delay + ADMISSION_TIMEOUT;
                     self.release(node);
                 }
             }
@@ -71,8 +87,50 @@ impl World {
             self.rolling.ids = None;
         } else if self.stage == Stage::Break && self.at >= self.rolling.retry_at {
             self.stop_for_rebuild(node);
+        } else if self.stage == Stage::Break && self.at + ADMISSION_TIMEOUT / 2 >= self.rolling.retry_at {
+            self.counters.add("rolling.late_requests");
+            self.request_admission(node);
         }
         Ok(())
+    }
+
+    fn rolling_random(&self) -> Random {
+        Random::for_stream(self.scenario.chance, !self.at)
+    }
+
+    /// The ids of former members, without those that the catalogue lists because they were withdrawn.
+    pub(super) fn removed_nodes(&self) -> Vec<NodeId> {
+        let removed = self.operator.newest().removed.keys().copied();
+        removed.filter(|id| !self.rolling.unadmitted.contains(id)).collect()
+    }
+
+    /// Has each running node with an `asked.toml` withdraw its request.
+    fn withdraw_requests(&mut self) {
+        for (node, requested) in self.rolling.asked.clone() {
+            let (id, generation, now) =
+                (self.nodes[node].id, self.nodes[node].generation, self.nodes[node].now(self.at));
+            let Some(process) = self.process(node, generation) else { continue };
+            let Some(catalogue) = process.shard.catalogue() else { continue };
+            let input = match (Change::WithdrawRebuild { node: id, requested }).call(catalogue) {
+                Ok(Some(call)) => Input::Request(process.frontend.request(CATALOGUE, call, now)),
+                Ok(None) => {
+                    self.rolling.asked.remove(&node);
+                    Input::RebuildWithdrawn
+                }
+                Err(_) => continue,
+            };
+            self.enqueue(node, generation, input);
+        }
+    }
+
+    /// Resumes the node's undecided request, or draws a new id.
+    fn ask(&mut self, node: usize) {
+        let (_, new) = *self.rolling.ids.get_or_insert_with(|| {
+            self.next_node_id += 1;
+            (self.nodes[node].id, NodeId(self.next_node_id - 1))
+        });
+        self.rolling.asked.insert(node, new);
+        self.rolling.unadmitted.insert(new);
     }
 
     fn stop_for_rebuild(&mut self, node: usize) {
@@ -95,10 +153,8 @@ impl World {
                 held.insert(partition, replica.durable().clone());
             }
         }
-        if self.rolling.ids.is_none() {
-            self.rolling.ids = Some((id, NodeId(self.next_node_id)));
-            self.next_node_id += 1;
-        }
+        self.ask(node);
+        self.rolling.is_delayed = self.rolling_random().chance(300);
         self.log(|| format!("node {} is stopped for a rebuild", id.0));
         (self.rolling.held, self.rolling.stopped_at) = (held, Some(self.at));
         self.kill_node(node, false);
@@ -126,7 +182,6 @@ impl World {
         let Ok(Some(call)) = Change::Join { node: new, member, replaces: Some(old) }.call(&catalogue) else {
             return;
         };
-        self.rolling.requested_epoch = self.rolling.requested_epoch.max(catalogue.epoch);
         let Some(process) = self.process(seed, generation) else { return };
         let request = process.frontend.request(CATALOGUE, call, now);
         self.enqueue(seed, generation, Input::Request(request));
@@ -139,7 +194,9 @@ impl World {
         self.kill_node(node, false);
         self.index_of.remove(&old);
         self.index_of.insert(new, node);
-        self.merged.on_loss(old, self.operator.newest().removed.len());
+        self.rolling.asked.remove(&node);
+        self.rolling.unadmitted.remove(&new);
+        self.merged.on_loss(old, self.removed_nodes().len());
         let rebuilt = &mut self.nodes[node];
         (rebuilt.id, rebuilt.disk) = (new, consort_storage::MemoryDisk::new());
         self.operator.format(rebuilt);

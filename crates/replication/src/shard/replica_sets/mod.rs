@@ -42,6 +42,14 @@ impl Shard {
         self.with_merged(partition, |replica| replica.receive(from, message, now));
     }
 
+    pub(super) fn on_rebuild_withdrawn(&mut self) {
+        self.options.rebuild_pending = false;
+        for (partition, replica) in self.replicas.all_merged_mut() {
+            self.touched.insert(partition);
+            replica.rebuild_withdrawn();
+        }
+    }
+
     pub(super) fn reconcile_merged(&mut self, placement: &Placement) {
         let node = self.options.node;
         let is_obsolete = |(partition, replica): &(PartitionId, &merged::Replica)| {
