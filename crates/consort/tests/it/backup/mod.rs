@@ -3,6 +3,7 @@
 
 mod create;
 mod follow;
+mod recorded;
 mod save;
 mod support;
 mod survival;

@@ -5,9 +5,9 @@
 #![allow(clippy::disallowed_methods)]
 
 pub mod cluster;
-mod contents;
+pub mod contents;
 mod interface;
-mod record;
+pub mod record;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

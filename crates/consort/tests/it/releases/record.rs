@@ -10,7 +10,7 @@ use crate::releases::contents::{HINT_WRITER_FILE, HINTED_KEY, KEYSPACES, leave_a
 use crate::releases::{contents, interface};
 
 /// Writes of every data type, each with the read that shows the result. `@` stands for the prefix.
-const VALUES: &[(&[&str], &str)] = &[
+pub const VALUES: &[(&[&str], &str)] = &[
     (&["SET @string hello", "APPEND @string -world"], "GET @string"),
     (&["SET @expiring soon PXAT 32503680000000"], "PEXPIRETIME @expiring"),
     (&["SET @deleted gone", "DEL @deleted"], "EXISTS @deleted"),
@@ -25,12 +25,12 @@ const VALUES: &[(&[&str], &str)] = &[
 ];
 
 /// Streams exist only in ordered keyspaces.
-const STREAMS: &[(&[&str], &str)] = &[
+pub const STREAMS: &[(&[&str], &str)] = &[
     (&["XADD @stream 1-1 f a", "XADD @stream 2-1 f b", "XADD @stream 3-1 g c"], "XRANGE @stream - +"),
     (&["XGROUP CREATE @stream g 0", "XREADGROUP GROUP g c COUNT 2 STREAMS @stream >"], "XPENDING @stream g"),
 ];
 
-const LIBRARY: &str = "#!lua name=fixture\nredis.register_function('peek', function(keys) return redis.call('GET', keys[1]) end)";
+pub const LIBRARY: &str = "#!lua name=fixture\nredis.register_function('peek', function(keys) return redis.call('GET', keys[1]) end)";
 
 #[test]
 #[ignore = "a tool: records a new fixture"]
