@@ -199,6 +199,16 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// The time since a key's last access, if its eviction policy tracks that.
+    pub fn idle_ms(&self, key: &[u8]) -> Option<u64> {
+        self.view.table.idle_ms(key)
+    }
+
+    /// A key's logarithmic access counter, if its eviction policy is LFU.
+    pub fn frequency(&self, key: &[u8]) -> Option<u8> {
+        self.view.table.frequency(key)
+    }
+
     pub fn may_hold_keys(&self) -> bool {
         let has_keys =
             self.view.merged().map_or(self.key_count() > 0, |table| table.all_keys().next().is_some());

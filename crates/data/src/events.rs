@@ -38,8 +38,8 @@ impl NotificationFilter {
     const SORTED_SET: NotificationFilter = NotificationFilter(1 << 9);
     const EXPIRED: NotificationFilter = NotificationFilter(1 << 10);
     const STREAM: NotificationFilter = NotificationFilter(1 << 11);
-    /// There is no eviction and there are no modules; these flags are only stored.
     const EVICTED: NotificationFilter = NotificationFilter(1 << 12);
+    /// There are no modules; this flag is only stored.
     const MODULE: NotificationFilter = NotificationFilter(1 << 13);
     /// The classes that `A` stands for.
     const ALL_CLASSES: NotificationFilter = NotificationFilter((1 << 14) - (1 << 4));
@@ -300,6 +300,14 @@ pub fn expired<'k>(keys: impl Iterator<Item = &'k [u8]>, filter: NotificationFil
     let mut sink = EventSink { filter, events: Vec::new() };
     if !filter.is_disabled() {
         keys.for_each(|key| sink.emit(NotificationFilter::EXPIRED, "expired", key));
+    }
+    sink.events
+}
+
+pub fn evicted<'k>(keys: impl Iterator<Item = &'k [u8]>, filter: NotificationFilter) -> Vec<KeyspaceEvent> {
+    let mut sink = EventSink { filter, events: Vec::new() };
+    if !filter.is_disabled() {
+        keys.for_each(|key| sink.emit(NotificationFilter::EVICTED, "evicted", key));
     }
     sink.events
 }

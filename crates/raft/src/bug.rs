@@ -46,6 +46,12 @@ consort_core::enum_with_all! {
         TokenLost,
         /// Followers delete expired keys by their own clocks.
         ExpiryByFollower,
+        /// Followers evict keys themselves when a keyspace exceeds its limit.
+        EvictionByFollower,
+        /// A key is evicted although a write to it is proposed and not yet applied.
+        PendingKeyEvicted,
+        /// The victim's neighbour in the table is evicted, whatever its keyspace.
+        EvictionCrossesKeyspaces,
         /// The last index is persisted as the commit index.
         CommitIndexAhead,
         /// A replica that has lost acknowledged entries votes before it has caught up.

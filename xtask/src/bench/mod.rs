@@ -11,6 +11,7 @@ mod children;
 mod failover;
 mod growth;
 mod heal;
+mod hit_rate;
 mod keys;
 mod limit;
 mod load;
@@ -79,6 +80,10 @@ pub struct Arguments {
     /// Also measure backup and restore of this many keys against Redis, and latency during a backup
     #[arg(long, value_name = "KEYS", num_args = 0..=1, default_missing_value = "1000000")]
     backup: Option<u32>,
+    /// Also measure the hit rates of allkeys-lru and allkeys-lfu against Redis, on a Zipf trace of this many
+    /// requests
+    #[arg(long, value_name = "REQUESTS", value_parser = clap::value_parser!(u32).range(100_000..))]
+    hit_rate: Option<u32>,
     /// Also measure throughput and latency while the cluster grows from three nodes to six
     #[arg(long)]
     growth: bool,
@@ -151,6 +156,9 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     }
     if let (Some(keys), Some(program)) = (arguments.backup, &program) {
         backup::measure(&folder, program, &arguments.keyspaces, keys)?;
+    }
+    if let (Some(requests), Some(program)) = (arguments.hit_rate, &program) {
+        hit_rate::measure(&folder, program, requests)?;
     }
     if let (true, Some(program)) = (arguments.growth, &program) {
         growth::measure(

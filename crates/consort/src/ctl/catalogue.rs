@@ -14,7 +14,8 @@ use crate::ctl::table;
 pub struct Catalogue {
     pub epoch: u64,
     members: Vec<Member>,
-    keyspaces: Vec<(String, String)>,
+    /// The cells of each keyspace, in the order of [`KEYSPACE_COLUMNS`].
+    keyspaces: Vec<Vec<String>>,
     partitions: Vec<Partition>,
     read_replicas: Vec<ReadReplica>,
     partitions_wanted: u64,
@@ -65,6 +66,21 @@ const COLUMNS: [(&str, &str); 10] = [
     ("client", "client"),
 ];
 
+const KEYSPACE_COLUMNS: [&str; 5] = ["keyspace", "strategy", "used bytes", "maxmemory", "evict"];
+
+/// A server of the first release reports no memory.
+fn keyspace_row(keyspace: &Value) -> Option<Vec<String>> {
+    let prefix = consort_client::status::name(field(keyspace, "prefix")?)?;
+    let cell = |bytes: Option<u64>| bytes.map_or("-".into(), |bytes| bytes.to_string());
+    Some(vec![
+        if prefix.is_empty() { "(all other keys)".into() } else { prefix },
+        text(field(keyspace, "strategy")?)?,
+        cell(field(keyspace, "used_memory").and_then(number)),
+        cell(field(keyspace, "maxmemory").and_then(number).filter(|bytes| *bytes > 0)),
+        field(keyspace, "evict").and_then(text).unwrap_or_else(|| "noeviction".into()),
+    ])
+}
+
 impl Catalogue {
     pub async fn fetch(connection: &mut Connection, timeout: Duration) -> Result<Catalogue, String> {
         query(connection, "CATALOGUE", timeout, Catalogue::parse).await
@@ -74,12 +90,7 @@ impl Catalogue {
         Some(Catalogue {
             epoch: number(field(reply, "epoch")?)?,
             members: list(field(reply, "members")?, Member::parse)?,
-            keyspaces: list(field(reply, "keyspaces")?, |keyspace| {
-                Some((
-                    consort_client::status::name(field(keyspace, "prefix")?)?,
-                    text(field(keyspace, "strategy")?)?,
-                ))
-            })?,
+            keyspaces: list(field(reply, "keyspaces")?, keyspace_row)?,
             partitions: list(field(reply, "partitions")?, Partition::parse)?,
             read_replicas: list(field(reply, "readers")?, ReadReplica::parse)?,
             partitions_wanted: number(field(reply, "partitions_wanted")?)?,
@@ -96,13 +107,7 @@ impl Catalogue {
         let row = |member: &Member| [vec![member.name.clone()], member.cells.clone()].concat();
         lines.extend(table::table(&headings, &self.members.iter().map(row).collect::<Vec<_>>()));
         lines.push(String::new());
-        let row = |(prefix, strategy): &(String, String)| {
-            vec![if prefix.is_empty() { "(all other keys)".into() } else { prefix.clone() }, strategy.clone()]
-        };
-        lines.extend(table::table(
-            &["keyspace", "strategy"],
-            &self.keyspaces.iter().map(row).collect::<Vec<_>>(),
-        ));
+        lines.extend(table::table(&KEYSPACE_COLUMNS, &self.keyspaces));
         lines.push(String::new());
         let names = self.names();
         let row = |partition: &Partition| {

@@ -23,6 +23,9 @@ const LIST_LISTPACK_BYTES: usize = 8192 - 7;
 
 const INTEGER_BYTES: u64 = 20;
 
+const NO_FREQUENCY: &str = "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please \
+    note that when switching between policies at runtime LRU and LFU data will take some time to adjust.";
+
 pub(crate) fn object(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let subcommand = &arguments[1];
     if is_word(subcommand, "HELP") {
@@ -30,8 +33,8 @@ pub(crate) fn object(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
             "OBJECT",
             &[
                 ("ENCODING <key>", "Return the kind of internal representation of the value."),
-                ("FREQ <key>", "Return an error: access frequency is not tracked."),
-                ("IDLETIME <key>", "Return 0: access times are not tracked."),
+                ("FREQ <key>", "Return the logarithmic access counter, under an LFU eviction policy."),
+                ("IDLETIME <key>", "Return the seconds since the last access, or 0 if they are not tracked."),
                 ("REFCOUNT <key>", "Return 1: values are not shared."),
             ],
         ));
@@ -40,11 +43,13 @@ pub(crate) fn object(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
     match () {
         () if is_word(subcommand, "ENCODING") => Ok(Value::bulk(encoding(&found))),
         () if is_word(subcommand, "REFCOUNT") => Ok(Value::Integer(1)),
-        () if is_word(subcommand, "IDLETIME") => Ok(Value::Integer(0)),
-        () if is_word(subcommand, "FREQ") => Err(Value::error(
-            "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching \
-             between policies at runtime LRU and LFU data will take some time to adjust.",
-        )),
+        () if is_word(subcommand, "IDLETIME") => {
+            Ok(Value::Integer(context.idle_ms(&arguments[2]).map_or(0, |idle_ms| idle_ms / 1000) as i64))
+        }
+        () if is_word(subcommand, "FREQ") => context
+            .frequency(&arguments[2])
+            .map(|count| Value::Integer(count.into()))
+            .ok_or_else(|| Value::error(NO_FREQUENCY)),
         () => Err(errors::unknown_subcommand(subcommand, context.name)),
     }
 }

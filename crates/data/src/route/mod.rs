@@ -4,6 +4,9 @@
 //! Commands that can be split (see [`Spread`]) are atomic within each partition, but not across partitions.
 //! They are not split if all keys are in one partition.
 
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
 use std::fmt;
 
 use bytes::Bytes;
@@ -206,6 +209,21 @@ pub fn keys_read(command: &Command, arguments: &[Bytes]) -> Option<ArgumentIndex
     let reads_others =
         !sort::key_prefixes(command.name, arguments).is_empty() || script::is_script_command(command);
     keys_of(command, arguments).ok().filter(|keys| !keys.is_empty() && !reads_others)
+}
+
+/// The entry with the longest prefix of `key`.
+pub fn longest_prefix<'a, T>(map: &'a BTreeMap<Bytes, T>, key: &[u8]) -> Option<(&'a Bytes, &'a T)> {
+    // A key's prefixes sort before it, longest last. Any other entry in between shares a shorter prefix with
+    // it.
+    let mut end = key.len();
+    loop {
+        let (prefix, value) =
+            map.range::<[u8], _>((Bound::Unbounded, Bound::Included(&key[..end]))).next_back()?;
+        if key.starts_with(prefix) {
+            return Some((prefix, value));
+        }
+        end = prefix.iter().zip(key).take_while(|(a, b)| a == b).count();
+    }
 }
 
 /// The argument itself, or the key within a conflict id.

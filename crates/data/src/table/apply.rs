@@ -14,6 +14,9 @@ impl Table {
 
     /// Like `apply`, with a hint for the location of the first operation's key. A wrong hint is harmless.
     pub fn apply_with(&mut self, mutation: &Mutation, hint: Option<Hint>) -> Result<(), Malformed> {
+        if self.is_accounted() {
+            return self.apply_accounted(mutation);
+        }
         let mut operations = mutation.operations();
         let Some(first) = operations.next().transpose()? else { return Ok(()) };
         let has_more = !operations.rest().is_empty();

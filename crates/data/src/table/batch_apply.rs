@@ -32,6 +32,8 @@ impl Table {
         mutations: impl Iterator<Item = &'m [u8]>,
         count: usize,
     ) -> Result<(), Malformed> {
+        // The next `set_accounting` counts the keys again.
+        self.accounting = None;
         let mut changes = Vec::with_capacity(count);
         for mutation in mutations {
             let begin = changes.len();

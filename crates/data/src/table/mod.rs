@@ -8,8 +8,8 @@
 //! Expired keys remain until a mutation deletes them, because a table has no clock and replicas must agree on
 //! when a key disappeared. [`View`](crate::View) hides them.
 //!
-//! See `apply` (mutations), `undo` (rollback), `slice` (snapshots), `leaf`, and `entry` for the entry
-//! encoding.
+//! See `apply` (mutations), `undo` (rollback), `slice` (snapshots), `usage` (memory limits), `leaf`, and
+//! `entry` for the entry encoding.
 
 mod apply;
 mod arena;
@@ -20,6 +20,7 @@ mod out_of_line;
 mod prefetch;
 mod slice;
 mod undo;
+mod usage;
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -30,6 +31,8 @@ use directory::Directory;
 pub use prefetch::Hint;
 pub use slice::Cursor;
 pub use undo::Inverse;
+use usage::Accounting;
+pub use usage::{AccountingRules, KEY_OVERHEAD_BYTES, Usage};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use crate::entry::{Entry, ValueRef};
@@ -68,6 +71,7 @@ pub struct Table {
     leaves: Directory,
     slots: (u16, u16),
     totals: Totals,
+    accounting: Option<Box<Accounting>>,
 }
 
 #[derive(Debug, Default)]
@@ -122,7 +126,7 @@ impl Table {
 
     /// `first..=last` determines where `SCAN` continues afterwards; keys of other slots are not refused.
     pub fn with_slots(first: u16, last: u16) -> Self {
-        Table { leaves: Directory::new(), slots: (first, last), totals: Totals::default() }
+        Table { leaves: Directory::new(), slots: (first, last), totals: Totals::default(), accounting: None }
     }
 
     pub fn slots(&self) -> (u16, u16) {
@@ -147,6 +151,7 @@ impl Table {
         }
         upper.totals.expiries =
             self.totals.expiries.extract_if(.., |&(_, position)| position >= at).collect();
+        self.split_accounts(&mut upper);
         upper
     }
 

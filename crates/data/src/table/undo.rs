@@ -123,7 +123,7 @@ impl Table {
             self.apply(changes).expect("locally built mutation is well formed");
         }
         for (key, length) in &inverse.lengths {
-            self.truncate(key, *length);
+            self.change_accounted(key, false, |table| table.truncate(key, *length));
         }
     }
 

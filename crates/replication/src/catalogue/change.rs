@@ -92,6 +92,8 @@ pub enum Change {
         prefix: Bytes,
         limit: MemoryLimit,
     },
+    /// Sets the eviction policy of the default keyspace and keeps its `MAXMEMORY`.
+    SetEviction(consort_data::Eviction),
     /// Applies all of the changes in order, or none.
     Sequence(Vec<Change>),
     /// Changes the primaries of a keyspace's groups.
@@ -312,6 +314,10 @@ impl Change {
                 alter_keyspace(catalogue, touched, prefix, policy)
             }
             Change::LimitMemory { prefix, limit } => set_memory_limit(catalogue, touched, prefix, *limit),
+            Change::SetEviction(eviction) => {
+                let limit = MemoryLimit { eviction: *eviction, ..catalogue.memory_limit(b"") };
+                set_memory_limit(catalogue, touched, &Bytes::new(), limit)
+            }
             Change::Sequence(changes) => {
                 changes.iter().try_for_each(|change| change.edit(catalogue, touched))
             }

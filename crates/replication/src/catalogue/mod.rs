@@ -313,6 +313,6 @@ impl Catalogue {
     /// Returns the keyspace with the longest prefix of `key`. Once the cluster is created, the empty prefix
     /// always matches.
     pub fn keyspace_of(&self, key: &[u8]) -> Option<(&Bytes, &Keyspace)> {
-        crate::model::placement::longest_prefix(&self.keyspaces, key)
+        consort_data::route::longest_prefix(&self.keyspaces, key)
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
+use bytes::Bytes;
 use consort_core::{NodeId, PartitionId, Role, Time};
 use consort_data::Mutation;
 use consort_data::crdt::VersionVector;
@@ -121,6 +122,18 @@ pub enum Event {
     LostUnlisted {
         partition: PartitionId,
         entries: u64,
+    },
+    /// The leader proposed at `index` to evict these keys, having applied up to `applied` (for oracles).
+    EvictionProposed {
+        partition: PartitionId,
+        index: u64,
+        applied: u64,
+        keys: Vec<Bytes>,
+    },
+    /// The leader applied its eviction of this many keys.
+    Evicted {
+        partition: PartitionId,
+        keys: u64,
     },
     Hedged {
         partition: PartitionId,

@@ -15,6 +15,7 @@ use crate::contract::event::Event;
 use crate::contract::wire::Message;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::memory::MemoryPressure;
+use crate::model::memory_limit::Headroom;
 use crate::model::placement::Placement;
 use crate::model::request::{Call, Reply, RequestId, RequestOptions};
 use crate::model::split::ChildState;
@@ -119,6 +120,7 @@ pub(crate) struct Outbox {
     pub locations: Arc<Placement>,
     /// The nodes that are short of memory, which replicas consult before they write.
     pub memory: MemoryPressure,
+    pub headroom: Headroom,
     pub answers: Vec<(Requester, Reply)>,
     /// The connections whose writes were proposed ([`Work::connection`]).
     pub writers: Vec<u64>,

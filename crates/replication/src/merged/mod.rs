@@ -15,6 +15,7 @@ mod complete;
 mod escrow;
 mod expiry;
 pub mod leaderless;
+mod memory_limit;
 mod serve;
 mod snapshot;
 mod tap;

@@ -452,6 +452,9 @@ impl Replica {
         if let Some(refusal) = oom.filter(|_| prepared.grows) {
             return refuse(work, refusal, outbox);
         }
+        if let Some(refusal) = super::memory_limit::admit(&prepared, outbox) {
+            return refuse(work, refusal, outbox);
+        }
         let prepared = crdt::Prepared::new(prepared, causal.table(), dot, time_ms);
         if prepared.changes.is_empty() {
             let minimum = self.barrier_for(&work.call);

@@ -7,6 +7,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_data::KeyLocation;
+use consort_data::route::longest_prefix;
 use consort_data::slot::SLOTS;
 use consort_raft::group::Group;
 use serde::{Deserialize, Serialize};
@@ -342,19 +343,5 @@ impl consort_data::KeyLocator for Placement {
         let is_one_keyspace = within.all(|(_, keyspace)| *keyspace == location.keyspace);
         let is_slot_fixed = self.is_one_group(location.keyspace) || consort_data::slot::has_tag(key_prefix);
         (is_one_keyspace && is_slot_fixed).then_some(location)
-    }
-}
-
-pub(crate) fn longest_prefix<'a, T>(map: &'a BTreeMap<Bytes, T>, key: &[u8]) -> Option<(&'a Bytes, &'a T)> {
-    // A key's prefixes sort before it, longest last. Any other entry in between shares a shorter prefix with
-    // it.
-    let mut end = key.len();
-    loop {
-        let (prefix, value) =
-            map.range::<[u8], _>((Bound::Unbounded, Bound::Included(&key[..end]))).next_back()?;
-        if key.starts_with(prefix) {
-            return Some((prefix, value));
-        }
-        end = prefix.iter().zip(key).take_while(|(a, b)| a == b).count();
     }
 }

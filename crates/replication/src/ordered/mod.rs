@@ -18,6 +18,7 @@ mod admin;
 mod apply;
 mod blocking;
 mod digests;
+mod eviction;
 mod export;
 mod idempotency;
 mod leadership;
@@ -48,6 +49,7 @@ pub use idempotency::TOKEN_BYTES;
 use self::acks::Acks;
 use self::blocking::BlockedClients;
 use self::digests::Digests;
+use self::eviction::Evictions;
 use self::export::Changes;
 use self::leadership::Leadership;
 use self::proposals::Proposals;
@@ -87,6 +89,7 @@ pub(crate) struct Replica {
     tap: Option<Box<Tap>>,
     undo: UndoLog,
     digests: Digests,
+    evictions: Evictions,
     snapshots: Snapshots,
     transfers: Transfers,
     reconfiguration: Reconfiguration,
@@ -153,6 +156,7 @@ impl Replica {
             tap: None,
             undo: UndoLog::default(),
             digests: Digests::default(),
+            evictions: Evictions::new(seed),
             snapshots: Snapshots::new(snapshot_bytes, log_bytes, last_file, is_untrimmed),
             transfers: Transfers::default(),
             reconfiguration: Reconfiguration::default(),
@@ -295,6 +299,7 @@ impl Replica {
         at = at.min(self.leadership.wake_at(&self.raft, now.time));
         at = at.min(self.changes.as_ref().map_or(Time::NEVER, Changes::expires_at));
         at = at.min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at));
+        at = at.min(self.evictions.wake_at());
         if self.raft.has_more_to_apply() {
             at = now.time;
         }
@@ -343,6 +348,7 @@ impl Replica {
         if self.tap.is_some() {
             self.finish_tap(now, outbox);
         }
+        self.share_reads(now, outbox);
         if !self.reconfiguration.is_settled(&self.raft) {
             let is_serving = self.is_serving();
             self.reconfiguration.reconcile(self.partition, &mut self.raft, is_serving, now.time, outbox);

@@ -700,6 +700,9 @@ impl Replica {
     }
 
     fn answer(&mut self, call: &Call, clock_ms: u64, now: Now) -> Answer {
+        if self.state.table().is_accounted() {
+            self.record_reads(call, now);
+        }
         let seed = self.next_seed();
         let mut view = View::new(self.state.table(), None, clock_ms);
         view.ahead_ms = self.state.clock().ahead_ms(now);

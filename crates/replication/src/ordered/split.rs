@@ -169,6 +169,10 @@ impl Splits {
         self.wanted.is_some()
     }
 
+    pub fn is_proposed(&self) -> bool {
+        self.proposed.is_some()
+    }
+
     pub fn has_pending_children(&self) -> bool {
         !self.pending_children.is_empty()
     }

@@ -3,11 +3,12 @@
 //! It changes only by applying or undoing an entry, or by installing a snapshot.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use consort_core::{CommandClock, EntryKind, PartitionId, Time};
 use consort_data::slot::SLOTS;
-use consort_data::table::{Hint, Malformed};
+use consort_data::table::{AccountingRules, Hint, Malformed, Position};
 use consort_data::{Inverse, Mutation, Table};
 use consort_raft::{HardState, Initial, SnapshotMeta};
 
@@ -200,6 +201,27 @@ impl StateMachine {
 
     pub fn apply(&mut self, mutation: &Mutation, hint: Option<Hint>) -> Result<(), Malformed> {
         self.table.apply_with(mutation, hint)
+    }
+
+    /// The table's accounts are local to this replica, and not part of the replicated state.
+    pub fn account(
+        &mut self,
+        rules: &Arc<AccountingRules>,
+        now_ms: u64,
+        seed: u64,
+        scan: &mut usize,
+    ) -> bool {
+        self.table.set_accounting(rules, now_ms, seed);
+        self.table.scan_usage(scan)
+    }
+
+    /// Returns true if an eviction policy counts the read.
+    pub fn record_read(&mut self, position: Position) -> bool {
+        self.table.record_read(position)
+    }
+
+    pub fn set_access_time(&mut self, now_ms: u64) {
+        self.table.set_access_time(now_ms);
     }
 
     pub fn record_token(&mut self, token: &[u8], reply: &[u8], time_ms: u64, options: &Options) {

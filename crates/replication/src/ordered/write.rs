@@ -157,12 +157,20 @@ impl Replica {
             Call::Command { token, .. } => token.clone(),
             _ => None,
         };
+        let growth = match self.admit(&work.call, &prepared, now, outbox) {
+            Ok(growth) => growth,
+            Err(refusal) => return outbox.answers.push((work.requester, Reply::Refused(refusal))),
+        };
         if prepared.mutation.is_none() && token.is_none() {
             // Nothing changes, so nothing is logged, but the reply must be confirmed like a read.
             let min_index = if self.proposals.pending().is_empty() { 0 } else { self.raft.last_index() };
             return self.confirm(work, prepared.reply, min_index, now, outbox);
         }
+        let index = self.raft.last_index() + 1;
         self.propose(work, prepared, token, stamp.time_ms, now, outbox);
+        if !growth.is_empty() && self.raft.last_index() >= index {
+            self.record_growth(index, growth, outbox);
+        }
     }
 
     fn prepare(&self, call: &Call, stamp: &Stamp, placement: &Placement, now: Now) -> Prepared {
@@ -277,16 +285,20 @@ impl Replica {
         }
     }
 
-    /// Proposes a mutation that no client requested (expiry). A refusal is ignored.
-    pub(super) fn propose_own(&mut self, mutation: Mutation, now: Now) {
+    /// Proposes a mutation that no client requested (expiry, eviction). Returns its index, unless it was
+    /// refused.
+    pub(super) fn propose_own(
+        &mut self,
+        mutation: Mutation,
+        events: Vec<KeyspaceEvent>,
+        now: Now,
+    ) -> Option<u64> {
         let time_ms = self.clock_ms(now);
         self.state.observe(time_ms, now.time);
-        let events = self.expiry_events(&mutation);
         let payload = Payload { time_ms, token: None, mutation: Some(mutation), split_record: None };
         let (bytes, mutation) = self.proposals.encode(&payload);
-        if let Ok(index) = self.raft.propose(bytes, now.time)
-            && let Some(mutation) = &mutation
-        {
+        let index = self.raft.propose(bytes, now.time).ok()?;
+        if let Some(mutation) = &mutation {
             self.record_proposed(index, mutation);
             if !events.is_empty() {
                 self.proposals.push(Proposal {
@@ -300,6 +312,7 @@ impl Replica {
                 });
             }
         }
+        Some(index)
     }
 
     pub(super) fn expiry_events(&self, mutation: &Mutation) -> Vec<KeyspaceEvent> {
@@ -335,7 +348,8 @@ impl Replica {
         let mut expired = self.state.table().expired(clock_ms, MAX_EXPIRY_BATCH);
         expired.retain(|key| self.proposals.pending().position_of(key).is_none());
         if let Some(mutation) = (consort_data::Answer { reply: Value::Null, expired }).expire() {
-            self.propose_own(mutation, now);
+            let events = self.expiry_events(&mutation);
+            self.propose_own(mutation, events, now);
         }
     }
 }

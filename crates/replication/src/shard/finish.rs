@@ -10,6 +10,7 @@ impl Shard {
     pub fn finish(&mut self, now: Now, outputs: &mut Vec<Output>) {
         let now = self.cluster_time(now);
         self.refresh_clock_usable();
+        self.evict_excess(now);
         self.outbox.writers.drain(..).for_each(|connection| self.group_commit.on_write(connection));
         for partition in &self.touched {
             self.group_commit.update_backlog(*partition, self.replicas.ordered(*partition));
@@ -30,6 +31,7 @@ impl Shard {
             self.drop_replica(partition);
         }
         self.group_commit.end(now.time);
+        self.report_usage(now);
         self.release_hints(now);
         self.send_to_controller(now);
         self.update_lost_writes();

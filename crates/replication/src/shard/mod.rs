@@ -14,6 +14,7 @@ mod forward;
 mod group_commit;
 mod hints;
 mod inspect;
+mod limits;
 mod liveness;
 pub mod lost_writes;
 mod memory;
@@ -41,6 +42,7 @@ use consort_raft as raft;
 use self::controller::Controller;
 use self::forward::Forwards;
 use self::group_commit::GroupCommit;
+use self::limits::Limits;
 use self::liveness::{Peers, SenderState};
 use self::lost_writes::LostWrites;
 use self::read_load::ReadLoad;
@@ -91,6 +93,7 @@ pub struct Shard {
     reconciler: Reconciler,
     controller: Controller,
     read_load: ReadLoad,
+    limits: Limits,
     pending_children: PendingChildren,
     disk_full: bool,
     reclaim: Option<reclaim::Round>,
@@ -150,6 +153,7 @@ impl Shard {
             reconciler: Reconciler::new(recovered),
             controller: Controller::new(),
             read_load: ReadLoad::new(),
+            limits: Limits::default(),
             pending_children,
             disk_full: false,
             reclaim: None,
@@ -287,6 +291,12 @@ impl Shard {
                     replica.on_digest(from, index, digest, outbox)
                 });
             }
+            Message::Usage(report) => self.limits.on_report(from, *report, now.time),
+            Message::KeysRead { partition, positions } => {
+                if let Some(replica) = self.replicas.ordered_mut(partition) {
+                    replica.on_keys_read(&positions, now);
+                }
+            }
             Message::Causal { partition, message } => self.on_causal(from, partition, *message, now),
             Message::Members(report) if is_own => self.outbox.reports.push(report),
             Message::Reconfigure(request) if is_own => self.outbox.reconfigurations.push(request),
@@ -398,6 +408,7 @@ impl Shard {
             .min(self.forwards.wake_at())
             .min(self.group_commit.wake_at())
             .min(self.read_load.wake_at())
+            .min(self.limits.wake_at())
             .min(self.reconciler.wake_at())
             .min(self.controller.wake_at())
             .min(self.releases_at)

@@ -3,6 +3,7 @@
 //! parts that apply to them.
 
 mod clocks;
+mod eviction;
 mod expiry;
 mod forced;
 mod notifications;

@@ -20,6 +20,7 @@ use consort_replication::contract::recovered::Recovered;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
 use consort_replication::model::consistency::Consistency;
+use consort_replication::model::memory_limit::MemoryLimit;
 use consort_replication::model::placement::PartitionPlacement;
 use consort_replication::model::request::{Call, RequestId, RequestOptions};
 use consort_replication::{Input, Output, Placement, Reply, Request, Shard};
@@ -217,6 +218,19 @@ impl Cluster {
         change(group);
         self.placement = Arc::new(placement);
         self.send_placement();
+    }
+
+    /// Sets the keyspaces and their limits in a new epoch, of which only the nodes in `to` learn.
+    pub fn limit_memory(&mut self, limits: &[(&'static str, MemoryLimit)], to: &[NodeId]) {
+        let mut placement = (*self.placement).clone();
+        placement.epoch += 1;
+        placement.members = self.ids();
+        placement.memory_limits =
+            limits.iter().map(|(prefix, limit)| (Bytes::from(*prefix), *limit)).collect();
+        let placement = Arc::new(placement);
+        to.iter().for_each(|id| self.node(*id).inputs.push_back(Input::Placement(placement.clone())));
+        self.placement = placement;
+        self.run_for(Duration::from_millis(50));
     }
 
     /// Sends the placement to all nodes that are not isolated.

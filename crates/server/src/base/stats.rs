@@ -70,6 +70,8 @@ pub struct Stats {
     /// Local snapshots that became durable.
     pub snapshots_taken: Counter,
     pub splits: Counter,
+    /// Keys that this node evicted as their leader.
+    pub evicted_keys: Counter,
     /// Writes that this node held as primary and its successor lacks.
     pub lost_writes: Counter,
     /// Full synchronizations started for Redis replicas (`PSYNC`).
@@ -196,6 +198,7 @@ impl Stats {
             &self.connections_rejected,
             &self.output_buffer_disconnections,
             &self.protocol_errors,
+            &self.evicted_keys,
             &self.commands,
             &self.client_bytes_in,
             &self.client_bytes_out,

@@ -1,8 +1,10 @@
 //! `CONFIG`: the Redis parameters that apply to Consort, some of which can be changed at run time.
 //!
-//! Changes last until the node stops; permanent settings belong in the configuration file. The exception is
-//! `notify-keyspace-events`, which is stored in the catalogue because any node may lead a key.
+//! Changes last until the node stops; permanent settings belong in the configuration file. The exceptions are
+//! `maxmemory-policy` and `notify-keyspace-events`, which are stored in the catalogue because any node may
+//! lead a key.
 
+use consort_data::Eviction;
 use consort_data::events::NotificationFilter;
 use consort_data::glob::Pattern;
 use consort_replication::{Version, catalogue};
@@ -46,6 +48,7 @@ enum Setter {
     Redirect,
     ScanScope,
     Notifications,
+    Eviction,
 }
 
 const SET_IN_FILE: &str = "it is set in the configuration file";
@@ -100,7 +103,11 @@ const PARAMETERS: &[Parameter] = &[
         setter: Setter::Clients,
     },
     fixed("maxmemory", |_| "0".into(), NO_EVICTION),
-    fixed("maxmemory-policy", |_| "noeviction".into(), NO_EVICTION),
+    Parameter {
+        name: "maxmemory-policy",
+        get: |context| context.cluster.state().maxmemory_policy().name().into(),
+        setter: Setter::Eviction,
+    },
     Parameter {
         name: "notify-keyspace-events",
         get: |context| {
@@ -237,14 +244,20 @@ fn set_checked(call: &Call<'_>) -> Result<Action, Value> {
     let state = call.context.cluster.state();
     let is_published = state.catalogue.as_ref().is_some_and(|catalogue| catalogue.version >= Version::V2);
     let action = if sets_password && is_published { Action::Password } else { Value::OK.into() };
-    let mut notifications = None;
+    let mut shared = Vec::new();
     for (parameter, value) in changes {
         match value {
-            Checked::Notifications(filter) => notifications = Some(filter.letters()),
+            Checked::Notifications(filter) => {
+                shared.push(catalogue::Change::NotificationFilter(filter.letters()))
+            }
+            Checked::Eviction(eviction) => shared.push(catalogue::Change::SetEviction(eviction)),
             value => parameter.apply(value, call.context),
         }
     }
-    Ok(notifications.map_or(action, |letters| Action::Change(catalogue::Change::NotificationFilter(letters))))
+    Ok(match shared.len() {
+        0 | 1 => shared.pop().map_or(action, Action::Change),
+        _ => Action::Change(catalogue::Change::Sequence(shared)),
+    })
 }
 
 fn find(name: &[u8]) -> Result<&'static Parameter, Value> {
@@ -265,6 +278,7 @@ enum Checked {
     Redirect(Redirect),
     ScanScope(ScanScope),
     Notifications(NotificationFilter),
+    Eviction(Eviction),
 }
 
 impl Parameter {
@@ -301,6 +315,15 @@ impl Parameter {
                 NotificationFilter::parse(value)
                     .ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?,
             )),
+            Setter::Eviction => match Eviction::parse(value.as_bytes()) {
+                None => Err(format!("argument(s) must be one of the following: {}", Eviction::names())),
+                Some(Eviction::Never) => Ok(Checked::Eviction(Eviction::Never)),
+                Some(eviction) => {
+                    // The catalogue checks this too, but only after the other parameters have been set.
+                    context.cluster.state().placement.version.require(Version::V2, "eviction")?;
+                    Ok(Checked::Eviction(eviction))
+                }
+            },
             Setter::ScanScope => Ok(Checked::ScanScope(
                 ScanScope::parse(value).ok_or("argument(s) must be one of the following: cluster, node")?,
             )),
@@ -329,7 +352,7 @@ impl Parameter {
             }
             (Checked::Redirect(redirect), _) => settings.set_redirect(redirect),
             (Checked::ScanScope(scope), _) => settings.set_scan_scope(scope),
-            (Checked::Same | Checked::Notifications(_), _) => {}
+            (Checked::Same | Checked::Notifications(_) | Checked::Eviction(_), _) => {}
         }
     }
 }

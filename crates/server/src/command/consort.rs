@@ -174,7 +174,7 @@ fn catalogue(call: &mut Call<'_>) -> Action {
         ("voters", ids(&catalogue.voters)),
         ("members", members(&state, catalogue)),
         ("removed", ids(&catalogue.removed.keys().copied().collect::<Vec<_>>())),
-        ("keyspaces", keyspaces(catalogue)),
+        ("keyspaces", keyspaces(catalogue, &state)),
         ("partitions", Value::Array(catalogue.partitions.iter().zip(0..).map(placed).collect())),
         ("readers", read_replicas(catalogue)),
         ("partitions_wanted", integer(target_partitions(catalogue))),

@@ -8,7 +8,7 @@ use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, Side
 use consort_resp::Value;
 
 use super::node::no_catalogue;
-use super::{Action, Call, bulk, error, integer, lossy, map};
+use super::{Action, Call, bulk, error, integer, lossy, map, memory_limit};
 use crate::base::clock::monotonic_ms;
 use crate::state::availability::{current_fault, explain, local_availability, name};
 use crate::state::cluster_view::ClusterState;
@@ -22,7 +22,7 @@ pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
     let prefix = &call.arguments[2];
     match parse_fault(&words, catalogue, &state) {
         Ok((fault, text)) => match explain(catalogue, &state, prefix, &fault) {
-            Some(explained) => reply(catalogue, prefix, &explained, text).into(),
+            Some(explained) => reply(catalogue, &state, prefix, &explained, text).into(),
             None => error(format!("ERR no keyspace with prefix '{}'", lossy(prefix))).into(),
         },
         Err(text) => error(text).into(),
@@ -99,17 +99,26 @@ fn resolve_nodes(
     Ok(found)
 }
 
-fn reply(catalogue: &Catalogue, prefix: &[u8], explained: &Explanation, description: String) -> Value {
+fn reply(
+    catalogue: &Catalogue,
+    state: &ClusterState,
+    prefix: &[u8],
+    explained: &Explanation,
+    description: String,
+) -> Value {
     let keyspace = &catalogue.keyspaces[prefix];
     let sides = explained.sides.iter().map(|side| side_reply(catalogue, side)).collect();
-    map([
+    let mut fields = vec![
         ("prefix", Value::Bulk(bytes::Bytes::copy_from_slice(prefix))),
         ("strategy", bulk(keyspace.policy.strategy().name())),
         ("pacelc", bulk(explained.pacelc.clone())),
         ("fault", bulk(description)),
         ("sides", Value::Array(sides)),
         ("could_be_lost", bulk(explained.lost.clone())),
-    ])
+    ];
+    fields.extend(memory_limit::fields(prefix, catalogue, state));
+    fields.push(("when_full", bulk(memory_limit::when_full(prefix, catalogue.memory_limit(prefix)))));
+    map(fields)
 }
 
 fn side_reply(catalogue: &Catalogue, side: &Side) -> Value {

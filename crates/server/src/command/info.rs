@@ -157,7 +157,7 @@ fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add_bytes("used_memory_scripts", script_bytes as u64);
     lines.add_bytes("total_system_memory", total_memory());
     lines.add_bytes("maxmemory", 0);
-    lines.add("maxmemory_policy", "noeviction");
+    lines.add("maxmemory_policy", state.maxmemory_policy().name());
     lines.add("mem_fragmentation_ratio", "1.00");
     lines.add("mem_allocator", "mimalloc");
 }
@@ -201,7 +201,7 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("rejected_connections", stats.connections_rejected.get());
     lines.add("client_output_buffer_limit_disconnections", stats.output_buffer_disconnections.get());
     lines.add("total_error_replies", stats.errors().values().sum::<u64>());
-    lines.add("evicted_keys", 0);
+    lines.add("evicted_keys", stats.evicted_keys.get());
     lines.add("pubsub_channels", context.channels.names(ChannelKind::Channels).len());
     lines.add("pubsub_patterns", context.channels.names(ChannelKind::Patterns).len());
     lines.add("latest_fork_usec", 0);

@@ -6,6 +6,7 @@ use consort_core::histogram::Histogram;
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
 use consort_replication::catalogue::{Catalogue, Change, Target};
 use consort_replication::model::consistency::{Consistency, MAX_BOUND_MS};
+use consort_replication::model::memory_limit::MemoryLimit;
 use consort_replication::model::policy::{Keyspace, Policy, StrategyKind};
 use consort_replication::model::replica_set::{
     Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas,
@@ -15,9 +16,10 @@ use consort_resp::Value;
 use super::node::{from_catalogue, no_catalogue};
 use super::prefix::{check_new_prefix, pattern_error};
 use super::subcommand::{Container, Subcommand};
-use super::{Action, Call, ChangeBuilder, bulk, error, integer, lossy};
+use super::{Action, Call, ChangeBuilder, bulk, error, integer, lossy, memory_limit};
 use crate::config::profile::parse_ack_level;
 use crate::ops::lost_writes::LostAction;
+use crate::state::cluster_view::ClusterState;
 use crate::state::imports::Source;
 
 pub(super) const KEYSPACE: Container = Container {
@@ -206,7 +208,11 @@ fn check_option(word: Option<&Bytes>, strategy: StrategyKind) -> Result<(), Valu
     match OPTIONS.iter().find(|(name, _)| *name == word) {
         None => {
             let names: Vec<String> = OPTIONS.iter().map(|(name, _)| name.to_uppercase()).collect();
-            Err(error(format!("ERR no option '{}'; accepted: READ, {}", lossy(option), names.join(", "))))
+            Err(error(format!(
+                "ERR no option '{}'; accepted: READ, {}, MAXMEMORY, EVICT",
+                lossy(option),
+                names.join(", ")
+            )))
         }
         Some((_, strategies)) if !strategies.contains(&strategy) => {
             let names: Vec<&str> = strategies.iter().map(|kind| kind.name()).collect();
@@ -381,13 +387,19 @@ fn quorum_promise(options: &Leaderless, copies: usize) -> String {
 }
 
 fn create(call: &mut Call<'_>) -> Action {
-    let options = check_new_prefix(&call.arguments[2], &call.arguments[3..])
-        .and_then(|options| read_level(&options))
-        .and_then(|(rest, read)| Ok((policy(&rest, None)?, read.unwrap_or_default())));
-    match options {
-        Ok((policy, read)) => Action::Change(Change::CreateKeyspace { prefix: prefix(call), policy, read }),
-        Err(error) => error.into(),
-    }
+    build_create(call.arguments).map_or_else(Action::Reply, Action::Change)
+}
+
+fn build_create(arguments: &[Bytes]) -> Result<Change, Value> {
+    let prefix = &arguments[2];
+    let (rest, read) = read_level(&check_new_prefix(prefix, &arguments[3..])?)?;
+    let (rest, limit) = memory_limit::parse(&rest, MemoryLimit::default())?;
+    let (policy, read) = (policy(&rest, None)?, read.unwrap_or_default());
+    Ok(memory_limit::with_limit(
+        Change::CreateKeyspace { prefix: prefix.clone(), policy, read },
+        prefix,
+        limit,
+    ))
 }
 
 fn alter(call: &mut Call<'_>) -> Action {
@@ -399,7 +411,13 @@ fn build_alter(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Val
     let keyspace = catalogue.keyspaces.get(&prefix).ok_or_else(|| no_such_keyspace(&prefix))?;
     let (rest, read) = read_level(&arguments[3..])?;
     let read = read.unwrap_or_else(|| catalogue.reads.get(&prefix).copied());
-    Ok(Change::AlterKeyspace { policy: policy(&rest, Some(&keyspace.policy))?, prefix, read })
+    let (rest, limit) = memory_limit::parse(&rest, catalogue.memory_limit(&prefix))?;
+    let policy = policy(&rest, Some(&keyspace.policy))?;
+    Ok(memory_limit::with_limit(
+        Change::AlterKeyspace { policy, prefix: prefix.clone(), read },
+        &prefix,
+        limit,
+    ))
 }
 
 fn drop(call: &mut Call<'_>) -> Action {
@@ -525,7 +543,7 @@ fn info(call: &mut Call<'_>) -> Action {
     let requested = call.arguments[2].clone();
     from_catalogue(call, |state, catalogue| match catalogue.keyspaces.get(&requested) {
         Some(keyspace) => {
-            let mut reply = entry(&requested, keyspace, catalogue);
+            let mut reply = entry(&requested, keyspace, catalogue, state);
             if let Value::Map(fields) = &mut reply {
                 fields.extend(staleness(&state.staleness(keyspace.policy.number())));
             }
@@ -548,23 +566,27 @@ fn staleness(measured: &Histogram) -> Vec<(Value, Value)> {
 
 fn of(call: &mut Call<'_>) -> Action {
     let key = call.arguments[2].clone();
-    from_catalogue(call, |_, catalogue| match catalogue.keyspace_of(&key) {
-        Some((prefix, keyspace)) => entry(prefix, keyspace, catalogue),
+    from_catalogue(call, |state, catalogue| match catalogue.keyspace_of(&key) {
+        Some((prefix, keyspace)) => entry(prefix, keyspace, catalogue, state),
         None => no_such_keyspace(b""),
     })
 }
 
 fn list(call: &mut Call<'_>) -> Action {
-    from_catalogue(call, |_, catalogue| keyspaces(catalogue))
+    from_catalogue(call, |state, catalogue| keyspaces(catalogue, state))
 }
 
-pub(super) fn keyspaces(catalogue: &Catalogue) -> Value {
+pub(super) fn keyspaces(catalogue: &Catalogue, state: &ClusterState) -> Value {
     Value::Array(
-        catalogue.keyspaces.iter().map(|(prefix, keyspace)| entry(prefix, keyspace, catalogue)).collect(),
+        catalogue
+            .keyspaces
+            .iter()
+            .map(|(prefix, keyspace)| entry(prefix, keyspace, catalogue, state))
+            .collect(),
     )
 }
 
-fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue) -> Value {
+fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue, state: &ClusterState) -> Value {
     let copies = catalogue.settings.replication_factor;
     let mut fields =
         vec![("prefix", Value::Bulk(prefix.clone())), ("strategy", bulk(keyspace.policy.strategy().name()))];
@@ -655,6 +677,7 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue) -> Value {
     let level = level.map_or_else(|| "quorum".to_owned(), Consistency::name);
     fields.push(("read", bulk(level)));
     fields.push(("since_epoch", integer(keyspace.created_epoch)));
+    fields.extend(memory_limit::fields(prefix, catalogue, state));
     super::map(fields)
 }
 

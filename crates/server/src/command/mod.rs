@@ -21,6 +21,7 @@ mod function;
 pub mod info;
 mod introspection;
 mod keyspace;
+mod memory_limit;
 mod node;
 pub mod prefix;
 mod process;

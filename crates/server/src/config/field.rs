@@ -164,6 +164,20 @@ pub const FIELDS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "maxmemory_policy",
+        about: "Which keys of the default keyspace are evicted when a node nears maxmemory. With noeviction, \
+                writes that grow data are refused instead. The policy belongs to the cluster, and this \
+                setting applies only if the cluster has never had one. CONFIG SET maxmemory-policy changes \
+                it on all nodes, permanently.",
+        accepts: "noeviction, allkeys-lru, allkeys-lfu, allkeys-lrm, allkeys-random, volatile-lru, \
+                  volatile-lfu, volatile-lrm, volatile-random or volatile-ttl",
+        set: |draft, text| {
+            put(&mut draft.config.maxmemory_policy, consort_data::Eviction::parse(text.as_bytes())?)
+        },
+        get: |config| quoted(config.maxmemory_policy.name()),
+        secret: false,
+    },
+    Field {
         path: "peer_secret",
         about: "The shared secret with which nodes authenticate each other. It must be the same on all nodes. \
              If empty, any connection to the peer port is trusted.",

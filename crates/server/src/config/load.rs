@@ -86,6 +86,7 @@ fn defaults() -> Config {
         password: None,
         redirect: super::Redirect::Aware,
         scan_scope: super::ScanScope::Cluster,
+        maxmemory_policy: consort_data::Eviction::Never,
         select_profiles: BTreeMap::new(),
         hot_reads: 20_000,
         lease_reads: true,

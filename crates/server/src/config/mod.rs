@@ -117,6 +117,8 @@ pub struct Config {
     pub password: Option<String>,
     pub redirect: Redirect,
     pub scan_scope: ScanScope,
+    /// The eviction policy of the default keyspace, unless the catalogue already has one.
+    pub maxmemory_policy: consort_data::Eviction,
     /// The profile for each database number. All numbers refer to the same database.
     pub select_profiles: BTreeMap<u32, Profile>,
     /// The reads per second and replica at which a read replica is added; 0 means never.

@@ -6,7 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use consort_core::CATALOGUE;
-use consort_replication::catalogue::{Change, Record, read_epoch};
+use consort_data::Eviction;
+use consort_replication::Version;
+use consort_replication::catalogue::{Catalogue, Change, Record, read_epoch};
 use consort_replication::contract::Input;
 use consort_replication::model::request::{Call, Reply};
 use consort_resp::Value;
@@ -36,6 +38,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     let node = &worker.node;
     local.spawn_local(or_fail(node.clone(), link::run_links(worker.clone())));
     local.spawn_local(or_fail(node.clone(), introduce(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), publish_eviction_policy(worker.clone())));
     local.spawn_local(or_fail(node.clone(), fetch_startup_epoch(worker.clone())));
     local.spawn_local(or_fail(node.clone(), freshness::track(worker.clone())));
     local.spawn_local(or_fail(node.clone(), passwords::keep_published(worker.clone())));
@@ -118,6 +121,40 @@ async fn sweep_tracking(worker: Rc<Worker>) {
     loop {
         tokio::time::sleep(TRACKING_SWEEP_INTERVAL).await;
         worker.bus.send_to_subscribers(context.tracking.sweep(&context.cluster.state()));
+    }
+}
+
+/// Gives the default keyspace the configured eviction policy, unless it has ever had one: a restart must not
+/// undo an operator's change and start to delete keys.
+async fn publish_eviction_policy(worker: Rc<Worker>) {
+    let configured = worker.node.context.config.maxmemory_policy;
+    if configured == Eviction::Never {
+        return;
+    }
+    let build = |catalogue: &Catalogue| {
+        catalogue.version.require(Version::V2, "maxmemory_policy")?;
+        let stored = catalogue.memory_limits.get(&b""[..]);
+        Ok(Change::SetEviction(stored.map_or(configured, |limit| limit.eviction)))
+    };
+    let mut has_warned = false;
+    let catalogue = loop {
+        match change_catalogue(&worker, &build).await {
+            Ok(catalogue) => break catalogue,
+            Err(reason) if !std::mem::replace(&mut has_warned, true) => {
+                tracing::warn!(reason, "maxmemory_policy is not in effect yet");
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(INTRODUCE_INTERVAL).await;
+    };
+    let active = catalogue.memory_limit(b"").eviction;
+    if active != configured {
+        let (configured, active) = (configured.name(), active.name());
+        tracing::warn!(
+            configured,
+            active,
+            "the cluster has another maxmemory_policy; use CONFIG SET to change it"
+        );
     }
 }
 

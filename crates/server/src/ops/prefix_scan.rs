@@ -38,6 +38,11 @@ pub async fn change(
     change: &Change,
     build_change: &dyn Fn(&Catalogue) -> Result<Change, String>,
 ) -> Result<(), String> {
+    // A keyspace's memory limit follows its creation or alteration, which decides the steps here.
+    let change = match change {
+        Change::Sequence(changes) => changes.first().unwrap_or(change),
+        _ => change,
+    };
     let mut deleted = 0;
     if !prefix_of(change).is_empty() {
         confirmed_catalogue(worker).await?;
@@ -170,8 +175,8 @@ async fn prepare(
 
 /// Whether the change moves keys between keyspaces or alters a keyspace's guarantees.
 fn changes_keyspaces(change: &Change) -> bool {
-    use consort_replication::catalogue::Change::{AlterKeyspace, CreateKeyspace, DropKeyspace};
-    matches!(change, CreateKeyspace { .. } | AlterKeyspace { .. } | DropKeyspace { .. })
+    use consort_replication::catalogue::Change::{AlterKeyspace, CreateKeyspace, DropKeyspace, SetEviction};
+    matches!(change, CreateKeyspace { .. } | AlterKeyspace { .. } | DropKeyspace { .. } | SetEviction(_))
 }
 
 fn prefix_of(change: &Change) -> &[u8] {

@@ -233,6 +233,17 @@ impl Worker {
         state.outbox.refresh(&self.bus.peers, &self.node.context.stats);
         for output in outputs.drain(..) {
             match output {
+                Output::Send { to, message: message @ Message::Usage(_) }
+                    if to == self.node.identity.node() =>
+                {
+                    let incarnation = self.node.context.incarnation;
+                    for (_, batch) in
+                        state.for_workers.iter_mut().enumerate().filter(|(worker, _)| *worker != self.index)
+                    {
+                        let input = Input::Message { from: to, incarnation, message: message.clone() };
+                        batch.other.push(Delivery::Input(input));
+                    }
+                }
                 Output::Send { to, message } if to == self.node.identity.node() => {
                     // A message for another worker of this node: a leader's report to the catalogue, or hints
                     // for a replica that has since moved here.
@@ -355,6 +366,10 @@ impl Worker {
         self.node.context.cluster.set_hints(self.index, state.shard.hints());
         self.node.context.cluster.set_clock(self.index, state.shard.clock_status());
         self.node.context.cluster.set_silent(self.index, state.shard.silent(now));
+        if self.index == 0 {
+            // Every shard knows the totals.
+            self.node.context.cluster.set_keyspace_usage(state.shard.keyspace_usage());
+        }
         state.dirty = false;
         state.roles_changed = false;
     }

@@ -142,7 +142,7 @@ impl Sink for Worker {
                     }
                 }
             }
-            Message::NodeHeartbeat { .. } | Message::Memory(_) => {
+            Message::Usage(_) | Message::NodeHeartbeat { .. } | Message::Memory(_) => {
                 (0..inboxes.len()).for_each(|owner| send_to(owner, message.clone()))
             }
             Message::Forwarded { sequence, .. } => {
@@ -155,6 +155,7 @@ impl Sink for Worker {
             Message::Raft { partition, .. }
             | Message::Forward { partition, .. }
             | Message::Causal { partition, .. }
+            | Message::KeysRead { partition, .. }
             | Message::Digest { partition, .. } => send_to(node.owner(partition), message),
             Message::SnapshotChunk(ref chunk) => send_to(node.owner(chunk.partition), message),
             Message::SnapshotAck(ref ack) => send_to(node.owner(ack.partition), message),

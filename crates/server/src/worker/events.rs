@@ -16,6 +16,7 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
         | Event::Acknowledged { .. }
         | Event::QuorumRoundStarted { .. }
         | Event::Covered { .. }
+        | Event::EvictionProposed { .. }
         | Event::KeyspaceEvents(_)
         | Event::Changed(_) => false,
         Event::Lost { partition, entries } => {
@@ -102,6 +103,10 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
         Event::Opened { partition } => {
             tracing::info!(partition = partition.0, "opened a replica");
             true
+        }
+        Event::Evicted { keys, .. } => {
+            stats.evicted_keys.add(*keys);
+            false
         }
         Event::Hedged { .. } => {
             stats.hedged_reads.add(1);

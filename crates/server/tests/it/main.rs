@@ -12,6 +12,7 @@ mod collections;
 mod consistency;
 mod damage;
 mod disk;
+mod eviction;
 mod export;
 mod faults;
 mod fd_limit;

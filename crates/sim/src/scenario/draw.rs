@@ -114,6 +114,7 @@ impl Scenario {
             bounded: false,
             alters: false,
             exports: false,
+            cache: None,
             upgrades: false,
             reclaims: false,
             hot_reads: 0,
@@ -174,6 +175,8 @@ consort_core::enum_with_all! {
         Splits,
         /// A Redis replica follows the keys through splits, moves and all kinds of failover.
         Exports,
+        /// A cache evicts beside the other keys, through splits, moves and failovers.
+        Eviction,
         /// An operator rebuilds all nodes in turn, in any strategy, while links are slow or cut and nodes
         /// crash.
         Rebuilds,
@@ -210,6 +213,7 @@ impl Scenario {
                     .pick(&[Splits, Splits, Primary, Primary, Relaxed, Forced, Moves, Pauses, Elections]);
                 scenario = Scenario { exports: true, ..Scenario::draw_focused(base, random) };
             }
+            Focus::Eviction => scenario = Scenario::draw_with_cache(random),
             Focus::Upgrades => {
                 use Focus::{Leaderless, Merged, Moves, Primary, Reads, Sloppy, Splits};
                 let base = *random.pick(&[Moves, Splits, Primary, Merged, Leaderless, Sloppy, Reads]);

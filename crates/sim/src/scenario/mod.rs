@@ -5,6 +5,7 @@
 //! operations, derive from its `chance` seed. Each node, link, client and fault has its own random stream, so
 //! removing one fault does not disturb the others' draws.
 
+mod cache;
 mod clocks;
 mod draw;
 mod recovery;
@@ -186,6 +187,9 @@ pub struct Scenario {
     /// A Redis replica follows all keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exports: bool,
+    /// A second keyspace has this limit, and its own clients write more than fits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<consort_replication::model::memory_limit::MemoryLimit>,
     /// The cluster is founded by the previous release.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgrades: bool,

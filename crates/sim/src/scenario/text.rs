@@ -144,6 +144,7 @@ mod tests {
             Focus::Sloppy,
             Focus::Reads,
             Focus::Hot,
+            Focus::Eviction,
         ] {
             for seed in 1..=8 {
                 let drawn = Scenario::from_seed_focused(seed, focus);

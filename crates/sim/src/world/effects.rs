@@ -136,6 +136,10 @@ impl World {
                 self.digests.on_loaded(id, partition, self.logs.highest(partition));
                 self.on_snapshot_transfer(partition, true);
             }
+            ShardEvent::EvictionProposed { partition, index, applied, keys } => {
+                self.on_eviction(node, partition, (applied, index), keys)?;
+            }
+            ShardEvent::Evicted { keys, .. } => self.counters.add_many("eviction.keys", keys),
             ShardEvent::Hedged { .. } => self.counters.add("forward.hedged"),
             ShardEvent::Rerouted { .. } => self.counters.add("forward.taken_elsewhere"),
             ShardEvent::SnapshotTaken { .. } => self.counters.add("raft.snapshot_taken"),
@@ -252,6 +256,7 @@ impl World {
 
     /// An append at or below the last index is a truncation.
     pub(super) fn observe_writes(&mut self, node: usize, batch: &Batch) {
+        self.observe_cache_writes(node, batch);
         let id = self.nodes[node].id;
         let Some(process) = &mut self.nodes[node].process else { return };
         for write in &batch.writes {

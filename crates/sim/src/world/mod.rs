@@ -6,6 +6,7 @@
 //! (a final read of every key), `Converge` (all replicas become equal) and `Rest` (they quiesce). The first
 //! violation ends the run.
 
+mod cache;
 mod clients;
 mod clocks;
 mod effects;
@@ -120,6 +121,7 @@ enum Event {
         number: u64,
     },
     ExportTurn,
+    CacheTurn,
     /// Periodic checks and stage transitions.
     Tick,
 }
@@ -201,6 +203,7 @@ pub struct World {
     digests: Digests,
     history: History,
     follower: export::Follower,
+    cache: cache::Cache,
     upgrade: upgrade::Upgrade,
     disaster: recovery::Disaster,
     pub counters: Counters,
@@ -275,6 +278,7 @@ impl World {
             digests: Digests::default(),
             history: History::default(),
             follower: export::Follower::default(),
+            cache: cache::Cache::new(scenario.chance),
             upgrade: upgrade::Upgrade::default(),
             disaster: recovery::Disaster::default(),
             counters: Counters::default(),
@@ -313,6 +317,9 @@ impl World {
             }
         }
         self.queue.push(50 * MILLISECOND, Event::Tick);
+        if self.scenario.cache.is_some() {
+            self.queue.push(MILLISECOND, Event::CacheTurn);
+        }
         if self.scenario.exports {
             let at = self.random.between(0, self.scenario.breaks_until / 2);
             self.queue.push(at, Event::ExportTurn);
@@ -380,6 +387,10 @@ impl World {
             Event::Fault { index } => self.on_fault(index),
             Event::EndFault { number } => self.on_fault_end(number),
             Event::ExportTurn => self.on_export_turn(),
+            Event::CacheTurn => {
+                self.on_cache_turn();
+                Ok(())
+            }
             Event::Tick => self.on_tick(),
         }
     }

@@ -113,6 +113,9 @@ impl Operator {
             let counters = if scenario.bounded { Counters::Bounded } else { Counters::Sum };
             founding = with_multi_primary(founding, counters);
         }
+        if let Some(limit) = scenario.cache {
+            founding = super::cache::with_cache(founding, limit);
+        }
         let founding = Arc::new(founding);
         Operator { founding, catalogues: BTreeMap::new(), pending: Vec::new() }
     }

@@ -154,6 +154,9 @@ impl World {
         if let Some(text) = self.operator.unsettled(&self.members) {
             return Some(text);
         }
+        if let Some(text) = self.cache_excess() {
+            return Some(text);
+        }
         if let Some(text) = self.leftover_replica() {
             return Some(text);
         }

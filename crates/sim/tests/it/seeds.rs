@@ -109,3 +109,17 @@ fn disk_space_returns_under_faults() {
         assert!(counters.get(name) > 0, "{name} never happened");
     }
 }
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn caches_evict_only_their_own_keys_under_faults() {
+    let mut counters = Counters::default();
+    for seed in 1..=12 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Eviction), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    for name in ["eviction.keys", "check.evictions", "split.applied"] {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}

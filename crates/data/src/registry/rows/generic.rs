@@ -51,7 +51,7 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly fast", "keyspace")
         .keys(1, -1, 1)
         .spread(Spread::Parts(Join::Sum))
-        .docs("3.2.1", PER_KEY, "Counts how many of the keys exist; access times are not tracked.")
+        .docs("3.2.1", PER_KEY, "Counts how many of the keys exist, and records an access to each.")
         .arguments(&[KEY.multiple()]),
     Command::read("type", 2, keyspace::type_of)
         .flags("readonly fast", "keyspace")
@@ -207,8 +207,8 @@ pub(crate) const ROWS: &[Command] = &[
 
 const OBJECT: &[Command] = &[
     object_row("object|encoding", "Returns the encoding that Redis would use for the value."),
-    object_row("object|freq", "Accepted for compatibility: access frequency is not tracked."),
-    object_row("object|idletime", "Accepted for compatibility: idle time is not tracked."),
+    object_row("object|freq", "Returns the logarithmic access counter, under an LFU eviction policy."),
+    object_row("object|idletime", "Returns the seconds since the last access, where eviction tracks them."),
     object_row("object|refcount", "Returns the value's reference count, which is always 1."),
     Command::read("object|help", 2, inspect::object)
         .flags("loading stale", "keyspace")

@@ -15,6 +15,7 @@ mod raft;
 mod since;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use consort_core::{NodeId, PartitionId};
@@ -74,6 +75,13 @@ pub enum Message {
         index: u64,
         digest: u128,
     },
+    /// For every shard of the receiver.
+    Usage(Box<crate::model::memory_limit::UsageReport>),
+    /// The positions of keys that the sender's replica has read, for the receiver's eviction policy.
+    KeysRead {
+        partition: PartitionId,
+        positions: Vec<consort_data::Position>,
+    },
     Members(crate::catalogue::Report),
     Reconfigure(ReconfigurationRequest),
     Causal {
@@ -127,6 +135,8 @@ mod tag {
     pub const RECONFIGURE: u8 = 12;
     pub const CAUSAL: u8 = 13;
     pub const FORWARDED_WITH_POSITION: u8 = 14;
+    pub const USAGE: u8 = 24;
+    pub const KEYS_READ: u8 = 25;
     pub const MEMORY: u8 = 20;
 }
 
@@ -213,6 +223,15 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
             put_number(out, u64::from(report.partition.0));
             put_number(out, report.index);
             raft::put_nodes(out, &report.voters);
+        }
+        Message::Usage(report) => {
+            out.put_u8(tag::USAGE);
+            usage::put_report(out, report);
+        }
+        Message::KeysRead { partition, positions } => {
+            out.put_u8(tag::KEYS_READ);
+            put_number(out, u64::from(partition.0));
+            usage::put_words(out, positions);
         }
         Message::Causal { partition, message } => {
             out.put_u8(tag::CAUSAL);
@@ -312,6 +331,10 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
             index: reader.number()?,
             voters: raft::nodes(&mut reader)?,
         }),
+        tag::USAGE => Message::Usage(Box::new(usage::report(&mut reader)?)),
+        tag::KEYS_READ => {
+            Message::KeysRead { partition: reader.partition()?, positions: usage::words(&mut reader)? }
+        }
         tag::CAUSAL => Message::Causal {
             partition: reader.partition()?,
             message: Box::new(causal::message(&mut reader)?),

@@ -401,6 +401,24 @@ fn fixtures() -> Vec<(Message, &'static str)> {
             ]),
             "0102010803050400020804060500",
         ),
+        (Message::KeysRead { partition: PartitionId(1), positions: vec![2] }, "011901010200000000000000"),
+        (
+            Message::Usage(Box::new(crate::model::memory_limit::UsageReport {
+                epoch: 1,
+                wants_reports: true,
+                memory: crate::model::memory::MemoryUsage { used_bytes: 2, limit_bytes: 3 },
+                shares: vec![crate::model::memory_limit::Share {
+                    prefix: "c".into(),
+                    partition: PartitionId(4),
+                    term: 5,
+                    slots: (6, 7),
+                    usage: consort_data::table::Usage { bytes: 10, keys: 8, evictable_bytes: 9 },
+                    is_paused: false,
+                    samples: vec![11],
+                }],
+            })),
+            "011801010203010163040506070a080900010b00000000000000",
+        ),
         (Message::NodeHeartbeat { stalled_ms: 300, wall_ms: 5 }, "0103ac0205"),
         (
             Message::Memory(crate::model::memory::MemoryUsage { used_bytes: 300, limit_bytes: 5 }),

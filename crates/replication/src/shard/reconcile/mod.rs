@@ -185,6 +185,7 @@ impl Shard {
         }
         self.outbox.locations = placement.clone();
         self.placement = placement;
+        self.follow_limits(now);
         self.compare_clocks();
         self.releases_at = now.time;
         if has_catalogue {

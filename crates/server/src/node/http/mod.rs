@@ -16,7 +16,9 @@ use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use consort_core::histogram::Histogram;
+use consort_data::table::Usage;
 use consort_replication::catalogue::{Answer, Answers, Catalogue, Fault, Side};
+use consort_replication::model::memory_limit::MemoryLimit;
 use serde_json::{Value, json};
 
 use self::listener::LimitedListener;
@@ -161,6 +163,21 @@ fn metrics(context: &Context) -> Response {
                 let labels = format!("prefix=\"{prefix}\",quantile=\"{quantile}\"");
                 staleness.push((labels, measured.quantile(fraction).as_secs_f64()));
             }
+        }
+        type Figure = fn(Usage, MemoryLimit) -> u64;
+        let figures: [(&str, Figure); 3] = [
+            ("keyspace_used_bytes", |usage, _| usage.bytes),
+            ("keyspace_keys", |usage, _| usage.keys),
+            ("keyspace_maxmemory_bytes", |_, limit| limit.max_bytes),
+        ];
+        for (name, figure) in figures {
+            let rows = state.keyspace_usage.iter().map(|(prefix, usage)| {
+                (
+                    format!("prefix=\"{}\"", label(prefix)),
+                    figure(*usage, catalogue.memory_limit(prefix)) as f64,
+                )
+            });
+            labelled(name, rows.collect());
         }
         labelled("keyspace_staleness_seconds", staleness);
         // 0 accepted, 1 after a failover, 2 possibly stale, 3 refused.

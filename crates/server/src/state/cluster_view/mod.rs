@@ -10,9 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use consort_core::histogram::Histogram;
 use consort_core::{NodeId, PartitionId, Time};
 use consort_data::slot::SLOTS;
+use consort_data::table::Usage;
 use consort_raft::Membership;
 use consort_replication::Placement;
 use consort_replication::catalogue::Catalogue;
@@ -55,6 +57,8 @@ pub struct ClusterState {
     pub silent: BTreeMap<usize, BTreeMap<NodeId, Duration>>,
     /// By worker: how the wall clock compares with the peers'.
     pub clocks: BTreeMap<usize, ClockStatus>,
+    /// The memory of the keyspaces that have a limit, by prefix and over the whole cluster.
+    pub keyspace_usage: BTreeMap<Bytes, Usage>,
     /// The time of the last update of the replica statuses.
     pub updated_at: Time,
     /// Rises when nodes, placement, members or leaders change (not with every applied entry).
@@ -241,6 +245,11 @@ impl ClusterState {
         ranges
     }
 
+    /// The eviction policy of the default keyspace.
+    pub fn maxmemory_policy(&self) -> consort_data::Eviction {
+        self.catalogue.as_ref().map(|catalogue| catalogue.memory_limit(b"").eviction).unwrap_or_default()
+    }
+
     pub fn led_partitions(&self) -> impl Iterator<Item = &PartitionStatus> {
         self.statuses().filter(|status| status.role == consort_core::Role::Leader)
     }
@@ -282,6 +291,7 @@ impl ClusterView {
             hints: BTreeMap::new(),
             silent: BTreeMap::new(),
             clocks: BTreeMap::new(),
+            keyspace_usage: BTreeMap::new(),
             updated_at: Time::default(),
             version: 1,
         };
@@ -325,6 +335,15 @@ impl ClusterView {
         if self.state.lock().hints.get(&worker).map_or(&[][..], |known| &known[..]) != hints {
             self.change(|state| {
                 state.hints.insert(worker, hints);
+                false
+            });
+        }
+    }
+
+    pub fn set_keyspace_usage(&self, usage: BTreeMap<Bytes, Usage>) {
+        if self.state.lock().keyspace_usage != usage {
+            self.change(|state| {
+                state.keyspace_usage = usage;
                 false
             });
         }

@@ -1,0 +1,38 @@
+//! A merged replica's part in memory limits: it measures its group and refuses writes when the keyspace is
+//! full. It never evicts.
+
+use bytes::Bytes;
+use consort_data::Prepared;
+use consort_data::route::longest_prefix;
+use consort_data::table::{KEY_OVERHEAD_BYTES, Usage};
+
+use super::Replica;
+use crate::contract::outbox::Outbox;
+use crate::model::memory_limit::Share;
+
+impl Replica {
+    /// `prefix` is that of its keyspace. The size includes the metadata for merging.
+    pub fn share(&self, prefix: &Bytes) -> Option<Share> {
+        let table = self.merged_table().filter(|_| self.is_serving())?;
+        let keys = table.len() as u64;
+        Some(Share {
+            prefix: prefix.clone(),
+            partition: self.partition,
+            slots: self.replica_set.slots,
+            usage: Usage { bytes: table.bytes() + keys * KEY_OVERHEAD_BYTES, keys, evictable_bytes: 0 },
+            ..Share::default()
+        })
+    }
+}
+
+/// Returns the refusal of a write that may grow a full keyspace, or else deducts its size from the headroom.
+pub(super) fn admit(prepared: &Prepared, outbox: &mut Outbox) -> Option<String> {
+    let mutation = prepared.mutation.as_ref().filter(|_| prepared.grows && !outbox.headroom.is_empty())?;
+    let key = mutation.operations().find_map(|operation| operation.ok()?.key())?;
+    let (prefix, _) = longest_prefix(&outbox.locations.memory_limits, key)?;
+    let refusal = outbox.headroom.refusal(prefix);
+    if refusal.is_none() {
+        outbox.headroom.deduct(prefix, mutation.0.len() as u64);
+    }
+    refusal
+}

@@ -1,0 +1,102 @@
+//! Memory limits in one partition: who evicts, what survives a failover, and an outdated catalogue.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use consort_core::NodeId;
+use consort_data::Eviction;
+use consort_data::table::KEY_OVERHEAD_BYTES;
+use consort_replication::Reply;
+use consort_replication::contract::event::Event;
+use consort_replication::model::memory_limit::MemoryLimit;
+
+use crate::support::{Cluster, bulk, command, integer, ok};
+
+/// The size of each key that [`write`] writes.
+const KEY_BYTES: u64 = 6 + KEY_OVERHEAD_BYTES;
+
+fn limit(keys: u64, eviction: Eviction) -> MemoryLimit {
+    MemoryLimit { max_bytes: keys * KEY_BYTES, eviction }
+}
+
+fn limited(keys: u64, eviction: Eviction) -> Cluster {
+    let mut cluster = Cluster::new(3);
+    cluster.leader();
+    cluster.limit_memory(&[("", limit(keys, eviction))], &cluster.ids());
+    cluster
+}
+
+fn write(cluster: &mut Cluster, node: NodeId, prefix: &str, numbers: Range<u32>) {
+    for number in numbers {
+        assert_eq!(cluster.execute(node, &["set", &format!("{prefix}{number:03}"), "v"]), ok());
+    }
+}
+
+fn present(cluster: &mut Cluster, prefix: &str, numbers: Range<u32>) -> usize {
+    let leader = cluster.leader();
+    numbers
+        .filter(|number| cluster.execute(leader, &["exists", &format!("{prefix}{number:03}")]) == integer(1))
+        .count()
+}
+
+#[test]
+fn keys_read_at_one_follower_survive_eviction_by_any_later_leader() {
+    let mut cluster = limited(100, Eviction::AllKeysLru);
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    write(&mut cluster, leader, "a:", 0..100);
+    for number in 0..20 {
+        assert_eq!(cluster.execute(follower, &["get", &format!("a:{number:03}")]), bulk("v"));
+    }
+    cluster.run_for(Duration::from_millis(50));
+    write(&mut cluster, leader, "b:", 0..20);
+    cluster.converge();
+    cluster.kill(leader);
+    let leader = cluster.leader();
+    write(&mut cluster, leader, "b:", 20..40);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(present(&mut cluster, "a:", 0..20), 20);
+    assert_eq!(present(&mut cluster, "a:", 20..100), 40);
+    assert_eq!(present(&mut cluster, "b:", 0..40), 40);
+    let evicted = cluster
+        .events
+        .iter()
+        .map(|(_, event)| if let Event::Evicted { keys, .. } = event { *keys } else { 0 });
+    assert_eq!(evicted.sum::<u64>(), 40);
+    cluster.assert_no_digest_mismatch();
+}
+
+#[test]
+fn a_leader_with_an_old_catalogue_does_not_evict_the_keys_of_a_new_keyspace() {
+    let mut cluster = limited(20, Eviction::AllKeysLru);
+    let leader = cluster.leader();
+    let others: Vec<NodeId> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
+    cluster.limit_memory(&[("", limit(20, Eviction::AllKeysLru)), ("l:", MemoryLimit::default())], &others);
+    write(&mut cluster, leader, "l:", 0..30);
+    cluster.run_for(Duration::from_secs(5));
+    cluster.send_placement();
+    write(&mut cluster, leader, "c:", 0..30);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!((present(&mut cluster, "l:", 0..30), present(&mut cluster, "c:", 0..30)), (30, 20));
+}
+
+#[test]
+fn a_full_keyspace_refuses_pipelined_growth_but_answers_retries_and_deletes() {
+    let mut cluster = limited(10, Eviction::VolatileLru);
+    let leader = cluster.leader();
+    let first = || command(&["set", "a:000", "v"], Some("token"));
+    let id = cluster.send(leader, first(), true);
+    assert_eq!(cluster.wait(id), ok());
+    let set = |number| command(&["set", &format!("a:{number:03}"), "v"], None);
+    let ids: Vec<_> = (1..30).map(|number| cluster.send(leader, set(number), true)).collect();
+    let is_oom = |reply: &Reply| matches!(reply, Reply::Refused(text) if text.starts_with("OOM "));
+    assert_eq!(ids.into_iter().map(|id| cluster.wait(id)).filter(is_oom).count(), 20);
+    assert_eq!(present(&mut cluster, "a:", 0..30), 10);
+    let id = cluster.send(leader, first(), true);
+    assert_eq!(cluster.wait(id), ok());
+    // An expiry makes a key evictable, which makes room.
+    assert_eq!(cluster.execute(leader, &["expire", "a:001", "1000"]), integer(1));
+    assert_eq!(cluster.execute(leader, &["del", "a:002"]), integer(1));
+    write(&mut cluster, leader, "b:", 0..2);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!((present(&mut cluster, "a:", 1..2), present(&mut cluster, "a:", 0..10)), (0, 8));
+}

@@ -1,0 +1,163 @@
+//! Keyspaces with a memory limit.
+
+use std::ops::Range;
+
+use consort_resp::Value;
+
+use crate::support::client::{bulk, error_of, field, is_error, text_of};
+use crate::support::{Client, Cluster, eventually};
+
+const SETTINGS: &str = "partitions = 4\nworkers = 2";
+const LIMIT: i64 = 200 << 10;
+
+/// Writes values of 1000 bytes, and returns the replies.
+fn fill(client: &mut Client, prefix: &str, numbers: Range<u32>) -> Vec<Value> {
+    let commands: Vec<String> =
+        numbers.map(|number| format!("SET {prefix}{number} {}", "v".repeat(1000))).collect();
+    commands.chunks(20).flat_map(|commands| client.pipeline(commands)).collect()
+}
+
+fn count(client: &mut Client, pattern: &str) -> i64 {
+    let Value::Array(keys) = client.call_until_success(&format!("KEYS {pattern}")) else { panic!("keys") };
+    keys.len() as i64
+}
+
+/// Waits until the keyspace is within its limit and the node's figures are current. Returns its keys.
+fn settled(client: &mut Client, prefix: &str) -> i64 {
+    eventually("the keyspace to settle within its limit", || {
+        let info = client.call(&format!("KEYSPACE INFO {prefix}"));
+        let (Value::Integer(used), Value::Integer(keys)) =
+            (field(&info, "used_memory"), field(&info, "keys"))
+        else {
+            return None;
+        };
+        (*used <= LIMIT && *keys == count(client, &format!("{prefix}*"))).then_some(*keys)
+    })
+}
+
+fn info_field(client: &mut Client, name: &str) -> String {
+    let info = text_of(&client.call("INFO"));
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).expect("the field").to_owned()
+}
+
+#[test]
+fn a_cache_stays_within_its_limit_beside_other_keys_through_skew_a_split_and_a_failover() {
+    let mut cluster = Cluster::start(3, SETTINGS);
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE raft: STRATEGY raft MAXMEMORY 200kb EVICT allkeys-lru");
+    client.call_until_ok(
+        "KEYSPACE CREATE copy: STRATEGY primary-replica ACK sync EVICT allkeys-lru MAXMEMORY 200kb",
+    );
+    let kept =
+        fill(&mut client, "record:", 0..400).iter().filter(|reply| **reply == Value::OK).count() as i64;
+    for prefix in ["raft:", "copy:"] {
+        fill(&mut client, prefix, 0..500);
+        assert!(settled(&mut client, prefix) > 120, "{prefix} evicted far too much");
+        // One partition may take nearly all of the limit.
+        eventually("one slot to take over the cache", || {
+            fill(&mut client, &format!("{prefix}{{tag}}"), 0..180);
+            settled(&mut client, prefix);
+            (count(&mut client, &format!("{prefix}{{tag}}*")) > 160).then_some(())
+        });
+    }
+    let evicted =
+        |node| info_field(&mut cluster.client(node), "evicted_keys").parse::<u64>().expect("a number");
+    assert!((0..3).map(evicted).sum::<u64>() > 600);
+    client.call_until_ok("NODE SETTING partitions 6");
+    eventually("the splits", || {
+        fill(&mut client, "raft:", 500..600);
+        (info_field(&mut client, "partitions") == "6").then_some(())
+    });
+    cluster.nodes[2].kill();
+    for prefix in ["raft:", "copy:"] {
+        eventually("writes", || {
+            fill(&mut client, prefix, 600..900).iter().all(|reply| *reply == Value::OK).then_some(())
+        });
+        assert!(settled(&mut client, prefix) > 120, "{prefix} evicted far too much");
+    }
+    assert!(count(&mut client, "record:*") >= kept && kept > 0);
+}
+
+#[test]
+fn every_strategy_refuses_growth_at_its_limit_and_merged_ones_refuse_to_evict() {
+    let cluster = Cluster::start(3, SETTINGS);
+    let mut client = cluster.client(0);
+    for (number, strategy) in
+        ["raft", "primary-replica ACK sync", "multi-primary", "leaderless"].iter().enumerate()
+    {
+        let (prefix, create) =
+            (format!("k{number}:"), format!("KEYSPACE CREATE k{number}: STRATEGY {strategy}"));
+        if number >= 2 {
+            let refusal = error_of(&client.call(&format!("{create} MAXMEMORY 200kb EVICT allkeys-lru")));
+            assert!(refusal.contains("cannot evict"), "{refusal}");
+        }
+        client.call_until_ok(&format!("{create} MAXMEMORY 200kb"));
+        let mut written = 0;
+        eventually("a refusal", || {
+            written += 100;
+            fill(&mut client, &prefix, written - 100..written)
+                .iter()
+                .all(|reply| is_error(reply, "OOM"))
+                .then_some(())
+        });
+        assert!(count(&mut client, &format!("{prefix}*")) > 150, "{strategy} refused far too early");
+        client.call_until_ok("SET elsewhere v");
+        let deletes: Vec<String> = (0..written).map(|number| format!("DEL {prefix}{number}")).collect();
+        assert!(!client.pipeline(&deletes).iter().any(|reply| is_error(reply, "OOM")));
+        client.call_until_ok(&format!("SET {prefix}again v"));
+    }
+    for (options, reason) in [
+        ("MAXMEMORY lots", "must be a size"),
+        ("MAXMEMORY", "must be a size"),
+        ("MAXMEMORY 9999999999gb", "out of range"),
+        ("EVICT oldest", "allkeys-lfu"),
+        ("MAXMEMORY 0 EVICT allkeys-lru", "needs MAXMEMORY"),
+    ] {
+        assert!(
+            error_of(&client.call(&format!("KEYSPACE ALTER k0: {options}"))).contains(reason),
+            "{options}"
+        );
+    }
+    assert_eq!(field(&client.call("KEYSPACE EXPLAIN k0:"), "maxmemory"), &Value::Integer(LIMIT));
+    client.call_until_ok("KEYSPACE ALTER k0: MAXMEMORY 0");
+    assert!(!fill(&mut client, "k0:", 0..300).iter().any(|reply| is_error(reply, "OOM")));
+}
+
+#[test]
+fn an_eviction_is_published_and_invalidates_tracked_keys() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let (mut client, mut listener, mut tracker) = (cluster.client(0), cluster.client(0), cluster.client(0));
+    client.call_until_ok("KEYSPACE CREATE c: STRATEGY raft MAXMEMORY 1kb EVICT volatile-lfu");
+    client.call_until_ok("CONFIG SET notify-keyspace-events Ee");
+    listener.call("SUBSCRIBE __keyevent@0__:evicted");
+    client.call_until_ok("SET c:only v EX 1000");
+    tracker.call("HELLO 3");
+    tracker.call("CLIENT TRACKING ON");
+    assert_eq!(tracker.call("GET c:only"), bulk("v"));
+    assert!(matches!(client.call("OBJECT FREQ c:only"), Value::Integer(5 | 6)));
+    assert_eq!(fill(&mut client, "c:", 0..1), [Value::OK]);
+    let Ok(Value::Array(message)) = listener.read() else { panic!("a message") };
+    assert_eq!(message[2], bulk("c:only"));
+    assert_eq!(
+        tracker.read().ok(),
+        Some(Value::Push(vec![bulk("invalidate"), Value::Array(vec![bulk("c:only")])]))
+    );
+    eventually("the count", || (info_field(&mut client, "evicted_keys") == "1").then_some(()));
+    assert!(is_error(&client.call("SET c:more v"), "OOM"), "no key with an expiry is left");
+}
+
+#[test]
+fn the_policy_setting_applies_once_and_a_restart_does_not_undo_config_set() {
+    let mut cluster = Cluster::start(1, "partitions = 1\nmaxmemory_policy = \"allkeys-lfu\"");
+    let mut client = cluster.client(0);
+    eventually("the setting", || {
+        (info_field(&mut client, "maxmemory_policy") == "allkeys-lfu").then_some(())
+    });
+    assert!(error_of(&client.call("CONFIG SET maxmemory-policy oldest")).contains("volatile-ttl"));
+    client.call_until_ok("CONFIG SET maxmemory-policy noeviction notify-keyspace-events Ee");
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start(consort_server::StartMode::Normal);
+    cluster.wait_until_serving(0);
+    eventually("the warning", || cluster.nodes[0].log().contains("another maxmemory_policy").then_some(()));
+    assert_eq!(info_field(&mut cluster.client(0), "maxmemory_policy"), "noeviction");
+}
