@@ -106,7 +106,7 @@ pub struct Loader<'a> {
     limits: Limits,
     batches: Vec<Batch<'a>>,
     pub total: usize,
-    /// The keys that the latest [`Loader::run`] has finished.
+    /// The number of keys written so far, or checked while a check runs.
     pub done: Cell<usize>,
 }
 
@@ -161,7 +161,6 @@ impl<'a> Loader<'a> {
         let progress = Progress::new(if mode == Mode::Check { "checking" } else { "restoring" });
         let (queue, kept) = (RefCell::new(self.batches.iter()), RefCell::new(Tally::default()));
         let next = || queue.borrow_mut().next();
-        self.done.set(0);
         let send_all = async |mut link: Link<'_>| {
             while let Some(batch) = next() {
                 // With a weaker level, a failover could lose a batch after it was acknowledged.
@@ -185,6 +184,7 @@ impl<'a> Loader<'a> {
             Ok::<_, String>(())
         };
         try_join_all((0..CONNECTIONS).map(|_| send_all(target.link()))).await?;
+        self.done.set(if mode == Mode::Check { 0 } else { self.total });
         Ok(kept.take())
     }
 
@@ -244,9 +244,11 @@ impl<'a> Loader<'a> {
 
 fn explain(reason: &str, header: Header, batch: &Mutation) -> String {
     let key = quoted(Mutation::first_key(&batch.0).unwrap_or_default());
-    let advice = match reason.starts_with("OOM") {
-        true => "\nthe cluster is out of memory: raise maxmemory or the keyspace's MAXMEMORY, or add nodes",
-        false if header.bounded => "\nbounded counters can be restored only while all their replicas are up",
+    let advice = match header.bounded && !reason.starts_with("OOM") {
+        true => {
+            "
+bounded counters may need all their replicas to be up"
+        }
         false => "",
     };
     format!("cannot load the batch that starts at {key}: {reason}{advice}")

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use consort_client::connection::{Connection, Login};
-use consort_client::status::Status;
+use consort_client::status::{Node, Status};
 use consort_resp::Value;
 
 use crate::cli::Cluster;
@@ -17,6 +17,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const SHORT_RETRY: Duration = Duration::from_secs(10);
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+const OUT_OF_MEMORY: &str =
+    "\nthe cluster is full: raise maxmemory or the keyspace's MAXMEMORY, or add nodes";
 
 const TEMPORARY: [&str; 10] = [
     "BUSY",
@@ -34,8 +37,8 @@ const TEMPORARY: [&str; 10] = [
 #[derive(Debug)]
 pub struct Target {
     pub status: Status,
-    /// The address and id of each node, starting with the one that the user named.
-    nodes: Vec<(String, String)>,
+    /// The address of each node, starting with the one that the user named.
+    nodes: Vec<String>,
     login: Login,
     retry_for: Duration,
 }
@@ -45,9 +48,18 @@ impl Target {
         let (address, mut connection) = cluster.connect().await?;
         let status = Status::fetch(&mut connection, REQUEST_TIMEOUT).await?;
         let others = status.nodes.iter().filter(|node| node.id != status.id);
-        let mut nodes = vec![(address, status.id.clone())];
-        nodes.extend(others.map(|node| (node.client.clone(), node.id.clone())));
+        let mut nodes = vec![address];
+        nodes.extend(others.map(|node| node.client.clone()));
         Ok(Target { status, nodes, login: cluster.login.clone(), retry_for })
+    }
+
+    /// Node ids follow from names, so they alone do not tell clusters apart.
+    fn has_member(&self, other: &Status) -> bool {
+        let is_same = |node: &Node| {
+            self.status.nodes.iter().any(|known| (&known.id, &known.peer) == (&node.id, &node.peer))
+        };
+        other.cluster == self.status.cluster
+            && other.nodes.iter().any(|node| node.id == other.id && is_same(node))
     }
 
     pub fn user(&self) -> &str {
@@ -101,7 +113,8 @@ impl Link<'_> {
             };
             let limit = self.target.retry_for;
             if started.elapsed() >= if is_lasting { limit.min(SHORT_RETRY) } else { limit } {
-                return Err(format!("{failure} (retried for {} s)", started.elapsed().as_secs()));
+                let advice = if failure.starts_with("OOM") { OUT_OF_MEMORY } else { "" };
+                return Err(format!("{failure} (retried for {} s){advice}", started.elapsed().as_secs()));
             }
             self.connection = None;
             self.node = (self.node + 1) % self.target.nodes.len();
@@ -129,12 +142,11 @@ impl Link<'_> {
     }
 
     async fn open(&mut self) -> Result<Connection, String> {
-        let (address, id) = &self.target.nodes[self.node];
+        let address = &self.target.nodes[self.node];
         let mut connection = Connection::open(address, &self.target.login, CONNECT_TIMEOUT).await?;
         // From here, an address that a node advertises may lead to another cluster, such as a local one.
-        let status = Status::fetch(&mut connection, CONNECT_TIMEOUT).await?;
-        if !self.target.nodes.iter().any(|(_, known)| *known == status.id) {
-            return Err(format!("{address} is not the cluster's node {id}"));
+        if !self.target.has_member(&Status::fetch(&mut connection, CONNECT_TIMEOUT).await?) {
+            return Err(format!("{address} is a node of another cluster"));
         }
         self.ack_sync = false;
         Ok(connection)

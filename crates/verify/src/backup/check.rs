@@ -55,7 +55,10 @@ pub fn check(
     for ((checked, restored), settled) in keyspaces.iter_mut().zip(states).zip(settled) {
         let Some(settled) = settled else { continue };
         let histories = checked.histories.lock();
-        let writes = writes(&histories, restored, settled);
+        let mut writes = writes(&histories, restored, settled);
+        // Such a write may have existed only as a hint or a message while the backup was taken.
+        let is_at_risk = |write: &&mut Write| checked.exemption.may_be_lost_with_disk(write.answered_at);
+        writes.iter_mut().filter(is_at_risk).for_each(|write| write.has_survived = false);
         let (counters, exempt) = checked.exemption.without(&histories.counters);
         let operations = writes.len() + counters.operations().len();
         // Writes that only an unreachable replica held may be missing, however old they are.

@@ -4,6 +4,7 @@
 mod create;
 mod follow;
 mod recorded;
+mod restore;
 mod save;
 mod support;
 mod survival;

@@ -95,9 +95,13 @@ impl Running {
         eventually("the exit", || self.child.try_wait().unwrap().ok_or_else(|| self.output()))
     }
 
-    pub fn terminate(&mut self) {
+    pub fn interrupt(&self) {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+    }
+
+    pub fn terminate(&mut self) {
+        self.interrupt();
         assert!(self.wait().success(), "{}", self.output());
     }
 }

@@ -36,6 +36,16 @@ impl Cluster {
     }
 
     pub fn start_with(test: &str, options: &[&str]) -> Self {
+        Self::start_nodes(test, NODES, options)
+    }
+
+    /// One node, with settings given as `field=value`.
+    pub fn start_single(test: &str, settings: &[&str]) -> Self {
+        let options: Vec<&str> = settings.iter().flat_map(|setting| ["--set", setting]).collect();
+        Self::start_nodes(test, 1, &options)
+    }
+
+    fn start_nodes(test: &str, nodes: u16, options: &[&str]) -> Self {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{test}-{}", std::process::id()));
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir_all(&folder).unwrap();
@@ -44,7 +54,7 @@ impl Cluster {
         for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CONSORT_")) {
             command.env_remove(name);
         }
-        command.args(["dev", "--nodes", &NODES.to_string(), "--base-port", &base_port().to_string()]);
+        command.args(["dev", "--nodes", &nodes.to_string(), "--base-port", &base_port().to_string()]);
         command.arg("--data").arg(&folder).args(options);
         command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
         let dev = command.spawn().unwrap();
@@ -83,6 +93,18 @@ impl Cluster {
 
     pub fn kill(&self, node: usize) {
         signal("KILL", &[process_ids(&self.folder)[node]]);
+    }
+
+    /// Starts a killed node again. It stops when the returned process's standard input is dropped.
+    pub fn restart(&self, node: usize) -> Child {
+        let folder = self.folder.join(format!("n{}", node + 1));
+        let log = File::options().append(true).open(folder.join("log")).unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
+        command
+            .env_clear()
+            .args(["server", "--stop-with-stdin", "--config"])
+            .arg(folder.join("consort.toml"));
+        command.stdin(Stdio::piped()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
     }
 
     pub fn logs(&self) -> String {

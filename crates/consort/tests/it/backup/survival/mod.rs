@@ -1,4 +1,5 @@
 //! Longer tests: backups while nodes die, and backups in S3.
 
 mod nodes;
+mod restore;
 mod s3;
