@@ -32,8 +32,8 @@ pub struct Arguments {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "first_seed", "keep_going"])]
     scenario: Option<PathBuf>,
     /// Focus the scenarios on one area: members, pauses, elections, moves, splits, primary, forced, relaxed,
-    /// merged, bounded, leaderless, sloppy, reads, hot, exports, rebuilds, upgrades, hours, clocks, recovery,
-    /// disk.
+    /// merged, bounded, leaderless, sloppy, reads, hot, exports, backups, rebuilds, upgrades, hours, clocks,
+    /// recovery, disk.
     #[arg(long)]
     focus: Option<Focus>,
     /// Print the first seed's scenario without running it.

@@ -59,7 +59,7 @@ impl fmt::Display for End {
             }
             End::TooSlow { group } => write!(
                 f,
-                "{group} was copied {MAX_RESTARTS} times without a cut: it changes faster than the backup is read"
+                "{group} was copied {MAX_RESTARTS} times without a cut: it changes faster than the backup is read, or its replicas keep failing"
             ),
             End::NoCut { reason } => write!(f, "no cut has succeeded for {seconds} s: {reason}"),
         }
@@ -143,11 +143,14 @@ impl Coordinator {
         let mut requests = Vec::new();
         let phase = self.attempt.as_ref().map(|attempt| attempt.phase);
         let marks = self.attempt.as_ref().map(|attempt| &attempt.marks);
-        let hold_ms = self.hold.as_millis() as u32;
+        let mark = |id| TapVerb::Mark {
+            hold_ms: self.hold.as_millis() as u32,
+            replica_set_version: self.catalogue.replica_sets.get(&id).map_or(0, |set| set.version),
+        };
         for (&id, group) in self.groups.iter().filter(|(_, group)| group.in_flight.is_none()) {
             let verb = match (phase, marks.and_then(|marks| marks.get(&id))) {
-                (Some(Phase::Holding), None) if !group.is_merged => TapVerb::Mark { hold_ms },
-                (Some(Phase::Draining), None) => TapVerb::Mark { hold_ms },
+                (Some(Phase::Holding), None) if !group.is_merged => mark(id),
+                (Some(Phase::Draining), None) => mark(id),
                 (Some(Phase::Holding), _) => continue,
                 _ if group.is_held => TapVerb::Release,
                 _ => continue,

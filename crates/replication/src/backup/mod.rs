@@ -16,6 +16,8 @@ mod cut;
 mod group;
 mod record;
 mod replay;
+#[cfg(test)]
+mod tests;
 
 pub use batch::{Batch, CutSummary, Progress};
 pub use consort_data::{Item, ItemValue};

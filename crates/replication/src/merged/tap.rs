@@ -109,6 +109,11 @@ impl Replica {
         self.close_tap_if_replaced(outbox);
         let reply = match &request.verb {
             TapVerb::Read(read) => self.read_tap(request.reader, read, now),
+            // It would neither consult the newer replicas nor list them as missing.
+            TapVerb::Mark { replica_set_version, .. } if self.replica_set.version < *replica_set_version => {
+                let text = "TRYAGAIN the replica has not read the current catalogue, nothing was done";
+                return outbox.answers.push((requester, Reply::Refused(text.into())));
+            }
             TapVerb::Mark { .. } => match (&mut self.tap, &mut self.causal) {
                 (Some(tap), Some(causal)) => {
                     let (round, query_at) = (causal.start_quorum_round(), now.time + QUERY_INTERVAL);

@@ -41,9 +41,11 @@ pub struct TapRequest {
 pub enum TapVerb {
     Read(TapRead),
     /// Names the current state. A leader proposes nothing for up to `hold_ms`, and answers once its whole log
-    /// is applied. A merged replica first catches up with its reachable peers.
+    /// is applied. A merged replica first catches up with its reachable peers, and refuses if it knows only
+    /// a replica set older than `replica_set_version`.
     Mark {
         hold_ms: u32,
+        replica_set_version: u64,
     },
     /// Ends the reader's hold, and names the last committed entry once leadership is confirmed.
     Release,
@@ -103,7 +105,7 @@ pub struct TapBatch {
     pub bytes: u64,
 }
 
-/// One state of a group.
+/// One state of a group. Backups store it, so it never gains a field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     pub position: LogPosition,

@@ -102,7 +102,7 @@ impl Replica {
         }
         match request.verb {
             TapVerb::Read(read) => self.read_tap(work, (request.reader, read), None, now, outbox),
-            TapVerb::Mark { hold_ms } => self.hold(work, request.reader, hold_ms, now, outbox),
+            TapVerb::Mark { hold_ms, .. } => self.hold(work, request.reader, hold_ms, now, outbox),
             TapVerb::Release => {
                 if let Some(hold) = self.tap.as_mut().and_then(|tap| tap.hold.as_mut()) {
                     hold.readers.retain(|reader| *reader != request.reader);

@@ -177,6 +177,42 @@ impl MergedOracle {
         self.acknowledged.len()
     }
 
+    pub fn acknowledged_up_to(&self) -> &BTreeMap<PartitionId, VersionVector> {
+        &self.acknowledged_up_to
+    }
+
+    /// The result of a set of mutations, and the mutations. Fails unless the set is causally closed.
+    pub fn state_of(
+        &self,
+        partition: PartitionId,
+        vector: &VersionVector,
+    ) -> Result<(MergedTable, Vec<CrdtMutation>), String> {
+        let mut all = Vec::new();
+        for last in vector.iter() {
+            for counter in 1..=last.counter {
+                let dot = Dot { counter, ..last };
+                let bytes = self.sent.get(&(partition, dot)).or_else(|| self.logged.get(&(partition, dot)));
+                let Some(mutation) = bytes.and_then(|bytes| CrdtMutation::decode(bytes).ok()) else {
+                    return Err(format!("{dot:?} is applied but was never written"));
+                };
+                if !vector.includes(&mutation.vector) {
+                    return Err(format!("{dot:?} is applied without its dependencies"));
+                }
+                all.push(mutation);
+            }
+        }
+        all.sort_by_key(|mutation| (mutation.time, mutation.dot));
+        let (mut table, mut applied) = (MergedTable::new(), VersionVector::new());
+        for mutation in &all {
+            if !applied.includes(&mutation.vector) {
+                return Err(format!("{:?} has an earlier timestamp than its dependencies", mutation.dot));
+            }
+            applied.raise(mutation.dot.origin, mutation.dot.counter);
+            table.apply(mutation);
+        }
+        Ok((table, all))
+    }
+
     pub fn check_replica(
         &mut self,
         node: NodeId,
@@ -196,32 +232,10 @@ impl MergedOracle {
         if verified.is_some_and(|(vector, digest)| vector == replica.vector() && *digest == found) {
             return Ok(());
         }
-        let mut all = Vec::new();
-        for last in replica.vector().iter() {
-            for counter in 1..=last.counter {
-                let dot = Dot { counter, ..last };
-                let bytes = self.sent.get(&(partition, dot)).or_else(|| self.logged.get(&(partition, dot)));
-                let Some(mutation) = bytes.and_then(|bytes| CrdtMutation::decode(bytes).ok()) else {
-                    return violation(format!("{dot:?} is applied but was never written"));
-                };
-                if !replica.vector().includes(&mutation.vector) {
-                    return violation(format!("{dot:?} is applied without its dependencies"));
-                }
-                all.push(mutation);
-            }
-        }
-        all.sort_by_key(|mutation| (mutation.time, mutation.dot));
-        let (mut table, mut applied) = (MergedTable::new(), VersionVector::new());
-        for mutation in &all {
-            if !applied.includes(&mutation.vector) {
-                return violation(format!(
-                    "{:?} has an earlier timestamp than its dependencies",
-                    mutation.dot
-                ));
-            }
-            applied.raise(mutation.dot.origin, mutation.dot.counter);
-            table.apply(mutation);
-        }
+        let (table, all) = match self.state_of(partition, replica.vector()) {
+            Ok(state) => state,
+            Err(text) => return violation(text),
+        };
         if table.digest() != found {
             let keys = all.iter().flat_map(|mutation| &mutation.changes).map(Change::key);
             let sorted = |table: &MergedTable, key: &Bytes| {

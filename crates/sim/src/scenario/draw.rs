@@ -115,6 +115,7 @@ impl Scenario {
             alters: false,
             exports: false,
             cache: None,
+            backups: false,
             upgrades: false,
             reclaims: false,
             hot_reads: 0,
@@ -177,6 +178,8 @@ consort_core::enum_with_all! {
         Exports,
         /// A cache evicts beside the other keys, through splits, moves and failovers.
         Eviction,
+        /// A backup is cut again and again, in any strategy and among its usual faults.
+        Backups,
         /// An operator rebuilds all nodes in turn, in any strategy, while links are slow or cut and nodes
         /// crash.
         Rebuilds,
@@ -214,6 +217,19 @@ impl Scenario {
                 scenario = Scenario { exports: true, ..Scenario::draw_focused(base, random) };
             }
             Focus::Eviction => scenario = Scenario::draw_with_cache(random),
+            Focus::Backups => {
+                use Focus::{
+                    Bounded, Forced, Leaderless, Merged, Moves, Pauses, Primary, Relaxed, Sloppy, Splits,
+                };
+                let bases = [
+                    Splits, Splits, Moves, Pauses, Primary, Primary, Relaxed, Forced, Merged, Bounded,
+                    Leaderless, Sloppy,
+                ];
+                if random.chance(800) {
+                    scenario = Scenario::draw_focused(*random.pick(&bases), random);
+                }
+                scenario.backups = true;
+            }
             Focus::Upgrades => {
                 use Focus::{Leaderless, Merged, Moves, Primary, Reads, Sloppy, Splits};
                 let base = *random.pick(&[Moves, Splits, Primary, Merged, Leaderless, Sloppy, Reads]);

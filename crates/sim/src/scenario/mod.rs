@@ -190,6 +190,9 @@ pub struct Scenario {
     /// A second keyspace has this limit, and its own clients write more than fits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<consort_replication::model::memory_limit::MemoryLimit>,
+    /// A backup follows the cluster, and every cut is checked.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backups: bool,
     /// The cluster is founded by the previous release.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgrades: bool,

@@ -7,6 +7,7 @@
 //! violation ends the run.
 
 mod cache;
+mod backup;
 mod clients;
 mod clocks;
 mod effects;
@@ -122,6 +123,7 @@ enum Event {
     },
     ExportTurn,
     CacheTurn,
+    BackupTurn,
     /// Periodic checks and stage transitions.
     Tick,
 }
@@ -204,6 +206,7 @@ pub struct World {
     history: History,
     follower: export::Follower,
     cache: cache::Cache,
+    backup: backup::Backup,
     upgrade: upgrade::Upgrade,
     disaster: recovery::Disaster,
     pub counters: Counters,
@@ -279,6 +282,7 @@ impl World {
             history: History::default(),
             follower: export::Follower::default(),
             cache: cache::Cache::new(scenario.chance),
+            backup: backup::Backup::new(scenario.chance),
             upgrade: upgrade::Upgrade::default(),
             disaster: recovery::Disaster::default(),
             counters: Counters::default(),
@@ -323,6 +327,9 @@ impl World {
         if self.scenario.exports {
             let at = self.random.between(0, self.scenario.breaks_until / 2);
             self.queue.push(at, Event::ExportTurn);
+        }
+        if self.scenario.backups {
+            self.start_backups();
         }
         while self.stage != Stage::Over {
             let Some((at, event)) = self.queue.pop() else { break };
@@ -391,6 +398,7 @@ impl World {
                 self.on_cache_turn();
                 Ok(())
             }
+            Event::BackupTurn => self.on_backup_turn(),
             Event::Tick => self.on_tick(),
         }
     }

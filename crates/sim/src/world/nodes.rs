@@ -288,6 +288,7 @@ impl World {
                 Output::Reclaim { on_demand, .. } => self.reclaim_journal(node, Some(on_demand)),
                 Output::Reply { id, reply, position } => {
                     self.on_export_reply((node, generation, id), &reply)?;
+                    self.on_backup_reply((node, generation, id), &reply);
                     let mut effects = Default::default();
                     let now = self.nodes[node].now(self.at);
                     let Some(process) = self.process(node, generation) else { return Ok(()) };
@@ -298,6 +299,7 @@ impl World {
                 Output::Event(event) => self.on_event(node, event, &mut touched)?,
             }
         }
+        self.observe_applied(node);
         self.compare_digests(node, &touched)
     }
 

@@ -43,7 +43,9 @@ impl World {
             Stage::Break | Stage::Calm => self.at >= self.stage_ends,
             Stage::Drain => idle,
             Stage::Probe | Stage::Audit => idle && self.tasks.is_empty(),
-            Stage::Converge => self.differences().is_none() && self.export_is_complete()?,
+            Stage::Converge => {
+                self.differences().is_none() && self.backup_is_current() && self.export_is_complete()?
+            }
             Stage::Rest => self.unquiesced_replica().is_none() && self.oversized_folder().is_none(),
             Stage::Over => return Ok(()),
         };
@@ -253,6 +255,9 @@ impl World {
         }
         if self.stage == Stage::Converge && !matches!(self.export_is_complete(), Ok(true)) {
             text.push_str("\n    the export is not complete");
+        }
+        if self.stage == Stage::Converge && !self.backup_is_current() {
+            text.push_str("\n    the backup has no new cut");
         }
         if let Some(missing) =
             self.differences().or_else(|| self.unquiesced_replica()).or_else(|| self.oversized_folder())

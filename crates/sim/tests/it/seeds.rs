@@ -83,6 +83,19 @@ fn regression_seeds_pass() {
 }
 
 #[test]
+fn backups_are_cut_under_faults() {
+    let mut counters = Counters::default();
+    for seed in 1..=8 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Backups), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    for name in ["backup.slices", "backup.changes", "backup.keys", "backup.cuts_under_faults"] {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}
+
+#[test]
 fn rolling_upgrades_roll_back_and_finalize_under_faults() {
     let mut counters = Counters::default();
     for seed in 1..=8 {
