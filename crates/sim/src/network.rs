@@ -114,6 +114,10 @@ impl Network {
         self.profile.late_per_mille = 0;
     }
 
+    pub fn stop_reordering(&mut self) {
+        self.profile.ordered = true;
+    }
+
     pub fn is_cut(&self, link: Link) -> bool {
         self.effects.values().any(|effect| matches!(effect, Effect::Cut(links) if links.contains(&link)))
     }

@@ -23,7 +23,7 @@ use super::group::{GroupReader, InFlight};
 use super::record::Record;
 use crate::catalogue::{self, Catalogue};
 use crate::model::request::{Admin, Call, Reply};
-use crate::model::tap::{READER_TIMEOUT, TapRead, TapReply, TapRequest, TapVerb};
+use crate::model::tap::{READER_TIMEOUT, TapReply, TapRequest, TapVerb};
 
 const CUT_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit of a hold. It doubles after an attempt that outlasted it, up to the maximum.
@@ -34,9 +34,9 @@ const MIN_RETRY_PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_PER_HOLD: u32 = 4;
 const MAX_SLICES_IN_FLIGHT: usize = 4;
 const MAX_READS_IN_FLIGHT: usize = 64;
-const BATCH_BYTES: usize = 1 << 20;
+const BATCH_BYTES: usize = 512 << 10;
 /// Nothing more is read while this many complete batches have not been taken.
-const MAX_QUEUED_BATCHES: usize = 4;
+const MAX_QUEUED_BATCHES: usize = 8;
 /// The stream ends if a group fails for this long, or if cuts do and there were `MIN_FAILED_ATTEMPTS`.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 const MIN_FAILED_ATTEMPTS: u32 = 10;
@@ -189,7 +189,7 @@ impl Coordinator {
         for (&id, group) in
             self.groups.iter().filter(|(_, group)| group.in_flight.is_none() && !group.is_held)
         {
-            let mut read = TapRead { after: group.position, until: None, slice: None };
+            let mut read = group.next_read();
             let mut at = group.read_at;
             if let Some(attempt) = &self.attempt {
                 let Some(mark) = attempt.marks.get(&id).filter(|mark| group.position != Some(mark.position))

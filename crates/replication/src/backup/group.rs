@@ -11,6 +11,10 @@ use crate::model::tap::{SliceCursor, TapBatch, TapRead};
 /// The pause after a reply with changes. It doubles after each reply without any, up to the maximum.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(320);
+/// A slice blocks its worker, so it is small where round trips are short. Where they are long, clients wait
+/// longer anyway, and small slices would limit the rate.
+const MIN_SLICE_BYTES: u64 = 64 << 10;
+const SLICE_BYTES_PER_MICROSECOND: u64 = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum InFlight {
@@ -32,6 +36,7 @@ pub(super) struct GroupReader {
     pub next_slice: Option<SliceCursor>,
     pub read_at: Time,
     pub sent_at: Time,
+    round_trip: Duration,
     pause: Duration,
     /// Set while the last request has failed.
     pub failing_since: Option<Time>,
@@ -53,6 +58,7 @@ impl GroupReader {
             next_slice: Some(SliceCursor::default()),
             read_at: Time::default(),
             sent_at: Time::default(),
+            round_trip: Duration::ZERO,
             pause: MIN_PAUSE,
             failing_since: None,
             restarts: 0,
@@ -65,6 +71,13 @@ impl GroupReader {
     /// Whether the group can take part in a cut.
     pub fn is_ready(&self) -> bool {
         self.next_slice.is_none() && self.failing_since.is_none()
+    }
+
+    /// A read of the changes only.
+    pub fn next_read(&self) -> TapRead {
+        let slice_bytes =
+            MIN_SLICE_BYTES.max(self.round_trip.as_micros() as u64 * SLICE_BYTES_PER_MICROSECOND);
+        TapRead { after: self.position, until: None, slice: None, slice_bytes }
     }
 
     pub fn is_slicing(&self) -> bool {
@@ -91,6 +104,7 @@ impl GroupReader {
     pub fn on_batch(&mut self, group: PartitionId, read: TapRead, batch: TapBatch, now: Time) -> Vec<Record> {
         let TapBatch { replica, position, changes, has_more, slice, keys, bytes } = batch;
         (self.replica, self.keys, self.bytes, self.failing_since) = (Some(replica), keys, bytes, None);
+        self.round_trip = now.since(self.sent_at);
         self.pause = if changes.is_empty() { (2 * self.pause).min(MAX_PAUSE) } else { MIN_PAUSE };
         self.read_at = if has_more { now } else { now + self.pause };
         if read.after.is_none() && slice.is_none() {

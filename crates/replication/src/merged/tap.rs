@@ -22,7 +22,7 @@ use crate::contract::outbox::{Outbox, Requester};
 use crate::model::export::LogPosition;
 use crate::model::request::Reply;
 use crate::model::tap::{
-    Mark, READER_TIMEOUT, SliceCursor, TapBatch, TapRead, TapReply, TapRequest, TapVerb, reply_limits,
+    Mark, READER_TIMEOUT, SliceCursor, TapBatch, TapRead, TapReply, TapRequest, TapVerb,
 };
 
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
@@ -152,7 +152,7 @@ impl Replica {
             return None;
         }
         tap.cursors.insert(reader, (after.index, now.time + READER_TIMEOUT));
-        let (slice_bytes, max_bytes) = reply_limits(self.options.snapshot_log_bytes);
+        let (slice_bytes, max_bytes) = read.limits(self.options.snapshot_log_bytes);
         let last = end.index.min(read.until.unwrap_or(u64::MAX));
         let (mut position, mut changes, mut bytes) = (after, Vec::new(), 0);
         while position.index < last && bytes < max_bytes {

@@ -21,12 +21,8 @@ use crate::model::request::Reply;
 /// A replica keeps changes for a reader for this long after its last request.
 pub(crate) const READER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The approximate size of a slice, and of a reply's changes, for a snapshot threshold. They scale with it,
-/// so that the simulator's small states span several replies.
-pub(crate) fn reply_limits(snapshot_log_bytes: u64) -> (usize, usize) {
-    let threshold = usize::try_from(snapshot_log_bytes).unwrap_or(usize::MAX);
-    ((threshold / 8).clamp(128, 128 << 10), threshold.clamp(1 << 10, 512 << 10))
-}
+/// The approximate limit of a slice, and of a reply's changes.
+const MAX_REPLY_BYTES: u64 = 512 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TapRequest {
@@ -60,6 +56,17 @@ pub struct TapRead {
     pub until: Option<u64>,
     /// The start of the slice to include, if the changes reach the current state.
     pub slice: Option<SliceCursor>,
+    /// The approximate size of the slice.
+    pub slice_bytes: u64,
+}
+
+impl TapRead {
+    /// The sizes of the slice and of the changes. They shrink with a small snapshot threshold, so that the
+    /// simulator's small states span several replies.
+    pub(crate) fn limits(&self, snapshot_log_bytes: u64) -> (usize, usize) {
+        let slice_bytes = self.slice_bytes.min(snapshot_log_bytes / 8).clamp(128, MAX_REPLY_BYTES);
+        (slice_bytes as usize, snapshot_log_bytes.clamp(1 << 10, MAX_REPLY_BYTES) as usize)
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -21,7 +21,7 @@ use crate::model::export::LogPosition;
 use crate::model::payload::Payload;
 use crate::model::request::Reply;
 use crate::model::tap::{
-    Mark, READER_TIMEOUT, SliceCursor, TapBatch, TapRead, TapReply, TapRequest, TapVerb, reply_limits,
+    Mark, READER_TIMEOUT, SliceCursor, TapBatch, TapRead, TapReply, TapRequest, TapVerb,
 };
 
 /// No request holds proposals for longer.
@@ -185,7 +185,7 @@ impl Replica {
             // Only the current leader can tell that entries are gone.
             return self.confirm(work, TapReply::Gone.to_value(), 0, now, outbox);
         }
-        let (slice_bytes, max_bytes) = reply_limits(self.options.snapshot_log_bytes);
+        let (slice_bytes, max_bytes) = read.limits(self.options.snapshot_log_bytes);
         let last = applied.index.min(read.until.unwrap_or(u64::MAX));
         let (position, changes, bytes) = self.changes_after(after, last, fetched.as_deref(), max_bytes);
         self.move_cursor(reader, after.index, if position == applied { u64::MAX } else { bytes }, now.time);

@@ -197,6 +197,10 @@ impl World {
 
     pub(super) fn heal(&mut self) {
         self.network.heal();
+        if self.scenario.backups {
+            // A forward that was overtaken is dropped, and a cut needs a whole burst of them to arrive.
+            self.network.stop_reordering();
+        }
         self.rest_until = 0;
         (self.crash_next_leader, self.crash_next_sender) = (None, None);
         let numbers: Vec<u64> = self.fault_ends.keys().copied().collect();
