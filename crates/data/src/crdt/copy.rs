@@ -12,8 +12,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::table::{MergedTable, check};
 use super::view::{Scratch, visible_kind, visible_value};
-use super::{CrdtKind, Element};
+use super::{CrdtKind, Element, element};
 use crate::collection;
+use crate::commands::hyperloglog;
 use crate::entry::ValueRef;
 use crate::item::{Item, ItemValue};
 use crate::table::{Cursor, Malformed};
@@ -91,7 +92,7 @@ impl MergedTable {
     }
 
     /// The keys as clients see them at `now_ms`, including expired ones: the winning sibling of each element,
-    /// and counters as numbers.
+    /// counters as numbers, and the union of HyperLogLog siblings.
     pub fn items(&self, now_ms: u64) -> Result<impl Iterator<Item = Item>, Malformed> {
         for crdt_kind in [CrdtKind::String, CrdtKind::Expiry] {
             self.table_of(crdt_kind).entries_from(0).try_for_each(|(_, entry)| check(crdt_kind, &entry))?;
@@ -112,11 +113,17 @@ impl MergedTable {
 
 fn visible_item_value(crdt_kind: CrdtKind, value: ValueRef<'_>) -> Option<ItemValue> {
     match value {
-        ValueRef::String(bytes) => Some(ItemValue::String(Bytes::copy_from_slice(visible_value(
-            crdt_kind,
-            bytes,
-            &Scratch::default(),
-        )))),
+        ValueRef::String(bytes) => {
+            let scratch = Scratch::default();
+            let visible = visible_value(crdt_kind, bytes, &scratch);
+            let joined = (element::version_count(bytes) > 1).then(|| {
+                let element = Element::read(bytes).ok()?;
+                let siblings: Vec<_> =
+                    element.versions().iter().map(|version| version.value.clone()).collect();
+                hyperloglog::join_siblings(visible, &siblings)
+            });
+            Some(ItemValue::String(joined.flatten().unwrap_or_else(|| visible.to_vec()).into()))
+        }
         ValueRef::Collection(stored) => {
             let mut content = Vec::new();
             for element in stored.elements() {

@@ -96,7 +96,7 @@ impl Replay {
     /// The keys that clients could read at the cut, group by group. Fails unless the last record was a cut.
     ///
     /// A key of a merged keyspace has its visible value: counters are numbers, and losing siblings are left
-    /// out.
+    /// out, except that those of a HyperLogLog are merged.
     pub fn items(&self) -> Result<impl Iterator<Item = Item> + '_, ReplayError> {
         let cut = self.cut.as_ref().ok_or_else(|| ReplayError("the records do not end with a cut".into()))?;
         let mut all = Vec::new();

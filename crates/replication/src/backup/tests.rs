@@ -289,6 +289,17 @@ fn large_values_are_copied_in_parts_while_they_change() {
 }
 
 #[test]
+fn concurrent_hyperloglogs_are_merged() {
+    let mut source = Source::default();
+    source.begin();
+    source.merge(1, true, "PFADD m:k a b");
+    source.merge(2, true, "PFADD m:k c");
+    source.write("PFADD o:k a b c");
+    let (_, items) = replay(&source.cut()).expect("a whole backup");
+    assert_eq!(items[0].value, items[1].value);
+}
+
+#[test]
 fn a_batch_round_trips_in_both_protocols() {
     let cut = Some(CutSummary { began_ms: 1, time_ms: 2, missing: vec!["n3".into()] });
     let progress = Progress { keys: 3, total_bytes: 5, copied_bytes: 4 };

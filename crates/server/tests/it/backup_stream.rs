@@ -60,7 +60,8 @@ impl Backup {
             let Value::Bulk(payload) = client.call_until_success(&format!("DUMP {key}")) else {
                 panic!("{key} is absent")
             };
-            assert_eq!(digest_of(payload), digest_of(item.dumped().payload), "{key}");
+            let backed_up = item.dumped().payload;
+            assert!(payload == backed_up || digest_of(payload) == digest_of(backed_up), "{key}");
             let expiry = item.expire_at_ms.map_or(-1, |at_ms| at_ms as i64);
             assert_eq!(
                 client.call_until_success(&format!("PEXPIRETIME {key}")),

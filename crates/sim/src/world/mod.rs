@@ -6,8 +6,8 @@
 //! (a final read of every key), `Converge` (all replicas become equal) and `Rest` (they quiesce). The first
 //! violation ends the run.
 
-mod cache;
 mod backup;
+mod cache;
 mod clients;
 mod clocks;
 mod effects;

@@ -96,19 +96,25 @@ fn join(context: &mut Context<'_>, keys: &[Bytes]) -> Result<Sketch, Value> {
 
 /// The union of the key's siblings, for copying, if several replicas wrote it concurrently.
 pub(crate) fn joined(context: &Context<'_>, key: &Bytes, found: &Found<'_>) -> Option<Vec<u8>> {
-    match found {
-        Found::String(found) if context.siblings(key).len() > 1 => {
-            read(context, key, found).ok().map(|sketch| sketch.write())
-        }
-        _ => None,
-    }
+    let Found::String(found) = found else { return None };
+    let siblings = context.siblings(key);
+    (siblings.len() > 1).then(|| join_siblings(&found.bytes(), &siblings))?
+}
+
+/// `None` unless the visible value is a sketch.
+pub(crate) fn join_siblings(visible: &[u8], siblings: &[Bytes]) -> Option<Vec<u8>> {
+    union(visible, siblings).ok().map(|sketch| sketch.write())
 }
 
 /// Reads a key's sketch, merged with its siblings.
 fn read(context: &Context<'_>, key: &Bytes, found: &FoundString<'_>) -> Result<Sketch, Value> {
-    let mut sketch = Sketch::read(&found.bytes())?;
-    for sibling in context.siblings(key) {
-        if let Ok(sibling) = Sketch::read(&sibling) {
+    union(&found.bytes(), &context.siblings(key))
+}
+
+fn union(visible: &[u8], siblings: &[Bytes]) -> Result<Sketch, Value> {
+    let mut sketch = Sketch::read(visible)?;
+    for sibling in siblings {
+        if let Ok(sibling) = Sketch::read(sibling) {
             sketch.join(&sibling);
         }
     }
