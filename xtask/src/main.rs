@@ -39,7 +39,7 @@ enum Task {
     Bench(bench::Arguments),
     /// Counts the instructions per write, which do not depend on machine load (needs valgrind).
     Instructions(instructions::Arguments),
-    /// Fuzzes the decoders that read network input.
+    /// Fuzzes the decoders that read network input, backups and Redis' files.
     Fuzz(fuzz::Arguments),
     /// Benchmarks the linearizability checker.
     Checker(checker::Arguments),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use consort_client::connection::{self, Connection, Login};
 
+use crate::redis::Choices;
 use crate::store::{Access, Store};
 use crate::time::{parse_duration, parse_time};
 use crate::{create, follow, list, restore, verify};
@@ -50,7 +51,8 @@ impl Cluster {
 /// The backup to read.
 #[derive(Args, Clone, Debug)]
 pub struct Source {
-    /// A folder or s3://BUCKET/PREFIX that holds backups, or one backup in it
+    /// A folder or s3://BUCKET/PREFIX that holds backups, or one backup in it; or Redis' RDB file,
+    /// append-only file or append-only folder
     #[arg(value_name = "SRC")]
     pub location: String,
     /// Use the latest restore point at or before this time, such as 2026-03-14T09:30:00Z or '10m ago'. A time
@@ -59,6 +61,8 @@ pub struct Source {
     pub to: Option<u64>,
     #[command(flatten)]
     pub access: Access,
+    #[command(flatten)]
+    pub choices: Choices,
 }
 
 impl Source {
@@ -69,7 +73,8 @@ impl Source {
 
 #[derive(Args, Debug)]
 pub(crate) struct Create {
-    /// A folder or s3://BUCKET/PREFIX, which may hold other backups. With --format rdb, the file to write
+    /// A folder or s3://BUCKET/PREFIX, which may hold other backups. With --format rdb, the file to write,
+    /// or a folder for dump.rdb
     #[arg(value_name = "DEST")]
     pub destination: String,
     #[command(flatten)]

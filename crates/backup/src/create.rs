@@ -1,5 +1,6 @@
 //! `consort backup create`, and the same for `BGSAVE`.
 
+use std::io::Write;
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -11,6 +12,7 @@ use tokio::sync::mpsc;
 use crate::cli::{Create, Format};
 use crate::format::manifest::Origin;
 use crate::progress::Progress;
+use crate::redis::{self, Destination, Written};
 use crate::source::{Backoff, Failure, Nodes, Stream, warn_of_missing};
 use crate::store::{Access, Store};
 use crate::time::{format_duration, format_time};
@@ -36,20 +38,25 @@ pub async fn run(options: Create) -> Result<ExitCode, String> {
             (written.folder.to_string(), written.manifest.time_ms, HumanBytes(written.bytes).to_string())
         }
         Format::Rdb => {
-            let (store, name) = Store::open_parent(&options.destination, options.access)?;
+            let Destination { store, name } = Destination::new(&options.destination, options.access)?;
             let nodes = Nodes::connect(&options.cluster).await?;
             let saved = async {
                 store.create().await?;
                 let (replay, time_ms) = with_retries(&nodes, Stream::replay).await?;
                 warn_of_missing(replay.cut().map_or(&[], |cut| &cut.missing));
-                store
-                    .put_with(&name, |_| Err(std::io::Error::other("--format rdb is not available yet")))
-                    .await?;
-                Ok::<_, String>(time_ms)
+                let (items, mut written) = (replay.items().map_err(|error| error.0)?, Written::default());
+                let libraries = replay.metadata().libraries.values();
+                let fill = |out: &mut dyn Write| {
+                    redis::write(out, time_ms, libraries, items).map(|done| written = done)
+                };
+                store.put_with(&name, fill).await?;
+                Ok::<_, String>((time_ms, written))
             };
             let saved = saved.await;
-            nodes.report(saved.as_ref().ok().copied()).await;
-            (store.locate(&name), saved?, "RDB".into())
+            nodes.report(saved.as_ref().ok().map(|(time_ms, _)| *time_ms)).await;
+            let (time_ms, written) = saved?;
+            written.warnings.iter().for_each(|warning| terminal::error(format_args!("warning: {warning}")));
+            (store.locate(&name), time_ms, format!("{} keys, {}", written.keys, HumanBytes(written.bytes)))
         }
     };
     let elapsed = format_duration(started.elapsed().as_millis() as u64);

@@ -15,11 +15,12 @@
 pub mod cli;
 mod create;
 mod follow;
-mod format;
+pub mod format;
 mod inventory;
 mod list;
 pub mod progress;
 mod read;
+pub mod redis;
 pub mod restore;
 mod retention;
 mod source;

@@ -5,11 +5,19 @@ use std::process::ExitCode;
 use consort_client::terminal;
 
 use crate::cli::Source;
-use crate::time::format_time;
+use crate::redis::{self, Selected};
+use crate::time::{format_time, now_ms};
 use crate::{inventory, read};
 
 /// Checks every backup, or with `--to` the one that a restore would use.
 pub async fn run(source: Source) -> Result<ExitCode, String> {
+    if let Some(Selected { dataset, time_ms, .. }) = redis::read(&source, &[]).await? {
+        let live =
+            dataset.items().filter(|item| item.expire_at_ms.is_none_or(|at_ms| at_ms > now_ms())).count();
+        let time = time_ms.map(|time_ms| format!(" at {}", format_time(time_ms))).unwrap_or_default();
+        terminal::line(format_args!("{} can be restored: {live} keys{time}", source.store()?));
+        return Ok(ExitCode::SUCCESS);
+    }
     let store = source.store()?;
     let backups = inventory::scan(&store).await?;
     let chosen = match source.to.is_some() || backups.iter().all(|backup| backup.manifest == Ok(None)) {

@@ -61,7 +61,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     let started = Instant::now();
     let target = Target::connect(&options.cluster, options.retry_for).await?;
     let unwritten = |reason: String| format!("{reason}\nnothing was written");
-    let mut dataset = read(&options.source).await.map_err(unwritten)?;
+    let mut dataset = read(&options).await.map_err(unwritten)?;
     dataset.sort();
     if !options.only.is_empty() {
         dataset.users.clear();
@@ -111,7 +111,13 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     }
 }
 
-async fn read(source: &Source) -> Result<Dataset, String> {
+async fn read(Options { source, only, .. }: &Options) -> Result<Dataset, String> {
+    if let Some(selected) = crate::redis::read(source, only).await? {
+        if let Some(time_ms) = selected.time_ms {
+            terminal::line(format_args!("restore point {}", format_time(time_ms)));
+        }
+        return Ok(selected.dataset);
+    }
     let (replay, time_ms) = crate::open(&source.store()?, source.to).await?;
     terminal::line(format_args!("restore point {}", format_time(time_ms)));
     crate::source::warn_of_missing(replay.cut().map_or(&[], |cut| &cut.missing));

@@ -4,6 +4,7 @@
 mod create;
 mod follow;
 mod recorded;
+mod redis_files;
 mod restore;
 mod save;
 mod support;

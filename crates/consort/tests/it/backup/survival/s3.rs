@@ -88,6 +88,10 @@ fn creates_follows_and_expires_backups_in_s3() {
     tool.run(&["create", "--addr", &node, destination]).unwrap();
     let (keys, created) = tool.keys_at(destination, "now").unwrap();
     assert_eq!(keys, 4);
+    tool.run(&["create", "--addr", &node, "--format", "rdb", "s3://backups/redis/"]).unwrap();
+    for source in ["s3://backups/redis", "s3://backups/redis/dump.rdb"] {
+        assert!(tool.run(&["verify", source]).unwrap().contains("can be restored: 4 keys"));
+    }
 
     let options = ["--interval", "100ms", "--base-every", "1s", "--retain", "1s"];
     let mut follower =

@@ -1,10 +1,14 @@
-//! `cargo xtask fuzz`: fuzzes the network decoders on stable Rust, without coverage guidance. Valid requests
-//! and peer frames are mutated (bit flips, length changes, truncation, splicing) and fed in chunks. A decoder
+//! `cargo xtask fuzz`: fuzzes the decoders of network input, backups and Redis' files on stable Rust, without
+//! coverage guidance. Valid samples are mutated (bit flips, length changes, truncation, splicing). A decoder
 //! must not panic, and its allocations must be proportional to its input, whatever lengths the input claims.
 //! The targets in `fuzz/` search more deeply, but need a nightly compiler and libFuzzer.
 
+mod backups;
+mod redis_files;
+
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
@@ -24,6 +28,13 @@ const ALLOC_PER_INPUT_BYTE: usize = 64;
 const STREAM_ALLOWANCE: usize = 256 << 10;
 /// The fixed allowance for a frame. It is small, so that even a partly trusted count is detected.
 const FRAME_ALLOWANCE: usize = 16 << 10;
+/// The fixed allowance for a reader that builds tables, or starts the Lua interpreter.
+const TABLE_ALLOWANCE: usize = 2 << 20;
+
+/// Returns the number of items decoded, and whether the input was rejected.
+type Decoder = fn(&[u8], &mut Random) -> (u64, bool);
+/// A name, valid samples, their decoder, and its fixed allowance.
+type Target = (&'static str, Vec<Vec<u8>>, Decoder, usize);
 
 /// An allocator that counts the bytes a thread allocates, ignoring frees, during [`allocated_by`]. Otherwise
 /// it adds only a thread-local read to the server's allocator, which matters because this program also runs
@@ -85,6 +96,9 @@ pub struct Arguments {
     /// Seed for the generated input
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Fuzz only the decoders whose names contain this text
+    #[arg(long, default_value = "")]
+    only: String,
 }
 
 #[derive(Default)]
@@ -99,20 +113,19 @@ struct Tally {
 
 pub fn run(arguments: &Arguments) -> Result<(), String> {
     let mut random = Random::new(arguments.seed.wrapping_mul(2) | 1);
-    let requests = requests();
-    let frames: Vec<Vec<u8>> = messages().iter().map(encoded).collect();
-    type Decoder = fn(&[u8], &mut Random) -> (u64, bool);
-    let targets: [(&str, &[Vec<u8>], Decoder, usize); 3] = [
-        ("client requests", &requests, decode_requests, STREAM_ALLOWANCE),
-        ("values", &requests, decode_values, STREAM_ALLOWANCE),
-        ("peer frames", &frames, decode_frame, FRAME_ALLOWANCE),
+    let network: [Target; 3] = [
+        ("client requests", requests(), decode_requests, STREAM_ALLOWANCE),
+        ("values", requests(), decode_values, STREAM_ALLOWANCE),
+        ("peer frames", messages().iter().map(encoded).collect(), decode_frame, FRAME_ALLOWANCE),
     ];
-    for (name, samples, decoder, allowance) in targets {
+    let targets = network.into_iter().chain(backups::targets()).chain(redis_files::targets());
+    for (name, samples, decoder, allowance) in targets.filter(|(name, ..)| name.contains(&arguments.only)) {
         let started = Instant::now();
         let mut tally = Tally::default();
         while tally.bytes < arguments.bytes {
-            let input = mutate(samples, &mut random);
-            feed(&input, decoder, allowance, &mut random, &mut tally)?;
+            let input = mutate(&samples, &mut random);
+            feed(&input, decoder, allowance, &mut random, &mut tally)
+                .map_err(|error| format!("{name}: {error}"))?;
         }
         println!(
             "{name}: {} bytes in {} inputs, {} decoded, {} rejected, at most {} bytes allocated (for {} \
@@ -136,7 +149,9 @@ fn feed(
     random: &mut Random,
     tally: &mut Tally,
 ) -> Result<(), String> {
-    let ((decoded, rejected), allocated) = allocated_by(|| decoder(input, random));
+    let (outcome, allocated) = allocated_by(|| catch_unwind(AssertUnwindSafe(|| decoder(input, random))));
+    let (decoded, rejected) =
+        outcome.map_err(|_| format!("this input caused a panic: {}", input.escape_ascii()))?;
     tally.bytes += input.len() as u64;
     tally.inputs += 1;
     tally.decoded += decoded;
@@ -309,6 +324,10 @@ fn messages() -> Vec<Message> {
     ]
 }
 
+fn words(line: &str) -> Vec<Bytes> {
+    line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+}
+
 fn below(random: &mut Random, bound: usize) -> usize {
     random.below(bound as u64) as usize
 }
@@ -335,5 +354,12 @@ mod tests {
             assert_eq!(wire::decode(encoded(&message).into()), Ok(message));
         }
         assert_eq!(decode_requests(&requests()[0], &mut Random::new(1)), (1, false));
+        for (name, samples, decoder, _) in backups::targets().into_iter().chain(redis_files::targets()) {
+            for sample in samples {
+                // The decoders of Redis' files sometimes ask for a time that a sample does not have.
+                let is_accepted = (1..4).any(|seed| !decoder(&sample, &mut Random::new(seed)).1);
+                assert!(is_accepted, "{name}: {}", sample.escape_ascii());
+            }
+        }
     }
 }
