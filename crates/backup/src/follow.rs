@@ -35,6 +35,8 @@ const FINAL_CUTS: RangeInclusive<u32> = 2..=6;
 const FINAL_CUTS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Below the 30 seconds that Kubernetes allows by default.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
+/// A stream that lasts this long resets the pause before the next base.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Each report changes the catalogue, so not every object gets one.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -85,7 +87,9 @@ impl Follower {
     async fn follow(&self) -> Result<(), String> {
         self.destination.create().await?;
         let mut next = self.base(true).await?;
+        let mut backoff = Backoff::default();
         while let Some((written, stream)) = next {
+            let started = Instant::now();
             let (ended, finish) = (Flag::default(), Flag::default());
             let ship = async {
                 let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS);
@@ -102,7 +106,14 @@ impl Follower {
                     async { tokio::join!(self.prune(&written), sleep(self.options.base_every)) };
                 tokio::select! {
                     _ = prune_and_wait => {}
-                    () = ended.wait() => {}
+                    () = async {
+                        ended.wait().await;
+                        // Streams that keep breaking must not make the cluster copy its data without a pause.
+                        if started.elapsed() > STABLE_AFTER {
+                            backoff = Backoff::default();
+                        }
+                        backoff.pause().await;
+                    } => {}
                     () = self.stop.wait() => {}
                 }
                 let next = self.base(false).await;

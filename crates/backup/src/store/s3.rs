@@ -14,11 +14,12 @@ use object_store::{ClientOptions, Error, ObjectStore, ObjectStoreExt, RetryConfi
 
 use super::{Access, Listing, Object, too_large};
 
-/// Larger objects are uploaded in parts of this size.
-const PART_BYTES: usize = 32 << 20;
+/// Larger objects are uploaded in parts of at least this size.
+const PART_BYTES: usize = 8 << 20;
+const MAX_PARTS: usize = 10_000;
 /// A part must be transferred in this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-/// The pauses between these retries add up to about five seconds.
+/// The pauses between these retries add up to a few seconds.
 const RETRIES: usize = 7;
 const CREDENTIALS: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
 /// S3 quotes the request's headers in some errors.
@@ -95,7 +96,7 @@ impl Prefix {
                 .map_err(|error| self.explain(error));
         }
         let mut upload = client.put_multipart(&self.path).await.map_err(|error| self.explain(error))?;
-        for part in content.chunks(PART_BYTES) {
+        for part in content.chunks(PART_BYTES.max(content.len().div_ceil(MAX_PARTS))) {
             if let Err(error) = upload.put_part(content.slice_ref(part).into()).await {
                 let _ = upload.abort().await;
                 return Err(self.explain(error));

@@ -16,6 +16,8 @@ const IDENTITIES: &str = r#"{"identities": [{"name": "tester", "actions": ["Admi
 struct Seaweed {
     child: Child,
     s3_port: u16,
+    /// SeaweedFS creates these outside its folder.
+    sockets: Vec<String>,
 }
 
 impl Seaweed {
@@ -35,13 +37,16 @@ impl Seaweed {
         server.args(["server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]);
         server.args(["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-master.volumeSizeLimitMB=64"]);
         server.args(["-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock", "-volume.max=32"]);
+        server.args(["-master.electionTimeout=500ms", "-master.heartbeatInterval=100ms"]);
+        let mut sockets = Vec::new();
         for (service, ports) in ["master", "volume", "filer", "s3"].iter().zip(ports.chunks(2)) {
+            sockets.push(format!("/tmp/seaweedfs-{service}-grpc-{}.sock", ports[1]));
             server.args([
                 format!("-{service}.port={}", ports[0]),
                 format!("-{service}.port.grpc={}", ports[1]),
             ]);
         }
-        let seaweed = Seaweed { child: server.spawn().unwrap(), s3_port: ports[6] };
+        let seaweed = Seaweed { child: server.spawn().unwrap(), s3_port: ports[6], sockets };
         eventually("SeaweedFS", || {
             std::net::TcpStream::connect(("127.0.0.1", seaweed.s3_port)).map_err(|error| error.to_string())
         });
@@ -67,6 +72,7 @@ impl Drop for Seaweed {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+        self.sockets.iter().for_each(|socket| _ = fs::remove_file(socket));
     }
 }
 
@@ -77,9 +83,10 @@ fn creates_follows_and_expires_backups_in_s3() {
         return tools::skip("creates_follows_and_expires_backups_in_s3", &missing);
     }
     let cluster = Cluster::start("backup-s3");
+    // SeaweedFS takes writes only some seconds after it listens.
+    let seaweed = Seaweed::start(&cluster.folder().join("seaweed"));
     create_keyspaces(&cluster);
     write_keys(&cluster, 0, "a");
-    let seaweed = Seaweed::start(&cluster.folder().join("seaweed"));
     let (tool, node, destination) = (seaweed.tool("s3-s3cr3t"), address(&cluster, 0), "s3://backups/a/b");
 
     let error = seaweed.tool("wr0ng").run(&["create", "--addr", &node, destination]).unwrap_err();
