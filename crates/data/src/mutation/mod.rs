@@ -345,7 +345,9 @@ fn read_increase<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malformed
     let (high, low) = (reader.u64_le()?, reader.u64_le()?);
     let amount = (u128::from(high) << 64 | u128::from(low)) as i128;
     let (is_new, expire_at_ms) = (first & IS_NEW != 0, (at_ms != 0).then_some(at_ms));
-    Ok(Operation::Increase { key, kind, name, amount, value: reader.block()?, is_new, expire_at_ms })
+    let value = reader.block()?;
+    kind.map_or(Ok(()), |kind| kind.check_element(&Element { name, value }))?;
+    Ok(Operation::Increase { key, kind, name, amount, value, is_new, expire_at_ms })
 }
 
 fn read_set_collection<'a>(

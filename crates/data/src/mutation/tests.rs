@@ -64,6 +64,16 @@ fn range_beyond_the_maximum_string_length_is_refused() {
 }
 
 #[test]
+fn increase_with_an_invalid_element_is_rejected() {
+    for (kind, is_valid) in [(Kind::Hash, true), (Kind::SortedSet, false), (Kind::Stream, false)] {
+        let (key, name, value, kind) = (b"k", b"\0", b"1", Some(kind));
+        let increase =
+            Operation::Increase { key, kind, name, amount: 1, value, is_new: true, expire_at_ms: None };
+        assert_eq!(encode(&[increase]).check().is_ok(), is_valid, "{kind:?}");
+    }
+}
+
+#[test]
 fn truncation_is_detected() {
     let mutation = encode(&[Operation::Set { key: b"key", value: b"value", expire_at_ms: Some(1) }]);
     for end in 2..mutation.0.len() {
