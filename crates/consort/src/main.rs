@@ -17,6 +17,7 @@ mod terminal;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use consort_server::CountingAllocator;
 
 const PEER_FRAMING: consort_verify::PeerFraming = consort_verify::PeerFraming {
     header_bytes: consort_server::PEER_HEADER_BYTES,
@@ -24,7 +25,7 @@ const PEER_FRAMING: consort_verify::PeerFraming = consort_verify::PeerFraming {
 };
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: CountingAllocator<mimalloc::MiMalloc> = CountingAllocator(mimalloc::MiMalloc);
 
 /// A replicated key-value database that speaks the Redis protocol
 #[derive(Parser, Debug)]

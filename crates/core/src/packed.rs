@@ -177,6 +177,28 @@ impl Packed {
         (run.first <= index).then_some(run.term)
     }
 
+    /// The end of a prefix of `indexes` with about `bytes` of payloads.
+    pub fn end_of_bytes(&self, indexes: Range<u64>, mut bytes: usize) -> u64 {
+        let runs = &self.runs[self.runs.partition_point(|run| run.last() < indexes.start)..];
+        let last = runs.iter().find(|run| {
+            bytes = bytes.saturating_sub(run.bytes());
+            bytes == 0
+        });
+        last.map_or(indexes.end, |run| indexes.end.min(run.last() + 1))
+    }
+
+    /// Frees the payloads of the normal entries in `indexes`, except for the first and at least the last
+    /// `kept_bytes`. The freed entries keep their terms, and must not be read again.
+    pub fn free(&mut self, indexes: Range<u64>, mut kept_bytes: usize) {
+        let end = self.runs.partition_point(|run| run.last() < indexes.end);
+        for run in self.runs[..end].iter_mut().rev().take_while(|run| run.first > indexes.start) {
+            if kept_bytes == 0 && run.kind == EntryKind::Normal {
+                run.payloads.0 = Repr::Many(run.payloads.count(), Bytes::new());
+            }
+            kept_bytes = kept_bytes.saturating_sub(run.bytes());
+        }
+    }
+
     /// Drops the entries up to `index`.
     pub fn trim(&mut self, index: u64) {
         self.runs.drain(..self.runs.partition_point(|run| run.last() <= index));

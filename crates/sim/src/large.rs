@@ -265,7 +265,10 @@ impl LargeCluster {
                 SnapshotWrite::Chunk { partition, snapshot, sequence, .. }
                 | SnapshotWrite::Finish { partition, snapshot, sequence, .. },
             ) => self.schedule(id, SYNC_LATENCY, Input::SnapshotWritten { partition, snapshot, sequence }),
-            Output::Snapshot(_) | Output::Reclaim { .. } | Output::Reply { .. } => {}
+            Output::Snapshot(_)
+            | Output::ReadSnapshot { .. }
+            | Output::Reclaim { .. }
+            | Output::Reply { .. } => {}
             Output::Event(Event::Catalogue(catalogue, _)) => {
                 self.counts.catalogue_loads += 1;
                 if catalogue.epoch > self.newest.epoch || self.newest.epoch == self.founding.epoch {

@@ -268,6 +268,18 @@ impl<D: Disk> Journal<D> {
         entries.into_iter().map(|entry| raft_entry(partition.0, entry).map_err(ReadError::from)).collect()
     }
 
+    /// Reads the chunk at `offset` (0 for the first) of a finished snapshot, and returns it with the offset
+    /// of the next. `None` if the snapshot was removed or replaced. All errors are fatal.
+    pub fn read_snapshot(
+        &self,
+        partition: PartitionId,
+        number: u64,
+        offset: u64,
+    ) -> Result<Option<(Bytes, u64)>, OpenError> {
+        let finished = self.snapshots.finished().find(|finished| finished.partition == partition.0);
+        finished.map_or(Ok(None), |finished| snapshot::read_chunk(&self.disk, finished, number, offset))
+    }
+
     /// Returns the acknowledgement for the shard; `None` for an abort or an abandoned file. On
     /// [`SnapshotError::Full`] the unfinished file is removed and its remaining chunks are ignored. Any other
     /// error is fatal.

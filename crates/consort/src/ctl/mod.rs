@@ -236,6 +236,11 @@ impl Report {
             if node.status.as_ref().is_some_and(|status| status.counter("disk_full") != 0) {
                 alarms.push(format!("node {name}: the disk is full"));
             }
+            if node.status.as_ref().is_some_and(|status| status.counter("memory_full") != 0) {
+                alarms.push(format!(
+                    "node {name}: memory is full (maxmemory); writes that grow data are refused"
+                ));
+            }
         }
         alarms.extend(clocks::alarms(nodes.values().filter_map(|node| node.status.as_ref())));
         Report { cluster: seed.cluster.clone(), asked: asked.to_string(), nodes, partitions, alarms }

@@ -4,5 +4,6 @@ mod backup;
 mod clients;
 mod local_cluster;
 mod lost_quorum;
+mod memory;
 mod releases;
 mod verify;

@@ -91,6 +91,9 @@ impl Causal {
             self.anti_entropy.idle = false;
             self.anti_entropy.due = now.time + RANGE_INTERVAL;
         }
+        if !self.has_table {
+            self.anti_entropy.due = now.time + RANGE_INTERVAL;
+        }
         if self.anti_entropy.due <= now.time && !self.peers.is_empty() {
             let (from, to) =
                 (self.anti_entropy.next, self.table.range_end(self.anti_entropy.next, RANGE_ELEMENTS));
@@ -133,7 +136,7 @@ impl Causal {
             }
             return;
         }
-        if self.incoming.is_some() || self.has_touched(&range) {
+        if self.incoming.is_some() || !self.has_table || self.has_touched(&range) {
             return;
         }
         let digest = self.table.range_digest(range.from, range.to);

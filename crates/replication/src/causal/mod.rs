@@ -162,6 +162,7 @@ pub struct Effects {
 /// Call [`Causal::state_is_durable`] once it is persisted.
 #[derive(Debug)]
 pub struct StateFile {
+    pub repair: u64,
     pub chunks: Vec<Bytes>,
     pub meta: Bytes,
     /// The last log index that the state covers.
@@ -299,6 +300,8 @@ pub struct Causal {
     disk_full: bool,
     /// Whether the peers' deltas are unusable, so that a full state is needed.
     needs_full_state: bool,
+    /// False from [`Causal::drop_table`] until a full state is installed.
+    has_table: bool,
     next_request_id: u64,
     anti_entropy: AntiEntropy,
     quorum_rounds: QuorumRounds,
@@ -364,6 +367,7 @@ impl Causal {
             incoming: None,
             disk_full: false,
             needs_full_state: false,
+            has_table: true,
             // Must differ from the request ids used before a restart.
             next_request_id: now.wall_ms << 20,
             anti_entropy: AntiEntropy::default(),
@@ -597,7 +601,9 @@ impl Causal {
             true => CrdtMutation { vector: self.vector.clone(), ..mutation },
             false => mutation,
         };
-        self.table.apply(&mutation);
+        if self.has_table {
+            self.table.apply(&mutation);
+        }
         self.vector.raise(mutation.dot.origin, mutation.dot.counter);
         if mutation.dot.origin != self.options.origin {
             self.report_skew(&mutation, now);

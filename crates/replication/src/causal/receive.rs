@@ -123,7 +123,7 @@ impl Causal {
     fn on_progress(&mut self, from: NodeId, progress: ReplicaProgress, now: Now) {
         let own_origin = self.options.origin;
         let ReplicaProgress { vector, base, compacted, digest, applied_version, wants_report } = progress;
-        if let Some(theirs) = digest.filter(|_| vector == self.vector) {
+        if let Some(theirs) = digest.filter(|_| vector == self.vector && self.has_table) {
             let ours = self.table.digest();
             if ours != theirs {
                 self.digest_mismatches += 1;

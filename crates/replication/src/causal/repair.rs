@@ -6,7 +6,8 @@
 //! - A *full state* consists of slices, each read at a different time, followed by a delta of everything
 //!   since the first slice. A slice holds whole values of any size and is sent in as many pieces as needed.
 //!   Writes that the donor lacks are reapplied from the receiver's own retained log. The new state is made
-//!   durable before it is used; until then the replica serves from its old state.
+//!   durable before it is used; until then the replica serves from its old state, unless it has
+//!   dropped that for lack of memory.
 //!
 //! A donor sends only durable mutations, because it could otherwise crash and reuse their dots. It keeps a
 //! list of pieces for each receiver, and compacts little during a repair, so that the delta after a full
@@ -186,6 +187,7 @@ struct IncomingState {
     /// The partially received slice, and the id of its read.
     partial_slice: BytesMut,
     read_id: u64,
+    /// The slices that have not been [taken](Causal::take_state_chunks) for the file yet.
     chunks: Vec<Bytes>,
     delta: Vec<DeltaEntry>,
     /// The context of earlier removals: those in the slices and those that the donor had discarded.
@@ -209,6 +211,7 @@ impl Causal {
         });
         let lacking_since = self.peers.values().filter_map(|peer| peer.lacking_since).min();
         let start_at = match self.incoming {
+            None if !self.disk_full && !self.has_table && !self.peers.is_empty() => self.repair_retry_at,
             None if !self.disk_full => {
                 lacking_since.map_or(Time::NEVER, |since| (since + IN_FLIGHT_GRACE).max(self.repair_retry_at))
             }
@@ -327,7 +330,8 @@ impl Causal {
         let best =
             lacking.max_by_key(|(_, peer)| (can_use_delta(&peer.base), !peer.excluded, peer.last_message_at));
         let is_member = |node: &NodeId| self.peers.contains_key(node);
-        let (from, can_use_delta) = match (self.anti_entropy.rebuild_from().filter(is_member), best) {
+        let rebuild_from = self.anti_entropy.rebuild_from().filter(is_member);
+        let (from, can_use_delta) = match (rebuild_from.or_else(|| self.donor_for_table()), best) {
             (Some(from), _) => (from, false),
             (None, Some((&from, peer))) => {
                 // Another peer may still retain what this one discarded, possibly uncompacted.
@@ -358,6 +362,24 @@ impl Causal {
         self.send_repair_request(now);
     }
 
+    /// Without a table, any peer's full state is needed. Peers take turns, since one may lack its own.
+    fn donor_for_table(&self) -> Option<NodeId> {
+        let turn = self.next_request_id.checked_rem(self.peers.len() as u64).filter(|_| !self.has_table)?;
+        self.peers.keys().nth(turn as usize).copied()
+    }
+
+    /// Frees the table while a full state is received, which does not depend on it. The caller must serve no
+    /// requests until [`Causal::has_table`]. The stored state is unaffected, so a restart recovers the table.
+    pub fn drop_table(&mut self) {
+        let mut table = std::mem::take(&mut self.table);
+        self.table.take_conflicts(&mut table);
+        self.has_table = false;
+    }
+
+    pub fn has_table(&self) -> bool {
+        self.has_table
+    }
+
     fn send_repair_request(&mut self, now: Now) {
         let Some(incoming) = &mut self.incoming else { return };
         let kind = match incoming.stage {
@@ -385,7 +407,9 @@ impl Causal {
     }
 
     pub(super) fn on_repair_request(&mut self, from: NodeId, request: RepairRequest, now: Now) {
-        if !self.peers.contains_key(&from) {
+        if !self.peers.contains_key(&from)
+            || (!self.has_table && matches!(request.kind, RepairKind::State { .. }))
+        {
             return;
         }
         let fresh = || OutgoingRepair {
@@ -616,7 +640,7 @@ impl Causal {
         (state.own, state.vector) = (own, vector);
         state.vector.merge(&self.vector);
         state.index = self.last_index;
-        self.effects.state = Some(self.state_file(&state));
+        self.effects.state = Some(self.state_file(incoming.id, &mut state));
         incoming.state = Some(state);
         incoming.stage = Stage::Written;
         self.incoming = Some(incoming);
@@ -674,12 +698,12 @@ impl Causal {
         entries.iter().for_each(|entry| self.clock.observe(entry.time()));
     }
 
-    fn state_file(&self, state: &IncomingState) -> StateFile {
+    fn state_file(&self, repair: u64, state: &mut IncomingState) -> StateFile {
         let from = state.slices.0.first().map_or_else(VersionVector::new, |(_, vector)| vector.clone());
         let mut latest = self.clock;
         latest.observe(state.latest);
         state.delta.iter().chain(&state.own).for_each(|step| latest.observe(step.time()));
-        let mut chunks = state.chunks.clone();
+        let mut chunks = std::mem::take(&mut state.chunks);
         let all = [
             (&state.delta, ChunkKind::Retained),
             (&state.own, ChunkKind::Local),
@@ -698,7 +722,7 @@ impl Causal {
             latest: latest.latest(),
             slices: state.slices.clone(),
         };
-        StateFile { chunks, meta: meta.encode(), index: self.last_index }
+        StateFile { repair, chunks, meta: meta.encode(), index: self.last_index }
     }
 
     /// Installs the received state, once the file emitted for it is durable.
@@ -725,7 +749,7 @@ impl Causal {
         let own = own.into_iter().chain(late).collect();
         let mut table_before = std::mem::replace(&mut self.table, table);
         self.table.take_conflicts(&mut table_before);
-        self.needs_full_state = false;
+        (self.needs_full_state, self.has_table) = (false, true);
         self.anti_entropy.mark_rebuilt();
         self.retained = RetainedLog::from_entries(
             donor_vector,
@@ -739,8 +763,21 @@ impl Causal {
         self.effects.events.push(Event::Repaired { from: incoming.from, with_state: true });
     }
 
-    pub fn state_failed(&mut self) {
-        self.incoming.take_if(|incoming| incoming.stage == Stage::Written);
+    /// The repair that is receiving a full state.
+    pub fn state_repair(&self) -> Option<u64> {
+        self.incoming.as_ref().filter(|incoming| incoming.state.is_some()).map(|incoming| incoming.id)
+    }
+
+    /// Takes the slices received so far, if there are more than `min_bytes`. They precede the chunks of the
+    /// repair's [`StateFile`].
+    pub fn take_state_chunks(&mut self, min_bytes: u64) -> Option<Vec<Bytes>> {
+        let chunks = &mut self.incoming.as_mut()?.state.as_mut()?.chunks;
+        (chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>() > min_bytes)
+            .then(|| std::mem::take(chunks))
+    }
+
+    pub fn state_failed(&mut self, repair: u64) {
+        self.incoming.take_if(|incoming| incoming.id == repair);
     }
 }
 

@@ -89,7 +89,7 @@ impl Causal {
                 vector: holds.clone(),
                 base: self.retained.base.clone(),
                 compacted: self.retained.repair_only.clone(),
-                digest: is_exact.then(|| self.table.digest()),
+                digest: (is_exact && self.has_table).then(|| self.table.digest()),
                 applied_version: self.applied_version,
                 wants_report,
             };

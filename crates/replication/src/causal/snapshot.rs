@@ -47,7 +47,7 @@ impl PendingSnapshot {
 impl Causal {
     /// `None` while the log holds delta pieces without their end marker, which no snapshot may cover.
     pub fn begin_snapshot(&self) -> Option<PendingSnapshot> {
-        if self.is_logging_delta() {
+        if self.is_logging_delta() || !self.has_table {
             return None;
         }
         Some(PendingSnapshot {

@@ -38,6 +38,16 @@ impl Footprint {
         self.logged += bytes;
     }
 
+    /// The size of the entries after the last durable snapshot.
+    pub fn log_bytes(&self) -> u64 {
+        self.logged - self.logged_at_snapshot
+    }
+
+    /// Whether a snapshot recently found the disk full.
+    pub fn is_paused(&self) -> bool {
+        self.pause.is_some()
+    }
+
     pub fn snapshot_begun(&mut self, data_bytes: u64) {
         self.begun = (self.logged, data_bytes);
     }

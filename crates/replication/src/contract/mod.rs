@@ -3,7 +3,8 @@
 //! ```text
 //! Input  : Request | Message | Persisted | Written | Fetched | SnapshotWritten | SnapshotFailed
 //!        | Disk | Reclaim | Memory | PeerLost | Placement | AppliedEpoch | RebuildWithdrawn | Wake
-//! Output : Send | Persist | Fetch | Snapshot | Reclaim | Reply | Event
+//!        | ShortenLogs | SnapshotRead
+//! Output : Send | Persist | Fetch | Snapshot | ReadSnapshot | Reclaim | Reply | Event
 //! ```
 //!
 //! The worker calls [`Shard::step`](crate::Shard::step) for each available input and then
@@ -30,6 +31,7 @@ pub mod wire;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use consort_core::{Batch, Entry, NodeId, PartitionId, SnapshotWrite};
 
 use crate::contract::event::Event;
@@ -88,6 +90,18 @@ pub enum Input {
     Reclaim {
         on_demand: bool,
     },
+    /// A restart would need too much memory for the logs: takes snapshots that replace this much of them.
+    ShortenLogs {
+        bytes: u64,
+    },
+    /// The response to [`Output::ReadSnapshot`], with the offset of the next chunk. There is none if the
+    /// snapshot was deleted.
+    SnapshotRead {
+        partition: PartitionId,
+        snapshot: u64,
+        bytes: Bytes,
+        next: u64,
+    },
     /// The link to a peer broke. This only speeds up failure detection.
     PeerLost {
         node: NodeId,
@@ -122,6 +136,12 @@ pub enum Output {
         max_bytes: usize,
     },
     Snapshot(SnapshotWrite),
+    /// Reads one chunk of a finished snapshot. The first is at `offset` 0.
+    ReadSnapshot {
+        partition: PartitionId,
+        snapshot: u64,
+        offset: u64,
+    },
     /// Ends an [`Input::Reclaim`], or several that overlapped: the journal can return its unused space, after
     /// writing the earlier batches. `is_complete` is false if a replica could not take its snapshot.
     Reclaim {

@@ -15,6 +15,7 @@ mod complete;
 mod escrow;
 mod expiry;
 pub mod leaderless;
+mod memory;
 mod memory_limit;
 mod serve;
 mod snapshot;
@@ -92,6 +93,8 @@ pub(crate) struct Replica {
     completion: Completion,
     /// The node is stopping, and other replicas take the requests.
     stopping: bool,
+    /// The table is dropped, or about to be, to make room for a full state.
+    yields_table: bool,
     replies: PendingReplies,
     rounds: Rounds,
     expiry: ExpiryState,
@@ -147,6 +150,7 @@ impl Replica {
             is_filled: false,
             completion: Completion::default(),
             stopping: false,
+            yields_table: false,
             replies: PendingReplies::default(),
             rounds: Rounds::default(),
             expiry: ExpiryState::default(),
@@ -231,6 +235,7 @@ impl Replica {
             && !self.stopping
             && !self.is_fenced()
             && self.knows_time
+            && !self.yields_table
             && self.causal.is_some()
             && self.member().is_some_and(|member| {
                 let counts = member.joined || self.replica_set.leaderless.is_none();
@@ -327,7 +332,7 @@ impl Replica {
             causal.is_held_by_others(stays)
                 && needed.is_some_and(|needed| causal.copies_held(counts) >= needed)
         };
-        if member.leaving && is_idle && self.knows_time && (leaves_early || is_held()) {
+        if member.leaving && is_idle && causal.has_table() && self.knows_time && (leaves_early || is_held()) {
             let successor = self.replica_set.origins().find(|(node, _)| stays(*node));
             let is_due = self.requested_at.is_none_or(|at| at + REQUEST_INTERVAL <= now.time);
             if let (true, Some((_, successor)), true, Some(causal)) =
@@ -376,10 +381,12 @@ impl Replica {
             }
             return;
         }
-        if member.excluded && causal.can_catch_up_from_logs(now) {
+        if member.excluded && causal.has_table() && causal.can_catch_up_from_logs(now) {
             return self.request_reconfiguration(Reconfiguration::Reactivate, now, outbox);
         }
         let max_retained = (RETENTION_FACTOR * self.options.snapshot_log_bytes).max(causal.table().bytes());
+        let max_retained =
+            outbox.memory.max_retained_bytes.map_or(max_retained, |bytes| bytes.min(max_retained));
         // Leaving replicas report no progress. Two of them would spend every request on excluding each other,
         // and neither would request to leave.
         let both_leave = |node: &NodeId| {
@@ -457,7 +464,8 @@ impl Replica {
     pub fn receive(&mut self, from: NodeId, message: Message, now: Now) {
         // Granting escrow requires a write.
         let may_write = self.knows_time && !self.is_fenced() && !self.disk_full;
-        if matches!(message, Message::EscrowRequest { .. }) && !(may_write && self.replica_set.bounded) {
+        let may_grant = may_write && self.replica_set.bounded && !self.yields_table;
+        if matches!(message, Message::EscrowRequest { .. }) && !may_grant {
             return;
         }
         // Dropped mutations are resent, since they are never reported as durable.
@@ -529,6 +537,7 @@ impl Replica {
 
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
         self.knows_time |= self.own_clock_at <= now.time;
+        self.make_room_for_state(outbox);
         self.drive_membership(now, outbox);
         // Clear the timer of a request that was not repeated.
         self.requested_at = self.requested_at.filter(|at| *at + REQUEST_INTERVAL > now.time);

@@ -26,7 +26,7 @@ use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::consistency::{Consistency, SessionPosition};
-use crate::model::memory::oom_refusal;
+use crate::model::memory::padding_bytes;
 use crate::model::replica_set::Level;
 use crate::model::request::{Admin, Call, Reply, RequestOptions};
 
@@ -177,15 +177,17 @@ fn has_timed_out(work: &Work, now: Now) -> bool {
     work.deadline <= now.time + if replies_early { FORWARD_MARGIN } else { Duration::ZERO }
 }
 
+fn is_flush(call: &Call) -> bool {
+    matches!(call, Call::Command { command, .. } if ["flushall", "flushdb"].contains(&command.name))
+}
+
 /// Divides a write into mutations. Only a flush, which names every key and is not atomic anyway, becomes more
 /// than one.
 fn parts_of(call: &Call, changes: Vec<Change>, max_bytes: usize) -> Vec<Vec<Change>> {
     /// The maximum size of a change excluding its names.
     const FIXED: usize = 16;
-    let is_flush =
-        matches!(call, Call::Command { command, .. } if ["flushall", "flushdb"].contains(&command.name));
     let weight = |change: &Change| FIXED + change.weight();
-    if !is_flush || changes.iter().any(|change| weight(change) > max_bytes) {
+    if !is_flush(call) || changes.iter().any(|change| weight(change) > max_bytes) {
         return vec![changes];
     }
     let (mut parts, mut bytes) = (vec![Vec::new()], 0);
@@ -409,18 +411,6 @@ impl Replica {
         }
     }
 
-    /// The error for writes that grow data, if a replica of this set is full.
-    fn oom_refusal(&self, outbox: &Outbox) -> Option<String> {
-        if outbox.memory.is_empty() {
-            return None;
-        }
-        let ignores_peers = planted!(self.options.raft, Bug::FollowerPressureIgnored);
-        let holds = |node| {
-            node == self.options.node || (!ignores_peers && self.replica_set.members.contains_key(&node))
-        };
-        oom_refusal(outbox.memory.highest(holds))
-    }
-
     /// Returns the write unexecuted if it exceeds this replica's escrow for a counter.
     pub(super) fn try_write(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<EscrowShortfall> {
         let oom = self.oom_refusal(outbox);
@@ -452,9 +442,24 @@ impl Replica {
         if let Some(refusal) = oom.filter(|_| prepared.grows) {
             return refuse(work, refusal, outbox);
         }
+        // A merged string is rewritten whole, and at once.
+        if let Some(bytes) = padding_bytes(&work.call, &prepared, |_| 0)
+            && let Some(refusal) = outbox.memory.padding_refusal(self.options.node, bytes, now.time)
+        {
+            return refuse(work, refusal, outbox);
+        }
         if let Some(refusal) = super::memory_limit::admit(&prepared, outbox) {
             return refuse(work, refusal, outbox);
         }
+        // Nothing may be deleted by a flush that is then refused.
+        if prepared.mutation.is_some() && is_flush(&work.call) && !self.disk_full && !self.replica_set.bounded
+        {
+            let others = causal.peer_count();
+            if work.options.ack_level.is_none_or(|ack_level| ack_level.copies(others) <= others) {
+                super::memory::flush_most_keys(causal, now);
+            }
+        }
+        let dot = causal.next_dot();
         let prepared = crdt::Prepared::new(prepared, causal.table(), dot, time_ms);
         if prepared.changes.is_empty() {
             let minimum = self.barrier_for(&work.call);

@@ -13,6 +13,7 @@ use crate::contract::footprint::Footprint;
 use crate::contract::outbox::Outbox;
 
 const MAX_CHUNKS_IN_FLIGHT: u64 = 2;
+const MAX_HELD_BYTES: u64 = 4 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
@@ -37,9 +38,10 @@ struct File {
 #[derive(Debug)]
 struct Incoming {
     file: File,
-    index: u64,
+    repair: u64,
     chunks: VecDeque<Bytes>,
-    meta: Bytes,
+    /// The last log index that the state covers and its metadata, once all chunks have arrived.
+    end: Option<(u64, Bytes)>,
 }
 
 impl File {
@@ -81,15 +83,46 @@ impl Snapshots {
         outbox.outputs.push(Output::Snapshot(SnapshotWrite::Abort { partition, snapshot: number }));
     }
 
-    /// Starts persisting a state received from a peer, aborting any local snapshot.
-    pub fn write_incoming(&mut self, partition: PartitionId, state: StateFile, outbox: &mut Outbox) {
+    /// The file for the state that `repair` receives. Starting it aborts any other.
+    fn incoming(&mut self, partition: PartitionId, repair: u64, outbox: &mut Outbox) -> &mut Incoming {
+        self.abort_incoming_unless(partition, Some(repair), outbox);
+        self.abort_local(partition, outbox);
+        let incoming = self.incoming.take();
+        let new = || Incoming { file: self.next_file(), repair, chunks: VecDeque::new(), end: None };
+        let incoming = incoming.unwrap_or_else(new);
+        self.incoming.insert(incoming)
+    }
+
+    pub fn abort_local(&mut self, partition: PartitionId, outbox: &mut Outbox) {
         if let Some((file, _)) = self.local.take() {
             self.abort(partition, file.number, outbox);
         }
-        let file = self.next_file();
-        let StateFile { chunks, meta, index } = state;
+    }
+
+    fn abort_incoming_unless(&mut self, partition: PartitionId, repair: Option<u64>, outbox: &mut Outbox) {
+        if let Some(incoming) = self.incoming.take_if(|incoming| Some(incoming.repair) != repair) {
+            self.abort(partition, incoming.file.number, outbox);
+        }
+    }
+
+    /// Persists a state received from a peer, or the rest of it.
+    pub fn write_incoming(&mut self, partition: PartitionId, state: StateFile, outbox: &mut Outbox) {
+        let StateFile { repair, chunks, meta, index } = state;
         self.footprint.snapshot_begun(chunks.iter().map(|chunk| chunk.len() as u64).sum());
-        self.incoming = Some(Incoming { file, index, chunks: chunks.into(), meta });
+        let incoming = self.incoming(partition, repair, outbox);
+        incoming.chunks.extend(chunks);
+        incoming.end = Some((index, meta));
+    }
+
+    /// Writes the slices of a large state as they arrive, so that they do not double its memory.
+    fn write_early(&mut self, partition: PartitionId, causal: &mut Causal, outbox: &mut Outbox) {
+        let (repair, limit_bytes) = (causal.state_repair(), outbox.memory.own.limit_bytes);
+        self.abort_incoming_unless(partition, repair, outbox);
+        if let Some(repair) = repair.filter(|_| limit_bytes > 0)
+            && let Some(chunks) = causal.take_state_chunks((limit_bytes / 64).min(MAX_HELD_BYTES))
+        {
+            self.incoming(partition, repair, outbox).chunks.extend(chunks);
+        }
     }
 }
 
@@ -112,6 +145,10 @@ impl Replica {
         is_due
     }
 
+    pub(crate) fn footprint(&mut self) -> &mut Footprint {
+        &mut self.snapshots.footprint
+    }
+
     pub fn is_reclaimed(&self) -> bool {
         self.snapshots.footprint.is_reclaimed()
     }
@@ -122,14 +159,16 @@ impl Replica {
 
     pub(super) fn take_snapshot(&mut self, now: Now, outbox: &mut Outbox) {
         let partition = self.partition;
-        let Some(causal) = &self.causal else { return };
+        let Some(causal) = &mut self.causal else { return };
         let snapshots = &mut self.snapshots;
+        snapshots.write_early(partition, causal, outbox);
         let is_requested = snapshots.footprint.take_request();
         if let Some(incoming) = &mut snapshots.incoming {
             while incoming.file.has_room() {
-                match incoming.chunks.pop_front() {
-                    Some(chunk) => incoming.file.chunk(partition, chunk, outbox),
-                    None => incoming.file.end(partition, incoming.meta.clone(), outbox),
+                match (incoming.chunks.pop_front(), &incoming.end) {
+                    (Some(chunk), _) => incoming.file.chunk(partition, chunk, outbox),
+                    (None, Some((_, meta))) => incoming.file.end(partition, meta.clone(), outbox),
+                    (None, None) => break,
                 }
             }
             return;
@@ -164,10 +203,8 @@ impl Replica {
         let snapshots = &mut self.snapshots;
         let index = if let Some(incoming) = snapshots.incoming.as_mut().filter(|of| of.file.number == number)
         {
-            if !incoming.file.written(sequence) {
-                return;
-            }
-            let index = incoming.index;
+            let (true, Some((index, _))) = (incoming.file.written(sequence), &incoming.end) else { return };
+            let index = *index;
             snapshots.incoming = None;
             if let Some(causal) = &mut self.causal {
                 causal.state_is_durable();
@@ -200,10 +237,10 @@ impl Replica {
             snapshots.log_bytes = self.options.snapshot_log_bytes / 2;
             snapshots.footprint.snapshot_failed();
         }
-        if snapshots.incoming.take_if(|incoming| incoming.file.number == number).is_some()
+        if let Some(incoming) = snapshots.incoming.take_if(|incoming| incoming.file.number == number)
             && let Some(causal) = &mut self.causal
         {
-            causal.state_failed();
+            causal.state_failed(incoming.repair);
         }
     }
 }

@@ -8,9 +8,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_core::{NodeId, Time};
+use consort_data::{Operation, Prepared};
+
+use crate::model::request::Call;
 
 /// How long a peer's report counts. It outlasts the stalls that peers tolerate in a live node.
 pub const REPORT_TTL: Duration = Duration::from_secs(3);
+
+/// Less padding than this is treated like any other small write.
+const MIN_PADDING_BYTES: u64 = 64 << 10;
+/// How long proposed padding counts as used. By then it is usually applied, and part of the measurement.
+const RESERVATION: Duration = Duration::from_secs(1);
 
 /// The memory of a whole node: tables, buffers, retained logs, hints and snapshots in transit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,6 +49,13 @@ pub(crate) struct MemoryPressure {
     /// The nodes with [excess](MemoryUsage::excess_bytes), which may include this one, and when each entry
     /// expires.
     nodes: BTreeMap<NodeId, (MemoryUsage, Time)>,
+    pub own: MemoryUsage,
+    /// With a limit: how much each merged replica may retain for an absent peer before excluding it.
+    pub max_retained_bytes: Option<u64>,
+    /// Whether this shard's merged replicas retain more than a returning peer could receive.
+    pub retains_too_much: bool,
+    /// The padding proposed recently, and when it stops counting.
+    reserved: (u64, Time),
 }
 
 impl MemoryPressure {
@@ -57,6 +72,25 @@ impl MemoryPressure {
 
     pub fn expire(&mut self, now: Time) {
         self.nodes.retain(|_, (_, until)| now < *until);
+    }
+
+    /// Whether snapshots may be received beside the tables that they replace.
+    pub fn has_room_for_snapshots(&self) -> bool {
+        self.own.limit_bytes == 0 || self.own.used_bytes <= self.own.limit_bytes / 4
+    }
+
+    /// The refusal of a write whose [padding](padding_bytes) does not fit on this node.
+    pub fn padding_refusal(&self, node: NodeId, bytes: u64, now: Time) -> Option<String> {
+        let reserved = if now < self.reserved.1 { self.reserved.0 } else { 0 };
+        let usage = MemoryUsage { used_bytes: self.own.used_bytes + reserved + bytes, ..self.own };
+        oom_refusal(Some((node, usage)))
+    }
+
+    pub fn reserve(&mut self, bytes: u64, now: Time) {
+        if now >= self.reserved.1 {
+            self.reserved = (0, now + RESERVATION);
+        }
+        self.reserved.0 += bytes;
     }
 
     /// Among the nodes that `holds` selects, a full one, or else the one with the largest excess.
@@ -77,4 +111,27 @@ pub(crate) fn oom_refusal(highest: Option<(NodeId, MemoryUsage)>) -> Option<Stri
          and has reached its limit of {} bytes; nothing was written",
         node.0, usage.limit_bytes
     ))
+}
+
+/// The memory that a write allocates beyond the ends of strings, if that is a lot. A few bytes of `SETRANGE`
+/// or `SETBIT` can ask every replica for 512 MB, so this cannot wait for the next measurement.
+#[inline]
+pub(crate) fn padding_bytes(
+    call: &Call,
+    prepared: &Prepared,
+    length_of: impl Fn(&[u8]) -> u64,
+) -> Option<u64> {
+    if let Call::Command { command, .. } = call
+        && !matches!(command.name, "setrange" | "setbit" | "bitfield" | "eval")
+    {
+        return None;
+    }
+    let mut ends: BTreeMap<&[u8], u64> = BTreeMap::new();
+    for operation in prepared.mutation.as_ref()?.operations() {
+        if let Ok(Operation::SetRange { key, offset, .. }) = operation {
+            ends.entry(key).and_modify(|end| *end = offset.max(*end)).or_insert(offset);
+        }
+    }
+    let bytes = ends.into_iter().map(|(key, end)| end.saturating_sub(length_of(key))).sum();
+    (bytes >= MIN_PADDING_BYTES).then_some(bytes)
 }

@@ -28,6 +28,7 @@ mod read;
 mod reconfiguration;
 mod recovery;
 mod snapshot;
+mod snapshot_load;
 mod snapshot_transfer;
 pub(crate) mod split;
 mod state;
@@ -185,7 +186,7 @@ impl Replica {
     }
 
     pub fn step(&mut self, from: NodeId, message: raft::Message, now: Now) {
-        if !self.leadership.declines(&message) {
+        if !self.leadership.declines(&message) && !self.is_loading() {
             self.raft.step(from, message, now.time);
         }
     }
@@ -235,6 +236,10 @@ impl Replica {
     }
 
     pub fn set_group(&mut self, group: &Group, now: Now) {
+        if let Some(loading) = &mut self.transfers.loading {
+            loading.group = Some(group.clone());
+            return;
+        }
         let configuration = &group.configuration;
         // An operator's choice or a move takes effect without delay.
         self.leadership.prefer(configuration.preferred(), true);
@@ -279,6 +284,9 @@ impl Replica {
     }
 
     pub fn wake(&mut self, now: Now, alive: &dyn Fn(NodeId) -> bool, outbox: &mut Outbox) {
+        if self.is_loading() {
+            return self.sweep(now, outbox);
+        }
         if self.raft.wake_at() <= now.time {
             self.raft.tick(now.time);
         }
@@ -293,6 +301,9 @@ impl Replica {
     }
 
     pub fn wake_at(&self, now: Now) -> Time {
+        if self.is_loading() {
+            return self.next_sweep;
+        }
         let mut at = self.raft.wake_at().min(self.next_sweep);
         at = at.min(self.acks.wake_at()).min(self.blocked.wake_at()).min(self.reads.wake_at(&self.raft));
         at = at.min(self.transfers.wake_at()).min(self.reconfiguration.wake_at(&self.raft));
@@ -442,6 +453,7 @@ impl Replica {
         let mut more = false;
         let (applied_before, partition_count_before) =
             (self.state.applied(), self.state.split().partition_count);
+        assert!(effects.committed.is_empty() || !self.is_loading(), "no entry commits while the table loads");
         more |= self.apply_all(&mut effects.committed, now, outbox);
         if self.state.applied() > applied_before {
             self.raft.applied(self.state.applied());
@@ -539,7 +551,8 @@ impl Replica {
             term: self.raft.term(),
             leader: self.raft.leader(),
             commit: self.raft.commit(),
-            applied: self.state.applied(),
+            // The digest of a partial table must not be compared.
+            applied: if self.is_loading() { 0 } else { self.state.applied() },
             last_index: self.raft.last_index(),
             log_start: self.raft.log_start(),
             keys: self.state.table().len() as u64,

@@ -440,6 +440,7 @@ impl Replica {
     pub fn is_caught_up(&self) -> bool {
         let (node, membership) = (self.options.node, self.raft.membership());
         membership.contains(node)
+            && !self.is_loading()
             && self.raft.leader().is_some()
             && self.raft.membership_index() <= self.state.applied()
             && self.state.applied() >= self.state.exact_at().max(self.raft.commit())

@@ -323,6 +323,10 @@ impl Replica {
         is_due
     }
 
+    pub(crate) fn footprint(&mut self) -> &mut Footprint {
+        &mut self.snapshots.footprint
+    }
+
     pub fn is_reclaimed(&self) -> bool {
         self.snapshots.footprint.is_reclaimed()
     }

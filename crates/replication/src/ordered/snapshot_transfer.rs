@@ -10,13 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use consort_core::{NodeId, Now, PartitionId, SnapshotWrite, Time};
+use consort_core::{CATALOGUE, NodeId, Now, PartitionId, SnapshotWrite, Time};
 use consort_data::{Cursor, Position, Table};
 use consort_raft::throttle::Throttle;
 use consort_raft::{Raft, SnapshotMeta};
 
 use super::Replica;
 use super::snapshot::{Trailer, slice_bytes};
+use super::snapshot_load::Loading;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
@@ -58,7 +59,8 @@ struct Incoming {
     meta: SnapshotMeta,
     /// The sender's term. Slices from an earlier primary may include writes that were rolled back.
     term: u64,
-    table: Table,
+    /// `None` if memory is short, and the table is [read back](super::snapshot_load) from the file.
+    table: Option<Table>,
     /// The next position wanted; [`TRAILER`] if only the trailer is missing.
     next: Cursor,
     file: u64,
@@ -87,6 +89,7 @@ pub(super) struct Transfers {
     outgoing: BTreeMap<NodeId, Transfer>,
     throttle: Throttle,
     incoming: Option<Incoming>,
+    pub loading: Option<Box<Loading>>,
 }
 
 impl Transfers {
@@ -116,12 +119,12 @@ impl Transfers {
     }
 
     pub fn is_receiving(&self) -> bool {
-        self.incoming.is_some()
+        self.incoming.is_some() || self.loading.is_some()
     }
 
-    /// Whether the incoming snapshot is complete and being made durable.
+    /// Whether the incoming snapshot is complete and being made durable or loaded.
     pub fn is_installing(&self) -> bool {
-        self.incoming.as_ref().is_some_and(|incoming| incoming.finishing.is_some())
+        self.loading.is_some() || self.incoming.as_ref().is_some_and(|incoming| incoming.finishing.is_some())
     }
 
     pub fn abort_incoming(&mut self, partition: PartitionId, outbox: &mut Outbox) {
@@ -328,7 +331,7 @@ impl Replica {
     }
 
     pub fn on_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotChunk, now: Now, outbox: &mut Outbox) {
-        if !self.raft.accept_leader(from, chunk.term, now.time) {
+        if self.is_loading() || !self.raft.accept_leader(from, chunk.term, now.time) {
             return;
         }
         if self.raft.has_diverged() {
@@ -378,7 +381,10 @@ impl Replica {
     fn begin_incoming(&mut self, meta: SnapshotMeta, term: u64, outbox: &mut Outbox) {
         self.snapshots.abort(self.partition, outbox);
         self.transfers.abort_incoming(self.partition, outbox);
-        let (file, table) = (self.snapshots.next_file(), self.state.empty_table());
+        let has_room = outbox.memory.has_room_for_snapshots()
+            || self.state.table().is_empty()
+            || self.partition == CATALOGUE;
+        let (file, table) = (self.snapshots.next_file(), has_room.then(|| self.state.empty_table()));
         self.transfers.incoming = Some(Incoming {
             meta,
             term,
@@ -426,7 +432,9 @@ impl Replica {
             }));
             return;
         };
-        if incoming.next == chunk.from && incoming.table.load(&chunk.bytes).is_ok() {
+        if incoming.next == chunk.from
+            && incoming.table.as_mut().unwrap_or(&mut Table::new()).load(&chunk.bytes).is_ok()
+        {
             incoming.next = next;
             incoming.sequence += 1;
             let bytes = chunk.bytes;
@@ -454,7 +462,7 @@ impl Replica {
         }
     }
 
-    fn acknowledge(&self, to: NodeId, index: u64, next: Option<Cursor>, outbox: &mut Outbox) {
+    pub(super) fn acknowledge(&self, to: NodeId, index: u64, next: Option<Cursor>, outbox: &mut Outbox) {
         let (partition, term) = (self.partition, self.raft.term());
         outbox.send(to, Message::SnapshotAck(SnapshotAck { partition, term, index, next }));
     }
@@ -482,11 +490,15 @@ impl Replica {
         let Some(incoming) = self.transfers.incoming.take() else { return true };
         if let Some((from, trailer)) = incoming.finishing {
             let index = trailer.meta.index;
-            if self.install(incoming.table, trailer, now, outbox) {
+            let is_loaded = incoming.table.is_some();
+            let table = incoming.table.unwrap_or_else(|| self.state.empty_table());
+            if !self.install(table, trailer, now, outbox) {
+                self.acknowledge_log(from, index, outbox);
+            } else if is_loaded {
                 // The file is durable, and a restart resets the log to it.
                 self.acknowledge(from, index, None, outbox);
             } else {
-                self.acknowledge_log(from, index, outbox);
+                self.begin_loading(from, file, incoming.sequence, now, outbox);
             }
         }
         true

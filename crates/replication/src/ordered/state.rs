@@ -3,10 +3,11 @@
 //! It changes only by applying or undoing an entry, or by installing a snapshot.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use consort_core::{CommandClock, EntryKind, PartitionId, Time};
+use consort_core::{CommandClock, EntryKind, Packed, PartitionId, Time};
 use consort_data::slot::SLOTS;
 use consort_data::table::{AccountingRules, Hint, Malformed, Position};
 use consort_data::{Inverse, Mutation, Table};
@@ -31,6 +32,8 @@ pub(super) struct StateMachine {
     applied_term: u64,
     /// The state is exact only from this index on, because the loaded snapshot was taken during writes.
     exact_at: u64,
+    /// Whether the table is still being read from the installed snapshot.
+    is_loading: bool,
     /// Timestamps never fall below the latest one in the log.
     clock: CommandClock,
     tokens: Tokens,
@@ -62,6 +65,7 @@ impl StateMachine {
             applied: 0,
             applied_term: 0,
             exact_at: 0,
+            is_loading: false,
             clock: CommandClock::after(0, now),
             tokens: Tokens::default(),
             split: SplitState::default(),
@@ -114,9 +118,32 @@ impl StateMachine {
         if count < options.replay_from {
             return 0;
         }
+        // The log is freed as it is applied, or a long one would double the memory of its table.
+        let (mut next, mut log_bytes) = (committed.start, 0);
+        while next < committed.end && next == self.applied + 1 {
+            let end =
+                initial.entries.end_of_bytes(next..committed.end, options.snapshot_log_bytes as usize / 4);
+            log_bytes += self.replay_part(&initial.entries, next..end, partition, options, now, outbox);
+            initial.entries.free(committed.start..self.applied + 1, options.raft.memory_tail_bytes);
+            next = end;
+        }
+        initial.applied = self.applied;
+        log_bytes
+    }
+
+    fn replay_part(
+        &mut self,
+        entries: &Packed,
+        indexes: Range<u64>,
+        partition: PartitionId,
+        options: &Options,
+        now: Time,
+        outbox: &mut Outbox,
+    ) -> u64 {
+        let count = indexes.end - indexes.start;
         let (mut last_stamp_ms, mut log_bytes) = (self.clock.latest_ms(), 0);
         let StateMachine { table, tokens, applied, applied_term, .. } = self;
-        let mutations = initial.entries.slices(committed).map_while(|(run, payload)| {
+        let mutations = entries.slices(indexes).map_while(|(run, payload)| {
             let parts = match run.kind {
                 EntryKind::Normal => PayloadRef::parse(payload)?,
                 _ => PayloadRef::default(),
@@ -136,7 +163,6 @@ impl StateMachine {
         if let Err(malformed) = table.apply_all(mutations.flatten(), count as usize) {
             panic!("entry {applied} of partition {} is not a mutation: {}", partition.0, malformed.0);
         }
-        initial.applied = self.applied;
         self.clock = CommandClock::after(last_stamp_ms, now);
         log_bytes
     }
@@ -171,7 +197,15 @@ impl StateMachine {
 
     /// Whether the state has caught up with a snapshot taken during writes.
     pub fn is_exact(&self) -> bool {
-        self.applied >= self.exact_at
+        self.applied >= self.exact_at && !self.is_loading
+    }
+
+    pub fn set_loading(&mut self, is_loading: bool) {
+        self.is_loading = is_loading;
+    }
+
+    pub fn load(&mut self, slice: &[u8]) -> Result<(), Malformed> {
+        self.table.load(slice)
     }
 
     /// The last index whose effects the table may include.

@@ -147,6 +147,9 @@ impl Replica {
         if let Some(refusal) = oom.filter(|_| prepared.grows) {
             return outbox.answers.push((work.requester, Reply::Refused(refusal)));
         }
+        if let Err(refusal) = self.reserve_padding(&work.call, &prepared, now.time, outbox) {
+            return outbox.answers.push((work.requester, Reply::Refused(refusal)));
+        }
         if let Some(deleted) = prepared.mutation.as_ref().filter(|_| read_only && !self.may_delete()) {
             // As in `evaluate_at`.
             let keys = deleted.operations().filter_map(Result::ok).filter_map(|operation| operation.key());

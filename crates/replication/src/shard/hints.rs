@@ -56,6 +56,7 @@ impl Shard {
         let mut hints = Hints::new(self.options.clone(), found, group, now);
         hints.set_members(replica_set);
         hints.set_disk_full(self.disk_full);
+        hints.set_memory_full(self.memory.is_full());
         hints.set_refusing(!self.placement.active.contains(&self.options.node));
         self.insert_replica(partition, Replica::Hints(Box::new(hints)));
     }

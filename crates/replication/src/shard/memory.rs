@@ -1,4 +1,5 @@
-//! Exchanges [memory pressure](crate::model::memory) with the nodes that share a group with this shard.
+//! Exchanges [memory pressure](crate::model::memory) with the nodes that share a group with this shard,
+//! and keeps its logs short enough for a restart to fit into memory.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +13,8 @@ use crate::model::version::Version;
 impl Shard {
     pub(super) fn on_memory(&mut self, usage: MemoryUsage) {
         let before = std::mem::replace(&mut self.memory, usage);
+        self.outbox.memory.own = usage;
+        self.replicas.all_hints_mut().for_each(|(_, hints)| hints.set_memory_full(usage.is_full()));
         self.record_pressure(self.options.node, usage, Time::NEVER);
         let level = |usage: MemoryUsage| (usage.is_full(), usage.excess_bytes() > 0);
         if level(before) != level(usage) {
@@ -34,8 +37,43 @@ impl Shard {
     /// Runs with each round of heartbeats.
     pub(super) fn refresh_pressure(&mut self, now: Now) {
         self.outbox.memory.expire(now.time);
+        self.limit_retention();
         if self.memory.excess_bytes() > 0 {
             self.report_memory();
+        }
+    }
+
+    fn limit_retention(&mut self) {
+        let limit = Some(self.memory.limit_bytes).filter(|bytes| *bytes > 0);
+        let sets =
+            self.placement.replica_sets.values().filter(|set| set.members.contains_key(&self.options.node));
+        let retained =
+            self.replicas.all_merged().filter_map(|(_, replica)| Some(replica.causal()?.retained_bytes()));
+        self.outbox.memory.max_retained_bytes = limit.map(|bytes| bytes / 8 / sets.count().max(1) as u64);
+        self.outbox.memory.retains_too_much = limit.is_some_and(|bytes| retained.sum::<u64>() > bytes / 4);
+    }
+
+    /// The size of the log entries that a restart would load on top of the snapshots.
+    pub fn log_bytes(&mut self) -> u64 {
+        self.replicas.all_mut().filter_map(|(_, replica)| Some(replica.footprint()?.log_bytes())).sum()
+    }
+
+    /// Requests snapshots of the replicas with the longest logs. Snapshots in progress count towards `bytes`.
+    pub(super) fn shorten_logs(&mut self, mut bytes: u64) {
+        let mut candidates = Vec::new();
+        for (partition, replica) in self.replicas.all_mut() {
+            let is_in_progress = replica.snapshot_progress().is_some();
+            match replica.footprint().filter(|footprint| !footprint.is_paused()) {
+                Some(footprint) if is_in_progress => bytes = bytes.saturating_sub(footprint.log_bytes()),
+                Some(footprint) if footprint.log_bytes() > 0 => candidates.push((partition, footprint)),
+                _ => {}
+            }
+        }
+        candidates.sort_by_key(|(_, footprint)| footprint.log_bytes());
+        while let Some((partition, footprint)) = candidates.pop().filter(|_| bytes > 0 && !self.disk_full) {
+            bytes = bytes.saturating_sub(footprint.log_bytes());
+            footprint.request();
+            self.touched.insert(partition);
         }
     }
 

@@ -200,6 +200,12 @@ impl Shard {
             }
             Input::Memory(usage) => self.on_memory(usage),
             Input::Reclaim { on_demand } => self.on_reclaim(on_demand),
+            Input::ShortenLogs { bytes } => self.shorten_logs(bytes),
+            Input::SnapshotRead { partition, snapshot, bytes, next } => {
+                self.with_ordered(partition, |replica, outbox| {
+                    replica.snapshot_read(snapshot, &bytes, next, now, outbox)
+                });
+            }
             Input::PeerLost { node } => self.on_peer_lost(node, now),
             Input::Placement(placement) if placement.epoch < self.placement.epoch => {}
             Input::Placement(placement) => self.set_placement(placement, now),

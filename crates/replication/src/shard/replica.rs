@@ -15,6 +15,7 @@ use consort_core::{NodeId, Now, PartitionId, PersistToken};
 use consort_raft::Deferral;
 
 use super::Shard;
+use crate::contract::footprint::Footprint;
 use crate::contract::outbox::{Outbox, Work};
 use crate::contract::status::PartitionStatus;
 use crate::merged::leaderless::hints::Hints;
@@ -110,6 +111,15 @@ impl Replica {
         match self {
             Replica::Ordered(replica) => replica.snapshot_progress(),
             Replica::Merged(replica) => replica.snapshot_progress(),
+            Replica::Hints(_) => None,
+        }
+    }
+
+    /// `None` for hints, which take no snapshots.
+    pub fn footprint(&mut self) -> Option<&mut Footprint> {
+        match self {
+            Replica::Ordered(replica) => Some(replica.footprint()),
+            Replica::Merged(replica) => Some(replica.footprint()),
             Replica::Hints(_) => None,
         }
     }

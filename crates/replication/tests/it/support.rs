@@ -393,7 +393,7 @@ impl Cluster {
                 let former = self.replies.insert(request, reply);
                 assert!(former.is_none(), "request {request:?} was answered twice");
             }
-            Output::Reclaim { .. } => {}
+            Output::ReadSnapshot { .. } | Output::Reclaim { .. } => {}
             Output::Event(event) => self.events.push((id, event)),
         }
     }

@@ -1,6 +1,7 @@
 //! Clocks, randomness, counters and other utilities that depend on nothing else in the server.
 
 pub(crate) mod aliases;
+pub mod allocator;
 pub mod clock;
 pub mod fd_limit;
 pub mod planted;
@@ -11,3 +12,4 @@ pub mod small_file;
 pub mod stats;
 pub mod stderr;
 pub mod sync;
+pub mod system_memory;

@@ -16,7 +16,7 @@ use crate::base::fd_limit;
 use crate::base::stats::Counter;
 use crate::config::runtime::Settings;
 use crate::config::units::parse_bytes;
-use crate::config::{Redirect, ScanScope};
+use crate::config::{MaxMemory, Redirect, ScanScope};
 
 struct Parameter {
     name: &'static str,
@@ -44,6 +44,7 @@ enum Setter {
     /// `client-output-buffer-limit normal <hard> <soft> <seconds> ...`. Only the hard limit of `normal` is
     /// used.
     OutputBuffer,
+    MaxMemory,
     Password,
     Redirect,
     ScanScope,
@@ -53,7 +54,6 @@ enum Setter {
 
 const SET_IN_FILE: &str = "it is set in the configuration file";
 const ALWAYS_DURABLE: &str = "every acknowledged write is stored on disk; this cannot be turned off";
-const NO_EVICTION: &str = "keys are never evicted";
 const ONE_DATABASE: &str = "there is only one database";
 const NOT_APPLICABLE: &str = "it does not apply to Consort";
 
@@ -102,7 +102,11 @@ const PARAMETERS: &[Parameter] = &[
         get: |context| context.settings.max_clients.get().to_string(),
         setter: Setter::Clients,
     },
-    fixed("maxmemory", |_| "0".into(), NO_EVICTION),
+    Parameter {
+        name: "maxmemory",
+        get: |context| context.settings.maxmemory_bytes.get().to_string(),
+        setter: Setter::MaxMemory,
+    },
     Parameter {
         name: "maxmemory-policy",
         get: |context| context.cluster.state().maxmemory_policy().name().into(),
@@ -310,6 +314,9 @@ impl Parameter {
                 let bytes = parse_bytes(value).ok_or("argument must be a memory value")?;
                 Ok(Checked::Number(between(bytes, *low, *high)?))
             }
+            Setter::MaxMemory => {
+                Ok(Checked::Number(MaxMemory::parse(value).ok_or("argument must be a memory value")?.bytes()))
+            }
             Setter::OutputBuffer => parse_output_buffer_limit(value),
             Setter::Notifications => Ok(Checked::Notifications(
                 NotificationFilter::parse(value)
@@ -344,6 +351,7 @@ impl Parameter {
             (Checked::Number(number), Setter::Number { setting, .. } | Setter::Bytes { setting, .. }) => {
                 setting(settings).set(number);
             }
+            (Checked::Number(number), Setter::MaxMemory) => settings.maxmemory_bytes.set(number),
             (Checked::Number(number), Setter::Clients) => settings.max_clients.set(number),
             (Checked::Number(number), _) => settings.output_buffer_bytes.set(number),
             (Checked::Password(password), _) => {

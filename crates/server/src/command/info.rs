@@ -9,9 +9,10 @@ use consort_replication::merged::leaderless::hints::HintsStatus;
 
 use super::cluster_replies::hex_id;
 use super::connection::uptime_ms;
-use super::process::{operating_system, process, total_memory};
+use super::process::{operating_system, process};
 use super::{Action, Call, Context, REDIS_VERSION, text};
 use crate::base::aliases::{INFO_FIELDS, ROW_FIELDS};
+use crate::base::{allocator, system_memory};
 use crate::state::clients::ExportProgress;
 use crate::state::cluster_view::ClusterState;
 use crate::state::pubsub::ChannelKind;
@@ -143,22 +144,27 @@ fn clients(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("clients_in_timeout_table", 0);
 }
 
-/// `used_memory` is the resident set size; the allocator is not queried.
 fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let process = process();
     let dataset: u64 = state.statuses().map(|status| status.bytes).sum();
-    lines.add_bytes("used_memory", process.resident_bytes);
+    let (used, usage) = (allocator::allocated_bytes(), context.memory.usage());
+    lines.add_bytes("used_memory", used);
     lines.add_bytes("used_memory_rss", process.resident_bytes);
-    lines.add_bytes("used_memory_peak", process.peak_bytes);
-    lines.add("used_memory_overhead", process.resident_bytes.saturating_sub(dataset));
+    lines.add_bytes("used_memory_rss_peak", process.peak_bytes);
+    lines.add_bytes("used_memory_peak", context.memory.peak_bytes());
+    lines.add("used_memory_overhead", used.saturating_sub(dataset));
     lines.add("used_memory_dataset", dataset);
     let (scripts, script_bytes) = context.scripts.size();
     lines.add("number_of_cached_scripts", scripts);
     lines.add_bytes("used_memory_scripts", script_bytes as u64);
-    lines.add_bytes("total_system_memory", total_memory());
-    lines.add_bytes("maxmemory", 0);
+    lines.add_bytes("total_system_memory", system_memory::total_bytes());
+    lines.add_bytes("available_memory", context.memory.available_bytes);
+    lines.add_bytes("replay_log_bytes", context.memory.log_bytes());
+    lines.add("memory_full", u64::from(usage.is_full()));
+    lines.add_bytes("maxmemory", usage.limit_bytes);
     lines.add("maxmemory_policy", state.maxmemory_policy().name());
-    lines.add("mem_fragmentation_ratio", "1.00");
+    lines
+        .add("mem_fragmentation_ratio", format!("{:.2}", process.resident_bytes as f64 / used.max(1) as f64));
     lines.add("mem_allocator", "mimalloc");
 }
 
@@ -204,6 +210,7 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("evicted_keys", stats.evicted_keys.get());
     lines.add("pubsub_channels", context.channels.names(ChannelKind::Channels).len());
     lines.add("pubsub_patterns", context.channels.names(ChannelKind::Patterns).len());
+    lines.add("oom_refusals", stats.errors().get("OOM").copied().unwrap_or(0));
     lines.add("latest_fork_usec", 0);
 }
 

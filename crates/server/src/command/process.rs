@@ -41,13 +41,6 @@ fn parse(status: &str, stat: &str) -> Process {
     }
 }
 
-/// In bytes.
-pub(crate) fn total_memory() -> u64 {
-    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")).unwrap_or_default();
-    line.split_whitespace().next().and_then(|number| number.parse::<u64>().ok()).unwrap_or(0) << 10
-}
-
 /// For example `Linux 6.1.0 x86_64`.
 pub(crate) fn operating_system() -> String {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -79,6 +72,9 @@ mod tests {
 
     #[test]
     fn reports_this_process_memory() {
-        assert!(process().resident_bytes > 0 && total_memory() > process().resident_bytes);
+        assert!(
+            process().resident_bytes > 0
+                && crate::base::system_memory::total_bytes() > process().resident_bytes
+        );
     }
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use consort_replication::catalogue::LIVENESS_WINDOW;
 
 use super::units::{format_bytes, format_duration, parse_bytes, parse_duration};
-use super::{Address, Config, Redirect, ScanScope};
+use super::{Address, Config, MaxMemory, Redirect, ScanScope};
 use crate::base::aliases::CONFIG_FIELDS;
 use crate::config::profile::Profile;
 
@@ -127,6 +127,17 @@ pub const FIELDS: &[Field] = &[
         accepts: "a number from 1 to 256",
         set: |draft, text| put(&mut draft.config.workers, between(text.parse().ok()?, 1, 256)?),
         get: |config| config.workers.to_string(),
+        secret: false,
+    },
+    Field {
+        path: "maxmemory",
+        about: "The memory above which writes that grow data are refused with OOM, in every partition and \
+             keyspace that has a replica on this node. It covers data, buffers and retained logs. A percentage \
+             is a share of the machine's memory, or of the cgroup limit, RLIMIT_AS or RLIMIT_DATA if lower. A \
+             restart or a catch-up can need 1.6 times the limit. 0 means no limit.",
+        accepts: "a size such as 4GiB, a percentage from 1% to 100%, or 0",
+        set: |draft, text| put(&mut draft.config.maxmemory, MaxMemory::parse(text)?),
+        get: |config| quoted(&config.maxmemory.to_string()),
         secret: false,
     },
     Field {
@@ -688,7 +699,7 @@ Without a list the node forms a single-node cluster on ports 7000 and 17000 of t
 
 ## Changing a running node
 
-`CONFIG SET` changes `maxclients`, `timeout`, `proto-max-bulk-len`, `client-output-buffer-limit`,
+`CONFIG SET` changes `maxmemory`, `maxclients`, `timeout`, `proto-max-bulk-len`, `client-output-buffer-limit`,
 `requirepass` and `request-timeout` until the node stops; a cluster that has had a password keeps requiring
 one ([security](how-to/security.md)). Everything else needs a restart. `cluster`, `name` and `workers` are fixed when
 the data folder is created, and `partitions` when the cluster is founded. `NODE SETTING` and

@@ -83,6 +83,7 @@ fn defaults() -> Config {
         partitions: 12,
         replication_factor: 3,
         workers: 1,
+        maxmemory: super::MaxMemory::Percent(super::MaxMemory::DEFAULT_PERCENT),
         password: None,
         redirect: super::Redirect::Aware,
         scan_scope: super::ScanScope::Cluster,

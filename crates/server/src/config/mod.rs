@@ -15,6 +15,7 @@ use crate::config::profile::Profile;
 
 pub(crate) mod field;
 mod load;
+mod max_memory;
 mod nodes;
 pub(crate) mod profile;
 pub(crate) mod redact;
@@ -23,6 +24,7 @@ pub(crate) mod units;
 mod validate;
 
 pub use load::{ConfigError, Loaded, Sources, load};
+pub use max_memory::MaxMemory;
 pub(crate) use nodes::MAX_WEIGHT;
 
 /// The idle time after which a client is probed, as with Redis's `tcp-keepalive`. Otherwise a blocked client
@@ -114,6 +116,7 @@ pub struct Config {
     /// The initial number of replicas of each partition.
     pub replication_factor: usize,
     pub workers: usize,
+    pub maxmemory: MaxMemory,
     pub password: Option<String>,
     pub redirect: Redirect,
     pub scan_scope: ScanScope,

@@ -10,6 +10,8 @@ use crate::config::{Config, Redirect, ScanScope};
 #[derive(Debug, Default)]
 pub struct Settings {
     pub max_clients: Counter,
+    /// 0 means no limit.
+    pub maxmemory_bytes: Counter,
     /// A change applies only to new connections.
     pub bulk_bytes: Counter,
     pub output_buffer_bytes: Counter,
@@ -25,6 +27,7 @@ impl Settings {
     pub fn new(config: &Config) -> Settings {
         let settings = Settings::default();
         settings.max_clients.set(config.limits.max_clients as u64);
+        settings.maxmemory_bytes.set(config.maxmemory.bytes());
         settings.bulk_bytes.set(config.limits.bulk_bytes as u64);
         settings.output_buffer_bytes.set(config.limits.output_buffer_bytes as u64);
         settings.idle_timeout_ms.set(config.limits.idle_timeout.as_millis() as u64);

@@ -143,6 +143,7 @@ fn run_worker(
     bus: Arc<Bus>,
     started: oneshot::Sender<Result<LogHandle, String>>,
 ) {
+    crate::base::allocator::batch_counts();
     let folder = shard_folder(&node.context.config.data, index);
     let opened = log_writer::open(node.clone(), bus.inboxes[index].clone(), index, &folder);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();

@@ -19,6 +19,7 @@ use crate::state::cluster_view::ClusterView;
 use crate::state::functions::Functions;
 use crate::state::imports::Imports;
 use crate::state::link_faults::LinkFaults;
+use crate::state::memory::Memory;
 use crate::state::pubsub::{ChannelKind, Channels, Topic};
 use crate::state::rewrite::Rewrite;
 use crate::state::saves::Saves;
@@ -31,6 +32,7 @@ pub struct Context {
     pub settings: Arc<Settings>,
     pub clients: Arc<Clients>,
     pub stats: Arc<Stats>,
+    pub memory: Arc<Memory>,
     pub cluster: Arc<ClusterView>,
     pub users: Arc<Users>,
     pub link_faults: Arc<LinkFaults>,
@@ -53,9 +55,11 @@ pub struct Context {
 impl Context {
     pub fn new(config: Arc<Config>, cluster: Arc<ClusterView>, incarnation: u64) -> Context {
         let (notification_filter, clients) = <(Arc<SharedNotificationFilter>, Arc<Clients>)>::default();
+        let settings = Arc::new(Settings::new(&config));
         Context {
             tracking: Arc::new(Tracking::new(notification_filter.clone(), clients.clone())),
-            settings: Arc::new(Settings::new(&config)),
+            memory: Arc::new(Memory::new(settings.clone(), config.workers)),
+            settings,
             users: Arc::new(Users::new(config.password.as_deref())),
             config,
             clients,

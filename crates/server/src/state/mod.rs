@@ -9,6 +9,7 @@ pub mod copies;
 pub mod functions;
 pub mod imports;
 pub mod link_faults;
+pub mod memory;
 pub mod monitor;
 pub mod publish;
 pub mod pubsub;

@@ -111,10 +111,12 @@ impl Worker {
         if due {
             state.inputs.push_back(Input::Wake);
         }
+        self.check_logs(state, now.time);
         let began = Instant::now();
         let is_late = || began.elapsed() > MAX_BATCH_TIME;
         while !state.inputs.is_empty() && !is_late() {
             while let Some(input) = state.inputs.pop_front() {
+                self.report_memory(state, now);
                 state.shard.step(now, input, &mut state.outputs);
                 if is_late() {
                     break;
@@ -266,6 +268,9 @@ impl Worker {
                 Output::Persist(batch) => state.jobs.push(Job::Persist(batch)),
                 Output::Fetch { partition, from, to, max_bytes } => {
                     state.jobs.push(Job::Fetch { partition, from, to, max_bytes });
+                }
+                Output::ReadSnapshot { partition, snapshot, offset } => {
+                    state.jobs.push(Job::ReadSnapshot { partition, snapshot, offset });
                 }
                 Output::Snapshot(write) => state.jobs.push(Job::Snapshot(write)),
                 Output::Reclaim { on_demand, is_complete } => {

@@ -9,6 +9,7 @@ pub mod bus;
 mod events;
 pub mod inbox;
 pub mod log_writer;
+mod memory;
 pub mod partial;
 pub mod replies;
 
@@ -108,6 +109,7 @@ struct State {
     deliveries: Vec<Delivery>,
     reply_targets: Slab<ReplyTo>,
     in_flight: InFlight,
+    memory: memory::Reported,
     for_workers: Vec<ForWorker>,
     outbox: Outbox,
     jobs: Vec<Job>,
@@ -173,6 +175,7 @@ impl Worker {
             deliveries: Vec::new(),
             reply_targets: Slab::new(),
             in_flight: InFlight::default(),
+            memory: memory::Reported::default(),
             for_workers: (0..workers).map(|_| ForWorker::default()).collect(),
             outbox: Outbox::default(),
             jobs: Vec::new(),

@@ -21,6 +21,7 @@ mod import;
 mod leaderless;
 mod limits;
 mod membership;
+mod memory;
 mod multi_primary;
 mod notifications;
 mod order;
@@ -43,6 +44,10 @@ mod support;
 mod tracking;
 mod transactions;
 mod upgrade;
+
+#[global_allocator]
+static ALLOCATOR: consort_server::CountingAllocator<std::alloc::System> =
+    consort_server::CountingAllocator(std::alloc::System);
 
 /// The entry point of a node's child process ([`support::Node`]).
 #[test]

@@ -169,6 +169,13 @@ impl Client {
         Some(bytes.freeze())
     }
 
+    /// When the running operation began, if it is a single command that always grows data.
+    pub fn growing_since(&self) -> Option<TrueTime> {
+        let running = self.running.as_ref()?;
+        let grows = matches!(running.intent, Intent::Set { .. } | Intent::Increment { token: None, .. });
+        grows.then_some(running.first_invoked)
+    }
+
     pub fn describe(&self) -> String {
         self.running.as_ref().map_or_else(String::new, |running| format!("{:?}", running.intent))
     }
@@ -223,6 +230,16 @@ impl Client {
             && ["DISKFULL", "NOREPLICAS"].iter().any(|code| text.starts_with(code))
         {
             return Err(Violation::new("reads", format!("{:?} was refused: {text}", running.intent)));
+        }
+        if let Some(Value::Error(text)) = running.replies.last()
+            && text.starts_with("OOM")
+        {
+            shared.counters.add("memory.refused");
+            let frees =
+                matches!(running.intent, Intent::Delete { .. } | Intent::Pop { .. } | Intent::Expire { .. });
+            if frees || running.intent.is_read() {
+                return Err(Violation::new("memory", format!("{:?} was refused: {text}", running.intent)));
+            }
         }
         if running.first_reply.is_some() {
             return Ok(self.on_repeated(running, outcome, shared));

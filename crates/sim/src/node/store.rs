@@ -171,6 +171,17 @@ impl Store {
         Ok(self.journal.fetch(partition, from, to, max_bytes)?)
     }
 
+    pub fn read_snapshot(
+        &mut self,
+        partition: PartitionId,
+        snapshot: u64,
+        offset: u64,
+    ) -> Result<Option<Input>, StoreError> {
+        self.finish_direct_write()?;
+        let chunk = self.journal.read_snapshot(partition, snapshot, offset)?;
+        Ok(chunk.map(|(bytes, next)| Input::SnapshotRead { partition, snapshot, bytes, next }))
+    }
+
     pub fn snapshot(&mut self, write: SnapshotWrite) -> Result<Option<Input>, StoreError> {
         self.finish_direct_write()?;
         let (partition, snapshot) = write.file();

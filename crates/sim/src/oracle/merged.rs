@@ -223,6 +223,9 @@ impl MergedOracle {
         let violation = |text: String| {
             Err(Violation::new("merged", format!("node {} of {:x}: {text}", node.0, partition.0)))
         };
+        if !replica.has_table() {
+            return Ok(());
+        }
         let found = replica.table().digest();
         if found != replica.table().recompute_digest() {
             return violation("the running digest is wrong".into());

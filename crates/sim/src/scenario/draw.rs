@@ -117,6 +117,7 @@ impl Scenario {
             cache: None,
             backups: false,
             upgrades: false,
+            memory: false,
             reclaims: false,
             hot_reads: 0,
             clients: random.between(4, 9) as usize,
@@ -191,6 +192,8 @@ consort_core::enum_with_all! {
         Clocks,
         /// A majority is lost and the survivors are recovered by force, in any strategy.
         Recovery,
+        /// Nodes reach their `maxmemory`, in any strategy.
+        Memory,
         /// Nodes reclaim disk space all the time, on any strategy and among its usual faults.
         Disk,
     }
@@ -250,6 +253,7 @@ impl Scenario {
             }
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
             Focus::Recovery => scenario = Scenario::draw_with_lost_quorum(random),
+            Focus::Memory => scenario = Scenario::draw_with_memory_pressure(random),
             Focus::Members => {
                 scenario.nodes = 5;
                 scenario.replication_factor = 3;

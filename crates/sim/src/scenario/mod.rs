@@ -8,6 +8,7 @@
 mod cache;
 mod clocks;
 mod draw;
+mod memory;
 mod recovery;
 mod text;
 
@@ -93,6 +94,8 @@ pub enum Fault {
     Finalize,
     /// Most nodes are lost for good. An operator recovers the survivors by force and rebuilds the others.
     LoseQuorum,
+    /// A node's memory exceeds its `maxmemory`.
+    MemoryFull,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -196,6 +199,9 @@ pub struct Scenario {
     /// The cluster is founded by the previous release.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgrades: bool,
+    /// The nodes have a `maxmemory`, and are too close to it for a second copy of a table or a long log.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub memory: bool,
     /// Nodes reclaim disk space at intervals and on demand, and their segments vary in size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reclaims: bool,

@@ -17,6 +17,7 @@ pub enum FaultEnd {
     Network,
     RestoreDiskSpeed(usize),
     RestoreDiskSpace(usize),
+    FreeMemory(usize),
     CorrectWallClock(usize),
     /// Cut the power of a machine whose disk ignores syncs.
     PowerCut(usize),
@@ -82,6 +83,7 @@ impl World {
                 self.nodes[node].disk.copy_on_write(free_bytes.is_multiple_of(2));
                 self.schedule_fault_end(number, lasts, FaultEnd::RestoreDiskSpace(node));
             }
+            Fault::MemoryFull => self.fill_memory(number, lasts),
             Fault::SyncFails => self.fail_sync(number, lasts),
             Fault::WallJump => self.jump_wall_clock(number, lasts),
             Fault::WallStep => self.step_wall_clocks(1, lasts),
@@ -163,6 +165,7 @@ impl World {
                     self.nodes[node].disk.limit_space(None);
                 }
             }
+            FaultEnd::FreeMemory(node) => self.free_memory(node),
             FaultEnd::CorrectWallClock(node) => self.nodes[node].clock.set_wall_offset(0),
             FaultEnd::PowerCut(node) => {
                 self.kill_node(node, true);

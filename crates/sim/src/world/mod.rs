@@ -15,6 +15,7 @@ mod export;
 mod faults;
 mod forced;
 mod hints;
+mod memory;
 mod nodes;
 mod operator;
 mod promises;
@@ -209,6 +210,7 @@ pub struct World {
     backup: backup::Backup,
     upgrade: upgrade::Upgrade,
     disaster: recovery::Disaster,
+    memory: memory::Memory,
     pub counters: Counters,
     pub story: Story,
 }
@@ -285,6 +287,7 @@ impl World {
             backup: backup::Backup::new(scenario.chance),
             upgrade: upgrade::Upgrade::default(),
             disaster: recovery::Disaster::default(),
+            memory: memory::Memory::default(),
             counters: Counters::default(),
             story: Story::new(keep_story),
             scenario,

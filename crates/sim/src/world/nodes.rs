@@ -152,6 +152,9 @@ impl World {
         let message = wire::decode(frame)
             .map_err(|error| Violation::new("wire", format!("cannot decode a message: {}", error.0)))?;
         self.log(|| format!("{} -> {}  {}", from.0, identity.0, super::effects::summarize(&message)));
+        if let wire::Message::Memory(usage) = message {
+            self.on_memory_report(to, from, usage);
+        }
         self.enqueue(to, generation, Input::Message { from, incarnation, message });
         Ok(())
     }
@@ -282,6 +285,17 @@ impl World {
                             self.queue.push(at, Event::Completed { node, generation, input });
                         }
                         Err(error) => self.on_disk_result(node, Err(error)),
+                    }
+                }
+                Output::ReadSnapshot { partition, snapshot, offset } => {
+                    self.counters.add("memory.chunks_read_back");
+                    let Some(process) = self.process(node, generation) else { return Ok(()) };
+                    match process.store.read_snapshot(partition, snapshot, offset) {
+                        Ok(Some(input)) => {
+                            let at = self.at + self.sync_time(node);
+                            self.queue.push(at, Event::Completed { node, generation, input });
+                        }
+                        result => self.on_disk_result(node, result.map(drop)),
                     }
                 }
                 Output::Snapshot(write) => self.on_snapshot_write(node, generation, write),

@@ -31,6 +31,7 @@ impl World {
     pub(super) fn on_tick(&mut self) -> Result<(), Violation> {
         self.queue.push(self.at + TICK, Event::Tick);
         self.periodic_checks()?;
+        self.measure_memory();
         self.step_rolling_rebuild()?;
         self.step_recovery()?;
         self.step_reclaims();

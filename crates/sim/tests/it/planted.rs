@@ -182,9 +182,15 @@ fn shrinking_preserves_the_failure() {
 #[test]
 #[ignore = "long: ./test simulator"]
 fn focused_seeds_pass() {
-    for focus in
-        [Focus::Members, Focus::Pauses, Focus::Elections, Focus::Moves, Focus::Merged, Focus::Leaderless]
-    {
+    for focus in [
+        Focus::Members,
+        Focus::Pauses,
+        Focus::Elections,
+        Focus::Moves,
+        Focus::Merged,
+        Focus::Leaderless,
+        Focus::Memory,
+    ] {
         for seed in 1..=8 {
             let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
             assert_eq!(outcome.violation, None, "{focus:?}, seed {seed}");

@@ -16,9 +16,12 @@ use super::index::{Index, Partition};
 /// The size of table chunks, so that tables can reuse these buffers once freed. Other sizes would stay
 /// unused, and fresh memory costs a page fault per chunk.
 const PACK_BUFFER_BYTES: usize = consort_core::CHUNK_BYTES;
-/// Longer payloads get their own copy, and beyond `MAX_COPIED_BYTES` share the read buffer.
-const MAX_PACKED_BYTES: usize = PACK_BUFFER_BYTES / 4;
-const MAX_COPIED_BYTES: usize = 64 << 10;
+/// Payloads that would waste much of such a buffer go into buffers of up to this size, which the allocator
+/// frees whole. Single copies would share their pages with other partitions' until all logs are applied.
+const LARGE_BUFFER_BYTES: usize = 1 << 20;
+const MAX_SMALL_BYTES: usize = PACK_BUFFER_BYTES / 16;
+/// Longer payloads share the read buffer.
+const MAX_PACKED_BYTES: usize = u16::MAX as usize;
 
 /// A partition's entries, copied out of the read buffers. There they are interleaved with other partitions'
 /// entries, so startup would need memory for the whole log on top of all tables.
@@ -29,6 +32,7 @@ struct Runs {
     /// The run being built. `next` is the position, epoch and kind that an entry needs to extend it.
     open: Packer,
     next: (u64, u64, u8),
+    packed_bytes: usize,
 }
 
 impl Runs {
@@ -39,16 +43,16 @@ impl Runs {
             self.close();
         }
         if bytes.len() > MAX_PACKED_BYTES {
-            let owned = if bytes.len() > MAX_COPIED_BYTES {
-                buffer.slice(payload)
-            } else {
-                Bytes::copy_from_slice(bytes)
-            };
-            return self.insert(tag, owned.into());
+            return self.insert(tag, buffer.slice(payload).into());
         }
+        self.packed_bytes += bytes.len();
         while !self.open.try_push(bytes) {
             self.close();
-            self.open = Packer::with_capacity(PACK_BUFFER_BYTES);
+            self.open = Packer::with_capacity(match bytes.len() {
+                ..=MAX_SMALL_BYTES => PACK_BUFFER_BYTES,
+                // Buffers grow with the log, so that thousands of short logs need little.
+                _ => (self.packed_bytes + PACK_BUFFER_BYTES).min(LARGE_BUFFER_BYTES),
+            });
         }
         self.next = (header.position + 1, header.epoch, header.entry_kind);
     }

@@ -19,7 +19,7 @@ use std::{fmt, io};
 
 pub use format::VERSION;
 use format::{HEADER_BYTES, Kind};
-pub use read::read;
+pub use read::{read, read_chunk};
 
 use crate::disk::{Disk, File};
 use crate::error::Failure;

@@ -74,3 +74,40 @@ pub fn read<D: Disk>(
     }
     unreachable!("the loop ends at the end of the file")
 }
+
+/// Reads one chunk of a file that this process finished, and returns it with the offset of the next. Offset 0
+/// means the first chunk. `None` if the file is not snapshot `number`.
+pub fn read_chunk<D: Disk>(
+    disk: &D,
+    finished: Finished,
+    number: u64,
+    offset: u64,
+) -> Result<Option<(Bytes, u64)>, OpenError> {
+    let name = finished_name(finished);
+    let file = disk.open(&name, false).map_err(Failure::during("open", &name))?;
+    let length = file.length().map_err(Failure::during("measure", &name))?;
+    let damage = |offset: u64, reason: &str| OpenError::Corrupt(Damage::new(&name, offset, reason));
+    let fetch = |offset, buffer: &mut [u8]| {
+        read_exact_at(&file, offset, buffer).map_err(Failure::during("read", &name))
+    };
+    let (mut header, mut head) = ([0; HEADER_BYTES], [0; FRAME_BYTES]);
+    fetch(0, &mut header)?;
+    let Ok((found, seed)) = format::decode_header(&header, finished.partition) else {
+        return Err(damage(0, "the header is not valid"));
+    };
+    if found != number {
+        return Ok(None);
+    }
+    let offset = offset.max(HEADER_BYTES as u64);
+    fetch(offset, &mut head)?;
+    let (frame, after) = (format::decode_frame(&head), offset + FRAME_BYTES as u64);
+    if frame.length > length.saturating_sub(after) || frame.kind != Kind::Chunk as u32 {
+        return Err(damage(offset, "the header of a chunk is wrong"));
+    }
+    let mut content = vec![0; frame.length as usize];
+    fetch(after, &mut content)?;
+    match format::is_intact(seed, &head, &content) {
+        true => Ok(Some((content.into(), after + frame.length))),
+        false => Err(damage(offset, "the checksum of a chunk does not match")),
+    }
+}

@@ -594,7 +594,8 @@ impl World {
             } else if let Some(meta) = replica.snapshot_end(snapshot)
                 && state.pending_state.is_none()
             {
-                let file = StateFile { chunks: std::mem::take(chunks), meta, index: snapshot.index() };
+                let file =
+                    StateFile { repair: 0, chunks: std::mem::take(chunks), meta, index: snapshot.index() };
                 state.snapshot = None;
                 state.pending_state = Some((now_ns, false, file));
             }

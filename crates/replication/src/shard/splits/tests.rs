@@ -95,7 +95,11 @@ impl Node {
                 Output::Reply { id, reply, .. } => {
                     self.replies.insert(id.0, reply);
                 }
-                Output::Send { .. } | Output::Fetch { .. } | Output::Reclaim { .. } | Output::Event(_) => {}
+                Output::Send { .. }
+                | Output::Fetch { .. }
+                | Output::ReadSnapshot { .. }
+                | Output::Reclaim { .. }
+                | Output::Event(_) => {}
             }
         }
         if self.writes_snapshots {

@@ -69,6 +69,11 @@ pub enum Job {
         max_bytes: usize,
     },
     Snapshot(SnapshotWrite),
+    ReadSnapshot {
+        partition: PartitionId,
+        snapshot: u64,
+        offset: u64,
+    },
     /// Returns unused space. It is queued again, with `has_begun`, until the compaction is done.
     Reclaim {
         on_demand: bool,

@@ -16,6 +16,7 @@ pub(super) const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs a log thread and exits the process if it panics: a node that no longer writes must not appear alive.
 pub(super) fn run_or_exit<D: Disk>(log: LogThread<D>) {
+    crate::base::allocator::batch_counts();
     let folder = log.writer.folder.clone();
     if catch_unwind(AssertUnwindSafe(|| log.run())).is_err() {
         exit_process(&folder, &"the log thread panicked, see the message above");
@@ -185,6 +186,11 @@ impl<D: Disk> LogThread<D> {
                 let entries = self.writer.journal.lock().fetch(partition, from, to, max_bytes);
                 let entries = entries.unwrap_or_else(|error| self.writer.die(&error));
                 Some(Input::Fetched { partition, from, entries })
+            }
+            Some(Job::ReadSnapshot { partition, snapshot, offset }) => {
+                let chunk = self.writer.journal.lock().read_snapshot(partition, snapshot, offset);
+                let chunk = chunk.unwrap_or_else(|error| self.writer.die(&error));
+                chunk.map(|(bytes, next)| Input::SnapshotRead { partition, snapshot, bytes, next })
             }
             Some(Job::Snapshot(write)) => {
                 let (partition, snapshot) = write.file();

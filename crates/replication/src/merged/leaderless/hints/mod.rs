@@ -118,6 +118,7 @@ pub(crate) struct Hints {
     events: Vec<causal::Event>,
     is_full: bool,
     disk_full: bool,
+    memory_full: bool,
     /// Whether the node is leaving.
     is_refusing: bool,
     poll_at: Time,
@@ -151,6 +152,7 @@ impl Hints {
             events: Vec::new(),
             is_full: false,
             disk_full: false,
+            memory_full: false,
             is_refusing: false,
             poll_at: now.time,
             round: 0,
@@ -195,6 +197,10 @@ impl Hints {
 
     pub fn set_disk_full(&mut self, full: bool) {
         self.disk_full = full;
+    }
+
+    pub fn set_memory_full(&mut self, full: bool) {
+        self.memory_full = full;
     }
 
     pub fn set_refusing(&mut self, refuses: bool) {
@@ -275,7 +281,7 @@ impl Hints {
             return;
         }
         let is_full = self.log_bytes + bytes.len() as u64 > self.options.hint_bytes;
-        if is_full || self.disk_full || self.is_refusing {
+        if is_full || self.disk_full || self.memory_full || self.is_refusing {
             self.refused += 1;
             if is_full && !self.is_full {
                 self.is_full = true;
@@ -398,7 +404,7 @@ impl Hints {
     }
 
     fn send_acks(&mut self, outbox: &mut Outbox) {
-        let accepts_more = !self.is_full && !self.disk_full && !self.is_refusing;
+        let accepts_more = !self.is_full && !self.disk_full && !self.memory_full && !self.is_refusing;
         for (&node, sender) in &mut self.senders {
             if !sender.ack_due && sender.acknowledged == self.durable {
                 continue;

@@ -1,0 +1,105 @@
+//! A writer fills the cluster; a full node restarts, and then catches up with different data.
+
+use std::process::Command;
+
+use super::{CAP_BYTES, Cluster, NODES};
+
+const VALUE_BYTES: usize = 4000;
+const BATCH: usize = 500;
+
+/// Writes new keys, and goes on for a while after the cluster is full.
+fn fill(cluster: &Cluster, round: u32) {
+    let mut connection = cluster.eventually("a connection", || cluster.connect(0));
+    let (value, mut next, mut refused_batches) = (vec![b'v'; VALUE_BYTES], 0, 0);
+    cluster.eventually("the cluster to refuse writes", || {
+        let mut batch = redis::pipe();
+        for key in next..next + BATCH {
+            batch.set(format!("k:{round}:{key}"), &value[..]);
+        }
+        next += BATCH;
+        let before = cluster.info(0, "oom_refusals")?;
+        let _ = batch.exec(&mut connection);
+        let is_refused = cluster.info(0, "oom_refusals")? - before > BATCH as u64 * 9 / 10;
+        // Earlier refusals are temporary: buffers drain, and absent replicas are excluded.
+        refused_batches +=
+            u32::from(is_refused && cluster.info(0, "used_memory_dataset")? > CAP_BYTES / 5 * 2);
+        (refused_batches >= 10).then_some(())
+    });
+}
+
+fn wait_until_equal(cluster: &Cluster) -> u64 {
+    cluster.eventually("equal replicas", || {
+        let sizes: Vec<u64> =
+            (0..NODES).map(|node| cluster.info(node, "used_memory_dataset")).collect::<Option<_>>()?;
+        sizes.iter().all(|size| *size == sizes[0]).then_some(sizes[0])
+    })
+}
+
+fn survives(number: u8, strategy: &str) {
+    let mut cluster = Cluster::start(number);
+    let create = format!("KEYSPACE CREATE k: STRATEGY {strategy}");
+    cluster.eventually("the keyspace", || {
+        // An attempt that failed may still have taken effect.
+        cluster.call::<()>(0, &create);
+        cluster.call::<()>(0, "KEYSPACE INFO k:")
+    });
+    assert_eq!(cluster.info(0, "maxmemory"), Some(CAP_BYTES / 2));
+    fill(&cluster, 1);
+    let data_bytes = wait_until_equal(&cluster);
+    let steady = cluster.peak_bytes(2);
+
+    cluster.kill(2);
+    cluster.start_node(2);
+    assert_eq!(wait_until_equal(&cluster), data_bytes);
+    let restart = cluster.peak_bytes(2);
+
+    cluster.eventually("a lower limit", || cluster.call::<()>(1, "CONFIG SET maxmemory 100mb"));
+    cluster.eventually("the alarm", || {
+        let status = Command::new(env!("CARGO_BIN_EXE_consort"))
+            .args(["ctl", "status", "--addr", &cluster.address(0)])
+            .output();
+        String::from_utf8_lossy(&status.ok()?.stdout).contains("node n1: memory is full").then_some(())
+    });
+    cluster.eventually("the old limit", || cluster.call::<()>(1, "CONFIG SET maxmemory 200mb"));
+
+    cluster.kill(2);
+    cluster.eventually("a read", || cluster.call::<u64>(0, "DBSIZE").filter(|keys| *keys > 0));
+    cluster.eventually("the flush", || cluster.call::<()>(0, "FLUSHALL"));
+    cluster.eventually("memory to return", || {
+        (cluster.info(0, "used_memory_rss")? < CAP_BYTES / 3).then_some(())
+    });
+    fill(&cluster, 2);
+    cluster.start_node(2);
+    let refilled_bytes = wait_until_equal(&cluster);
+    let [data, steady, restart, refilled] =
+        [data_bytes, steady, restart, refilled_bytes].map(|bytes| bytes >> 20);
+    let peaks: Vec<u64> = (0..NODES).map(|node| cluster.peak_bytes(node) >> 20).collect();
+    println!(
+        "{strategy}: {data} MiB of data in {steady}, restart {restart}; {refilled} MiB, catch-up {peaks:?}"
+    );
+}
+
+#[test]
+#[ignore = "long: ./test survival"]
+fn raft_survives_a_memory_cap() {
+    survives(101, "raft");
+}
+
+/// One group holds all data, so its snapshot does not fit beside the table that it replaces.
+#[test]
+#[ignore = "long: ./test survival"]
+fn primary_replica_survives_a_memory_cap() {
+    survives(102, "primary-replica ACK sync GROUPS 1");
+}
+
+#[test]
+#[ignore = "long: ./test survival"]
+fn multi_primary_survives_a_memory_cap() {
+    survives(103, "multi-primary");
+}
+
+#[test]
+#[ignore = "long: ./test survival"]
+fn leaderless_survives_a_memory_cap() {
+    survives(104, "leaderless");
+}

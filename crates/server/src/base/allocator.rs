@@ -1,0 +1,74 @@
+//! Counts the bytes that the process has allocated, which is the figure that `maxmemory` limits.
+//!
+//! The resident set would not do: it shrinks long after a delete, or never if the allocator reuses the pages.
+#![allow(unsafe_code)]
+
+use std::alloc::{GlobalAlloc, Layout};
+use std::cell::Cell;
+use std::sync::atomic::{AtomicIsize, Ordering};
+
+/// How far the count of one batching thread may be off.
+const BATCH_BYTES: isize = 32 << 10;
+
+static ALLOCATED: AtomicIsize = AtomicIsize::new(0);
+
+thread_local! {
+    /// The bytes not yet added to the total, and the size at which they are added.
+    static UNCOUNTED: Cell<isize> = const { Cell::new(0) };
+    static THRESHOLD: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Wraps the global allocator. A program that runs a node must install it, or `maxmemory` sees no memory.
+#[derive(Debug)]
+pub struct CountingAllocator<A>(pub A);
+
+pub fn allocated_bytes() -> u64 {
+    ALLOCATED.load(Ordering::Relaxed).max(0) as u64
+}
+
+/// Spares the calling thread an atomic operation per allocation. Only for threads that live as long as the
+/// process, because the remainder of a thread that ends is never counted.
+pub fn batch_counts() {
+    THRESHOLD.set(BATCH_BYTES as usize);
+}
+
+#[inline(always)]
+fn count(bytes: isize) {
+    let uncounted = UNCOUNTED.get() + bytes;
+    UNCOUNTED.set(uncounted);
+    if uncounted.unsigned_abs() > THRESHOLD.get() {
+        ALLOCATED.fetch_add(UNCOUNTED.replace(0), Ordering::Relaxed);
+    }
+}
+
+// SAFETY: every call is forwarded unchanged to `A`, and counting neither allocates nor panics. Failed
+// allocations are counted too, since they end the process.
+unsafe impl<A: GlobalAlloc> GlobalAlloc for CountingAllocator<A> {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        count(layout.size() as isize);
+        unsafe { self.0.alloc(layout) }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        count(layout.size() as isize);
+        unsafe { self.0.alloc_zeroed(layout) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        count(size as isize - layout.size() as isize);
+        unsafe { self.0.realloc(pointer, layout, size) }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        count(-(layout.size() as isize));
+        unsafe { self.0.dealloc(pointer, layout) }
+    }
+}
+
+#[cfg(test)]
+#[global_allocator]
+static ALLOCATOR: CountingAllocator<std::alloc::System> = CountingAllocator(std::alloc::System);

@@ -1,0 +1,75 @@
+//! The `maxmemory` setting: a size, or a share of the memory that the system grants the process.
+
+use std::fmt;
+
+use super::units::{format_bytes, parse_bytes};
+use crate::base::system_memory;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MaxMemory {
+    /// 0 means no limit.
+    Bytes(u64),
+    Percent(u8),
+}
+
+impl MaxMemory {
+    /// The rest is for the allocator's overhead, for replaying the log at a restart and for catching up.
+    pub const DEFAULT_PERCENT: u8 = 50;
+
+    pub fn parse(text: &str) -> Option<MaxMemory> {
+        let text = text.trim().to_ascii_lowercase();
+        if let Some(percent) = text.strip_suffix('%') {
+            return percent
+                .parse()
+                .ok()
+                .filter(|percent| (1..=100).contains(percent))
+                .map(MaxMemory::Percent);
+        }
+        // As in Redis, a unit without `b` is decimal.
+        let decimal =
+            |(unit, scale): (char, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(scale);
+        let units = [('k', 1_000), ('m', 1_000_000), ('g', 1_000_000_000)];
+        let bytes = parse_bytes(&text).or_else(|| units.into_iter().find_map(decimal))?;
+        (bytes <= 1 << 60).then_some(MaxMemory::Bytes(bytes))
+    }
+
+    /// 0 means no limit, which is also the share of a system that does not report its memory.
+    pub fn bytes(self) -> u64 {
+        match self {
+            MaxMemory::Bytes(bytes) => bytes,
+            MaxMemory::Percent(percent) => {
+                (u128::from(system_memory::available_bytes().unwrap_or(0)) * u128::from(percent) / 100) as u64
+            }
+        }
+    }
+}
+
+impl fmt::Display for MaxMemory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            MaxMemory::Bytes(bytes) => f.write_str(&format_bytes(*bytes)),
+            MaxMemory::Percent(percent) => write!(f, "{percent}%"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn accepts_sizes_and_shares() {
+        for (text, expected) in [
+            ("0", MaxMemory::Bytes(0)),
+            ("100mb", MaxMemory::Bytes(100 << 20)),
+            ("100M", MaxMemory::Bytes(100_000_000)),
+            ("25%", MaxMemory::Percent(25)),
+        ] {
+            assert_eq!(MaxMemory::parse(text), Some(expected));
+            assert_eq!(MaxMemory::parse(&expected.to_string()), Some(expected));
+        }
+        for wrong in ["", "%", "0%", "101%", "-1", "1.5gb", "m", "18446744073709551615"] {
+            assert_eq!(MaxMemory::parse(wrong), None, "{wrong}");
+        }
+    }
+}

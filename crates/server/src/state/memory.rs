@@ -1,0 +1,124 @@
+//! The node's memory as `maxmemory` counts it.
+//!
+//! That is the allocated memory, with a surcharge in two cases in which it understates the danger: the logs
+//! have grown so long that a restart could not load them, or the resident set is close to the system's limit.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use consort_replication::model::memory::MemoryUsage;
+
+use crate::base::allocator::allocated_bytes;
+use crate::base::stats::Counter;
+use crate::base::system_memory;
+use crate::config::runtime::Settings;
+
+#[derive(Debug)]
+pub struct Memory {
+    settings: Arc<Settings>,
+    /// The memory that the system granted at the start; 0 if unknown.
+    pub available_bytes: u64,
+    /// For each worker, the size of the log entries that a restart would load.
+    log_bytes: Vec<Counter>,
+    surcharge_bytes: Counter,
+    peak_bytes: Counter,
+    was_full: AtomicBool,
+    logged_at_ms: Counter,
+}
+
+/// A node at its limit is full and not full many times a second.
+const LOG_INTERVAL_MS: u64 = 10_000;
+
+impl Memory {
+    pub fn new(settings: Arc<Settings>, workers: usize) -> Memory {
+        Memory {
+            settings,
+            available_bytes: system_memory::available_bytes().unwrap_or(0),
+            log_bytes: (0..workers).map(|_| Counter::default()).collect(),
+            surcharge_bytes: Counter::default(),
+            peak_bytes: Counter::default(),
+            was_full: AtomicBool::new(false),
+            logged_at_ms: Counter::default(),
+        }
+    }
+
+    #[inline]
+    pub fn usage(&self) -> MemoryUsage {
+        let used_bytes = allocated_bytes() + self.surcharge_bytes.get();
+        MemoryUsage { used_bytes, limit_bytes: self.settings.maxmemory_bytes.get() }
+    }
+
+    pub fn peak_bytes(&self) -> u64 {
+        self.peak_bytes.get().max(allocated_bytes())
+    }
+
+    pub fn log_bytes(&self) -> u64 {
+        self.log_bytes.iter().map(Counter::get).sum()
+    }
+
+    /// Records the size of a worker's logs, and returns how much of it snapshots should replace.
+    pub fn record_logs(&self, worker: usize, bytes: u64) -> u64 {
+        self.log_bytes[worker].set(bytes);
+        let total = self.log_bytes();
+        let excess = log_excess(allocated_bytes(), total, self.settings.maxmemory_bytes.get());
+        (u128::from(bytes) * u128::from(excess)).checked_div(u128::from(total)).unwrap_or(0) as u64
+    }
+
+    /// Updates the surcharge and logs changes. Call it about every 100 ms.
+    pub fn sample(&self, now_ms: u64) {
+        let (used_bytes, limit_bytes) = (allocated_bytes(), self.settings.maxmemory_bytes.get());
+        self.peak_bytes.set(self.peak_bytes());
+        let resident_bytes = system_memory::anonymous_bytes();
+        let is_near_cap = self.available_bytes > 0 && resident_bytes > self.available_bytes / 10 * 9;
+        self.surcharge_bytes.set(surcharge(self.log_bytes(), limit_bytes, used_bytes, is_near_cap));
+        let (is_full, logged_at_ms) = (self.usage().is_full(), self.logged_at_ms.get());
+        if (logged_at_ms > 0 && now_ms < logged_at_ms + LOG_INTERVAL_MS)
+            || self.was_full.swap(is_full, Ordering::Relaxed) == is_full
+        {
+            return;
+        }
+        self.logged_at_ms.set(now_ms);
+        match is_full {
+            true => tracing::warn!(
+                used_bytes,
+                resident_bytes,
+                limit_bytes,
+                "memory is full: writes that grow data are refused; delete keys, raise maxmemory or add nodes"
+            ),
+            false => tracing::info!(used_bytes, limit_bytes, "memory is below maxmemory again"),
+        }
+    }
+}
+
+/// A restart loads the logs on top of the data. Snapshots keep the two within 1.25 times the limit.
+fn log_excess(used: u64, logs: u64, limit: u64) -> u64 {
+    let allowed = (limit + limit / 4).saturating_sub(used).max(limit / 4);
+    if limit == 0 { 0 } else { logs.saturating_sub(allowed) }
+}
+
+/// Logs count from 0.6 times the limit, which they reach only if snapshots cannot keep up with the writes.
+fn surcharge(logs: u64, limit: u64, used: u64, is_near_cap: bool) -> u64 {
+    match (limit, is_near_cap) {
+        (0, _) => 0,
+        (_, true) => (limit + limit / 10).saturating_sub(used),
+        (_, false) => logs.saturating_sub(limit / 10 * 6),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logs_may_use_the_memory_that_data_leaves_free() {
+        assert_eq!([0, 500, 1000, 2000].map(|used| log_excess(used, 1000, 1000)), [0, 250, 750, 750]);
+        assert_eq!(log_excess(1000, 1000, 0), 0);
+    }
+
+    #[test]
+    fn long_logs_and_a_large_resident_set_count() {
+        assert_eq!([600, 900].map(|logs| surcharge(logs, 1000, 500, false)), [0, 300]);
+        assert!(500 + surcharge(0, 1000, 500, true) > 1000);
+        assert_eq!(surcharge(900, 0, 500, true), 0);
+    }
+}

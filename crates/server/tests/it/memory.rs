@@ -1,0 +1,98 @@
+//! `maxmemory`: which commands a full node refuses, and how its peers react.
+
+use consort_resp::Value;
+
+use crate::support::client::{bulk, is_error, text_of};
+use crate::support::{Client, Cluster, eventually};
+
+const PREFIXES: [&str; 4] = ["raft:", "primary:", "multi:", "leaderless:"];
+
+fn start() -> Cluster {
+    let cluster = Cluster::start(3, "partitions = 3");
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE primary: STRATEGY primary-replica ACK semi-sync 1");
+    client.call_until_ok("KEYSPACE CREATE multi: STRATEGY multi-primary");
+    client.call_until_ok("KEYSPACE CREATE leaderless: STRATEGY leaderless");
+    cluster
+}
+
+/// Keys in every group, so that the full node leads some and follows others.
+fn keys() -> impl Iterator<Item = String> {
+    PREFIXES.into_iter().flat_map(|prefix| (0..8).map(move |number| format!("{prefix}{{{number}}}")))
+}
+
+fn wait_until_refused(client: &mut Client) {
+    for key in keys() {
+        let command = format!("SET {key}probe v");
+        eventually(&command, || is_error(&client.call(&command), "OOM command not allowed").then_some(()));
+    }
+}
+
+fn wait_until_accepted(client: &mut Client) {
+    keys().for_each(|key| client.call_until_ok(&format!("SET {key} v")));
+}
+
+#[test]
+fn one_full_replica_stops_growth_until_it_has_room_or_dies() {
+    let mut cluster = start();
+    let (mut client, mut full) = (cluster.client(0), cluster.client(2));
+    wait_until_accepted(&mut client);
+    let library = "#!lua name=lib\nlocal function set(keys) return redis.call('SET', keys[1], 'f') end\n\
+        redis.register_function('set', set)\n\
+        redis.register_function{function_name='force', callback=set, flags={'allow-oom'}}";
+    assert_eq!(client.call_args(&[b"FUNCTION", b"LOAD", library.as_bytes()]), bulk("lib"));
+    assert_eq!(full.call("CONFIG SET maxmemory 1k"), Value::OK);
+    assert_eq!(full.call("CONFIG GET maxmemory"), Value::Array(vec![bulk("maxmemory"), bulk("1000")]));
+    assert!(text_of(&full.call("INFO memory")).contains("memory_full:1"));
+    assert!(text_of(&client.call("INFO memory")).contains("memory_full:0"));
+    wait_until_refused(&mut client);
+    for key in PREFIXES.map(|prefix| format!("{prefix}{{0}}")) {
+        let eval = |client: &mut Client, script: &str| {
+            client.call_args(&[b"EVAL", script.as_bytes(), b"1", key.as_bytes()])
+        };
+        let transaction = |client: &mut Client, commands: [&str; 2]| {
+            let commands = ["MULTI", commands[0], commands[1], "EXEC"].map(|text| text.replace("@", &key));
+            client.pipeline(&commands).remove(3)
+        };
+        for reply in [
+            client.call(&format!("APPEND {key} x")),
+            transaction(&mut client, ["DEL @", "RPUSH @ x"]),
+            eval(&mut client, "redis.call('DEL', KEYS[1]) return redis.pcall('SET', KEYS[1], 'x')"),
+            client.call(&format!("FCALL set 1 {key}")),
+        ] {
+            assert!(is_error(&reply, "OOM"), "{key}: {reply:?}");
+        }
+        assert_eq!(eval(&mut client, "return redis.call('GET', KEYS[1])"), bulk("v"), "nothing changed");
+        assert_eq!(client.call(&format!("FCALL force 1 {key}")), Value::OK);
+        let forced = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], 's')";
+        assert_eq!(eval(&mut client, forced), Value::OK);
+        let replies = vec![bulk("s"), Value::Integer(1)];
+        assert_eq!(transaction(&mut client, ["GET @", "EXPIRE @ 100"]), Value::Array(replies));
+        assert_eq!(eval(&mut client, "return redis.call('DEL', KEYS[1])"), Value::Integer(1));
+    }
+    assert_eq!(client.call("FLUSHALL"), Value::OK);
+    assert!(!text_of(&client.call("INFO stats")).contains("oom_refusals:0"));
+
+    assert_eq!(full.call("CONFIG SET maxmemory 0"), Value::OK);
+    wait_until_accepted(&mut client);
+    assert_eq!(full.call("CONFIG SET maxmemory 1"), Value::OK);
+    wait_until_refused(&mut client);
+    cluster.nodes[2].kill();
+    wait_until_accepted(&mut client);
+}
+
+#[test]
+fn short_command_cannot_allocate_more_than_the_limit() {
+    let cluster = Cluster::start(1, "partitions = 1\nmaxmemory = \"64MiB\"");
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE multi: STRATEGY multi-primary");
+    client.call_until_ok("SET multi:probe v");
+    for command in ["SETRANGE k 400000000 x", "SETBIT k 4000000000 1", "SETRANGE multi:k 400000000 x"] {
+        let reply = client.call(command);
+        assert!(is_error(&reply, "OOM"), "{command}: {reply:?}");
+    }
+    let commands: Vec<String> = (0..40).map(|key| format!("SETRANGE k{key} 10000000 x")).collect();
+    let accepted = client.pipeline(&commands).iter().filter(|reply| !reply.is_error()).count();
+    assert!((1..=7).contains(&accepted), "{accepted} strings of 10 MB fit into 64 MiB");
+    assert!(is_error(&client.call("CONFIG SET maxmemory lots"), "ERR CONFIG SET failed"));
+}

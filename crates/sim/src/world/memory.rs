@@ -1,0 +1,99 @@
+//! Memory faults, and the oracle that no write grows data while a replica is known to be full.
+//!
+//! The simulator does not measure memory: it tells each node how much it uses.
+
+use std::collections::BTreeMap;
+
+use consort_core::NodeId;
+use consort_replication::contract::Input;
+use consort_replication::model::memory::MemoryUsage;
+
+use super::World;
+use super::faults::FaultEnd;
+use crate::clock::{MILLISECOND, TrueTime};
+use crate::oracle::Violation;
+
+const LIMIT_BYTES: u64 = 16 << 10;
+/// Far below the time after which a report expires, even if the node pauses in between.
+const MAX_REPORT_GAP: TrueTime = 300 * MILLISECOND;
+const SHORTEN_LOGS_EVERY: u64 = 17;
+
+#[derive(Debug, Default)]
+pub(super) struct Memory {
+    /// The number of faults that keep each node full.
+    faults: BTreeMap<usize, u32>,
+    /// By receiver, its generation and the full node: the first and last of a series of reports.
+    reports: BTreeMap<(usize, u64, NodeId), (TrueTime, TrueTime)>,
+    ticks: u64,
+}
+
+impl World {
+    pub(super) fn fill_memory(&mut self, number: u64, lasts: TrueTime) {
+        let node = self.pick_node();
+        let id = self.nodes[node].id.0;
+        self.log(|| format!("#{number} node {id}'s memory is full for {} ms", lasts / MILLISECOND));
+        *self.memory.faults.entry(node).or_default() += 1;
+        self.counters.add("memory.full");
+        self.schedule_fault_end(number, lasts, FaultEnd::FreeMemory(node));
+    }
+
+    pub(super) fn free_memory(&mut self, node: usize) {
+        self.memory.faults.entry(node).and_modify(|faults| *faults -= 1);
+    }
+
+    /// Plays the worker's part, at every tick.
+    pub(super) fn measure_memory(&mut self) {
+        if !self.scenario.memory {
+            return;
+        }
+        self.memory.ticks += 1;
+        for node in 0..self.nodes.len() {
+            let is_full = self.memory.faults.get(&node).is_some_and(|faults| *faults > 0);
+            // In half of the runs the nodes stay near their limit, so that merged replicas drop their tables.
+            let is_near = self.scenario.chance.is_multiple_of(2) && self.at < self.scenario.breaks_until;
+            let used_bytes =
+                if is_full { LIMIT_BYTES + 1 } else { LIMIT_BYTES / 20 * if is_near { 19 } else { 10 } };
+            let shard = self.nodes[node].process.as_ref().map(|process| &process.shard);
+            let mut replicas = self.operator.newest().replica_sets.keys().filter_map(|id| shard?.causal(*id));
+            let has_dropped = replicas.any(|causal| !causal.has_table());
+            self.counters.add_many("memory.table_dropped", u64::from(has_dropped));
+            let (generation, usage) =
+                (self.nodes[node].generation, MemoryUsage { used_bytes, limit_bytes: LIMIT_BYTES });
+            self.enqueue(node, generation, Input::Memory(usage));
+            self.on_memory_report(node, self.nodes[node].id, usage);
+            if (self.memory.ticks + node as u64).is_multiple_of(SHORTEN_LOGS_EVERY)
+                && self.at < self.scenario.breaks_until
+            {
+                self.enqueue(node, generation, Input::ShortenLogs { bytes: 1 });
+            }
+        }
+    }
+
+    pub(super) fn on_memory_report(&mut self, node: usize, from: NodeId, usage: MemoryUsage) {
+        let (key, at) = ((node, self.nodes[node].generation, from), self.at);
+        let series = self.memory.reports.remove(&key).filter(|(_, last)| at <= last + MAX_REPORT_GAP);
+        if usage.is_full() && self.nodes[node].process.is_some() {
+            self.memory.reports.insert(key, (series.map_or(at, |(first, _)| first), at));
+        }
+    }
+
+    /// Checks a write that grows data, was sent at `sent` and has just succeeded.
+    pub(super) fn check_growth(&mut self, sent: TrueTime) -> Result<(), Violation> {
+        if !self.scenario.memory || !self.scenario.is_fully_replicated() {
+            return Ok(());
+        }
+        self.counters.add("check.growing_writes");
+        let knows = |node: usize, full: NodeId| {
+            let series = self.memory.reports.get(&(node, self.nodes[node].generation, full));
+            series.is_some_and(|(first, last)| *first < sent && self.at <= last + MAX_REPORT_GAP)
+        };
+        match self.nodes.iter().find(|full| (0..self.nodes.len()).all(|node| knows(node, full.id))) {
+            Some(full) => {
+                let text =
+                    format!("a write grew data although all nodes knew that node {} is full", full.id.0);
+                Err(Violation::new("memory", text))
+            }
+            None => Ok(()),
+        }
+    }
+}
