@@ -106,6 +106,9 @@ impl Raft {
     }
 
     fn start_pre_vote(&mut self, now: Time) {
+        if self.awaits_forced_term() {
+            return;
+        }
         self.set_role(Role::PreCandidate);
         self.set_leader(None);
         self.quiesced = false;

@@ -70,10 +70,13 @@ impl Raft {
         }
     }
 
+    pub(super) fn awaits_forced_term(&self) -> bool {
+        self.role == Role::Candidate && self.forced.as_ref().is_some_and(|forced| forced.term == self.term())
+    }
+
     /// Whether a forced term or a padded log still awaits the disk.
     pub fn is_being_forced(&self) -> bool {
-        self.forced.as_ref().is_some_and(|forced| forced.term == self.term())
-            || (self.log_covers_state() && self.log.durable() < self.loaded.exact_at)
+        self.awaits_forced_term() || (self.log_covers_state() && self.log.durable() < self.loaded.exact_at)
     }
 
     /// Forgets a report of this replica's removal, whose entry may be lost with the majority.

@@ -93,6 +93,7 @@ pub enum Fault {
     SwapBinary,
     Finalize,
     /// Most nodes are lost for good. An operator recovers the survivors by force and rebuilds the others.
+    /// If `lasts` is set, the loss waits that long for a replica that is being copied.
     LoseQuorum,
     /// A node's memory exceeds its `maxmemory`.
     MemoryFull,

@@ -35,7 +35,11 @@ impl Scenario {
             let lasts = lost_at - at + random.between(0, 1000) * MILLISECOND;
             scenario.faults.push(planned(fault, at, lasts, random));
         }
-        scenario.faults.push(planned(Fault::LoseQuorum, lost_at, 0, random));
+        let patience = *random.pick(&[0, 0, 4 * SECOND]);
+        if patience > 0 {
+            scenario.snapshot_log_bytes = 1 << 10;
+        }
+        scenario.faults.push(planned(Fault::LoseQuorum, lost_at, patience, random));
         for _ in 0..random.between(0, 8) {
             let (fault, at) = (*random.pick(&DURING), lost_at + random.between(1, 5000) * MILLISECOND);
             scenario.faults.push(planned(fault, at, random.between(10, 800) * MILLISECOND, random));

@@ -135,6 +135,7 @@ impl World {
                 self.logs.on_installed(id, partition, index)?;
                 self.digests.on_loaded(id, partition, self.logs.highest(partition));
                 self.on_snapshot_transfer(partition, true);
+                self.lose_quorum_if_inexact(node, partition);
             }
             ShardEvent::EvictionProposed { partition, index, applied, keys } => {
                 self.on_eviction(node, partition, (applied, index), keys)?;

@@ -117,7 +117,7 @@ impl World {
             Fault::Split => self.request_split(),
             Fault::SwapBinary => self.swap_binary(lasts),
             Fault::Finalize => self.finalize_upgrade(),
-            Fault::LoseQuorum => self.lose_quorum(),
+            Fault::LoseQuorum => self.plan_loss_of_quorum(lasts),
             Fault::Rest => {
                 self.rest_until = self.at + lasts;
                 if lasts > MINUTE {

@@ -40,10 +40,12 @@ enum Phase {
 #[derive(Debug, Default)]
 pub(super) struct Disaster {
     phase: Phase,
+    due_at: Option<TrueTime>,
     recovery: Recovery,
     /// The members that were lost, by index.
     lost: Vec<usize>,
-    has_returned: bool,
+    /// Those of them that are running again.
+    returned: BTreeSet<NodeId>,
     /// The nodes that have durably fenced the dead ones.
     fenced: BTreeSet<NodeId>,
     /// Orders that arrive a tick late.
@@ -69,7 +71,7 @@ impl Disaster {
 
     /// Whether `node` is part of the old majority and is running again.
     pub fn has_returned(&self, node: NodeId) -> bool {
-        self.has_returned && self.is_dead(node)
+        self.returned.contains(&node)
     }
 
     pub fn check_sent(&self, from: NodeId, to: NodeId) -> Result<(), Violation> {
@@ -97,12 +99,31 @@ fn holds(shard: &Shard, partition: PartitionId, key: &[u8]) -> bool {
 }
 
 impl World {
-    pub(super) fn lose_quorum(&mut self) {
+    /// Waits up to `patience` for a replica with an inexact snapshot, which is too brief a state to hit by
+    /// chance.
+    pub(super) fn plan_loss_of_quorum(&mut self, patience: TrueTime) {
+        match patience {
+            0 => self.lose_quorum(self.target),
+            _ => self.disaster.due_at = Some(self.at + patience),
+        }
+    }
+
+    pub(super) fn lose_quorum_if_inexact(&mut self, node: usize, partition: PartitionId) {
+        let is_inexact = |process: &crate::node::Process| !process.shard.is_complete(partition);
+        if self.disaster.due_at.is_some() && self.nodes[node].process.as_ref().is_some_and(is_inexact) {
+            self.lose_quorum(Some(node));
+        }
+    }
+
+    fn lose_quorum(&mut self, survivor: Option<usize>) {
         let catalogue = self.operator.newest().clone();
         let mut members = self.member_nodes();
         self.random.shuffle(&mut members);
+        members.sort_by_key(|node| Some(*node) != survivor);
         let is_member = |node: &usize| catalogue.members.contains_key(&self.nodes[*node].id);
-        let count = (members.len() / 2).saturating_sub(usize::from(self.random.chance(300))).max(1);
+        // With more than half of the nodes left, only some groups lose their majority.
+        let half = members.len() / 2;
+        let count = (*self.random.pick(&[1, half, half, members.len().saturating_sub(2)])).max(1);
         let survivors: Vec<usize> = members.iter().copied().filter(is_member).take(count).collect();
         let others = (0..self.nodes.len()).filter(|node| !survivors.contains(node));
         let mut recovery = Recovery::new(others.map(|node| self.nodes[node].id).collect());
@@ -170,6 +191,7 @@ impl World {
             return Ok(());
         }
         match self.disaster.phase {
+            Phase::Intact if self.disaster.due_at.is_some_and(|at| self.at >= at) => self.lose_quorum(None),
             Phase::Intact => self.write_marker("live", self.member_nodes()),
             Phase::Recovering => {
                 self.write_marker("live", self.member_nodes());
@@ -189,10 +211,10 @@ impl World {
             Phase::Recovering | Phase::Recovered(_) => self.member_nodes().iter().all(is_fenced),
             _ => false,
         };
-        if may_return && self.disaster.has_returned {
+        if may_return && !self.disaster.returned.is_empty() {
             self.write_marker("old", self.disaster.lost.clone());
         } else if may_return && self.disaster.chance(200) {
-            self.disaster.has_returned = true;
+            self.disaster.returned = self.disaster.lost.iter().map(|node| self.nodes[*node].id).collect();
             self.counters.add("recovery.old_majority_returned");
             for node in self.disaster.lost.clone() {
                 if self.nodes[node].down_faults == 0 {
@@ -326,7 +348,7 @@ impl World {
     }
 
     fn rebuild_lost_nodes(&mut self) -> Result<(), Violation> {
-        (self.disaster.phase, self.disaster.has_returned) = (Phase::Rebuilding, false);
+        (self.disaster.phase, self.disaster.returned) = (Phase::Rebuilding, BTreeSet::new());
         let catalogue = self.operator.newest().clone();
         // This includes a survivor whose admission was lost.
         let unlisted = self
