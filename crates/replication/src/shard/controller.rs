@@ -247,7 +247,7 @@ impl Shard {
             }
             Some(catalogue) => {
                 self.reconcile_catalogue_members(catalogue, now);
-                if self.is_recovering(catalogue) {
+                if self.is_recovering() {
                     return;
                 }
                 self.controller.next_change(catalogue, &self.peers, &self.options, now.time)

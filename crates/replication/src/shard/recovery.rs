@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use consort_core::{NodeId, Now, PartitionId, Time, planted};
 
 use super::Shard;
-use crate::catalogue::{Catalogue, Change};
+use crate::catalogue::Change;
 use crate::contract::Output;
 use crate::recovery::{Action, Order, Survey};
 
@@ -29,9 +29,10 @@ impl Shard {
         }
     }
 
-    /// Whether a recovery has begun and is not finished. The catalogue may then be behind the partitions.
-    pub(super) fn is_recovering(&self, catalogue: &Catalogue) -> bool {
-        self.fence.nodes.iter().any(|node| catalogue.members.contains_key(node))
+    /// Whether a recovery has begun and is not finished. The catalogue may then be behind the partitions,
+    /// and a replica that its group has removed may be the last copy.
+    pub(super) fn is_recovering(&self) -> bool {
+        self.fence.nodes.iter().any(|node| self.placement.members.contains(node))
     }
 
     pub fn survey(&self, now: Now) -> Survey {

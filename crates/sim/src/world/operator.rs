@@ -131,8 +131,14 @@ impl Operator {
         self.catalogues.retain(|known, _| *known <= epoch);
     }
 
-    pub fn last_pending(&mut self) -> Option<&mut Change> {
-        self.pending.last_mut()
+    /// Turns the rebuild of a node that is no longer a member into a plain join, as the server does.
+    pub fn admit_removed(&mut self) {
+        let newest = self.newest().clone();
+        for change in &mut self.pending {
+            if let Change::Join { replaces, .. } = change {
+                replaces.take_if(|former| !newest.members.contains_key(former));
+            }
+        }
     }
 
     pub fn is_founder(&self, node: NodeId) -> bool {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId, Role};
 use consort_data::{Command, KeyLocator};
-use consort_replication::catalogue::{Change, generation};
+use consort_replication::catalogue::generation;
 use consort_replication::contract::Input;
 use consort_replication::contract::event::Event as ShardEvent;
 use consort_replication::model::request::Call;
@@ -206,6 +206,9 @@ impl World {
             }
             _ => {}
         }
+        if self.disaster.has_struck() {
+            self.operator.admit_removed();
+        }
         let is_fenced = |node: &usize| self.disaster.fenced.contains(&self.nodes[*node].id);
         let may_return = match self.disaster.phase {
             Phase::Recovering | Phase::Recovered(_) => self.member_nodes().iter().all(is_fenced),
@@ -360,9 +363,6 @@ impl World {
             let is_member = catalogue.members.contains_key(&self.nodes[node].id);
             self.kill_node(node, true);
             self.lose_disk(node);
-            if let Some(Change::Join { replaces, .. }) = self.operator.last_pending() {
-                *replaces = replaces.filter(|_| is_member);
-            }
             // A joining node receives the list of removed nodes.
             if !is_member {
                 self.disaster.fenced.insert(self.nodes[node].id);

@@ -243,7 +243,7 @@ impl Shard {
             .all_ordered()
             .map(|(partition, _)| partition)
             .filter(|&partition| partition != CATALOGUE && partition.0 < placement.partition_count())
-            .filter(|&partition| !placement.includes(partition, node))
+            .filter(|&partition| !placement.includes(partition, node) && !self.is_recovering())
             .collect();
         for partition in unplaced {
             match self.replicas.ordered(partition).is_some_and(ordered::Replica::may_be_dropped) {
@@ -291,7 +291,7 @@ impl Shard {
             self.replicas.all_ordered().map(|(partition, _)| partition).filter(is_group).collect();
         for partition in gone {
             match placement.groups.get(&partition) {
-                Some(group) if group.involves(node) => {}
+                Some(group) if group.involves(node) || self.is_recovering() => {}
                 Some(group) => {
                     // A restarted node may have a stale catalogue for a while.
                     let known = self.replicas.ordered(partition).map_or(0, ordered::Replica::version_known);
