@@ -287,6 +287,10 @@ impl World {
         };
         self.log(|| format!("recovery: {step:?}"));
         match step {
+            Ok(Step::Done) if self.disaster.fenced.is_empty() => {
+                self.counters.add("recovery.not_needed");
+                self.stage = Stage::Over;
+            }
             Ok(Step::Done) => {
                 self.counters.add("recovery.done");
                 self.disaster.phase = Phase::Recovered(self.at + OLD_MAJORITY_RUNS);
