@@ -63,7 +63,7 @@ fn fill(cluster: &Cluster) {
     run_all(
         cluster,
         &[
-            "KEYSPACE CREATE r: STRATEGY raft READ session",
+            "KEYSPACE CREATE r: STRATEGY raft READ session MAXMEMORY 100000000 EVICT allkeys-lru",
             "KEYSPACE CREATE p: STRATEGY primary-replica ACK semi-sync 1 MIN-IN-SYNC 2 GROUPS 1 DURABILITY relaxed",
             "KEYSPACE CREATE m: STRATEGY multi-primary CONFLICT siblings",
             "KEYSPACE CREATE l: STRATEGY leaderless REPLICAS 3 R 2 W 2",
@@ -129,13 +129,15 @@ fn everything_is_restored_into_a_smaller_cluster() {
     let expected = contents(&source);
     assert!(contents(&target) == expected);
     let info = |prefix| format!("{:?}", call::<Value>(&target, 0, &format!("KEYSPACE INFO {prefix}")));
-    assert_mentions(&info("r:"), &["session"]);
+    assert_mentions(&info("r:"), &["session", "100000000", "allkeys-lru"]);
     assert_mentions(&info("p:"), &["relaxed"]);
     assert_mentions(&info("m:"), &["siblings"]);
     assert_eq!(call::<Vec<String>>(&target, 0, "ACL LIST"), call::<Vec<String>>(&source, 0, "ACL LIST"));
     assert_eq!(call::<i64>(&target, 0, "FCALL seven 0"), 7);
 
-    assert_mentions(&restore(&target, &backup, &[]).unwrap(), &["0 keyspaces, 0 users"]);
+    let printed = restore(&target, &backup, &[]).unwrap();
+    assert_mentions(&printed, &["0 keyspaces, 0 users", "'p:' keeps its options"]);
+    assert!(!printed.contains("'r:'"), "{printed}");
     assert!(contents(&target) == expected, "a second restore changes nothing");
     assert!(try_call::<i64>(&target, 0, "DECRBY b:stock 41").is_err());
     assert_eq!(call::<i64>(&target, 0, "DECRBY b:stock 40"), 0);
@@ -227,6 +229,20 @@ fn problems_are_found_before_anything_is_written() {
     assert_mentions(&restore(&cluster, &backup, &operator).unwrap(), &["restored 3 keys", "2 users"]);
     call::<()>(&cluster, 0, "AUTH zed secret");
     call::<()>(&cluster, 0, "AUTH operator old");
+}
+
+#[test]
+fn restore_that_runs_out_of_memory_can_be_finished() {
+    let cluster = Cluster::start_single("restore-memory", &["partitions=1"]);
+    run_all(&cluster, &["KEYSPACE CREATE c: STRATEGY raft", "SET c:key 1"]);
+    let backup = create(&cluster);
+    run_all(&cluster, &["DEL c:key", "SET c:other 1", "KEYSPACE ALTER c: MAXMEMORY 1"]);
+    eventually("OOM", || try_call::<()>(&cluster, 0, "SET c:more 1").err().ok_or(String::new()));
+    let failure = restore(&cluster, &backup, &["--replace", "--retry-for", "1s"]).unwrap_err();
+    assert_mentions(&failure, &["OOM", "raise maxmemory", "after 0 of 1 key"]);
+    run_all(&cluster, &["KEYSPACE ALTER c: MAXMEMORY 0"]);
+    restore(&cluster, &backup, &[]).unwrap();
+    assert_eq!(call::<i64>(&cluster, 0, "GET c:key"), 1);
 }
 
 /// The walk-through of `docs/how-to/backup.md`. Clients notice the restored keys as they do any write.
