@@ -128,9 +128,12 @@ fn a_stream_follows_every_strategy_through_catalogue_changes() {
     assert_eq!((metadata.keyspaces.len(), metadata.libraries.len()), (4, 1));
     assert!(metadata.users.contains_key(&b"ann"[..]));
 
-    for command in
-        ["FLUSHALL", "KEYSPACE DROP p:", "KEYSPACE CREATE new: STRATEGY primary-replica", "ACL DELUSER ann"]
-    {
+    for command in [
+        "FLUSHALL",
+        "KEYSPACE DROP p: p:",
+        "KEYSPACE CREATE new: STRATEGY primary-replica",
+        "ACL DELUSER ann",
+    ] {
         client.call_until_success(command);
     }
     ["r:", "p:", "m:", "new:"].iter().for_each(|prefix| fill(&mut client, prefix));
@@ -139,6 +142,12 @@ fn a_stream_follows_every_strategy_through_catalogue_changes() {
     let metadata = backup.replay.metadata();
     assert!(metadata.keyspaces.keys().eq(["", "l:", "m:", "new:"]));
     assert!(!metadata.users.contains_key(&b"ann"[..]));
+}
+
+fn partition_count(client: &mut Client) -> usize {
+    let info = text_of(&client.call("INFO"));
+    let line = info.lines().find_map(|line| line.strip_prefix("partitions:")).expect("a line");
+    line.trim().parse().expect("a number")
 }
 
 struct StopOnDrop<'a>(&'a AtomicBool);
@@ -191,11 +200,9 @@ fn cuts_are_of_one_moment_through_a_split_and_a_crash() {
             })
         };
         check_until_after_a_new_round();
-        let partitions = elements(&client.call("CLUSTER PARTITIONS")).len();
+        let partitions = partition_count(&mut client);
         client.call_until_ok("NODE SPLIT 0 100");
-        eventually("the split", || {
-            (elements(&client.call("CLUSTER PARTITIONS")).len() > partitions).then_some(())
-        });
+        eventually("the split", || (partition_count(&mut client) > partitions).then_some(()));
         check_until_after_a_new_round();
         cluster.nodes[2].kill();
         let (cut, items) = check_until_after_a_new_round();
