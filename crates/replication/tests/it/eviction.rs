@@ -8,6 +8,7 @@ use consort_data::Eviction;
 use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_replication::Reply;
 use consort_replication::contract::event::Event;
+use consort_replication::model::memory::MemoryUsage;
 use consort_replication::model::memory_limit::MemoryLimit;
 
 use crate::support::{Cluster, bulk, command, integer, ok};
@@ -99,4 +100,22 @@ fn a_full_keyspace_refuses_pipelined_growth_but_answers_retries_and_deletes() {
     write(&mut cluster, leader, "b:", 0..2);
     cluster.run_for(Duration::from_secs(1));
     assert_eq!((present(&mut cluster, "a:", 1..2), present(&mut cluster, "a:", 0..10)), (0, 8));
+}
+
+#[test]
+fn only_the_default_keyspace_gives_way_to_a_follower_near_its_maxmemory() {
+    let mut cluster = Cluster::new(3);
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let lru = |keys| limit(keys, Eviction::AllKeysLru);
+    cluster.limit_memory(&[("", lru(0)), ("c:", lru(500))], &cluster.ids());
+    write(&mut cluster, leader, "c:", 0..50);
+    write(&mut cluster, leader, "a:", 0..200);
+    for _ in 0..100 {
+        let keys = cluster.shard(follower).status()[0].keys;
+        cluster.report_memory(follower, MemoryUsage { used_bytes: keys * 100, limit_bytes: 20_000 });
+        cluster.run_for(Duration::from_millis(100));
+    }
+    // The target is 170 keys.
+    assert!((110..=120).contains(&present(&mut cluster, "a:", 0..200)));
+    assert_eq!(present(&mut cluster, "c:", 0..50), 50);
 }

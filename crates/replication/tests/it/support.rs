@@ -220,6 +220,10 @@ impl Cluster {
         self.send_placement();
     }
 
+    pub fn report_memory(&mut self, id: NodeId, usage: consort_replication::model::memory::MemoryUsage) {
+        self.node(id).inputs.push_back(Input::Memory(usage));
+    }
+
     /// Sets the keyspaces and their limits in a new epoch, of which only the nodes in `to` learn.
     pub fn limit_memory(&mut self, limits: &[(&'static str, MemoryLimit)], to: &[NodeId]) {
         let mut placement = (*self.placement).clone();

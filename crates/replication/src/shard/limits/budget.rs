@@ -6,6 +6,7 @@
 //! groups do the same until their next reports say otherwise.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use consort_core::{PartitionId, Time};
 use consort_data::eviction::Coldness;
@@ -13,6 +14,10 @@ use consort_data::table::Usage;
 
 use crate::model::memory::REPORT_TTL;
 use crate::model::memory_limit::{MemoryLimit, Share};
+
+/// A [ramp](Budget::start_ramp) falls by this part of its height at most once per interval.
+const RAMP_DIVISOR: u64 = 32;
+const RAMP_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Default)]
 pub(super) struct Group {
@@ -65,6 +70,8 @@ pub(super) struct Budget {
     pub groups: BTreeMap<PartitionId, Group>,
     /// The size that the nodes' `maxmemory` allows at the moment. Only the default keyspace has one.
     pub ceiling: Option<u64>,
+    /// A falling size that replaces the target while it is higher, and the time of its next step.
+    ramp: (u64, Time),
 }
 
 impl Budget {
@@ -136,9 +143,21 @@ impl Budget {
         usage.bytes > self.target() && usage.evictable_bytes > 0
     }
 
+    /// Approaches the target in steps from the present size. Shards learn of a new limit or group at
+    /// different times, and if each divided a large excess at once, they would evict it several times.
+    pub fn start_ramp(&mut self, now: Time) {
+        self.ramp = (self.usage().bytes, now + RAMP_INTERVAL);
+    }
+
     /// Charges the bytes above the target to the groups with the coldest keys.
     pub fn divide_excess(&mut self, now: Time) {
-        let mut excess = self.expected_bytes().saturating_sub(self.target());
+        if let (height @ 1.., step_at) = self.ramp
+            && step_at <= now
+        {
+            let lower = height - height.div_ceil(RAMP_DIVISOR);
+            self.ramp = (if lower > self.target() { lower } else { 0 }, now + RAMP_INTERVAL);
+        }
+        let mut excess = self.expected_bytes().saturating_sub(self.target().max(self.ramp.0));
         while excess > 0 {
             let parts = self.groups.values_mut().filter_map(|group| Some((group.coldest_part(now)?, group)));
             let Some(((_, bytes), group)) = parts.max_by_key(|((coldness, _), _)| *coldness) else { return };
@@ -212,6 +231,14 @@ mod tests {
         let mut budget = budget(750, [share(0, 800, &[5, 1]), share(1, 200, &[9, 3]), share(2, 0, &[])]);
         assert_eq!(owed(&mut budget, NOW), [150, 100, 0]);
         assert_eq!(owed(&mut budget, NOW), [150, 100, 0]);
+    }
+
+    #[test]
+    fn a_ramp_reaches_the_limit_in_small_steps() {
+        let mut budget = budget(1600, [share(0, 3200, &[1])]);
+        budget.start_ramp(NOW);
+        let steps: Vec<u64> = (0..30).map(|step| owed(&mut budget, NOW + RAMP_INTERVAL * step)[0]).collect();
+        assert_eq!((&steps[..3], steps[29]), (&[0, 100, 197][..], 1600));
     }
 
     #[test]

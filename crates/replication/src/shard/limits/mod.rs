@@ -87,6 +87,7 @@ impl Limits {
             if let Some(budget) = budget.filter(|budget| budget.number == share.partition.keyspace())
                 && budget.on_remote(share, now)
             {
+                budget.start_ramp(now);
                 // The ceiling is relative to the known size, which may have jumped.
                 self.next_ceiling_at = now;
             }
@@ -134,9 +135,12 @@ impl Shard {
             let is_current = limits.rules.get(&number) == rules.get(&number);
             let budget = former.remove(prefix).filter(|budget| is_current && budget.number == number);
             limits.wants_reports |= budget.is_none();
-            limits
-                .budgets
-                .insert(prefix.clone(), Budget { limit: *limit, number, ..budget.unwrap_or_default() });
+            let mut budget = budget.unwrap_or_default();
+            if budget.limit != *limit {
+                budget.start_ramp(now.time);
+            }
+            (budget.limit, budget.number) = (*limit, number);
+            limits.budgets.insert(prefix.clone(), budget);
         }
         limits.heard.retain(|node, _| placement.members.contains(node));
         (limits.rules, limits.is_report_due, limits.wake_at) = (rules, true, None);
@@ -171,7 +175,10 @@ impl Shard {
                     limits.wants_reports |= !is_confirmed;
                     share.is_paused |= is_outdated || !is_confirmed;
                 }
-                has_new_group |= budget.on_local(share, now.time);
+                if budget.on_local(share, now.time) {
+                    budget.start_ramp(now.time);
+                    has_new_group = true;
+                }
                 led.push(partition);
             }
         }
