@@ -85,7 +85,7 @@ struct Draft<'a> {
     /// The current operation is the last, so nothing needs to see its effect.
     is_last: bool,
     refusal: Option<Value>,
-    /// The bytes copied for range writes, each of which stores the whole string.
+    /// The bytes copied for range writes, each of which stores the whole string, and for repeated keys.
     copied_bytes: usize,
     changes: Vec<Change>,
 }
@@ -162,6 +162,12 @@ impl Draft<'_> {
                 self.preserve_expiry(key);
             }
             Operation::SetCollection { key, kind, content, expire_at_ms } => {
+                // The draft and the change of each element both hold the key.
+                self.copied_bytes += 2 * key.len() * block::elements(content).count();
+                if self.copied_bytes > MAX_COPIED_BYTES {
+                    self.refusal = Some(errors::COMMAND_TOO_LARGE);
+                    return;
+                }
                 let previous = self.clear_for_replace(key);
                 for element in block::elements(content) {
                     self.put(

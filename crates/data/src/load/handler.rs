@@ -24,6 +24,17 @@ pub(super) fn check<'a>(header: Header, index: usize, operation: &Operation<'a>)
         (step, _) if index > 0 && step != Step::Values => refuse("a piece with several operations"),
         (Step::Next | Step::Last(_), _) if header.mode == Mode::Check => refuse("a later piece to check"),
         (_, Operation::SetCollection { content: [], .. }) => refuse("an empty collection"),
+        (_, Operation::Set { key, value, .. } | Operation::SetCollection { key, content: value, .. })
+            if key.len().max(value.len()) > MAX_BYTES =>
+        {
+            refuse("a key or value above 512 MiB")
+        }
+        (_, Operation::SetCollection { content, .. })
+            if block::elements(content).map(|element| element.encoded_bytes()).sum::<usize>()
+                != content.len() =>
+        {
+            refuse("an element with a padded length")
+        }
         (Step::Values | Step::First(_), Operation::Set { value, .. })
             if header.bounded && counter(value).is_none() =>
         {

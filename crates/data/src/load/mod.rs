@@ -28,8 +28,8 @@ use crate::route::{Gather, KeyLocation, KeyLocator, Part, Route};
 use crate::table::Malformed;
 use crate::{Mutation, MutationBuilder, errors};
 
-/// The last second of the year 9999.
-pub const PARTIAL_EXPIRY_MS: u64 = 253_402_300_799_000;
+/// An arbitrary time in the year 9999. Applications use round ones, such as its last second, for "never".
+pub const PARTIAL_EXPIRY_MS: u64 = 253_388_117_437_613;
 
 /// The treatment of a key that exists with another value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -203,6 +203,49 @@ fn invalid_input_loads_nothing() {
     }
 }
 
+/// Digests derive an element's size from its lengths, so they would not cover all of such a value.
+#[test]
+fn padded_lengths_are_refused() {
+    let content = b"\x81\x00f\x01v";
+    let mut replica = Replica::default();
+    let operation = Operation::SetCollection { key: b"k", kind: Kind::Hash, content, expire_at_ms: None };
+    assert!(replica.load(KEEP, &[operation]).is_error());
+    assert_eq!(replica.call("EXISTS k"), Value::Integer(0));
+}
+
+/// Each element of a merged collection repeats the key, so this megabyte would take gigabytes.
+#[test]
+fn long_key_with_many_elements_is_refused_in_a_merged_keyspace() {
+    let [_, mut merged] = both();
+    let key = vec![b'k'; 1 << 20];
+    let content: Vec<u8> = (0..600u16).flat_map(|at| [2, (at >> 8) as u8, at as u8, 0]).collect();
+    let operation =
+        Operation::SetCollection { key: &key, kind: Kind::Set, content: &content, expire_at_ms: None };
+    assert_eq!(merged.run(&KEEP.command(&batch(&[operation]), 1 << 20)), errors::COMMAND_TOO_LARGE);
+}
+
+/// A batch spans arguments, so the limit of an argument does not apply.
+#[test]
+fn oversized_values_are_refused() {
+    let long = "x".repeat(crate::context::MAX_BYTES + 1);
+    for operation in [set("k", &long), set(&long, "v")] {
+        let arguments = KEEP.command(&batch(&[operation]), 1 << 20);
+        assert!(route(&arguments, &|_| 0).is_err() && Replica::default().run(&arguments).is_error());
+    }
+}
+
+/// Applications use the end of the year 9999 for "never".
+#[test]
+fn key_that_expires_in_the_year_9999_is_kept() {
+    for mut replica in both() {
+        for at_ms in [253_402_300_799_000u64, 253_402_300_799_999, 253_402_214_400_000] {
+            replica.call(&format!("SET k newer PXAT {at_ms}"));
+            assert_eq!(replica.load(KEEP, &[set("k", "older")]), listed("k"));
+            assert_eq!(replica.call("GET k"), Value::bulk("newer"));
+        }
+    }
+}
+
 #[test]
 fn stream_is_refused_in_a_merged_keyspace() {
     let [mut ordered, mut merged] = both();
