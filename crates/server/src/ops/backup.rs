@@ -48,6 +48,7 @@ impl Stream {
                 None => reason,
             })?;
         catalogue.version.require(Version::V2, "a backup").map_err(|reason| format!("ERR {reason}"))?;
+        let permit = worker.node.context.saves.admit_stream()?;
         let shared = Rc::new(Shared {
             coordinator: RefCell::new(Coordinator::new(random::number(), catalogue)),
             end: RefCell::new(None),
@@ -58,6 +59,7 @@ impl Stream {
         let (worker, state) = (worker.clone(), shared.clone());
         let task = tokio::task::spawn_local(async move {
             let reason = run(&worker, &state).await;
+            drop(permit);
             tracing::warn!(reason, "a backup stream ended");
             state.end.replace(Some(reason));
             state.produced.notify_one();

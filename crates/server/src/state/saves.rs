@@ -1,11 +1,12 @@
-//! The state of this node's `SAVE` or `BGSAVE`, and the cluster's last backup as this node knows it.
+//! This node's `SAVE` or `BGSAVE`, its backup streams, and the cluster's last backup as this node knows it.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use consort_replication::backup::Batch;
 use consort_replication::catalogue::LastBackup;
 use tokio::sync::mpsc::Receiver;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::base::sync::Mutex;
 use crate::config::Config;
@@ -16,10 +17,24 @@ use crate::state::cluster_view::ClusterState;
 /// stores.
 pub type BackupWriter = fn(&Config, Receiver<Batch>) -> Result<(String, u64), String>;
 
-#[derive(Debug, Default)]
+/// Each stream buffers megabytes, and delays all writes for its cuts.
+const MAX_STREAMS: usize = 16;
+
+#[derive(Debug)]
 pub struct Saves {
     pub writer: OnceLock<BackupWriter>,
     local: Mutex<Local>,
+    streams: Arc<Semaphore>,
+}
+
+impl Default for Saves {
+    fn default() -> Saves {
+        Saves {
+            writer: OnceLock::new(),
+            local: Mutex::default(),
+            streams: Arc::new(Semaphore::new(MAX_STREAMS)),
+        }
+    }
 }
 
 /// Kept beside the catalogue's record, which cannot be updated without a majority.
@@ -33,6 +48,12 @@ pub struct Local {
 }
 
 impl Saves {
+    /// The error is a prefixed text for the client.
+    pub fn admit_stream(&self) -> Result<OwnedSemaphorePermit, String> {
+        let permit = self.streams.clone().try_acquire_owned();
+        permit.map_err(|_| format!("TRYAGAIN this node already runs {MAX_STREAMS} backup streams"))
+    }
+
     /// Returns false if a save is already running.
     pub fn begin(&self) -> bool {
         let mut local = self.local.lock();

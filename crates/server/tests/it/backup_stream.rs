@@ -216,6 +216,9 @@ fn a_stream_needs_a_start_all_keys_and_the_cluster_version() {
     let cluster = Cluster::start_unfinalized(2, "");
     let mut client = cluster.client(0);
     assert!(error_of(&client.call("BACKUP START")).contains("NODE UPGRADE FINALIZE"));
+    let load = "BACKUP LOAD KEEP VALUES \x01\x01\x01k\x01v";
+    assert!(error_of(&client.call(load)).contains("NODE UPGRADE FINALIZE"));
+    assert!(error_of(&client.call(&format!("IDEMPOTENT t {load}"))).contains("does not accept"));
     client.call_until_ok("NODE UPGRADE FINALIZE");
     assert!(error_of(&client.call("BACKUP NEXT")).contains("BACKUP START"));
     for (rules, is_allowed) in [("+@all ~a*", false), ("+@all -@dangerous ~*", false), ("+backup %R~*", true)]
@@ -235,4 +238,31 @@ fn a_stream_needs_a_start_all_keys_and_the_cluster_version() {
     assert!(error_of(&client.call("BACKUP NEXT")).contains("BACKUP START"));
     let replies = client.pipeline(&["MULTI", "BACKUP START", "EXEC"].map(String::from));
     assert!(replies[1].is_error() && is_error(&replies[2], "EXECABORT"), "{replies:?}");
+}
+
+#[test]
+fn a_load_needs_all_keys_and_is_refused_in_scripts() {
+    let cluster = Cluster::start(1, "");
+    let (mut client, load) = (cluster.client(0), "BACKUP LOAD KEEP VALUES \x01\x01\x01k\x01v");
+    for rules in ["+@all ~k*", "+@all %W~*", "+@all -backup ~* (+backup ~k)"] {
+        client.call_until_ok(&format!("ACL SETUSER ann reset on nopass {rules}"));
+        let mut ann = cluster.client(0);
+        ann.call_until_ok("AUTH ann x");
+        assert!(is_error(&ann.call(load), "NOPERM"), "{rules}");
+    }
+    let script = b"return redis.call('BACKUP', 'LOAD', 'KEEP', 'VALUES', '\\1\\1\\1k\\1v')";
+    assert!(client.call_args(&[b"EVAL", script, b"1", b"k"]).is_error());
+    assert_eq!(client.call_until_success("GET k"), Value::Null);
+    client.call_until_success(load);
+    assert_eq!(client.call_until_success("GET k"), Value::bulk("v"));
+}
+
+#[test]
+fn a_node_limits_its_streams() {
+    let cluster = Cluster::start(1, "");
+    let mut streams: Vec<Backup> = (0..16).map(|_| Backup::start(cluster.client(0))).collect();
+    let mut client = cluster.client(0);
+    assert!(error_of(&client.call("BACKUP START")).contains("16 backup streams"));
+    streams.pop();
+    client.call_until_ok("BACKUP START");
 }

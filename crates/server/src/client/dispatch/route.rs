@@ -147,6 +147,10 @@ impl Dispatch {
         if command.kind != Kind::Write {
             return self.fail(Value::error("ERR IDEMPOTENT takes a command that writes keys"));
         }
+        if command.name == "backup" {
+            // It can be repeated as it is, and this path does not check the cluster version.
+            return self.fail(Value::error("ERR IDEMPOTENT does not accept BACKUP"));
+        }
         if consort_data::blocking(command, &arguments).is_some() {
             // Every retry would get the first attempt's empty reply.
             return self.fail(Value::error("ERR IDEMPOTENT does not accept blocking commands"));
