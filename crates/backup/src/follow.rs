@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use consort_client::terminal;
-use consort_replication::backup::Batch;
+use consort_replication::backup::{Batch, MAX_QUEUED_BATCHES};
 use indicatif::HumanBytes;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
@@ -30,9 +30,9 @@ use crate::{inventory, retention};
 /// With 4 MiB in a chunk, this bounds the queue to 256 MiB.
 const QUEUED_CHUNKS: usize = 64;
 /// The final cut must begin after the request to finish. Its time tells, unless the clocks disagree. So at
-/// least the cut in progress is passed over, and at most all those that a node may have queued.
-const FINAL_CUTS: RangeInclusive<u32> = 2..=6;
-const FINAL_CUTS_TIMEOUT: Duration = Duration::from_secs(10);
+/// least the cut in progress is passed over, and at most all those that a node may have queued or sent.
+const FINAL_CUTS: RangeInclusive<usize> = 2..=MAX_QUEUED_BATCHES + 2;
+const FINAL_CUTS_TIMEOUT: Duration = Duration::from_secs(15);
 /// Below the 30 seconds that Kubernetes allows by default.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 /// A stream that lasts this long resets the pause before the next base.

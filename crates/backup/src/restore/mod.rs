@@ -120,7 +120,6 @@ async fn read(Options { source, only, .. }: &Options) -> Result<Dataset, String>
     }
     let (replay, time_ms) = crate::open(&source.store()?, source.to).await?;
     terminal::line(format_args!("restore point {}", format_time(time_ms)));
-    crate::source::warn_of_missing(replay.cut().map_or(&[], |cut| &cut.missing));
     Dataset::from_replay(&replay).map_err(|error| format!("{} cannot be restored: {error}", source.location))
 }
 

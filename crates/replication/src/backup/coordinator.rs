@@ -36,7 +36,7 @@ const MAX_SLICES_IN_FLIGHT: usize = 4;
 const MAX_READS_IN_FLIGHT: usize = 64;
 const BATCH_BYTES: usize = 512 << 10;
 /// Nothing more is read while this many complete batches have not been taken.
-const MAX_QUEUED_BATCHES: usize = 8;
+pub const MAX_QUEUED_BATCHES: usize = 8;
 /// The stream ends if a group fails for this long, or if cuts do and there were `MIN_FAILED_ATTEMPTS`.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 const MIN_FAILED_ATTEMPTS: u32 = 10;

@@ -21,6 +21,6 @@ mod tests;
 
 pub use batch::{Batch, CutSummary, Progress};
 pub use consort_data::{Item, ItemValue};
-pub use coordinator::{Coordinator, End};
+pub use coordinator::{Coordinator, End, MAX_QUEUED_BATCHES};
 pub use record::{Cut, Record};
 pub use replay::{Metadata, Replay, ReplayError};

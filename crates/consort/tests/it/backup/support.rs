@@ -11,6 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use redis::FromRedisValue;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::clients::cluster::Cluster;
 use crate::clients::tools;
@@ -95,9 +96,12 @@ impl Running {
         eventually("the exit", || self.child.try_wait().unwrap().ok_or_else(|| self.output()))
     }
 
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
     pub fn interrupt(&self) {
-        let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+        self.signal(Signal::TERM);
     }
 
     pub fn terminate(&mut self) {

@@ -1,4 +1,8 @@
-//! Backups while a node is killed.
+//! Backups while a node is killed, or the tool is paused.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
 
 use crate::backup::support::*;
 use crate::clients::cluster::Cluster;
@@ -61,4 +65,21 @@ fn follow_renews_expires_and_moves_to_another_node() {
     follower.terminate();
     tool.run(&["verify", &destination]).unwrap();
     assert!(created.join("manifest.json").exists());
+}
+
+#[test]
+#[ignore = "long: ./test survival"]
+fn follow_passes_over_all_queued_cuts_when_it_stops() {
+    let (cluster, tool) = (Cluster::start("backup-queued"), Tool::default());
+    let destination = path(&cluster, "backups");
+    let mut follower = tool.spawn(&cluster, &["follow", "--addr", &address(&cluster, 0), &destination]);
+    follower.wait_for("created");
+    follower.signal(Signal::STOP);
+    // The node fills its queue with a cut per second.
+    std::thread::sleep(Duration::from_secs(10));
+    call::<()>(&cluster, 0, "SET last write");
+    follower.interrupt();
+    follower.signal(Signal::CONT);
+    assert!(follower.wait().success());
+    assert_eq!(tool.keys_at(&destination, "now").unwrap().0, 1);
 }
