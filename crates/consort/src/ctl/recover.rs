@@ -183,8 +183,9 @@ pub async fn run(
     {
         return Err(format!("node {name} is declared dead but answers, nothing was done"));
     }
-    // Once a plan has begun, its own steps change what a new plan would show.
-    let has_begun = surveys.iter().any(|survey| survey.plan == Some(id));
+    // Once a plan has begun, its own steps change what a new plan would show. A node remembers a finished
+    // plan too, which says nothing about nodes that were since rebuilt under the same names.
+    let has_begun = surveys.iter().any(|survey| survey.plan == Some(id) && survey.fenced.is_superset(&dead));
     if BTreeSet::from_iter(&declared) != BTreeSet::from_iter(&dead_names) || !(plan.id == id || has_begun) {
         return Err("the plan is out of date, nothing was done: run consort ctl recover plan again".into());
     }

@@ -8,6 +8,7 @@ use redis::Value;
 use crate::releases::cluster::{Cluster, eventually, field, name, request, text};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_consort");
+const FLAG: &str = "--force-new-cluster";
 const KEYSPACES: [(&str, &str); 5] = [
     ("r:", "raft"),
     ("p:", "primary-replica ACK sync"),
@@ -76,13 +77,210 @@ fn log_files(cluster: &Cluster, node: usize) -> usize {
     std::fs::read_dir(cluster.folder.join(name(node)).join("shard-0")).unwrap().count()
 }
 
+/// Returns the plan, and the arguments of the `recover apply` that it prints.
+fn plan(cluster: &Cluster, node: usize, login: &str) -> (String, String) {
+    let plan = eventually("a plan", || match ctl(cluster, node, &format!("recover plan{login}")) {
+        (true, plan) if plan.contains("recover apply") => Ok(plan),
+        (_, error) => Err(error),
+    });
+    let apply = format!("{}{login}", plan.lines().last().unwrap().trim_start_matches("consort ctl "));
+    (plan, apply)
+}
+
+fn assert_ctl(cluster: &Cluster, node: usize, arguments: &str) {
+    let (is_done, output) = ctl(cluster, node, arguments);
+    assert!(is_done, "{output}");
+}
+
+fn rebuild_empty(cluster: &mut Cluster, nodes: &[usize]) {
+    for &node in nodes {
+        std::fs::remove_dir_all(cluster.folder.join(name(node))).unwrap();
+        cluster.start(node, &["--rebuild"]);
+    }
+    nodes.iter().for_each(|node| drop(until_ok(cluster, *node, "GET key")));
+    wait_until_healthy(cluster, nodes[0]);
+}
+
+/// Founds three nodes, each of which has loaded the catalogue.
+fn founded() -> Cluster {
+    let mut cluster = Cluster::with_nodes(Path::new(BINARY), 3);
+    (0..3).for_each(|node| cluster.start(node, &["--bootstrap"]));
+    (0..3).for_each(|node| drop(until_ok(&cluster, node, "SET key 1")));
+    cluster
+}
+
+#[test]
+fn founder_that_has_not_seen_the_users_takes_no_recovery_orders() {
+    let mut cluster = Cluster::with_nodes(Path::new(BINARY), 3);
+    cluster.start(0, &["--bootstrap"]);
+    until_ok(&cluster, 0, "CONSORT STATUS");
+    assert!(cluster.request(0, "CONSORT RECOVER").unwrap_err().starts_with("CLUSTERDOWN"));
+}
+
 mod survival {
     use super::*;
+    use crate::releases::contents::{self, HINTED_KEY};
+
+    #[test]
+    #[ignore = "long: ./test survival"]
+    fn flag_spares_running_members_and_keeps_their_password() {
+        let mut cluster = founded();
+        cluster.kill(0);
+        cluster.start(0, &[FLAG, "--set", "peer_secret=not the secret of the others"]);
+        wait_for_log(&cluster, 0, "ignored because another member answers");
+
+        // A node that stalls for the whole listening period has not listened.
+        cluster.kill_all();
+        cluster.start(1, &[FLAG]);
+        wait_for_log(&cluster, 1, "checking that no other member answers");
+        cluster.signal(1, "-STOP");
+        cluster.start(2, &[]);
+        std::thread::sleep(std::time::Duration::from_millis(4500));
+        cluster.signal(1, "-CONT");
+        wait_for_log(&cluster, 1, "ignored because another member answers");
+
+        // Only a dead node had the password in its settings.
+        cluster.start(0, &[]);
+        until_ok(&cluster, 0, "GET key");
+        until_ok(&cluster, 2, "CONFIG SET requirepass secret");
+        let is_closed = |cluster: &Cluster| match cluster.request(0, "GET key") {
+            Err(error) if error.contains("NOAUTH") => Ok(()),
+            other => Err(format!("{other:?}")),
+        };
+        eventually("the password", || is_closed(&cluster));
+        cluster.kill_all();
+        cluster.start(0, &[FLAG]);
+        wait_for_log(&cluster, 0, "forced a new cluster");
+        is_closed(&cluster).unwrap();
+        cluster.kill(0);
+        cluster.start(0, &[]);
+        eventually("a login", || match ctl(&cluster, 0, "moves --password secret") {
+            (true, _) => Ok(()),
+            (false, error) => Err(error),
+        });
+        is_closed(&cluster).unwrap();
+    }
+
+    #[test]
+    #[ignore = "long: ./test survival"]
+    fn survivor_without_its_users_is_recovered_and_the_plan_is_used_only_once() {
+        let mut cluster = founded();
+        cluster.kill_all();
+        let position = ["epoch", "index", "term"].map(|field| format!("{field} = \"{:016x}\"\n", 999));
+        std::fs::write(cluster.folder.join(name(0)).join("catalogue.toml"), position.concat()).unwrap();
+        cluster.start(0, &[]);
+        eventually("a refusal", || match ctl(&cluster, 0, "recover plan") {
+            (false, refusal) if refusal.contains("CLUSTERDOWN") => Ok(()),
+            (_, other) => Err(other),
+        });
+        cluster.kill(0);
+        cluster.start(0, &["--set", "password=secret"]);
+        let (_, apply) = plan(&cluster, 0, " --password secret");
+        assert_ctl(&cluster, 0, &apply);
+        eventually("an open cluster", || {
+            let url = format!("redis://:secret@{}", cluster.client_address(0));
+            let connection = redis::Client::open(url).and_then(|client| client.get_connection());
+            let mut connection = connection.map_err(|error| error.to_string())?;
+            assert_eq!(text(&request(&mut connection, "GET key")?), "1");
+            request(&mut connection, "CONFIG SET requirepass \"\"")
+        });
+
+        rebuild_empty(&mut cluster, &[1, 2]);
+        [1, 2].into_iter().for_each(|node| cluster.kill(node));
+        plan(&cluster, 0, "");
+        let (is_done, refusal) = ctl(&cluster, 0, apply.trim_end_matches(" --password secret"));
+        assert!(!is_done && refusal.contains("out of date"), "{refusal}");
+    }
+
+    #[test]
+    #[ignore = "long: ./test survival"]
+    fn plan_does_not_trust_the_quorums_of_a_catalogue_that_lost_changes() {
+        let mut cluster = founded();
+        until_ok(&cluster, 0, "KEYSPACE CREATE l: STRATEGY leaderless R 1 W 3");
+        until_ok(&cluster, 0, "SET l:early 1");
+        wait_until_healthy(&cluster, 0);
+        cluster.kill(0);
+        until_ok(&cluster, 1, "KEYSPACE ALTER l: R 2 W 2");
+        cluster.kill_all();
+        cluster.start(0, &[]);
+        until_ok(&cluster, 0, "GET l:early");
+        let (plan, _) = plan(&cluster, 0, "");
+        assert!(
+            plan.contains("writes that reached only dead nodes") && !plan.contains("nothing ack"),
+            "{plan}"
+        );
+    }
+
+    #[test]
+    #[ignore = "long: ./test survival"]
+    fn first_release_is_recovered_and_a_hint_reaches_the_surviving_replica() {
+        recover_first_release(true);
+    }
+
+    #[test]
+    #[ignore = "long: ./test survival"]
+    fn first_release_is_recovered_with_a_hint_that_has_no_replica() {
+        recover_first_release(false);
+    }
+
+    /// The fixture is at cluster version 1 and has every kind of keyspace. A fallback node survives with a
+    /// hint, beside a replica that lacks the write or beside the other fallback node.
+    fn recover_first_release(keeps_replica: bool) {
+        let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/691f990");
+        let mut cluster = Cluster::unpack(Path::new(BINARY), &release.join("data.tar.gz"));
+        let holds_hints = |cluster: &Cluster, node| {
+            !text(&until_ok(cluster, node, "INFO consort")).contains("\\nhints:0\\r")
+        };
+        let wait_for_handoff = |cluster: &Cluster| {
+            eventually("the handoff", || {
+                (0..5).find(|node| holds_hints(cluster, *node)).map(name).map_or(Ok(()), Err)
+            });
+        };
+        contents::start_and_expect_hints(&mut cluster);
+        (0..5).for_each(|node| drop(until_ok(&cluster, node, "GET raft:counter")));
+        wait_until_healthy(&cluster, 0);
+        wait_for_handoff(&cluster);
+        let slot = text(&until_ok(&cluster, 0, &format!("CLUSTER KEYSLOT {HINTED_KEY}")));
+        let replicas = contents::replicas_of(&cluster, "sloppy:", slot.parse::<usize>().unwrap() / 8192);
+        replicas[1..].iter().for_each(|node| cluster.kill(*node));
+        until_ok(&cluster, replicas[0], &format!("SET {HINTED_KEY} again"));
+        let mut survivors = Vec::from_iter((0..5).filter(|node| !replicas.contains(node)));
+        survivors.sort_by_cached_key(|node| !holds_hints(&cluster, *node));
+        assert!(holds_hints(&cluster, survivors[0]));
+        if keeps_replica {
+            survivors[1] = replicas[1];
+        }
+        cluster.kill_all();
+        survivors.iter().for_each(|node| cluster.start(*node, &[]));
+        let (plan, apply) = plan(&cluster, survivors[0], "");
+        println!("{plan}");
+        assert_ctl(&cluster, survivors[0], &apply);
+        assert!(text(&until_ok(&cluster, survivors[0], "INFO consort")).contains("cluster_version:1"));
+        rebuild_empty(&mut cluster, &Vec::from_iter((0..5).filter(|node| !survivors.contains(node))));
+        wait_for_handoff(&cluster);
+        if keeps_replica {
+            assert_eq!(text(&until_ok(&cluster, 0, &format!("GET {HINTED_KEY}"))), "again");
+        }
+        until_ok(&cluster, 0, &format!("SET {HINTED_KEY} last"));
+        assert_eq!(text(&until_ok(&cluster, 4, &format!("GET {HINTED_KEY}"))), "last");
+
+        for (prefix, _) in contents::KEYSPACES {
+            let counter = until_ok(&cluster, 0, &format!("INCRBY {prefix}counter 1"));
+            let is_lost = plan.lines().any(|line| {
+                let group = if prefix == "raft:" { "partition".into() } else { format!("'{prefix}'") };
+                line.contains(&group) && line.contains("everything")
+            });
+            assert!(counter == Value::Int(43) || is_lost, "{prefix} {counter:?}");
+        }
+        until_ok(&cluster, 0, "INCRBY bounded:new 5");
+        assert_eq!(until_ok(&cluster, 4, "DECRBY bounded:new 5"), Value::Int(0));
+        assert!(cluster.request(4, "DECRBY bounded:counter 44").is_err());
+        until_ok(&cluster, 0, "NODE UPGRADE FINALIZE");
+    }
 
     #[test]
     #[ignore = "long: ./test survival"]
     fn one_of_three_forces_a_new_cluster() {
-        const FLAG: &str = "--force-new-cluster";
         let mut cluster = filled(3);
         let mut session = cluster.connect(0).unwrap();
         eventually("a write", || request(&mut session, "SET r:0 0"));

@@ -145,6 +145,7 @@ impl Recovery {
             let inexact = best.filter(|(_, log)| !log.is_exact);
             orders.extend(inexact.into_iter().flat_map(|best| survivors.make_exact(*partition, best)));
         }
+        orders.extend(survivors.drop_orphaned_hints(&self.dead));
         if is_waiting || !orders.is_empty() {
             return Ok(Step::Continue("recovering the partitions", orders));
         }
@@ -213,6 +214,21 @@ impl Survivors<'_> {
         let mut orders: Vec<_> = others.map(|other| order(partition, other, Action::Discard)).collect();
         if orders.is_empty() && !best.1.is_exact {
             orders.push(order(partition, best, Action::Pad));
+        }
+        orders
+    }
+
+    /// Hints depend on the writes that all replicas held. A group that starts empty could never apply them,
+    /// and they would block later hints and the removal of their node.
+    fn drop_orphaned_hints(&self, dead: &BTreeSet<NodeId>) -> Vec<(NodeId, Order)> {
+        let is_lost = |group: &PartitionId| {
+            let set = self.catalogue.replica_sets.get(group);
+            set.is_some_and(|set| set.members.keys().all(|node| dead.contains(node)))
+        };
+        let mut orders = Vec::new();
+        for survey in &self.surveys {
+            let lost = survey.hinted.iter().copied().filter(is_lost);
+            orders.extend(lost.map(|group| (survey.node, Order::DropHints(group))));
         }
         orders
     }

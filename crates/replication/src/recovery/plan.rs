@@ -40,7 +40,10 @@ impl Plan {
         let catalogue = &survivors.catalogue;
         let partitions = [CATALOGUE].into_iter().chain(survivors.partitions());
         let partitions = partitions.filter(|partition| !survivors.has_majority(*partition));
-        let primaries = catalogue.groups.iter().filter(|(id, group)| survivors.has_lost_group(**id, group));
+        let primaries = catalogue.groups.iter().filter(|(id, group)| {
+            let is_async = group.guaranteed == Acknowledgement::Async;
+            survivors.has_lost_group(**id, group) || (is_async && !survivors.includes(group.primary))
+        });
         let ordered = partitions.chain(primaries.map(|(partition, _)| *partition));
         let mut groups: Vec<LostGroup> = ordered.map(|partition| survivors.ordered_loss(partition)).collect();
         groups
@@ -98,6 +101,7 @@ impl Survivors<'_> {
         let set = &self.catalogue.replica_sets[&partition];
         let counted = set.counted().filter(|node| self.includes(*node)).count();
         let is_covered = set.leaderless.is_some_and(|options| !options.sloppy)
+            && !self.is_stale()
             && counted >= set.needed(set.covering_quorum());
         if set.members.keys().all(|node| self.includes(*node)) || (is_covered && !self.has_lost_set(set)) {
             return None;

@@ -34,6 +34,8 @@ pub struct Survey {
     /// The keys and values of its catalogue, without users, passwords and functions.
     pub records: Vec<(Vec<u8>, Vec<u8>)>,
     pub logs: BTreeMap<PartitionId, LogSurvey>,
+    /// The groups for which it stores hints.
+    pub hinted: BTreeSet<PartitionId>,
 }
 
 /// The state of one ordered replica.
@@ -89,6 +91,8 @@ pub enum Order {
     Replica { partition: PartitionId, term: u64, end: (u64, u64), action: Action },
     /// For the catalogue's leader, unless the epoch has changed since the survey.
     Repair { epoch: u64, repair: Repair },
+    /// Deletes the hints for a group of which no replica survives.
+    DropHints(PartitionId),
 }
 
 impl Order {
@@ -102,7 +106,7 @@ impl Order {
             Order::Replica { action: Action::Force { splits, membership, .. }, .. } => {
                 membership.voters.contains(&node) && !membership.is_joint() && splits.iter().all(divides)
             }
-            Order::Replica { .. } | Order::Repair { .. } => true,
+            Order::Replica { .. } | Order::Repair { .. } | Order::DropHints(_) => true,
         }
     }
 }
@@ -139,6 +143,7 @@ impl Survey {
         self.keyspaces_numbered = self.keyspaces_numbered.max(other.keyspaces_numbered);
         self.records.extend(other.records);
         self.logs.extend(other.logs);
+        self.hinted.extend(other.hinted);
         self
     }
 

@@ -112,10 +112,13 @@ impl<'a> Survivors<'a> {
     /// Whether a `primary-replica` group may have lost acknowledged writes that an ordinary failover keeps.
     pub fn has_lost_group(&self, partition: PartitionId, group: &Configuration) -> bool {
         let (holders, enough) = group.holders();
-        // A catalogue that has lost changes may list members that have long left the in-sync set.
-        let is_stale = !self.has_majority(CATALOGUE) || self.is_forced(CATALOGUE);
         self.needs_primary(partition, group)
-            && (is_stale || holders.iter().filter(|node| self.includes(**node)).count() < enough)
+            && (self.is_stale() || holders.iter().filter(|node| self.includes(**node)).count() < enough)
+    }
+
+    /// Whether the catalogue may have lost changes, and so list replicas and quorums that no longer applied.
+    pub fn is_stale(&self) -> bool {
+        !self.has_majority(CATALOGUE) || self.is_forced(CATALOGUE)
     }
 
     pub fn has_lost_set(&self, set: &ReplicaSet) -> bool {

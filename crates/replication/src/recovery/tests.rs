@@ -1,7 +1,10 @@
 //! The decisions of a recovery, from surveys written by hand. The simulator runs whole recoveries.
 
+use consort_raft::group::{Acknowledgement, PrimaryReplica};
+
 use super::*;
 use crate::catalogue::{Catalogue, Change, Member, MemberState, Settings};
+use crate::model::policy::Policy;
 
 const FIRST: PartitionId = PartitionId(0);
 
@@ -155,4 +158,21 @@ fn the_plan_changes_with_the_choice_and_shows_no_secrets() {
     assert!(!bytes.windows(6).any(|window| window == b"secret"));
     assert_eq!(decode(&bytes), Some(survey));
     assert!((0..bytes.len()).all(|length| decode::<Survey>(&bytes[..length]).is_none()));
+}
+
+#[test]
+fn the_plan_names_an_asynchronous_group_whose_primary_is_dead() {
+    let is_named = |acknowledgement| {
+        let policy = Policy::PrimaryReplica { number: 0, options: PrimaryReplica::new(acknowledgement) };
+        let create = Change::CreateKeyspace { prefix: "p:".into(), policy, read: None };
+        let (mut catalogue, _) = create.apply(&catalogue()).unwrap();
+        let (&partition, group) = catalogue.groups.iter_mut().next().unwrap();
+        (group.primary, group.in_sync) = (NodeId(3), nodes(&[1, 2, 3]));
+        group.witnesses.clear();
+        // The catalogue has lost nothing.
+        catalogue.epoch = first_of_generation(1);
+        let plan = Plan::new(&surveys(&catalogue, [log(&[1], 1), log(&[1], 1)]), &recovery().dead);
+        plan.groups.iter().any(|group| group.partition == partition)
+    };
+    assert_eq!([Acknowledgement::Async, Acknowledgement::Sync].map(is_named), [true, false]);
 }

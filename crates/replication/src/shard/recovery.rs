@@ -7,6 +7,7 @@ use consort_core::{NodeId, Now, PartitionId, Time, planted};
 use super::Shard;
 use crate::catalogue::Change;
 use crate::contract::Output;
+use crate::model::replica_set::ReplicaSet;
 use crate::recovery::{Action, Order, Survey};
 
 /// The nodes with which this shard exchanges no messages.
@@ -55,11 +56,17 @@ impl Shard {
                 .all_ordered()
                 .map(|(partition, replica)| (partition, replica.survey()))
                 .collect(),
+            hinted: self.hinted_groups(),
         };
         if let Some(catalogue) = self.catalogue() {
             survey.set_catalogue(catalogue);
         }
         survey
+    }
+
+    fn hinted_groups(&self) -> BTreeSet<PartitionId> {
+        let open = self.replicas.all_hints().filter_map(|(partition, _)| partition.hinted_group());
+        open.chain(self.reconciler.recovered_hint_groups()).collect()
     }
 
     /// Carries out an order, or ignores one that is outdated or concerns another shard. The worker must step
@@ -90,6 +97,14 @@ impl Shard {
                             replica.force(*term, splits, membership, now)
                         });
                     }
+                }
+            }
+            Order::DropHints(group) => {
+                let is_lost = |set: &ReplicaSet| set.members.keys().all(|node| self.is_fenced(*node));
+                if self.placement.replica_sets.get(group).is_some_and(is_lost)
+                    && self.hinted_groups().contains(group)
+                {
+                    self.drop_hints(group.hints_id());
                 }
             }
             Order::Repair { epoch, repair } => {

@@ -79,7 +79,10 @@ pub async fn force_new_cluster(worker: Rc<Worker>) {
         return;
     }
     tracing::warn!("--force-new-cluster: checking that no other member answers");
-    tokio::time::sleep(LISTEN_PERIOD).await;
+    // In steps, so that the time during which this worker is stalled, as by applying its log, does not count.
+    for _ in 0..LISTEN_PERIOD.as_millis() / STEP_INTERVAL.as_millis() {
+        tokio::time::sleep(STEP_INTERVAL).await;
+    }
     if let Err(reason) = recover_alone(&worker).await.and_then(|()| node.recovery.set_force(Force::Used)) {
         node.fail(format!("--force-new-cluster failed: {reason}"));
     }
@@ -89,7 +92,9 @@ async fn recover_alone(worker: &Worker) -> Result<(), String> {
     let node = &worker.node;
     let (mut recovery, mut is_announced) = (Recovery::default(), false);
     loop {
-        let surveys = [carry_out(worker, Vec::new(), None).await?];
+        let mut surveys = [carry_out(worker, Vec::new(), None).await?];
+        // A member that refuses this node, as for a wrong `peer_secret`, is not dead.
+        surveys[0].hears.extend(worker.bus.peers.answered());
         let catalogue = surveys[0].catalogue().unwrap_or_default();
         let listed = node.roster.content().nodes.into_values().map(|record| NodeId(record.node));
         let members: BTreeSet<NodeId> = listed.chain(catalogue.members.keys().copied()).collect();

@@ -16,8 +16,8 @@ use crate::config::runtime::Settings;
 #[derive(Debug)]
 pub struct Memory {
     settings: Arc<Settings>,
-    /// The memory that the system granted at the start; 0 if unknown.
-    pub available_bytes: u64,
+    /// The memory that the system granted when it was last asked; 0 if unknown.
+    pub available_bytes: Counter,
     /// For each worker, the size of the log entries that a restart would load.
     log_bytes: Vec<Counter>,
     surcharge_bytes: Counter,
@@ -31,9 +31,11 @@ const LOG_INTERVAL_MS: u64 = 10_000;
 
 impl Memory {
     pub fn new(settings: Arc<Settings>, workers: usize) -> Memory {
+        let available_bytes = Counter::default();
+        available_bytes.set(system_memory::available_bytes().unwrap_or(0));
         Memory {
             settings,
-            available_bytes: system_memory::available_bytes().unwrap_or(0),
+            available_bytes,
             log_bytes: (0..workers).map(|_| Counter::default()).collect(),
             surcharge_bytes: Counter::default(),
             peak_bytes: Counter::default(),
@@ -64,12 +66,23 @@ impl Memory {
         (u128::from(bytes) * u128::from(excess)).checked_div(u128::from(total)).unwrap_or(0) as u64
     }
 
+    /// Asks the system again before it says yes, since a container may have been given more memory.
+    fn is_near_cap(&self, resident_bytes: u64, available_bytes: impl Fn() -> Option<u64>) -> bool {
+        let is_near = |cap: u64| cap > 0 && resident_bytes > cap / 10 * 9;
+        if is_near(self.available_bytes.get())
+            && let Some(bytes) = available_bytes()
+        {
+            self.available_bytes.set(bytes);
+        }
+        is_near(self.available_bytes.get())
+    }
+
     /// Updates the surcharge and logs changes. Call it about every 100 ms.
     pub fn sample(&self, now_ms: u64) {
         let (used_bytes, limit_bytes) = (allocated_bytes(), self.settings.maxmemory_bytes.get());
         self.peak_bytes.set(self.peak_bytes());
         let resident_bytes = system_memory::anonymous_bytes();
-        let is_near_cap = self.available_bytes > 0 && resident_bytes > self.available_bytes / 10 * 9;
+        let is_near_cap = self.is_near_cap(resident_bytes, system_memory::available_bytes);
         self.surcharge_bytes.set(surcharge(self.log_bytes(), limit_bytes, used_bytes, is_near_cap));
         let (is_full, logged_at_ms) = (self.usage().is_full(), self.logged_at_ms.get());
         if (logged_at_ms > 0 && now_ms < logged_at_ms + LOG_INTERVAL_MS)
@@ -113,6 +126,15 @@ mod tests {
     fn logs_may_use_the_memory_that_data_leaves_free() {
         assert_eq!([0, 500, 1000, 2000].map(|used| log_excess(used, 1000, 1000)), [0, 250, 750, 750]);
         assert_eq!(log_excess(1000, 1000, 0), 0);
+    }
+
+    #[test]
+    fn a_raised_system_limit_ends_the_refusals() {
+        let memory = Memory::new(Arc::default(), 1);
+        memory.available_bytes.set(1000);
+        assert!(memory.is_near_cap(950, || Some(1000)));
+        assert!(!memory.is_near_cap(950, || Some(4000)));
+        assert!(memory.is_near_cap(3900, || None));
     }
 
     #[test]

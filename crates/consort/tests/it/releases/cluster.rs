@@ -129,6 +129,11 @@ impl Cluster {
         }
     }
 
+    pub fn signal(&self, node: usize, signal: &str) {
+        let pid = self.children[node].as_ref().expect("the node was started").id();
+        assert!(Command::new("kill").args([signal, &pid.to_string()]).status().unwrap().success());
+    }
+
     /// Waits for the process to exit by itself.
     pub fn wait(&mut self, node: usize) -> std::process::ExitStatus {
         let child = self.children[node].as_mut().expect("the node was started");

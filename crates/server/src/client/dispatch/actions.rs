@@ -49,6 +49,8 @@ impl Dispatch {
             Action::Rewrite => {
                 self.reply(Value::error("ERR Background append only file rewriting already in progress"));
             }
+            // A survivor may be unable to load the users until it is recovered.
+            Action::Recover(_) => self.defer(Deferred::Begin(action)),
             // The remaining actions involve the cluster.
             _ if !self.context().users.is_known() => self.reply(command::NO_CATALOGUE),
             Action::Admin { partition, admin } => {
@@ -66,7 +68,6 @@ impl Dispatch {
             | Action::BackupStart
             | Action::BackupNext
             | Action::Save { .. }
-            | Action::Recover(_)
             | Action::SessionToken => {
                 self.defer(Deferred::Begin(action));
             }

@@ -64,6 +64,11 @@ impl Dispatch {
         let is_connection_command = matches!(command.name, "exec" | "discard" | "unwatch" | "asking")
             || is_client_subcommand(command, arguments, &["getname", "id", "setinfo", "setname"])
             || (changes_state(command, arguments) && !subscribes(command) && command.name != "watch");
+        // A fence stops the other nodes too, and those may have passwords that this founder has not seen.
+        let lacks_password = self.context().config.password.is_none() && self.worker.node.is_founding();
+        if lacks_password && command.resolve(arguments).name == "consort|recover" {
+            return false;
+        }
         // The client has given a password, or the node has not been part of a cluster yet.
         let is_operator = !self.session.user.is_open() || self.worker.node.is_founding();
         is_connection_command || (is_operator && NODE_COMMANDS.contains(&command.name))

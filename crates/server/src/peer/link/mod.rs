@@ -59,6 +59,8 @@ pub struct Link {
     /// Whether a task keeps this link connected.
     started: AtomicBool,
     connected: AtomicBool,
+    /// Whether a node has ever answered at the peer's address, even with a refusal.
+    has_answered: AtomicBool,
     /// Set when the peer is no longer a member.
     closed: AtomicBool,
     queue: Mutex<Queue>,
@@ -85,6 +87,7 @@ impl Link {
             announced: Mutex::default(),
             started: AtomicBool::new(false),
             connected: AtomicBool::new(false),
+            has_answered: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             queue: Mutex::default(),
             notify: Notify::new(),
@@ -214,6 +217,16 @@ impl Peers {
 
     pub fn links(&self) -> Vec<Arc<Link>> {
         self.links.read().iter().map(|(_, link)| link.clone()).collect()
+    }
+
+    /// The members at whose address a node has answered since this one started.
+    pub fn answered(&self) -> Vec<NodeId> {
+        let links = self.links.read();
+        links
+            .iter()
+            .filter(|(_, link)| link.has_answered.load(Ordering::Acquire))
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     fn has(&self, id: NodeId) -> bool {

@@ -42,7 +42,9 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
         if link.closed.load(Ordering::Acquire) {
             return;
         }
-        match connect(&*sink, &link, attempt, false).await {
+        let connected = connect(&*sink, &link, attempt, false).await;
+        link.has_answered.fetch_or(!matches!(connected, Err(Rejection::Network(_))), Ordering::AcqRel);
+        match connected {
             Ok((stream, _)) => {
                 backoff = MIN_BACKOFF;
                 last_reason.clear();
