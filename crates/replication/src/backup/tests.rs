@@ -213,9 +213,14 @@ fn version_1_is_read() {
 #[test]
 fn a_missing_or_truncated_record_is_an_error() {
     let records = pinned();
+    let (_, intact) = replay(&records).expect("a whole backup");
     for index in 0..records.len() {
         let without = [&records[..index], &records[index + 1..]].concat();
-        assert!(replay(&without).is_err(), "without record {index}");
+        if let Ok((_, items)) = replay(&without) {
+            // Later changes may replace every key of a slice.
+            assert!(matches!(Record::decode(&records[index]), Ok(Record::Slice { .. })), "record {index}");
+            assert_eq!(items, intact, "without record {index}");
+        }
         for length in 0..records[index].len() {
             let mut damaged = records.clone();
             damaged[index].truncate(length);

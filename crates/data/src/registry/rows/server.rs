@@ -49,7 +49,7 @@ pub(crate) const ROWS: &[Command] = &[
         "O(1)",
         "Returns the replication role.",
     ),
-    Command::server("bgrewriteaof", 1).flags("admin noscript no_multi", "").docs(
+    Command::server("bgrewriteaof", 1).flags("admin noscript no_async_loading", "").docs(
         "1.0.0",
         "O(1)",
         "Compacts this node's log in the background and returns unused disk space.",
@@ -68,7 +68,7 @@ pub(crate) const ROWS: &[Command] = &[
         "Backs up the cluster to the configured destination, and replies when the backup is complete.",
     ),
     Command::server("bgsave", -1)
-        .flags("admin noscript no_async_loading no_multi", "")
+        .flags("admin noscript no_async_loading", "")
         .docs("1.0.0", "O(1)", "Starts a backup of the cluster to the configured destination.")
         .arguments(&[A::word("schedule", "SCHEDULE").optional()]),
     Command::server("lastsave", 1).flags("loading stale fast", "admin dangerous").docs(
