@@ -1,4 +1,5 @@
 //! Recovery from a lost quorum, with real processes and the commands of the manual.
+#![allow(clippy::disallowed_methods)]
 
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -131,7 +131,7 @@ fn a_stream_follows_every_strategy_through_catalogue_changes() {
     for command in [
         "FLUSHALL",
         "KEYSPACE DROP p: p:",
-        "KEYSPACE CREATE new: STRATEGY primary-replica",
+        "KEYSPACE CREATE new: STRATEGY primary-replica ACK sync",
         "ACL DELUSER ann",
     ] {
         client.call_until_success(command);

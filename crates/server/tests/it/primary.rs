@@ -549,7 +549,12 @@ fn primary_unreachable_from_only_one_node_is_not_forced_out() {
     // Wait until each considers the other unreachable.
     std::thread::sleep(Duration::from_millis(3500));
     // In some groups, one of the two is primary and the other was in sync.
-    let force_failover = |node| cluster.client(node).call(&format!("KEYSPACE FAILOVER f: TO n{node} FORCE"));
+    let force_failover = |node| {
+        eventually("an answer based on the current catalogue", || {
+            let reply = cluster.client(node).call(&format!("KEYSPACE FAILOVER f: TO n{node} FORCE"));
+            (!is_error(&reply, "TRYAGAIN the catalogue has changed")).then_some(reply)
+        })
+    };
     let replies = [one, other].map(force_failover);
     let reports_live_primary =
         |reply: &Value| matches!(reply, Value::Error(text) if text.contains("where live in-sync members"));
