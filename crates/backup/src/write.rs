@@ -14,6 +14,7 @@ use crate::source::Failure;
 use crate::store::{Store, blocking};
 
 const CONCURRENT_WRITES: usize = 4;
+const COMPRESSION_NICENESS: i32 = 10;
 
 /// A backup with a complete base.
 pub struct Written {
@@ -83,7 +84,12 @@ async fn receive(
 async fn upload(folder: &Store, id: &str, mut chunks: mpsc::Receiver<Chunk>) -> Result<Vec<u64>, String> {
     let put = |(sequence, chunk): (usize, Chunk)| async move {
         let (id, sequence) = (id.to_owned(), sequence as u64);
-        let object = blocking(move || object::encode(&id, sequence, &chunk)).await?;
+        let object = blocking(move || {
+            // A node may share this machine. On Linux the priority is that of this thread alone.
+            let _ = rustix::process::setpriority_process(None, COMPRESSION_NICENESS);
+            object::encode(&id, sequence, &chunk)
+        })
+        .await?;
         let bytes = object.len() as u64;
         folder.put(&Name::Base { sequence }.to_string(), object).await.map(|()| bytes)
     };

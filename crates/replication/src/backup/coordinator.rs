@@ -183,7 +183,10 @@ impl Coordinator {
         let count = |is_counted: fn(&GroupReader) -> bool| {
             self.groups.values().filter(|group| is_counted(group)).count()
         };
-        let mut slices_left = MAX_SLICES_IN_FLIGHT.saturating_sub(count(GroupReader::is_slicing));
+        let pauses = self.groups.values().map(|group| group.slice_at).filter(|at| *at > now);
+        self.wake_at = pauses.clone().fold(self.wake_at, Time::min);
+        let mut slices_left =
+            MAX_SLICES_IN_FLIGHT.saturating_sub(count(GroupReader::is_slicing) + pauses.count());
         let reads_left = MAX_READS_IN_FLIGHT.saturating_sub(count(|group| group.in_flight.is_some()));
         let mut due = Vec::new();
         for (&id, group) in
@@ -202,7 +205,7 @@ impl Coordinator {
                 // An empty read keeps the replica from forgetting the cursor.
                 read.until = Some(group.position.map_or(0, |position| position.index));
                 at = group.sent_at + READER_TIMEOUT / 3;
-            } else if group.next_slice.is_some() && slices_left > 0 {
+            } else if group.next_slice.is_some() && slices_left > 0 && group.slice_at <= now {
                 at = if group.failing_since.is_some() { at } else { now };
                 read.slice = group.next_slice.clone().filter(|_| at <= now);
                 slices_left -= usize::from(at <= now);

@@ -15,6 +15,10 @@ const MAX_PAUSE: Duration = Duration::from_millis(320);
 /// longer anyway, and small slices would limit the rate.
 const MIN_SLICE_BYTES: u64 = 64 << 10;
 const SLICE_BYTES_PER_MICROSECOND: u64 = 32;
+/// Time beyond the shortest round trip was spent behind clients' requests. The copy yields to them by pausing
+/// for a multiple of it.
+const PAUSE_PER_QUEUEING: u32 = 3;
+const MAX_SLICE_PAUSE: Duration = Duration::from_millis(30);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum InFlight {
@@ -36,6 +40,9 @@ pub(super) struct GroupReader {
     pub next_slice: Option<SliceCursor>,
     pub read_at: Time,
     pub sent_at: Time,
+    /// The end of the pause after a slice.
+    pub slice_at: Time,
+    /// The shortest one to this replica.
     round_trip: Duration,
     pause: Duration,
     /// Set while the last request has failed.
@@ -58,6 +65,7 @@ impl GroupReader {
             next_slice: Some(SliceCursor::default()),
             read_at: Time::default(),
             sent_at: Time::default(),
+            slice_at: Time::default(),
             round_trip: Duration::ZERO,
             pause: MIN_PAUSE,
             failing_since: None,
@@ -103,8 +111,12 @@ impl GroupReader {
 
     pub fn on_batch(&mut self, group: PartitionId, read: TapRead, batch: TapBatch, now: Time) -> Vec<Record> {
         let TapBatch { replica, position, changes, has_more, slice, keys, bytes } = batch;
+        let elapsed = now.since(self.sent_at);
+        self.round_trip = if self.replica == Some(replica) { self.round_trip.min(elapsed) } else { elapsed };
+        if slice.is_some() {
+            self.slice_at = now + ((elapsed - self.round_trip) * PAUSE_PER_QUEUEING).min(MAX_SLICE_PAUSE);
+        }
         (self.replica, self.keys, self.bytes, self.failing_since) = (Some(replica), keys, bytes, None);
-        self.round_trip = now.since(self.sent_at);
         self.pause = if changes.is_empty() { (2 * self.pause).min(MAX_PAUSE) } else { MIN_PAUSE };
         self.read_at = if has_more { now } else { now + self.pause };
         if read.after.is_none() && slice.is_none() {
