@@ -24,6 +24,9 @@ const ATTEMPTS: u32 = 9;
 pub async fn run(options: Create) -> Result<ExitCode, String> {
     let started = Instant::now();
     let (location, time_ms, details) = match options.format {
+        Format::Consort if options.destination.ends_with(".rdb") => {
+            return Err("DEST looks like an RDB file: add --format rdb, or end a folder's name with /".into());
+        }
         Format::Consort => {
             let destination = Store::open(&options.destination, options.access)?;
             let nodes = Nodes::connect(&options.cluster).await?;

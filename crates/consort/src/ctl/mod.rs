@@ -3,6 +3,7 @@
 pub(crate) mod catalogue;
 mod clocks;
 mod recover;
+mod shortage;
 pub(crate) mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use consort_client::connection::{Connection, Login, connect};
-use consort_client::status::{Keyspace, Partition, Replica, Status};
+use consort_client::status::{Keyspace, Partition, Replica, Status, field, list, query};
 use consort_resp::Value;
 use serde::Serialize;
 
@@ -166,6 +167,9 @@ impl Report {
     /// Retries while applied indexes differ, since digests are comparable only at equal indexes.
     async fn collect(asked: &str, mut first: Connection, login: &Login) -> Result<Report, String> {
         let seed = Status::fetch(&mut first, REQUEST_TIMEOUT).await?;
+        let parse = |reply: &Value| list(field(reply, "keyspaces")?, |row| Some(shortage::alarm(row)));
+        // A node without a catalogue refuses this, and raises other alarms.
+        let shortages = query(&mut first, "CATALOGUE", REQUEST_TIMEOUT, parse).await.unwrap_or_default();
         let mut connections = BTreeMap::new();
         for node in seed.nodes.iter().filter(|node| node.id != seed.id) {
             connections
@@ -190,7 +194,9 @@ impl Report {
             }
             tokio::time::sleep(Duration::from_millis(150)).await;
         }
-        report.ok_or_else(|| "no node replied".into())
+        let mut report = report.ok_or("no node replied")?;
+        report.alarms.extend(shortages.into_iter().flatten());
+        Ok(report)
     }
 
     fn from_statuses(

@@ -68,7 +68,7 @@ impl AvailabilityLog {
         for node in unreachable.difference(&before) {
             inner.record(now_ms, format!("{} cannot be reached from here", name(node)));
         }
-        for node in before.difference(&unreachable) {
+        for node in before.difference(&unreachable).filter(|node| catalogue.members.contains_key(node)) {
             inner.record(now_ms, format!("{} can be reached again", name(node)));
         }
         inner.record_read_replicas(state, now_ms, &name);
