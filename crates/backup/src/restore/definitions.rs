@@ -18,7 +18,7 @@ const OPEN_DEFAULT: &str = "on nopass ~* &* +@all";
 #[derive(Debug, Default)]
 pub struct Definitions {
     pub changed: BTreeMap<Bytes, Bytes>,
-    /// Those that the cluster defines differently and that are not to be replaced.
+    /// The definitions that differ in the cluster and must not be replaced.
     pub conflicts: Tally,
 }
 

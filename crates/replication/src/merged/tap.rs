@@ -53,7 +53,7 @@ struct PendingMark {
     began: Now,
     round: u64,
     query_at: Time,
-    /// What each peer held after the request arrived.
+    /// Each peer's version vector after the request arrived.
     held: BTreeMap<NodeId, VersionVector>,
 }
 

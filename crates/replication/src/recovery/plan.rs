@@ -17,7 +17,7 @@ pub struct Plan {
     /// False if every group has a majority and no recovery is unfinished.
     pub is_needed: bool,
     pub groups: Vec<LostGroup>,
-    /// What the operator should know besides, such as keyspaces that need more nodes than survive.
+    /// Warnings for the operator, such as keyspaces that need more nodes than survive.
     pub notes: Vec<String>,
 }
 
@@ -28,7 +28,7 @@ pub struct LostGroup {
     pub name: String,
     /// The chosen survivor of an ordered group, or all survivors of a merged one. Empty if none has data.
     pub kept: Vec<NodeId>,
-    /// What may be lost.
+    /// A description of the writes that may be lost.
     pub loss: String,
 }
 

@@ -1,4 +1,4 @@
-//! What a survivor reports about itself, and the orders that it carries out.
+//! A survivor's report of its state, and the orders that it carries out.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! What the surveys of all survivors show together: which groups have lost their majority, and which copy
+//! The combined surveys of all survivors: which groups have lost their majority, and which copy
 //! of each is the best.
 
 use std::cmp::Reverse;

@@ -56,7 +56,7 @@ pub(super) fn fields(
     ]
 }
 
-/// What happens when memory runs out, for `KEYSPACE EXPLAIN`.
+/// Describes the behaviour at the memory limit, for `KEYSPACE EXPLAIN`.
 pub(super) fn when_full(prefix: &[u8], limit: MemoryLimit) -> String {
     let evicted = match (limit.eviction.may_evict(false), limit.eviction.may_evict(true)) {
         (true, _) => "keys are evicted, including acknowledged writes",

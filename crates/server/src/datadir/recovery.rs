@@ -1,4 +1,4 @@
-//! What the data folder remembers of a [forced recovery](consort_replication::recovery).
+//! The data folder's record of a [forced recovery](consort_replication::recovery).
 //!
 //! - A survivor has `recovery.toml`. It lists the fenced nodes, which the catalogue shows as removed only at
 //!   the end, and records whether `--force-new-cluster` has been used.

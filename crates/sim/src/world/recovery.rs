@@ -44,7 +44,7 @@ pub(super) struct Disaster {
     recovery: Recovery,
     /// The members that were lost, by index.
     lost: Vec<usize>,
-    /// Those of them that are running again.
+    /// The dead nodes that are running again.
     returned: BTreeSet<NodeId>,
     /// The nodes that have durably fenced the dead ones.
     fenced: BTreeSet<NodeId>,

@@ -60,7 +60,7 @@ pub(super) struct Accounting {
     random: Random,
 }
 
-/// What an entry contributes to its account.
+/// An entry's contribution to its account.
 #[derive(Clone, Copy, Debug)]
 struct Footprint {
     bytes: u64,
