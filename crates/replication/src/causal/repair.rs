@@ -189,6 +189,8 @@ struct IncomingState {
     read_id: u64,
     /// The slices that have not been [taken](Causal::take_state_chunks) for the file yet.
     chunks: Vec<Bytes>,
+    /// Whether too many slices wait for the disk to request another.
+    is_paused: bool,
     delta: Vec<DeltaEntry>,
     /// The context of earlier removals: those in the slices and those that the donor had discarded.
     removal_context: Vec<DeltaEntry>,
@@ -383,6 +385,11 @@ impl Causal {
     fn send_repair_request(&mut self, now: Now) {
         let Some(incoming) = &mut self.incoming else { return };
         let kind = match incoming.stage {
+            Stage::Slices(_) if incoming.state.as_ref().is_some_and(|state| state.is_paused) => {
+                // The retry timer resumes the transfer.
+                incoming.requested_at = now.time;
+                return;
+            }
             Stage::Slices(from) => {
                 let partial_slice =
                     incoming.state.as_ref().map(|state| (state.read_id, state.partial_slice.len() as u64));
@@ -774,6 +781,12 @@ impl Causal {
         let chunks = &mut self.incoming.as_mut()?.state.as_mut()?.chunks;
         (chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>() > min_bytes)
             .then(|| std::mem::take(chunks))
+    }
+
+    pub fn pause_state_transfer(&mut self, is_paused: bool) {
+        if let Some(state) = self.incoming.as_mut().and_then(|incoming| incoming.state.as_mut()) {
+            state.is_paused = is_paused;
+        }
     }
 
     pub fn state_failed(&mut self, repair: u64) {

@@ -14,6 +14,9 @@ use crate::contract::outbox::Outbox;
 
 const MAX_CHUNKS_IN_FLIGHT: u64 = 2;
 const MAX_HELD_BYTES: u64 = 4 << 20;
+/// Bounds on the received slices that may wait for the disk.
+const MIN_QUEUED_BYTES: u64 = 8 << 20;
+const MAX_QUEUED_BYTES: u64 = 256 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
@@ -123,6 +126,12 @@ impl Snapshots {
         {
             self.incoming(partition, repair, outbox).chunks.extend(chunks);
         }
+        // A donor can send faster than this disk writes.
+        let queued = self.incoming.iter().flat_map(|incoming| &incoming.chunks);
+        let queued_bytes: u64 = queued.map(|chunk| chunk.len() as u64).sum();
+        causal.pause_state_transfer(
+            limit_bytes > 0 && queued_bytes > (limit_bytes / 8).clamp(MIN_QUEUED_BYTES, MAX_QUEUED_BYTES),
+        );
     }
 }
 
