@@ -46,8 +46,8 @@ pub use eviction::Eviction;
 pub use item::{Item, ItemValue};
 pub use mutation::{Mutation, MutationBuilder, Operation};
 pub use prepare::{
-    Answer, Prepared, answer, fingerprint, prepare, prepare_merged, prepare_merged_transaction,
-    prepare_transaction,
+    Answer, Prepared, SingleLocation, answer, fingerprint, prepare, prepare_merged,
+    prepare_merged_transaction, prepare_transaction,
 };
 pub use registry::Command;
 pub use route::{KeyLocation, KeyLocator, Route, route};

@@ -335,7 +335,7 @@ fn handler_of(command: &Command) -> Handler {
 }
 
 /// Puts all keys in one location: the router has already checked that a transaction's keys belong together.
-struct SingleLocation;
+pub struct SingleLocation;
 
 impl KeyLocator for SingleLocation {
     fn keyspace_of(&self, _: &[u8]) -> u16 {

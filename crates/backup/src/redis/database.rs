@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use consort_data::load::Packed;
 use consort_data::rdb::{Error, Reader, Source, Type};
-use consort_data::{
-    Command, KeyLocation, KeyLocator, MutationBuilder, Operation, Stamp, Table, View, prepare,
-};
+use consort_data::{Command, MutationBuilder, Operation, SingleLocation, Stamp, Table, View, prepare};
 use consort_resp::Value;
 
 /// The value in the table of a key of [another type](Extra::OtherType), so that commands such as `DEL` and
@@ -35,23 +33,6 @@ pub struct Copied {
     bytes: Vec<u8>,
     expire_at_ms: Option<u64>,
     extra: Option<Extra>,
-}
-
-/// Scripts in Redis may use any keys together.
-struct SingleLocation;
-
-impl KeyLocator for SingleLocation {
-    fn keyspace_of(&self, _: &[u8]) -> u16 {
-        0
-    }
-
-    fn group_of(&self, _: KeyLocation) -> u32 {
-        0
-    }
-
-    fn location_of(&self, _: &[u8]) -> KeyLocation {
-        KeyLocation::default()
-    }
 }
 
 impl Database {

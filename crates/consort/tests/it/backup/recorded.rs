@@ -16,7 +16,7 @@ fn connect(cluster: &Cluster) -> redis::Connection {
     redis::Client::open(format!("redis://{}", address(cluster, 0))).unwrap().get_connection().unwrap()
 }
 
-/// Of a keyspace's description, only the prefix and the strategy are the same in every cluster.
+/// Cuts a keyspace's description after its strategy, because the other fields differ between clusters.
 fn line(connection: &mut redis::Connection, command: &str) -> Result<String, String> {
     let line = contents::line(connection, command)?;
     Ok(line.split_once(" replicas ").map_or(line.clone(), |(stable, _)| format!("{stable}]")))
