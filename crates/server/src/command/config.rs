@@ -4,6 +4,8 @@
 //! `maxmemory-policy` and `notify-keyspace-events`, which are stored in the catalogue because any node may
 //! lead a key.
 
+use std::collections::BTreeMap;
+
 use consort_data::Eviction;
 use consort_data::events::NotificationFilter;
 use consort_data::glob::Pattern;
@@ -15,6 +17,7 @@ use super::{Action, Call, Context, bulk, error, lossy, wrong_arity};
 use crate::base::fd_limit;
 use crate::base::stats::Counter;
 use crate::config::runtime::Settings;
+use crate::config::tuning::{self, Tuning, integer_between};
 use crate::config::units::parse_bytes;
 use crate::config::{MaxMemory, Redirect, ScanScope};
 
@@ -55,13 +58,14 @@ enum Setter {
 const SET_IN_FILE: &str = "it is set in the configuration file";
 const ALWAYS_DURABLE: &str = "every acknowledged write is stored on disk; this cannot be turned off";
 const ONE_DATABASE: &str = "there is only one database";
+const SET_BY_KEYSPACE: &str = "a keyspace's strategy decides how many replicas a write needs";
 const NOT_APPLICABLE: &str = "it does not apply to Consort";
 
 const fn fixed(name: &'static str, get: fn(&Context) -> String, reason: &'static str) -> Parameter {
     Parameter { name, get, setter: Setter::Never(reason) }
 }
 
-/// Sorted by name, which is the order of `CONFIG GET *`.
+/// The parameters that have an effect or are immutable; see [`tuning`] for the others.
 const PARAMETERS: &[Parameter] = &[
     fixed("activedefrag", |_| "no".into(), NOT_APPLICABLE),
     fixed("appendfsync", |_| "always".into(), ALWAYS_DURABLE),
@@ -112,6 +116,9 @@ const PARAMETERS: &[Parameter] = &[
         get: |context| context.cluster.state().maxmemory_policy().name().into(),
         setter: Setter::Eviction,
     },
+    fixed("maxmemory-clients", |_| "0".into(), "clients are not evicted; use client-output-buffer-limit"),
+    fixed("min-replicas-max-lag", |_| "10".into(), SET_BY_KEYSPACE),
+    fixed("min-replicas-to-write", |_| "0".into(), SET_BY_KEYSPACE),
     Parameter {
         name: "notify-keyspace-events",
         get: |context| {
@@ -198,19 +205,22 @@ fn ms(duration: std::time::Duration) -> String {
 }
 
 fn get(call: &mut Call<'_>) -> Action {
-    let mut matched = vec![false; PARAMETERS.len()];
+    let mut found = BTreeMap::new();
     for pattern in &call.arguments[2..] {
         let pattern = match Pattern::parse(&pattern.to_ascii_lowercase()) {
             Ok(pattern) => pattern,
             Err(refusal) => return refusal.into(),
         };
-        for (is_matched, parameter) in matched.iter_mut().zip(PARAMETERS) {
-            *is_matched |= pattern.matches(parameter.name.as_bytes());
+        for parameter in PARAMETERS.iter().filter(|parameter| pattern.matches(parameter.name.as_bytes())) {
+            found.entry(parameter.name).or_insert_with(|| (parameter.get)(call.context));
+        }
+        for parameter in tuning::PARAMETERS {
+            for name in parameter.names.iter().filter(|name| pattern.matches(name.as_bytes())) {
+                found.entry(name).or_insert_with(|| call.context.settings.tuning.get(parameter));
+            }
         }
     }
-    let found =
-        PARAMETERS.iter().zip(matched).filter_map(|(parameter, is_matched)| is_matched.then_some(parameter));
-    Value::Map(found.map(|found| (bulk(found.name), bulk((found.get)(call.context)))).collect()).into()
+    Value::Map(found.into_iter().map(|(name, value)| (bulk(name), bulk(value))).collect()).into()
 }
 
 fn resetstat(call: &mut Call<'_>) -> Action {
@@ -228,15 +238,25 @@ fn set_checked(call: &Call<'_>) -> Result<Action, Value> {
     if !pairs.remainder().is_empty() {
         return Err(wrong_arity("config|set"));
     }
-    let mut changes = Vec::new();
+    let (mut names, mut changes, mut tuned) = (Vec::new(), Vec::new(), Vec::new());
     for pair in pairs {
-        let parameter = find(&pair[0])?;
-        let failed = |reason: &str| failure(parameter.name, reason);
-        if changes.iter().any(|(seen, _): &(&Parameter, _)| seen.name == parameter.name) {
-            return Err(failed("duplicate parameter"));
+        let tuning = Tuning::find(&pair[0]);
+        let name = match tuning {
+            Some(tuning) => tuning.names[0],
+            None => find(&pair[0])?.name,
+        };
+        let failed = |reason: String| failure(name, &reason);
+        if names.contains(&name) {
+            return Err(failure(name, "duplicate parameter"));
         }
-        let value = std::str::from_utf8(&pair[1]).map_err(|_| failed("argument is not text"))?;
-        changes.push((parameter, parameter.check(value, call.context).map_err(|reason| failed(&reason))?));
+        names.push(name);
+        let value = std::str::from_utf8(&pair[1]).map_err(|_| failure(name, "argument is not text"))?;
+        if let Some(tuning) = tuning {
+            tuned.push((tuning, tuning.check(value).map_err(failed)?));
+        } else {
+            let parameter = find(&pair[0])?;
+            changes.push((parameter, parameter.check(value, call.context).map_err(failed)?));
+        }
     }
     let sets_password = changes.iter().any(|(_, value)| matches!(value, Checked::Password(_)));
     let users = &call.context.users;
@@ -248,6 +268,7 @@ fn set_checked(call: &Call<'_>) -> Result<Action, Value> {
     let state = call.context.cluster.state();
     let is_published = state.catalogue.as_ref().is_some_and(|catalogue| catalogue.version >= Version::V2);
     let action = if sets_password && is_published { Action::Password } else { Value::OK.into() };
+    tuned.into_iter().for_each(|(parameter, value)| call.context.settings.tuning.set(parameter, value));
     let mut shared = Vec::new();
     for (parameter, value) in changes {
         match value {
@@ -297,12 +318,10 @@ impl Parameter {
             Setter::Never(_) if value == (self.get)(context) => Ok(Checked::Same),
             Setter::Never(reason) => Err(format!("can't set immutable config: {reason}")),
             Setter::Number { low, high, scale, .. } => {
-                let number = value.parse().map_err(|_| "argument couldn't be parsed into an integer")?;
-                Ok(Checked::Number(between(number, *low, *high)? * scale))
+                Ok(Checked::Number(integer_between(value, *low as i64, *high as i64)? as u64 * scale))
             }
             Setter::Clients => {
-                let number = value.parse().map_err(|_| "argument couldn't be parsed into an integer")?;
-                let number = between(number, 1, 1_000_000)?;
+                let number = integer_between(value, 1, 1_000_000)? as u64;
                 match fd_limit::raise_limit(number as usize) {
                     None => Ok(Checked::Number(number)),
                     Some(supported) => Err(format!(

@@ -20,6 +20,7 @@ mod nodes;
 pub(crate) mod profile;
 pub(crate) mod redact;
 pub(crate) mod runtime;
+pub(crate) mod tuning;
 pub(crate) mod units;
 mod validate;
 

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use crate::base::stats::Counter;
 use crate::base::sync::RwLock;
+use crate::config::tuning::TuningValues;
 use crate::config::{Config, Redirect, ScanScope};
 
 /// Initialized from the configuration and not persisted.
@@ -18,6 +19,7 @@ pub struct Settings {
     /// 0 disables the timeout.
     pub idle_timeout_ms: Counter,
     pub request_timeout_ms: Counter,
+    pub tuning: TuningValues,
     redirect: AtomicU8,
     scans_by_node: AtomicBool,
     password: RwLock<Option<String>>,

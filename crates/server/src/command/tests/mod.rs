@@ -292,8 +292,29 @@ fn config_get_matches_patterns_and_returns_a_map() {
     let Value::Map(all) = fixture.reply("CONFIG GET *") else { panic!("expected a map") };
     assert!(all.len() > 20);
     let Value::Map(some) = fixture.reply("CONFIG GET MAXMEM*") else { panic!("expected a map") };
-    assert_eq!(some.len(), 2);
+    assert_eq!(some.len(), 5);
     assert_eq!(fixture.reply("CONFIG GET nothing"), Value::Map(Vec::new()));
+}
+
+#[test]
+fn config_set_remembers_tuning_parameters_and_refuses_promises() {
+    let mut fixture = Fixture::new(&[]);
+    let value = |fixture: &mut Fixture, name: &str| match fixture.reply(&format!("CONFIG GET {name}")) {
+        Value::Map(pairs) if pairs.len() == 1 => pairs[0].1.clone(),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(fixture.reply("CONFIG SET list-max-ziplist-size -5 repl-backlog-size 2mb"), Value::OK);
+    assert_eq!(value(&mut fixture, "list-max-listpack-size"), bulk("-5"));
+    assert_eq!(value(&mut fixture, "repl-backlog-size"), bulk("2097152"));
+    for (refused, reason) in [
+        ("hz 20 lazyfree-lazy-expire perhaps", "'yes' or 'no'"),
+        ("hz 20 zset-max-ziplist-value 1 zset-max-listpack-value 2", "duplicate"),
+        ("hz 20 appendfsync no", "immutable"),
+        ("hz 20 min-replicas-to-write 2", "strategy"),
+    ] {
+        assert!(fixture.error(&format!("CONFIG SET {refused}")).contains(reason), "{refused}");
+    }
+    assert_eq!(value(&mut fixture, "hz"), bulk("10"));
 }
 
 #[test]
