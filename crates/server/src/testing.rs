@@ -39,7 +39,7 @@ pub fn three_nodes() -> Config {
             )
         })
         .collect::<String>();
-    let text = format!("name = \"n1\"\n{nodes}");
+    let text = format!("name = \"n1\"\npartitions = 12\n{nodes}");
     let sources = Sources { file: Some(("consort.toml", &text)), ..Sources::default() };
     load(sources).expect("the configuration is valid").config
 }
@@ -49,7 +49,7 @@ pub fn founder(config: Config) -> Shared {
     let identity = Identity::new(&config, derived_id(&config.cluster, &config.node), 5);
     let roster = Roster::load(&config.data).unwrap();
     roster.replace(MemberList::founders(&config)).unwrap();
-    let founding = Some(format::founding_catalogue(&config).placement());
+    let founding = Some(format::founding_catalogue(&config, identity.partitions).placement());
     let checkpoint = CatalogueCheckpoint::open(&config.data).unwrap();
     let lock = consort_storage::FolderLock::acquire(&config.data).unwrap();
     let recovery = crate::datadir::recovery::RecoveryFile::open(&config.data, identity.node(), false, true);

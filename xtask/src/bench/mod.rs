@@ -61,8 +61,7 @@ pub struct Arguments {
     /// Consort replication strategies to measure; each gets its own cluster
     #[arg(long, value_enum, value_delimiter = ',', default_value = "raft")]
     keyspaces: Vec<Keyspace>,
-    /// Number of Consort partitions; 1 gives a single leader, like etcd and Redis [default: the server's
-    /// default]
+    /// Number of Consort partitions; 1 gives a single leader, like etcd and Redis [default: 12]
     #[arg(long)]
     partitions: Option<u16>,
     /// Other systems to measure

@@ -312,7 +312,7 @@ mod tests {
         assert_eq!(config.listen_client.port, 7002);
         assert_eq!(config.listen_peer.port, 8002);
         assert_eq!(config.data, Path::new("/tmp/a b/n2/data"));
-        assert_eq!((config.nodes.len(), config.partitions), (3, 24));
+        assert_eq!((config.nodes.len(), config.partitions), (3, Some(24)));
         assert_eq!(config.timing.heartbeat.as_millis(), 50);
         assert_eq!(nodes[0].restart, "/bin/consort server --config '/tmp/a b/n1/consort.toml'");
     }

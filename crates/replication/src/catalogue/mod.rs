@@ -61,6 +61,8 @@ use crate::model::version::Version;
 
 /// The maximum number of catalogue voters.
 pub const CATALOGUE_VOTERS: usize = 5;
+/// The partition count of a cluster that is too large for one partition, unless its operator sets another.
+pub const DEFAULT_PARTITIONS: u32 = 12;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalogue {

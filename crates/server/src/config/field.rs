@@ -102,11 +102,16 @@ pub const FIELDS: &[Field] = &[
         path: "partitions",
         about: "The number of partitions that the 16384 slots are divided into. Each elects its own leader. \
              More partitions spread load more evenly and fail over independently, but each costs some \
-             memory and, while busy, heartbeats. Used only when the cluster is founded; `NODE SETTING \
+             memory and, while busy, heartbeats. With one partition, commands, transactions and scripts may \
+             combine any keys. `auto` is 1 if there is one worker and no more founders than \
+             `replication_factor`, and otherwise 12. Used only when the cluster is founded; `NODE SETTING \
              partitions` can raise it later, but never lower it.",
-        accepts: "a number from 1 to 16384",
-        set: |draft, text| put(&mut draft.config.partitions, between(text.parse().ok()?, 1, 16384)?),
-        get: |config| config.partitions.to_string(),
+        accepts: "auto, or a number from 1 to 16384",
+        set: |draft, text| match text {
+            "auto" => put(&mut draft.config.partitions, None),
+            _ => put(&mut draft.config.partitions, Some(between(text.parse().ok()?, 1, 16384)?)),
+        },
+        get: |config| config.partitions.map_or(quoted("auto"), |count| count.to_string()),
         secret: false,
     },
     Field {

@@ -80,7 +80,7 @@ fn defaults() -> Config {
         listen_client: Address::loopback(7000),
         listen_peer: Address::loopback(17000),
         listen_admin: None,
-        partitions: 12,
+        partitions: None,
         replication_factor: 3,
         workers: 1,
         maxmemory: super::MaxMemory::Percent(super::MaxMemory::DEFAULT_PERCENT),

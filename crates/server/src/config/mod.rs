@@ -11,6 +11,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use consort_replication::catalogue::DEFAULT_PARTITIONS;
+
 use crate::config::profile::Profile;
 
 pub(crate) mod field;
@@ -112,8 +114,8 @@ pub struct Config {
     pub listen_peer: Address,
     /// The HTTP address for the status page, metrics and health checks; `None` disables them.
     pub listen_admin: Option<Address>,
-    /// The initial number of partitions.
-    pub partitions: u32,
+    /// The initial number of partitions; `None` leaves it to [`Config::founding_partitions`].
+    pub partitions: Option<u32>,
     /// The initial number of replicas of each partition.
     pub replication_factor: usize,
     pub workers: usize,
@@ -245,6 +247,13 @@ pub struct Hints {
 }
 
 impl Config {
+    /// The number of partitions of a cluster founded now. More than one gain nothing while every node holds
+    /// all keys and serves them on one thread.
+    pub fn founding_partitions(&self) -> u32 {
+        let is_small = self.nodes.len() <= self.replication_factor && self.workers == 1;
+        self.partitions.unwrap_or(if is_small { 1 } else { DEFAULT_PARTITIONS })
+    }
+
     /// Checks that there are enough nodes to found a cluster. Does not apply to nodes that join or restart.
     pub fn check_founding(&self) -> Result<(), String> {
         let (factor, nodes) = (self.replication_factor, self.nodes.len());

@@ -39,7 +39,7 @@ fn pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
 fn defaults_are_valid_and_listen_on_advertised_addresses() {
     let Loaded { config, warnings } = load_with("").expect("valid");
     assert_eq!(warnings, Vec::<String>::new());
-    assert_eq!((config.partitions, config.replication_factor, config.workers), (12, 3, 1));
+    assert_eq!((config.partitions, config.replication_factor, config.workers), (None, 3, 1));
     assert_eq!(config.listen_client, Address::loopback(7002));
     assert_eq!(config.listen_peer, Address::loopback(8002));
 }
@@ -60,7 +60,7 @@ fn flags_override_environment_which_overrides_file() {
     let config = load(Sources { file: Some(("f", &text)), environment: &environment, flags: &flags })
         .expect("valid")
         .config;
-    assert_eq!((config.cluster.as_str(), config.partitions, config.workers), ("file", 5, 3));
+    assert_eq!((config.cluster.as_str(), config.partitions, config.workers), ("file", Some(5), 3));
 }
 
 #[test]
@@ -86,10 +86,29 @@ fn standard_names_and_their_aliases_set_the_same_field() {
 }
 
 #[test]
+fn only_a_small_cluster_is_founded_with_one_partition() {
+    let examples = [
+        ("", 1),
+        ("partitions = \"auto\"", 1),
+        ("replication_factor = 1", 12),
+        ("workers = 2", 12),
+        ("partitions = 12", 12),
+        ("partitions = 1\nreplication_factor = 1", 1),
+    ];
+    for (settings, partitions) in examples {
+        assert_eq!(
+            load_with(settings).expect("valid").config.founding_partitions(),
+            partitions,
+            "{settings}"
+        );
+    }
+}
+
+#[test]
 fn error_names_field_value_and_accepted_values() {
     assert_eq!(
         problem("partitions = 0"),
-        "consort.toml: partitions is \"0\"; accepted: a number from 1 to 16384"
+        "consort.toml: partitions is \"0\"; accepted: auto, or a number from 1 to 16384"
     );
     let environment = pairs(&[("CONSORT_TIMING_HEARTBEAT", "60")]);
     let error = load(Sources { file: Some(("f", THREE_NODES)), environment: &environment, flags: &[] });

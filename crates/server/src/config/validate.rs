@@ -72,10 +72,12 @@ fn check_replication(config: &Config, problems: &mut Vec<String>, warnings: &mut
             factor - 1
         ));
     }
-    if config.workers > config.partitions as usize {
+    let partitions = config.founding_partitions();
+    if config.workers > partitions as usize {
         problems.push(format!(
-            "workers is {}, but partitions is {}; accepted: workers from 1 to {}, since each needs a partition to own",
-            config.workers, config.partitions, config.partitions
+            "workers is {}, but partitions is {partitions}; accepted: workers from 1 to {partitions}, since each \
+             needs a partition to own",
+            config.workers
         ));
     }
 }

@@ -25,7 +25,8 @@ use crate::datadir::identity::{Identity, derived_id, replace_file};
 use crate::datadir::roster::{MemberList, Roster};
 use crate::datadir::{catalogue_checkpoint, shard_folder, shard_marker, unclean_shutdown};
 
-pub fn founding_catalogue(config: &Config) -> Catalogue {
+/// `partitions` is the count in the founder's identity, which the configuration no longer changes.
+pub fn founding_catalogue(config: &Config, partitions: u32) -> Catalogue {
     let member = |node: &crate::config::NodeConfig| {
         let member = Member {
             name: node.name.clone(),
@@ -44,7 +45,7 @@ pub fn founding_catalogue(config: &Config) -> Catalogue {
         moves_at_once: config.membership.moves_at_once,
         move_bytes_per_second: config.membership.move_bytes_per_second,
     };
-    Catalogue::genesis(config.nodes.iter().map(member).collect(), config.partitions, settings)
+    Catalogue::genesis(config.nodes.iter().map(member).collect(), partitions, settings)
 }
 
 fn founding_path(config: &Config) -> std::path::PathBuf {
@@ -78,7 +79,7 @@ pub fn bootstrap(config: &Config, roster: &Roster, found: Option<Identity>) -> R
     }
     let id = derived_id(&config.cluster, &config.node);
     let mut identity = Identity::new(config, id, wall_clock_ms()).with_cluster_version(Version::NEWEST);
-    let founding = founding_catalogue(config).placement();
+    let founding = founding_catalogue(config, identity.partitions).placement();
     let text = toml::to_string(&founding).map_err(|error| format!("cannot encode the placement: {error}"))?;
     identity.rebuilding = true;
     identity.save(&config.data)?;

@@ -92,7 +92,7 @@ impl Identity {
             name: config.node.clone(),
             node: node.0,
             format: random::number(),
-            partitions: config.partitions,
+            partitions: config.founding_partitions(),
             workers: config.workers as u32,
             replication_factor: config.replication_factor as u32,
             nodes: founders(config),
@@ -203,6 +203,11 @@ impl FoundingParams {
         };
         match fields(self).iter().zip(&fields(other)).find(|(ours, theirs)| ours != theirs) {
             None => Ok(()),
+            // The default depends on the release and on `workers`, so both nodes may have left it unset.
+            Some((("partitions", ours), (_, theirs))) => Err(format!(
+                "`partitions` differs: {ours} on one node and {theirs} on the other. Found a new cluster with \
+                 the same number on all nodes; a node that lost its data folder needs --rebuild"
+            )),
             Some(((field, ours), (_, theirs))) => {
                 Err(format!("`{field}` differs: {ours} on one node and {theirs} on the other"))
             }

@@ -121,7 +121,7 @@ mod tests {
         let DataFolder { identity, founding, .. } = open(&config, StartMode::Bootstrap).await.unwrap();
         assert_ne!(identity.format, interrupted.format);
         // Zones and member states become known only when the catalogue is read.
-        let mut expected = founding_catalogue(&config).placement();
+        let mut expected = founding_catalogue(&config, identity.partitions).placement();
         expected.version = Version::default();
         expected.zones.clear();
         expected.active.clear();
@@ -134,6 +134,22 @@ mod tests {
         fs::remove_file(folder.path().join("node.toml")).unwrap();
         let refusal = open(&config, StartMode::Bootstrap).await.unwrap_err();
         assert!(refusal.contains("shard-0 is in use"), "{refusal}");
+    }
+
+    /// Earlier releases founded every cluster with twelve partitions by default.
+    #[tokio::test]
+    async fn formatted_folder_keeps_its_partitions_when_the_setting_is_absent() {
+        let folder = crate::testing::Folder::new();
+        let unset = Config { partitions: None, ..config(folder.path()) };
+        let twelve = Config { partitions: Some(12), ..unset.clone() };
+        let founded = open(&twelve, StartMode::Bootstrap).await.unwrap().identity.founding_params();
+        for start in [StartMode::Normal, StartMode::Bootstrap] {
+            let opened = open(&unset, start).await.unwrap();
+            assert_eq!(opened.identity.founding_params(), founded);
+            assert_eq!(opened.founding.map(|placement| placement.partition_count()), Some(12));
+        }
+        let refusal = founded.check_same(&Identity::new(&unset, NodeId(7), 1).founding_params()).unwrap_err();
+        assert!(refusal.starts_with("`partitions` differs: 12 on one node and 1"), "{refusal}");
     }
 
     #[tokio::test]

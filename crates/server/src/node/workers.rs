@@ -228,7 +228,7 @@ fn founding_catalogue(node: &Shared) -> Option<Arc<Catalogue>> {
     let placement = (!node.identity.joined).then_some(&node.first_placement)?;
     // Names, zones and weights are those from which the placement was computed; addresses may have
     // changed.
-    let mut catalogue = format::founding_catalogue(&node.context.config);
+    let mut catalogue = format::founding_catalogue(&node.context.config, node.identity.partitions);
     let same = catalogue.members.keys().copied().eq(placement.members.iter().copied());
     if !same || catalogue.partitions.len() != placement.partitions.len() {
         return None;

@@ -1,5 +1,5 @@
-//! Consort: three nodes with default settings, started as an operator would, with a configuration file each
-//! and `--bootstrap`.
+//! Consort: three nodes with twelve partitions and otherwise default settings, started as an operator would,
+//! with a configuration file each and `--bootstrap`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -36,6 +36,8 @@ pub fn start(
             )
         })
         .collect();
+    let partitions = if settings.contains("partitions") { "" } else { "partitions = 12\n" };
+    let settings = format!("{partitions}{settings}");
     let (mut commands, mut rebuild) = (Vec::new(), None);
     for index in 0..NODES {
         let folder = supervisor.folder(&format!("{name}-{index}"))?;

@@ -35,6 +35,7 @@ impl Cluster {
         Self::start_with(test, &[])
     }
 
+    /// There are twelve partitions unless `options` set them; `--set partitions=auto` gives the default.
     pub fn start_with(test: &str, options: &[&str]) -> Self {
         Self::start_nodes(test, NODES, options)
     }
@@ -56,6 +57,9 @@ impl Cluster {
         }
         command.args(["dev", "--nodes", &nodes.to_string(), "--base-port", &base_port().to_string()]);
         command.arg("--data").arg(&folder).args(options);
+        if !options.iter().any(|option| option.starts_with("partitions=")) {
+            command.args(["--set", "partitions=12"]);
+        }
         command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
         let dev = command.spawn().unwrap();
         let mut cluster = Cluster { dev, folder, nodes: Vec::new() };

@@ -84,7 +84,7 @@ fn ctl_works_on_a_single_node_cluster() {
     let output = ctl(&["status", "--json"]);
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("is JSON");
     assert!(output.status.success(), "{report}");
-    assert_eq!(report["partitions"].as_array().map(Vec::len), Some(12));
+    assert_eq!(report["partitions"].as_array().map(Vec::len), Some(1));
     assert_eq!(report["partitions"][0]["leader"], "n1");
     assert_eq!(report["partitions"][0]["digests"], "equal");
     assert_eq!(report["nodes"]["n1"]["status"]["counters"]["keys"], 1);

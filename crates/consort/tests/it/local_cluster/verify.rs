@@ -35,7 +35,7 @@ fn external_cluster_is_checked_and_left_unchanged() {
     let (folder, out) = (Folder::new("verified"), Folder::new("verified-report"));
     let base = free_base_port(3);
     let mut dev = Dev::command(&folder, base, 3);
-    let dev = Dev::run(dev.args(["--set", "redirect=always"]), &folder);
+    let dev = Dev::run(dev.args(["--set", "redirect=always", "--set", "partitions=12"]), &folder);
     let nodes = dev.wait_until_ready();
     let keys = || send(base + 1, &["DBSIZE"]);
     let evidence = out.path().join("nodes").join("evidence");

@@ -60,7 +60,8 @@ impl Cluster {
                 "[[nodes]]\nname = \"n{node}\"\nclient = \"{host}:640{node}\"\npeer = \"{host}:650{node}\"\n"
             )
         };
-        fs::write(folder.join("consort.toml"), (0..NODES).map(entry).collect::<String>()).unwrap();
+        let nodes: String = (0..NODES).map(entry).collect();
+        fs::write(folder.join("consort.toml"), format!("partitions = 12\n{nodes}")).unwrap();
         let mut cluster = Cluster { folder, host, children: Default::default(), cgroups };
         (0..NODES).for_each(|node| cluster.start_node(node));
         cluster

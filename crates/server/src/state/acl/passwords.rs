@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn last_password_is_removed_only_on_command() {
-        let mut catalogue = crate::datadir::format::founding_catalogue(&crate::testing::three_nodes());
+        let mut catalogue = crate::datadir::format::founding_catalogue(&crate::testing::three_nodes(), 1);
         let ids: Vec<NodeId> = catalogue.members.keys().copied().collect();
         let (me, other, removed) = (ids[0], ids[1], NodeId(7));
         let mut wanted = |before: &[(NodeId, u8)], own: Option<u8>, is_withdrawn| {

@@ -165,8 +165,11 @@ pub struct Cluster {
 static CLUSTERS: AtomicU64 = AtomicU64::new(0);
 
 impl Cluster {
-    /// Prepares nodes without starting them. `extra` is added to each node's configuration.
+    /// Prepares nodes without starting them. `extra` is added to each node's configuration. There are twelve
+    /// partitions unless it sets `partitions`; `partitions = "auto"` gives the server's default.
     pub fn prepare(count: usize, extra: &str) -> Cluster {
+        let sets_partitions = extra.lines().any(|line| line.starts_with("partitions"));
+        let extra = if sets_partitions { extra.to_owned() } else { format!("partitions = 12\n{extra}") };
         let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
         let folder = std::env::temp_dir().join(format!("consort-cluster-{}-{number}", std::process::id()));
         // A killed test may have left the folder behind, and process ids are reused.
