@@ -1,6 +1,7 @@
 //! The execution context of a command handler.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -12,7 +13,7 @@ use crate::mutation::{MAX_STRING_BYTES, Mutation, MutationBuilder, Operation};
 use crate::number::Decimal;
 use crate::table::Position;
 use crate::view::{Found, FoundCollection, FoundString, Pending, View};
-use crate::{crdt, errors};
+use crate::{crdt, database, errors};
 
 /// An `Err` is the error reply and discards the changes.
 pub(crate) type Handler = fn(&mut Context<'_>, &[Bytes]) -> Result<Value, Value>;
@@ -176,9 +177,35 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Includes expired keys.
-    pub fn key_count(&self) -> usize {
-        self.view.merged().map_or_else(|| self.view.table.len(), MergedTable::len)
+    /// Like [`Context::keys_from`], for all of one database.
+    pub fn keys_in(&self, number: u16) -> impl Iterator<Item = Key<'a>> + use<'a> {
+        let keys = self.keys_from(0).map(|(_, key)| key);
+        keys.filter(move |key| database::number_of(key.key) == number).take(self.key_count(number))
+    }
+
+    /// The keys that pending writes and the transaction's earlier commands write or delete.
+    pub fn pending_keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        self.view.pending.into_iter().chain(self.transaction).flat_map(Pending::keys)
+    }
+
+    /// The databases that may hold keys once the pending writes are applied.
+    pub fn databases_in_use(&self) -> BTreeSet<u16> {
+        let applied: Vec<_> = match self.view.merged() {
+            None => self.view.table.databases().collect(),
+            Some(table) => table.databases(),
+        };
+        let applied = applied.into_iter().map(|(number, _)| number);
+        applied.chain(self.pending_keys().map(database::number_of)).collect()
+    }
+
+    /// The size of one database or of [all](database::ALL). Includes expired keys.
+    pub fn key_count(&self, number: u16) -> usize {
+        match (self.view.merged(), number) {
+            (None, database::ALL) => self.view.table.len(),
+            (None, _) => self.view.table.counts_in(number).keys as usize,
+            (Some(table), database::ALL) => table.len(),
+            (Some(table), _) => table.counts_in(number).keys as usize,
+        }
     }
 
     /// The first and last slot of the applied state.
@@ -211,7 +238,7 @@ impl<'a> Context<'a> {
 
     pub fn may_hold_keys(&self) -> bool {
         let has_keys =
-            self.view.merged().map_or(self.key_count() > 0, |table| table.all_keys().next().is_some());
+            self.view.merged().map_or(!self.view.table.is_empty(), |table| table.all_keys().next().is_some());
         has_keys || self.view.pending.is_some_and(|pending| !pending.is_empty())
     }
 
@@ -341,6 +368,10 @@ impl<'a> Context<'a> {
 
     pub fn flush(&mut self) {
         self.change(&Operation::Flush);
+    }
+
+    pub fn flush_database(&mut self, database: u16) {
+        self.change(&Operation::FlushDatabase { database });
     }
 
     /// Returns the reply, the mutation (which first deletes the expired keys) and the expired keys.

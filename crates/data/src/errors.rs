@@ -2,6 +2,8 @@
 
 use consort_resp::Value;
 
+use crate::database::name_of;
+
 pub(crate) const WRONG_TYPE: Value =
     text("WRONGTYPE Operation against a key holding the wrong kind of value");
 pub(crate) const SYNTAX: Value = text("ERR syntax error");
@@ -221,12 +223,12 @@ pub(crate) fn unknown_claim_option(option: &[u8]) -> Value {
 }
 
 pub(crate) fn no_key_or_group(key: &[u8], group: &[u8], suffix: &str) -> Value {
-    let (key, group) = (sanitized(key), sanitized(group));
+    let (key, group) = (sanitized(name_of(key)), sanitized(group));
     Value::error(format!("NOGROUP No such key '{key}' or consumer group '{group}'{suffix}"))
 }
 
 pub(crate) fn no_group(key: &[u8], group: &[u8]) -> Value {
-    let (key, group) = (sanitized(key), sanitized(group));
+    let (key, group) = (sanitized(name_of(key)), sanitized(group));
     Value::error(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 

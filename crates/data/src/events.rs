@@ -158,6 +158,9 @@ pub(crate) fn for_command(
     stamp: &Stamp,
 ) -> Vec<KeyspaceEvent> {
     let Some(mutation) = mutation.filter(|_| !stamp.notify.is_disabled()) else { return Vec::new() };
+    if command.name == "swapdb" {
+        return Vec::new();
+    }
     let mut sink = EventSink { filter: stamp.notify, events: Vec::new() };
     for change in changes_of(mutation) {
         let key = change.key;
@@ -204,6 +207,7 @@ fn emit_change(sink: &mut EventSink, command: &Command, arguments: &[Bytes], cha
         "rename" | "renamenx" => {
             return sink.emit(class, if is_first { "rename_from" } else { "rename_to" }, key);
         }
+        "move" => return sink.emit(class, if is_first { "move_from" } else { "move_to" }, key),
         "smove" => sink.emit(class, if is_first { "srem" } else { "sadd" }, key),
         "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => {
             let is_lmove = command.name.ends_with("lmove");

@@ -15,6 +15,7 @@ pub mod collection;
 pub(crate) mod commands;
 mod context;
 pub mod crdt;
+pub mod database;
 mod entry;
 pub mod errors;
 pub mod events;

@@ -3,14 +3,17 @@
 use crc::{CRC_16_XMODEM, Crc, Table};
 use memchr::memchr;
 
+use crate::database::name_of;
+
 pub const SLOTS: u16 = 16384;
 
 /// 16 bytes per step: every command computes slots, and so does every replica that applies it.
 static CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
-/// If there is text between the first `{` and the next `}`, only that is hashed.
+/// If there is text between the first `{` and the next `}`, only that is hashed. A name has the same slot in
+/// every database.
 pub fn key_slot(key: &[u8]) -> u16 {
-    crc16(hash_tag(key)) % SLOTS
+    crc16(hash_tag(name_of(key))) % SLOTS
 }
 
 /// Appending to a key with a hash tag cannot change its slot.

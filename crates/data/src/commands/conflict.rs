@@ -9,6 +9,7 @@ use crate::collection::{Element as CollectionElement, Kind, score};
 use crate::context::Context;
 use crate::crdt::view::value_of;
 use crate::crdt::{Conflict, CrdtKind, Dot, Element, HybridTime, MergedTable, Version, bounded};
+use crate::database::{self, Selection, shared_name_of};
 use crate::errors;
 use crate::view::Found;
 
@@ -136,7 +137,7 @@ fn put(
 /// `CONFLICTS LOG [prefix] [COUNT count]` and `CONFLICTS RESTORE id`.
 pub(crate) fn conflicts(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     if is_word(&arguments[1], "LOG") {
-        return log(context, &arguments[2..]);
+        return log(context, Selection::of(arguments).database, &arguments[2..]);
     }
     if !is_word(&arguments[1], "RESTORE") {
         return Err(errors::SYNTAX);
@@ -168,11 +169,14 @@ fn parse_log(rest: &[Bytes]) -> Result<(Bytes, i64), Value> {
     })
 }
 
-fn log(context: &mut Context<'_>, rest: &[Bytes]) -> Result<Value, Value> {
+fn log(context: &mut Context<'_>, selected: u16, rest: &[Bytes]) -> Result<Value, Value> {
     let (prefix, count) = parse_log(rest)?;
     let count = usize::try_from(count).map_err(|_| errors::SYNTAX)?;
     let Some(table) = context.merged() else { return Ok(Value::Array(Vec::new())) };
-    let matching = table.conflicts().iter().rev().filter(|conflict| conflict.key.starts_with(&prefix));
+    let matching = table.conflicts().iter().rev().filter(|conflict| {
+        let (number, name) = database::split(&conflict.key);
+        number == selected && name.starts_with(&prefix)
+    });
     Ok(Value::Array(matching.take(count).map(|conflict| entry(table, conflict)).collect()))
 }
 
@@ -184,8 +188,8 @@ fn entry(table: &MergedTable, conflict: &Conflict) -> Value {
     let element = table.element(&conflict.key, conflict.crdt_kind, &conflict.name);
     let is_sibling = element.versions().iter().any(|version| version.dot == conflict.lost.dot);
     let mut entry = vec![
-        (Value::bulk("id"), Value::Bulk(conflict.id())),
-        (Value::bulk("key"), Value::Bulk(conflict.key.clone())),
+        (Value::bulk("id"), Value::Bulk(shared_name_of(&conflict.id()))),
+        (Value::bulk("key"), Value::Bulk(shared_name_of(&conflict.key))),
         (Value::bulk("element"), Value::Bulk(conflict.name.clone())),
         (Value::bulk("rule"), Value::bulk("last-write-wins")),
         (Value::bulk("lost"), value),

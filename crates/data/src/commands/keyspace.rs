@@ -1,10 +1,11 @@
-//! Commands for keys of any type: `DEL`, `EXISTS`, `TYPE`, `RENAME`, `COPY`, `DBSIZE`, `FLUSHALL`.
+//! Commands for keys of any type: `DEL`, `EXISTS`, `TYPE`, `RENAME`, `COPY`, `MOVE`, `SWAPDB`, `FLUSHALL`.
 
 use bytes::Bytes;
 use consort_resp::Value;
 
 use super::{hyperloglog, integer, is_word};
 use crate::context::Context;
+use crate::database::{self, Selection};
 use crate::errors;
 use crate::view::Found;
 
@@ -53,19 +54,20 @@ fn rename_if(context: &mut Context<'_>, arguments: &[Bytes], replace: bool) -> R
 }
 
 pub(crate) fn copy(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    let (from, to) = (&arguments[1], &arguments[2]);
+    let (from, mut to) = (&arguments[1], arguments[2].clone());
     let mut replace = false;
     let mut options = arguments[3..].iter();
     while let Some(option) = options.next() {
         match () {
             () if is_word(option, "REPLACE") => replace = true,
             () if is_word(option, "DB") => match options.next() {
-                Some(number) => check_database(number)?,
+                Some(number) => to = in_database(Selection::of(arguments).resolve(number)?, &to),
                 None => return Err(errors::SYNTAX),
             },
             () => return Err(errors::SYNTAX),
         }
     }
+    let to = &to;
     if from == to {
         return Err(errors::SAME_OBJECT);
     }
@@ -85,28 +87,95 @@ fn put(context: &mut Context<'_>, to: &Bytes, found: &Found<'_>, joined: Option<
     }
 }
 
-/// There is one database, number 0.
-fn check_database(number: &[u8]) -> Result<(), Value> {
-    match i32::try_from(integer(number)?) {
-        Ok(0) => Ok(()),
-        Ok(_) => Err(errors::DB_RANGE),
-        Err(_) => Err(errors::INT_RANGE),
+pub(crate) fn move_key(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    let from = &arguments[1];
+    let to = in_database(Selection::of(arguments).resolve(&arguments[2])?, from);
+    if *from == to {
+        return Err(errors::SAME_OBJECT);
     }
+    let Some(found) = context.find(from) else { return Ok(Value::Integer(0)) };
+    if context.find(&to).is_some() {
+        return Ok(Value::Integer(0));
+    }
+    let joined = hyperloglog::joined(context, from, &found);
+    context.delete(from);
+    put(context, &to, &found, joined);
+    Ok(Value::Integer(1))
+}
+
+/// The key with the same name in another database.
+fn in_database(database: u16, key: &Bytes) -> Bytes {
+    database::stored(database, &database::shared_name_of(key))
+}
+
+/// Rewrites every key of both databases. A logged swap would not be absolute: replayed over a snapshot that
+/// already includes it, it would swap the keys back.
+pub(crate) fn swapdb(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    for (argument, ordinal) in arguments[1..].iter().zip(["first", "second"]) {
+        if !integer(argument).is_ok_and(|number| i32::try_from(number).is_ok()) {
+            return Err(Value::error(format!("ERR invalid {ordinal} DB index")));
+        }
+    }
+    let selection = Selection::of(arguments);
+    let (one, other) = (selection.resolve(&arguments[1])?, selection.resolve(&arguments[2])?);
+    if one == other {
+        return Ok(Value::OK);
+    }
+    let applied = [one, other].into_iter().flat_map(|number| context.keys_in(number)).map(|key| key.key);
+    let keys = applied.chain(context.pending_keys()).map(database::split);
+    let mut names: Vec<&[u8]> =
+        keys.filter(|(at, _)| [one, other].contains(at)).map(|(_, name)| name).collect();
+    names.sort_unstable();
+    names.dedup();
+    for name in names {
+        let name = Bytes::copy_from_slice(name);
+        let keys = [one, other].map(|number| database::stored(number, &name));
+        let found = keys.each_ref().map(|key| context.find(key));
+        for (from, to) in [(0, 1), (1, 0)] {
+            match &found[from] {
+                Some(value) => {
+                    let joined = hyperloglog::joined(context, &keys[from], value);
+                    put(context, &keys[to], value, joined);
+                }
+                None if found[to].is_some() => context.delete(&keys[to]),
+                None => {}
+            }
+        }
+    }
+    Ok(Value::OK)
 }
 
 /// Includes expired keys that have not been deleted yet, as in Redis.
-pub(crate) fn dbsize(context: &mut Context<'_>, _: &[Bytes]) -> Result<Value, Value> {
-    Ok(Value::Integer(context.key_count() as i64))
+pub(crate) fn dbsize(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    Ok(Value::Integer(context.key_count(Selection::of(arguments).database) as i64))
 }
 
-pub(crate) fn flush(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    match arguments {
-        [_] => {}
-        [_, mode] if is_word(mode, "ASYNC") || is_word(mode, "SYNC") => {}
-        _ => return Err(errors::SYNTAX),
-    }
+pub(crate) fn flushall(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    check_flush_mode(arguments)?;
     if context.may_hold_keys() {
         context.flush();
     }
     Ok(Value::OK)
+}
+
+pub(crate) fn flushdb(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    let selected = Selection::of(arguments).database;
+    let in_use = context.databases_in_use();
+    // Cluster version 1 has only database 0, and only the operation that deletes every key.
+    if selected == 0 && in_use.iter().all(|number| *number == 0) {
+        return flushall(context, arguments);
+    }
+    check_flush_mode(arguments)?;
+    if in_use.contains(&selected) {
+        context.flush_database(selected);
+    }
+    Ok(Value::OK)
+}
+
+fn check_flush_mode(arguments: &[Bytes]) -> Result<(), Value> {
+    match arguments {
+        [_] => Ok(()),
+        [_, mode] if is_word(mode, "ASYNC") || is_word(mode, "SYNC") => Ok(()),
+        _ => Err(errors::SYNTAX),
+    }
 }

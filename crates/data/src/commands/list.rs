@@ -8,6 +8,7 @@ use super::edit::{Edit, try_rewrite};
 use super::{decode_hex, element_range, integer, is_word};
 use crate::collection::{Element, End, Kind, position};
 use crate::context::Context;
+use crate::database::shared_name_of;
 use crate::errors;
 use crate::number::parse_integer;
 
@@ -345,7 +346,7 @@ fn pop_first_of(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         if !popped.is_empty() {
             list.edit.finish(context)?;
             let popped = popped.into_iter().map(Value::Bulk).collect();
-            return Ok(Value::Array(vec![Value::Bulk(key.clone()), Value::Array(popped)]));
+            return Ok(Value::Array(vec![Value::Bulk(shared_name_of(key)), Value::Array(popped)]));
         }
     }
     Ok(Value::NullArray)
@@ -366,7 +367,7 @@ fn pop_or_wait(context: &mut Context<'_>, arguments: &[Bytes], end: End) -> Resu
         let mut list = List::open(context, key)?;
         if let Some(value) = list.pop(end, 1).pop() {
             list.edit.finish(context)?;
-            return Ok(Value::Array(vec![Value::Bulk(key.clone()), Value::Bulk(value)]));
+            return Ok(Value::Array(vec![Value::Bulk(shared_name_of(key)), Value::Bulk(value)]));
         }
     }
     Ok(Value::NullArray)

@@ -5,7 +5,6 @@
 //! Intentional differences from Redis:
 //! - `INCRBYFLOAT` uses exact decimal arithmetic, whereas Redis rounds in 80-bit floating point. It accepts
 //!   neither hexadecimal nor numbers outside the range of `f64`.
-//! - There is one database: `COPY ... DB n` accepts only 0.
 //! - `OBJECT ENCODING` reports the encoding that Redis would choose for a newly set value; in Redis it also
 //!   depends on the value's history. `OBJECT REFCOUNT` is 1 and `OBJECT IDLETIME` is 0: neither is tracked.
 //! - A key expires exactly at its expiry time, whereas Redis keeps it for the rest of that millisecond. `SET`

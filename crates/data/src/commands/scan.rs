@@ -10,6 +10,7 @@ use consort_resp::Value;
 use super::{integer, is_word};
 use crate::collection::{Element, Kind};
 use crate::context::{Context, Key};
+use crate::database::{self, Selection, name_of};
 use crate::errors;
 use crate::glob::Pattern;
 use crate::route::KeyLocation;
@@ -24,7 +25,10 @@ const KEYSPACE_CURSOR_BASE: u64 = 1 << 53;
 const KEYSPACE_HASH_BITS: u32 = 22;
 const SLOT_BITS: u32 = 14;
 
-/// The number of random draws before `RANDOMKEY` falls back to the first live key.
+/// The number of keys of other databases that one `SCAN` passes over, unless its `COUNT` is larger.
+const MAX_SKIPPED_KEYS: usize = 10_000;
+
+/// The number of random draws before `RANDOMKEY` falls back to reading the keys in order.
 const MAX_DRAWS: u64 = 100;
 
 pub(crate) fn cursor_of_location(location: KeyLocation) -> u64 {
@@ -79,7 +83,7 @@ impl<'a> Options<'a> {
 
     fn accepts(&self, key: Key<'_>, context: &Context<'_>) -> bool {
         let is_type = |name| context.type_name(key.key).is_some_and(|actual| is_word(name, actual));
-        self.pattern.as_ref().is_none_or(|pattern| pattern.matches(key.key))
+        self.pattern.as_ref().is_none_or(|pattern| pattern.matches(name_of(key.key)))
             && self.type_name.is_none_or(is_type)
     }
 }
@@ -90,15 +94,26 @@ pub(crate) fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Val
     let mut keys = Vec::new();
     let mut next = cursor_after(keyspace, context.slots().1);
     let mut last = None;
-    for (visited, (position, key)) in context.keys_from(from).enumerate() {
+    let selected = Selection::of(arguments).database;
+    let (mut visited, mut skipped, total) = (0, 0, context.key_count(selected));
+    for (position, key) in context.keys_from(from) {
+        if visited == total {
+            break;
+        }
         let here = cursor_of(keyspace, position);
-        if visited >= options.count && last != Some(here) {
+        let is_enough = visited >= options.count || skipped >= options.count.max(MAX_SKIPPED_KEYS);
+        if is_enough && last != Some(here) {
             next = here;
             break;
         }
         last = Some(here);
-        if options.accepts(key, context) {
-            push_if_live(context, key, &mut keys);
+        if selected != database::ALL && database::number_of(key.key) != selected {
+            skipped += 1;
+            continue;
+        }
+        visited += 1;
+        if options.accepts(key, context) && is_live(context, key) {
+            keys.push(if selected == database::ALL { Value::Bulk(key.to_bytes()) } else { name(key) });
         }
     }
     Ok(Value::Array(vec![Value::bulk(next.to_string()), Value::Array(keys)]))
@@ -106,39 +121,40 @@ pub(crate) fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Val
 
 pub(crate) fn keys(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let (pattern, mut keys) = (Pattern::parse(&arguments[1])?, Vec::new());
-    for (_, key) in context.keys_from(0) {
-        if pattern.matches(key.key) {
-            push_if_live(context, key, &mut keys);
+    for key in context.keys_in(Selection::of(arguments).database) {
+        if pattern.matches(name_of(key.key)) && is_live(context, key) {
+            keys.push(name(key));
         }
     }
     Ok(Value::Array(keys))
 }
 
-pub(crate) fn randomkey(context: &mut Context<'_>, _: &[Bytes]) -> Result<Value, Value> {
-    for draw in 0..MAX_DRAWS {
-        match context.key_at_rank(splitmix64(splitmix64(context.seed).wrapping_add(draw))) {
-            Some(key) if !key.is_expired(context.now_ms) => return Ok(Value::Bulk(key.to_bytes())),
-            Some(_) => {}
-            None => return Ok(Value::Null),
-        }
-    }
-    // Nearly all keys have expired. An empty result is valid only once they are deleted.
-    let mut found = Vec::new();
-    for (_, key) in context.keys_from(0) {
-        push_if_live(context, key, &mut found);
-        if let Some(key) = found.pop() {
-            return Ok(key);
-        }
-    }
-    Ok(Value::Null)
+pub(crate) fn randomkey(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    let (selected, seed) = (Selection::of(arguments).database, splitmix64(context.seed));
+    let Some(rank) = seed.checked_rem(context.key_count(selected) as u64) else { return Ok(Value::Null) };
+    let mut drawn =
+        (0..MAX_DRAWS).filter_map(|draw| context.key_at_rank(splitmix64(seed.wrapping_add(draw))));
+    let found = drawn.find(|key| database::number_of(key.key) == selected && !key.is_expired(context.now_ms));
+    // Nearly all keys are in other databases or have expired. An empty result is valid only once the expired
+    // keys are deleted.
+    let found = found.or_else(|| {
+        let mut keys = context.keys_in(selected).skip(rank as usize).chain(context.keys_in(selected));
+        keys.find(|key| is_live(context, *key))
+    });
+    Ok(found.map_or(Value::Null, name))
 }
 
-fn push_if_live(context: &mut Context<'_>, key: Key<'_>, keys: &mut Vec<Value>) {
-    if key.is_expired(context.now_ms) {
+/// Records an expired key for deletion.
+fn is_live(context: &mut Context<'_>, key: Key<'_>) -> bool {
+    let is_expired = key.is_expired(context.now_ms);
+    if is_expired {
         context.found_expired(key.to_bytes());
-    } else {
-        keys.push(Value::Bulk(key.to_bytes()));
     }
+    !is_expired
+}
+
+fn name(key: Key<'_>) -> Value {
+    Value::Bulk(Bytes::copy_from_slice(name_of(key.key)))
 }
 
 fn cursor_of(keyspace: u16, position: Position) -> u64 {

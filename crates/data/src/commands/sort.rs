@@ -15,15 +15,17 @@ use super::edit::store;
 use super::{integer, is_word, list};
 use crate::collection::{Element, Kind};
 use crate::context::{Context, MAX_BYTES};
-use crate::errors;
 use crate::number::Decimal;
 use crate::view::Found;
+use crate::{database, errors};
 
 type Result<T = Value> = std::result::Result<T, Value>;
 
 const STAR: u8 = b'*';
 
 struct Options<'a> {
+    /// The database of the sorted key, and of the keys that patterns name.
+    database: u16,
     /// The pattern for the sort keys; `None` sorts by the elements themselves.
     by: Option<&'a Bytes>,
     is_unsorted: bool,
@@ -39,7 +41,9 @@ struct Options<'a> {
 
 impl<'a> Options<'a> {
     fn parse(arguments: &'a [Bytes], may_store: bool) -> Result<Options<'a>> {
+        let [_, key, arguments @ ..] = arguments else { return Err(errors::SYNTAX) };
         let mut options = Options {
+            database: database::number_of(key),
             by: None,
             is_unsorted: false,
             get: Vec::new(),
@@ -80,7 +84,7 @@ pub fn key_prefixes(command: &str, arguments: &[Bytes]) -> Vec<Bytes> {
         return Vec::new();
     }
     // A command with invalid options reads nothing.
-    let Ok(options) = Options::parse(arguments.get(2..).unwrap_or_default(), command == "sort") else {
+    let Ok(options) = Options::parse(arguments, command == "sort") else {
         return Vec::new();
     };
     let by = options.by.filter(|_| !options.is_unsorted);
@@ -89,7 +93,7 @@ pub fn key_prefixes(command: &str, arguments: &[Bytes]) -> Vec<Bytes> {
 }
 
 pub(crate) fn sort(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let options = Options::parse(&arguments[2..], true)?;
+    let options = Options::parse(arguments, true)?;
     let sorted = sorted(context, &arguments[1], &options)?;
     let Some(target) = options.target else { return Ok(Value::Array(sorted)) };
     let text = |value: &Value| if let Value::Bulk(text) = value { text.clone() } else { Bytes::new() };
@@ -100,7 +104,7 @@ pub(crate) fn sort(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
 }
 
 pub(crate) fn sort_ro(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let options = Options::parse(&arguments[2..], false)?;
+    let options = Options::parse(arguments, false)?;
     sorted(context, &arguments[1], &options).map(Value::Array)
 }
 
@@ -140,11 +144,13 @@ fn sorted(context: &mut Context<'_>, key: &Bytes, options: &Options<'_>) -> Resu
     let pairs = || chosen.iter().flat_map(|element| patterns.iter().map(move |pattern| (*pattern, *element)));
     check_names(pairs().filter(|(pattern, _)| *pattern != "#"))?;
     for (pattern, element) in pairs() {
-        let length = get(context, pattern, element).map(|value| value.len());
+        let length = get(context, options.database, pattern, element).map(|value| value.len());
         context.reserve(length)?;
     }
     let bulk = |value: Cow<'_, [u8]>| Value::Bulk(Bytes::copy_from_slice(&value));
-    Ok(pairs().map(|(pattern, element)| get(context, pattern, element).map_or(Value::Null, bulk)).collect())
+    Ok(pairs()
+        .map(|(pattern, element)| get(context, options.database, pattern, element).map_or(Value::Null, bulk))
+        .collect())
 }
 
 /// Bounds the total size of the key names, which are built from patterns and elements that may both be long.
@@ -153,8 +159,13 @@ fn check_names<'p, 'e>(pairs: impl Iterator<Item = (&'p Bytes, &'e [u8])>) -> Re
     if bytes > 2 * MAX_BYTES { Err(errors::TOO_MANY_REPEATS) } else { Ok(()) }
 }
 
-fn get<'a>(context: &mut Context<'a>, pattern: &Bytes, element: &'a [u8]) -> Option<Cow<'a, [u8]>> {
-    if pattern == "#" { Some(Cow::Borrowed(element)) } else { look_up(context, pattern, element) }
+fn get<'a>(
+    context: &mut Context<'a>,
+    database: u16,
+    pattern: &Bytes,
+    element: &'a [u8],
+) -> Option<Cow<'a, [u8]>> {
+    if pattern == "#" { Some(Cow::Borrowed(element)) } else { look_up(context, database, pattern, element) }
 }
 
 fn sort_elements<'a>(
@@ -165,7 +176,7 @@ fn sort_elements<'a>(
     check_names(options.by.into_iter().flat_map(|by| elements.iter().map(move |element| (by, *element))))?;
     let mut entries = Vec::with_capacity(elements.len());
     for element in elements {
-        let by = options.by.map(|pattern| look_up(context, pattern, element));
+        let by = options.by.map(|pattern| look_up(context, options.database, pattern, element));
         context.reserve(by.iter().flatten().map(|text| text.len()))?;
         let number = match &by {
             _ if options.alpha => 0.0,
@@ -196,12 +207,17 @@ fn number(text: &[u8]) -> Result<f64> {
 }
 
 /// Looks up the string, or hash field (`key_*->field`), that a pattern names for an element.
-fn look_up<'a>(context: &mut Context<'a>, pattern: &Bytes, element: &[u8]) -> Option<Cow<'a, [u8]>> {
+fn look_up<'a>(
+    context: &mut Context<'a>,
+    database: u16,
+    pattern: &Bytes,
+    element: &[u8],
+) -> Option<Cow<'a, [u8]>> {
     let star = memchr::memchr(STAR, pattern)?;
     let (before, after) = (&pattern[..star], &pattern[star + 1..]);
     let arrow = memmem::find(after, b"->").filter(|arrow| arrow + 2 < after.len());
     let (after, field) = arrow.map_or((after, None), |arrow| (&after[..arrow], Some(&after[arrow + 2..])));
-    let key = Bytes::from([before, element, after].concat());
+    let key = database::stored(database, &[before, element, after].concat().into());
     match (context.find(&key)?, field) {
         (Found::String(string), None) => Some(string.bytes()),
         (Found::Collection(hash), Some(field)) if hash.kind == Kind::Hash => {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::element::Version;
 use super::{CrdtKind, Dot, HybridTime};
 use crate::commands::hyperloglog;
+use crate::database::name_of;
 
 const MAX_CONFLICTS: usize = 10_000;
 const MAX_BYTES: usize = 16 << 20;
@@ -47,14 +48,15 @@ impl Conflict {
             id.push(b'#');
             id.extend_from_slice(&self.name);
         }
-        id.extend_from_slice(format!(":{}", self.key.len()).as_bytes());
+        id.extend_from_slice(format!(":{}", name_of(&self.key).len()).as_bytes());
         id.into()
     }
 
     pub fn key_of_id(id: &[u8]) -> Option<&[u8]> {
         let length = id.rsplit(|byte| *byte == b':').next()?;
         let length: usize = std::str::from_utf8(length).ok()?.parse().ok()?;
-        let (key, rest) = id.split_at_checked(length)?;
+        // An id is stored like a key, and its length is that of the name.
+        let (key, rest) = id.split_at_checked(length.checked_add(id.len() - name_of(id).len())?)?;
         rest.starts_with(b"@").then_some(key)
     }
 
@@ -125,6 +127,9 @@ mod tests {
             let (key, name, won_by) = (Bytes::from(key), Bytes::from(name), (dot, HybridTime::default()));
             let conflict = Conflict { key: key.clone(), crdt_kind: CrdtKind::Hash, name, lost, won_by };
             assert_eq!(Conflict::key_of_id(&conflict.id()), Some(&key[..]));
+            let elsewhere = Conflict { key: crate::database::stored(5, &key), ..conflict.clone() };
+            assert_eq!(elsewhere.id(), crate::database::stored(5, &conflict.id()));
+            assert_eq!(Conflict::key_of_id(&elsewhere.id()), Some(&elsewhere.key[..]));
         }
         for invalid_id in ["", ":", ":1", "a", "a:1", "a@:2", "a@:99999999999999999999999", "a@:-1", "a@: 1"]
         {

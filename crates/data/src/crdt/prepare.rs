@@ -185,8 +185,13 @@ impl Draft<'_> {
                 self.add(key, crdt_kind, copy(name), amount);
                 self.preserve_expiry(key);
             }
-            Operation::Flush => {
-                let keys: Vec<Bytes> = self.table.all_keys().map(|(_, key)| copy(key)).collect();
+            Operation::Flush | Operation::FlushDatabase { .. } => {
+                let stored = self.table.all_keys().map(|(_, key)| key);
+                let mut keys: Vec<Bytes> = stored.filter(|key| operation.flushes(key)).map(copy).collect();
+                // The keys that earlier commands of the transaction created.
+                let changed = self.elements.keys().map(|(key, ..)| key);
+                let created = changed.filter(|key| operation.flushes(key) && !self.table.holds(key));
+                keys.extend(created.cloned().collect::<BTreeSet<_>>());
                 keys.iter().for_each(|key| self.clear(key));
             }
         }

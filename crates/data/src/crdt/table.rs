@@ -5,7 +5,7 @@
 //! whose entries expire together with their keys.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 
@@ -15,6 +15,7 @@ use super::element::{self, CausalContext, CounterIncrement, Element, HybridTime,
 use super::view::{value_of, visible_kind};
 use super::{Change, Conflicts, CrdtKind, Dot};
 use crate::collection::{CollectionRef, Content, Kind, block, score};
+use crate::database::KeyCounts;
 use crate::entry::{Entry, ValueRef};
 use crate::table::{Digest, ExpiryCursor, Malformed, Position, Table, position_of};
 
@@ -117,6 +118,20 @@ impl MergedTable {
 
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// Counts as [`MergedTable::len`] does.
+    pub fn counts_in(&self, database: u16) -> KeyCounts {
+        let counts = |crdt_kind: &CrdtKind| self.table_of(*crdt_kind).counts_in(database);
+        let keys = CrdtKind::VISIBLE.iter().map(|crdt_kind| counts(crdt_kind).keys).sum();
+        KeyCounts { keys, expiring: counts(&CrdtKind::Expiry).expiring }
+    }
+
+    /// The databases with any state, in order.
+    pub fn databases(&self) -> Vec<(u16, KeyCounts)> {
+        let numbers: BTreeSet<u16> =
+            self.tables.iter().flat_map(Table::databases).map(|(number, _)| number).collect();
+        numbers.into_iter().map(|number| (number, self.counts_in(number))).collect()
     }
 
     pub fn bytes(&self) -> u64 {

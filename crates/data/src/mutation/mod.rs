@@ -16,6 +16,7 @@
 //!                     and for a sorted set with either flag the score (8 bytes)
 //! 10 SetCollection, no expiry    kind (1 byte), key block, content block (packed elements, see `collection`)
 //! 11 SetCollection, with expiry  expiry (8 bytes, little endian), then the same
+//! 20 FlushDatabase    database (2 bytes, little endian); since cluster version 2
 //! ```
 //!
 //! Invariant: replaying a mutation and all its successors on a later state gives the same result as applying
@@ -26,6 +27,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::collection::{Element, End, Kind, block, score};
+use crate::database::{self, Selection};
 use crate::table::Malformed;
 use crate::varint::{self, Reader};
 
@@ -41,6 +43,7 @@ const DELETE: u8 = 4;
 const EXPIRE: u8 = 5;
 const PERSIST: u8 = 6;
 const FLUSH: u8 = 7;
+const FLUSH_DATABASE: u8 = 20;
 const SET_ELEMENT: u8 = 8;
 const REMOVE_ELEMENT: u8 = 9;
 const SET_COLLECTION: u8 = 10;
@@ -112,10 +115,14 @@ pub enum Operation<'a> {
     },
     /// Deletes every key of the partition.
     Flush,
+    /// Deletes the partition's keys of one database.
+    FlushDatabase {
+        database: u16,
+    },
 }
 
 impl<'a> Operation<'a> {
-    /// `None` for all keys.
+    /// `None` for a flush.
     pub fn key(&self) -> Option<&'a [u8]> {
         match self {
             Operation::Set { key, .. }
@@ -126,7 +133,15 @@ impl<'a> Operation<'a> {
             | Operation::RemoveElement { key, .. }
             | Operation::SetCollection { key, .. }
             | Operation::Increase { key, .. } => Some(key),
-            Operation::Flush => None,
+            Operation::Flush | Operation::FlushDatabase { .. } => None,
+        }
+    }
+
+    /// Whether this is a flush that covers `key`.
+    pub fn flushes(&self, key: &[u8]) -> bool {
+        match *self {
+            Operation::FlushDatabase { database } => database::number_of(key) == database,
+            _ => matches!(self, Operation::Flush),
         }
     }
 }
@@ -176,6 +191,9 @@ impl Operation<'_> {
                 return commands;
             }
             Operation::Flush => vec![text("FLUSHALL")],
+            Operation::FlushDatabase { database } => {
+                vec![Selection { database, ..Selection::default() }.attach(b"FLUSHDB")]
+            }
         }]
     }
 }
@@ -288,6 +306,9 @@ fn read_operation<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malforme
         EXPIRE => Ok(Operation::Expire { key: reader.block()?, expire_at_ms: Some(reader.u64_le()?) }),
         PERSIST => Ok(Operation::Expire { key: reader.block()?, expire_at_ms: None }),
         FLUSH => Ok(Operation::Flush),
+        FLUSH_DATABASE => {
+            Ok(Operation::FlushDatabase { database: u16::from_le_bytes([reader.byte()?, reader.byte()?]) })
+        }
         SET_ELEMENT => read_set_element(reader),
         REMOVE_ELEMENT => {
             let first = reader.byte()?;
@@ -456,6 +477,11 @@ impl MutationBuilder {
             Operation::Flush => {
                 self.start(0);
                 self.bytes.put_u8(FLUSH);
+            }
+            Operation::FlushDatabase { database } => {
+                self.start(0);
+                self.bytes.put_u8(FLUSH_DATABASE);
+                self.bytes.put_u16_le(database);
             }
         }
     }

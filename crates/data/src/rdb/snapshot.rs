@@ -4,17 +4,20 @@ use bytes::{BufMut, BytesMut};
 use crc::{Digest, Table};
 
 use super::opcode::{AUXILIARY, DATABASE, END, EXPIRE_MS, FUNCTION};
-use super::{CRC64, Dumped, FOOTER_BYTES, STREAM_VERSION, put_string};
+use super::{CRC64, Dumped, FOOTER_BYTES, STREAM_VERSION, put_length, put_string};
 
 /// Appends to `out`, which the caller may drain at any time.
-pub struct Snapshot(Digest<'static, u64, Table<16>>);
+pub struct Snapshot {
+    checksum: Digest<'static, u64, Table<16>>,
+    selected: u16,
+}
 
 impl Snapshot {
     pub fn begin(out: &mut BytesMut) -> Snapshot {
-        let (mut snapshot, start) = (Snapshot(CRC64.digest()), out.len());
+        let (mut snapshot, start) = (Snapshot { checksum: CRC64.digest(), selected: 0 }, out.len());
         out.extend_from_slice(format!("REDIS{STREAM_VERSION:04}").as_bytes());
         out.extend_from_slice(&[DATABASE, 0]);
-        snapshot.0.update(&out[start..]);
+        snapshot.checksum.update(&out[start..]);
         snapshot
     }
 
@@ -30,13 +33,18 @@ impl Snapshot {
     fn add_strings(&mut self, opcode: u8, strings: &[&[u8]], out: &mut BytesMut) {
         let mut item = vec![opcode];
         strings.iter().for_each(|string| put_string(&mut item, string));
-        self.0.update(&item);
+        self.checksum.update(&item);
         out.extend_from_slice(&item);
     }
 
-    /// Keys must be unique: Redis exits if it loads a duplicate.
+    /// Takes stored keys, in any order. They must be unique: Redis exits if it loads a duplicate.
     pub fn add(&mut self, key: &[u8], dumped: &Dumped, out: &mut BytesMut) {
-        let start = out.len();
+        let (start, (database, key)) = (out.len(), crate::database::split(key));
+        if std::mem::replace(&mut self.selected, database) != database {
+            let mut item = vec![DATABASE];
+            put_length(&mut item, database.into());
+            out.extend_from_slice(&item);
+        }
         if let Some(at_ms) = dumped.expire_at_ms {
             out.put_u8(EXPIRE_MS);
             out.extend_from_slice(&at_ms.to_le_bytes());
@@ -47,12 +55,12 @@ impl Snapshot {
         put_string(&mut name, key);
         out.extend_from_slice(&name);
         out.extend_from_slice(value);
-        self.0.update(&out[start..]);
+        self.checksum.update(&out[start..]);
     }
 
     pub fn end(mut self, out: &mut BytesMut) {
-        self.0.update(&[END]);
+        self.checksum.update(&[END]);
         out.put_u8(END);
-        out.extend_from_slice(&self.0.finalize().to_le_bytes());
+        out.extend_from_slice(&self.checksum.finalize().to_le_bytes());
     }
 }

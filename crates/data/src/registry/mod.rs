@@ -87,6 +87,8 @@ pub struct Command {
     pub stores: u32,
     /// The keys are the first half of the arguments after `STREAMS`.
     pub streams: bool,
+    /// The command may use databases other than the selected one.
+    pub names_databases: bool,
     pub spread: Spread,
     /// The group in `COMMAND DOCS`.
     pub group: &'static str,
@@ -209,6 +211,7 @@ impl Command {
             numkeys_step: 1,
             stores: 0,
             streams: false,
+            names_databases: false,
             spread: Spread::OneSlot,
             group: "",
             since: "",
@@ -260,6 +263,10 @@ impl Command {
 
     const fn streams(self) -> Command {
         Command { streams: true, ..self }
+    }
+
+    const fn names_databases(self) -> Command {
+        Command { names_databases: true, ..self }
     }
 
     const fn spread(self, spread: Spread) -> Command {

@@ -206,13 +206,15 @@ pub fn keys_of(command: &Command, arguments: &[Bytes]) -> Result<ArgumentIndexes
 
 /// `None` if the command may read any key of its group.
 pub fn keys_read(command: &Command, arguments: &[Bytes]) -> Option<ArgumentIndexes> {
-    let reads_others =
-        !sort::key_prefixes(command.name, arguments).is_empty() || script::is_script_command(command);
+    let reads_others = command.names_databases
+        || !sort::key_prefixes(command.name, arguments).is_empty()
+        || script::is_script_command(command);
     keys_of(command, arguments).ok().filter(|keys| !keys.is_empty() && !reads_others)
 }
 
-/// The entry with the longest prefix of `key`.
+/// The entry with the longest prefix of the name of `key`.
 pub fn longest_prefix<'a, T>(map: &'a BTreeMap<Bytes, T>, key: &[u8]) -> Option<(&'a Bytes, &'a T)> {
+    let key = crate::database::name_of(key);
     // A key's prefixes sort before it, longest last. Any other entry in between shares a shorter prefix with
     // it.
     let mut end = key.len();

@@ -10,6 +10,7 @@ use mlua::{Lua, Variadic};
 use super::envelope::ScriptEnvelope;
 use super::meter::Meter;
 use super::{MAX_MEMORY_BYTES, convert};
+use crate::database::{self, Selection};
 use crate::prepare::Transaction;
 use crate::registry::{Kind, access};
 use crate::route::{self, KeyLocation};
@@ -26,6 +27,8 @@ pub struct ScriptEnvironment<'c> {
     pub arguments: &'c [Bytes],
     /// `None` if the script has no keys.
     pub location: Option<KeyLocation>,
+    /// The database in which the script starts.
+    pub selection: Selection,
     pub read_only: bool,
     pub may_publish: bool,
     /// Stop at the first key access and return that key.
@@ -36,6 +39,7 @@ pub struct Caller<'c, 'v> {
     transaction: &'c mut Transaction<'v>,
     environment: &'c ScriptEnvironment<'c>,
     meter: &'c Meter,
+    selection: Selection,
     /// The messages to publish once the script has succeeded.
     messages: Vec<Value>,
     message_bytes: usize,
@@ -53,6 +57,7 @@ impl<'c, 'v> Caller<'c, 'v> {
             transaction,
             environment,
             meter,
+            selection: environment.selection.clone(),
             messages: Vec::new(),
             message_bytes: 0,
             fatal: Rc::default(),
@@ -93,7 +98,7 @@ impl<'c, 'v> Caller<'c, 'v> {
         if words.iter().map(length).sum::<usize>() > MAX_MEMORY_BYTES {
             return refused("the arguments exceed 64 MB");
         }
-        let Some(arguments) = words.iter().map(argument).collect::<Option<Vec<Bytes>>>() else {
+        let Some(mut arguments) = words.iter().map(argument).collect::<Option<Vec<Bytes>>>() else {
             return refused("Lua redis lib command arguments must be strings or integers");
         };
         let Some(name) = arguments.first() else {
@@ -108,6 +113,9 @@ impl<'c, 'v> Caller<'c, 'v> {
         let row = command.resolve(&arguments);
         if row.kind == Kind::Server && LOCAL_COMMANDS.contains(&row.name) {
             return Ok(self.run_local(row.name, &arguments));
+        }
+        if row.name == "select" {
+            return Ok(self.select(&arguments[1]));
         }
         if let ("publish" | "spublish", true) = (row.name, self.environment.may_publish) {
             self.message_bytes += arguments[1].len() + arguments[2].len();
@@ -146,7 +154,7 @@ impl<'c, 'v> Caller<'c, 'v> {
                     "The user executing the script can't access at least one of the keys mentioned in the command arguments",
                 );
             }
-            if let Some(reason) = self.location_error(key) {
+            if let Some(reason) = self.location_error(&database::stored_slice(self.selection.database, key)) {
                 let key: String = String::from_utf8_lossy(key).chars().take(100).collect();
                 return refused(&format!("Script attempted to access the key '{key}', {reason}"));
             }
@@ -154,7 +162,19 @@ impl<'c, 'v> Caller<'c, 'v> {
         if !crate::key_prefixes(row.name, &arguments).is_empty() {
             return refused("BY and GET patterns of SORT name keys that the script did not declare");
         }
+        self.selection.qualify(command, &mut arguments);
         self.transaction.run(command, &arguments)
+    }
+
+    /// As in Redis, the selection ends with the script.
+    fn select(&mut self, number: &[u8]) -> Value {
+        match self.selection.resolve(number) {
+            Ok(database) => self.selection.database = database,
+            // A dry run looks only for a key's name, and does not know the databases.
+            Err(_) if self.environment.is_dry_run => {}
+            Err(error) => return error,
+        }
+        Value::OK
     }
 
     /// A script can reach only the location of its declared keys.

@@ -43,6 +43,7 @@ use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Table, VmState};
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::database::{self, Selection};
 use crate::number::parse_integer;
 use crate::prepare::Transaction;
 use crate::{Command, Stamp, View, errors};
@@ -142,20 +143,22 @@ fn run_with_mode(
     arguments: &[Bytes],
     is_dry_run: bool,
 ) -> Result<Value, Value> {
-    let publishes = may_publish(command, arguments);
+    let (publishes, selection) = (may_publish(command, arguments), Selection::of(arguments));
     let [_, text, count, rest @ ..] = arguments else { return Err(errors::wrong_arity(command.name)) };
     let count = parse_integer(count).ok_or(errors::NOT_INTEGER)?;
     let count = usize::try_from(count).map_err(|_| Value::error("ERR Number of keys can't be negative"))?;
     let (keys, arguments) = rest.split_at_checked(count).ok_or(errors::TOO_MANY_KEYS)?;
     let envelope = ScriptEnvelope::decode(text);
     let location = keys.first().map(|key| transaction.location_of(key));
-    let keys = if envelope.is_keyless { &[] } else { keys };
+    let names: Vec<Bytes> = keys.iter().map(database::shared_name_of).collect();
+    let keys = if envelope.is_keyless { &[] } else { &names[..] };
     let read_only = command.name == "eval_ro" || envelope.read_only;
     let environment = ScriptEnvironment {
         envelope,
         keys,
         arguments,
         location,
+        selection,
         read_only,
         may_publish: publishes,
         is_dry_run,

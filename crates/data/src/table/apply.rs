@@ -69,6 +69,10 @@ impl Table {
                 self.put(&Entry { key, value: ValueRef::String(value), expire_at_ms });
             }
             Operation::Flush => *self = Table::with_slots(self.slots.0, self.slots.1),
+            Operation::FlushDatabase { database } if self.counts_in(database).keys == self.len() as u64 => {
+                self.apply_one(&Operation::Flush);
+            }
+            Operation::FlushDatabase { database } => self.flush_database(database),
         }
     }
 

@@ -9,6 +9,7 @@
 
 use bytes::BufMut;
 
+use crate::database::number_of;
 use crate::entry::{Entry, OUT_OF_LINE, ValueRef};
 use crate::table::arena::Arena;
 use crate::table::out_of_line::OutOfLine;
@@ -163,7 +164,7 @@ impl Leaf {
             }
         };
         let bytes = entry.key.len() + entry.value.bytes();
-        Weight { bytes, expire_at_ms: entry.expire_at_ms, digest }
+        Weight { database: number_of(entry.key), bytes, expire_at_ms: entry.expire_at_ms, digest }
     }
 
     pub fn out_of_line_mut(&mut self, index: usize) -> Option<&mut OutOfLine> {
@@ -218,7 +219,9 @@ impl Leaf {
             return None;
         }
         let length = buffer.len() - reader.remaining();
+        let database = number_of(entry.key);
         let weigh = |expire_at_ms, encoding: &[u8]| Weight {
+            database,
             bytes: entry.key.len() + entry.value.bytes(),
             expire_at_ms,
             digest: crate::entry::encoding_digest(encoding),

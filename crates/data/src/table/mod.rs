@@ -14,6 +14,7 @@
 mod apply;
 mod arena;
 mod batch_apply;
+mod databases;
 mod directory;
 mod leaf;
 mod out_of_line;
@@ -27,6 +28,7 @@ use std::ops::Bound;
 
 pub use arena::CHUNK_BYTES;
 use bytes::Bytes;
+use databases::DatabaseCounts;
 use directory::Directory;
 pub use prefetch::Hint;
 pub use slice::Cursor;
@@ -79,6 +81,7 @@ struct Totals {
     /// Entries with the same expiry and position share one item.
     expiries: BTreeSet<ExpiryCursor>,
     len: usize,
+    databases: DatabaseCounts,
     bytes: u64,
     digest: Digest,
 }
@@ -86,6 +89,7 @@ struct Totals {
 /// One entry's contribution to the aggregates.
 #[derive(Clone, Copy, Debug)]
 struct Weight {
+    database: u16,
     bytes: usize,
     expire_at_ms: Option<u64>,
     digest: Digest,
@@ -94,6 +98,7 @@ struct Weight {
 impl Totals {
     fn add_unindexed(&mut self, weight: Weight) {
         self.len += 1;
+        self.databases.add(&weight);
         self.bytes += weight.bytes as u64;
         self.digest = self.digest.wrapping_add(weight.digest);
     }
@@ -108,6 +113,7 @@ impl Totals {
     /// Leaves the expiry index unchanged: another entry may have the same position and expiry.
     fn subtract(&mut self, weight: Weight) {
         self.len -= 1;
+        self.databases.subtract(&weight);
         self.bytes -= weight.bytes as u64;
         self.digest = self.digest.wrapping_sub(weight.digest);
     }
@@ -200,23 +206,6 @@ impl Table {
             (leaf.lower_bound(position)..leaf.len())
                 .map(move |index| (leaf.position(index), leaf.entry(index)))
         })
-    }
-
-    pub fn count_in_slot(&self, slot: u16) -> usize {
-        let (from, last) = (first_position(slot), first_position(slot) | ((1 << HASH_BITS) - 1));
-        let leaves = self.leaves.find(from)..=self.leaves.find(last);
-        let count = |number: usize| {
-            let leaf = self.leaves.leaf(number);
-            let end = last.checked_add(1).map_or(leaf.len(), |next| leaf.lower_bound(next));
-            end - leaf.lower_bound(from)
-        };
-        leaves.map(count).sum()
-    }
-
-    pub fn keys_in_slot(&self, slot: u16, limit: usize) -> Vec<Bytes> {
-        let entries = self.entries_from(first_position(slot));
-        let in_slot = entries.take_while(|(position, _)| slot_of(*position) == slot);
-        in_slot.take(limit).map(|(_, entry)| entry.key_bytes()).collect()
     }
 
     /// `rank` wraps around the number of keys. Takes time linear in the number of leaves.

@@ -660,10 +660,10 @@ fn slots_can_be_counted_and_listed() {
     }
     let slot = key_slot(b"a");
     let others = (0..3000).filter(|n| key_slot(format!("other:{n}").as_bytes()) == slot).count();
-    assert_eq!(table.count_in_slot(slot), 3000 + others);
-    assert_eq!(table.keys_in_slot(slot, 7).len(), 7);
-    assert!(table.keys_in_slot(slot, usize::MAX).iter().all(|key| key_slot(key) == slot));
-    let all: usize = (0..SLOTS).map(|slot| table.count_in_slot(slot)).sum();
+    assert_eq!(table.count_in_slot(0, slot), 3000 + others);
+    assert_eq!(table.keys_in_slot(0, slot).count(), 3000 + others);
+    assert!(table.keys_in_slot(0, slot).all(|key| key_slot(key) == slot));
+    let all: usize = (0..SLOTS).map(|slot| table.count_in_slot(0, slot)).sum();
     assert_eq!(all, 6000);
     // Half of the positions are clustered, which defeats interpolation.
     for number in 0..3000 {

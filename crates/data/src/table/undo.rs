@@ -36,6 +36,8 @@ struct SavedValues<'a> {
     /// Saved values, by key and optional element name.
     long: BTreeSet<(&'a [u8], Option<&'a [u8]>)>,
     all: bool,
+    /// The databases that are saved whole.
+    databases: BTreeSet<u16>,
 }
 
 impl<'a> SavedValues<'a> {
@@ -44,6 +46,7 @@ impl<'a> SavedValues<'a> {
             multiple_operations: mutation.operations().nth(1).is_some(),
             long: BTreeSet::new(),
             all: false,
+            databases: BTreeSet::new(),
         }
     }
 
@@ -112,6 +115,13 @@ impl Table {
                         .for_each(|entry| save_entry(&mut changes, &entry));
                     saved.all = true;
                 }
+                Operation::FlushDatabase { database } if saved.all || !saved.databases.insert(database) => {}
+                flush @ Operation::FlushDatabase { .. } => {
+                    let entries = self.entries_from(0).map(|(_, entry)| entry);
+                    entries
+                        .filter(|entry| flush.flushes(entry.key))
+                        .for_each(|entry| save_entry(&mut changes, &entry));
+                }
             }
         }
         Ok(Inverse { changes: changes.finish(), lengths })
@@ -141,6 +151,11 @@ impl Table {
                 Operation::Flush if !saved.all => {
                     displaced += self.bytes();
                     saved.all = true;
+                }
+                Operation::FlushDatabase { database } if !saved.all && saved.databases.insert(database) => {
+                    let flushed = self.entries_from(0).filter(|(_, entry)| operation.flushes(entry.key));
+                    displaced +=
+                        flushed.map(|(_, entry)| entry.key.len() + entry.value.bytes()).sum::<usize>() as u64;
                 }
                 _ => {}
             }

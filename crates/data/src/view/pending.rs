@@ -1,13 +1,14 @@
 //! Writes that were prepared and not yet applied.
 
 use std::cell::{Cell, OnceCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::collection::CollectionRef;
+use crate::database::number_of;
 use crate::entry::{Entry, ValueRef};
 use crate::mutation::{Mutation, Operation};
 use crate::view::overlay::Overlay;
@@ -34,6 +35,8 @@ struct ByKey {
     written: VecDeque<(u64, u64)>,
     /// Position of the last pending flush. Earlier overlays have been discarded.
     flushed: Option<u64>,
+    /// The same for each database that was flushed since.
+    flushed_databases: BTreeMap<u16, u64>,
 }
 
 #[derive(Debug)]
@@ -101,14 +104,19 @@ impl Pending {
     pub fn position_of(&self, key: &[u8]) -> Option<u64> {
         let by_key = self.by_key()?;
         // An overlay that outlived a flush was written after it.
-        by_key.find(key).map(|overlay| overlay.last_position).or(by_key.flushed)
+        by_key.find(key).map(|overlay| overlay.last_position).or_else(|| by_key.flushed_at(key))
     }
 
     /// Whether pending writes change the value of `key`, and not only its expiry.
     pub fn changes_value(&self, key: &[u8]) -> bool {
         self.by_key().is_some_and(|by_key| {
-            by_key.flushed.is_some() || by_key.find(key).is_some_and(Overlay::changes_value)
+            by_key.flushed_at(key).is_some() || by_key.find(key).is_some_and(Overlay::changes_value)
         })
+    }
+
+    /// The keys with pending writes other than flushes, in no particular order.
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.by_key().into_iter().flat_map(|by_key| &by_key.overlays).map(|written| &written.key[..])
     }
 
     pub fn is_empty(&self) -> bool {
@@ -119,7 +127,7 @@ impl Pending {
         let Some(by_key) = self.by_key() else { return Layer::Untouched };
         match by_key.find(key) {
             Some(overlay) => Layer::Touched(overlay),
-            None if by_key.flushed.is_some() => Layer::Flushed,
+            None if by_key.flushed_at(key).is_some() => Layer::Flushed,
             None => Layer::Untouched,
         }
     }
@@ -148,6 +156,9 @@ impl ByKey {
         if self.flushed.is_some_and(|at| at <= position) {
             self.flushed = None;
         }
+        if !self.flushed_databases.is_empty() {
+            self.flushed_databases.retain(|_, at| *at > position);
+        }
         while let Some((_, hash)) = self.written.pop_front_if(|(at, _)| *at <= position) {
             // Hash collisions are harmless: all writes up to `position` are applied, whatever their key.
             while let Ok(found) = self
@@ -167,6 +178,18 @@ impl ByKey {
         self.overlays.clear();
         self.written.clear();
         self.flushed = None;
+        if !self.flushed_databases.is_empty() {
+            self.flushed_databases.clear();
+        }
+    }
+
+    /// The position of the last pending flush that covers `key`.
+    #[inline]
+    fn flushed_at(&self, key: &[u8]) -> Option<u64> {
+        if self.flushed_databases.is_empty() {
+            return self.flushed;
+        }
+        self.flushed_databases.get(&number_of(key)).copied().or(self.flushed)
     }
 
     fn find(&self, key: &[u8]) -> Option<&Overlay> {
@@ -210,15 +233,19 @@ impl ByKey {
                 self.clear();
                 self.flushed = Some(position);
             }
+            Operation::FlushDatabase { database } => {
+                self.overlays.retain(|written| !operation.flushes(&written.key));
+                self.flushed_databases.insert(database, position);
+            }
         }
     }
 
     fn overlay(&mut self, position: u64, encoded: &Bytes, key: &[u8]) -> &mut Overlay {
-        let hash = xxh3_64(key);
+        let (hash, flushed) = (xxh3_64(key), self.flushed_at(key));
         self.written.push_back((position, hash));
         let entry = self.overlays.entry(hash, |written| written.key == key, |written| written.hash);
         let written = entry.or_insert_with(|| {
-            let overlay = match self.flushed {
+            let overlay = match flushed {
                 Some(at) => Overlay::absent(at),
                 None => Overlay::transparent(),
             };

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use consort_core::{PartitionId, Time};
 use consort_data::rdb::Dumped;
 use consort_data::table::{first_position, slot_of};
-use consort_data::{KeyLocation, KeyLocator, Position, glob};
+use consort_data::{KeyLocation, KeyLocator, Position, database, glob};
 
 use crate::model::export::{
     End, ExportBatch, ExportReply, ExportRequest, KEY_OVERHEAD_BYTES, LogPosition, Page,
@@ -212,7 +212,7 @@ impl Export {
     }
 
     fn is_wanted(&self, key: &[u8]) -> bool {
-        self.patterns.iter().any(|pattern| glob::matches(pattern, key))
+        self.patterns.iter().any(|pattern| glob::matches(pattern, database::name_of(key)))
     }
 
     /// An error ends the export.

@@ -2,6 +2,7 @@
 
 use consort_core::histogram::Histogram;
 use consort_core::{NodeId, PartitionId};
+use consort_data::database::KeyCounts;
 use consort_raft::group::Group;
 use consort_raft::{Lag, Membership};
 
@@ -20,6 +21,8 @@ pub struct PartitionStatus {
     pub keys: u64,
     /// The number of keys with an expiry.
     pub expiring: u64,
+    /// The same two numbers for each database in use.
+    pub databases: Vec<(u16, KeyCounts)>,
     /// Bytes of keys and values.
     pub bytes: u64,
     /// The digest at `applied`.

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use consort_core::{Now, planted};
+use consort_data::Operation;
 use consort_data::crdt::purge_changes;
 use consort_raft::Bug;
 
@@ -22,11 +23,11 @@ const MAX_FLUSH_BATCH_BYTES: usize = 8 << 20;
 
 /// Begins a flush by deleting all but the last keys in batches. The changes for all keys at once would take
 /// several times the memory of short keys.
-pub(super) fn flush_most_keys(causal: &mut Causal, now: Now) {
+pub(super) fn flush_most_keys(causal: &mut Causal, flush: &Operation<'_>, now: Now) {
     let mut from = 0;
     loop {
         let (keys, next) = {
-            let mut rest = causal.table().keys_from(from);
+            let mut rest = causal.table().keys_from(from).filter(|(_, key)| flush.flushes(key));
             let keys: Vec<Bytes> =
                 rest.by_ref().take(FLUSH_BATCH_KEYS).map(|(_, key)| Bytes::copy_from_slice(key)).collect();
             (keys, rest.next().map(|(position, _)| position))

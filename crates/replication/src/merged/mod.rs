@@ -649,6 +649,7 @@ impl Replica {
             log_start: self.snapshots.log_start,
             keys: table.len() as u64,
             expiring: table.expiring() as u64,
+            databases: table.databases(),
             bytes: table.bytes(),
             digest: table.digest(),
             digest_mismatches: self.causal.as_ref().map_or(0, Causal::digest_mismatches),

@@ -452,11 +452,15 @@ impl Replica {
             return refuse(work, refusal, outbox);
         }
         // Nothing may be deleted by a flush that is then refused.
-        if prepared.mutation.is_some() && is_flush(&work.call) && !self.disk_full && !self.replica_set.bounded
+        if is_flush(&work.call)
+            && let Some(flush) =
+                prepared.mutation.as_ref().and_then(|mutation| mutation.operations().next()?.ok())
+            && !self.disk_full
+            && !self.replica_set.bounded
         {
             let others = causal.peer_count();
             if work.options.ack_level.is_none_or(|ack_level| ack_level.copies(others) <= others) {
-                super::memory::flush_most_keys(causal, now);
+                super::memory::flush_most_keys(causal, &flush, now);
             }
         }
         let dot = causal.next_dot();

@@ -93,9 +93,14 @@ impl BlockedClients {
         if self.waiting.is_empty() || !is_leader {
             return;
         }
-        let keys = mutation.operations().filter_map(Result::ok).filter_map(|operation| operation.key());
-        let keys: BTreeSet<Bytes> =
-            keys.filter_map(|key| Some(self.by_key.get_key_value(key)?.0.clone())).collect();
+        let mut keys: BTreeSet<Bytes> = BTreeSet::new();
+        for operation in mutation.operations().filter_map(Result::ok) {
+            match operation.key() {
+                Some(key) => keys.extend(self.by_key.get_key_value(key).map(|(key, _)| key.clone())),
+                // Readers of a consumer group learn that it is gone.
+                None => keys.extend(self.by_key.keys().filter(|key| operation.flushes(key)).cloned()),
+            }
+        }
         for key in keys {
             let positions = self.by_key.get(&key).into_iter().flatten().copied();
             let mut ready = Vec::new();

@@ -557,6 +557,7 @@ impl Replica {
             log_start: self.raft.log_start(),
             keys: self.state.table().len() as u64,
             expiring: self.state.table().expiring() as u64,
+            databases: self.state.table().databases().collect(),
             bytes: self.state.table().bytes(),
             digest: self.state.table().digest(),
             digest_mismatches: self.digests.mismatches(),

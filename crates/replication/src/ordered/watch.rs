@@ -45,13 +45,9 @@ impl Watched {
         if self.written.is_empty() {
             return;
         }
-        for operation in mutation.operations().map_while(Result::ok) {
-            match operation.key() {
-                Some(key) => {
-                    self.written.entry(xxh3_64(key)).and_modify(|last| *last = index);
-                }
-                None => self.written.values_mut().for_each(|last| *last = index),
-            }
+        // A flush needs no mark. The value of a key that it deletes differs until the key is written again.
+        for key in mutation.operations().map_while(Result::ok).filter_map(|operation| operation.key()) {
+            self.written.entry(xxh3_64(key)).and_modify(|last| *last = index);
         }
     }
 

@@ -160,7 +160,8 @@ impl BlockedCommand {
         let Some(user) = user else {
             return Some(Reply::Refused("NOPERM the user of this connection was deleted".into()));
         };
-        let denied = user.permits(self.command, &self.arguments).err()?;
+        let arguments = consort_data::database::unqualified(self.command, &self.arguments);
+        let denied = user.permits(self.command, &arguments).err()?;
         Some(Reply::Refused(command::denial_message(&denied, &name)))
     }
 

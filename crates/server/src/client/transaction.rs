@@ -23,6 +23,8 @@ const LOCAL: [&str; 8] = ["ping", "echo", "time", "select", "info", "command", "
 
 #[derive(Debug, Default)]
 pub struct Transaction {
+    /// The database that a queued `SELECT` chooses for the commands behind it.
+    pub database: Option<u16>,
     open: bool,
     aborted: bool,
     location: Option<KeyLocation>,

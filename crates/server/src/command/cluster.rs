@@ -153,7 +153,7 @@ fn myid(call: &mut Call<'_>) -> Action {
 }
 
 fn keyslot(call: &mut Call<'_>) -> Action {
-    integer(key_slot(&call.arguments[2])).into()
+    integer(key_slot(&consort_data::database::stored(0, &call.arguments[2]))).into()
 }
 
 fn slot(call: &Call<'_>) -> Result<u16, Value> {

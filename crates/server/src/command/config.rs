@@ -57,7 +57,6 @@ enum Setter {
 
 const SET_IN_FILE: &str = "it is set in the configuration file";
 const ALWAYS_DURABLE: &str = "every acknowledged write is stored on disk; this cannot be turned off";
-const ONE_DATABASE: &str = "there is only one database";
 const SET_BY_KEYSPACE: &str = "a keyspace's strategy decides how many replicas a write needs";
 const NOT_APPLICABLE: &str = "it does not apply to Consort";
 
@@ -97,7 +96,7 @@ const PARAMETERS: &[Parameter] = &[
         get: |context| context.settings.scan_scope().name().into(),
         setter: Setter::ScanScope,
     },
-    fixed("databases", |_| "1".into(), ONE_DATABASE),
+    fixed("databases", |context| context.config.databases.to_string(), SET_IN_FILE),
     fixed("dir", |context| context.config.data.display().to_string(), SET_IN_FILE),
     fixed("io-threads", |context| context.config.workers.to_string(), SET_IN_FILE),
     fixed("loglevel", |context| context.config.log.clone(), SET_IN_FILE),

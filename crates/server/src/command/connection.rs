@@ -7,10 +7,8 @@ use bytes::Bytes;
 use consort_resp::{Protocol, Value};
 
 use super::{
-    Action, Call, REDIS_VERSION, bulk, error, integer, map, not_an_integer, parse_integer, simple,
-    syntax_error, wrong_arity,
+    Action, Call, REDIS_VERSION, bulk, error, integer, map, parse_integer, simple, syntax_error, wrong_arity,
 };
-use crate::config::profile::Profile;
 use crate::state::acl::{DEFAULT, User};
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -39,15 +37,13 @@ pub(super) fn reset(call: &mut Call<'_>) -> Action {
 }
 
 pub(super) fn select(call: &mut Call<'_>) -> Action {
-    let profiles = &call.context.config.select_profiles;
-    call.session.selected = match parse_integer(&call.arguments[1]) {
-        Some(0) => Profile::default(),
-        Some(number) => match u32::try_from(number).ok().and_then(|number| profiles.get(&number)) {
-            Some(profile) => *profile,
-            None => return error("ERR DB index is out of range").into(),
-        },
-        None => return not_an_integer().into(),
+    let (config, number) = (&call.context.config, &call.arguments[1]);
+    let database = match config.selection(0).resolve(number) {
+        Ok(database) => database,
+        Err(error) => return error.into(),
     };
+    let profile = parse_integer(number).and_then(|number| config.select_profiles.get(&(number as u32)));
+    call.session.select(database, profile.copied().unwrap_or_default());
     Value::OK.into()
 }
 

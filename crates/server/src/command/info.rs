@@ -271,11 +271,13 @@ fn cluster(lines: &mut Lines, _: &Context, _: &ClusterState) {
 
 /// Counts the keys of all local replicas, both leaders and followers.
 fn keyspace(lines: &mut Lines, _: &Context, state: &ClusterState) {
-    let (keys, expires) = state
-        .statuses()
-        .fold((0, 0), |(keys, expires), status| (keys + status.keys, expires + status.expiring));
-    if keys > 0 {
-        lines.add("db0", format!("keys={keys},expires={expires},avg_ttl=0"));
+    let mut databases = std::collections::BTreeMap::<u16, (u64, u64)>::new();
+    for (number, counts) in state.statuses().flat_map(|status| &status.databases) {
+        let (keys, expires) = databases.entry(*number).or_default();
+        (*keys, *expires) = (*keys + counts.keys, *expires + counts.expiring);
+    }
+    for (number, (keys, expires)) in databases.into_iter().filter(|(_, (keys, _))| *keys > 0) {
+        lines.add(&format!("db{number}"), format!("keys={keys},expires={expires},avg_ttl=0"));
     }
 }
 

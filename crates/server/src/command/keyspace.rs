@@ -476,6 +476,7 @@ fn lost(call: &mut Call<'_>) -> Action {
             _ => integer(0).into(),
         };
     }
+    let key = key.map(|name| consort_data::database::stored(call.session.database(), &name));
     Action::Lost { keyspace: number, key, verb }
 }
 

@@ -135,6 +135,15 @@ pub const FIELDS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "databases",
+        about: "The number of databases: SELECT accepts the numbers from 0 to one less than this. Use the same \
+             value on every node. Lowering it hides the keys of the higher databases, but does not delete them.",
+        accepts: "a number from 1 to 65535",
+        set: |draft, text| put(&mut draft.config.databases, between(text.parse().ok()?, 1, u16::MAX)?),
+        get: |config| config.databases.to_string(),
+        secret: false,
+    },
+    Field {
         path: "maxmemory",
         about: "The memory above which writes that grow data are refused with OOM, in every partition and \
              keyspace that has a replica on this node. It covers data, buffers and retained logs. A percentage \
@@ -303,8 +312,8 @@ pub const FIELDS: &[Field] = &[
         path: "select.profiles",
         about: "Request options for connections that select a database number (`SELECT 1`, `redis://host/1`), \
              for clients that cannot send Consort's own commands. Profiles use the syntax of ACL SETUSER \
-             and act like CLIENT CONSISTENCY, CLIENT ACK and CLIENT QUORUM. All numbers refer to the same \
-             database; 0 uses the keyspaces' defaults. Unlisted numbers are refused.",
+             and act like CLIENT CONSISTENCY, CLIENT ACK and CLIENT QUORUM. A listed number is an alias of \
+             database 0; the other numbers use the keyspaces' defaults.",
         accepts: "none, or numbers from 1 to 1000 each followed by a profile, such as 1 consistency=session, 2 \
              consistency=bounded:100 ack=semi-sync:1, 3 r=1 w=all",
         set: |draft, text| put(&mut draft.config.select_profiles, select_profiles(text)?),

@@ -88,6 +88,7 @@ fn defaults() -> Config {
         redirect: super::Redirect::Aware,
         scan_scope: super::ScanScope::Cluster,
         maxmemory_policy: consort_data::Eviction::Never,
+        databases: 16,
         select_profiles: BTreeMap::new(),
         hot_reads: 20_000,
         lease_reads: true,

@@ -6,6 +6,7 @@
 //! error messages cannot disagree. A [`Config`] returned by [`load()`] has passed the cross-field checks in
 //! [`validate`].
 
+use consort_data::database::Selection;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
@@ -125,7 +126,9 @@ pub struct Config {
     pub scan_scope: ScanScope,
     /// The eviction policy of the default keyspace, unless the catalogue already has one.
     pub maxmemory_policy: consort_data::Eviction,
-    /// The profile for each database number. All numbers refer to the same database.
+    /// The number of databases.
+    pub databases: u16,
+    /// The profile for each number that is an alias of database 0.
     pub select_profiles: BTreeMap<u32, Profile>,
     /// The reads per second and replica at which a read replica is added; 0 means never.
     pub hot_reads: u32,
@@ -252,6 +255,12 @@ impl Config {
     pub fn founding_partitions(&self) -> u32 {
         let is_small = self.nodes.len() <= self.replication_factor && self.workers == 1;
         self.partitions.unwrap_or(if is_small { 1 } else { DEFAULT_PARTITIONS })
+    }
+
+    /// The selection of a connection in `database`.
+    pub fn selection(&self, database: u16) -> Selection {
+        let aliases = self.select_profiles.keys().map(|number| *number as u16).collect();
+        Selection { database, count: self.databases, aliases }
     }
 
     /// Checks that there are enough nodes to found a cluster. Does not apply to nodes that join or restart.

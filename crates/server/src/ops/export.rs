@@ -202,6 +202,8 @@ struct Stream {
     /// Commands wait here until the snapshot is loaded, because the replica looks for the end marker only in
     /// the last bytes of a read.
     held_back: BytesMut,
+    /// The database of the commands that follow the snapshot.
+    selected: u16,
     /// The offset after the last key.
     keys_end: u64,
     /// A replica that has reached an offset has every write acknowledged before the paired time.
@@ -221,7 +223,7 @@ impl Stream {
         let snapshot = Some(Snapshot::begin(&mut unsent));
         let progress = ExportProgress { port: replica.options.port, ..ExportProgress::default() };
         let (held_back, checkpoints) = Default::default();
-        Stream { unsent, snapshot, eof_marker, held_back, keys_end: 0, checkpoints, progress }
+        Stream { unsent, snapshot, eof_marker, held_back, selected: 0, keys_end: 0, checkpoints, progress }
     }
 
     fn has_room(&self) -> bool {
@@ -233,14 +235,18 @@ impl Stream {
     }
 
     fn key(&mut self, key: &[u8], dumped: Option<Dumped>) {
+        let (database, name) = consort_data::database::split(key);
+        if self.snapshot.is_none() && std::mem::replace(&mut self.selected, database) != database {
+            self.command(&[b"SELECT", database.to_string().as_bytes()]);
+        }
         match (&mut self.snapshot, dumped) {
             (Some(snapshot), Some(dumped)) => snapshot.add(key, &dumped, &mut self.unsent),
             (Some(_), None) => return,
             (None, Some(Dumped { payload, expire_at_ms })) => {
                 let at_ms = expire_at_ms.unwrap_or(0).to_string();
-                self.command(&[b"RESTORE", key, at_ms.as_bytes(), &payload, b"REPLACE", b"ABSTTL"]);
+                self.command(&[b"RESTORE", name, at_ms.as_bytes(), &payload, b"REPLACE", b"ABSTTL"]);
             }
-            (None, None) => self.command(&[b"DEL", key]),
+            (None, None) => self.command(&[b"DEL", name]),
         }
         self.keys_end = self.progress.offset;
         self.progress.keys += 1;

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId, Watch};
-use consort_data::{Command, KeyLocator};
+use consort_data::{Command, KeyLocator, database};
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
 
@@ -167,12 +167,31 @@ fn list(worker: &Rc<Worker>, writes: &[ReportedWrite], unreachable: &[NodeId]) -
             ("kept_by", name(write.node)),
             ("acknowledged", Value::bulk(acknowledged)),
             ("found_ms", Value::Integer(write.found_ms)),
-            ("keys", strings(&write.keys)),
-            ("commands", Value::Array(write.commands.iter().map(|command| strings(command)).collect())),
+            ("keys", strings(&write.keys.iter().map(database::shared_name_of).collect::<Vec<_>>())),
+            (
+                "commands",
+                Value::Array(as_sent(&write.commands).iter().map(|command| strings(command)).collect()),
+            ),
         ]));
     }
     shown.extend(unreachable.iter().map(|&node| map([("unreachable", name(node))])));
     Value::Array(shown)
+}
+
+/// The commands as a client in database 0 would send them, with a `SELECT` before each change of database.
+fn as_sent(commands: &[Vec<Bytes>]) -> Vec<Vec<Bytes>> {
+    let (mut sent, mut selected) = (Vec::new(), 0);
+    for arguments in commands {
+        // The key is the first argument; a flush has only its name.
+        let Some(subject) = arguments.get(1).or(arguments.first()) else { continue };
+        let number = database::number_of(subject);
+        if std::mem::replace(&mut selected, number) != number {
+            sent.push(vec![Bytes::from_static(b"SELECT"), number.to_string().into()]);
+        }
+        let command = Command::lookup(database::command_name(&arguments[0]));
+        sent.extend(command.map(|command| database::unqualified(command, arguments).into_owned()));
+    }
+    sent
 }
 
 /// Removes `writes` from the nodes that keep them. Returns the number of distinct writes.
@@ -332,6 +351,16 @@ mod tests {
             assert!(error_in(&answer).is_some_and(|text| text.contains("too large")), "{answer:?}");
         }
         assert_eq!(error_in(&Value::Array(vec![Value::OK, Value::Null, Value::bulk("ERR")])), None);
+    }
+
+    #[test]
+    fn listed_commands_select_their_databases() {
+        use consort_data::Operation::{Delete, FlushDatabase};
+        let key = database::stored(3, &"b".into());
+        let operations = [Delete { key: b"a" }, Delete { key: &key }, FlushDatabase { database: 0 }];
+        let commands: Vec<_> = operations.iter().flat_map(|operation| operation.as_commands()).collect();
+        let words = as_sent(&commands).concat();
+        assert_eq!(words, ["DEL", "a", "SELECT", "3", "DEL", "b", "SELECT", "0", "FLUSHDB"]);
     }
 
     fn write(partition: u32, index: u64, keys: &[&'static str]) -> ReportedWrite {

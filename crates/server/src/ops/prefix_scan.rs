@@ -13,10 +13,12 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use consort_core::PartitionId;
+use consort_data::database::{self, Selection};
 use consort_data::{Command, KeyLocation, KeyLocator, Route};
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::policy::Policy;
 use consort_replication::model::request::{Call, Reply};
+use consort_replication::model::version::Version;
 use consort_resp::Value;
 
 use crate::base::planted;
@@ -74,7 +76,7 @@ pub async fn change(
         Ok(None) => Ok(()),
         Ok(Some(key)) => Err(format!(
             "UNKNOWN the keyspace was created, but it hides keys with this prefix that were written \
-             meanwhile, such as '{key}': drop it to see them again, and stop writing them before you create \
+             meanwhile, such as {key}: drop it to see them again, and stop writing them before you create \
              it"
         )),
         Err(reason) => Err(failed_after(
@@ -101,7 +103,10 @@ async fn find_hidden_key(
     let mut hidden = None;
     for_each_page(worker, enclosing, prefix, async |_, keys| {
         let found = keys.iter().find(|key| keyspace_of(key) == keyspace_of(prefix));
-        hidden = found.map(|key| consort_resp::Escaped(key).to_string());
+        hidden = found.map(|key| match database::split(key) {
+            (0, name) => format!("'{}'", consort_resp::Escaped(name)),
+            (number, name) => format!("'{}' in database {number}", consort_resp::Escaped(name)),
+        });
         Ok(hidden.is_none())
     })
     .await?;
@@ -140,7 +145,7 @@ async fn prepare(
         Change::CreateKeyspace { prefix, policy, .. } if !catalogue.keyspaces.contains_key(prefix) => {
             match find_hidden_key(worker, &catalogue, enclosing, prefix, policy).await? {
                 Some(key) => Err(format!(
-                    "ERR there are keys with this prefix, such as '{key}', and the new keyspace would hide them: move or delete them first"
+                    "ERR there are keys with this prefix, such as {key}, and the new keyspace would hide them: move or delete them first"
                 )),
                 None => Ok(()),
             }
@@ -186,8 +191,8 @@ fn prefix_of(change: &Change) -> &[u8] {
     }
 }
 
-/// Passes each page of keys with `prefix` in a keyspace's groups to `on_page`, with the partition it came
-/// from, until `on_page` returns false.
+/// Passes each page of stored keys with `prefix` in a keyspace's groups, of any database, to `on_page`, with
+/// the partition it came from, until `on_page` returns false.
 async fn for_each_page(
     worker: &Rc<Worker>,
     keyspace: u16,
@@ -200,9 +205,13 @@ async fn for_each_page(
     loop {
         let text = |word: &'static str| Bytes::from_static(word.as_bytes());
         let (pattern, count) = (pattern(prefix), text(SCAN_COUNT));
-        let arguments = vec![text("SCAN"), position, text("MATCH"), pattern, text("COUNT"), count];
         // Route each page afresh, since partitions may split during the scan.
         let (placement, routed) = (worker.placement(), worker.routed());
+        let name = match placement.version >= Version::V2 {
+            true => Selection { database: database::ALL, ..Selection::default() }.attach(b"SCAN"),
+            false => text("SCAN"),
+        };
+        let arguments = vec![name, position, text("MATCH"), pattern, text("COUNT"), count];
         let Ok(Route::Location(location)) = consort_data::route(command, &arguments, &*placement, 0) else {
             unreachable!("SCAN is routed by its cursor")
         };

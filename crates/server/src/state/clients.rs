@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use consort_data::Command;
@@ -57,6 +57,7 @@ pub struct Client {
     /// The RESP version, 2 or 3.
     pub(crate) protocol: AtomicUsize,
     pub(crate) readonly: AtomicBool,
+    pub(crate) database: AtomicU16,
     pub(crate) no_evict: AtomicBool,
     pub(crate) no_touch: AtomicBool,
     created_ms: u64,
@@ -108,6 +109,7 @@ impl Client {
             tracking_redirect: AtomicI64::new(-1),
             protocol: AtomicUsize::new(2),
             readonly: AtomicBool::new(false),
+            database: AtomicU16::new(0),
             no_evict: AtomicBool::new(false),
             no_touch: AtomicBool::new(false),
             created_ms: now_ms,
@@ -267,6 +269,7 @@ impl Client {
     pub fn row(&self, now_ms: u64) -> String {
         let names = self.names();
         let queued = self.queued.load(Ordering::Relaxed);
+        let database = self.database.load(Ordering::Relaxed);
         let (input, output) = self.buffered_bytes();
         let age = self.age_ms(now_ms) / 1000;
         let idle = now_ms.saturating_sub(self.last_ms()) / 1000;
@@ -274,8 +277,8 @@ impl Client {
             self.subscription_counts.each_ref().map(|count| count.load(Ordering::Relaxed));
         let command = Command::all().get(self.last_command.load(Ordering::Relaxed));
         format!(
-            "id={} addr={} laddr={} fd=-1 name={} age={age} idle={idle} flags={} db=0 sub={channels} psub={patterns} ssub={shards} \
-             multi={queued} qbuf={input} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={output} oll=0 \
+            "id={} addr={} laddr={} fd=-1 name={} age={age} idle={idle} flags={} db={database} sub={channels} \
+             psub={patterns} ssub={shards} multi={queued} qbuf={input} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={output} oll=0 \
              omem={output} tot-mem={} events=rw cmd={} user={} redir={} resp={} lib-name={} lib-ver={}",
             self.id,
             self.peer,

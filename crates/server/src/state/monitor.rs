@@ -10,7 +10,12 @@ use consort_data::registry::Kind;
 const MAX_LINE_BYTES: usize = 16 << 10;
 
 /// Formats a command, or returns `None` if it must not be shown.
-pub fn line(now_ms: u64, from: &str, command: &Command, arguments: &[Bytes]) -> Option<String> {
+pub fn line(
+    now_ms: u64,
+    (database, from): (u16, &str),
+    command: &Command,
+    arguments: &[Bytes],
+) -> Option<String> {
     // `IDEMPOTENT` refuses to wrap a server command, but the arguments may still contain a password.
     let inner = arguments.get(2).filter(|_| command.name == "idempotent");
     if inner.is_some_and(|name| Command::lookup(name).is_none_or(|inner| inner.kind == Kind::Server)) {
@@ -19,7 +24,7 @@ pub fn line(now_ms: u64, from: &str, command: &Command, arguments: &[Bytes]) -> 
     if command.has_flag("admin") || command.resolve(arguments).has_flag("admin") {
         return None;
     }
-    let mut line = format!("{}.{:03}000 [0 {from}]", now_ms / 1000, now_ms % 1000);
+    let mut line = format!("{}.{:03}000 [{database} {from}]", now_ms / 1000, now_ms % 1000);
     let hidden = hidden(command, arguments);
     for (index, argument) in arguments.iter().enumerate() {
         if line.len() > MAX_LINE_BYTES {
@@ -70,14 +75,19 @@ mod tests {
 
     fn shown(words: &[&[u8]]) -> Option<String> {
         let arguments: Vec<Bytes> = words.iter().map(|word| Bytes::copy_from_slice(word)).collect();
-        line(1_700_000_000_123, "127.0.0.1:5000", Command::lookup(words[0]).expect("a command"), &arguments)
+        line(
+            1_700_000_000_123,
+            (3, "127.0.0.1:5000"),
+            Command::lookup(words[0]).expect("a command"),
+            &arguments,
+        )
     }
 
     #[test]
     fn any_command_fits_on_one_line() {
         assert_eq!(
             shown(&[b"SET", b"a \"b\"\r\n", b"\x00\xff\\"]).as_deref(),
-            Some(r#"1700000000.123000 [0 127.0.0.1:5000] "SET" "a \"b\"\r\n" "\x00\xff\\""#)
+            Some(r#"1700000000.123000 [3 127.0.0.1:5000] "SET" "a \"b\"\r\n" "\x00\xff\\""#)
         );
         let long = shown(&[b"mset", &vec![0; 1 << 20], b"x", b"y"]).expect("it is shown");
         assert!(long.len() < 5 * MAX_LINE_BYTES && long.ends_with("\" ..."), "{}", long.len());

@@ -70,8 +70,9 @@ pub struct Session {
     pub reply_mode: ReplyMode,
     /// Overrides from `CLIENT CONSISTENCY`, `CLIENT ACK` and `CLIENT QUORUM`.
     pub overrides: Profile,
-    /// Overrides from `SELECT`, if database numbers map to profiles.
+    /// Overrides from `SELECT`, if its number names a profile. Change it with [`Session::select`].
     pub selected: Profile,
+    database: u16,
     /// Holds the session positions, from replies and `CLIENT SESSION RESUME`.
     pub router: SessionRouter,
     /// The placement of the tokens given to `CLIENT SESSION RESUME`.
@@ -96,6 +97,7 @@ impl Session {
             reply_mode: ReplyMode::On,
             overrides: Profile::default(),
             selected: Profile::default(),
+            database: 0,
             router: SessionRouter::default(),
             resumed_at: None,
             tracking: None,
@@ -209,6 +211,15 @@ impl Session {
         self.client.protocol.store(number, Ordering::Relaxed);
     }
 
+    pub fn database(&self) -> u16 {
+        self.database
+    }
+
+    pub fn select(&mut self, database: u16, profile: Profile) {
+        (self.database, self.selected) = (database, profile);
+        self.client.database.store(database, Ordering::Relaxed);
+    }
+
     pub fn set_readonly(&mut self, readonly: bool) {
         self.readonly = readonly;
         self.client.readonly.store(readonly, Ordering::Relaxed);
@@ -226,7 +237,7 @@ impl Session {
         self.authenticated = self.user.is_open();
         self.reply_mode = ReplyMode::On;
         self.overrides = Profile::default();
-        self.selected = Profile::default();
+        self.select(0, Profile::default());
         self.router.reset();
         self.resumed_at = None;
         self.tracking = None;

@@ -10,6 +10,8 @@
 //! partitions without a local replica or a known leader, and in keyspaces with their own groups. All keys are
 //! invalidated when the node may have missed a change ([`may_have_missed`]).
 //!
+//! As in Redis, keys are tracked by name: a write invalidates that name in every database.
+//!
 //! Tracked keys take at most [`MAX_TRACKED_BYTES`]; beyond that everything is invalidated and tracking starts
 //! afresh.
 
@@ -19,7 +21,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use consort_core::PartitionId;
-use consort_data::Mutation;
+use consort_data::{Mutation, database};
 use consort_replication::Placement;
 use consort_replication::contract::event::{Event, SharedNotificationFilter};
 use consort_replication::contract::status::PartitionStatus;
@@ -168,7 +170,7 @@ impl Tracking {
     /// Records that a connection is about to read `key`; `is_observed` is whether this node observes its
     /// changes. Returns invalidations if a limit was exceeded.
     pub fn track(&self, client: u64, key: &Bytes, is_observed: bool) -> Vec<Push> {
-        let mut table = self.table.lock();
+        let (mut table, key) = (self.table.lock(), &database::shared_name_of(key));
         if key.len() > MAX_KEY_BYTES {
             return self.invalidation(&table, client, None).into_iter().collect();
         }
@@ -184,7 +186,9 @@ impl Tracking {
         let mut table = self.table.lock();
         let mut changed: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
         for operation in mutation.operations().filter_map(Result::ok) {
-            let Some(key) = operation.key() else { return self.invalidate_table(&mut table) };
+            let Some(key) = operation.key().map(database::name_of) else {
+                return self.invalidate_table(&mut table);
+            };
             let mut readers = table.read.take(key);
             readers.extend(table.unobserved.take(key));
             let matches_key =
@@ -241,7 +245,8 @@ impl Tracking {
 
     /// Invalidates the keys that a blocking command has read, since they may have changed meanwhile.
     pub fn after_blocking_read(&self, client: u64, keys: &[Bytes]) -> Vec<Push> {
-        self.invalidation(&self.table.lock(), client, Some(keys.to_vec())).into_iter().collect()
+        let names = keys.iter().map(database::shared_name_of).collect();
+        self.invalidation(&self.table.lock(), client, Some(names)).into_iter().collect()
     }
 
     /// Builds the invalidation of `keys` (`None` for all keys) for a connection or its redirect target.

@@ -389,10 +389,13 @@ fn readable(event: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 pub(super) fn keys_in_slot(shard: &Shard, partition: PartitionId, query: KeysInSlot) -> Value {
     let table = shard.table(partition);
     match query.limit {
-        None => Value::Integer(table.map_or(0, |table| table.count_in_slot(query.slot) as i64)),
+        None => {
+            Value::Integer(table.map_or(0, |table| table.count_in_slot(query.database, query.slot) as i64))
+        }
         Some(limit) => {
-            let keys = table.map(|table| table.keys_in_slot(query.slot, limit)).unwrap_or_default();
-            Value::Array(keys.into_iter().map(Value::Bulk).collect())
+            let keys = table.into_iter().flat_map(|table| table.keys_in_slot(query.database, query.slot));
+            let names = keys.take(limit).map(consort_data::database::name_of);
+            Value::Array(names.map(|name| Value::Bulk(name.to_vec().into())).collect())
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId};
+use consort_data::database;
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_replication::Placement;
 use consort_replication::contract::Input;
@@ -60,20 +61,21 @@ impl Bus {
     pub fn publish_keyspace_events(&self, events: &[KeyspaceEvent]) {
         let filter = self.node.context.notification_filter.filter();
         for KeyspaceEvent { name, key } in events {
+            let (database, key) = (database::number_of(key), &database::shared_name_of(key));
             let publish = |kind: &str, suffix: &[u8], text: Bytes| {
                 let message = Publication {
                     sharded: false,
-                    channel: [kind.as_bytes(), suffix].concat().into(),
+                    channel: [format!("__{kind}@{database}__:").as_bytes(), suffix].concat().into(),
                     payload: text,
                 };
                 self.peers.publish(&message, MAX_QUEUED_EVENT_BYTES);
                 self.deliver(&message);
             };
             if filter.has(NotificationFilter::BY_KEY) {
-                publish("__keyspace@0__:", key, Bytes::from_static(name.as_bytes()));
+                publish("keyspace", key, Bytes::from_static(name.as_bytes()));
             }
             if filter.has(NotificationFilter::BY_EVENT) {
-                publish("__keyevent@0__:", name.as_bytes(), key.clone());
+                publish("keyevent", name.as_bytes(), key.clone());
             }
         }
     }

@@ -33,6 +33,7 @@ pub type RemoteReply = (u64, Reply, Option<(PartitionId, SessionPosition)>);
 /// A query for the keys that this node's replica holds in a slot.
 #[derive(Clone, Copy, Debug)]
 pub struct KeysInSlot {
+    pub database: u16,
     pub slot: u16,
     /// The maximum number of keys to return; `None` requests only the count.
     pub limit: Option<usize>,

@@ -20,6 +20,7 @@ use super::scan::element_scan;
 use super::{blocking, counted_keys, is_word, pop_count};
 use crate::collection::{Element, End, Kind, score};
 use crate::context::Context;
+use crate::database::shared_name_of;
 use crate::errors;
 use crate::number::{Decimal, parse_integer};
 use crate::view::Scored;
@@ -253,7 +254,7 @@ fn pop_first_of(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         if !taken.is_empty() {
             let pair = |(member, score)| Value::Array(vec![Value::Bulk(member), Value::Double(score)]);
             let pairs = Value::Array(taken.into_iter().map(pair).collect());
-            return Ok(Value::Array(vec![Value::Bulk(key.clone()), pairs]));
+            return Ok(Value::Array(vec![Value::Bulk(shared_name_of(key)), pairs]));
         }
     }
     Ok(Value::NullArray)
@@ -273,7 +274,7 @@ fn pop_or_wait(context: &mut Context<'_>, arguments: &[Bytes], from_highest: boo
     for key in keys {
         if let Some((member, score)) = take(context, key, 1, from_highest)?.pop() {
             return Ok(Value::Array(vec![
-                Value::Bulk(key.clone()),
+                Value::Bulk(shared_name_of(key)),
                 Value::Bulk(member),
                 Value::Double(score),
             ]));

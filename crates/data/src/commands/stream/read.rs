@@ -15,6 +15,7 @@ use crate::collection::stream::{Delivery, Id};
 use crate::commands::blocking::Blocking;
 use crate::commands::{integer, is_word};
 use crate::context::Context;
+use crate::database::shared_name_of;
 use crate::number::parse_integer;
 use crate::route::ArgumentIndexes;
 use crate::view::{Found, View};
@@ -128,7 +129,7 @@ pub(crate) fn xread<'a>(context: &mut Context<'a>, arguments: &[Bytes]) -> Resul
     for &(key, ref stream, after) in &streams {
         let entries: Vec<_> = entries_after(stream, after).map(entry_value).collect();
         if !entries.is_empty() {
-            found.push((Value::Bulk(key.clone()), Value::Array(entries)));
+            found.push((Value::Bulk(shared_name_of(key)), Value::Array(entries)));
         }
     }
     Ok(if found.is_empty() { Value::NullArray } else { Value::Keyed(found) })
@@ -177,7 +178,7 @@ pub(crate) fn xreadgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Resu
         None => Value::Array(vec![id_value(id), Value::NullArray]),
     };
     let found = found.into_iter().map(|(key, entries)| {
-        (Value::Bulk(key.clone()), Value::Array(entries.into_iter().map(value).collect()))
+        (Value::Bulk(shared_name_of(key)), Value::Array(entries.into_iter().map(value).collect()))
     });
     Ok(if found.len() == 0 { Value::NullArray } else { Value::Keyed(found.collect()) })
 }

@@ -46,7 +46,7 @@ pub(crate) const ROWS: &[Command] = &[
     ),
     Command::server("select", 2)
         .flags("loading stale fast", "connection")
-        .docs("1.0.0", "O(1)", "Selects a database. Only database 0 exists.")
+        .docs("1.0.0", "O(1)", "Selects a database.")
         .arguments(&[A::new("index", ArgumentKind::Integer)]),
     Command::server("client", -2)
         .docs("2.4.0", "O(1)", "A container for client connection commands.")

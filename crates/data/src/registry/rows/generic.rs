@@ -116,6 +116,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("copy", -3, keyspace::copy)
         .flags("write denyoom", "keyspace")
         .keys(1, 2, 1)
+        .names_databases()
         .docs("6.2.0", "O(N) with N bytes of value", "Copies a key's value to another key.")
         .arguments(&[
             A::new("source", ArgumentKind::Key),
@@ -123,6 +124,16 @@ pub(crate) const ROWS: &[Command] = &[
             A::new("destination-db", ArgumentKind::Integer).token("DB").optional(),
             A::word("replace", "REPLACE").optional(),
         ]),
+    Command::write("move", 3, keyspace::move_key)
+        .flags("write fast", "keyspace")
+        .key()
+        .names_databases()
+        .docs(
+            "1.0.0",
+            "O(N) with N bytes of value",
+            "Moves a key to another database, unless it exists there.",
+        )
+        .arguments(&[KEY, A::new("db", ArgumentKind::Integer)]),
     Command::read("dump", 2, dump::dump)
         .flags("readonly", "keyspace")
         .key()

@@ -21,6 +21,7 @@ const fn eval_row(
     Command::new(name, -3, Kind::Write, None)
         .flags(flags, "scripting")
         .numkeys(2)
+        .names_databases()
         .group("scripting")
         .docs(since, COST, summary)
 }

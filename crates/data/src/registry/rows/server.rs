@@ -14,17 +14,31 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("dbsize", 1, keyspace::dbsize)
         .flags("readonly fast", "keyspace")
         .spread(Spread::Everywhere(Join::Sum))
-        .docs("1.0.0", "O(1)", "Returns the number of keys."),
-    Command::write("flushdb", -1, keyspace::flush)
+        .docs("1.0.0", "O(1)", "Returns the number of keys in the selected database."),
+    Command::write("flushdb", -1, keyspace::flushdb)
+        .flags("write", "keyspace dangerous")
+        .spread(Spread::Everywhere(Join::AllOk))
+        .docs(
+            "1.0.0",
+            "O(N) with N keys",
+            "Deletes the keys of the selected database; atomic within a partition.",
+        )
+        .arguments(FLUSH_MODE),
+    Command::write("flushall", -1, keyspace::flushall)
         .flags("write", "keyspace dangerous")
         .spread(Spread::Everywhere(Join::AllOk))
         .docs("1.0.0", "O(N) with N keys", "Deletes every key; atomic within a partition.")
         .arguments(FLUSH_MODE),
-    Command::write("flushall", -1, keyspace::flush)
-        .flags("write", "keyspace dangerous")
+    Command::write("swapdb", 3, keyspace::swapdb)
+        .flags("write fast", "keyspace dangerous")
         .spread(Spread::Everywhere(Join::AllOk))
-        .docs("1.0.0", "O(N) with N keys", "Deletes every key; atomic within a partition.")
-        .arguments(FLUSH_MODE),
+        .names_databases()
+        .docs(
+            "4.0.0",
+            "O(N) with N bytes in both databases",
+            "Swaps two databases; atomic within a partition.",
+        )
+        .arguments(&[A::new("index1", ArgumentKind::Integer), A::new("index2", ArgumentKind::Integer)]),
     Command::server("acl", -2).docs("6.0.0", "O(1)", "Manages users and their permissions.").subcommands(ACL),
     Command::server("command", -1)
         .flags(ALWAYS_ALLOWED, "connection")

@@ -192,6 +192,10 @@ impl Table {
         mutation.operations().try_for_each(|operation| operation.map(|_| ()))?;
         let mut previous = None;
         for operation in mutation.operations().map_while(Result::ok) {
+            if let Operation::FlushDatabase { database } = operation {
+                self.flush_database(database);
+                continue;
+            }
             let Some(key) = operation.key() else {
                 let accounting = self.accounting.take();
                 self.apply_one(&operation);

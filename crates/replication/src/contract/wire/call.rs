@@ -228,7 +228,7 @@ fn get_options(bytes: &mut Bytes) -> Option<RequestOptions> {
 
 fn get_command(bytes: &mut Bytes) -> Option<(&'static Command, Vec<Bytes>)> {
     let arguments = get_strings(bytes)?;
-    let command = Command::lookup(arguments.first()?)?;
+    let command = Command::lookup(consort_data::database::command_name(arguments.first()?))?;
     command.check_arity(&arguments).ok()?;
     Some((command, arguments))
 }

@@ -114,7 +114,7 @@ fn is_conditional_write(command: &Command, arguments: &[bytes::Bytes]) -> bool {
     };
     let has_condition = |from: usize| arguments.iter().skip(from).any(is_condition);
     match command.name {
-        "setnx" | "msetnx" | "hsetnx" | "renamenx" | "delifeq" => true,
+        "setnx" | "msetnx" | "hsetnx" | "renamenx" | "move" | "delifeq" => true,
         "delex" | "increx" => has_condition(2),
         "set" => has_condition(3),
         // The options follow the key-value pairs.

@@ -78,7 +78,8 @@ impl Dispatch {
             Action::KeysInSlot { slot, limit } => {
                 let bytes = COMMAND_OVERHEAD_BYTES + self.expected_reply_bytes(limit.is_some());
                 let target = self.reserve_slot(Finisher::Plain, 1, false, bytes);
-                self.worker.keys_in_slot(KeysInSlot { slot, limit }, target(0));
+                self.worker
+                    .keys_in_slot(KeysInSlot { database: self.session.database(), slot, limit }, target(0));
             }
         }
     }

@@ -122,7 +122,8 @@ impl Dispatch {
                     .reply(Value::error(format!("EXECABORT Transaction discarded because of: {reason}")));
             }
             ("watch", _) if !self.transaction.is_open() && is_temporary(&error) => {
-                self.transaction.record_refused_watch(arguments[1..].iter().cloned());
+                let stored = |name| consort_data::database::stored(self.session.database(), name);
+                self.transaction.record_refused_watch(arguments[1..].iter().map(stored));
             }
             // Subscribers reconnect and subscribe again; on this connection they would miss messages.
             _ if subscribes(command) && is_temporary(&error) => self.closing = true,

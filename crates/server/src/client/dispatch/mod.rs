@@ -7,6 +7,7 @@
 
 mod actions;
 mod admission;
+mod databases;
 mod last_write;
 mod multi;
 mod route;
@@ -34,6 +35,7 @@ use crate::base::random;
 use crate::client::blocking::BlockedCommand;
 use crate::client::transaction::{PendingWatch, Transaction};
 use crate::command::Action;
+use crate::config::profile::Profile;
 use crate::ops::backup::ConnectionStream;
 use crate::ops::export::RedisReplica;
 use crate::state::Context;
@@ -61,6 +63,8 @@ enum Deferred {
     Wait(ReplyStyle, WaitRequest),
     Block(ReplyStyle, BlockedCommand, usize),
     Submit(Submission),
+    /// Return to this database and profile if `EXEC` was aborted, so that its `SELECT` has no effect.
+    Reselect(u16, Profile),
     /// Start a long-running action. A catalogue change affects the routing of later commands and can hide the
     /// keys of earlier ones.
     Begin(Action),
@@ -230,10 +234,13 @@ impl Dispatch {
             Some(Deferred::Block(reply_mode, blocked, bytes)) => {
                 self.begin_blocking(reply_mode, blocked, bytes)
             }
+            Some(Deferred::Reselect(database, profile)) if self.pipeline.borrow().has_aborted_exec => {
+                self.session.select(database, profile);
+            }
             Some(Deferred::Submit(submission)) => self.submit_deferred(submission),
             Some(Deferred::Begin(action)) => self.begin_action(action),
             Some(Deferred::Run(arguments)) => self.run(arguments, true),
-            None => {}
+            Some(Deferred::Reselect(..)) | None => {}
         }
     }
 
@@ -306,6 +313,9 @@ impl Dispatch {
             Ok(command) => command,
             Err(error) => return self.fail(error),
         };
+        if let Err(error) = self.qualify(command, &mut arguments) {
+            return self.fail(error);
+        }
         match command.name {
             "multi" => self.on_multi(),
             "exec" => self.on_exec(),

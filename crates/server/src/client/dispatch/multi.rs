@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use consort_data::Command;
+use consort_data::database::unqualified;
 use consort_data::registry::{Kind, returns_values};
 use consort_replication::model::request::Call;
 use consort_resp::Value;
@@ -31,6 +32,11 @@ impl Dispatch {
         command: &'static Command,
         arguments: Vec<Bytes>,
     ) {
+        if command.name == "select"
+            && let Ok(database) = self.context().config.selection(0).resolve(&arguments[1])
+        {
+            self.transaction.database = Some(database);
+        }
         let reply = {
             let (limit, placement) =
                 (self.worker.node.context.config.limits.request_bytes, self.worker.placement());
@@ -55,7 +61,7 @@ impl Dispatch {
         let permitted = self
             .transaction
             .queued_commands()
-            .try_for_each(|(command, arguments)| self.permit(command, arguments));
+            .try_for_each(|(command, arguments)| self.permit(command, &unqualified(command, arguments)));
         let selects = self.transaction.selects();
         let was_interrupted = self.transaction.was_interrupted();
         let taken = self.transaction.take(&*self.worker.placement());
@@ -70,6 +76,8 @@ impl Dispatch {
             self.track_keys(command, arguments);
             self.attach_key_rules(command, arguments);
         }
+        let reselect = (selects && !execution.watches.is_empty())
+            .then(|| Deferred::Reselect(self.session.database(), self.session.selected));
         let (mut local, mut messages) = (Vec::new(), Vec::new());
         for (index, command, arguments) in &execution.local {
             let reply = if subscribe::is_publish(command) {
@@ -105,7 +113,9 @@ impl Dispatch {
         let call = Call::Transaction { commands: execution.commands, watches: execution.watches };
         let partition = self.worker.placement().group_at(location);
         let finish = Finisher::Transaction { local, publishes: publisher.map(Box::new) };
+        self.pipeline.borrow_mut().has_aborted_exec = false;
         self.submit_one(partition, call, finish, is_write, bytes);
+        self.deferred.extend(reselect);
     }
 
     fn run_in_transaction(&mut self, command: &'static Command, arguments: &[Bytes]) -> Value {

@@ -158,6 +158,7 @@ impl Dispatch {
         if let Err(error) = self.permit(command, &arguments) {
             return self.fail(error);
         }
+        let token = consort_data::database::stored(self.database(), &token);
         // Hash the call before it is expanded, because the function's library may change before a retry.
         let fcall_token =
             command.name.starts_with("fcall").then(|| idempotency_token(&token, command, &arguments));
@@ -166,7 +167,10 @@ impl Dispatch {
             Err(error) => return self.fail(error),
         };
         let token = fcall_token.unwrap_or_else(|| idempotency_token(&token, command, &arguments));
-        self.route(command, arguments, Some(token));
+        match self.qualify(command, &mut arguments) {
+            Ok(()) => self.route(command, arguments, Some(token)),
+            Err(error) => self.fail(error),
+        }
     }
 
     pub(super) fn block(&mut self, command: &'static Command, arguments: Vec<Bytes>, blocking: Blocking) {
@@ -216,8 +220,9 @@ impl Dispatch {
     }
 }
 
-/// Derives the replicas' idempotency token from the client's token and the command. A different write with
-/// the same token, perhaps from a client that must not see the first reply, is thus distinct.
+/// Derives the replicas' idempotency token from the client's token, stored like a key of its database, and
+/// the command. A different write with the same token, perhaps from a client that must not see the first
+/// reply, is thus distinct.
 fn idempotency_token(token: &Bytes, command: &Command, arguments: &[Bytes]) -> Bytes {
     let mut hash = Sha256::new();
     for part in

@@ -96,7 +96,8 @@ impl Dispatch {
     pub(super) fn attach_key_rules(&self, command: &'static Command, arguments: &mut [Bytes]) {
         let user = &self.session.user;
         if script::is_script_command(command) && !user.is_unlimited() {
-            let rules = user.rules_for_keys(command, arguments);
+            let rules =
+                user.rules_for_keys(command, &consort_data::database::unqualified(command, arguments));
             arguments[1] = ScriptEnvelope { rules, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
         }
     }

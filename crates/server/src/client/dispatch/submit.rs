@@ -29,7 +29,11 @@ pub(super) struct Submission {
 /// Also requests each partition's key count, which `RANDOMKEY` uses to weight the replies.
 fn add_key_counts(calls: &mut Vec<(PartitionId, Call)>) {
     let command = Command::lookup(b"dbsize").expect("known command");
-    let count = || Call::Command { command, arguments: vec![Bytes::from_static(b"DBSIZE")], token: None };
+    let mut arguments = vec![Bytes::from_static(b"DBSIZE")];
+    if let Some((_, Call::Command { arguments: drawing, .. })) = calls.first() {
+        consort_data::database::Selection::of(drawing).qualify(command, &mut arguments);
+    }
+    let count = || Call::Command { command, arguments: arguments.clone(), token: None };
     let counts: Vec<_> = calls.iter().map(|(partition, _)| (*partition, count())).collect();
     calls.extend(counts);
 }

@@ -46,7 +46,7 @@ pub(super) fn publication_of(command: &Command, arguments: &[Bytes]) -> Publicat
 impl Dispatch {
     pub(super) fn notify_monitors(&self, command: &'static Command, arguments: &[Bytes]) {
         let from = self.session.client.peer.to_string();
-        if let Some(line) = monitor::line(wall_clock_ms(), &from, command, arguments) {
+        if let Some(line) = monitor::line(wall_clock_ms(), (self.database(), &from), command, arguments) {
             self.worker.bus.send_to_subscribers(self.context().channels.monitor_deliveries(line));
         }
     }

@@ -169,7 +169,7 @@ fn small_commands() {
     assert_eq!(fixture.text("ECHO hi"), "hi");
     assert_eq!(fixture.action("QUIT"), Action::Close(Value::OK));
     assert_eq!(fixture.reply("SELECT 0"), Value::OK);
-    assert_eq!(fixture.error("SELECT 1"), "ERR DB index is out of range");
+    assert_eq!(fixture.error("SELECT 16"), "ERR DB index is out of range");
     assert_eq!(fixture.error("SELECT x"), "ERR value is not an integer or out of range");
     assert_eq!(fixture.reply("READONLY"), Value::OK);
     assert!(fixture.session.readonly);
@@ -747,7 +747,7 @@ fn database_number_selects_a_profile() {
         assert_eq!(fixture.reply(&format!("SELECT {number}")), Value::OK);
         assert_eq!(fixture.reply("CLIENT CONSISTENCY"), Value::bulk(level));
     }
-    assert_eq!(fixture.error("SELECT 2"), "ERR DB index is out of range");
+    assert_eq!(fixture.error("SELECT 16"), "ERR DB index is out of range");
     // Each explicit client setting overrides the profile's.
     fixture.reply("SELECT 7");
     assert_eq!(fixture.reply("CLIENT QUORUM R 2"), Value::OK);

@@ -56,6 +56,7 @@ pub(crate) fn status(partition: u32, leader: Option<u64>) -> PartitionStatus {
         log_start: 0,
         keys: 5,
         expiring: 1,
+        databases: vec![(0, consort_data::database::KeyCounts { keys: 5, expiring: 1 })],
         bytes: 500,
         digest: 77,
         digest_mismatches: 0,

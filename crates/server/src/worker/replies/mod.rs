@@ -140,6 +140,8 @@ pub struct Pipeline {
     /// Extra bytes that may be encoded beyond `ENCODE_BYTES`.
     extra_encode_bytes: usize,
     fingerprints: Option<Value>,
+    /// An `EXEC` found a watched key changed since the field was last cleared.
+    pub has_aborted_exec: bool,
     /// Session positions reported by replies since the field was last drained.
     pub session_positions: Vec<(PartitionId, SessionPosition)>,
     waker: Option<Waker>,
@@ -329,6 +331,8 @@ impl Pipeline {
             State::Ready(_) => return (outcome, false),
             State::WaitingForOne { finisher } => {
                 let finisher = std::mem::replace(finisher, Finisher::Plain);
+                self.has_aborted_exec |=
+                    matches!((&finisher, &value), (Finisher::Transaction { .. }, Value::NullArray));
                 let (reply, deferred) = finish_one(finisher, value, &mut self.fingerprints);
                 entry.deferred = deferred.map(Box::new);
                 reply
