@@ -27,6 +27,9 @@ use crate::{Command, Mutation, Stamp, View, crdt, errors, script};
 /// a transaction can hold a million such commands.
 const MAX_MUTATION_BYTES: usize = 4 * MAX_BYTES;
 
+/// The memory that one write of a script takes besides its mutation. A script can make millions.
+const SCRIPT_CHANGE_BYTES: usize = 128;
+
 /// A prepared write: its mutation, and the reply to send once that is safe.
 #[derive(Clone, Debug)]
 pub struct Prepared {
@@ -36,7 +39,7 @@ pub struct Prepared {
     /// The [selected](Stamp::notify) keyspace events, to publish once the mutation has taken effect.
     pub events: Vec<KeyspaceEvent>,
     /// Whether a command that [may grow data](Command::may_grow) contributed to the mutation, other than from
-    /// a script with the flag `allow-oom`.
+    /// a script with the flag `allow-oom`. Also set by a script whose flags declare that it may write.
     pub grows: bool,
 }
 
@@ -149,6 +152,7 @@ pub(crate) struct Transaction<'a> {
     grows: bool,
     /// Whether the running script has the flag `allow-oom`.
     allows_oom: bool,
+    is_in_script: bool,
 }
 
 impl<'a> Transaction<'a> {
@@ -167,6 +171,7 @@ impl<'a> Transaction<'a> {
             scripts: 0,
             grows: false,
             allows_oom: false,
+            is_in_script: false,
         }
     }
 
@@ -186,6 +191,15 @@ impl<'a> Transaction<'a> {
     /// Exempts the rest of the running script from [`Prepared::grows`].
     pub fn allow_oom(&mut self) {
         self.allows_oom = true;
+    }
+
+    /// Sets [`Prepared::grows`] whatever the running script does.
+    pub fn deny_oom(&mut self) {
+        self.grows = true;
+    }
+
+    pub fn location_of_prefix(&self, prefix: &[u8]) -> Option<KeyLocation> {
+        self.view.locator.location_of_prefix(prefix)
     }
 
     pub fn is_first_script(&self) -> bool {
@@ -221,9 +235,13 @@ impl<'a> Transaction<'a> {
         let seed = self.stamp.seed.wrapping_add(self.count);
         let context = Context::new(self.view, Some(&self.pending), self.stamp.time_ms, seed, command.name);
         let (reply, mutation, _) = context.run(handler, arguments);
-        self.reply_bytes += bytes_in(&reply);
-        if self.reply_bytes > MAX_BYTES || reply == errors::REPLY_TOO_LARGE {
+        let reply_bytes = self.reply_bytes + bytes_in(&reply);
+        if reply_bytes > MAX_BYTES || reply == errors::REPLY_TOO_LARGE {
             return Err(errors::REPLY_TOO_LARGE);
+        }
+        // The replies that a script keeps count towards its own memory limit.
+        if !self.is_in_script {
+            self.reply_bytes = reply_bytes;
         }
         if let Some(mutation) = mutation {
             let emitted = events::for_command(
@@ -235,7 +253,7 @@ impl<'a> Transaction<'a> {
             self.events.extend(emitted);
             self.grows |= !self.allows_oom && command.may_grow(arguments);
             self.pending.record(self.count, &mutation);
-            self.changed_bytes += mutation.0.len();
+            self.changed_bytes += mutation.0.len() + if self.is_in_script { SCRIPT_CHANGE_BYTES } else { 0 };
             self.changes.push(mutation);
         }
         self.count += 1;
@@ -254,7 +272,9 @@ impl<'a> Transaction<'a> {
         self.scripts += 1;
         let (before, event_count, grew) = (self.changes.len(), self.events.len(), self.grows);
         self.max_changed_bytes = self.changed_bytes.saturating_add(MAX_BYTES).min(MAX_MUTATION_BYTES);
+        self.is_in_script = true;
         let reply = script::run(self, command, arguments);
+        self.is_in_script = false;
         (self.max_changed_bytes, self.allows_oom) = (MAX_MUTATION_BYTES, false);
         if reply.is_err() && self.changes.len() > before {
             self.changes.truncate(before);

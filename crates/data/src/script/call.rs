@@ -12,14 +12,20 @@ use super::meter::Meter;
 use super::{MAX_MEMORY_BYTES, convert};
 use crate::database::{self, Selection};
 use crate::prepare::Transaction;
-use crate::registry::{Kind, access};
+use crate::registry::Kind;
 use crate::route::{self, KeyLocation};
 use crate::{Command, errors};
 
 const CALL_STEPS: u64 = 50;
 
 /// Server commands that scripts may call, because they touch no state.
-const LOCAL_COMMANDS: [&str; 3] = ["echo", "ping", "time"];
+const LOCAL_COMMANDS: [&str; 5] = ["echo", "ping", "time", "wait", "waitaof"];
+/// The memory of a message to publish, apart from its channel and payload.
+const MESSAGE_BYTES: usize = 160;
+
+/// The arguments of [`Caller::call`]. The first is `true` to check the command's permissions only, `false` to
+/// run it, or a table that holds a long command in place of the other arguments.
+type Request = (mlua::Value, Variadic<mlua::Value>);
 
 pub struct ScriptEnvironment<'c> {
     pub envelope: ScriptEnvelope,
@@ -79,8 +85,18 @@ impl<'c, 'v> Caller<'c, 'v> {
     }
 
     /// The command's own errors are returned as replies.
-    pub fn call(&mut self, lua: &Lua, words: Variadic<mlua::Value>) -> mlua::Result<mlua::Value> {
-        let reply = match self.run(&words) {
+    pub fn call(&mut self, lua: &Lua, (request, words): Request) -> mlua::Result<mlua::Value> {
+        let arguments = match &request {
+            mlua::Value::Table(packed) => {
+                arguments_of((1..=packed.raw_get("n")?).map(|at: usize| packed.raw_get(at)))?
+            }
+            _ => arguments_of(words.into_iter().map(Ok))?,
+        };
+        if request == mlua::Value::Boolean(true) {
+            let is_permitted = arguments.and_then(|arguments| self.is_permitted(&arguments));
+            return is_permitted.map(mlua::Value::Boolean).map_err(mlua::Error::runtime);
+        }
+        let reply = match arguments.map_or_else(refused, |arguments| self.run(arguments)) {
             Ok(reply) => reply,
             Err(reason) => {
                 self.fatal.replace(Some(reason));
@@ -93,22 +109,23 @@ impl<'c, 'v> Caller<'c, 'v> {
         convert::to_lua(lua, &reply, self.meter)
     }
 
-    fn run(&mut self, words: &[mlua::Value]) -> Result<Value, Value> {
-        let length = |word: &mlua::Value| word.as_string().map_or(0, |text| text.as_bytes().len());
-        if words.iter().map(length).sum::<usize>() > MAX_MEMORY_BYTES {
-            return refused("the arguments exceed 64 MB");
-        }
-        let Some(mut arguments) = words.iter().map(argument).collect::<Option<Vec<Bytes>>>() else {
-            return refused("Lua redis lib command arguments must be strings or integers");
-        };
-        let Some(name) = arguments.first() else {
-            return refused("Please specify at least one argument for this redis lib call");
-        };
-        let Some(command) = Command::lookup(name) else {
+    /// `redis.acl_check_cmd`
+    fn is_permitted(&self, arguments: &[Bytes]) -> Result<bool, &'static str> {
+        let command =
+            Command::lookup(&arguments[0]).ok_or("Invalid command passed to redis.acl_check_cmd()")?;
+        command.check_arity(arguments).map_err(|_| "Wrong number of args for redis.acl_check_cmd()")?;
+        Ok(self.environment.envelope.check_permission(command, arguments).is_ok())
+    }
+
+    fn run(&mut self, mut arguments: Vec<Bytes>) -> Result<Value, Value> {
+        let Some(command) = Command::lookup(&arguments[0]) else {
             return refused("Unknown Redis command called from script");
         };
         if command.check_arity(&arguments).is_err() {
             return refused("Wrong number of args calling Redis command from script");
+        }
+        if let Err(reason) = self.environment.envelope.check_permission(command, &arguments) {
+            return refused(&format!("ACL failure in script: {reason}"));
         }
         let row = command.resolve(&arguments);
         if row.kind == Kind::Server && LOCAL_COMMANDS.contains(&row.name) {
@@ -118,7 +135,7 @@ impl<'c, 'v> Caller<'c, 'v> {
             return Ok(self.select(&arguments[1]));
         }
         if let ("publish" | "spublish", true) = (row.name, self.environment.may_publish) {
-            self.message_bytes += arguments[1].len() + arguments[2].len();
+            self.message_bytes += arguments[1].len() + arguments[2].len() + MESSAGE_BYTES;
             if self.message_bytes > MAX_MEMORY_BYTES {
                 return Err(Value::error("ERR the script publishes more than 64 MB, nothing was done"));
             }
@@ -134,9 +151,6 @@ impl<'c, 'v> Caller<'c, 'v> {
         if row.kind == Kind::Server || command.has_flag("noscript") || row.has_flag("noscript") {
             return refused("This Redis command is not allowed from script");
         }
-        if crate::blocking(command, &arguments).is_some() {
-            return refused(&format!("{} command is not allowed with BLOCK option from scripts", row.name));
-        }
         if self.environment.read_only && row.kind == Kind::Write {
             return refused("Write commands are not allowed from read-only scripts.");
         }
@@ -144,25 +158,26 @@ impl<'c, 'v> Caller<'c, 'v> {
             Ok(indexes) => indexes,
             Err(error) => return Ok(error),
         };
-        for (nth, index) in indexes.into_iter().enumerate() {
+        for index in indexes {
             let key = route::key_at(command, &arguments, index);
             if self.environment.is_dry_run {
                 return Err(Value::Bulk(Bytes::copy_from_slice(key)));
-            }
-            if !self.environment.envelope.permits(key, access(command, &arguments, nth)) {
-                return refused(
-                    "The user executing the script can't access at least one of the keys mentioned in the command arguments",
-                );
             }
             if let Some(reason) = self.location_error(&database::stored_slice(self.selection.database, key)) {
                 let key: String = String::from_utf8_lossy(key).chars().take(100).collect();
                 return refused(&format!("Script attempted to access the key '{key}', {reason}"));
             }
         }
-        if !crate::key_prefixes(row.name, &arguments).is_empty() {
-            return refused("BY and GET patterns of SORT name keys that the script did not declare");
+        let is_here = |prefix: &Bytes| {
+            let location =
+                self.transaction.location_of_prefix(&database::stored_slice(self.selection.database, prefix));
+            location.is_some() && location == self.environment.location
+        };
+        if !crate::key_prefixes(row.name, &arguments).iter().all(is_here) {
+            return Ok(errors::SORT_CROSS_SLOT);
         }
         self.selection.qualify(command, &mut arguments);
+        // A blocking command makes one attempt, as in a transaction.
         self.transaction.run(command, &arguments)
     }
 
@@ -202,6 +217,9 @@ impl<'c, 'v> Caller<'c, 'v> {
                 // Scripts use the time as a unique id, so vary the microseconds per write.
                 Value::bulk((time_ms % 1000 * 1000 + self.transaction.sequence() % 1000).to_string()),
             ]),
+            // No replica has the script's writes before it ends.
+            ("wait", _) => Value::Integer(0),
+            ("waitaof", _) => Value::Array(vec![Value::Integer(0); 2]),
             ("ping", _) if arguments.len() > 2 => errors::wrong_arity(name),
             (_, Some(text)) => Value::Bulk(text.clone()),
             _ => Value::Simple("PONG".into()),
@@ -211,6 +229,27 @@ impl<'c, 'v> Caller<'c, 'v> {
 
 fn refused(text: &str) -> Result<Value, Value> {
     Ok(Value::error(format!("ERR {text}")))
+}
+
+/// The inner error is the reason why the words are no command.
+fn arguments_of(
+    words: impl Iterator<Item = mlua::Result<mlua::Value>>,
+) -> mlua::Result<Result<Vec<Bytes>, &'static str>> {
+    let (mut arguments, mut bytes) = (Vec::with_capacity(words.size_hint().0), 0);
+    for word in words {
+        let Some(argument) = argument(&word?) else {
+            return Ok(Err("Lua redis lib command arguments must be strings or integers"));
+        };
+        bytes += argument.len();
+        if bytes > MAX_MEMORY_BYTES {
+            return Ok(Err("the arguments exceed 64 MB"));
+        }
+        arguments.push(argument);
+    }
+    Ok(match arguments.is_empty() {
+        true => Err("Please specify at least one argument for this redis lib call"),
+        false => Ok(arguments),
+    })
 }
 
 fn argument(word: &mlua::Value) -> Option<Bytes> {

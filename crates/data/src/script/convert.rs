@@ -142,6 +142,10 @@ fn reply_within(
     meter: &Meter,
 ) -> Result<Value, Value> {
     // A table can be referenced many times.
+    strings.bytes += size_of::<Value>();
+    if strings.bytes > MAX_REPLY_BYTES {
+        return Err(errors::REPLY_TOO_LARGE);
+    }
     meter.spend(1).map_err(|reason| Value::error(format!("ERR {reason}")))?;
     let table = match value {
         mlua::Value::String(text) => {
@@ -155,7 +159,8 @@ fn reply_within(
         _ => return Ok(Value::Null),
     };
     let Some(depth) = depth.checked_sub(1) else {
-        return Err(Value::error("ERR the tables of the reply are nested too deeply"));
+        // As in Redis, the error takes the place of the table.
+        return Ok(Value::error("ERR reached lua stack limit"));
     };
     for name in ["err", "ok"] {
         let Ok(mlua::Value::String(text)) = table.raw_get::<mlua::Value>(name) else { continue };

@@ -1,10 +1,10 @@
 //! The envelope in which a script is forwarded to the leader of its keys. Usually it is just the source; an
-//! optional header carries the user's key permissions and the function to call.
+//! optional header carries the user's permissions and the function to call.
 
 use bytes::Bytes;
 
-use crate::glob::matches;
-use crate::registry::Access;
+use super::permissions::{KEY_DENIED, KeyRule, Selector, UserPermissions, permits_keys};
+use crate::Command;
 use crate::varint::{self, Reader};
 
 /// The first byte of the header. No valid Lua source starts with it.
@@ -16,22 +16,10 @@ const READ_ONLY: u8 = 8;
 /// The seed follows the text as a Lua comment, so that a release that does not know this flag skips it.
 const HAS_SEED: u8 = 16;
 const ALLOWS_OOM: u8 = 32;
+/// From cluster version 2 on.
+const HAS_USER: u8 = 128;
 const SEED_PREFIX: &str = "\n--";
 const SEED_DIGITS: usize = 16;
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyRule {
-    pub reads: bool,
-    pub writes: bool,
-    /// A [`glob`](crate::glob) pattern.
-    pub pattern: Bytes,
-}
-
-impl KeyRule {
-    fn permits(&self, key: &[u8], access: Access) -> bool {
-        (self.reads || !access.reads) && (self.writes || !access.writes) && matches(&self.pattern, key)
-    }
-}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScriptEnvelope {
@@ -43,8 +31,10 @@ pub struct ScriptEnvelope {
     pub read_only: bool,
     /// The function is declared `allow-oom`.
     pub allows_oom: bool,
-    /// The user's key permissions; `None` permits everything.
+    /// The user's key permissions in cluster version 1; `None` permits everything.
     pub rules: Option<Vec<KeyRule>>,
+    /// `None` permits everything.
+    pub user: Option<UserPermissions>,
     /// The seed for `math.random`, if the script drew numbers during key inference. It must draw the same
     /// ones again, since the key's name may depend on them.
     pub seed: Option<u64>,
@@ -66,6 +56,7 @@ impl ScriptEnvelope {
             (self.read_only, READ_ONLY),
             (self.seed.is_some(), HAS_SEED),
             (self.allows_oom, ALLOWS_OOM),
+            (self.user.is_some(), HAS_USER),
         ];
         let flags = flags.iter().filter(|(is_set, _)| *is_set).fold(0, |all, (_, flag)| all | flag);
         if flags == 0 {
@@ -76,10 +67,15 @@ impl ScriptEnvelope {
             put_block(&mut out, function);
         }
         if let Some(rules) = &self.rules {
-            varint::put(&mut out, rules.len() as u64);
-            for rule in rules {
-                out.push(u8::from(rule.reads) | u8::from(rule.writes) << 1);
-                put_block(&mut out, &rule.pattern);
+            put_rules(&mut out, rules);
+        }
+        if let Some(user) = &self.user {
+            put_block(&mut out, &user.name);
+            varint::put(&mut out, user.selectors.len() as u64);
+            for selector in &user.selectors {
+                out.push(selector.lists_allowed.into());
+                put_block(&mut out, &selector.commands);
+                put_rules(&mut out, &selector.keys);
             }
         }
         out.extend_from_slice(&self.text);
@@ -89,9 +85,41 @@ impl ScriptEnvelope {
         Bytes::from(out)
     }
 
-    pub fn permits(&self, key: &[u8], access: Access) -> bool {
-        self.rules.as_ref().is_none_or(|rules| rules.iter().any(|rule| rule.permits(key, access)))
+    /// The error is the reason why the user may not run the command.
+    pub(super) fn check_permission(&self, command: &Command, arguments: &[Bytes]) -> Result<(), String> {
+        if self.rules.as_ref().is_some_and(|rules| !permits_keys(rules, command, arguments)) {
+            return Err(KEY_DENIED.into());
+        }
+        self.user.as_ref().map_or(Ok(()), |user| user.check(command, arguments))
     }
+}
+
+fn put_rules(out: &mut Vec<u8>, rules: &[KeyRule]) {
+    varint::put(out, rules.len() as u64);
+    for rule in rules {
+        out.push(u8::from(rule.reads) | u8::from(rule.writes) << 1);
+        put_block(out, &rule.pattern);
+    }
+}
+
+fn read_rules(argument: &Bytes, reader: &mut Reader<'_>) -> Option<Vec<KeyRule>> {
+    let mut rules = Vec::new();
+    for _ in 0..reader.varint().ok()? {
+        let access_bits = reader.byte().ok()?;
+        let pattern = argument.slice_ref(reader.block().ok()?);
+        rules.push(KeyRule { reads: access_bits & 1 != 0, writes: access_bits & 2 != 0, pattern });
+    }
+    Some(rules)
+}
+
+fn read_user(argument: &Bytes, reader: &mut Reader<'_>) -> Option<UserPermissions> {
+    let (name, mut selectors) = (argument.slice_ref(reader.block().ok()?), Vec::new());
+    for _ in 0..reader.varint().ok()? {
+        let lists_allowed = reader.byte().ok()? != 0;
+        let commands = argument.slice_ref(reader.block().ok()?);
+        selectors.push(Selector { lists_allowed, commands, keys: read_rules(argument, reader)? });
+    }
+    Some(UserPermissions { name, selectors })
 }
 
 fn put_block(out: &mut Vec<u8>, bytes: &[u8]) {
@@ -107,14 +135,8 @@ fn read(argument: &Bytes) -> Option<ScriptEnvelope> {
         true => Some(argument.slice_ref(reader.block().ok()?)),
         false => None,
     };
-    let mut rules = has(HAS_RULES).then(Vec::new);
-    if let Some(rules) = &mut rules {
-        for _ in 0..reader.varint().ok()? {
-            let access_bits = reader.byte().ok()?;
-            let pattern = argument.slice_ref(reader.block().ok()?);
-            rules.push(KeyRule { reads: access_bits & 1 != 0, writes: access_bits & 2 != 0, pattern });
-        }
-    }
+    let rules = if has(HAS_RULES) { Some(read_rules(argument, &mut reader)?) } else { None };
+    let user = if has(HAS_USER) { Some(read_user(argument, &mut reader)?) } else { None };
     let (mut text, mut seed) = (argument.slice_ref(reader.rest()), None);
     if has(HAS_SEED) {
         let comment = text.split_off(text.len().checked_sub(SEED_PREFIX.len() + SEED_DIGITS)?);
@@ -127,6 +149,7 @@ fn read(argument: &Bytes) -> Option<ScriptEnvelope> {
         read_only: has(READ_ONLY),
         allows_oom: has(ALLOWS_OOM),
         rules,
+        user,
         seed,
         text,
     })
@@ -145,7 +168,12 @@ mod tests {
                 for rules in [None, Some(Vec::new()), Some(vec![rule.clone(), rule.clone()])] {
                     let (function, text) = (function.clone(), text.clone());
                     let seed = is_keyless.then_some(0xabc);
+                    let selector =
+                        |keys| Selector { lists_allowed: is_keyless, commands: "get".into(), keys };
+                    let user = (rules.clone())
+                        .map(|keys| UserPermissions { name: "ann".into(), selectors: vec![selector(keys)] });
                     let envelope = ScriptEnvelope {
+                        user,
                         is_keyless,
                         function,
                         read_only: !is_keyless,

@@ -7,12 +7,13 @@
 use consort_resp::Value;
 use mlua::{LuaString, Table};
 
-use super::{Engine, Failure, MAX_SCRIPT_BYTES, convert, failure_of, with_engine};
+use super::{Engine, Failure, convert, failure_of, with_engine};
 
 /// The script and function flags of Redis.
 const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 const NO_WRITES: &str = FLAGS[0];
 const ALLOW_OOM: &str = FLAGS[1];
+const MAX_METADATA_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Library {
@@ -44,6 +45,7 @@ impl Function {
 pub(super) struct Shebang<'t> {
     is_present: bool,
     pub name: Option<&'t str>,
+    has_two_names: bool,
     /// `None` if unspecified.
     pub may_write: Option<bool>,
     pub allows_oom: bool,
@@ -56,26 +58,34 @@ impl<'t> Shebang<'t> {
         let end = rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len());
         let line =
             std::str::from_utf8(&rest[..end]).map_err(|_| Value::error("ERR Invalid script shebang"))?;
-        let mut words = line.split_ascii_whitespace();
-        let engine = words.next().unwrap_or_default();
+        // Earlier releases accepted a space before the engine.
+        let line = Some(line.trim_start()).filter(|line| !line.starts_with("name=")).unwrap_or(line);
+        let (engine, options) = line.split_once([' ', '\t']).unwrap_or((line.trim_end(), ""));
+        let is_library = options.contains("name=");
+        let refuse = |text: String| Err(Value::error(text));
         if !engine.eq_ignore_ascii_case("lua") {
-            return Err(Value::error(match line.contains("name=") {
-                true => format!("ERR Engine '{engine}' not found: only lua is supported"),
+            return refuse(match is_library {
+                true => format!("ERR Engine '{engine}' not found"),
                 false => format!("ERR Unexpected engine in script shebang: #!{engine}"),
-            }));
+            });
         }
         let mut line = Shebang { is_present: true, ..Shebang::default() };
-        for word in words {
+        for word in options.split_ascii_whitespace() {
             if let Some(name) = word.strip_prefix("name=") {
-                line.name = Some(name);
+                let unquoted = |quote| name.strip_prefix(quote)?.strip_suffix(quote);
+                line.has_two_names |= line.name.is_some();
+                line.name = unquoted('"').or(unquoted('\'')).or(Some(name));
                 continue;
             }
             let Some(flags) = word.strip_prefix("flags=") else {
-                return Err(Value::error(format!("ERR Unknown lua shebang option: {word}")));
+                return refuse(match is_library {
+                    true => format!("ERR Invalid metadata value given: {word}"),
+                    false => format!("ERR Unknown lua shebang option: {word}"),
+                });
             };
             let mut flags = flags.split(',').filter(|flag| !flag.is_empty());
             if let Some(flag) = flags.clone().find(|flag| !FLAGS.contains(flag)) {
-                return Err(Value::error(format!("ERR Unexpected flag in script shebang: {flag}")));
+                return refuse(format!("ERR Unexpected flag in script shebang: {flag}"));
             }
             line.allows_oom = flags.clone().any(|flag| flag == ALLOW_OOM);
             line.may_write = Some(!flags.any(|flag| flag == NO_WRITES));
@@ -94,11 +104,14 @@ impl<'t> Shebang<'t> {
     }
 
     /// Returns the library's name.
-    fn check_library(&self) -> Result<String, Value> {
+    fn check_library(&self, is_new: bool) -> Result<String, Value> {
         let refuse = |text: &'static str| Err(Value::error(text));
         match self.name {
             _ if !self.is_present => refuse("ERR Missing library metadata"),
             None => refuse("ERR Library name was not given"),
+            _ if self.has_two_names && is_new => {
+                refuse("ERR Invalid metadata value, name argument was given multiple times")
+            }
             _ if self.may_write.is_some() => {
                 refuse("ERR Invalid metadata value given: flags are set per function")
             }
@@ -121,12 +134,13 @@ pub fn load_library(text: &[u8], is_new: bool) -> Result<Library, Value> {
 
 impl Engine {
     fn library(&mut self, text: &[u8], is_new: bool) -> Result<Library, Failure> {
-        let name = Shebang::strip(text).and_then(|(_, line)| line.check_library()).map_err(Failure::Error)?;
+        let name =
+            Shebang::strip(text).and_then(|(_, line)| line.check_library(is_new)).map_err(Failure::Error)?;
         let (chunk, _) = self.compile(text)?;
         self.meter.begin_library(is_new);
         let read = || {
             chunk.set_environment(self.new_environment.call::<Table>(())?)?;
-            self.load_library.call::<(bool, mlua::Value)>(&chunk)
+            self.load_library.call::<(bool, mlua::Value)>((&chunk, is_new))
         };
         let result = read();
         self.meter_failure()?;
@@ -151,7 +165,7 @@ fn functions_of(registered: &Table) -> mlua::Result<Vec<Function>> {
         let (name, metadata) = pair?;
         let description = metadata.get::<Option<LuaString>>("description")?;
         bytes += name.as_bytes().len() + description.as_ref().map_or(0, |text| text.as_bytes().len());
-        if bytes > MAX_SCRIPT_BYTES {
+        if bytes > MAX_METADATA_BYTES {
             let text = "the names and descriptions of a library are limited to 64 KB";
             return Err(mlua::Error::runtime(text));
         }
@@ -195,10 +209,15 @@ mod tests {
             ("#!lua\nreturn 1", "Library name was not given"),
             ("#!lua name=a-b\nreturn 1", "Library names can only contain"),
             ("#!lua name=a\nreturn 1", "No functions registered"),
-            ("#!lua name=a\nredis.call('SET', 'k', 1)", "can only be called inside a script"),
+            ("#!lua name=a\nredis.call('SET', 'k', 1)", "nonexistent global variable 'call'"),
+            ("#!lua name=a\nreturn math.random()", "nonexistent global variable 'math'"),
+            ("#!lua name=a name=b\n", "name argument was given multiple times"),
+            ("#!lua name=a size=1\n", "Invalid metadata value given: size=1"),
+            ("#! name=a\n", "Engine '' not found"),
+            ("#!lua name=\"a\"\n", "No functions registered"),
             ("#!lua name=a\nredis.register_function('f', 1)", "must be a function"),
             ("#!lua name=a\nredis.register_function('f-g', print)", "nonexistent global variable 'print'"),
-            ("#!lua name=a\nwhile true do end", "takes too long"),
+            ("#!lua name=a\nwhile true do end", "FUNCTION LOAD timeout"),
             (
                 "#!lua name=a\nlocal s = string.rep('x', 1e5) redis.register_function{function_name='f', callback=function() end, description=s}",
                 "limited to 64 KB",

@@ -59,7 +59,44 @@ pub fn host(lua: &Lua, meter: &Rc<Meter>, settings: &Rc<Cell<Settings>>) -> mlua
     let shared_meter = meter.clone();
     let seed = move |lua: &Lua, arguments: MultiValue| random::seed(lua, &shared_meter, &arguments);
     host.set("randomseed", lua.create_function(seed)?)?;
+    let shared_meter = meter.clone();
+    host.set("clock", lua.create_function(move |_, ()| Ok(shared_meter.seconds()))?)?;
+    let shared_meter = meter.clone();
+    let compile = move |lua: &Lua, text: LuaString| {
+        let text = text.as_bytes();
+        shared_meter.spend(text.len() as u64).map_err(mlua::Error::runtime)?;
+        let checked = super::check_size(&text).map_err(mlua::Error::runtime);
+        Ok(match checked.and_then(|()| super::parse(lua, &text, "=loadstring")) {
+            Ok(function) => (Some(function), None),
+            Err(error) => (None, Some(super::error_message(&error))),
+        })
+    };
+    host.set("compile", lua.create_function(compile)?)?;
     Ok(host)
+}
+
+/// `redis.log(level, message, ...)`
+fn log(lua: &Lua, meter: &Meter, arguments: MultiValue) -> mlua::Result<()> {
+    const MAX_LINE_BYTES: usize = 1024;
+    let refuse = |text| Err(mlua::Error::runtime(text));
+    let mut arguments = arguments.into_iter();
+    let (Some(level), 1..) = (arguments.next(), arguments.len()) else {
+        return refuse("redis.log() requires two arguments or more.");
+    };
+    let level = match lua.coerce_number(level)? {
+        Some(level) if (0.0..4.0).contains(&level) => level as u8,
+        Some(_) => return refuse("Invalid debug level."),
+        None => return refuse("First argument must be a number (log level)."),
+    };
+    let mut line = Vec::new();
+    for word in arguments {
+        let Some(word) = lua.coerce_string(word)? else { continue };
+        let separator = (!line.is_empty()).then_some(b' ');
+        let room = MAX_LINE_BYTES - line.len();
+        line.extend(separator.iter().chain(word.as_bytes().iter()).take(room));
+    }
+    meter.log(level, &line);
+    Ok(())
 }
 
 /// Parsing a long string is metered.
@@ -127,7 +164,8 @@ fn redis(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     redis.set("error_reply", single("err")?)?;
     redis.set("status_reply", single("ok")?)?;
     let shared_meter = meter.clone();
-    let hash = move |_: &Lua, text: LuaString| {
+    let hash = move |_: &Lua, text: Option<LuaString>| {
+        let text = text.ok_or_else(|| mlua::Error::runtime("wrong number of arguments"))?;
         let mut hash = Sha1::new();
         for chunk in text.as_bytes().chunks(64 << 10) {
             shared_meter.spend(chunk.len() as u64).map_err(mlua::Error::runtime)?;
@@ -136,10 +174,18 @@ fn redis(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
         Ok(encode_hex(&hash.finalize()))
     };
     redis.set("sha1hex", lua.create_function(hash)?)?;
-    redis.set("log", lua.create_function(|_, ()| Ok(()))?)?;
+    let shared_meter = meter.clone();
+    redis.set("log", lua.create_function(move |lua, arguments| log(lua, &shared_meter, arguments))?)?;
     // Only effects are replicated, never the script, so these do nothing.
     redis.set("replicate_commands", lua.create_function(|_, ()| Ok(true))?)?;
-    redis.set("set_repl", lua.create_function(|_, _: Value| Ok(()))?)?;
+    let set_repl = |_: &Lua, flags: Option<f64>| match flags {
+        Some(flags) if (0.0..4.0).contains(&flags) => Ok(()),
+        Some(_) => Err(mlua::Error::runtime(
+            "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.",
+        )),
+        None => Err(mlua::Error::runtime("redis.set_repl() requires one argument.")),
+    };
+    redis.set("set_repl", lua.create_function(set_repl)?)?;
     let shared_meter = meter.clone();
     let protocol = move |_: &Lua, version: f64| match version {
         2.0 | 3.0 => {

@@ -1,43 +1,57 @@
-//! Limits the work of a script. While one runs, its worker does nothing else, not even send heartbeats.
-//!
-//! This crate has no clock. The host can supply one ([`set_clock`]); otherwise only steps are counted.
+//! Counts the work of a script, and lets the [host](super::Host) abort it.
 
-use std::cell::Cell;
-use std::sync::OnceLock;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use consort_resp::Value;
+
+use super::host::{self, Abort, Host, RunningScript};
 use super::random::Random;
 
-/// About one second of Lua or pattern matching.
+/// The limit without a host: about one second of Lua or pattern matching.
 const MAX_STEPS: u64 = 100_000_000;
-
 /// Every node loads each library again at startup.
 const MAX_LIBRARY_STEPS: u64 = 300_000;
+/// As in Redis.
+const MAX_LIBRARY_TIME: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL_STEPS: u64 = 1000;
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A monotonic clock and the time limit for scripts.
-static CLOCK: OnceLock<(fn() -> Duration, Duration)> = OnceLock::new();
+/// Catching this error does not let the script continue.
+const EXHAUSTED: &str = "the script was aborted";
 
-/// Applies to all scripts of this process. Only the first call has an effect.
-pub fn set_clock(clock: fn() -> Duration, time_limit: Duration) {
-    CLOCK.get_or_init(|| (clock, time_limit));
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Subject {
+    #[default]
+    Script,
+    NewLibrary,
+    /// It has no time limit: every node must be able to load an accepted library.
+    StoredLibrary,
 }
 
 #[derive(Debug, Default)]
 pub struct Meter {
+    host: RefCell<Option<Rc<dyn Host>>>,
+    subject: Cell<Subject>,
     steps: Cell<u64>,
+    max_steps: Cell<u64>,
+    /// Ends only the running script.
     is_stopped: Cell<bool>,
+    /// Also ends the later scripts of a transaction.
+    abort: Cell<Option<Abort>>,
     /// The step count at which the clock is next checked.
     next_check: Cell<u64>,
-    deadline: Cell<Option<Duration>>,
-    pub checks_every_instruction: Cell<bool>,
+    began: Cell<Duration>,
+    next_poll: Cell<Duration>,
+    was_polled: Cell<bool>,
+    pub function_call: RefCell<Option<Vec<Bytes>>>,
+    pub is_dry_run: Cell<bool>,
+    pub watches_closely: Cell<bool>,
     pub random: Random,
     pub uses_resp3: Cell<bool>,
 }
-
-/// Catching this error does not let the script continue.
-pub const EXHAUSTED: &str = "the script takes too long";
-
-const CHECK_INTERVAL_STEPS: u64 = 1000;
 
 impl Meter {
     /// Starts another script on the remaining budget of the previous ones.
@@ -47,31 +61,47 @@ impl Meter {
 
     /// Starts the first script with a full budget.
     pub fn begin(&self) {
-        self.is_stopped.set(false);
-        self.steps.set(0);
-        self.next_check.set(CHECK_INTERVAL_STEPS);
-        self.deadline.set(CLOCK.get().map(|(clock, time_limit)| clock() + *time_limit));
+        let host = host::current();
+        self.start(Subject::Script, if host.is_some() { u64::MAX } else { MAX_STEPS }, host);
     }
 
-    /// The time limit applies only to new libraries: every node must be able to load an accepted one.
     pub fn begin_library(&self, is_new: bool) {
-        self.is_stopped.set(false);
-        // An existing library may have been accepted by a release that counted fewer steps for the same work.
-        let allowed = MAX_LIBRARY_STEPS * if is_new { 1 } else { 16 };
-        self.steps.set(MAX_STEPS - allowed);
-        self.next_check.set(MAX_STEPS - allowed + CHECK_INTERVAL_STEPS);
         self.random.reset(0);
-        self.deadline.set(CLOCK.get().filter(|_| is_new).map(|(clock, time_limit)| clock() + *time_limit));
+        match is_new {
+            true => self.start(Subject::NewLibrary, MAX_LIBRARY_STEPS, host::current()),
+            // It may have been accepted by a release that counted fewer steps for the same work.
+            false => self.start(Subject::StoredLibrary, 16 * MAX_LIBRARY_STEPS, host::current()),
+        }
+    }
+
+    fn start(&self, subject: Subject, max_steps: u64, host: Option<Rc<dyn Host>>) {
+        self.subject.set(subject);
+        self.is_stopped.set(false);
+        self.is_dry_run.set(false);
+        self.abort.set(None);
+        self.steps.set(0);
+        self.max_steps.set(max_steps);
+        self.next_check.set(CHECK_INTERVAL_STEPS);
+        self.began.set(host.as_ref().map_or(Duration::ZERO, |host| host.now()));
+        self.next_poll.set(POLL_INTERVAL);
+        self.host.replace(host);
+    }
+
+    pub fn end(&self) {
+        self.function_call.take();
+        if let (true, Some(host)) = (self.was_polled.take(), &*self.host.borrow()) {
+            host.on_end();
+        }
     }
 
     pub fn spend(&self, steps: u64) -> Result<(), &'static str> {
         let spent = self.steps.get().saturating_add(steps);
         self.steps.set(spent);
         if spent >= self.next_check.get() {
-            self.next_check.set(spent + CHECK_INTERVAL_STEPS);
+            self.next_check.set(spent.saturating_add(CHECK_INTERVAL_STEPS));
             self.check_clock();
         }
-        if self.is_exhausted() { Err(EXHAUSTED) } else { Ok(()) }
+        if self.is_stopped.get() || self.abort.get().is_some() { Err(EXHAUSTED) } else { Ok(()) }
     }
 
     pub fn spend_bytes(&self, bytes: usize) -> mlua::Result<()> {
@@ -80,10 +110,25 @@ impl Meter {
 
     /// For use after work that may have been slow despite few steps.
     pub fn check_clock(&self) {
-        if let (Some((clock, _)), Some(deadline)) = (CLOCK.get(), self.deadline.get())
-            && clock() > deadline
-        {
-            self.steps.set(MAX_STEPS);
+        if self.abort.get().is_none() {
+            self.abort.set(self.check().err());
+        }
+    }
+
+    fn check(&self) -> Result<(), Abort> {
+        if self.steps.get() >= self.max_steps.get() {
+            return Err(Abort::TooLong);
+        }
+        let Some(host) = &*self.host.borrow() else { return Ok(()) };
+        let elapsed = host.now().saturating_sub(self.began.get());
+        match self.subject.get() {
+            Subject::NewLibrary if elapsed > MAX_LIBRARY_TIME => Err(Abort::TooLong),
+            Subject::Script if elapsed >= self.next_poll.get() => {
+                self.next_poll.set(elapsed + POLL_INTERVAL);
+                self.was_polled.set(true);
+                host.poll(RunningScript { elapsed, function_call: self.function_call.borrow().as_deref() })
+            }
+            _ => Ok(()),
         }
     }
 
@@ -91,7 +136,31 @@ impl Meter {
         self.is_stopped.set(true);
     }
 
-    pub fn is_exhausted(&self) -> bool {
-        self.is_stopped.get() || self.steps.get() >= MAX_STEPS
+    /// The reply of a script that was aborted.
+    pub fn abort_error(&self) -> Option<Value> {
+        let is_function = self.function_call.borrow().is_some();
+        Some(Value::error(match self.abort.get()? {
+            _ if self.subject.get() != Subject::Script => {
+                "ERR FUNCTION LOAD timeout: the library takes too long to register its functions"
+            }
+            Abort::Killed if is_function => "ERR Script killed by user with FUNCTION KILL, nothing was done",
+            Abort::Killed => "ERR Script killed by user with SCRIPT KILL, nothing was done",
+            Abort::TooLong => "ERR the script takes too long, nothing was done: do less work per call",
+        }))
+    }
+
+    /// The time for `os.clock`. Without a host it follows the steps, so that a script can wait for it.
+    pub fn seconds(&self) -> f64 {
+        match &*self.host.borrow() {
+            Some(host) => host.now().as_secs_f64(),
+            None => self.steps.get() as f64 / MAX_STEPS as f64,
+        }
+    }
+
+    /// A dry run is silent, since the script runs again.
+    pub fn log(&self, level: u8, message: &[u8]) {
+        if let (false, Some(host)) = (self.is_dry_run.get(), &*self.host.borrow()) {
+            host.log(level, message);
+        }
     }
 }

@@ -12,18 +12,20 @@
 //! Functions (`FCALL`) are scripts too: the library's source is sent with each call.
 //!
 //! See `prelude.lua` (the global environment), `call` (`redis.call`), [`ScriptEnvelope`] (the metadata sent
-//! with a script), `functions` and `meter` (resource limits).
+//! with a script), `functions`, `meter` (resource limits) and [`Host`] (time).
 
 mod call;
 mod convert;
 mod envelope;
 pub mod functions;
+mod host;
 mod json;
 mod library;
 mod meter;
 mod msgpack;
 mod packed;
 mod pattern;
+mod permissions;
 mod random;
 
 use std::borrow::Cow;
@@ -34,13 +36,14 @@ use std::rc::Rc;
 use bytes::Bytes;
 use call::{Caller, ScriptEnvironment};
 use consort_resp::Value;
-pub use envelope::{KeyRule, ScriptEnvelope};
+pub use envelope::ScriptEnvelope;
 use functions::Shebang;
+pub use host::{Abort, Host, RunningScript, set_host};
 pub use library::sha1_hex;
 use meter::Meter;
-pub use meter::set_clock;
 use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Table, VmState};
+pub use permissions::{KeyRule, Selector, UserPermissions};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::database::{self, Selection};
@@ -53,15 +56,16 @@ const MAX_MEMORY_BYTES: usize = 64 << 20;
 /// If more memory than this is in use after a script, garbage is collected immediately.
 const GC_THRESHOLD_BYTES: usize = 4 << 20;
 /// Compilation cannot be interrupted and can take quadratic time.
-pub const MAX_SCRIPT_BYTES: usize = 64 << 10;
+pub const MAX_SCRIPT_BYTES: usize = 1 << 20;
 /// The Lua compiler links jumps in lists and walks a whole list for each one.
-const MAX_JUMPS: usize = 5000;
-/// The keywords that produce a jump. Words that contain them are counted too.
-const JUMPS: [&str; 4] = ["and", "or", "elseif", "break"];
+const MAX_JUMPS: usize = 20_000;
+/// The keywords that produce a jump.
+const JUMPS: [&[u8]; 4] = [b"and", b"or", b"elseif", b"break"];
 const MAX_CACHED_SCRIPTS: usize = 512;
-const HOOK_INSTRUCTIONS: u32 = 25;
-/// Above this, an instruction on long strings can take 100 ms, so the meter is checked after each one.
+const HOOK_INSTRUCTIONS: u32 = 200;
+/// Above this, an instruction on long strings can take 100 ms, so the meter is checked more often.
 const CLOSE_WATCH_BYTES: usize = 4 << 20;
+const CLOSE_WATCH_INSTRUCTIONS: u32 = 10;
 
 thread_local! {
     /// Created when the thread runs its first script.
@@ -167,24 +171,36 @@ fn run_with_mode(
 }
 
 /// Dry-runs a script that declares no keys and declares the first key that it accesses, so that it can be
-/// routed. Other commands, and scripts that access no key, are left unchanged.
-pub fn infer_key(command: &Command, arguments: &mut Vec<Bytes>, time_ms: u64, seed: impl FnOnce() -> u64) {
+/// routed. Other commands, and scripts that access no key, are left unchanged. Fails if the dry run is
+/// aborted, because the script must not start again then.
+pub fn infer_key(
+    command: &Command,
+    arguments: &mut Vec<Bytes>,
+    time_ms: u64,
+    seed: impl FnOnce() -> u64,
+) -> Result<(), Value> {
     let is_zero = |count: &Bytes| parse_integer(count) == Some(0);
     if !is_script_command(command) || !arguments.get(2).is_some_and(is_zero) {
-        return;
+        return Ok(());
     }
     // The dry run stops before it would read this table.
     let (table, stamp) = (crate::Table::new(), Stamp { time_ms, seed: seed(), ..Stamp::default() });
     let view = View::new(&table, None, time_ms);
     let mut transaction = Transaction::new(&view, &stamp);
-    if let Err(Value::Bulk(key)) = run_with_mode(&mut transaction, command, arguments, true) {
+    let result = run_with_mode(&mut transaction, command, arguments, true);
+    if let Err(Value::Bulk(key)) = result {
         let used_random = with_engine(|engine| Ok(engine.meter.random.has_drawn())) == Ok(true);
         let seed = used_random.then(|| transaction.script_seed());
         arguments[1] =
             ScriptEnvelope { is_keyless: true, seed, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
         arguments[2] = Bytes::from_static(b"1");
         arguments.insert(3, key);
+    } else if result.is_err()
+        && with_engine(|engine| Ok(engine.meter.abort_error())).is_ok_and(|abort| abort.is_some())
+    {
+        return result.map(drop);
     }
+    Ok(())
 }
 
 pub fn check(text: &[u8]) -> Result<(), Value> {
@@ -201,7 +217,9 @@ fn with_engine<T>(work: impl FnOnce(&mut Engine) -> Result<T, Failure>) -> Resul
         Some(engine) => engine,
         None => Engine::new().map_err(unusable)?,
     };
-    match work(&mut engine) {
+    let result = work(&mut engine);
+    engine.meter.end();
+    match result {
         Err(Failure::Broken(reason)) => Err(reason),
         other => {
             engine.clean_up();
@@ -245,9 +263,18 @@ impl Engine {
             }
             environment.read_only |= shebang.may_write == Some(false);
         }
+        let function = &environment.envelope.function;
         if shebang.allows_oom || environment.envelope.allows_oom {
             transaction.allow_oom();
+        } else if !environment.read_only && (function.is_some() || shebang.may_write.is_some()) {
+            transaction.deny_oom();
         }
+        self.meter.is_dry_run.set(environment.is_dry_run);
+        self.meter.function_call.replace(function.as_ref().map(|name| {
+            let command = if environment.envelope.read_only { "fcall_ro" } else { "fcall" };
+            let start = [command.into(), name.clone(), environment.keys.len().to_string().into()];
+            [&start, environment.keys, environment.arguments].concat()
+        }));
         self.settings.take();
         self.meter.random.reset(environment.envelope.seed.unwrap_or_else(|| transaction.script_seed()));
         self.meter.uses_resp3.set(false);
@@ -265,19 +292,24 @@ impl Engine {
                 Ok::<_, mlua::Error>(list)
             };
             let (keys, arguments) = (list(environment.keys)?, list(environment.arguments)?);
-            let (succeeded, value): (bool, mlua::Value) = match &environment.envelope.function {
-                None => {
-                    let globals: Table = self.new_environment.call((call, keys, arguments))?;
-                    script.set_environment(globals)?;
-                    self.run.call(&script)?
-                }
-                Some(name) => {
-                    script.set_environment(self.new_environment.call::<Table>(())?)?;
-                    let name = lua.create_string(name)?;
-                    self.call_function.call((&script, name, call, keys, arguments))?
-                }
-            };
-            Ok(self.reply_of(succeeded, &value))
+            let (succeeded, value, line): (bool, mlua::Value, Option<String>) =
+                match &environment.envelope.function {
+                    None => {
+                        let globals: Table = self.new_environment.call((call, keys, arguments))?;
+                        script.set_environment(globals)?;
+                        self.run.call(&script)?
+                    }
+                    Some(name) => {
+                        script.set_environment(self.new_environment.call::<Table>(())?)?;
+                        let name = lua.create_string(name)?;
+                        self.call_function.call((&script, name, call, keys, arguments))?
+                    }
+                };
+            let reply = self.reply_of(succeeded, &value);
+            Ok(reply.map_err(|error| match succeeded || error == OUT_OF_MEMORY {
+                true => error,
+                false => with_location(error, &environment.envelope, line),
+            }))
         });
         if let Some(reason) = fatal.take() {
             return Err(Failure::Error(reason));
@@ -299,32 +331,18 @@ impl Engine {
     }
 
     fn meter_failure(&self) -> Result<(), Failure> {
-        if !self.meter.is_exhausted() {
-            return Ok(());
-        }
-        let text = format!("ERR {}, nothing was done: do less work per call", meter::EXHAUSTED);
-        Err(Failure::Error(Value::error(text)))
+        self.meter.abort_error().map_or(Ok(()), |error| Err(Failure::Error(error)))
     }
 
     fn compile<'t>(&mut self, text: &'t [u8]) -> Result<(Function, Shebang<'t>), Failure> {
-        if text.len() > MAX_SCRIPT_BYTES {
-            return Err(Failure::Error(Value::error("ERR a script is limited to 64 KB")));
-        }
         let (text, shebang) = Shebang::strip(text).map_err(Failure::Error)?;
         let hash = xxh3_128(text);
         if let Some(compiled) = self.compiled.get(&hash) {
             return Ok((compiled.clone(), shebang));
         }
-        if JUMPS.iter().map(|word| memchr::memmem::find_iter(text, word).count()).sum::<usize>() > MAX_JUMPS {
-            let text = "ERR a script is limited to 5000 occurrences of 'and', 'or', 'elseif' and 'break'";
-            return Err(Failure::Error(Value::error(text)));
-        }
-        // This Lua version can collect the chunk name during parsing (CVE-2025-49844).
-        self.lua.gc_stop();
+        check_size(text).map_err(|reason| Failure::Error(Value::error(format!("ERR {reason}"))))?;
         let name = if shebang.name.is_some() { "@user_function" } else { "@user_script" };
-        let chunk = self.lua.load(text).set_name(name).set_mode(ChunkMode::Text);
-        let script = chunk.into_function();
-        self.lua.gc_restart();
+        let script = parse(&self.lua, text, name);
         let script = script.map_err(|error| match failure_of(&error) {
             Failure::Error(Value::Error(text)) => {
                 let text = text.trim_start_matches("ERR ");
@@ -341,7 +359,7 @@ impl Engine {
     }
 
     fn clean_up(&mut self) {
-        if self.meter.checks_every_instruction.take() {
+        if self.meter.watches_closely.take() {
             // Cannot fail: the same call succeeded at startup.
             let _ = install_hook(&self.lua, &self.meter, HOOK_INSTRUCTIONS);
         }
@@ -354,9 +372,42 @@ impl Engine {
     }
 }
 
+/// The error says why the source could take too long to compile.
+fn check_size(text: &[u8]) -> Result<(), &'static str> {
+    if text.len() > MAX_SCRIPT_BYTES {
+        return Err("a script is limited to 1 MB");
+    }
+    let words = text.split(|byte| !byte.is_ascii_alphabetic());
+    match words.filter(|word| JUMPS.contains(word)).count() > MAX_JUMPS {
+        true => Err("a script is limited to 20000 occurrences of 'and', 'or', 'elseif' and 'break'"),
+        false => Ok(()),
+    }
+}
+
+/// Refuses bytecode.
+fn parse(lua: &Lua, text: &[u8], name: &str) -> mlua::Result<Function> {
+    // This Lua version can collect the chunk name during parsing (CVE-2025-49844).
+    lua.gc_stop();
+    let function = lua.load(text).set_name(name).set_mode(ChunkMode::Text).into_function();
+    lua.gc_restart();
+    function
+}
+
+/// Appends the script's name and the position of its error, as Redis does.
+fn with_location(error: Value, envelope: &ScriptEnvelope, line: Option<String>) -> Value {
+    let Value::Error(text) = error else { return error };
+    let name = match &envelope.function {
+        Some(name) => String::from_utf8_lossy(name).into_owned(),
+        None => sha1_hex(&envelope.text),
+    };
+    let line = line.map(|line| format!(", on @{line}")).unwrap_or_default();
+    Value::error(format!("{text} script: {name}{line}."))
+}
+
 fn install_hook(lua: &Lua, meter: &Rc<Meter>, instructions: u32) -> mlua::Result<()> {
     let meter = meter.clone();
-    lua.set_hook(HookTriggers::new().every_nth_instruction(instructions), move |lua, _| {
+    // A global hook also runs in coroutines.
+    lua.set_global_hook(HookTriggers::new().every_nth_instruction(instructions), move |lua, _| {
         meter.spend(instructions.into()).map_err(mlua::Error::runtime)?;
         meter.check_clock();
         watch_closely_if_large(lua, &meter)?;
@@ -365,9 +416,9 @@ fn install_hook(lua: &Lua, meter: &Rc<Meter>, instructions: u32) -> mlua::Result
 }
 
 fn watch_closely_if_large(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<()> {
-    if !meter.checks_every_instruction.get() && lua.used_memory() > CLOSE_WATCH_BYTES {
-        meter.checks_every_instruction.set(true);
-        install_hook(lua, meter, 1)?;
+    if !meter.watches_closely.get() && lua.used_memory() > CLOSE_WATCH_BYTES {
+        meter.watches_closely.set(true);
+        install_hook(lua, meter, CLOSE_WATCH_INSTRUCTIONS)?;
     }
     Ok(())
 }

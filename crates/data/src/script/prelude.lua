@@ -1,4 +1,5 @@
--- What a script finds. What all of them share each sees through empty tables of its own: what it does to those is gone with it.
+-- The global environment of scripts. A script sees each shared table through an empty proxy of its own, so that it
+-- cannot affect later scripts.
 local host = ...
 local error, getmetatable, pairs, pcall, select, setmetatable, tostring, type, unpack =
     error, getmetatable, pairs, pcall, select, setmetatable, tostring, type, unpack
@@ -6,7 +7,6 @@ local error, getmetatable, pairs, pcall, select, setmetatable, tostring, type, u
 for name, replacement in pairs(host.string) do
     string[name] = replacement
 end
-string.dump = nil
 -- The one table that all strings share is nobody's to change.
 getmetatable("").__metatable = false
 
@@ -189,27 +189,56 @@ function table.sort(list, is_before)
     return native.sort(list, function(one, other) return is_before(one, other) end)
 end
 
-math.random, math.randomseed = host.random, host.randomseed
-
 local redis = host.redis
 
--- What runs the commands of the present script.
+-- Runs the commands of the current script; nil while a library is evaluated.
 local run_command
-local function run_none() error("redis.call/pcall can only be called inside a script invocation", 3) end
+-- The functions that a library has registered so far, by name; nil unless it is being evaluated.
+local registered
+-- Whether the library comes from FUNCTION LOAD. Stored ones may have been accepted under laxer rules.
+local is_new_library = false
+
+local function refuse_global(name, level)
+    error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", level + 1)
+end
+
+-- Redis hides these functions while a library is evaluated.
+local function hidden_from_libraries(name, run)
+    return function(...)
+        if registered and is_new_library then refuse_global(name, 2) end
+        return run(...)
+    end
+end
+
+math.random, math.randomseed = hidden_from_libraries("math", host.random), host.randomseed
+redis.setresp = hidden_from_libraries("setresp", redis.setresp)
+redis.set_repl = hidden_from_libraries("set_repl", redis.set_repl)
+
+local function command(name, ...)
+    if not run_command then refuse_global(name, 3) end
+    local count = select("#", ...)
+    -- The host's stack is too small for the longest commands.
+    if count > 1000 then return run_command({ n = count, ... }) end
+    return run_command(false, ...)
+end
 
 function redis.pcall(...)
-    local reply = run_command(...)
+    local reply = command("pcall", ...)
     return reply
 end
 
 function redis.call(...)
-    local reply = run_command(...)
+    local reply = command("call", ...)
     if type(reply) == "table" and reply.err then error(reply, 0) end
     return reply
 end
 
--- What a library registers while it is read, by name.
-local registered
+function redis.acl_check_cmd(...)
+    if not run_command then refuse_global("acl_check_cmd", 2) end
+    local is_permitted = run_command(true, ...)
+    return is_permitted
+end
+
 local FLAGS = {
     ["allow-cross-slot-keys"] = true, ["allow-oom"] = true, ["allow-stale"] = true, ["no-cluster"] = true,
     ["no-writes"] = true,
@@ -252,7 +281,7 @@ local function described(named)
     return new
 end
 
-function redis.register_function(...)
+local function register_function(...)
     if not registered then
         error("redis.register_function can only be called on FUNCTION LOAD command", 2)
     end
@@ -275,7 +304,7 @@ function redis.register_function(...)
     end
     local name = new.function_name
     if not host.is_name(name) then
-        error("Function names can only contain letters, numbers, or underscores(_) and must be at least one character long", 2)
+        error("Function and Library names can only contain letters, numbers, or underscores(_) and must be at least one character long", 2)
     elseif registered[name] then
         error("Function already exists in the library", 2)
     end
@@ -284,16 +313,18 @@ end
 
 local globals = {
     _VERSION = _VERSION, assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs,
-    next = next, pairs = pairs, rawequal = rawequal, rawget = rawget, rawset = rawset, select = select,
-    setmetatable = setmetatable, tonumber = tonumber, tostring = tostring, type = type,
+    gcinfo = gcinfo, next = next, rawequal = rawequal, select = select, tonumber = tonumber,
+    tostring = tostring, type = type,
 }
 
 function globals.unpack(list, first, last)
     if type(list) ~= "table" then return native.unpack(list) end
+    -- Further arguments would take up the stack slots of the last results.
+    if first == nil and last == nil and #list < 8000 then return unpack(list) end
     first, last = first and integer(first, 2, "unpack") or 1, last and integer(last, 3, "unpack") or #list
     if not (first <= last) then return end
     -- What is no number of C must not come there: it writes past its memory then (CVE-2025-46817).
-    if not (last - first < 7000 and first > -1e9 and last < 1e9) then
+    if not (last - first < 7997 and first > -1e9 and last < 1e9) then
         error("too many results to unpack", 2)
     end
     return unpack(list, first, last)
@@ -331,53 +362,135 @@ function globals.xpcall(run, handle)
     return handled(handle, settled(pcall(run)))
 end
 
-local function refuse_change() error("Attempt to modify a readonly table", 2) end
-
--- The metatable of tables through which a shared one is seen.
-local function way_to(shared)
-    return { __index = shared, __newindex = refuse_change, __metatable = false }
+-- A script can neither stop the collector nor tune it for later scripts.
+function globals.collectgarbage(option)
+    if option == "count" then return collectgarbage("count") end
+    if option == nil or option == "collect" or option == "step" then
+        collectgarbage("collect")
+        host.spend(LONG)
+    end
+    return option == "step" or 0
 end
 
-setmetatable(globals, {
+function globals.loadstring(text)
+    local chunk, reason = host.compile(text)
+    if not chunk then return nil, reason end
+    return setfenv(chunk, globals._G)
+end
+
+function globals.load(read)
+    local pieces = {}
+    for piece in read do
+        if piece == "" then break end
+        pieces[#pieces + 1] = piece
+    end
+    return globals.loadstring(table.concat(pieces))
+end
+
+local resume = coroutine.resume
+function coroutine.resume(...) return settled(resume(...)) end
+
+local function refuse_change() error("Attempt to modify a readonly table", 2) end
+
+-- The shared table behind each proxy, by the value that getmetatable returns for the proxy.
+local shared_by_seal = {}
+
+-- The metatable of a shared table's proxies. Its seal is a userdata, in which nothing can be stored.
+local function way_to(shared)
+    local seal = newproxy(true)
+    local of_seal = getmetatable(seal)
+    of_seal.__newindex, of_seal.__metatable = refuse_change, false
+    shared_by_seal[seal] = shared
+    return { __index = shared, __newindex = refuse_change, __metatable = seal }
+end
+
+native.pairs, native.rawget, native.rawset, native.setmetatable = pairs, rawget, rawset, setmetatable
+
+function globals.pairs(list)
+    local shared = shared_by_seal[getmetatable(list)]
+    if not shared then return native.pairs(list) end
+    return function(_, name) return next(shared, name) end, list, nil
+end
+
+function globals.rawget(list, name)
+    return native.rawget(shared_by_seal[getmetatable(list)] or list, name)
+end
+
+function globals.rawset(list, name, value)
+    if shared_by_seal[getmetatable(list)] then error("Attempt to modify a readonly table", 2) end
+    return native.rawset(list, name, value)
+end
+
+function globals.setmetatable(list, ...)
+    if shared_by_seal[getmetatable(list)] then error("Attempt to modify a readonly table", 2) end
+    return native.setmetatable(list, ...)
+end
+
+setmetatable(globals, { __index = function(_, name) refuse_global(name, 2) end })
+
+-- The table `redis` as a library sees it while it is evaluated.
+local redis_of_libraries = setmetatable({ register_function = register_function }, {
     __index = function(_, name)
-        error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
+        if redis[name] == nil and registered and is_new_library then refuse_global(name, 2) end
+        return redis[name]
     end,
 })
 
-local to_bit, to_cjson, to_cmsgpack, to_globals, to_math, to_redis, to_string, to_struct, to_table =
-    way_to(host.bit), way_to(host.cjson), way_to(host.cmsgpack), way_to(globals), way_to(math),
-    way_to(redis), way_to(string), way_to(host.struct), way_to(table)
+local to_globals, to_redis_of_libraries = way_to(globals), way_to(redis_of_libraries)
+local to_libraries = {
+    bit = way_to(host.bit), cjson = way_to(host.cjson), cmsgpack = way_to(host.cmsgpack),
+    coroutine = way_to(coroutine), math = way_to(math), os = way_to({ clock = host.clock }),
+    redis = way_to(redis), string = way_to(string), struct = way_to(host.struct), table = way_to(table),
+}
 
 local function surroundings(call, keys, arguments)
-    run_command, registered = call or run_none, nil
-    local own = {
-        KEYS = keys, ARGV = arguments, _G = false,
-        bit = setmetatable({}, to_bit), cjson = setmetatable({}, to_cjson),
-        cmsgpack = setmetatable({}, to_cmsgpack), math = setmetatable({}, to_math),
-        redis = setmetatable({}, to_redis), string = setmetatable({}, to_string),
-        struct = setmetatable({}, to_struct), table = setmetatable({}, to_table),
-    }
-    own._G = own
-    return setmetatable(own, to_globals)
+    run_command, registered = call, nil
+    for name, way in pairs(to_libraries) do
+        globals[name] = setmetatable({}, way)
+    end
+    globals.KEYS, globals.ARGV, globals._G = keys, arguments, setmetatable({}, to_globals)
+    return globals._G
 end
 
-local function run(script) return settled(pcall(script)) end
+-- The script's innermost position when it raised its error, as "user_script:3".
+local failed_at
+local function locate(reason)
+    for level = 3, 12 do
+        local _, position = pcall(error, "", level)
+        if position ~= "" and native.sub(position, 1, 5) == "user_" then
+            failed_at = native.sub(position, 1, -3)
+            break
+        end
+    end
+    return reason
+end
 
--- What a library registers: it is read anew for each call, so that no function sees what another one has left.
-local function read(library)
-    registered, run_command = {}, run_none
+local function run(script)
+    failed_at = nil
+    local is_done, result = settled(xpcall(script, locate))
+    globals.KEYS, globals.ARGV = nil, nil
+    return is_done, result, failed_at
+end
+
+-- A library is evaluated anew for each call, so that no function sees the state of an earlier call.
+local function evaluate(library, is_new)
+    local redis_of_functions = globals.redis
+    registered, is_new_library, run_command = {}, is_new, nil
+    globals.redis = setmetatable({}, to_redis_of_libraries)
     library()
     local functions = registered
-    registered = nil
+    registered, globals.redis = nil, redis_of_functions
     return functions
 end
 
+local function load_library(library, is_new) return settled(pcall(evaluate, library, is_new)) end
+
 local function call_function(library, name, call, keys, arguments)
-    return settled(pcall(function()
-        local found = read(library)[name]
+    return run(function()
+        local found = evaluate(library, false)[name]
         run_command = call
         return found.callback(keys, arguments)
-    end))
+    end)
 end
 
-return surroundings, run, function(library) return settled(pcall(read, library)) end, call_function
+return surroundings, run, load_library, call_function

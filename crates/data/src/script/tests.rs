@@ -81,9 +81,23 @@ fn clock() -> std::time::Duration {
     START.get_or_init(std::time::Instant::now).elapsed()
 }
 
+/// Aborts scripts after 100 ms.
+#[derive(Debug)]
+struct ShortLimit(Abort);
+
+impl Host for ShortLimit {
+    fn now(&self) -> std::time::Duration {
+        clock()
+    }
+
+    fn poll(&self, script: RunningScript<'_>) -> Result<(), Abort> {
+        if script.elapsed.as_millis() > 100 { Err(self.0) } else { Ok(()) }
+    }
+}
+
 #[test]
 fn time_and_memory_are_bounded() {
-    set_clock(clock, std::time::Duration::from_millis(100));
+    set_host(Rc::new(ShortLimit(Abort::TooLong)));
     let table = Table::new();
     let loops = [
         "while true do end",
@@ -93,7 +107,12 @@ fn time_and_memory_are_bounded() {
         "return string.find(('a'):rep(100000), ('.-'):rep(20) .. 'b')",
         "return string.rep('', 1e15) .. string.gsub(('x'):rep(1e7), 'x', ('y'):rep(100))",
         "for i = 1, 1e9 do redis.call('GET', KEYS[1]) end",
-        "local t = {} t[1] = t return t",
+        "local t = {} t[1] = t t[2] = t return t",
+        "while true do coroutine.resume(coroutine.create(function() while true do end end)) end",
+        "while true do pcall(coroutine.wrap(function() while true do end end)) end",
+        "while true do pcall(loadstring('while true do end')) end",
+        "while true do collectgarbage() end",
+        "return load(function() return ' ' end)",
         "local t = {} for i = 1, 40 do t = {t, t} end return t",
         "local function f() return f() + 1 end return f()",
         "return ('x'):rep(1e9)",
@@ -179,13 +198,17 @@ fn random_numbers_depend_on_the_stamp_and_the_script() {
 fn keyless_script_may_use_a_random_key() {
     let line = ["EVAL", "local key = 'k' .. math.random(1000000) redis.call('SET', key, 1) return key", "0"];
     let command = Command::lookup(b"EVAL").expect("a command");
-    let run = |seed| prepare_in_two_keyspaces(&line, |arguments| infer_key(command, arguments, 0, || seed));
+    let run = |seed| {
+        prepare_in_two_keyspaces(&line, |arguments| {
+            infer_key(command, arguments, 0, || seed).expect("the dry run ends")
+        })
+    };
     assert!(matches!([run(1), run(2)], [Value::Bulk(one), Value::Bulk(other)] if one != other));
 }
 
 #[test]
 fn scripts_in_a_transaction_share_one_time_limit() {
-    set_clock(clock, std::time::Duration::from_millis(100));
+    set_host(Rc::new(ShortLimit(Abort::TooLong)));
     let command = Command::lookup(b"EVAL").expect("a command");
     let commands = vec![(command, words(&["EVAL", "while true do end", "1", "k"])); 50];
     let table = Table::new();
@@ -252,10 +275,12 @@ fn errors_from_callbacks_propagate_unchanged() {
 fn slow_to_compile_scripts_are_refused() {
     let table = Table::new();
     let reason = |script: &str| error_of(prepare(&table, &["EVAL", script, "0"]).reply);
-    assert_eq!(reason(&"x() ".repeat(20_000)), "ERR a script is limited to 64 KB");
+    assert_eq!(reason(&"x() ".repeat(300_000)), "ERR a script is limited to 1 MB");
+    let long = format!("local n = 0 {} return n", "n = n + 1 --[[ priority ]] ".repeat(30_000));
+    assert_eq!(prepare(&table, &["EVAL", &long, "0"]).reply, Value::Integer(30_000));
     for (script, word) in [("while 1 do {} end", "do break end "), ("return 1 {}", "or a ")] {
-        let script = script.replace("{}", &word.repeat(5001));
-        assert!(reason(&script).starts_with("ERR a script is limited to 5000 occurrences"), "{word}");
+        let script = script.replace("{}", &word.repeat(20_001));
+        assert!(reason(&script).starts_with("ERR a script is limited to 20000 occurrences"), "{word}");
     }
 }
 
@@ -287,6 +312,9 @@ fn scripts_cannot_affect_later_scripts() {
         "for name in pairs({KEYS = 1, ARGV = 1, redis = 1, string = 1}) do rawset(_G, name, 7) end",
         "setmetatable(string, {__index = function() return 7 end})",
         "getmetatable(string).__index.len = 7",
+        "table.insert(_G, 1) table.insert(getmetatable(_G), 1)",
+        "local _, shared = pairs(string) shared.len = 7",
+        "for _, library in pairs(_G) do pcall(function() library.len = 7 end) end",
         "cjson.encode_number_precision(1) cjson.encode_max_depth(1)",
     ];
     for script in changes {
@@ -304,28 +332,18 @@ fn scripts_cannot_affect_later_scripts() {
 fn unsafe_globals_and_bytecode_are_unavailable() {
     let table = Table::new();
     for name in [
-        "os",
-        "io",
-        "debug",
-        "package",
-        "require",
-        "load",
-        "loadstring",
-        "loadfile",
-        "dofile",
-        "print",
-        "getfenv",
-        "setfenv",
-        "newproxy",
-        "collectgarbage",
-        "coroutine",
+        "io", "debug", "package", "require", "loadfile", "dofile", "print", "getfenv", "setfenv", "newproxy",
         "module",
-        "gcinfo",
     ] {
         let reply = prepare(&table, &["EVAL", &format!("return type({name})"), "0"]).reply;
         assert!(error_of(reply).contains("nonexistent global variable"), "{name}");
     }
-    assert_eq!(prepare(&table, &["EVAL", "return type(string.dump)", "0"]).reply, Value::bulk("nil"));
+    for script in ["return loadstring(string.dump(function() end))", "return os.execute", "return os.getenv"]
+    {
+        assert_eq!(prepare(&table, &["EVAL", script, "0"]).reply, Value::Null, "{script}");
+    }
+    let loaded = prepare(&table, &["EVAL", "return loadstring('return getfenv')()", "0"]).reply;
+    assert!(error_of(loaded).contains("nonexistent global variable"));
     let compiled = Lua::new().load("return 7").into_function().expect("a function").dump(true);
     let arguments = [Bytes::from("EVAL"), compiled.into(), Bytes::from("0")];
     let command = Command::lookup(b"EVAL").expect("a command");
@@ -378,7 +396,8 @@ fn script_can_access_keys_in_its_slot() {
 fn keyless_script_is_routed_by_its_first_key() {
     let with_inferred_key = |line: &[&str]| {
         let mut arguments = words(line);
-        infer_key(Command::lookup(&arguments[0]).expect("a command"), &mut arguments, 7000, || 0);
+        infer_key(Command::lookup(&arguments[0]).expect("a command"), &mut arguments, 7000, || 0)
+            .expect("the dry run ends");
         arguments
     };
     let gets =
@@ -408,8 +427,108 @@ fn key_permissions_travel_with_the_script() {
         assert!(!run(call).is_error(), "{call}");
     }
     for call in ["'SET', '{k}r1', 'x'", "'GET', '{k}other'", "'COPY', '{k}w1', '{k}r1'"] {
-        assert!(error_of(run(call)).contains("can't access at least one of the keys"), "{call}");
+        assert!(error_of(run(call)).contains("No permissions to access a key"), "{call}");
     }
+}
+
+#[test]
+fn command_permissions_travel_with_the_script() {
+    let selector = |lists_allowed, commands: &'static str, pattern: &'static str| Selector {
+        lists_allowed,
+        commands: commands.into(),
+        keys: vec![KeyRule { reads: true, writes: true, pattern: pattern.into() }],
+    };
+    let selectors = vec![selector(true, "get set", "{k}a*"), selector(false, "del set config|set", "{k}b*")];
+    let run = |script: String| {
+        prepare_in_two_keyspaces(&["EVAL", &script, "1", "{k}a"], |arguments| {
+            let user = Some(UserPermissions { name: "ann".into(), selectors: selectors.clone() });
+            arguments[1] = ScriptEnvelope { user, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
+        })
+    };
+    for (call, denial) in [
+        ("'SET', '{k}a', 1", ""),
+        ("'INCR', '{k}b'", ""),
+        ("'SORT', '{k}b', 'GET', '{k}b*'", ""),
+        ("'SORT', '{k}b', 'GET', '{k}a*'", "No permissions to access a key"),
+        ("'SET', '{k}b', 1", "No permissions to access a key"),
+        ("'MGET', '{k}a', '{k}b'", "No permissions to access a key"),
+        ("'DEL', '{k}b'", "User ann has no permissions to run the 'del' command"),
+        ("'CONFIG', 'SET', 'a', 'b'", "User ann has no permissions to run the 'config|set' command"),
+    ] {
+        let checked = run(format!("return redis.acl_check_cmd({call})"));
+        assert_eq!(checked == Value::Integer(1), denial.is_empty(), "{call}: {checked:?}");
+        match run(format!("return redis.pcall({call})")) {
+            Value::Error(text) => assert_eq!(text, format!("ERR ACL failure in script: {denial}")),
+            _ => assert_eq!(denial, "", "{call}"),
+        }
+    }
+    assert!(error_of(run("redis.acl_check_cmd('nonsense')".into())).contains("Invalid command passed"));
+}
+
+#[test]
+fn blocking_commands_do_not_wait() {
+    let mut table = Table::new();
+    run(&mut table, &["RPUSH", "k", "x"]);
+    for (call, expected) in [
+        ("'BLPOP', '{k}empty', 0", Value::Null),
+        ("'BZPOPMIN', '{k}empty', 0", Value::Null),
+        ("'XREAD', 'BLOCK', 0, 'STREAMS', '{k}empty', '$'", Value::Null),
+        ("'BLMOVE', 'k', '{k}other', 'LEFT', 'LEFT', 0", Value::bulk("x")),
+        ("'WAIT', 1, 0", Value::Integer(0)),
+    ] {
+        assert_eq!(run(&mut table, &["EVAL", &format!("return redis.call({call})"), "1", "k"]), expected);
+    }
+}
+
+#[test]
+fn standard_globals_work_as_in_redis() {
+    let table = Table::new();
+    for (script, expected) in [
+        (
+            "local t = {} for i = 1, 7999 do t[i] = 'x' .. i end return redis.call('RPUSH', 'k', unpack(t))",
+            7999,
+        ),
+        ("local n = 0 for _ in pairs(os) do n = n + 1 end return n", 1),
+        ("local began = os.clock() while os.clock() == began do end return 1", 1),
+        ("return loadstring('return #KEYS + ...')(2)", 3),
+        ("local f = coroutine.wrap(function() coroutine.yield(redis.call('INCR', 'k')) end) return f()", 1),
+        ("collectgarbage() return collectgarbage('count') > 0", 1),
+        ("redis.log(redis.LOG_NOTICE, 'a', 1) return redis.REDIS_VERSION_NUM", 0x07_04_00),
+    ] {
+        assert_eq!(prepare(&table, &["EVAL", script, "1", "k"]).reply, Value::Integer(expected), "{script}");
+    }
+    for script in ["redis = 1", "_G = {}", "setmetatable(_G, {})", "getmetatable(_G).__index = {}"] {
+        let text = error_of(prepare(&table, &["EVAL", script, "0"]).reply);
+        assert!(text.contains("Attempt to modify a readonly table"), "{script}: {text}");
+    }
+}
+
+#[test]
+fn errors_name_the_script_and_the_line() {
+    let script = "local a = 1\nredis.call('INCRBY', KEYS[1], 'x')";
+    let name = sha1_hex(script.as_bytes());
+    assert_eq!(
+        error_of(prepare(&Table::new(), &["EVAL", script, "1", "k"]).reply),
+        format!("ERR value is not an integer or out of range script: {name}, on @user_script:2.")
+    );
+}
+
+#[test]
+fn flags_decide_whether_a_script_needs_free_memory() {
+    for (shebang, grows) in
+        [("", false), ("#!lua", true), ("#!lua flags=allow-oom", false), ("#!lua flags=no-writes", false)]
+    {
+        assert_eq!(prepare(&Table::new(), &["EVAL", &format!("{shebang}\nreturn 1"), "0"]).grows, grows);
+    }
+}
+
+#[test]
+fn killed_dry_run_is_not_repeated() {
+    set_host(Rc::new(ShortLimit(Abort::Killed)));
+    let command = Command::lookup(b"EVAL").expect("a command");
+    let inferred = infer_key(command, &mut words(&["EVAL", "while true do end", "0"]), 0, || 0);
+    assert!(error_of(inferred.expect_err("the script is killed")).contains("killed by user"));
+    assert_eq!(infer_key(command, &mut words(&["EVAL", "error('no')", "0"]), 0, || 0), Ok(()));
 }
 
 #[test]
@@ -427,6 +546,7 @@ proptest! {
     #[test]
     fn patterns_match_as_in_lua(text in "[ab1 .]{0,12}", pattern in r"[ab1 .^$()%\[\]*+?adws0-]{0,9}", from in -3..6i32) {
         let ours = Engine::new().expect("Lua");
+        ours.meter.begin();
         let theirs = Lua::new();
         for call in ["{string.find(t, p, n)}", "{string.match(t, p, n)}", "{string.gsub(t, p, '<%0>')}", "{string.gsub(t, p, '%1', 2)}",
             "(function() local r = {} for a, b in string.gmatch(t, p) do r[#r + 1] = tostring(a) .. tostring(b) end return r end)()"] {

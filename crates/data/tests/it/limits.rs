@@ -6,6 +6,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_data::script::{Abort, Host, RunningScript, set_host};
 use consort_data::{Command, Stamp, Table, View};
 use consort_resp::Value;
 
@@ -169,15 +170,24 @@ fn repeated_keys_do_not_multiply_work() {
 }
 
 /// A frozen clock, so that scripts never time out.
-fn counting_clock() -> Duration {
-    CLOCK_READS.set(CLOCK_READS.get() + 1);
-    Duration::ZERO
+#[derive(Debug)]
+struct CountingClock;
+
+impl Host for CountingClock {
+    fn now(&self) -> Duration {
+        CLOCK_READS.set(CLOCK_READS.get() + 1);
+        Duration::ZERO
+    }
+
+    fn poll(&self, _: RunningScript<'_>) -> Result<(), Abort> {
+        Ok(())
+    }
 }
 
 /// A call that never reads the clock cannot be interrupted at the script's deadline.
 #[test]
 fn long_library_calls_check_the_deadline() {
-    consort_data::script::set_clock(counting_clock, Duration::from_secs(1));
+    set_host(std::rc::Rc::new(CountingClock));
     let zeros = "local s, t = ('0'):rep(65536), {} for i = 1, 600 do t[i] = s end";
     let emptied = "local e, t = {}, {} for i = 1, 1e4 do e[i] = i end for i = 1, 1e4 do e[i] = nil end \
                    for i = 1, 600 do t[i] = e end";

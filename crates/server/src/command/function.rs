@@ -8,7 +8,7 @@ use consort_data::script::functions::{Function, Library};
 use consort_resp::Value;
 
 use super::subcommand::{Container, row};
-use super::{Action, Call, bulk, error, integer, lossy, map, simple, wrong_arity};
+use super::{Action, Call, bulk, error, integer, lossy, map, simple};
 use crate::state::functions::{Edit, RestorePolicy};
 
 pub(super) const FUNCTION: Container = Container {
@@ -59,9 +59,18 @@ pub(super) fn function(call: &mut Call<'_>) -> Action {
     FUNCTION.run(call)
 }
 
+fn too_many_arguments(call: &Call<'_>) -> Action {
+    let name = call.text(1);
+    error(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP."))
+        .into()
+}
+
 fn flush(call: &mut Call<'_>) -> Action {
     let is_mode = call.is(2, "async") || call.is(2, "sync");
-    if call.arguments.len() > 3 || call.arguments.len() == 3 && !is_mode {
+    if call.arguments.len() > 3 {
+        return too_many_arguments(call);
+    }
+    if call.arguments.len() == 3 && !is_mode {
         return error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option").into();
     }
     Action::Functions(Edit::Flush)
@@ -86,7 +95,7 @@ fn restore(call: &mut Call<'_>) -> Action {
             return error("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
                 .into();
         }
-        _ => return wrong_arity("function|restore").into(),
+        _ => return too_many_arguments(call),
     };
     match Edit::restore(&call.arguments[2], policy) {
         Ok(edit) => Action::Functions(edit),

@@ -44,11 +44,6 @@ pub struct Workers {
 
 impl Workers {
     pub async fn start(node: &Arc<Shared>) -> Result<Workers, String> {
-        // A worker sends no heartbeats while it runs a script.
-        consort_data::script::set_clock(
-            crate::base::clock::monotonic,
-            node.context.config.timing.election_timeout / 2,
-        );
         let bus = Arc::new(Bus::new(node.clone()));
         let mut workers =
             Workers { node: node.clone(), bus: bus.clone(), threads: Vec::new(), logs: Vec::new(), next: 0 };
@@ -159,6 +154,7 @@ fn run_worker(
     }
     let local = LocalSet::new();
     let worker = Worker::new(index, node.clone(), bus, shard, log.clone(), start_connection);
+    worker.supervise_scripts();
     local.spawn_local(or_fail(node.clone(), worker.clone().watch_log(log)));
     if index == 0 {
         super::tasks::spawn(&worker, &local);

@@ -29,7 +29,7 @@ use crate::state::scripts::{Name, Origin, Scripts};
 /// The first byte of a peer frame that holds a [`Message`].
 pub const FRAME_TAG: u8 = 0xcb;
 const RESEND_INTERVAL: Duration = Duration::from_millis(250);
-/// Names in one `Fetch`. With 64 KB for a script, this bounds the response to 1 MB.
+/// Names in one `Fetch`. With 1 MB for a script, this bounds the response to 16 MB.
 const FETCH_NAMES: usize = 16;
 /// The size of a response to `Page`.
 const PAGE_BYTES: usize = 256 << 10;

@@ -12,6 +12,7 @@ pub mod log_writer;
 mod memory;
 pub mod partial;
 pub mod replies;
+mod script_host;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};

@@ -114,7 +114,7 @@ pub(crate) const ROWS: &[Command] = &[
         .docs("7.0.0", "O(N) with N keys and values returned", "Pops values from the first non-empty list.")
         .arguments(&[A::new("numkeys", ArgumentKind::Integer), KEY.multiple(), WHERE, COUNT_OPTION]),
     Command::write("blpop", -3, list::blpop)
-        .flags("write noscript blocking", "blocking list")
+        .flags("write blocking", "blocking list")
         .keys(1, -2, 1)
         .docs(
             "2.0.0",
@@ -123,7 +123,7 @@ pub(crate) const ROWS: &[Command] = &[
         )
         .arguments(&[KEY.multiple(), A::new("timeout", ArgumentKind::Double)]),
     Command::write("brpop", -3, list::brpop)
-        .flags("write noscript blocking", "blocking list")
+        .flags("write blocking", "blocking list")
         .keys(1, -2, 1)
         .docs(
             "2.0.0",
@@ -132,7 +132,7 @@ pub(crate) const ROWS: &[Command] = &[
         )
         .arguments(&[KEY.multiple(), A::new("timeout", ArgumentKind::Double)]),
     Command::write("blmove", 6, list::blmove)
-        .flags("write denyoom noscript blocking", "blocking list")
+        .flags("write denyoom blocking", "blocking list")
         .keys(1, 2, 1)
         .docs(
             "6.2.0",
@@ -147,7 +147,7 @@ pub(crate) const ROWS: &[Command] = &[
             A::new("timeout", ArgumentKind::Double),
         ]),
     Command::write("brpoplpush", 4, list::brpoplpush)
-        .flags("write denyoom noscript blocking", "blocking list")
+        .flags("write denyoom blocking", "blocking list")
         .keys(1, 2, 1)
         .docs(
             "2.2.0",

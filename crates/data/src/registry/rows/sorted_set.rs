@@ -247,7 +247,7 @@ pub(crate) const ROWS: &[Command] = &[
         )
         .arguments(&[A::new("numkeys", ArgumentKind::Integer), KEY.multiple(), WHERE, COUNT_OPTION]),
     Command::write("bzpopmin", -3, sorted_set::bzpopmin)
-        .flags("write noscript blocking fast", "blocking sortedset")
+        .flags("write blocking fast", "blocking sortedset")
         .keys(1, -2, 1)
         .docs(
             "5.0.0",
@@ -256,7 +256,7 @@ pub(crate) const ROWS: &[Command] = &[
         )
         .arguments(&[KEY.multiple(), A::new("timeout", ArgumentKind::Double)]),
     Command::write("bzpopmax", -3, sorted_set::bzpopmax)
-        .flags("write noscript blocking fast", "blocking sortedset")
+        .flags("write blocking fast", "blocking sortedset")
         .keys(1, -2, 1)
         .docs(
             "5.0.0",

@@ -4,16 +4,19 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use consort_data::script::ScriptEnvelope;
+use consort_data::script::{ScriptEnvelope, UserPermissions};
 use consort_data::{Command, script};
+use consort_replication::Version;
 use consort_replication::catalogue::Catalogue;
 use consort_replication::model::request::Reply;
 use consort_resp::Value;
 
 use super::{Deferred, Dispatch, command_bytes};
 use crate::base::clock::wall_clock_ms;
+use crate::command::denial_message;
 use crate::ops::catalogue::{change_catalogue, wait_until_applied};
 use crate::peer::script_exchange::{self, Request};
+use crate::state::acl::Denied;
 use crate::state::functions::Edit;
 use crate::worker::Worker;
 use crate::worker::replies::{Finisher, ReplyStyle};
@@ -22,6 +25,10 @@ use crate::worker::replies::{Finisher, ReplyStyle};
 /// function through any node.
 pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Value, String> {
     let (reply, functions) = (Cell::new(Value::OK), worker.node.context.functions.clone());
+    let usage = worker.node.context.memory.usage();
+    if usage.is_full() && matches!(edit, Edit::Load { .. } | Edit::Restore { .. }) {
+        return Err("OOM command not allowed when used memory > 'maxmemory'.".into());
+    }
     let build = |catalogue: &Catalogue| {
         let (build, edit_reply) = edit.change(catalogue, &functions)?;
         reply.set(edit_reply);
@@ -84,21 +91,49 @@ impl Dispatch {
         if command.group != "scripting" {
             return Ok(command);
         }
+        let called = command.name;
         let command = match command.name {
             "fcall" | "fcall_ro" => self.context().functions.expand(command, arguments)?,
             _ => self.context().scripts.resolve_sha(command, arguments)?,
         };
-        script::infer_key(command, arguments, wall_clock_ms(), crate::base::random::number);
+        let user = &self.session.user;
+        let is_limited = script::is_script_command(command) && !user.is_unlimited();
+        if is_limited && self.is_version_1() && !user.permits_script(command, arguments) {
+            let user = self.session.client.names().user;
+            return Err(Value::error(denial_message(&Denied::Command(called), &user)));
+        }
+        // The dry run needs the permissions for `redis.acl_check_cmd`.
+        let needs_permissions = is_limited && arguments[2] == "0";
+        if needs_permissions {
+            self.attach_key_rules(command, arguments);
+        }
+        script::infer_key(command, arguments, wall_clock_ms(), crate::base::random::number)?;
+        if needs_permissions {
+            // They may change before the script is sent, and must not affect an idempotency token.
+            let envelope = ScriptEnvelope::decode(&arguments[1]);
+            arguments[1] = ScriptEnvelope { rules: None, user: None, ..envelope }.encode();
+        }
         Ok(command)
     }
 
-    /// Attaches the user's key rules to a script, because it may compute key names.
+    /// Attaches the user's permissions to a script, because its commands and keys are not known in advance.
     pub(super) fn attach_key_rules(&self, command: &'static Command, arguments: &mut [Bytes]) {
         let user = &self.session.user;
-        if script::is_script_command(command) && !user.is_unlimited() {
-            let rules =
-                user.rules_for_keys(command, &consort_data::database::unqualified(command, arguments));
-            arguments[1] = ScriptEnvelope { rules, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
+        if !script::is_script_command(command) || user.is_unlimited() {
+            return;
         }
+        let mut envelope = ScriptEnvelope::decode(&arguments[1]);
+        if self.is_version_1() {
+            envelope.rules =
+                user.rules_for_keys(command, &consort_data::database::unqualified(command, arguments));
+        } else {
+            let name = self.session.client.names().user;
+            envelope.user = Some(UserPermissions { name, selectors: user.script_selectors() });
+        }
+        arguments[1] = envelope.encode();
+    }
+
+    fn is_version_1(&self) -> bool {
+        self.worker.placement().version < Version::V2
     }
 }

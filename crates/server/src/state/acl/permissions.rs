@@ -11,7 +11,7 @@ use bytes::Bytes;
 use consort_data::Command;
 use consort_data::glob::matches;
 use consort_data::registry::{Kind, access};
-use consort_data::script::{KeyRule, ScriptEnvelope, is_script_command};
+use consort_data::script::{KeyRule, ScriptEnvelope, Selector, is_script_command};
 
 use super::absent;
 
@@ -132,14 +132,9 @@ pub(super) fn channels_of<'a>(command: &Command, arguments: &'a [Bytes]) -> Opti
     }
 }
 
-fn runs_script(command: &Command) -> bool {
-    matches!(command.name, "eval" | "eval_ro" | "evalsha" | "evalsha_ro" | "fcall" | "fcall_ro")
-}
-
-/// The commands that a user must be allowed in order to run scripts. The leader that runs a script does not
-/// know its sender, so the user needs every command that a script can call. `SORT` and `RESTORE` are exempt,
-/// since `-@dangerous` denies them to most users and other commands can do the same. Key permissions travel
-/// with the script.
+/// The commands that a user needs in order to run scripts in cluster version 1, where only key permissions
+/// travel with a script: all that it can call. `SORT` and `RESTORE` are exempt, since `-@dangerous` denies
+/// them to most users and other commands can do the same.
 fn script_command_bits() -> impl Iterator<Item = usize> {
     let can_run = |row: &&Command| row.kind != Kind::Server && row.has_keys() && !row.has_flag("noscript");
     let is_needed = |row: &Command| !row.categories.contains("dangerous");
@@ -212,9 +207,6 @@ impl Permissions {
         if !self.has(bit) {
             return Err(Denied::Command(name));
         }
-        if runs_script(command) && !script_command_bits().all(|bit| self.has(bit)) {
-            return Err(Denied::Command(name));
-        }
         if let Some((channels, are_patterns)) = channels_of(command, arguments) {
             let denied = channels.iter().find(|channel| !self.permits_channel(channel, are_patterns));
             return denied.map_or(Ok(()), |channel| Err(Denied::Channel(channel.clone())));
@@ -262,11 +254,16 @@ impl Permissions {
 
     /// The rules for keys that a script computes; `None` if all keys are allowed.
     pub fn rules_for_keys(&self) -> Option<Vec<KeyRule>> {
-        let rule = |allowed: &KeyPattern| {
-            let KeyPattern { reads, writes, pattern } = allowed.clone();
-            KeyRule { reads, writes, pattern }
-        };
-        (!self.keys.iter().any(KeyPattern::is_all)).then(|| self.keys.iter().map(rule).collect())
+        (!self.keys.iter().any(KeyPattern::is_all)).then(|| self.keys.iter().map(KeyPattern::rule).collect())
+    }
+
+    /// These permissions in the form that travels with a script.
+    pub fn selector(&self) -> Selector {
+        let lists_allowed =
+            2 * self.allowed.iter().map(|word| word.count_ones()).sum::<u32>() < bits().count as u32;
+        let listed = rows().filter(|(bit, _)| self.has(*bit) == lists_allowed);
+        let commands = listed.map(|(_, row)| row.name).collect::<Vec<_>>().join(" ").into();
+        Selector { lists_allowed, commands, keys: self.keys.iter().map(KeyPattern::rule).collect() }
     }
 
     pub fn readable(&self) -> impl Iterator<Item = Bytes> {
@@ -274,12 +271,7 @@ impl Permissions {
     }
 
     fn can_read_prefix(&self, prefix: &[u8]) -> bool {
-        self.keys.iter().filter(|allowed| allowed.reads).any(|allowed| {
-            let literal = allowed.pattern.strip_suffix(b"*");
-            literal.is_some_and(|literal| {
-                prefix.starts_with(literal) && !literal.iter().any(|byte| b"*?[\\".contains(byte))
-            })
-        })
+        self.keys.iter().any(|allowed| allowed.rule().can_read_prefix(prefix))
     }
 
     pub fn permits_all_channels(&self) -> bool {
@@ -397,6 +389,10 @@ impl Permissions {
 impl KeyPattern {
     fn all() -> KeyPattern {
         KeyPattern { reads: true, writes: true, pattern: Bytes::from_static(b"*") }
+    }
+
+    fn rule(&self) -> KeyRule {
+        KeyRule { reads: self.reads, writes: self.writes, pattern: self.pattern.clone() }
     }
 
     fn is_all(&self) -> bool {

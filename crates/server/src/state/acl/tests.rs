@@ -418,18 +418,20 @@ fn existence_checks_accept_write_access_and_conflicts_need_read_access() {
     assert_eq!(check(&user("+@all ~7"), "CONFLICTS RESTORE 7@7-12#field:1"), Ok(()));
 }
 
-/// The node that runs a script does not know the calling user.
 #[test]
-fn scripts_require_all_commands_callable_from_scripts() {
-    let script = "EVAL text 1 a:1";
-    let denied = Err(Denied::Command("eval"));
+fn scripts_require_their_declared_keys_and_in_version_1_all_callable_commands() {
+    let arguments = ["EVAL", "text", "1", "a:1"].map(Bytes::from);
+    let eval = Command::lookup(b"eval").expect("known command");
+    let runs_in_version_1 = |rules: &str| user(rules).permits_script(eval, &arguments);
+    assert!(runs_in_version_1("~a:* +@all -@dangerous -@admin"));
     assert_eq!(check(&user("~a:* +@all -@dangerous -@admin"), "EVAL text 1 a:1"), Ok(()));
     assert_eq!(check(&user("~a:* +@all"), "EVAL text 1 b:1"), Err(Denied::Key(Bytes::from("b:1"))));
     assert_eq!(check(&user("%R~a:* +@all"), "EVAL_RO text 1 a:1"), Ok(()));
     assert_eq!(check(&user("%R~a:* +@all"), "EVAL text 1 a:1"), Err(Denied::Key(Bytes::from("a:1"))));
-    assert_eq!(check(&user("~a:* +@all -get"), script), denied);
+    assert!(!runs_in_version_1("~a:* +@all -get"));
     assert_eq!(check(&user("~a:* +@all -@dangerous"), "SORT a:1"), Err(Denied::Command("sort")));
-    assert_eq!(check(&user("~a:* +get +eval"), script), denied);
+    assert!(!runs_in_version_1("~a:* +get +eval"));
+    assert_eq!(check(&user("~a:* +get +eval"), "EVAL text 1 a:1"), Ok(()));
 }
 
 #[test]

@@ -14,10 +14,14 @@ use consort_data::Command;
 use consort_data::rdb::functions as payload;
 use consort_data::script::ScriptEnvelope;
 use consort_data::script::functions::{Library, load_library};
+use consort_replication::Version;
 use consort_replication::catalogue::{Catalogue, Change, Refusal, check_libraries};
 use consort_resp::Value;
 
 use crate::base::sync::RwLock;
+
+/// The previous release cannot load a longer library.
+const MAX_VERSION_1_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Default)]
 pub struct Functions {
@@ -110,15 +114,21 @@ impl Functions {
         arguments: &mut [Bytes],
     ) -> Result<&'static Command, Value> {
         let registry = self.registry();
-        let Some(found) = registry.functions.get(&arguments[1]) else {
+        let ignoring_case =
+            || registry.functions.iter().find(|(name, _)| name.eq_ignore_ascii_case(&arguments[1]));
+        let Some((name, found)) = registry.functions.get_key_value(&arguments[1]).or_else(ignoring_case)
+        else {
             return Err(Value::error("ERR Function not found"));
         };
+        if std::str::from_utf8(&arguments[2]).ok().and_then(|count| count.parse::<i64>().ok()).is_none() {
+            return Err(Value::error("ERR Bad number of keys provided"));
+        }
         if command.name == "fcall_ro" && !found.read_only {
             return Err(Value::error("ERR Can not execute a script with write flag using *_ro command."));
         }
         let eval_name = if command.name == "fcall_ro" { "eval_ro" } else { "eval" };
         arguments[0] = Bytes::from_static(eval_name.as_bytes());
-        let (function, read_only, text) = (Some(arguments[1].clone()), found.read_only, found.text.clone());
+        let (function, read_only, text) = (Some(name.clone()), found.read_only, found.text.clone());
         arguments[1] = ScriptEnvelope {
             function,
             read_only,
@@ -189,6 +199,10 @@ impl Edit {
         let mut changed: BTreeMap<Bytes, Option<Bytes>> = removed.map(|name| (name.clone(), None)).collect();
         let is_new = |(name, text): &(Bytes, Bytes)| catalogue.libraries.get(name) != Some(text);
         changed.extend(texts.into_iter().filter(is_new).map(|(name, text)| (name, Some(text))));
+        if changed.values().flatten().any(|text| text.len() > MAX_VERSION_1_BYTES) {
+            let allowed = catalogue.version.require(Version::V2, "a library above 64 KB");
+            allowed.map_err(|reason| format!("ERR {reason}"))?;
+        }
         Ok((Change::Libraries(changed), answer))
     }
 }
@@ -289,7 +303,7 @@ mod tests {
     fn fcall_carries_the_library_source() {
         let functions = Functions::default();
         let call = |name: &str| {
-            let mut arguments = [name, "f", "0"].map(|word| Bytes::from(word.to_owned()));
+            let mut arguments = [name, "F", "0"].map(|word| Bytes::from(word.to_owned()));
             let command = Command::lookup(name.as_bytes()).expect("a command");
             functions.expand(command, &mut arguments).map(|command| (command.name, arguments))
         };
@@ -299,6 +313,7 @@ mod tests {
             let (eval_name, arguments) = call("fcall").expect("the function exists");
             let sent = ScriptEnvelope::decode(&arguments[1]);
             assert_eq!((eval_name, &sent.text[..], sent.read_only), ("eval", text.as_bytes(), read_only));
+            assert_eq!(sent.function, Some(Bytes::from("f")), "names ignore case");
             assert_eq!(call("fcall_ro").is_ok(), read_only);
         }
     }

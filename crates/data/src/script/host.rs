@@ -1,0 +1,51 @@
+//! The interface through which the server supervises scripts. This crate has no clock and no I/O.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+thread_local! {
+    static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
+}
+
+/// Supervises the scripts of one thread. Without a host, scripts are limited by a count of steps.
+pub trait Host: fmt::Debug {
+    /// A monotonic clock.
+    fn now(&self) -> Duration;
+
+    /// Called at most once a millisecond while a script runs. It must not run scripts itself.
+    fn poll(&self, script: RunningScript<'_>) -> Result<(), Abort>;
+
+    /// A script that was [polled](Host::poll) has ended.
+    fn on_end(&self) {}
+
+    /// `redis.log`, with a level from 0 (debug) to 3 (warning).
+    fn log(&self, _level: u8, _message: &[u8]) {}
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct RunningScript<'a> {
+    /// Includes the earlier scripts of the same transaction.
+    pub elapsed: Duration,
+    /// The `FCALL` command, if the script is a function.
+    pub function_call: Option<&'a [Bytes]>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Abort {
+    /// By `SCRIPT KILL` or `FUNCTION KILL`, or because the node is stopping.
+    Killed,
+    TooLong,
+}
+
+/// Applies to the scripts that this thread runs.
+pub fn set_host(host: Rc<dyn Host>) {
+    HOST.set(Some(host));
+}
+
+pub(super) fn current() -> Option<Rc<dyn Host>> {
+    HOST.with_borrow(Clone::clone)
+}

@@ -1,0 +1,82 @@
+//! The permissions of a script's caller. They travel with the script, because the node that runs it does not
+//! know the caller.
+
+use bytes::Bytes;
+use consort_resp::Escaped;
+
+use crate::glob::matches;
+use crate::registry::{Access, access};
+use crate::{Command, route};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyRule {
+    pub reads: bool,
+    pub writes: bool,
+    /// A [`glob`](crate::glob) pattern.
+    pub pattern: Bytes,
+}
+
+impl KeyRule {
+    fn permits(&self, key: &[u8], access: Access) -> bool {
+        (self.reads || !access.reads) && (self.writes || !access.writes) && matches(&self.pattern, key)
+    }
+
+    /// Whether every key with this prefix may be read.
+    pub fn can_read_prefix(&self, prefix: &[u8]) -> bool {
+        let covers = |literal: &[u8]| {
+            prefix.starts_with(literal) && !literal.iter().any(|byte| b"*?[\\".contains(byte))
+        };
+        self.reads && self.pattern.strip_suffix(b"*").is_some_and(covers)
+    }
+}
+
+/// Whether `rules` allow all the keys of a command, including those that it builds from patterns.
+pub(super) fn permits_keys(rules: &[KeyRule], command: &Command, arguments: &[Bytes]) -> bool {
+    let permits = |(nth, index)| {
+        let (key, access) = (route::key_at(command, arguments, index), access(command, arguments, nth));
+        rules.iter().any(|rule| rule.permits(key, access))
+    };
+    let can_read = |prefix: &Bytes| rules.iter().any(|rule| rule.can_read_prefix(prefix));
+    route::keys_of(command, arguments).unwrap_or_default().into_iter().enumerate().all(permits)
+        && crate::key_prefixes(command.name, arguments).iter().all(can_read)
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UserPermissions {
+    pub name: Bytes,
+    /// The user's own permissions and its selectors. One of them must allow a command and all its keys.
+    pub selectors: Vec<Selector>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Selector {
+    /// Whether `commands` are the allowed ones or the denied ones.
+    pub lists_allowed: bool,
+    /// Names of commands and subcommands, separated by spaces.
+    pub commands: Bytes,
+    pub keys: Vec<KeyRule>,
+}
+
+pub(super) const KEY_DENIED: &str = "No permissions to access a key";
+
+impl UserPermissions {
+    /// The error is the reason, in Redis' wording.
+    pub(super) fn check(&self, command: &Command, arguments: &[Bytes]) -> Result<(), String> {
+        let name = command.resolve(arguments).name;
+        let allows_command = |selector: &&Selector| {
+            let mut listed = selector.commands.split(|byte| *byte == b' ');
+            listed.any(|listed| listed == name.as_bytes()) == selector.lists_allowed
+        };
+        let mut allowing = self.selectors.iter().filter(allows_command).peekable();
+        if allowing.peek().is_none() {
+            return Err(format!(
+                "User {} has no permissions to run the '{name}' command",
+                Escaped(&self.name)
+            ));
+        }
+        match allowing.any(|selector| permits_keys(&selector.keys, command, arguments)) {
+            true => Ok(()),
+            false => Err(KEY_DENIED.into()),
+        }
+    }
+}
