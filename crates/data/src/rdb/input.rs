@@ -90,6 +90,11 @@ impl<S: Source> Input<S> {
         self.chunk_offset + self.used as u64
     }
 
+    /// The bytes that the source has delivered and that are not consumed.
+    pub fn buffered(&self) -> Bytes {
+        self.chunk.slice(self.used..)
+    }
+
     /// The checksum of the bytes consumed. Later bytes are not summed.
     pub(super) fn finish_checksum(&mut self) -> Option<u64> {
         let mut checksum = self.checksum.take()?;

@@ -82,7 +82,42 @@ pub enum Call {
     Admin(Admin),
 }
 
+/// The refusal of a [batch](Call::batch) whose `earlier` token is no longer stored.
+pub const TOKEN_EVICTED: &str = "ERR the group cannot tell whether this batch has run before";
+
 impl Call {
+    /// A transaction with an idempotency token, for an ordered group at cluster version 2. Its first command
+    /// is `IDEMPOTENT <token> <earlier>`, which no client can queue. The reply, which is stored with the
+    /// token, is `OK` or an array of the first failed command's index and error text.
+    ///
+    /// A retry names a token that the group stored `earlier`. Tokens are evicted oldest first, so while that
+    /// one is stored, an unknown `token` has never run. Otherwise the batch is refused ([`TOKEN_EVICTED`]).
+    pub fn batch(token: Bytes, earlier: Option<Bytes>, commands: &[(&'static Command, Vec<Bytes>)]) -> Call {
+        let command = Command::lookup(b"idempotent").expect("known command");
+        let header = (command, vec![Bytes::from_static(b"IDEMPOTENT"), token, earlier.unwrap_or_default()]);
+        let commands = std::iter::once(header).chain(commands.iter().cloned()).collect();
+        Call::Transaction { commands, watches: Vec::new() }
+    }
+
+    fn batch_header(&self) -> Option<&[Bytes]> {
+        let Call::Transaction { commands, .. } = self else { return None };
+        commands.first().filter(|(command, _)| command.name == "idempotent").map(|(_, header)| &header[..])
+    }
+
+    /// The idempotency token of a command or [batch](Call::batch).
+    #[inline]
+    pub fn token(&self) -> Option<&Bytes> {
+        match self {
+            Call::Command { token, .. } => token.as_ref(),
+            _ => self.batch_header()?.get(1),
+        }
+    }
+
+    /// The token that must still be stored for a [batch](Call::batch) to run.
+    pub fn earlier_token(&self) -> Option<&Bytes> {
+        self.batch_header()?.get(2).filter(|token| !token.is_empty())
+    }
+
     /// Whether the call has a command that [may grow data](Command::may_grow). For a script that is known
     /// only once it has run: see [`Prepared::grows`](consort_data::Prepared::grows).
     pub fn may_grow(&self) -> bool {

@@ -528,10 +528,8 @@ impl Replica {
     /// effect.
     fn sweep(&mut self, now: Now, outbox: &mut Outbox) {
         let has_proposals = self.proposals.time_out(now.time, outbox);
-        let is_done = |work: &Work| match &work.call {
-            Call::Command { token: Some(token), .. } => self.state.tokens().reply(token).is_some(),
-            _ => false,
-        };
+        let is_done =
+            |work: &Work| work.call.token().is_some_and(|token| self.state.tokens().reply(token).is_some());
         for work in self.parked.extract_if(.., |work| work.deadline <= now.time) {
             match is_done(&work) {
                 true => outbox.answers.push((work.requester, retry_unknown())),

@@ -148,7 +148,7 @@ impl PendingRead {
 
     /// Whether this retries a write that was proposed or done, and so must never be reported as refused.
     fn is_retry(&self) -> bool {
-        matches!(&self.work.call, Call::Command { token: Some(_), .. })
+        self.work.call.token().is_some()
     }
 
     /// Whether it waits only for entries that are already committed.

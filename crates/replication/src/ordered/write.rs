@@ -19,7 +19,7 @@ use crate::contract::wire::call::{decode_value, encode_value};
 use crate::model::consistency::SessionPosition;
 use crate::model::payload::Payload;
 use crate::model::placement::Placement;
-use crate::model::request::{Call, Reply};
+use crate::model::request::{Call, Reply, TOKEN_EVICTED};
 
 const DISK_FULL: &str = "DISKFULL the disk of the partition's leader is full, nothing was written";
 
@@ -47,7 +47,7 @@ impl Replica {
     /// Answers a known token with its stored reply, or waits if its write is pending. Returns the request if
     /// it still has to run.
     fn answer_known_token(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<Work> {
-        let Call::Command { token: Some(token), .. } = &work.call else { return Some(work) };
+        let Some(token) = work.call.token() else { return Some(work) };
         if token.is_empty() || token.len() > TOKEN_BYTES {
             let text = format!("ERR an idempotency token must be 1 to {TOKEN_BYTES} bytes long");
             outbox.answers.push((work.requester, Reply::Refused(text)));
@@ -72,6 +72,10 @@ impl Replica {
         }
         if let Some(proposal) = self.proposals.with_token(token) {
             self.reads.wait_applied(PendingRead::for_proposal(work, proposal.reply.clone(), proposal.index));
+            return None;
+        }
+        if work.call.earlier_token().is_some_and(|earlier| self.state.tokens().reply(earlier).is_none()) {
+            outbox.answers.push((work.requester, Reply::Refused(TOKEN_EVICTED.into())));
             return None;
         }
         Some(work)
@@ -156,10 +160,7 @@ impl Replica {
             stamp.time_ms = self.time_before_expiry(keys);
             prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
         }
-        let token = match &work.call {
-            Call::Command { token, .. } => token.clone(),
-            _ => None,
-        };
+        let token = work.call.token().cloned();
         let growth = match self.admit(&work.call, &prepared, now, outbox) {
             Ok(growth) => growth,
             Err(refusal) => return outbox.answers.push((work.requester, Reply::Refused(refusal))),
@@ -183,6 +184,10 @@ impl Replica {
         match call {
             Call::Command { command, arguments, .. } => {
                 consort_data::prepare(command, arguments, &view, stamp)
+            }
+            Call::Transaction { commands, .. } if call.token().is_some() => {
+                let prepared = consort_data::prepare_transaction(&commands[1..], &[], &view, stamp);
+                Prepared { reply: batch_reply(prepared.reply), ..prepared }
             }
             Call::Transaction { commands, watches } => {
                 let is_unchanged = |watch: &Watch| {
@@ -355,6 +360,16 @@ impl Replica {
             self.propose_own(mutation, events, now);
         }
     }
+}
+
+/// Reduces a transaction's replies to the reply of a [batch](Call::batch).
+fn batch_reply(reply: Value) -> Value {
+    let Value::Array(replies) = reply else { return reply };
+    let failure = (0..).zip(replies).find_map(|(index, reply)| match reply {
+        Value::Error(text) => Some(Value::Array(vec![Value::Integer(index), Value::bulk(text.into_owned())])),
+        _ => None,
+    });
+    failure.unwrap_or(Value::OK)
 }
 
 fn known_reply(reply: &Bytes) -> Reply {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_core::histogram::Histogram;
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
+use consort_replication::Version;
 use consort_replication::catalogue::{Catalogue, Change, Target};
 use consort_replication::model::consistency::{Consistency, MAX_BOUND_MS};
 use consort_replication::model::memory_limit::MemoryLimit;
@@ -20,7 +21,7 @@ use super::{Action, Call, ChangeBuilder, bulk, error, integer, lossy, memory_lim
 use crate::config::profile::parse_ack_level;
 use crate::ops::lost_writes::LostAction;
 use crate::state::cluster_view::ClusterState;
-use crate::state::imports::Source;
+use crate::state::imports::{Definition, Source};
 
 pub(super) const KEYSPACE: Container = Container {
     name: "keyspace",
@@ -67,7 +68,7 @@ pub(super) const KEYSPACE: Container = Container {
         Subcommand {
             name: "import",
             arity: -3,
-            usage: "IMPORT <prefix> [FROM redis://[user:password@]host[:port][/database] [SKIP-OTHER-TYPES] | STOP [NOW]]",
+            usage: "IMPORT <prefix> [FROM <url> [REPLACE] [SKIP-OTHER-TYPES] | STOP [NOW]]",
             about: "Import the keys with this prefix by replicating from Redis or Valkey, or show the \
                  progress. STOP ends the import once it has caught up; STOP NOW ends it immediately.",
             run: import,
@@ -496,11 +497,13 @@ fn import(call: &mut Call<'_>) -> Action {
                     1 => import.finish(),
                     _ => import.stop(),
                 }
-                Value::OK.into()
+                Action::StopImport(import)
             }
             None => no_import().into(),
         },
-        ["from", _] | ["from", _, "skip-other-types"] => {
+        ["from", _, ref options @ ..]
+            if options.iter().all(|option| ["replace", "skip-other-types"].contains(option)) =>
+        {
             let state = call.context.cluster.state();
             let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
             let Some(keyspace) = catalogue.keyspaces.get(&prefix) else {
@@ -518,15 +521,28 @@ fn import(call: &mut Call<'_>) -> Action {
                 ))
                 .into();
             }
-            let started = Source::parse(&String::from_utf8_lossy(&call.arguments[4]))
-                .and_then(|source| imports.begin(prefix, keyspace.created_epoch, source, words.len() == 3));
+            let started =
+                Source::parse(&String::from_utf8_lossy(&call.arguments[4])).and_then(|mut source| {
+                    // The first cluster version has only database 0.
+                    if catalogue.version < Version::V2 {
+                        source.database.get_or_insert(0);
+                    }
+                    imports.begin(Definition {
+                        prefix,
+                        created_epoch: keyspace.created_epoch,
+                        source,
+                        skip_other_types: options.contains(&"skip-other-types"),
+                        replace: options.contains(&"replace"),
+                    })
+                });
             match started {
                 Ok(import) => Action::Import(import),
                 Err(reason) => error(format!("ERR {reason}")).into(),
             }
         }
         _ => error(
-            "ERR syntax error: KEYSPACE IMPORT <prefix> [FROM <source> [SKIP-OTHER-TYPES] | STOP [NOW]]",
+            "ERR syntax error: KEYSPACE IMPORT <prefix> [FROM <source> [REPLACE] [SKIP-OTHER-TYPES] | \
+             STOP [NOW]]",
         )
         .into(),
     }

@@ -102,6 +102,8 @@ pub enum Action {
         node: NodeId,
     },
     Import(Arc<crate::state::imports::Import>),
+    /// Replies once the import's stop request is on disk.
+    StopImport(Arc<crate::state::imports::Import>),
     /// `PSYNC`: stop taking commands and stream keys and their changes to the client.
     Export(crate::ops::export::RedisReplica),
     /// `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`, served from the local replica. Without one, the reply

@@ -71,8 +71,9 @@ impl Dispatch {
             | Action::SessionToken => {
                 self.defer(Deferred::Begin(action));
             }
-            Action::Import(import) => {
-                self.reply_with(crate::ops::import::start(self.worker.node.clone(), import))
+            Action::Import(import) => self.reply_with(crate::ops::import::start(self.worker.clone(), import)),
+            Action::StopImport(import) => {
+                self.reply_with(crate::ops::import::record_stop(self.worker.clone(), import))
             }
             Action::Export(follower) => (self.follower, self.closing) = (Some(follower), true),
             Action::KeysInSlot { slot, limit } => {

@@ -1,4 +1,5 @@
-//! Defers expiry during an import, so that keys expire only when the source deletes them.
+//! Defers expiry during an import, so that keys and hash fields expire only when the source deletes
+//! them.
 //!
 //! A Redis replica does not expire keys itself; the source sends `DEL`. Until then the source may extend a
 //! key's lifetime, and after a long snapshot or a slow period that update may arrive well past the original
@@ -6,20 +7,15 @@
 //! years late ([`deferred`]) and restored when the import ends ([`restore_all`]). A deferred expiry is
 //! recognisable by its value, so restoring is idempotent.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::Import;
-use super::target::Target;
-use crate::ops::prefix_scan;
+use super::job::{Job, RETRY_DELAY};
+use super::local::{self, Local, decimal, word};
 
 /// The offset added to an expiry. Real times before the year 2969 are smaller than this, and later ones are
 /// clamped.
 const DEFERRAL_MS: u64 = 1000 * 365 * 24 * 3600 * 1000;
-const SCAN_COUNT: &str = "1000";
-const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub fn deferred(at_ms: u64) -> Bytes {
     Bytes::from((at_ms.min(DEFERRAL_MS - 1) + DEFERRAL_MS).to_string())
@@ -30,23 +26,20 @@ fn real_expiry(written_ms: i64) -> Option<u64> {
     (written_ms as u64).checked_sub(DEFERRAL_MS).filter(|_| written_ms > 0)
 }
 
-/// Restores the real expiry of all keys with the prefix, retrying until done.
-pub async fn restore_all(import: &Import, target: &mut Target) {
-    let mut send = async |commands: &[Vec<Bytes>]| {
-        let answers = target.request(commands).await?;
-        match answers.iter().find(|answer| answer.is_error()) {
-            Some(Value::Error(text)) => Err(text.clone().into_owned()),
-            _ => Ok(answers),
-        }
-    };
-    let mut cursor = Bytes::from_static(b"0");
-    loop {
-        match restore_page(&import.prefix, cursor.clone(), &mut send).await {
-            Ok(next) if &next[..] == b"0" => return,
-            Ok(next) => cursor = next,
-            Err(reason) => {
-                import.update(|progress| progress.stall_reason = Some(reason));
-                tokio::time::sleep(RETRY_DELAY).await;
+/// Restores the real expiry of all keys with the prefix and of their fields, retrying until done.
+pub async fn restore_all(job: &Job) {
+    let plan = job.import.plan.lock().clone();
+    // An import that never connected may be cleaning up after another.
+    let has_fields = plan.has_field_expiry || plan.shards.is_empty() && job.has_field_expiry();
+    for database in local::databases(job) {
+        let (mut local, mut cursor) = (Local::new(job, database), Some(word("0")));
+        while let Some(current) = &cursor {
+            match restore_page(&mut local, &job.import.definition.prefix, current, has_fields).await {
+                Ok(next) => cursor = next,
+                Err(reason) => {
+                    job.stall(Some(reason));
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
             }
         }
     }
@@ -54,34 +47,62 @@ pub async fn restore_all(import: &Import, target: &mut Target) {
 
 /// Restores one `SCAN` page of keys and returns the next cursor.
 async fn restore_page(
+    local: &mut Local,
     prefix: &[u8],
-    cursor: Bytes,
-    send: &mut impl AsyncFnMut(&[Vec<Bytes>]) -> Result<Vec<Value>, String>,
-) -> Result<Bytes, String> {
-    let word = |word: &'static str| Bytes::from_static(word.as_bytes());
-    let pattern = prefix_scan::pattern(prefix);
-    let scan = vec![word("SCAN"), cursor, word("MATCH"), pattern, word("COUNT"), word(SCAN_COUNT)];
-    let page = send(&[scan]).await?.pop();
-    let Some(Value::Array(page)) = page else { return Err(format!("unexpected SCAN reply: {page:?}")) };
-    let [Value::Bulk(next), Value::Array(keys)] = &page[..] else {
-        return Err(format!("unexpected SCAN reply: {page:?}"));
-    };
-    let query = |key: &Value| match key {
-        Value::Bulk(key) => Some(vec![word("PEXPIRETIME"), key.clone()]),
-        _ => None,
-    };
-    let queries: Vec<_> = keys.iter().filter_map(query).collect();
-    let mut changes = Vec::new();
-    for (query, answer) in queries.iter().zip(send(&queries).await?) {
-        let Value::Integer(written_ms) = answer else { continue };
-        if let Some(at_ms) = real_expiry(written_ms) {
-            let (key, at_ms) = (query[1].clone(), Bytes::from(at_ms.to_string()));
-            // `XX LT` preserves an earlier expiry, or its removal, that a client has just set.
-            changes.push(vec![word("PEXPIREAT"), key, at_ms, word("XX"), word("LT")]);
-        }
+    cursor: &Bytes,
+    has_fields: bool,
+) -> Result<Option<Bytes>, String> {
+    let (keys, next) = local.scan(prefix, cursor).await?;
+    let for_each_key = |name| keys.iter().map(|key| vec![word(name), key.clone()]).collect::<Vec<_>>();
+    if has_fields {
+        let types = local.request(&for_each_key("TYPE")).await?;
+        let hashes = keys.iter().zip(types).filter(|(_, name)| *name == Value::Simple("hash".into()));
+        restore_fields(local, hashes.map(|(key, _)| (key.clone(), word("0"))).collect()).await?;
     }
-    send(&changes).await?;
-    Ok(next.clone())
+    let times = local.request(&for_each_key("PEXPIRETIME")).await?;
+    let changes = keys.iter().zip(&times).filter_map(|(key, time)| restoration("PEXPIREAT", key, time));
+    // `XX LT` preserves an earlier expiry, or its removal, that a client has just set.
+    let changes = changes.map(|change| [change, vec![word("XX"), word("LT")]].concat());
+    local.request(&changes.collect::<Vec<_>>()).await?;
+    Ok(next)
+}
+
+/// Takes hashes with their `HSCAN` cursors, and works on a page of several at a time.
+async fn restore_fields(local: &mut Local, mut hashes: Vec<(Bytes, Bytes)>) -> Result<(), String> {
+    const HASHES_AT_ONCE: usize = 100;
+    while !hashes.is_empty() {
+        let current = hashes.split_off(hashes.len().saturating_sub(HASHES_AT_ONCE));
+        let scan = |(key, cursor): &(Bytes, Bytes)| {
+            vec![word("HSCAN"), key.clone(), cursor.clone(), word("COUNT"), word("500"), word("NOVALUES")]
+        };
+        let pages = local.request(&current.iter().map(scan).collect::<Vec<_>>()).await?;
+        let mut queries = Vec::new();
+        for ((key, _), page) in current.into_iter().zip(pages) {
+            let (fields, next) = local::parse_page(page)?;
+            hashes.extend(next.map(|cursor| (key.clone(), cursor)));
+            if !fields.is_empty() {
+                let head = vec![word("HPEXPIRETIME"), key, word("FIELDS"), decimal(fields.len())];
+                queries.push([head, fields].concat());
+            }
+        }
+        let mut changes = Vec::new();
+        for (query, times) in queries.iter().zip(local.request(&queries).await?) {
+            let Value::Array(times) = times else { continue };
+            for (field, time) in query[4..].iter().zip(&times) {
+                let tail = || vec![word("LT"), word("FIELDS"), word("1"), field.clone()];
+                changes
+                    .extend(restoration("HPEXPIREAT", &query[1], time).map(|head| [head, tail()].concat()));
+            }
+        }
+        local.request(&changes).await?;
+    }
+    Ok(())
+}
+
+/// The start of the command that restores an expiry, if `time` is a deferred one.
+fn restoration(name: &'static str, key: &Bytes, time: &Value) -> Option<Vec<Bytes>> {
+    let Value::Integer(written_ms) = time else { return None };
+    Some(vec![word(name), key.clone(), decimal(real_expiry(*written_ms)?)])
 }
 
 #[cfg(test)]
@@ -106,30 +127,8 @@ mod tests {
 
     #[test]
     fn only_deferred_expiries_are_restored() {
-        let mut sent = Vec::new();
-        let mut send = async |commands: &[Vec<Bytes>]| {
-            sent.extend(commands.iter().map(|command| String::from_utf8(command.join(&b' ')).unwrap()));
-            let answer = |command: &Vec<Bytes>| match &command[command.len().min(2) - 1][..] {
-                b"a:imported" => Value::Integer((DEFERRAL_MS + 5) as i64),
-                b"a:written" => Value::Integer(4_000_000_000_000),
-                b"a:lasting" => Value::Integer(-1),
-                _ => {
-                    let keys = ["a:imported", "a:written", "a:lasting"].map(Value::bulk);
-                    Value::Array(vec![Value::bulk("7"), Value::Array(keys.to_vec())])
-                }
-            };
-            Ok(commands.iter().map(answer).collect())
-        };
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let next = runtime.block_on(restore_page(b"a:", Bytes::from_static(b"0"), &mut send));
-        assert_eq!(next.unwrap(), "7");
-        let expected = [
-            "SCAN 0 MATCH a:* COUNT 1000",
-            "PEXPIRETIME a:imported",
-            "PEXPIRETIME a:written",
-            "PEXPIRETIME a:lasting",
-            "PEXPIREAT a:imported 5 XX LT",
-        ];
-        assert_eq!(sent, expected);
+        let restored = |time_ms| restoration("PEXPIREAT", &word("k"), &Value::Integer(time_ms));
+        assert_eq!(restored(DEFERRAL_MS as i64 + 5), Some(["PEXPIREAT", "k", "5"].map(word).to_vec()));
+        assert_eq!((restored(4_000_000_000_000), restored(-1)), (None, None));
     }
 }

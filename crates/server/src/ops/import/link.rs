@@ -8,9 +8,10 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufRea
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-use super::Interruption;
+use super::job::Interruption;
 use super::read_timeout::TimeoutReader;
-use crate::state::imports::{Source, source};
+use crate::state::imports::Endpoint;
+use crate::state::imports::source::{self, Credentials};
 
 pub const ACK_INTERVAL: Duration = Duration::from_secs(1);
 /// A source that is silent for this long is considered lost. Redis pings its replicas every 10 s.
@@ -27,16 +28,17 @@ pub struct SourceLink {
 
 impl SourceLink {
     /// Connects and logs in.
-    pub async fn open(source: &Source) -> Result<SourceLink, Interruption> {
-        let stream = TcpStream::connect((source.host.as_str(), source.port)).await?;
+    pub async fn open(endpoint: &Endpoint, credentials: &Credentials) -> Result<SourceLink, Interruption> {
+        let stream = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
         let (reader, writer) = stream.into_split();
         let reader = BufReader::with_capacity(256 << 10, TimeoutReader::new(reader, READ_TIMEOUT));
         let mut link = SourceLink { reader, writer };
-        if let Some(login) = source.login() {
+        if let Some(login) = credentials.login() {
             let answer = link.request(&login).await?;
             if !answer.starts_with('+') {
                 // A server without `AUTH` repeats the arguments of the unknown command.
                 let shown = answer.split(", with args").next().unwrap_or_default();
+                let shown = shown.replace(login[login.len() - 1], "(redacted)");
                 let text = format!("the source rejected the login: {shown}");
                 return Err(if source::is_permanent_login_error(&answer) {
                     Interruption::Failed(text)
@@ -56,7 +58,15 @@ impl SourceLink {
         read_line(&mut self.reader).await
     }
 
-    async fn info(&mut self, words: &[&str]) -> Result<String, Interruption> {
+    /// Runs a command whose reply is a string.
+    pub async fn text(&mut self, words: &[&str]) -> Result<String, Interruption> {
+        match self.query(words).await? {
+            Value::Bulk(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
+            _ => Err(Interruption::Failed(format!("the source's reply to {} is not a string", words[0]))),
+        }
+    }
+
+    pub async fn query(&mut self, words: &[&str]) -> Result<Value, Interruption> {
         let (mut decoder, mut buffer) = (ValueDecoder::new(Limits::default()), BytesMut::new());
         encode_request(words, &mut buffer);
         self.writer.write_all(&buffer.split()).await?;
@@ -65,20 +75,18 @@ impl SourceLink {
                 .decode(&mut buffer)
                 .map_err(|error| Interruption::Failed(format!("the source: {error}")))?
             {
-                Some(Value::Bulk(text)) => return Ok(String::from_utf8_lossy(&text).into_owned()),
                 Some(Value::Error(text)) => {
-                    let is_permanent =
-                        ["NOAUTH", "NOPERM", "ERR unknown"].iter().any(|code| text.starts_with(code));
-                    let reason = format!("the source refuses INFO, which an import needs: {text}");
+                    let is_permanent = ["NOAUTH", "NOPERM", "ERR unknown", "ERR No such"]
+                        .iter()
+                        .any(|code| text.starts_with(code));
+                    let reason = format!("the source refuses {}, which an import needs: {text}", words[0]);
                     return Err(if is_permanent {
                         Interruption::Failed(reason)
                     } else {
                         Interruption::Broken(reason)
                     });
                 }
-                Some(_) => {
-                    return Err(Interruption::Failed("the source's reply to INFO is not a string".into()));
-                }
+                Some(reply) => return Ok(reply),
                 None if self.reader.read_buf(&mut buffer).await? == 0 => {
                     return Err(Interruption::Broken("the source closed the connection".into()));
                 }
@@ -87,16 +95,9 @@ impl SourceLink {
         }
     }
 
-    /// Whether the source is a node of a Redis Cluster, which replicates only its own shard. A Consort node
-    /// also reports cluster mode, but exports all keys.
-    pub async fn is_shard(&mut self) -> Result<bool, Interruption> {
-        let info = self.info(&["INFO"]).await?;
-        Ok(field(&info, "cluster_enabled") == Some("1") && field(&info, "consort_version").is_none())
-    }
-
     /// The source's current replication offset. Fails if it reports a different replication ID.
     pub async fn offset(&mut self, replication_id: &str) -> Result<u64, Interruption> {
-        let info = self.info(&["INFO", "replication"]).await?;
+        let info = self.text(&["INFO", "replication"]).await?;
         if field(&info, "master_replid").is_some_and(|other| other != replication_id) {
             return Err(Interruption::Broken(
                 "its replication ID differs from the one being followed".into(),
@@ -107,7 +108,7 @@ impl SourceLink {
     }
 }
 
-fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+pub fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
@@ -151,12 +152,16 @@ pub async fn with_heartbeats<T>(
 
 /// The source's current offset, which covers every write that it has acknowledged. Uses a separate
 /// connection, because a source does not reply to its replicas.
-pub async fn source_offset(source: &Source, replication_id: &str) -> Result<u64, String> {
-    let query = async { SourceLink::open(source).await?.offset(replication_id).await };
+pub async fn source_offset(
+    endpoint: &Endpoint,
+    credentials: &Credentials,
+    replication_id: &str,
+) -> Result<u64, String> {
+    let query = async { SourceLink::open(endpoint, credentials).await?.offset(replication_id).await };
     let reason = match tokio::time::timeout(QUERY_TIMEOUT, query).await {
         Ok(Ok(offset)) => return Ok(offset),
         Ok(Err(Interruption::Broken(reason) | Interruption::Failed(reason))) => reason,
-        Ok(Err(Interruption::Stopped)) | Err(_) => "it is not responding".into(),
+        _ => "it is not responding".into(),
     };
     Err(format!("cannot get the source's offset: {reason}"))
 }
@@ -186,7 +191,8 @@ mod tests {
     #[test]
     fn offset_is_reported_only_for_the_followed_replication_id() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let source = Source::parse(&format!("redis://{}", listener.local_addr().unwrap())).unwrap();
+        let endpoint = Endpoint::parse(&listener.local_addr().unwrap().to_string(), 0).unwrap();
+        let offset = |id| block_on(source_offset(&endpoint, &Credentials::default(), id));
         std::thread::spawn(move || {
             let info = "# Replication\r\nrole:master\r\nmaster_replid:abc\r\nmaster_replid2:000\r\n\
                         master_repl_offset:1234\r\nsecond_repl_offset:-1\r\n";
@@ -197,8 +203,8 @@ mod tests {
                 connection.write_all(answer.as_bytes()).unwrap();
             }
         });
-        assert_eq!(block_on(source_offset(&source, "abc")), Ok(1234));
-        assert!(block_on(source_offset(&source, "abd")).unwrap_err().contains("replication ID differs"));
-        assert!(block_on(source_offset(&source, "abc")).unwrap_err().contains("NOPERM"));
+        assert_eq!(offset("abc"), Ok(1234));
+        assert!(offset("abd").unwrap_err().contains("replication ID differs"));
+        assert!(offset("abc").unwrap_err().contains("NOPERM"));
     }
 }

@@ -1,7 +1,7 @@
 //! Reads the snapshot that Redis or Valkey sends to a replica, with the [reader](consort_data::rdb::Reader)
 //! of `consort-data`.
 //!
-//! It yields the strings, hashes, lists, sets, sorted sets and streams of one database and prefix, with their
+//! It yields the strings, hashes, lists, sets, sorted sets and streams that a filter selects, with their
 //! expiry. Long collections come in parts, so none has to fit in memory. Everything else is skipped.
 
 use bytes::{Bytes, BytesMut};
@@ -44,11 +44,16 @@ pub enum Item {
         key: Bytes,
         kind: String,
     },
-    /// A key of another database, or without the prefix.
+    /// The expiry times of the hash fields in the last item.
+    FieldExpiries {
+        key: Bytes,
+        fields: Vec<(Bytes, u64)>,
+    },
+    /// A key that the filter rejects.
     Ignored,
 }
 
-struct Chunks<R>(R);
+pub struct Chunks<R>(R);
 
 impl<R: AsyncRead + Unpin> rdb::Source for Chunks<R> {
     async fn chunk(&mut self) -> std::io::Result<Bytes> {
@@ -58,29 +63,61 @@ impl<R: AsyncRead + Unpin> rdb::Source for Chunks<R> {
     }
 }
 
-pub struct RdbReader<R> {
-    reader: Reader<Chunks<R>>,
-    database: u64,
-    prefix: Bytes,
+pub struct RdbReader<S> {
+    reader: Reader<S>,
+    has_field_expiry: bool,
+    /// The database of the last item.
+    pub database: u64,
     /// The collection being read, if parts remain.
     rest: Option<(Bytes, Kind)>,
+    expiries: Option<Item>,
 }
 
-impl<R: AsyncRead + Unpin> RdbReader<R> {
-    /// Reads the header. Only keys in `database` with `prefix` are yielded.
-    pub async fn begin(input: R, database: u64, prefix: Bytes) -> Result<RdbReader<R>, Error> {
-        Ok(RdbReader {
-            reader: Reader::begin(Input::new(Chunks(input))).await?,
-            database,
-            prefix,
-            rest: None,
-        })
+impl<R: AsyncRead + Unpin> RdbReader<Chunks<R>> {
+    /// Reads the header. Without `has_field_expiry`, hashes that use it are unsupported.
+    pub async fn begin(input: R, has_field_expiry: bool) -> Result<Self, Error> {
+        Ok(RdbReader::new(Reader::begin(Input::new(Chunks(input))).await?, has_field_expiry))
     }
 
-    pub async fn next(&mut self) -> Result<Option<Item>, Error> {
-        if let Some((key, kind)) = self.rest.take() {
-            let parts = self.parts(&key, Some(kind)).await?;
-            return Ok(Some(Item::More { key, kind, parts }));
+    /// Reads the mark that ends a snapshot of unknown length. Returns the bytes that were read beyond it.
+    pub async fn end(&mut self, mark: &[u8]) -> Result<Bytes, Error> {
+        match self.reader.input().take(mark.len() as u64).await? == mark {
+            true => Ok(self.reader.input().buffered()),
+            false => Err("the wrong end mark".into()),
+        }
+    }
+}
+
+/// The items for the payload of `RESTORE`; `None` if the command can run as it is.
+pub fn payload_items(
+    key: &Bytes,
+    payload: &Bytes,
+    expires_at_ms: Option<u64>,
+    has_field_expiry: bool,
+) -> Result<Option<Vec<Item>>, Error> {
+    let (reader, value_type) = Reader::for_payload(payload)?;
+    if matches!(value_type, Type::String | Type::Collection(_))
+        && value_type != Type::Collection(Kind::Stream)
+    {
+        return Ok(None);
+    }
+    let mut reader = RdbReader::new(reader, has_field_expiry);
+    let mut items = vec![rdb::complete(reader.first_item(key.clone(), value_type, expires_at_ms))?];
+    while let Some(item) = rdb::complete(reader.further_item())? {
+        items.push(item);
+    }
+    Ok(Some(items))
+}
+
+impl<S: rdb::Source> RdbReader<S> {
+    fn new(reader: Reader<S>, has_field_expiry: bool) -> RdbReader<S> {
+        RdbReader { reader, has_field_expiry, database: 0, rest: None, expiries: None }
+    }
+
+    /// `is_wanted` takes a key's database and name.
+    pub async fn next(&mut self, is_wanted: impl Fn(u64, &[u8]) -> bool) -> Result<Option<Item>, Error> {
+        if let Some(item) = self.further_item().await? {
+            return Ok(Some(item));
         }
         let key = loop {
             match self.reader.next().await? {
@@ -95,12 +132,30 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
                 Some(_) => {}
             }
         };
-        if key.database != self.database || !key.name.starts_with(&self.prefix) {
+        if !is_wanted(key.database, &key.name) {
             return Ok(Some(Item::Ignored));
         }
-        let rdb::Key { name, expire_at_ms: expires_at_ms, value_type, .. } = key;
-        let key = Bytes::copy_from_slice(&name);
-        Ok(Some(match value_type {
+        self.database = key.database;
+        self.first_item(Bytes::copy_from_slice(&key.name), key.value_type, key.expire_at_ms).await.map(Some)
+    }
+
+    /// The next item of the last key, if there is one.
+    async fn further_item(&mut self) -> Result<Option<Item>, Error> {
+        if let Some(expiries) = self.expiries.take() {
+            return Ok(Some(expiries));
+        }
+        let Some((key, kind)) = self.rest.take() else { return Ok(None) };
+        let parts = self.parts(&key, Some(kind)).await?;
+        Ok(Some(Item::More { key, kind, parts }))
+    }
+
+    async fn first_item(
+        &mut self,
+        key: Bytes,
+        value_type: Type,
+        expires_at_ms: Option<u64>,
+    ) -> Result<Item, Error> {
+        Ok(match value_type {
             Type::String => {
                 let value = self.parts(&key, None).await?.pop().unwrap_or_default();
                 Item::String { key, value, expires_at_ms }
@@ -109,14 +164,18 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
                 let parts = self.parts(&key, Some(kind)).await?;
                 Item::Collection { key, kind, parts, expires_at_ms }
             }
+            Type::ExpiringHash if self.has_field_expiry => {
+                let parts = self.parts(&key, Some(Kind::Hash)).await?;
+                Item::Collection { key, kind: Kind::Hash, parts, expires_at_ms }
+            }
             Type::ExpiringHash => Item::Unsupported { key, kind: EXPIRING_HASH.into() },
             Type::Other(kind) => Item::Unsupported { key, kind },
-        }))
+        })
     }
 
     /// Reads the next parts of a value, leaving any remainder for the next item.
     async fn parts(&mut self, key: &Bytes, kind: Option<Kind>) -> Result<Vec<Bytes>, Error> {
-        let (mut parts, mut bytes) = (Vec::new(), 0);
+        let (mut parts, mut bytes, mut fields) = (Vec::<Bytes>::new(), 0, Vec::new());
         while self.reader.has_parts() && parts.len() < MAX_PARTS && bytes < MAX_PARTS_BYTES {
             let mut add = |part| {
                 let text = match part {
@@ -128,7 +187,11 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
                         let mut text = [0; consort_resp::DOUBLE_BYTES];
                         Bytes::copy_from_slice(consort_resp::format_double(score, &mut text).as_bytes())
                     }
-                    Part::Expiry(_) => return Err(EXPIRING_HASH),
+                    Part::Expiry(at_ms) => {
+                        let field = parts.iter().nth_back(1).ok_or("an expiry without a field")?;
+                        fields.push((field.clone(), at_ms));
+                        return Ok(());
+                    }
                 };
                 bytes += text.len();
                 parts.push(text);
@@ -139,6 +202,7 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
         if matches!(kind, Some(Kind::Hash | Kind::SortedSet)) && parts.len() % 2 == 1 {
             return Err(rdb::in_key(key, "an incomplete pair".into()));
         }
+        self.expiries = (!fields.is_empty()).then(|| Item::FieldExpiries { key: key.clone(), fields });
         self.rest = kind.filter(|_| self.reader.has_parts()).map(|kind| (key.clone(), kind));
         Ok(parts)
     }
@@ -156,9 +220,11 @@ mod tests {
     }
 
     async fn read_with_prefix(bytes: &[u8], prefix: &'static str) -> Result<Vec<Item>, Error> {
-        let mut reader = RdbReader::begin(bytes, 0, prefix.into()).await?;
+        let mut reader = RdbReader::begin(bytes, false).await?;
         let mut items = Vec::new();
-        while let Some(item) = reader.next().await? {
+        while let Some(item) =
+            reader.next(|database, key| database == 0 && key.starts_with(prefix.as_bytes())).await?
+        {
             items.push(item);
         }
         Ok(items)
@@ -333,6 +399,23 @@ mod tests {
         // Module data, both standalone and as key metadata.
         let module_data = b"\xf7\x07\x02\x01\x05\x01x\x00\xf3\x01abcd\x04\0\0\0\0\0\0\0\0\x03\0\0\0\0\x00";
         assert_eq!(block_on(read(&redis(module_data))).unwrap(), [string("k", "v", None)]);
+    }
+
+    #[test]
+    fn field_expiries_follow_their_fields() {
+        let dump = "1900204aa9d10100001d1d00000006008161020101f400204aa9d10100000981620202010001ff";
+        let whole = [redis(&entry_from_dump(dump)), b"markrest".to_vec()].concat();
+        block_on(async {
+            let mut reader = RdbReader::begin(&whole[..], true).await.unwrap();
+            let mut next = async || reader.next(|_, key| key == b"o").await.unwrap();
+            let (key, parts) = (Bytes::from("o"), ["a", "1", "b", "2"].map(Bytes::from).to_vec());
+            let hash = Item::Collection { key: key.clone(), kind: Kind::Hash, parts, expires_at_ms: None };
+            assert_eq!(next().await, Some(hash));
+            let fields = vec![("a".into(), 2_000_000_000_000)];
+            assert_eq!(next().await, Some(Item::FieldExpiries { key, fields }));
+            assert_eq!((next().await, next().await), (Some(Item::Ignored), None));
+            assert_eq!(reader.end(b"mark").await.unwrap(), "rest");
+        });
     }
 
     #[test]

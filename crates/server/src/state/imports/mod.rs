@@ -1,78 +1,87 @@
-//! The node's imports from Redis or Valkey, and their progress. `ops::import` runs them.
+//! The node's imports from Redis or Valkey, and their records in the data folder. `ops::import` runs them.
 
+mod progress;
+mod slots;
 pub mod source;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use consort_replication::catalogue::Catalogue;
-use consort_resp::Value;
+use serde::{Deserialize, Serialize};
 
-pub use self::source::Source;
-use crate::base::clock::monotonic_ms;
+pub use self::progress::{Phase, Progress, ShardProgress};
+pub use self::slots::Slots;
+pub use self::source::{Endpoint, Source};
 use crate::base::sync::Mutex;
-use crate::base::{aliases, random};
+use crate::datadir::imports as files;
 
-pub const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RECORD: &str = "import.json";
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Phase {
-    #[default]
-    Connecting,
-    /// Loading the source's snapshot.
-    Loading,
-    /// Applying the source's command stream.
-    Following,
-    /// No longer following the source; restoring the keys' real expiry times.
-    Ending,
-    Stopped,
-    Failed,
+/// The arguments of `KEYSPACE IMPORT ... FROM`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Definition {
+    pub prefix: Bytes,
+    /// The epoch in which the keyspace was created, to tell it from a later one with the same prefix.
+    pub created_epoch: u64,
+    pub source: Source,
+    pub skip_other_types: bool,
+    pub replace: bool,
 }
 
-#[derive(Clone, Debug, Default)]
-pub struct Progress {
-    pub phase: Phase,
-    pub keys: u64,
-    pub ignored_keys: u64,
-    pub skipped_keys: u64,
-    pub commands: u64,
-    pub ignored_commands: u64,
-    /// The source's replication offset as read so far, and as acknowledged by the cluster.
-    pub read: u64,
-    pub applied: u64,
-    /// The replication ID of the source, once its snapshot is loaded.
-    pub replication_id: Option<String>,
-    /// The source's own offset in that history; `None` while it does not answer.
-    pub source_offset: Option<u64>,
-    /// Whether `STOP` ended the import with all of the source's writes.
-    pub is_complete: bool,
-    pub received_ms: u64,
-    pub stall_reason: Option<String>,
-    pub failure: Option<String>,
+/// The facts that an import has established and needs again after a restart.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    /// Whether the import may delete keys that the source lacks: there were none before it, or it was
+    /// started with `REPLACE`.
+    pub owns_keys: Option<bool>,
+    pub has_field_expiry: bool,
+    /// Their slots are disjoint. A source that is not a cluster is one shard.
+    pub shards: Vec<Shard>,
+    /// The known nodes of a Redis Cluster; empty for other sources.
+    pub nodes: Vec<Endpoint>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shard {
+    /// Random. It changes when the shard gains slots, whose keys only a new snapshot can bring.
+    pub id: u64,
+    pub slots: Slots,
+    pub primary: Endpoint,
+    /// Whether its slots may hold keys from before its first snapshot that have to be deleted.
+    pub has_stale_keys: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    definition: Definition,
+    plan: Plan,
+    progress: Progress,
+    finish_requested: bool,
+    stop_requested: bool,
 }
 
 /// A running or finished import.
 #[derive(Debug)]
 pub struct Import {
-    pub prefix: Bytes,
-    /// The epoch in which the keyspace was created, to tell it from a later one with the same prefix.
-    created_epoch: u64,
-    pub source: Source,
-    pub skip_other_types: bool,
-    /// A random id, used in idempotency tokens.
-    pub id: u64,
+    pub definition: Definition,
     /// Requests to end once caught up with the source, and to end immediately.
     finish_requested: AtomicBool,
     stop_requested: AtomicBool,
+    pub plan: Mutex<Plan>,
     pub progress: Mutex<Progress>,
+    /// Held while the record is written, so that an older one never replaces a newer one.
+    saving: Mutex<()>,
 }
 
 impl PartialEq for Import {
     fn eq(&self, other: &Import) -> bool {
-        self.id == other.id
+        std::ptr::eq(self, other)
     }
 }
 
@@ -84,17 +93,10 @@ impl Imports {
         self.0.lock().get(prefix).cloned()
     }
 
-    /// Registers an import into the keyspace created in epoch `created_epoch`. Fails if a running import has
-    /// an overlapping prefix: updates would be applied twice, and the first import to end would expire keys
-    /// that the other may still have to extend.
-    pub fn begin(
-        &self,
-        prefix: Bytes,
-        created_epoch: u64,
-        source: Source,
-        skip_other_types: bool,
-    ) -> Result<Arc<Import>, String> {
-        let mut imports = self.0.lock();
+    /// Registers an import. Fails if a running import has an overlapping prefix: updates would be applied
+    /// twice, and the first import to end would expire keys that the other may still have to extend.
+    pub fn begin(&self, definition: Definition) -> Result<Arc<Import>, String> {
+        let (mut imports, prefix) = (self.0.lock(), definition.prefix.clone());
         let overlaps = |other: &Bytes| other.starts_with(&prefix) || prefix.starts_with(other);
         if let Some((other, _)) =
             imports.iter().find(|(other, import)| overlaps(other) && !import.has_ended())
@@ -105,35 +107,89 @@ impl Imports {
                 other.escape_ascii()
             ));
         }
-        let import = Arc::new(Import {
-            prefix: prefix.clone(),
-            created_epoch,
-            source,
-            skip_other_types,
-            id: random::number(),
-            finish_requested: AtomicBool::new(false),
-            stop_requested: AtomicBool::new(false),
-            progress: Mutex::default(),
-        });
+        let (plan, progress) = Default::default();
+        let record = Record { definition, plan, progress, finish_requested: false, stop_requested: false };
+        let import = Import::from_record(record);
         imports.insert(prefix, import.clone());
         Ok(import)
+    }
+
+    /// Registers the imports in the data folder, and returns those that have not ended.
+    pub fn load(&self, data: &Path) -> Vec<Arc<Import>> {
+        let mut imports = self.0.lock();
+        for path in files::folders(data).into_iter().map(|folder| folder.join(RECORD)) {
+            // The parser's message could quote the password.
+            match std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok()) {
+                Some(record) => {
+                    imports.insert(record.definition.prefix.clone(), Import::from_record(record));
+                }
+                None if path.exists() => {
+                    tracing::error!(path = %path.display(), "cannot read an import, which is not resumed");
+                }
+                None => {}
+            }
+        }
+        imports.values().filter(|import| !import.has_ended()).cloned().collect()
     }
 }
 
 impl Import {
+    fn from_record(record: Record) -> Arc<Import> {
+        Arc::new(Import {
+            definition: record.definition,
+            finish_requested: record.finish_requested.into(),
+            stop_requested: record.stop_requested.into(),
+            plan: Mutex::new(record.plan),
+            progress: Mutex::new(record.progress),
+            saving: Mutex::default(),
+        })
+    }
+
+    /// Writes the import's record, and blocks meanwhile. With `end`, the record has no credentials, and the
+    /// import is then in that last phase, even if the write has failed.
+    pub fn save(&self, data: &Path, end: Option<Phase>) -> Result<(), String> {
+        let _saving = self.saving.lock();
+        // The folder may belong to a later import by now.
+        if self.has_ended() {
+            return Ok(());
+        }
+        let (plan, progress) = (self.plan.lock().clone(), self.progress.lock().clone());
+        let mut record = Record {
+            definition: self.definition.clone(),
+            plan,
+            // The counts of a running import would be out of date.
+            progress: if progress.end.is_some() { progress } else { Progress::default() },
+            finish_requested: self.is_finish_requested(),
+            stop_requested: self.is_stop_requested(),
+        };
+        if end.is_some() {
+            record.progress.end = end;
+            record.definition.source.forget_credentials();
+        }
+        let path = files::folder(data, &self.definition.prefix).join(RECORD);
+        let saved = files::write(&path, &serde_json::to_vec(&record).expect("a record has only plain data"));
+        if end.is_some() {
+            files::remove_siblings(&path);
+            self.update(|progress| (progress.end, progress.stall_reason) = (end, None));
+        }
+        saved
+    }
+
     pub fn update(&self, change: impl FnOnce(&mut Progress)) {
         change(&mut self.progress.lock());
     }
 
+    pub fn update_shard(&self, id: u64, change: impl FnOnce(&mut ShardProgress)) {
+        change(self.progress.lock().shards.entry(id).or_default());
+    }
+
     pub fn has_ended(&self) -> bool {
-        matches!(self.progress.lock().phase, Phase::Stopped | Phase::Failed)
+        self.progress.lock().end > Some(Phase::Ending)
     }
 
     pub fn has_keyspace(&self, catalogue: &Catalogue) -> bool {
-        catalogue
-            .keyspaces
-            .get(&self.prefix)
-            .is_some_and(|keyspace| keyspace.created_epoch == self.created_epoch)
+        let keyspace = catalogue.keyspaces.get(&self.definition.prefix);
+        keyspace.is_some_and(|keyspace| keyspace.created_epoch == self.definition.created_epoch)
     }
 
     pub fn is_finish_requested(&self) -> bool {
@@ -152,55 +208,5 @@ impl Import {
     /// Ends the import immediately, even if writes are missing.
     pub fn stop(&self) {
         self.stop_requested.store(true, Ordering::Release);
-    }
-
-    /// Completes when an immediate stop is requested.
-    pub async fn stopped(&self) {
-        while !self.is_stop_requested() {
-            tokio::time::sleep(STOP_POLL_INTERVAL).await;
-        }
-    }
-
-    pub fn status(&self) -> Value {
-        let progress = self.progress.lock().clone();
-        let text = |text: &str| Value::bulk(text.to_owned());
-        let integer = |integer: u64| Value::Integer(integer as i64);
-        let phase = match progress.phase {
-            Phase::Connecting => "connecting",
-            Phase::Loading => "loading",
-            Phase::Following => "following",
-            Phase::Ending => "ending",
-            Phase::Stopped => "stopped",
-            Phase::Failed => "failed",
-        };
-        let silent_ms = monotonic_ms().saturating_sub(progress.received_ms);
-        let mut waiting = progress.stall_reason.unwrap_or_default();
-        if self.is_finish_requested() && !waiting.is_empty() && progress.phase != Phase::Ending {
-            waiting += "; STOP NOW ends the import without the missing writes";
-        }
-        // The stream may have delivered more since the source was last polled.
-        let source_offset = progress.source_offset.map(|offset| offset.max(progress.read));
-        let lag_bytes = source_offset.map(|offset| offset.saturating_sub(progress.applied));
-        let fields = [
-            ("source", text(&self.source.redacted())),
-            ("phase", text(phase)),
-            ("keys_loaded", integer(progress.keys)),
-            ("keys_elsewhere", integer(progress.ignored_keys)),
-            ("keys_left_out", integer(progress.skipped_keys)),
-            ("commands_done", integer(progress.commands)),
-            ("commands_elsewhere", integer(progress.ignored_commands)),
-            ("offset_read", integer(progress.read)),
-            ("offset_done", integer(progress.applied)),
-            ("silent_ms", integer(if progress.received_ms == 0 { 0 } else { silent_ms })),
-            ("waiting_for", text(&waiting)),
-            ("error", text(progress.failure.as_deref().unwrap_or_default())),
-            ("offset_source", source_offset.map_or(Value::Null, integer)),
-            ("lag_bytes", lag_bytes.map_or(Value::Null, integer)),
-            (
-                "complete",
-                text(if progress.is_complete && progress.phase == Phase::Stopped { "yes" } else { "no" }),
-            ),
-        ];
-        aliases::map(fields)
     }
 }

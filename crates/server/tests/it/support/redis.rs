@@ -18,10 +18,16 @@ pub struct Redis {
 impl Redis {
     /// Returns `None` if Redis is not installed and the test should be skipped.
     pub fn start(arguments: &[&str]) -> Option<Redis> {
+        Redis::start_program(&["redis-server"], arguments)
+    }
+
+    /// `program` may be followed by the arguments that have to come first.
+    pub fn start_program(program: &[&str], arguments: &[&str]) -> Option<Redis> {
         // Another test may have taken the port meanwhile; Redis then exits and the next port is tried.
         let redis = (0..20).find_map(|_| {
             let port = super::process::free_ports(1)[0];
-            let spawned = Command::new("redis-server")
+            let spawned = Command::new(program[0])
+                .args(&program[1..])
                 .args([
                     "--port",
                     &port.to_string(),
@@ -68,6 +74,26 @@ impl Redis {
     pub fn client(&self) -> Client {
         Client::connect(self.port).expect("redis-server accepts connections")
     }
+}
+
+/// The servers on the PATH that have field expiry: Redis from version 8 and Valkey from version 9.
+pub fn newer_programs() -> Vec<String> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut by_version = BTreeMap::new();
+    for folder in std::env::split_paths(&path) {
+        for (name, oldest) in [("redis-server", 8), ("valkey-server", 9)] {
+            let Ok(output) = Command::new(folder.join(name)).arg("--version").output() else { continue };
+            let version = String::from_utf8_lossy(&output.stdout).into_owned();
+            let major = version.split_once("v=").and_then(|(_, rest)| rest.split('.').next()?.parse().ok());
+            if major >= Some(oldest) {
+                by_version.insert(version, folder.join(name).display().to_string());
+            }
+        }
+    }
+    if by_version.is_empty() {
+        println!("skipped: there is no Redis 8 or Valkey 9 on the PATH");
+    }
+    by_version.into_values().collect()
 }
 
 impl Drop for Redis {

@@ -1,5 +1,10 @@
 //! `KEYSPACE IMPORT` from a real Redis, under writes, node failures and broken connections.
 
+mod databases;
+mod restarts;
+mod sources;
+mod whole;
+
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -117,7 +122,6 @@ fn live_redis_is_imported_without_loss_or_duplication() {
                     format!("LMOVE in:q{key} in:q{key} LEFT RIGHT"),
                 ];
                 assert!(client.pipeline(&commands).iter().all(|reply| !reply.is_error()));
-                // Changes to one key are imported sequentially, each waiting for a disk sync.
                 std::thread::sleep(Duration::from_millis(25));
             }
         });
@@ -141,7 +145,7 @@ fn live_redis_is_imported_without_loss_or_duplication() {
         writer.join().expect("the writer does not panic");
     });
 
-    // Cut-over: everything written before `STOP` arrives, even though writes to one key are slow.
+    // Cut-over: everything written before `STOP` arrives.
     let last: Vec<String> = (0..500).map(|number| format!("RPUSH in:last {number}")).collect();
     assert!(redis.client().pipeline(&last).iter().all(|reply| !reply.is_error()));
     assert_eq!(cluster.client(0).call("KEYSPACE IMPORT in: STOP"), Value::OK);
@@ -153,6 +157,7 @@ fn live_redis_is_imported_without_loss_or_duplication() {
     }
     assert_eq!(on_consort.len(), on_redis.len());
     assert_eq!(cluster.client(0).call("GET in:elsewhere"), Value::Null, "the key is in another database");
+    assert_eq!(cluster.client(0).pipeline(&["SELECT 1".into(), "GET in:elsewhere".into()])[1], bulk("1"));
     assert_eq!(
         cluster.client(1).call("DBSIZE"),
         Value::Integer(on_consort.len() as i64),
@@ -212,21 +217,32 @@ fn failed_import_reports_the_reason() {
     };
     expect_failure(&format!("redis://:wrong@127.0.0.1:{}", redis.port), "rejected the login");
     expect_failure(&format!("redis://127.0.0.1:{}", redis.port), "NOAUTH");
-    // A hash with field expiry, which only sources newer than the installed Redis produce.
-    let hash = b"\xfe\x00\x19\x03k:h\0\x20\x4a\xa9\xd1\x01\0\0\x07\x07\0\0\0\0\0\xff";
-    let other = format!("redis://127.0.0.1:{}", mock_source(snapshot(hash, &[]), 0, b""));
-    expect_failure(&other, "the key 'k:h' holds a hash with field expiry");
-    let flushed = mock_source(snapshot(hash, &["k:s".into()]), 0, b"SELECT 0\r\nFLUSHALL\r\n");
+    assert_eq!(source.call("ACL SETUSER blind on >pw ~* +@all -info"), Value::OK);
+    expect_failure(&format!("redis://blind:pw@127.0.0.1:{}", redis.port), "refuses INFO");
+    // An empty array, which only sources newer than the installed Redis have.
+    let array = b"\xfe\x00\x1c\x03k:a\0\0";
+    let other = format!("redis://127.0.0.1:{}", mock_source(snapshot(array, &[]), 0, b""));
+    expect_failure(&other, "the key 'k:a' holds an array");
+    let distant =
+        format!("redis://127.0.0.1:{}", mock_source(snapshot(b"\xfe\x10\0\x01k\x01v", &[]), 0, b""));
+    expect_failure(&distant, "the source uses database 16");
+    assert_eq!(client.call("SET own x"), Value::OK);
+    let flushed = mock_source(snapshot(array, &["k:s".into()]), 0, b"SELECT 0\r\nFLUSHALL\r\n");
     let other = format!("redis://127.0.0.1:{flushed}");
     let skipping = [b"KEYSPACE".as_slice(), b"IMPORT", b"", b"FROM", other.as_bytes(), b"SKIP-OTHER-TYPES"];
     assert_eq!(client.call_args(&skipping), Value::OK);
-    eventually("the string to be imported", || (client.call("GET k:s") == bulk("x")).then_some(()));
     let status = eventually("the import to fail", || {
         let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
         (phase(&status) == "failed").then_some(status)
     });
     assert_eq!(field(&status, "keys_left_out"), &Value::Integer(1));
-    assert_eq!(field(&status, "error"), &bulk("the source ran FLUSHALL, which cannot be imported"));
+    let error = text_of(field(&status, "error"));
+    assert!(error.starts_with("the source ran FLUSHALL") && error.contains("REPLACE"), "{error}");
+    assert_eq!(
+        client.call("EXISTS own k:s"),
+        Value::Integer(2),
+        "a key from before the import is never deleted"
+    );
     // With an unreachable source, the import retries until it is stopped.
     drop(redis);
     assert_eq!(client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", b"redis://127.0.0.1:1"]), Value::OK);
@@ -295,24 +311,23 @@ fn mock_source(snapshot: Vec<u8>, missing: usize, stream: &'static [u8]) -> u16 
 }
 
 #[test]
-fn snapshot_interrupted_midway_is_not_requested_again() {
+fn interrupted_snapshot_is_requested_again_unless_that_would_delete_other_keys() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
-    let keys: Vec<String> = (0..100).map(|number| format!("in:{number}")).collect();
+    let keys: Vec<String> = (0..2100).map(|number| format!("in:{number}")).collect();
     let mut cut = snapshot(b"", &keys);
     cut.truncate(cut.len() - 9);
-    for (port, fails) in
-        [(mock_source(cut, 9, b""), true), (mock_source(b"REDIS0011".to_vec(), 9, b""), false)]
-    {
-        eventually("the import to start", || (import_all(&mut client, port) == Value::OK).then_some(()));
-        let status = eventually("the status to report the problem", || {
-            let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
-            let field_name = if fails { "error" } else { "waiting_for" };
-            (field(&status, field_name) != &bulk("")).then_some(status)
-        });
-        let Value::Bulk(error) = field(&status, "error") else { panic!("{status:?}") };
-        assert_eq!(String::from_utf8_lossy(error).contains("empty the keyspace"), fails, "{status:?}");
-    }
+    let port = mock_source(cut, 9, b"");
+    assert_eq!(import_all(&mut client, port), Value::OK);
+    whole::wait_for(&mut client, "a second snapshot", |status| whole::count(status, "full_syncs") > 1);
+    assert_eq!(client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"STOP", b"NOW"]), Value::OK);
+    whole::wait_for(&mut client, "the end", |status| phase(status) == "stopped");
+    // The first import's keys are not the second one's to delete.
+    assert_eq!(import_all(&mut client, port), Value::OK);
+    let status = eventually("the import to fail", || {
+        Some(whole::status(&mut client)).filter(|status| phase(status) == "failed")
+    });
+    assert!(text_of(field(&status, "error")).contains("REPLACE"), "{status:?}");
 }
 
 #[test]
@@ -359,7 +374,7 @@ fn expired_key_is_kept_if_the_source_extends_it() {
 }
 
 #[test]
-fn snapshot_import_evicts_no_idempotency_tokens() {
+fn snapshot_takes_no_idempotency_token_per_key() {
     let cluster = Cluster::start(1, "partitions = 1\n[tokens]\nlimit = 20");
     let mut client = cluster.client(0);
     assert_eq!(client.call("IDEMPOTENT pay-1 INCR x"), Value::Integer(1));
@@ -377,38 +392,6 @@ fn snapshot_import_evicts_no_idempotency_tokens() {
         (client.call("LRANGE in:99 0 -1") == Value::Array(vec![bulk("a"), bulk("b")])).then_some(())
     });
     assert_eq!(client.call("IDEMPOTENT pay-1 INCR x"), Value::Integer(1), "the token is still remembered");
-}
-
-#[test]
-fn redis_cluster_is_refused_as_a_source() {
-    let bus_port = crate::support::process::free_ports(1)[0].to_string();
-    let nodes_file = std::env::temp_dir().join(format!("consort-test-nodes-{bus_port}.conf"));
-    let file = nodes_file.to_str().expect("a path");
-    let options = ["--cluster-enabled", "yes", "--cluster-port", &bus_port, "--cluster-config-file", file];
-    let Some(redis) = Redis::start(&options) else { return };
-    let _ = std::fs::remove_file(&nodes_file);
-    let cluster = Cluster::start(1, "");
-    let (mut client, mut source) = (cluster.client(0), redis.client());
-    let reply = import_all(&mut client, redis.port);
-    assert!(matches!(&reply, Value::Error(text) if text.contains("Redis Cluster")), "{reply:?}");
-
-    // A source that answers too late for the reply, or that hides its mode, fails the import.
-    let fails_with = |client: &mut Client, reason: &str| {
-        let status = eventually("the import fails", || {
-            let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
-            (phase(&status) == "failed").then_some(status)
-        });
-        assert!(format!("{:?}", field(&status, "error")).contains(reason), "{status:?}");
-        assert_eq!(field(&status, "complete"), &bulk("no"));
-    };
-    assert_eq!(source.call("ACL SETUSER default -info"), Value::OK);
-    assert_eq!(import_all(&mut client, redis.port), Value::OK);
-    fails_with(&mut client, "refuses INFO");
-    assert_eq!(source.call("ACL SETUSER default +info"), Value::OK);
-    redis.signal("STOP");
-    assert_eq!(import_all(&mut client, redis.port), Value::OK);
-    redis.signal("CONT");
-    fails_with(&mut client, "Redis Cluster");
 }
 
 #[test]
