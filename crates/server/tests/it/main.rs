@@ -12,6 +12,7 @@ mod clocks;
 mod collections;
 mod consistency;
 mod damage;
+mod databases;
 mod disk;
 mod eviction;
 mod export;
