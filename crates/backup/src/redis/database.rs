@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use consort_data::database::{command_name, stored_slice};
 use consort_data::load::Packed;
 use consort_data::rdb::{Error, Reader, Source, Type};
 use consort_data::{Command, MutationBuilder, Operation, SingleLocation, Stamp, Table, View, prepare};
@@ -117,6 +118,23 @@ impl Database {
         }
     }
 
+    /// Replaces the names by stored keys, which differ only for names that begin like one.
+    pub fn store_as_database_zero(&mut self) {
+        let names = self.table.entries_from(0).map(|(_, entry)| entry.key);
+        let marked = names.filter(|name| *stored_slice(0, name) != **name);
+        let moved: Vec<_> = marked.filter_map(|name| Some((name.to_vec(), self.copy(name)?))).collect();
+        moved.iter().for_each(|(name, _)| self.delete(name));
+        moved.into_iter().for_each(|(name, copied)| self.paste(&stored_slice(0, &name), copied));
+    }
+
+    /// Adds the keys of another database as stored keys.
+    pub fn absorb(&mut self, number: u16, other: &Database) {
+        for (_, entry) in other.table.entries_from(0) {
+            let copied = other.copy(entry.key).expect("the key was just listed");
+            self.paste(&stored_slice(number, entry.key), copied);
+        }
+    }
+
     pub fn delete(&mut self, key: &[u8]) {
         self.apply(Operation::Delete { key });
     }
@@ -129,7 +147,7 @@ impl Database {
 
     /// Runs one of Consort's commands. As in a Redis that is loading, no key expires.
     pub fn run(&mut self, arguments: &[Bytes], now_ms: u64) -> Result<Value, String> {
-        let command = Command::lookup(&arguments[0]).ok_or("Consort lacks this command")?;
+        let command = Command::lookup(command_name(&arguments[0])).ok_or("Consort lacks this command")?;
         let (reply, mutation) = match command.check_arity(arguments) {
             Err(reply) => (reply, None),
             Ok(()) => {

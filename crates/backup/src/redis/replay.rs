@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_data::Command;
+use consort_data::database::Selection;
 use consort_data::rdb::{self, RETURNED_CONSUMER, Reader};
 use consort_data::registry::Kind;
 use consort_data::route::keys_of;
@@ -237,7 +238,9 @@ impl Contents {
             ScriptEnvelope { is_keyless, seed: Some(SCRIPT_SEED), text, ..ScriptEnvelope::default() };
         // A script needs some key in order to use any.
         let count = if is_keyless { vec!["1".into(), Bytes::new()] } else { vec![count.clone()] };
-        self.run(&[&["EVAL".into(), envelope.encode()], &count[..], rest].concat()).map(drop)
+        // Each database has its own table here, so a script must not name any.
+        let name = Selection { count: 0, ..Selection::default() }.attach(b"EVAL");
+        self.run(&[&[name, envelope.encode()], &count[..], rest].concat()).map(drop)
     }
 
     /// An `expiry` of `None` keeps that of each field.

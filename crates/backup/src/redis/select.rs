@@ -1,6 +1,7 @@
 //! Turns the contents of Redis' files into a [`Dataset`]. Anything that Consort cannot hold is an error,
 //! unless an option says what to do with it; then it is reported.
 
+use consort_data::database::{self, describe};
 use consort_data::script::functions::load_library;
 use consort_resp::{Escaped, Value};
 
@@ -13,7 +14,7 @@ const HEADING: &str = "Options for Redis' files";
 /// Options for contents of Redis' files that Consort cannot hold.
 #[derive(clap::Args, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Choices {
-    /// Take the keys of this database, and leave out those of the others
+    /// Take only the keys of this database, and put them in database 0
     #[arg(help_heading = HEADING, long, value_name = "NUMBER")]
     pub database: Option<u64>,
     /// Keep hash fields that have an expiry, as fields that never expire
@@ -55,10 +56,17 @@ impl Loader {
         contents.databases.values_mut().try_for_each(|database| database.expire_fields(now_ms))?;
         let matters = |key: &[u8], expire_at_ms: Option<u64>| {
             expire_at_ms.is_none_or(|at_ms| at_ms > now_ms)
-                && (prefixes.is_empty() || prefixes.iter().any(|prefix| key.starts_with(prefix)))
+                && (prefixes.is_empty()
+                    || prefixes.iter().any(|prefix| database::name_of(key).starts_with(prefix)))
         };
-        let Database { table, extras } =
-            contents.databases.remove(&choices.database.unwrap_or(0)).unwrap_or_default();
+        let mut all = contents.databases.remove(&choices.database.unwrap_or(0)).unwrap_or_default();
+        all.store_as_database_zero();
+        let fits =
+            |number: &u64, _: &mut Database| choices.database.is_none() && *number < database::ALL.into();
+        for (number, other) in contents.databases.extract_if(.., fits) {
+            all.absorb(number as u16, &other);
+        }
+        let Database { table, extras } = all;
         let extras_that_matter = || {
             extras
                 .iter()
@@ -76,19 +84,17 @@ impl Loader {
             let keys = entries.filter(|entry| matters(entry.key, entry.expire_at_ms));
             let found =
                 summary(keys.map(|entry| format!("the key '{}' in database {number}", Escaped(entry.key))));
-            let way_out =
-                format!("Consort has one database; choose it with --database 0 or --database {number}");
+            let way_out = format!("database numbers end at 65534; restore it alone with --database {number}");
             report(found, choices.database.is_some(), "left out", &way_out);
         }
         let expiring = extras_that_matter().filter(|(_, extra)| matches!(extra, Extra::FieldExpiries(_)));
-        let found =
-            summary(expiring.map(|(key, _)| format!("the hash '{}' with field expiry", Escaped(key))));
+        let found = summary(expiring.map(|(key, _)| format!("the hash {} with field expiry", describe(key))));
         let way_out = "--drop-field-expiry keeps the fields without their expiry";
         report(found, choices.drop_field_expiry, "fields no longer expire", way_out);
 
         let other_types = extras_that_matter().filter_map(|(key, extra)| match extra {
             Extra::OtherType(description) => {
-                Some(format!("the key '{}', which holds {description}", Escaped(key)))
+                Some(format!("the key {}, which holds {description}", describe(key)))
             }
             Extra::FieldExpiries(_) => None,
         });

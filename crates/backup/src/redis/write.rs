@@ -6,8 +6,8 @@ use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
 use consort_data::Item;
+use consort_data::database::describe;
 use consort_data::rdb::{Snapshot, has_disputed_length};
-use consort_resp::Escaped;
 
 use crate::store::{Access, Store};
 
@@ -51,10 +51,10 @@ pub fn write<'a>(
     for item in items {
         if has_disputed_length(item.as_entry().value) {
             written.warnings.push(format!(
-                "Redis 8.8 and Valkey 9.1 exit on loading this file, because the stream '{}' has a field or \
+                "Redis 8.8 and Valkey 9.1 exit on loading this file, because the stream {} has a field or \
                  value of exactly 16378, 2097146 or 268435450 bytes; Redis 7 loads it. For the later versions, \
                  delete that entry and create the file again",
-                Escaped(&item.key)
+                describe(&item.key)
             ));
         }
         snapshot.add(&item.key, &item.dumped(), &mut buffer);

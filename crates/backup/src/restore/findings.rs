@@ -1,9 +1,8 @@
 //! The results of the checks that run before anything is written.
 
-use consort_resp::Escaped;
+pub use consort_data::database::describe as quoted;
 
 const EXAMPLES: usize = 3;
-const MAX_NAME_BYTES: usize = 100;
 
 #[derive(Debug, Default)]
 pub struct Findings {
@@ -44,11 +43,6 @@ impl Tally {
         (self.count > 0)
             .then(|| format!("{} ({}{more})", counted(self.count, noun), self.examples.join(", ")))
     }
-}
-
-pub fn quoted(name: &[u8]) -> String {
-    let more = if name.len() > MAX_NAME_BYTES { "..." } else { "" };
-    format!("'{}{more}'", Escaped(&name[..name.len().min(MAX_NAME_BYTES)]))
 }
 
 pub fn counted(count: usize, noun: &str) -> String {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_client::status::{field, list, number, text};
+use consort_data::database::name_of;
 use consort_replication::model::policy::{Policy, StrategyKind};
 use consort_replication::model::replica_set::{Counters, Level, Replicas};
 use consort_resp::{Escaped, Value};
@@ -47,6 +48,7 @@ pub struct Existing {
     pub partitions: u32,
     /// The replication factor, or the number of nodes if that is less.
     pub copies: u32,
+    /// Whether database 0 has keys.
     pub has_keys: bool,
 }
 
@@ -97,7 +99,8 @@ impl<'a, T> Prefixes<'a, T> {
     }
 
     fn of(&self, key: &[u8]) -> Option<(&'a Bytes, &'a T)> {
-        self.lengths.iter().rev().find_map(|length| self.map.get_key_value(key.get(..*length)?))
+        let name = name_of(key);
+        self.lengths.iter().rev().find_map(|length| self.map.get_key_value(name.get(..*length)?))
     }
 }
 
@@ -274,7 +277,9 @@ fn select<'a>(
         let named = dataset.keyspaces.get_key_value(prefix).map(|(prefix, _)| prefix);
         keyspaces.extend(named);
         let mut is_found = named.is_some();
-        for (index, item) in dataset.items().enumerate().filter(|(_, item)| item.key.starts_with(prefix)) {
+        for (index, item) in
+            dataset.items().enumerate().filter(|(_, item)| name_of(item.key).starts_with(prefix))
+        {
             let owner = sources.of(item.key).map(|(prefix, _)| prefix);
             if named.is_none() || named == owner {
                 (selected[index], is_found) = (true, true);

@@ -10,13 +10,15 @@ mod keys;
 mod keyspaces;
 mod target;
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use consort_client::status::text;
 use consort_client::terminal;
-use consort_data::load::Mode;
+use consort_data::load::{Header, Mode, Step};
 use consort_data::mutation::MUTATION_VERSION;
+use consort_data::{MutationBuilder, Operation, database};
 use consort_resp::Value;
 pub use dataset::{Dataset, Item, Keyspace};
 use tokio::signal::unix::{SignalKind, signal};
@@ -178,7 +180,15 @@ impl Restore {
             }
         }
         let limits = Limits::fetch(link).await?;
-        Ok(Restore { keyspaces, libraries, users, limits, has_keys: existing.has_keys })
+        let keys = keyspaces.destinations.iter().flat_map(|destination| &destination.keys);
+        let numbers = keys.map(|index| database::number_of(dataset.get(*index).key));
+        let others: BTreeSet<u16> = numbers.filter(|number| *number != 0).collect();
+        for number in &others {
+            findings.problems.extend(check_database(link, *number).await?);
+        }
+        // Only database 0 is known to be empty.
+        let has_keys = existing.has_keys || !others.is_empty();
+        Ok(Restore { keyspaces, libraries, users, limits, has_keys })
     }
 
     /// Returns the keys that were left unchanged.
@@ -217,6 +227,18 @@ impl Restore {
             terminal::line(format_args!("{action}, with other values in the cluster: {names}"));
         }
     }
+}
+
+/// Returns the cluster's refusal of keys in a database, if any.
+async fn check_database(link: &mut Link<'_>, number: u16) -> Result<Option<String>, String> {
+    let key = database::stored_slice(number, b"");
+    let batch = MutationBuilder::from_iter([Operation::Set { key: &key, value: b"", expire_at_ms: None }]);
+    let header = Header { mode: Mode::Check, bounded: false, step: Step::Values };
+    let command = header.command(&batch.finish().expect("the batch has an operation"), usize::MAX);
+    Ok(match link.request(&command).await? {
+        Value::Error(text) => Some(text.trim_start_matches("ERR ").to_owned()),
+        _ => None,
+    })
 }
 
 /// Expiry is decided by the cluster's clock, not by this machine's.

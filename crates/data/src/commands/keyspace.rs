@@ -127,10 +127,16 @@ pub(crate) fn swapdb(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
         keys.filter(|(at, _)| [one, other].contains(at)).map(|(_, name)| name).collect();
     names.sort_unstable();
     names.dedup();
+    let mut entry_bytes = 0;
     for name in names {
         let name = Bytes::copy_from_slice(name);
         let keys = [one, other].map(|number| database::stored(number, &name));
         let found = keys.each_ref().map(|key| context.find(key));
+        if selection.database == database::ALL {
+            let logged = |found| logged_bytes(keys[0].len().max(keys[1].len()), found, context.merges());
+            entry_bytes += found.iter().flatten().map(logged).sum::<usize>();
+            continue;
+        }
         for (from, to) in [(0, 1), (1, 0)] {
             match &found[from] {
                 Some(value) => {
@@ -142,7 +148,19 @@ pub(crate) fn swapdb(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
             }
         }
     }
-    Ok(Value::OK)
+    Ok(if selection.database == database::ALL { Value::Integer(entry_bytes as i64) } else { Value::OK })
+}
+
+/// An upper estimate of the log space for moving a value to another key.
+fn logged_bytes(key_bytes: usize, found: &Found<'_>, merges: bool) -> usize {
+    const OPERATION_BYTES: usize = 24;
+    let (value_bytes, elements) = match found {
+        Found::String(string) => (string.len() as usize, 1),
+        Found::Collection(collection) => (collection.content().len(), collection.len()),
+    };
+    // A merged keyspace logs each element and the expiry by itself, and clears both keys.
+    let operations = if merges { elements + 3 } else { 2 };
+    value_bytes + operations * (key_bytes + OPERATION_BYTES)
 }
 
 /// Includes expired keys that have not been deleted yet, as in Redis.

@@ -17,7 +17,7 @@
 use std::borrow::Cow;
 
 use bytes::{BufMut, Bytes};
-use consort_resp::Value;
+use consort_resp::{Escaped, Value};
 
 use crate::number::parse_integer;
 use crate::{Command, errors, route};
@@ -26,7 +26,8 @@ use crate::{Command, errors, route};
 const MARKER: [u8; 8] = *b"\xffdb\x9e\xc1\x37\xf5\x01";
 const HEADER_BYTES: usize = MARKER.len() + size_of::<u16>();
 
-/// Selected by the server's own `SCAN`, which then returns the stored keys of every database.
+/// No database has this number. With it, the server's own `SCAN` returns the stored keys of every database,
+/// and its `SWAPDB` only estimates the size of its log entry.
 pub const ALL: u16 = u16::MAX;
 
 /// The database and the name of a stored key.
@@ -73,6 +74,15 @@ pub fn stored_slice(database: u16, name: &[u8]) -> Cow<'_, [u8]> {
 #[inline]
 fn is_marked(bytes: &[u8]) -> bool {
     bytes.first_chunk() == Some(&MARKER)
+}
+
+/// A stored key in a message: its escaped name in quotes, and its database unless that is 0.
+pub fn describe(key: &[u8]) -> String {
+    const MAX_NAME_BYTES: usize = 100;
+    let (database, name) = split(key);
+    let more = if name.len() > MAX_NAME_BYTES { "..." } else { "" };
+    let place = if database == 0 { String::new() } else { format!(" in database {database}") };
+    format!("'{}{more}'{place}", Escaped(&name[..name.len().min(MAX_NAME_BYTES)]))
 }
 
 /// The size of one database in one table.
@@ -140,6 +150,11 @@ impl Selection {
             Ok(number) if number < self.count => Ok(number),
             _ => Err(errors::DB_RANGE),
         }
+    }
+
+    /// Whether a client can select the keys of this database.
+    pub fn has(&self, database: u16) -> bool {
+        database < self.count && !self.aliases.contains(&database)
     }
 
     /// Turns a client's command into one on stored keys. Its arity must have been checked.

@@ -24,6 +24,7 @@ pub(crate) use handler::load;
 pub use value::Packed;
 
 use crate::commands::is_word;
+use crate::database::{self, Selection};
 use crate::route::{Gather, KeyLocation, KeyLocator, Part, Route};
 use crate::table::Malformed;
 use crate::{Mutation, MutationBuilder, errors};
@@ -114,10 +115,18 @@ pub(crate) fn route(arguments: &[Bytes], locator: &dyn KeyLocator) -> Result<Rou
     let (header, batch) = Header::parse(arguments).ok_or(errors::SYNTAX)?;
     // A restore sends keys in slot order, so there are few runs of keys in one group.
     let mut runs: Vec<(u32, KeyLocation, usize)> = Vec::new();
-    let mut previous = None;
+    let (selection, mut previous) = (Selection::of(arguments), None);
     for (index, operation) in batch.operations().enumerate() {
         let operation = operation.map_err(invalid)?;
-        let location = locator.location_of(handler::check(header, index, &operation)?);
+        let key = handler::check(header, index, &operation)?;
+        if !selection.has(database::number_of(key)) {
+            return Err(Value::error(format!(
+                "ERR the cluster has no database {}: its number must be below the setting 'databases' and \
+                 not in 'select.profiles'",
+                database::number_of(key)
+            )));
+        }
+        let location = locator.location_of(key);
         if previous.replace(location) != Some(location) {
             let group = locator.group_of(location);
             if runs.last().is_none_or(|(last, ..)| *last != group) {
@@ -140,7 +149,9 @@ pub(crate) fn route(arguments: &[Bytes], locator: &dyn KeyLocator) -> Result<Rou
         operations.by_ref().take(count).for_each(|operation| builder.push(&operation));
     }
     let part = |(group, (location, builder)): (u32, (KeyLocation, MutationBuilder))| {
-        Some(Part { group, location, arguments: header.command(&builder.finish()?, usize::MAX) })
+        let mut command = header.command(&builder.finish()?, usize::MAX);
+        command[0] = arguments[0].clone();
+        Some(Part { group, location, arguments: command })
     };
     Ok(Route::Scatter { parts: groups.into_iter().filter_map(part).collect(), gather: Gather::Concatenate })
 }

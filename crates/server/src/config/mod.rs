@@ -257,6 +257,11 @@ impl Config {
         self.partitions.unwrap_or(if is_small { 1 } else { DEFAULT_PARTITIONS })
     }
 
+    /// The limit on a log entry. The largest client request must fit, with room for the rest of the entry.
+    pub fn max_entry_bytes(&self) -> usize {
+        (self.limits.request_bytes + (1 << 20)).max(64 << 20)
+    }
+
     /// The selection of a connection in `database`.
     pub fn selection(&self, database: u16) -> Selection {
         let aliases = self.select_profiles.keys().map(|number| *number as u16).collect();

@@ -194,8 +194,7 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
             ..raft::Options::default()
         },
         snapshot_log_bytes: config.storage.snapshot_log_bytes,
-        // The largest client request must fit, with room for the rest of the entry.
-        max_payload_bytes: (config.limits.request_bytes + (1 << 20)).max(64 << 20),
+        max_payload_bytes: config.max_entry_bytes(),
         token_retention_ms: config.tokens.retention.as_millis() as u64,
         token_limit: config.tokens.limit,
         hint_bytes: config.hints.bytes,

@@ -103,10 +103,7 @@ async fn find_hidden_key(
     let mut hidden = None;
     for_each_page(worker, enclosing, prefix, async |_, keys| {
         let found = keys.iter().find(|key| keyspace_of(key) == keyspace_of(prefix));
-        hidden = found.map(|key| match database::split(key) {
-            (0, name) => format!("'{}'", consort_resp::Escaped(name)),
-            (number, name) => format!("'{}' in database {number}", consort_resp::Escaped(name)),
-        });
+        hidden = found.map(|key| database::describe(key));
         Ok(hidden.is_none())
     })
     .await?;

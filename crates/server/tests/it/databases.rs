@@ -206,8 +206,30 @@ fn waiters_subscribers_and_permissions_see_names() {
 }
 
 #[test]
+fn a_swap_that_one_group_cannot_do_changes_no_group() {
+    let cluster = Cluster::start(1, "partitions = 2\nreplication_factor = 1");
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE b: STRATEGY multi-primary COUNTERS bounded");
+    client.call_until_success("INCR b:stock");
+    expect(
+        &mut client,
+        "SET small v
+        SWAPDB 0 16 -> ERR DB index is out of range
+        SWAPDB 0 x -> ERR invalid second DB index
+        SWAPDB 0 1 -> ERR SWAPDB cannot move the keys of a keyspace with COUNTERS bounded*
+        DEL b:stock -> 1
+        SETRANGE large 68000000 x -> 68000001
+        SWAPDB 0 1 -> ERR SWAPDB rewrites both databases*
+        DEL large -> 1",
+    );
+    let replies =
+        client.pipeline(&["GET small", "SWAPDB 0 1", "GET small", "SELECT 1", "GET small"].map(String::from));
+    assert_eq!(show(&Value::Array(replies)), "v OK nil OK v");
+}
+
+#[test]
 fn other_databases_wait_for_the_upgrade() {
-    let cluster = Cluster::start_unfinalized(1, ONE_NODE);
+    let cluster = Cluster::start_unfinalized(2, "partitions = 1\nreplication_factor = 2");
     let mut client = cluster.client(0);
     expect(
         &mut client,

@@ -173,8 +173,11 @@ fn contents_that_consort_cannot_hold_need_an_option() {
         let folder = Folder::with(&[]);
         let mut server = Server::start(&program, &folder, "").unwrap();
         server.run("SET zero 0\nSELECT 3\nSET three 3\nSELECT 0\nSAVE");
-        let error = read(&folder.0, "").unwrap_err();
-        assert!(error.contains("the key 'three' in database 3") && error.contains("--database 3"), "{error}");
+        let both = read(&folder.0, "").unwrap();
+        let mut keys: Vec<_> =
+            both.dataset.items().map(|item| consort_data::database::split(item.key)).collect();
+        keys.sort();
+        assert_eq!(keys, [(0, &b"zero"[..]), (3, b"three")]);
         let selected = read(&folder.0, "--database 3").unwrap();
         assert_eq!(keys_of(&selected), [("three".into(), "string -1 3".into())].into());
         assert_eq!(selected.warnings, ["left out: the key 'zero' in database 0"]);

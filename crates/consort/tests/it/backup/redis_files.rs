@@ -64,12 +64,13 @@ fn data_moves_to_redis_and_back() {
     {
         call::<()>(&cluster, 0, write);
     }
+    call::<()>(&cluster, 0, "COPY m:hash m:hash DB 5");
     call::<()>(&cluster, 0, &format!("FUNCTION LOAD REPLACE {LIBRARY}"));
 
     tool.run(&["create", "--addr", &node, "--format", "rdb", &format!("{folder}/")]).unwrap();
     let dump = format!("{folder}/dump.rdb");
     assert_eq!(files(&folder), [std::path::PathBuf::from(&dump)]);
-    assert!(tool.run(&["verify", &folder]).unwrap().contains("can be restored: 29 keys"));
+    assert!(tool.run(&["verify", &folder]).unwrap().contains("can be restored: 30 keys"));
 
     let mut command = Command::new("redis-server");
     let socket = std::env::temp_dir().join(format!("consort-redis-{}.sock", std::process::id()));
@@ -82,6 +83,9 @@ fn data_moves_to_redis_and_back() {
     });
     fs::remove_file(socket).unwrap();
     assert_same(&cluster, &mut redis);
+    ask(&mut redis, "SELECT 5").unwrap();
+    assert_eq!(ask(&mut redis, "EXISTS m:hash m:set"), Ok(redis::Value::Int(1)));
+    ask(&mut redis, "SELECT 0").unwrap();
 
     ask(&mut redis, "CONFIG SET appendonly yes").unwrap();
     eventually("the base file", || match ask(&mut redis, "INFO persistence")? {
@@ -103,8 +107,6 @@ fn data_moves_to_redis_and_back() {
         |source: &str, options: &[&str]| tool.run(&[&["restore", "--addr", &node, source], options].concat());
 
     let aof = format!("{folder}/appendonlydir");
-    let error = restore(&aof, &[]).unwrap_err();
-    assert!(error.contains("'second' in database 2") && error.contains("nothing was written"), "{error}");
     let mut damaged = fs::read(&dump).unwrap();
     *damaged.last_mut().unwrap() ^= 1;
     fs::write(&dump, &damaged).unwrap();
@@ -115,4 +117,7 @@ fn data_moves_to_redis_and_back() {
     let output = restore(&aof, &["--database", "0", "--replace"]).unwrap();
     assert!(output.contains("warning: left out: the key 'second' in database 2"), "{output}");
     assert_same(&cluster, &mut redis);
+    restore(&aof, &["--replace"]).unwrap();
+    let script = "EVAL redis.call('select',2);return(redis.call('get',KEYS[1])) 1 second";
+    assert_eq!(call::<String>(&cluster, 0, script), "v");
 }

@@ -278,3 +278,26 @@ fn flushall_is_undone() {
     assert_eq!(listener.get_message().unwrap().get_payload::<Vec<String>>().unwrap(), ["cached"]);
     assert_eq!(redis::pipe().atomic().get("watched").query::<Option<Value>>(&mut watcher).unwrap(), None);
 }
+
+#[test]
+fn keys_return_to_their_databases() {
+    let source = Cluster::start_single("databases-source", &["databases=32"]);
+    let in_database = |cluster: &Cluster, number: u16, line: &str| {
+        let mut pipeline = redis::pipe();
+        pipeline.cmd("SELECT").arg(number).ignore();
+        pipeline.add_command(redis::Cmd::new().arg(line.split(' ').collect::<Vec<_>>()).clone());
+        eventually(line, || pipeline.query(&mut connect(cluster, 0)).map_err(|error| error.to_string()))
+    };
+    run_all(&source, &["KEYSPACE CREATE m: STRATEGY multi-primary", "SET m:key zero"]);
+    for (number, line) in [(3, "SET m:key three"), (20, "SET key twenty")] {
+        let (_,): (String,) = in_database(&source, number, line);
+    }
+    let backup = create(&source);
+    let target = Cluster::start_single("databases-target", &[]);
+    assert_mentions(&restore(&target, &backup, &[]).unwrap_err(), &["no database 20", "nothing was written"]);
+    assert_mentions(&restore(&target, &backup, &["--keyspace", "m:"]).unwrap(), &["2 keys"]);
+    assert_eq!([0, 3].map(|number| in_database(&target, number, "GET m:key").0), ["zero", "three"]);
+    in_database(&target, 3, "SET m:key changed");
+    let refusal = restore(&target, &backup, &["--keyspace", "m:"]).unwrap_err();
+    assert_mentions(&refusal, &["1 key ('m:key' in database 3)"]);
+}

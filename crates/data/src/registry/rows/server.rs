@@ -133,6 +133,7 @@ pub(crate) const ROWS: &[Command] = &[
     // A write, because `LOAD` is routed to the keys' groups. The other subcommands are server commands.
     Command::write("backup", -2, load::load)
         .flags("admin noscript write", "")
+        .names_databases()
         .docs("0.1.0", "O(1)", "Serves consort backup.")
         .subcommands(BACKUP),
 ];

@@ -10,6 +10,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod agree;
+mod databases;
 mod distributions;
 mod dumps;
 mod events;

@@ -1,12 +1,28 @@
-//! Maps a client's commands into its selected [database](consort_data::database).
+//! Maps a client's commands into its selected [database](consort_data::database), and checks that every group
+//! can take part in a `SWAPDB`.
+
+use std::cell::RefCell;
+use std::rc::Rc;
 
 use bytes::Bytes;
+use consort_data::Command;
+use consort_data::database::{self, Selection};
 use consort_data::registry::Kind;
-use consort_data::{Command, database};
+use consort_replication::model::request::{Call, Reply};
 use consort_replication::model::version::Version;
 use consort_resp::Value;
 
-use super::Dispatch;
+use super::{Deferred, Dispatch, command_bytes};
+use crate::worker::Worker;
+use crate::worker::replies::{Finisher, ReplyStyle};
+
+/// A `SWAPDB` that waits for its check.
+#[derive(Debug)]
+pub(super) struct Swap {
+    command: &'static Command,
+    arguments: Vec<Bytes>,
+    refusal: Rc<RefCell<Option<Value>>>,
+}
 
 impl Dispatch {
     /// The database of the next command, which an earlier command of its transaction may select.
@@ -39,4 +55,68 @@ impl Dispatch {
             false => Ok(()),
         }
     }
+
+    /// Groups swap independently, so one that would refuse must be found before any other has swapped.
+    pub(super) fn on_swapdb(&mut self, command: &'static Command, arguments: Vec<Bytes>) {
+        if self.worker.placement().all().nth(1).is_none() {
+            return self.route(command, arguments, None);
+        }
+        self.defer(Deferred::CheckSwap(Swap { command, arguments, refusal: Rc::default() }));
+    }
+
+    pub(super) fn check_swap(&mut self, swap: Swap) {
+        // A silent placeholder keeps the swap waiting.
+        let (silent, bytes) =
+            (ReplyStyle { protocol: self.session.protocol, silent: true }, command_bytes(&swap.arguments));
+        let slot = self.pipeline.borrow_mut().wait(silent, Finisher::Plain, 1, false, bytes);
+        let (worker, pipeline, refusal) = (self.worker.clone(), self.pipeline.clone(), swap.refusal.clone());
+        let (command, arguments) = (swap.command, swap.arguments.clone());
+        self.deferred.push_front(Deferred::Swap(swap));
+        tokio::task::spawn_local(async move {
+            refusal.replace(check_groups(&worker, command, arguments).await.err());
+            pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Null));
+        });
+    }
+
+    pub(super) fn swap(&mut self, Swap { command, arguments, refusal }: Swap) {
+        match refusal.take() {
+            Some(error) => self.fail(error),
+            None => self.route(command, arguments, None),
+        }
+    }
+}
+
+async fn check_groups(
+    worker: &Worker,
+    command: &'static Command,
+    mut arguments: Vec<Bytes>,
+) -> Result<(), Value> {
+    arguments[0] = Selection { database: database::ALL, ..Selection::of(&arguments) }.attach(b"SWAPDB");
+    let (placement, routed) = (worker.placement(), worker.routed());
+    let limit = worker.node.context.config.max_entry_bytes();
+    for group in placement.all() {
+        let call = Call::Command { command, arguments: arguments.clone(), token: None };
+        let bytes = match worker.request_with((group, routed), call, None, worker.deadline()).await {
+            Reply::Done(Value::Integer(bytes)) => bytes as usize,
+            Reply::Done(error @ Value::Error(_)) => return Err(error),
+            // Both numbers name the same database.
+            Reply::Done(_) => return Ok(()),
+            Reply::Refused(text) => return Err(Value::error(text)),
+            Reply::Unknown(_) => {
+                return Err(Value::error("TRYAGAIN a partition did not answer, nothing was done"));
+            }
+        };
+        if bytes > limit {
+            return Err(Value::error(format!(
+                "ERR SWAPDB rewrites both databases in one log entry per partition, which would take {bytes} \
+                 bytes, but the limit is {limit}: raise limits.request_bytes; nothing was done"
+            )));
+        }
+        if bytes > 0 && placement.replica_sets.get(&group).is_some_and(|set| set.bounded) {
+            return Err(Value::error(
+                "ERR SWAPDB cannot move the keys of a keyspace with COUNTERS bounded, nothing was done",
+            ));
+        }
+    }
+    Ok(())
 }

@@ -27,6 +27,7 @@ use consort_data::registry::Kind;
 use consort_replication::model::version::Version;
 use consort_resp::{Protocol, Value};
 
+use self::databases::Swap;
 use self::last_write::WrittenGroups;
 use self::submit::Submission;
 use self::wait::WaitRequest;
@@ -63,6 +64,8 @@ enum Deferred {
     Wait(ReplyStyle, WaitRequest),
     Block(ReplyStyle, BlockedCommand, usize),
     Submit(Submission),
+    CheckSwap(Swap),
+    Swap(Swap),
     /// Return to this database and profile if `EXEC` was aborted, so that its `SELECT` has no effect.
     Reselect(u16, Profile),
     /// Start a long-running action. A catalogue change affects the routing of later commands and can hide the
@@ -237,6 +240,8 @@ impl Dispatch {
             Some(Deferred::Reselect(database, profile)) if self.pipeline.borrow().has_aborted_exec => {
                 self.session.select(database, profile);
             }
+            Some(Deferred::CheckSwap(swap)) => self.check_swap(swap),
+            Some(Deferred::Swap(swap)) => self.swap(swap),
             Some(Deferred::Submit(submission)) => self.submit_deferred(submission),
             Some(Deferred::Begin(action)) => self.begin_action(action),
             Some(Deferred::Run(arguments)) => self.run(arguments, true),
@@ -335,6 +340,7 @@ impl Dispatch {
             "reset" | "quit" => self.run_local(command, &arguments),
             _ if self.transaction.is_open() => self.queue(called, command, arguments),
             "idempotent" => self.on_idempotent(arguments),
+            "swapdb" => self.on_swapdb(command, arguments),
             // A subcommand may be of kind `Server` even if its container is not (`MEMORY DOCTOR`, unlike
             // `MEMORY USAGE key`).
             _ if command.resolve(&arguments).kind == Kind::Server => self.run_local(command, &arguments),
