@@ -99,7 +99,7 @@ fn databases_are_isolated_in_every_strategy_and_survive_crashes() {
         SELECT 0
         KEYSPACE CREATE new: STRATEGY multi-primary -> ERR there are keys with this prefix, such as 'new:key' in database 1,*
         KEYSPACE CREATE new: STRATEGY raft
-        KEYSPACE DROP new: -> OK",
+        KEYSPACE DROP new: new:",
     );
 
     cluster.nodes.iter_mut().for_each(Node::kill);
