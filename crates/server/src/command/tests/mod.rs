@@ -304,8 +304,8 @@ fn config_set_remembers_tuning_parameters_and_refuses_promises() {
         other => panic!("{other:?}"),
     };
     assert_eq!(fixture.reply("CONFIG SET list-max-ziplist-size -5 repl-backlog-size 2mb"), Value::OK);
-    assert_eq!(value(&mut fixture, "list-max-listpack-size"), bulk("-5"));
-    assert_eq!(value(&mut fixture, "repl-backlog-size"), bulk("2097152"));
+    assert_eq!(value(&mut fixture, "list-max-listpack-size"), Value::bulk("-5"));
+    assert_eq!(value(&mut fixture, "repl-backlog-size"), Value::bulk("2097152"));
     for (refused, reason) in [
         ("hz 20 lazyfree-lazy-expire perhaps", "'yes' or 'no'"),
         ("hz 20 zset-max-ziplist-value 1 zset-max-listpack-value 2", "duplicate"),
@@ -314,7 +314,7 @@ fn config_set_remembers_tuning_parameters_and_refuses_promises() {
     ] {
         assert!(fixture.error(&format!("CONFIG SET {refused}")).contains(reason), "{refused}");
     }
-    assert_eq!(value(&mut fixture, "hz"), bulk("10"));
+    assert_eq!(value(&mut fixture, "hz"), Value::bulk("10"));
 }
 
 #[test]
