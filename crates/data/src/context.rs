@@ -135,6 +135,11 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// [`View::trim_step`].
+    pub fn trim_step(&self) -> usize {
+        self.view.trim_step
+    }
+
     pub fn wall_clock_ms(&self) -> u64 {
         self.now_ms.saturating_sub(self.ahead_ms)
     }

@@ -21,6 +21,8 @@ pub(crate) const BITFIELD_TYPE: Value =
     text("ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.");
 pub(crate) const BITFIELD_OVERFLOW: Value = text("ERR Invalid OVERFLOW type specified");
 pub(crate) const BITFIELD_RO: Value = text("ERR BITFIELD_RO only supports the GET subcommand");
+pub(crate) const MIGRATE_KEY_AND_KEYS: Value =
+    text("ERR When using MIGRATE KEYS option, the key argument must be set to the empty string");
 pub(crate) const BITOP_NOT: Value = text("ERR BITOP NOT must be called with a single source key.");
 pub(crate) const FIELDS_MISSING: Value =
     text("ERR Mandatory argument FIELDS is missing or not at the right position");
@@ -83,6 +85,8 @@ pub(crate) const SETID_TOP: Value =
     text("ERR The ID specified in XSETID is smaller than the target stream top item");
 pub(crate) const SETID_DELETED: Value =
     text("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id");
+pub(crate) const SETID_BELOW_DELETED: Value =
+    text("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id");
 pub(crate) const SETID_ADDED: Value = text("ERR entries_added must be positive");
 pub(crate) const SETID_LENGTH: Value =
     text("ERR The entries_added specified in XSETID is smaller than the target stream length");
@@ -94,6 +98,10 @@ pub(crate) const GROUP_NEEDS_KEY: Value = text(
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically.",
 );
 pub(crate) const GROUP_MISSING: Value = text("ERR Missing GROUP option for XREADGROUP");
+pub(crate) const CLAIM_FOR_XREAD: Value =
+    text("ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.");
+pub(crate) const CLAIM_NOT_INTEGER: Value = text("ERR min-idle-time is not an integer or out of range");
+pub(crate) const CLAIM_NEGATIVE: Value = text("ERR min-idle-time must be a positive integer");
 pub(crate) const GROUP_FOR_XREAD: Value =
     text("ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.");
 pub(crate) const NOACK_FOR_XREAD: Value =
@@ -177,6 +185,9 @@ pub(crate) const NEED_RADIUS: Value = text("ERR need numeric radius");
 pub(crate) const NEED_WIDTH: Value = text("ERR need numeric width");
 pub(crate) const NEED_HEIGHT: Value = text("ERR need numeric height");
 pub(crate) const NEGATIVE_RADIUS: Value = text("ERR radius cannot be negative");
+pub(crate) const INVALID_VERTICES: Value = text("ERR invalid number of vertices");
+pub(crate) const TOO_FEW_VERTICES: Value = text("ERR GEOSEARCH BYPOLYGON must have at least 3 vertices");
+pub(crate) const TOO_MANY_VERTICES: Value = text("ERR GEOSEARCH BYPOLYGON may have at most 10000 vertices");
 pub(crate) const NEGATIVE_BOX: Value = text("ERR height or width cannot be negative");
 pub(crate) const GEO_COUNT: Value = text("ERR COUNT must be > 0");
 pub(crate) const ANY_WITHOUT_COUNT: Value = text("ERR the ANY argument requires COUNT argument");

@@ -174,7 +174,8 @@ pub(crate) fn for_command(
             continue;
         }
         // These commands delete the previous value first.
-        let is_recreated = matches!(command.name, "rename" | "copy" | "restore" | "backup");
+        let is_recreated =
+            matches!(command.name, "rename" | "copy" | "restore" | "restore-asking" | "backup");
         if (!existed || is_recreated) && !change.is_deleted {
             sink.emit(NotificationFilter::NEW, "new", key);
         }
@@ -295,7 +296,7 @@ fn event_name(command: &Command, arguments: &[Bytes]) -> &'static str {
             }
         }
         "copy" => "copy_to",
-        "backup" => "restore",
+        "backup" | "restore-asking" => "restore",
         name => name,
     }
 }

@@ -33,11 +33,13 @@ pub(crate) struct Decimal {
 impl Decimal {
     pub const ZERO: Decimal = Decimal { exact: Some(0), float: 0.0 };
 
-    /// Accepts `12`, `-1.5`, `3e5` and `inf`, but not whitespace, NaN, hexadecimal or numbers beyond `f64`.
+    /// Accepts `12`, `-1.5`, `3e5`, `0x1p3` and `inf`, but not whitespace, NaN or numbers beyond `f64`.
     pub fn parse(bytes: &[u8]) -> Option<Decimal> {
         let text = std::str::from_utf8(bytes).ok()?;
         // `parse` accepts the same syntax as strtod except hexadecimal. NaN is rejected below.
-        let float: f64 = text.parse().ok()?;
+        let Ok(float) = text.parse::<f64>() else {
+            return Decimal::parse(format!("{:e}", parse_hexadecimal(text)?).as_bytes());
+        };
         let spelled_out = text.trim_start_matches(['+', '-']).starts_with(['i', 'I']);
         if float.is_nan() || (float.is_infinite() && !spelled_out) {
             return None;
@@ -93,6 +95,21 @@ impl Decimal {
             places => format!("{sign}{integer}.{places}"),
         }
     }
+}
+
+/// Parses a finite number such as `-0x1.8p3`.
+fn parse_hexadecimal(text: &str) -> Option<f64> {
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let digits = unsigned.strip_prefix("0x").or_else(|| unsigned.strip_prefix("0X"))?;
+    let (mantissa, exponent) = digits.split_once(['p', 'P']).unwrap_or((digits, "0"));
+    let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let mut digits = integer.chars().chain(fraction.chars()).map(|digit| digit.to_digit(16));
+    let first = u128::from(digits.next()??);
+    let mantissa = digits.try_fold(first, |sum, digit| Some(sum.checked_mul(16)? + u128::from(digit?)))?;
+    let exponent = exponent.parse::<i32>().ok()?.checked_sub(i32::try_from(4 * fraction.len()).ok()?)?;
+    // In two steps, because the power of two alone may be out of range.
+    let magnitude = mantissa as f64 * 2f64.powi(exponent / 2) * 2f64.powi(exponent - exponent / 2);
+    magnitude.is_finite().then_some(if text.starts_with('-') { -magnitude } else { magnitude })
 }
 
 /// Converts a finite decimal to units of 10^-17, rounded half to even; `None` if it does not fit.
@@ -168,7 +185,9 @@ mod tests {
         let largest = sum("1701411834604692317316.873037158841057279", "0");
         assert!(largest.as_ref().is_none_or(|text| text.contains("70141183460469")), "{largest:?}");
         assert_eq!(sum("inf", "1"), None);
-        for text in ["", " 1", "1 ", "nan", "abc", "1e", "1e400", "0x10", "--1", "."] {
+        for text in
+            ["", " 1", "1 ", "nan", "abc", "1e", "1e400", "0x", "0x1p", "0x+1", "0x1p9999", "--1", "."]
+        {
             assert!(Decimal::parse(text.as_bytes()).is_none(), "{text}");
         }
     }

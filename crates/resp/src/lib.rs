@@ -24,5 +24,5 @@ pub use encode::{Protocol, encode, encode_request};
 pub use escape::{Escaped, Printable};
 pub use limits::{Limits, ProtocolError};
 pub use reply::ValueDecoder;
-pub use request::{RequestDecoder, UNAUTHENTICATED_ARGUMENTS, UNAUTHENTICATED_BULK_BYTES};
+pub use request::{Oversized, RequestDecoder, UNAUTHENTICATED_ARGUMENTS, UNAUTHENTICATED_BULK_BYTES};
 pub use value::Value;

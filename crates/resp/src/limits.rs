@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// Limits on one request. A connection that exceeds one gets an error and is closed.
+/// Limits on one request.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Redis: `proto-max-bulk-len`, 512 MiB.

@@ -20,6 +20,9 @@ pub const UNAUTHENTICATED_ARGUMENTS: usize = 10;
 /// The limit in Redis.
 pub const UNAUTHENTICATED_BULK_BYTES: usize = 16384;
 
+/// A longer argument is taken for a damaged header: skipping it would swallow the requests behind it.
+const MAX_SKIPPED_BYTES: usize = 1 << 30;
+
 const MAX_RETAINED_SPANS: usize = 1024;
 
 #[derive(Debug)]
@@ -32,6 +35,27 @@ pub struct RequestDecoder {
     spans: Vec<(usize, usize)>,
     searched: usize,
     failure: Option<ProtocolError>,
+    /// The unread rest of a request that exceeds a size limit.
+    oversized: Option<Remainder>,
+}
+
+/// A request that exceeds [`Limits::bulk_bytes`] or [`Limits::request_bytes`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Oversized {
+    /// The request's first argument.
+    pub name: Bytes,
+    /// The length of the argument at which the limit was exceeded.
+    pub argument_bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Remainder {
+    /// The offset of the argument that exceeded the limit, until the bytes before it are dropped.
+    begin: usize,
+    /// The unread bytes of the current argument; `None` before its header.
+    bytes: Option<usize>,
+    /// Includes the current argument.
+    arguments: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +77,12 @@ impl RequestDecoder {
             spans: Vec::new(),
             searched: 0,
             failure: None,
+            oversized: None,
         }
+    }
+
+    pub fn limits(&self) -> &Limits {
+        &self.limits
     }
 
     pub fn set_limits(&mut self, limits: Limits) {
@@ -71,7 +100,8 @@ impl RequestDecoder {
     }
 
     /// `None` if more input is needed. Skips empty commands. Between calls, the caller may only append to
-    /// `buffer`. After an error, every call returns the same error.
+    /// `buffer`. After an error, every call returns the same error, unless
+    /// [`skip_oversized`](Self::skip_oversized) recovers from it.
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
@@ -83,7 +113,55 @@ impl RequestDecoder {
         outcome
     }
 
+    /// Recovers from the last error if its cause was a well-formed request that exceeds a size limit. Later
+    /// calls of `decode` drop the rest of that request as it arrives, and continue with the next one.
+    pub fn skip_oversized(&mut self, buffer: &mut BytesMut) -> Option<Oversized> {
+        let remainder = self.oversized.as_mut().filter(|remainder| remainder.begin > 0)?;
+        let &(begin, end) = self.spans.first()?;
+        let oversized =
+            Oversized { name: Bytes::copy_from_slice(&buffer[begin..end]), argument_bytes: remainder.bytes? };
+        let end = std::mem::take(&mut remainder.begin);
+        self.finish(buffer, end);
+        (self.spans, self.failure) = (Vec::new(), None);
+        Some(oversized)
+    }
+
+    /// Returns true once the oversized request has ended.
+    #[cold]
+    fn drop_remainder(&mut self, buffer: &mut BytesMut) -> Result<bool, ProtocolError> {
+        while let Some(rest) = self.oversized.as_mut().filter(|rest| rest.arguments > 0) {
+            let Some(bytes) = &mut rest.bytes else {
+                let Some(&marker) = buffer.first() else { return Ok(false) };
+                match (marker, line::length(buffer, 0, &mut self.searched, self.limits.inline_bytes)) {
+                    (b'$', Length::Incomplete) => return Ok(false),
+                    (b'$', Length::Parsed(length, begin))
+                        if (0..=MAX_SKIPPED_BYTES as i64).contains(&length) =>
+                    {
+                        (rest.bytes, self.searched) = (Some(length as usize), 0);
+                        buffer.advance(begin);
+                        continue;
+                    }
+                    _ => return Err(ProtocolError::new("invalid bulk length")),
+                }
+            };
+            let dropped = buffer.len().min(*bytes);
+            buffer.advance(dropped);
+            *bytes -= dropped;
+            match buffer.get(..2) {
+                None => return Ok(false),
+                Some(b"\r\n") => buffer.advance(2),
+                Some(_) => return Err(ProtocolError::new("expected CRLF at the end of a bulk string")),
+            }
+            (rest.bytes, rest.arguments) = (None, rest.arguments - 1);
+        }
+        self.oversized = None;
+        Ok(true)
+    }
+
     fn next_command(&mut self, buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
+        if self.oversized.is_some() && !self.drop_remainder(buffer)? {
+            return Ok(None);
+        }
         loop {
             let array = match (self.array, buffer.first()) {
                 (Some(array), _) => array,
@@ -168,7 +246,13 @@ impl RequestDecoder {
         }
         match line::length(bytes, array.position, &mut self.searched, self.limits.inline_bytes) {
             Length::Parsed(length, begin) => {
-                self.check_bulk(length, begin).map(|length| Some((length, begin)))
+                let checked = self.check_bulk(length, begin);
+                if checked.is_err() && self.authenticated && (0..=MAX_SKIPPED_BYTES as i64).contains(&length)
+                {
+                    let bytes = Some(length as usize);
+                    self.oversized = Some(Remainder { begin, bytes, arguments: array.missing });
+                }
+                checked.map(|length| Some((length, begin)))
             }
             Length::Incomplete => Ok(None),
             Length::TooLong => Err(ProtocolError::new("too big bulk count string")),

@@ -146,6 +146,25 @@ pub struct StreamMetadata {
     pub next_number: u64,
 }
 
+impl StreamMetadata {
+    /// The 1-based position of `id` among all entries ever added, if it can be determined: for deleted
+    /// entries only the greatest id is recorded. `first` finds the stream's first entry.
+    pub fn ordinal_of(&self, id: Id, first: impl FnOnce() -> Option<Id>) -> Option<u64> {
+        let StreamMetadata { last, deleted, length, added, .. } = *self;
+        if added == 0 || id == last || length == 0 && id < last {
+            return Some(added);
+        }
+        let first = first()?;
+        let has_no_gaps = deleted < first;
+        match id {
+            _ if id > last || !has_no_gaps => None,
+            _ if id < first => Some(added.saturating_sub(length)),
+            _ if id == first => Some(added.saturating_sub(length).saturating_add(1)),
+            _ => None,
+        }
+    }
+}
+
 impl VarintFields<7> for StreamMetadata {
     fn numbers(&self) -> [u64; 7] {
         let StreamMetadata { last, deleted, length, added, next_number } = *self;

@@ -1,4 +1,4 @@
-//! `BITFIELD`, which treats a string as an array of arbitrary-width integers, and `BITOP`.
+//! `BITFIELD`, which treats a string as an array of arbitrary-width integers.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -229,50 +229,4 @@ fn first_bit(offset: &[u8], width: Width, is_changed: bool) -> Result<u64, Value
     let more = if is_changed { u64::from(width.bits) - 1 } else { 0 };
     let fits = |first: &u64| first.saturating_add(more) / 8 < MAX_STRING_BYTES;
     first.and_then(|first| u64::try_from(first).ok()).filter(fits).ok_or(errors::BIT_OFFSET)
-}
-
-pub(crate) fn bitop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    let (operation, target, sources) = (&arguments[1], &arguments[2], &arguments[3..]);
-    let join: fn(u8, u8) -> u8 = match () {
-        _ if is_word(operation, "and") => |one, other| one & other,
-        _ if is_word(operation, "or") => |one, other| one | other,
-        _ if is_word(operation, "xor") => |one, other| one ^ other,
-        _ if is_word(operation, "not") => |one, _| !one,
-        _ => return Err(errors::SYNTAX),
-    };
-    if is_word(operation, "not") && sources.len() > 1 {
-        return Err(errors::BITOP_NOT);
-    }
-    let mut strings = Vec::with_capacity(sources.len());
-    for key in sources {
-        strings.push(context.string(key)?);
-    }
-    let longest = strings.iter().flatten().map(FoundString::len).max().unwrap_or(0) as usize;
-    let lengths = strings.iter().map(|found| found.as_ref().map_or(0, FoundString::len) as usize);
-    // Combining 16 bytes costs about as much as one collection element.
-    super::repeated_keys::check(sources, lengths.clone().map(|length| length / 16))?;
-    let shortest = lengths.min().unwrap_or(0);
-    // The sources may be many and long, so only the first is copied.
-    let mut strings = strings.into_iter();
-    let first = strings.next().flatten();
-    let mut joined = first.map_or_else(Vec::new, |found| found.bytes().into_owned());
-    joined.resize(longest, 0);
-    if is_word(operation, "not") {
-        joined.iter_mut().for_each(|byte| *byte = !*byte);
-    }
-    for string in strings {
-        let string = string.as_ref().map(FoundString::bytes).unwrap_or_default();
-        joined.iter_mut().zip(string.iter()).for_each(|(byte, other)| *byte = join(*byte, *other));
-    }
-    // Shorter strings count as zero-padded, which affects only AND.
-    if is_word(operation, "and") {
-        joined[shortest..].fill(0);
-    }
-    let existed = context.find(target).is_some();
-    match joined.is_empty() {
-        true if existed => context.delete(target),
-        true => {}
-        false => context.set(target, &joined, None),
-    }
-    Ok(Value::Integer(longest as i64))
 }

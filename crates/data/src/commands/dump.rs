@@ -4,6 +4,7 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use super::{hyperloglog, integer, is_word, list};
+use crate::collection::Kind;
 use crate::context::Context;
 use crate::rdb::Restored;
 use crate::view::{Found, FoundString};
@@ -28,6 +29,9 @@ pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
         return Err(errors::NEGATIVE_TTL);
     }
     let restored = rdb::read(bytes, list::positions(context))?;
+    if context.merges() && matches!(restored, Restored::Collection(Kind::Stream, _)) {
+        return Err(errors::NO_MERGED_STREAMS);
+    }
     let start_ms = if options.is_absolute { context.ahead_ms } else { context.now_ms };
     let end_ms =
         ttl_ms.checked_add(start_ms as i64).ok_or_else(|| errors::invalid_expire_time(context.name))?;

@@ -3,8 +3,8 @@
 //! returns the reply.
 //!
 //! Intentional differences from Redis:
-//! - `INCRBYFLOAT` uses exact decimal arithmetic, whereas Redis rounds in 80-bit floating point. It accepts
-//!   neither hexadecimal nor numbers outside the range of `f64`.
+//! - `INCRBYFLOAT` uses exact decimal arithmetic, whereas Redis rounds in 80-bit floating point. It refuses
+//!   numbers outside the range of `f64`.
 //! - `OBJECT ENCODING` reports the encoding that Redis would choose for a newly set value; in Redis it also
 //!   depends on the value's history. `OBJECT REFCOUNT` is 1 and `OBJECT IDLETIME` is 0: neither is tracked.
 //! - A key expires exactly at its expiry time, whereas Redis keeps it for the rest of that millisecond. `SET`
@@ -26,6 +26,7 @@
 
 pub(crate) mod bit;
 pub(crate) mod bitfield;
+pub(crate) mod bitop;
 pub(crate) mod blocking;
 pub(crate) mod compare;
 pub(crate) mod conflict;
@@ -42,6 +43,7 @@ pub(crate) mod inspect;
 pub(crate) mod keyspace;
 pub(crate) mod lcs;
 pub(crate) mod list;
+pub(crate) mod migrate;
 pub(crate) mod multi_key;
 mod random;
 mod repeated_keys;

@@ -88,6 +88,10 @@ impl<'a> Options<'a> {
     }
 }
 
+pub(crate) fn count_of(arguments: &[Bytes]) -> Result<usize, Value> {
+    Ok(Options::parse(&arguments[2..])?.count)
+}
+
 pub(crate) fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let (KeyLocation { keyspace, .. }, from) = parse_cursor(&arguments[1])?;
     let options = Options::parse(&arguments[2..])?;

@@ -142,3 +142,60 @@ fn restore_handles_extreme_ttls() {
         ("RESTORE k -1 x", "-ERR Invalid TTL value, must be >= 0"),
     ]);
 }
+
+#[test]
+fn bitop_compares_the_first_source_with_the_others() {
+    // In binary, the first bytes are 0110 0001, 0110 0011 and 0100 0110.
+    expect(&[
+        ("MSET a a b cc c FFF", "+OK"),
+        ("BITOP DIFF d c a b", ":3"),
+        ("BITFIELD d GET u24 0", &format!("*1 :{}", 0x04_04_46)),
+        ("BITOP DIFF1 d a b c", ":3"),
+        ("BITFIELD d GET u24 0", &format!("*1 :{}", 0x06_67_46)),
+        ("BITOP ANDOR d b a c", ":3"),
+        ("BITFIELD d GET u24 0", &format!("*1 :{}", 0x63_42_00)),
+        ("BITOP ONE d a b c missing", ":3"),
+        ("BITFIELD d GET u24 0", &format!("*1 :{}", 0x04_25_46)),
+        ("BITOP ONE d missing", ":0"),
+        ("EXISTS d", ":0"),
+        ("BITOP andor d a", "-ERR BITOP ANDOR must be called with at least two source keys."),
+    ]);
+}
+
+#[test]
+fn aggregate_count_adds_the_weights() {
+    expect(&[
+        ("ZADD y 5 a 6 b", ":2"),
+        ("ZADD z inf b 8 c", ":2"),
+        ("ZUNION 2 y z AGGREGATE COUNT WITHSCORES", "*6 $1 a $1 1 $1 c $1 1 $1 b $1 2"),
+        ("ZINTERSTORE x 2 y z WEIGHTS 2 10 AGGREGATE COUNT", ":1"),
+        ("ZSCORE x b", "$2 12"),
+    ]);
+}
+
+#[test]
+fn floats_may_be_hexadecimal() {
+    expect(&[
+        ("INCRBYFLOAT k 0x10", "$2 16"),
+        ("INCRBYFLOAT k -0X1.8p-1", "$5 15.25"),
+        ("BLPOP list 0x7FFFFFFFFFFFFF", "-ERR timeout is out of range"),
+    ]);
+}
+
+#[test]
+fn geosearch_finds_the_members_in_a_polygon() {
+    expect(&[
+        ("GEOADD g 13.361389 38.115556 P 15.087269 37.502669 C 14 37 X -170 -80 S", ":4"),
+        (
+            "GEOSEARCH g BYPOLYGON 3 12 36 16 36 16 39 ASC WITHDIST",
+            "*2 *2 $1 X $10 57682.4037 *2 $1 C $10 66688.5283",
+        ),
+        ("GEOSEARCH g BYPOLYGON 5 12 36 16 36 16 39 14 36.5 12 39 ASC", "*1 $1 C"),
+        ("GEOSEARCHSTORE all g BYPOLYGON 4 -179 -85 179 -85 179 85 -179 85", ":4"),
+        (
+            "GEOSEARCH g BYPOLYGON 4 12 36 16 36 16 39",
+            "-ERR GEOSEARCH BYPOLYGON must have at least 3 vertices",
+        ),
+        ("GEOSEARCH g FROMMEMBER P BYPOLYGON 3 12 36 16 36 16 39", "-ERR syntax error"),
+    ]);
+}

@@ -198,7 +198,6 @@ pub(crate) fn read(payload: &Bytes, positions: impl Iterator<Item = Vec<u8>>) ->
     };
     let (mut reader, value_type) = Reader::for_payload(payload).map_err(reply)?;
     let unsupported = match &value_type {
-        Type::Collection(Kind::Stream) => Some("a stream"),
         Type::ExpiringHash => Some("a hash with field expiry"),
         Type::Other(description) => Some(&description[..]),
         Type::String | Type::Collection(_) => None,

@@ -66,8 +66,7 @@ fn redis_and_valkey_payloads_decode() {
         }
     }
     let stream = "130110000000000000000100000000000000011d1d0000000a0001010001010181660200010201000100018176020401ff0101010101000001000a00ff55ab626ac035db";
-    let Err(Value::Error(reason)) = decode(&unhex(stream)) else { panic!("streams are refused") };
-    assert!(reason.contains("a stream"), "{reason}");
+    assert!(matches!(decode(&unhex(stream)), Ok(Restored::Collection(Kind::Stream, _))));
 }
 
 #[test]

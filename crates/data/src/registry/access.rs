@@ -86,6 +86,7 @@ pub fn access(command: &Command, arguments: &[Bytes], nth: usize) -> Access {
         | "pexpireat"
         | "psetex"
         | "restore"
+        | "restore-asking"
         | "rpush"
         | "rpushx"
         | "sadd"
@@ -116,6 +117,7 @@ pub fn access(command: &Command, arguments: &[Bytes], nth: usize) -> Access {
         "exists" | "touch" | "type" | "strlen" | "llen" | "scard" | "xlen" | "zcard" | "hlen" | "hexists"
         | "hstrlen" | "sismember" | "watch" | "memory|usage" | "object|encoding" | "object|freq"
         | "object|idletime" | "object|refcount" => NOTHING,
+        "migrate" => BOTH,
         "eval_ro" | "evalsha_ro" | "fcall_ro" => READS,
         _ => {
             if row.kind == Kind::Write {
@@ -188,6 +190,7 @@ mod tests {
             [WRITES, BOTH, BOTH]
         );
         assert_eq!(accesses("SET a 1 IFDNE x"), [BOTH]);
+        assert_eq!(accesses("MIGRATE host 1  0 0 AUTH KEYS KEYS a b"), [BOTH, BOTH]);
         assert_eq!(accesses("MEMORY USAGE a"), [NOTHING]);
         assert_eq!(accesses("OBJECT ENCODING a"), [NOTHING]);
         assert_eq!(accesses("EXISTS a b"), [NOTHING, NOTHING]);

@@ -41,7 +41,9 @@ fn rows_are_complete() {
         );
         assert_eq!(
             row.kind == Kind::Write,
-            row.has_flag("write") && row.name != "idempotent" && row.group != "scripting"
+            row.has_flag("write")
+                && !matches!(row.name, "idempotent" | "migrate")
+                && row.group != "scripting"
                 || runs_others
                 || row.name == "xgroup",
             "{}",

@@ -186,6 +186,9 @@ pub fn keys_of(command: &Command, arguments: &[Bytes]) -> Result<ArgumentIndexes
     if row.streams {
         return Ok(stream::key_indexes(arguments));
     }
+    if row.kind == Kind::Server && row.name == "migrate" {
+        return Ok(crate::MigrateOptions::parse(arguments)?.keys.collect());
+    }
     let Keys { first, last, step } = row.keys;
     let mut counted = counted_keys(row, arguments);
     if first == 0 {
@@ -294,6 +297,11 @@ pub fn common_location(
 
 pub fn scan_cursor(location: KeyLocation) -> u64 {
     scan::cursor_of_location(location)
+}
+
+/// The `COUNT` of a `SCAN`, or the error in its options.
+pub fn scan_count(arguments: &[Bytes]) -> Result<usize, Value> {
+    scan::count_of(arguments)
 }
 
 /// For `COMMAND GETKEYS`.

@@ -21,6 +21,7 @@ pub use found::{Found, FoundString};
 use pending::Layer;
 pub use pending::Pending;
 
+use crate::collection::Kind;
 use crate::crdt::view::{Scratch, visible_kind, visible_value};
 use crate::crdt::{CrdtKind, Dot, MergedTable};
 use crate::entry::ValueRef;
@@ -42,6 +43,8 @@ pub struct View<'a> {
     /// Set while replaying an append-only file of Redis, which records every expiry as a deletion. Keys then
     /// outlive their expiry, since a later command may extend it.
     pub keeps_expired: bool,
+    /// `stream-node-max-entries`: the step of approximate trimming, or 0 for the default.
+    pub trim_step: usize,
     /// A script may construct key names, but can access only keys located with its declared keys.
     pub locator: &'a dyn KeyLocator,
     /// For CRDT tables: the dot of the mutation being prepared, the table, and space for rendered values.
@@ -53,7 +56,17 @@ pub struct View<'a> {
 impl<'a> View<'a> {
     pub fn new(table: &'a Table, pending: Option<&'a Pending>, now_ms: u64) -> Self {
         let (ahead_ms, crdt, slots) = (0, None, table.slots());
-        View { table, pending, now_ms, ahead_ms, keeps_expired: false, locator: ONE_KEYSPACE, crdt, slots }
+        View {
+            table,
+            pending,
+            now_ms,
+            ahead_ms,
+            keeps_expired: false,
+            trim_step: 0,
+            locator: ONE_KEYSPACE,
+            crdt,
+            slots,
+        }
     }
 
     /// `dot` identifies the mutation being prepared, if any.
@@ -67,6 +80,7 @@ impl<'a> View<'a> {
             now_ms,
             ahead_ms,
             keeps_expired: false,
+            trim_step: 0,
             locator: ONE_KEYSPACE,
             crdt,
             slots,
@@ -88,6 +102,14 @@ impl<'a> View<'a> {
 
     pub(crate) fn dot(&self) -> Option<Dot> {
         self.crdt.as_ref().map(|(dot, ..)| *dot)
+    }
+
+    /// The number of elements at `key`, even if it has expired, or 0 if it is not of this kind.
+    pub fn element_count(&self, key: &[u8], kind: Kind) -> usize {
+        match self.find(None, key) {
+            Some(Found::Collection(found)) if found.kind == kind => found.len(),
+            _ => 0,
+        }
     }
 
     /// Returns the value of `key` after the pending writes and those in `own`, even if it has expired.

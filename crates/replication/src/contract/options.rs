@@ -1,6 +1,7 @@
 //! The configuration of a shard and its replicas.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use consort_core::{NodeId, Time};
@@ -52,6 +53,8 @@ pub struct Options {
     /// that.
     pub ship_interval: Duration,
     pub notification_filter: Arc<SharedNotificationFilter>,
+    /// [`View::trim_step`](consort_data::View::trim_step), which may change at any time.
+    pub trim_step: Arc<AtomicUsize>,
     /// Whether the node asked to be rebuilt and may still be admitted, which would discard its data. Its
     /// merged replicas then serve no requests until [`Input::RebuildWithdrawn`](super::Input).
     pub rebuild_pending: bool,
@@ -86,6 +89,7 @@ impl Options {
             commit_delay: Options::COMMIT_DELAY,
             ship_interval: Options::SHIP_INTERVAL,
             notification_filter: Arc::default(),
+            trim_step: Arc::default(),
             rebuild_pending: false,
             announce_applied: false,
             planted: None,

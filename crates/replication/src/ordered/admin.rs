@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use consort_core::Now;
+use consort_data::View;
 use consort_resp::Value;
 
 use super::Replica;
@@ -30,14 +31,8 @@ impl Replica {
                     requester: work.requester,
                     until: now.time + left,
                 };
-                self.blocked.block(
-                    client,
-                    waited,
-                    self.state.table(),
-                    self.proposals.pending(),
-                    now.time,
-                    outbox,
-                );
+                let view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
+                self.blocked.block(client, waited, &view, now.time, outbox);
             }
             Call::Admin(Admin::Transfer { to }) => {
                 let reply = match self.raft.transfer(*to, now.time) {

@@ -1,8 +1,8 @@
 //! Applies committed entries and answers the requests that wait for them.
 
 use consort_core::{Entry, EntryKind, Now, planted};
-use consort_data::Table;
 use consort_data::table::Hint;
+use consort_data::{Table, View};
 use consort_raft::Bug;
 
 use super::Replica;
@@ -107,7 +107,10 @@ impl Replica {
             );
         }
         if let Some(mutation) = &payload.mutation {
-            self.blocked.wake(mutation, self.state.table(), self.raft.is_leader(), outbox);
+            if !self.blocked.is_empty() && self.raft.is_leader() {
+                let view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
+                self.blocked.on_applied(mutation, &view, now.time, outbox);
+            }
             if let Some(changes) = &mut self.changes {
                 changes.record(entry.index, mutation, now.time);
             }

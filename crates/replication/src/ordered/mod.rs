@@ -355,7 +355,10 @@ impl Replica {
             }
         }
         self.acks.answer_due(&self.raft, now.time, outbox);
-        self.blocked.time_out(now.time, outbox);
+        if !self.blocked.is_empty() {
+            let view = consort_data::View::new(self.state.table(), Some(self.proposals.pending()), 0);
+            self.blocked.finish(&view, now.time, outbox);
+        }
         if self.tap.is_some() {
             self.finish_tap(now, outbox);
         }

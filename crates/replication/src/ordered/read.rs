@@ -408,7 +408,8 @@ impl Replica {
         // Later requests must not see an earlier time, even if the clock goes back.
         self.state.observe(clock_ms, now.time);
         let mut min_index = self.raft.commit();
-        if ordered {
+        // A client that has pushed an element must see that a blocked client took it.
+        if ordered || self.blocked.has_pending_pop(self.state.applied()) {
             min_index = min_index.max(self.pending_position(&work.call));
         }
         if min_index <= self.state.applied() {

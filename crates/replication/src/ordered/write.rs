@@ -168,6 +168,7 @@ impl Replica {
         if prepared.mutation.is_none() && token.is_none() {
             // Nothing changes, so nothing is logged, but the reply must be confirmed like a read.
             let min_index = if self.proposals.pending().is_empty() { 0 } else { self.raft.last_index() };
+            self.wake_blocked(&work, None, now, outbox);
             return self.confirm(work, prepared.reply, min_index, now, outbox);
         }
         let index = self.raft.last_index() + 1;
@@ -181,6 +182,7 @@ impl Replica {
         let locations = self.conservative_locations(placement);
         let mut view = View::new(self.state.table(), Some(self.proposals.pending()), stamp.time_ms);
         (view.ahead_ms, view.locator) = (self.state.clock().ahead_ms(now), &locations);
+        view.trim_step = self.options.trim_step.load(std::sync::atomic::Ordering::Relaxed);
         match call {
             Call::Command { command, arguments, .. } => {
                 consort_data::prepare(command, arguments, &view, stamp)
@@ -251,6 +253,7 @@ impl Replica {
                 if let Some(mutation) = &mutation {
                     self.record_proposed(index, mutation);
                 }
+                self.wake_blocked(&work, mutation.as_ref().map(|mutation| (index, mutation)), now, outbox);
                 if let Some(token) = token {
                     self.proposals.record_token(token, index);
                 }
@@ -332,6 +335,20 @@ impl Replica {
     fn record_proposed(&mut self, index: u64, mutation: &Mutation) {
         self.proposals.record_mutation(index, mutation, self.state.table(), self.raft.group());
         self.watched.record(index, mutation);
+    }
+
+    #[inline]
+    fn wake_blocked(
+        &mut self,
+        work: &Work,
+        proposed: Option<(u64, &Mutation)>,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
+        if !self.blocked.is_empty() {
+            let view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
+            self.blocked.on_write((work.requester, &work.call), proposed, &view, now.time, outbox);
+        }
     }
 
     pub(super) fn may_delete(&self) -> bool {

@@ -200,3 +200,36 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn oversized_requests_are_skipped_without_being_buffered() {
+    let limits = Limits { bulk_bytes: 100, request_bytes: 300, ..Limits::default() };
+    // The payloads look like requests, and must never be run.
+    let payload = |count: usize| "PING\r\n".repeat(count);
+    let bulk = |text: &str| format!("${}\r\n{text}\r\n", text.len());
+    let long = format!("*4\r\n{}{}{}{}", bulk("SET"), bulk(&payload(900)), bulk(&payload(50)), bulk(""));
+    let many = format!("*31\r\n{}{}", bulk("DEL"), bulk(&payload(10)).repeat(30));
+    let input = format!("A\r\n{long}B\r\n{many}C\r\n");
+    for piece in [1, 2, 7, 64, 10_000] {
+        let (mut decoder, mut buffer) = (RequestDecoder::new(limits), BytesMut::new());
+        let mut seen = Vec::new();
+        for bytes in input.as_bytes().chunks(piece) {
+            buffer.extend_from_slice(bytes);
+            while let Some(outcome) = decoder.decode(&mut buffer).transpose() {
+                seen.push(match outcome {
+                    Ok(command) => command[0].clone(),
+                    Err(_) => decoder.skip_oversized(&mut buffer).expect("the request is well formed").name,
+                });
+            }
+            assert!(buffer.len() <= limits.request_bytes + 10);
+        }
+        assert_eq!(seen, ["A", "SET", "B", "DEL", "C"], "in pieces of {piece}");
+    }
+    for (is_authenticated, length) in [(true, "2000000000"), (true, "-5"), (false, "200")] {
+        let mut decoder = RequestDecoder::new(limits);
+        decoder.set_authenticated(is_authenticated);
+        let mut buffer = BytesMut::from(format!("*2\r\n$3\r\nGET\r\n${length}\r\n").as_bytes());
+        assert!(decoder.decode(&mut buffer).is_err());
+        assert_eq!(decoder.skip_oversized(&mut buffer), None, "{length}");
+    }
+}

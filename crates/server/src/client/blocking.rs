@@ -51,6 +51,7 @@ pub async fn run(
         Err(reply) => reply,
     };
     client.mark_active();
+    client.set_awaited_keys(Vec::new(), false);
     client.set_blocked(false);
     pipeline.borrow_mut().complete(slot, 0, reply);
     if waiting.command.is_read() {
@@ -80,6 +81,7 @@ async fn wait(
             (reply, _) => return reply,
         };
         if !client.is_blocked() {
+            client.set_awaited_keys(blocking.keys.clone(), command.name == "xreadgroup");
             client.set_blocked(true);
         }
         let waited = monotonic_ms().saturating_sub(started_ms);

@@ -7,8 +7,8 @@
 //!
 //! Backpressure: the number and size of commands in flight are limited, and no input is read while too many
 //! reply bytes are unsent. For a client that sends everything before reading, replies may accumulate up to a
-//! higher limit; if it still reads nothing for a while, it is disconnected. An oversized or malformed request
-//! gets an error and closes the connection.
+//! higher limit; if it still reads nothing for a while, it is disconnected. An oversized request gets an
+//! error and is skipped; a malformed one gets an error and closes the connection.
 
 use std::future::Future;
 use std::net::TcpStream;
@@ -274,6 +274,10 @@ impl Connection {
                 Ok(None) => break,
                 Err(error) => {
                     self.dispatch.context().stats.protocol_errors.add(1);
+                    if let Some(oversized) = self.decoder.skip_oversized(&mut self.input) {
+                        self.dispatch.refuse_oversized(&oversized, self.decoder.limits());
+                        continue;
+                    }
                     let text = format!("ERR {error}");
                     let reply_mode = ReplyStyle { protocol: self.dispatch.protocol(), silent: false };
                     self.pipeline.borrow_mut().ready(reply_mode, Value::error(text));

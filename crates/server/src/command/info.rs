@@ -142,6 +142,10 @@ fn clients(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("blocked_clients", context.clients.blocked());
     lines.add("tracking_clients", all.iter().filter(|client| client.is_tracking()).count());
     lines.add("clients_in_timeout_table", 0);
+    for (name, on_deletion) in [("total_blocking_keys", false), ("total_blocking_keys_on_nokey", true)] {
+        let keys = all.iter().flat_map(|client| client.awaited_keys(on_deletion));
+        lines.add(name, keys.collect::<std::collections::BTreeSet<_>>().len());
+    }
 }
 
 fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
@@ -212,6 +216,7 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("pubsub_patterns", context.channels.names(ChannelKind::Patterns).len());
     lines.add("oom_refusals", stats.errors().get("OOM").copied().unwrap_or(0));
     lines.add("latest_fork_usec", 0);
+    lines.add("migrate_cached_sockets", 0);
 }
 
 /// Each node leads some partitions, so it reports itself as a master with the other nodes as replicas.

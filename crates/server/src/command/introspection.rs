@@ -109,7 +109,7 @@ fn describe(command: &Command) -> Value {
 
 /// Redis' access flags for a command's keys, other than a `STORE` destination.
 fn access(command: &Command) -> Value {
-    let is_changed = command.kind == Kind::Write && command.stores == 0;
+    let is_changed = (command.kind == Kind::Write && command.stores == 0) || command.name == "migrate";
     let words: &[&'static str] = if is_changed { &["RW", "access", "update"] } else { &["RO", "access"] };
     Value::Set(words.iter().map(|word| simple(*word)).collect())
 }
@@ -134,6 +134,10 @@ fn key_specifications(command: &Command) -> Vec<Value> {
         // The keys are the first half of the arguments after `STREAMS`.
         let keyword = ("keyword", map([("keyword", bulk("STREAMS")), ("startfrom", integer(1))]));
         specifications.push(specification(access(command), keyword, range(-1, 1, 2)));
+    }
+    if command.name == "migrate" {
+        let keyword = ("keyword", map([("keyword", bulk("KEYS")), ("startfrom", integer(-2))]));
+        specifications.push(specification(access(command), keyword, range(-1, 1, 0)));
     }
     if command.numkeys > 0 {
         let step = integer(command.numkeys_step);

@@ -364,7 +364,7 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "limits.bulk_bytes",
-        about: "The maximum size of a key or value. A longer one gets an error and its connection is closed. \
+        about: "The maximum size of a key or value. A command with a longer one gets an error. \
              A write is sent to followers in one piece and delays the heartbeats behind it: at 1 Gbit/s, \
              32MiB take as long as the default election timeout, which would trigger an election in every \
              partition that the node leads.",

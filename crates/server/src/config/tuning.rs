@@ -1,9 +1,12 @@
-//! Redis' encoding and tuning parameters, which have no effect in Consort.
+//! Redis' encoding and tuning parameters, which have no effect in Consort, except that
+//! `stream-node-max-entries` sets the step of approximate trimming as it does in Redis.
 //!
 //! Set-up scripts and operators' tools set them, so `CONFIG SET` checks and remembers their values. A
 //! parameter that promises a visible behaviour does not belong here.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::base::sync::Mutex;
 use crate::config::units::parse_bytes;
@@ -119,15 +122,22 @@ pub fn integer_between(value: &str, low: i64, high: i64) -> Result<i64, String> 
 
 /// The values that `CONFIG SET` has changed.
 #[derive(Debug, Default)]
-pub struct TuningValues(Mutex<BTreeMap<&'static str, String>>);
+pub struct TuningValues {
+    values: Mutex<BTreeMap<&'static str, String>>,
+    /// `stream-node-max-entries`, or 0 while it is unchanged.
+    pub trim_step: Arc<AtomicUsize>,
+}
 
 impl TuningValues {
     pub fn get(&self, parameter: &Tuning) -> String {
-        self.0.lock().get(parameter.names[0]).map_or(parameter.default, String::as_str).to_owned()
+        self.values.lock().get(parameter.names[0]).map_or(parameter.default, String::as_str).to_owned()
     }
 
     pub fn set(&self, parameter: &Tuning, value: String) {
-        self.0.lock().insert(parameter.names[0], value);
+        if parameter.names == ["stream-node-max-entries"] {
+            self.trim_step.store(value.parse().unwrap_or_default(), Ordering::Relaxed);
+        }
+        self.values.lock().insert(parameter.names[0], value);
     }
 }
 

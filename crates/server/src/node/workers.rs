@@ -202,6 +202,7 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
         hot_reads: config.hot_reads,
         commit_delay: config.timing.commit_delay,
         ship_interval: config.timing.ship_interval,
+        trim_step: node.context.settings.tuning.trim_step.clone(),
         notification_filter: node.context.notification_filter.clone(),
         rebuild_pending: node.pending_rebuild.is_some(),
         founding: founding_catalogue(node),

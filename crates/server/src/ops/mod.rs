@@ -8,6 +8,7 @@ pub mod export;
 pub mod force_failover;
 pub mod import;
 pub mod lost_writes;
+pub mod migrate;
 pub mod prefix_scan;
 pub mod recover;
 pub mod save;

@@ -69,6 +69,8 @@ pub struct Client {
     killed: AtomicBool,
     kill: Notify,
     blocked: AtomicBool,
+    /// The keys of its blocking command, and whether their deletion ends the command.
+    awaited: Mutex<(Vec<Bytes>, bool)>,
     /// A pending `CLIENT UNBLOCK`: 0 for none, otherwise 1 plus the [`Unblock`] value.
     unblock: AtomicUsize,
     unblocked: Notify,
@@ -120,6 +122,7 @@ impl Client {
             killed: AtomicBool::new(false),
             kill: Notify::new(),
             blocked: AtomicBool::new(false),
+            awaited: Mutex::default(),
             unblock: AtomicUsize::new(0),
             unblocked: Notify::new(),
             waiting: AtomicBool::new(false),
@@ -140,6 +143,16 @@ impl Client {
     pub(crate) fn set_blocked(&self, blocked: bool) {
         self.unblock.store(0, Ordering::Release);
         self.blocked.store(blocked, Ordering::Release);
+    }
+
+    pub(crate) fn set_awaited_keys(&self, keys: Vec<Bytes>, ends_on_deletion: bool) {
+        *self.awaited.lock() = (keys, ends_on_deletion);
+    }
+
+    /// With `on_deletion`, only the keys whose deletion ends the command.
+    pub fn awaited_keys(&self, on_deletion: bool) -> Vec<Bytes> {
+        let (keys, ends_on_deletion) = &*self.awaited.lock();
+        if *ends_on_deletion || !on_deletion { keys.clone() } else { Vec::new() }
     }
 
     pub fn is_blocked(&self) -> bool {

@@ -49,6 +49,13 @@ fn hidden(command: &Command, arguments: &[Bytes]) -> std::ops::Range<usize> {
             let auth = arguments.iter().position(|argument| argument.eq_ignore_ascii_case(b"auth"));
             auth.map_or(0..0, |auth| auth + 1..arguments.len())
         }
+        "migrate" => {
+            let is_login =
+                |word: &Bytes| word.eq_ignore_ascii_case(b"auth") || word.eq_ignore_ascii_case(b"auth2");
+            let mut logins = (6..arguments.len()).filter(|index| is_login(&arguments[*index]));
+            let end = |at: usize| at + if arguments[at].eq_ignore_ascii_case(b"auth") { 2 } else { 3 };
+            logins.next().map_or(0..0, |first| first + 1..end(logins.next_back().unwrap_or(first)))
+        }
         _ => 0..0,
     }
 }
@@ -98,6 +105,7 @@ mod tests {
         for words in [
             &[&b"AUTH"[..], b"secret"][..],
             &[b"auth", b"me", b"secret"],
+            &[b"MIGRATE", b"host", b"1", b"key", b"0", b"0", b"AUTH", b"secret", b"AUTH2", b"me", b"secret"],
             &[b"HELLO", b"3", b"AUTH", b"me", b"secret", b"SETNAME", b"x"],
         ] {
             let line = shown(words).expect("it is shown");

@@ -137,6 +137,34 @@ fn blocked_clients_receive_pushed_elements() {
     assert_eq!(client.read().unwrap(), Value::Integer(1));
 }
 
+#[test]
+fn blocked_clients_are_counted_and_served_in_a_chain() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut pusher = cluster.client(0);
+    pusher.call_until_ok("XGROUP CREATE s g $ MKSTREAM");
+    pusher.call("SET string x");
+    let lines = [
+        "BLMOVE a string LEFT LEFT 0",
+        "BLMOVE a b LEFT LEFT 0",
+        "BLMOVE b c LEFT LEFT 0",
+        "XREADGROUP GROUP g c BLOCK 0 STREAMS s >",
+    ];
+    let mut waiting = Vec::new();
+    for line in lines {
+        let mut client = cluster.client(0);
+        client.send(&crate::support::request(line)).unwrap();
+        waiting.push(client);
+        wait_until_blocked(&cluster, 0, waiting.len());
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    let info = text_of(&pusher.call("INFO clients"));
+    assert!(info.contains("total_blocking_keys:3\r\ntotal_blocking_keys_on_nokey:1\r\n"), "{info}");
+    pusher.call("RPUSH a x");
+    assert!(waiting[0].read().unwrap().is_error());
+    assert_eq!([waiting[1].read().unwrap(), waiting[2].read().unwrap()], [bulk("x"), bulk("x")]);
+    assert_eq!(pusher.call("LRANGE c 0 -1"), Value::Array(vec![bulk("x")]));
+}
+
 /// The commands arrive together, so the blocking one is held until the write before it is answered.
 #[test]
 fn pipelined_command_waits_behind_a_blocking_one() {

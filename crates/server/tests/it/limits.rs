@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 
 use consort_resp::Value;
 
-use crate::support::client::{bulk, text_of};
+use crate::support::client::{bulk, is_error, text_of};
 use crate::support::{Client, Cluster, eventually, request, request_of};
 
 fn read_until_closed(client: &mut Client) -> String {
@@ -22,7 +22,7 @@ fn malformed_oversized_and_partial_input_affects_no_other_client() {
         b"*1\r\n$x\r\n",
         b"*-7\r\nfoo\r\n*9999999999999\r\n",
         b"*2\r\n$3\r\nGET\r\n!3\r\nabc\r\n",
-        b"*2\r\n$3\r\nGET\r\n$2000000\r\n",
+        b"*2\r\n$3\r\nGET\r\n$2000000000\r\n",
         b"*2\r\n$3\r\nGETxx$1\r\na\r\n",
         b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$-5\r\n",
         &[b'x'; 70_000],
@@ -47,6 +47,22 @@ fn malformed_oversized_and_partial_input_affects_no_other_client() {
     half.send(&[b'x'; 97]).unwrap();
     half.send(b"\r\n").unwrap();
     assert_eq!(half.read().unwrap(), Value::OK, "a request may arrive slowly");
+}
+
+#[test]
+fn oversized_request_gets_an_error_and_the_connection_continues() {
+    let cluster = Cluster::start(1, "[limits]\nbulk_bytes = \"1MiB\"\nrequest_bytes = \"4MiB\"");
+    let mut client = cluster.client(0);
+    assert_eq!(client.call("SET a 1"), Value::OK);
+    // More than the sockets buffer, so the node must read it all before the client reads the reply.
+    let value = vec![b'x'; 40 << 20];
+    let reply = client.call_args(&[b"SET", b"a", &value, b"EX", b"100"]);
+    assert!(is_error(&reply, "ERR invalid bulk length: an argument has 41943040 bytes"), "{reply:?}");
+    assert_eq!(client.pipeline(&["MULTI".into(), "SET a 2".into()])[0], Value::OK);
+    let reply = client.call_args(&[&[&b"RPUSH"[..], b"{a}l"][..], &[&value[..1 << 20]; 9]].concat());
+    assert!(is_error(&reply, "ERR too big request"), "{reply:?}");
+    assert!(is_error(&client.call("EXEC"), "EXECABORT"));
+    assert_eq!(client.call("GET a"), bulk("1"));
 }
 
 fn peer_port(cluster: &Cluster) -> u16 {

@@ -100,3 +100,13 @@ fn pending_entries_survive_node_failures() {
     );
     assert_eq!(client.call("XLEN s"), Value::Integer(300));
 }
+
+#[test]
+fn stream_node_max_entries_sets_the_step_of_approximate_trimming() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.pipeline(&vec!["XADD s * f v".to_owned(); 30]);
+    assert_eq!(client.call("XTRIM s MAXLEN ~ 5"), Value::Integer(0));
+    assert_eq!(client.call("CONFIG SET stream-node-max-entries 10"), Value::OK);
+    assert_eq!(client.call("XTRIM s MAXLEN ~ 5"), Value::Integer(20));
+}

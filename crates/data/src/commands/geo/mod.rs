@@ -1,14 +1,16 @@
 //! Geospatial commands (`GEOADD`, `GEOSEARCH` and others), which store positions as sorted set scores.
 //!
-//! `point` encodes positions as scores; `search` finds the members within an area.
+//! `point` encodes positions as scores; `search` and `polygon` find the members within an area.
 
 mod point;
+mod polygon;
 mod search;
 
 use bytes::Bytes;
 use consort_resp::Value;
 
 use self::point::Point;
+use self::polygon::{MAX_VERTICES, Polygon};
 use self::search::{Area, Hit, Shape};
 use super::sorted_set::{store_members, zadd};
 use super::{integer, is_word};
@@ -153,6 +155,8 @@ enum Syntax {
 struct Query<'a> {
     center: Option<Center>,
     shape: Option<Shape>,
+    /// Replaces the centre and the shape.
+    polygon: Option<Polygon>,
     /// Metres per distance unit.
     unit_m: f64,
     with_distances: bool,
@@ -176,6 +180,7 @@ impl<'a> Query<'a> {
         let mut query = Query {
             center: None,
             shape: None,
+            polygon: None,
             unit_m: 1.0,
             with_distances: false,
             with_scores: false,
@@ -243,8 +248,22 @@ impl<'a> Query<'a> {
                     query.unit_m = parse_unit(unit)?;
                     query.shape = Some(Shape::Box(width * query.unit_m, height * query.unit_m));
                 }
+                () if is_search && is_word(word, "BYPOLYGON") => {
+                    let count = integer(&take(1)?[0]).map_err(|_| errors::INVALID_VERTICES)?;
+                    let count = usize::try_from(count).ok().filter(|count| *count >= 3);
+                    let count = count.ok_or(errors::TOO_FEW_VERTICES)?;
+                    let pairs = take(count.saturating_mul(2)).map_err(|_| errors::TOO_FEW_VERTICES)?;
+                    if count > MAX_VERTICES {
+                        return Err(errors::TOO_MANY_VERTICES);
+                    }
+                    let vertices = pairs.chunks_exact(2).map(|pair| parse_point(&pair[0], &pair[1]));
+                    query.polygon = Some(Polygon(vertices.collect::<Result<_>>()?));
+                }
                 () => return Err(errors::SYNTAX),
             }
+        }
+        if query.polygon.is_some() && (query.center.is_some() || query.shape.is_some()) {
+            return Err(errors::SYNTAX);
         }
         if query.any && query.limit.is_none() {
             return Err(errors::ANY_WITHOUT_COUNT);
@@ -259,6 +278,7 @@ impl<'a> Query<'a> {
     /// `name` is the command as the client spelled it.
     fn validate(self, name: &[u8]) -> Result<Query<'a>> {
         let missing = match (self.center, self.shape) {
+            _ if self.polygon.is_some() => return Ok(self),
             (None, _) => "FROMMEMBER or FROMLONLAT",
             (_, None) => "BYRADIUS and BYBOX",
             _ => return Ok(self),
@@ -268,13 +288,18 @@ impl<'a> Query<'a> {
     }
 
     fn hits<'f>(&self, found: Option<&FoundCollection<'f>>) -> Result<Vec<Hit<'f>>> {
-        let (Some(Center::Coordinates(center) | Center::Member(Some(center))), Some(shape), Some(found)) =
-            (self.center, self.shape, found)
-        else {
-            return Ok(Vec::new());
-        };
         let limit = self.limit.unwrap_or(usize::MAX);
-        let mut hits = Area { center, shape }.search(found, if self.any { limit } else { usize::MAX });
+        let wanted = if self.any { limit } else { usize::MAX };
+        let mut hits = match (found, &self.polygon, self.center, self.shape) {
+            (Some(found), Some(polygon), ..) => polygon.search(found, wanted),
+            (
+                Some(found),
+                _,
+                Some(Center::Coordinates(center) | Center::Member(Some(center))),
+                Some(shape),
+            ) => Area { center, shape }.search(found, wanted),
+            _ => Vec::new(),
+        };
         // `COUNT` without `ANY` implies `ASC`.
         let ascending = self.ascending.or((self.limit.is_some() && !self.any).then_some(true));
         match ascending {

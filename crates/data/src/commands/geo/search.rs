@@ -29,12 +29,16 @@ pub(super) struct Hit<'a> {
 }
 
 impl Area {
-    pub fn search<'a>(&self, found: &FoundCollection<'a>, limit: usize) -> Vec<Hit<'a>> {
-        let members = self.cells().into_iter().flat_map(|cell| {
+    /// The members in the cells that cover the area.
+    pub fn members<'a>(&self, found: &FoundCollection<'a>) -> impl Iterator<Item = Scored<'a>> {
+        self.cells().into_iter().flat_map(move |cell| {
             let [low, high] = cell.scores();
             found.scored_at(&score::encode(low), false).take_while(move |scored| scored.score < high)
-        });
-        let hits = members.filter_map(|scored| {
+        })
+    }
+
+    pub fn search<'a>(&self, found: &FoundCollection<'a>, limit: usize) -> Vec<Hit<'a>> {
+        let hits = self.members(found).filter_map(|scored| {
             let distance_m = self.distance_m(Point::from_score(scored.score))?;
             Some(Hit { scored, distance_m })
         });

@@ -20,18 +20,24 @@ enum SetOp {
     Difference,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Aggregate {
     Sum,
     Min,
     Max,
+    /// The sum with every score taken as 1.
+    Count,
 }
 
 impl Aggregate {
+    fn weigh(self, score: f64, weight: f64) -> f64 {
+        if self == Aggregate::Count { weight } else { score * weight }
+    }
+
     fn combine(self, one: f64, other: f64) -> f64 {
         match self {
             // The sum of opposite infinities is 0, as in Redis.
-            Aggregate::Sum => nan_to_zero(one + other),
+            Aggregate::Sum | Aggregate::Count => nan_to_zero(one + other),
             Aggregate::Min => one.min(other),
             Aggregate::Max => one.max(other),
         }
@@ -108,6 +114,7 @@ impl<'a> Operands<'a> {
                         word if is_word(word, "SUM") => Aggregate::Sum,
                         word if is_word(word, "MIN") => Aggregate::Min,
                         word if is_word(word, "MAX") => Aggregate::Max,
+                        word if is_word(word, "COUNT") => Aggregate::Count,
                         _ => return Err(errors::SYNTAX),
                     };
                     rest = &rest[1..];
@@ -139,7 +146,8 @@ impl<'a> Operands<'a> {
                 let mut indexes: HashTable<(u64, usize)> = HashTable::new();
                 for (set, weight) in sets {
                     for (member, score) in scored(set) {
-                        let (score, hash) = (nan_to_zero(score * weight), xxh3_64(member));
+                        let (score, hash) =
+                            (nan_to_zero(self.aggregate.weigh(score, *weight)), xxh3_64(member));
                         let is_match =
                             |&(other, index): &(u64, usize)| other == hash && result[index].member == member;
                         match indexes.find(hash, is_match) {
@@ -156,8 +164,10 @@ impl<'a> Operands<'a> {
             }
             SetOp::Intersection => {
                 for (member, _) in sets.first().into_iter().flat_map(|(set, _)| scored(set)) {
-                    let all: Option<Vec<f64>> =
-                        sets.iter().map(|(set, weight)| Some(score_in(set, member)? * **weight)).collect();
+                    let all: Option<Vec<f64>> = sets
+                        .iter()
+                        .map(|(set, weight)| Some(self.aggregate.weigh(score_in(set, member)?, **weight)))
+                        .collect();
                     // A NaN makes the whole sum 0, as in Redis.
                     let total = all.and_then(|all| {
                         all.into_iter().reduce(|one, other| self.aggregate.combine(nan_to_zero(one), other))

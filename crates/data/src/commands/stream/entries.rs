@@ -14,9 +14,11 @@ use crate::commands::{decode_hex, integer, is_word};
 use crate::context::Context;
 use crate::errors;
 
-/// Approximate trimming (`~`) removes entries in multiples of this.
-const TRIM_BATCH: usize = 100;
-const DEFAULT_TRIM_LIMIT: usize = 100 * TRIM_BATCH;
+/// Approximate trimming (`~`) removes whole steps of entries, counted from the first ever added.
+const DEFAULT_TRIM_STEP: usize = 100;
+/// Without `LIMIT`, it removes at most this many steps and this many entries.
+const DEFAULT_TRIM_STEPS: usize = 100;
+const MAX_DEFAULT_TRIM_LIMIT: usize = 1_000_000;
 
 /// The entries that trimming retains.
 #[derive(Clone, Copy, Debug)]
@@ -28,26 +30,34 @@ enum TrimThreshold {
 #[derive(Clone, Copy, Debug)]
 struct Trim {
     threshold: TrimThreshold,
-    /// `~`: some extra entries may remain.
-    is_approximate: bool,
+    /// Set for `~`, with which some extra entries may remain.
+    step: Option<usize>,
     max_removed: usize,
 }
 
 impl Trim {
-    fn surplus<'a>(&self, entries: impl Iterator<Item = Entry<'a>>, length: u64) -> Vec<Entry<'a>> {
-        let round_to_batch = |count: usize| match self.is_approximate && (count as u64) < length {
-            true => count - count % TRIM_BATCH,
-            false => count,
+    fn surplus<'a>(
+        &self,
+        entries: impl Iterator<Item = Entry<'a>>,
+        metadata: &StreamMetadata,
+    ) -> Vec<Entry<'a>> {
+        let length = metadata.length;
+        let round_to_step = |count: usize| match self.step.filter(|_| (count as u64) < length) {
+            Some(step) => {
+                let removed = metadata.added.saturating_sub(length).saturating_add(count as u64);
+                count.saturating_sub((removed % step as u64) as usize)
+            }
+            None => count,
         };
         match self.threshold {
             TrimThreshold::MaxLen(max_len) => {
                 let surplus = length.saturating_sub(max_len).min(self.max_removed as u64) as usize;
-                entries.take(round_to_batch(surplus)).collect()
+                entries.take(round_to_step(surplus)).collect()
             }
             TrimThreshold::MinId(min_id) => {
                 let mut surplus: Vec<_> =
                     entries.take_while(|(id, _)| *id < min_id).take(self.max_removed).collect();
-                surplus.truncate(round_to_batch(surplus.len()));
+                surplus.truncate(round_to_step(surplus.len()));
                 surplus
             }
         }
@@ -64,7 +74,11 @@ struct Options {
 
 impl Options {
     /// Returns the options and the arguments after the id.
-    fn parse(mut rest: &[Bytes], is_add: bool) -> Result<(Options, &[Bytes])> {
+    fn parse<'k>(
+        context: &Context<'_>,
+        mut rest: &'k [Bytes],
+        is_add: bool,
+    ) -> Result<(Options, &'k [Bytes])> {
         let mut options = Options { id: None, only_present: false, trim: None, policy: None };
         let mut limit = None;
         while let (None, Some((word, after))) = (options.id, rest.split_first()) {
@@ -86,8 +100,12 @@ impl Options {
                             integer(bound)?.try_into().map_err(|_| errors::TRIM_MAXLEN)?,
                         ),
                     };
-                    let is_approximate = operator.is_some_and(|operator| operator == "~");
-                    options.trim = Some(Trim { threshold, is_approximate, max_removed: usize::MAX });
+                    let step =
+                        operator.filter(|operator| *operator == "~").map(|_| match context.trim_step() {
+                            0 => DEFAULT_TRIM_STEP,
+                            step => step,
+                        });
+                    options.trim = Some(Trim { threshold, step, max_removed: usize::MAX });
                 }
                 () if !rest.is_empty() && is_word(word, "LIMIT") => {
                     limit = Some(usize::try_from(integer(&rest[0])?).map_err(|_| errors::TRIM_LIMIT)?);
@@ -104,9 +122,9 @@ impl Options {
         match &mut options.trim {
             None if limit.is_some_and(|limit| limit > 0) => return Err(errors::LIMIT_ALONE),
             None if !is_add => return Err(errors::TRIM_MISSING),
-            Some(Trim { is_approximate: true, max_removed, .. }) => {
-                *max_removed =
-                    limit.map_or(DEFAULT_TRIM_LIMIT, |limit| if limit == 0 { usize::MAX } else { limit });
+            Some(Trim { step: Some(step), max_removed, .. }) => {
+                let default = step.saturating_mul(DEFAULT_TRIM_STEPS).min(MAX_DEFAULT_TRIM_LIMIT);
+                *max_removed = limit.map_or(default, |limit| if limit == 0 { usize::MAX } else { limit });
             }
             _ if limit.is_some() => return Err(errors::LIMIT_EXACT),
             _ => {}
@@ -116,7 +134,7 @@ impl Options {
 }
 
 pub(crate) fn xadd(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let (options, fields) = Options::parse(&arguments[2..], true)?;
+    let (options, fields) = Options::parse(context, &arguments[2..], true)?;
     let Some(id_spec) = options.id.filter(|_| fields.len() >= 2 && fields.len().is_multiple_of(2)) else {
         return Err(errors::wrong_arity(context.name));
     };
@@ -165,7 +183,7 @@ fn remove_surplus<'a>(
         .chain(new.map(|id| (id, &[][..])))
         .take_while(|(id, _)| awaited.iter().all(|group| group.last >= *id))
         .filter(|(id, _)| !is_pending(*id));
-    let surplus = trim.surplus(removable, metadata.length);
+    let surplus = trim.surplus(removable, metadata);
     for &(id, packed) in &surplus {
         if new == Some(id) || !awaited.is_empty() {
             edit.remove(stream::entry(id).into());
@@ -181,7 +199,7 @@ fn remove_surplus<'a>(
 }
 
 pub(crate) fn xtrim(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let (options, _) = Options::parse(&arguments[2..], false)?;
+    let (options, _) = Options::parse(context, &arguments[2..], false)?;
     let mut edit = Edit::open(context, &arguments[1], Kind::Stream)?;
     let (Some(stream), Some(trim)) = (edit.found().map(Stream::new), options.trim) else {
         return Ok(Value::Integer(0));
@@ -274,6 +292,9 @@ pub(crate) fn xsetid(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let mut edit = Edit::open(context, &arguments[1], Kind::Stream)?;
     let Some(stream) = edit.found().map(Stream::new) else { return Err(errors::NO_SUCH_KEY) };
     let metadata = stream.metadata;
+    if last < metadata.deleted {
+        return Err(errors::SETID_BELOW_DELETED);
+    }
     if stream.entries_back(Id::FIRST, Id::LAST).next().is_some_and(|(top, _)| last < top) {
         return Err(errors::SETID_TOP);
     }

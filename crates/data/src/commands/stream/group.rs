@@ -12,8 +12,11 @@ use crate::commands::{integer, is_word};
 use crate::context::Context;
 use crate::errors;
 
-/// The minimum interval between updates of the seen time of a consumer that finds nothing.
-const SEEN_INTERVAL_MS: u64 = 10_000;
+/// The minimum interval between updates of the seen time of a consumer that finds nothing, so that polling in
+/// a tight loop writes little.
+const SEEN_INTERVAL_MS: u64 = 50;
+/// The same for a blocked consumer, whose command is retried for as long as it waits.
+const BLOCKED_SEEN_INTERVAL_MS: u64 = 10_000;
 
 pub(super) struct GroupEdit<'a, 'k> {
     edit: Edit<'a, 'k>,
@@ -21,13 +24,14 @@ pub(super) struct GroupEdit<'a, 'k> {
     pub stream: Stream<'a>,
     name: &'k Bytes,
     pub group: Group,
+    pub is_blocking: bool,
 }
 
 impl<'a, 'k> GroupEdit<'a, 'k> {
     pub fn open(context: &mut Context<'a>, key: &'k Bytes, name: &'k Bytes) -> Result<Option<Self>> {
         let edit = Edit::open(context, key, Kind::Stream)?;
         let Some(stream) = edit.found().map(Stream::new) else { return Ok(None) };
-        Ok(stream.group(name).map(|group| GroupEdit { edit, stream, name, group }))
+        Ok(stream.group(name).map(|group| GroupEdit { edit, stream, name, group, is_blocking: false }))
     }
 
     pub fn key(&self) -> &'k Bytes {
@@ -40,7 +44,8 @@ impl<'a, 'k> GroupEdit<'a, 'k> {
         let before = self.edit.get(&element).map(Consumer::unpack);
         let mut consumer =
             before.unwrap_or_else(|| Consumer { number: new_number(&mut self.edit), ..Consumer::default() });
-        if is_active || before.is_none() || now_ms.saturating_sub(consumer.seen_ms) >= SEEN_INTERVAL_MS {
+        let interval_ms = if self.is_blocking { BLOCKED_SEEN_INTERVAL_MS } else { SEEN_INTERVAL_MS };
+        if is_active || before.is_none() || now_ms.saturating_sub(consumer.seen_ms) >= interval_ms {
             consumer.seen_ms = now_ms;
             consumer.active_ms = if is_active { now_ms } else { consumer.active_ms };
             self.edit.set(element, consumer.pack());

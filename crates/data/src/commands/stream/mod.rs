@@ -10,8 +10,8 @@
 //! - `XREADGROUP` returns and `XAUTOCLAIM` claims at most 10,000 entries per call, which bounds the size of
 //!   the write.
 //! - A stream named twice in one `XREADGROUP` is read in its prior state both times.
-//! - A consumer that finds nothing has its seen time updated only every ten seconds, so that idle consumers
-//!   write little.
+//! - A consumer that finds nothing has its seen time updated only every 50 ms, or every ten seconds with
+//!   `BLOCK`, so that idle consumers write little.
 //!
 //! Submodules: `entries` (`XADD`, `XRANGE`, `XTRIM`), `group`, `read` (`XREAD`, `XREADGROUP`), `pending`
 //! (`XCLAIM`), `references` (`XDELEX`, `XACKDEL`), `info`.
@@ -137,21 +137,8 @@ impl<'a> Stream<'a> {
         self.found.count_between(&from, &to)
     }
 
-    /// The 1-based position of `id` among all entries ever added, if it can be determined: for deleted
-    /// entries only the greatest id is recorded.
     fn ordinal_of(&self, id: Id) -> Option<u64> {
-        let StreamMetadata { last, deleted, length, added, .. } = self.metadata;
-        if added == 0 || id == last || length == 0 && id < last {
-            return Some(added);
-        }
-        let (first, _) = self.entries(Id::FIRST, Id::LAST).next()?;
-        let has_no_gaps = deleted < first;
-        match id {
-            _ if id > last || !has_no_gaps => None,
-            _ if id < first => Some(added.saturating_sub(length)),
-            _ if id == first => Some(added.saturating_sub(length) + 1),
-            _ => None,
-        }
+        self.metadata.ordinal_of(id, || self.entries(Id::FIRST, Id::LAST).next().map(|(first, _)| first))
     }
 
     fn may_have_gaps_from(&self, id: Id) -> bool {

@@ -15,6 +15,8 @@ use crate::number::parse_integer;
 
 /// `XAUTOCLAIM` scans at most this many pending entries per unit of `COUNT`.
 const SCAN_FACTOR: usize = 10;
+/// The largest `COUNT` that Redis accepts.
+const MAX_COUNT: usize = i64::MAX as usize / 16;
 
 pub(super) fn names<'a>(stream: &Stream<'a>, group: &Group) -> BTreeMap<u64, &'a [u8]> {
     stream.consumers(group).map(|(name, consumer)| (consumer.number, name)).collect()
@@ -240,8 +242,8 @@ pub(crate) fn xautoclaim(context: &mut Context<'_>, arguments: &[Bytes]) -> Resu
             () if is_word(option, "COUNT") => {
                 let number = options.next().ok_or(errors::SYNTAX)?;
                 let number = parse_integer(number).and_then(|number| usize::try_from(number).ok());
-                count =
-                    number.filter(|&number| number > 0).ok_or(errors::COUNT_ABOVE_ZERO)?.min(MAX_DELIVERIES);
+                let number = number.filter(|number| (1..=MAX_COUNT).contains(number));
+                count = number.ok_or(errors::COUNT_ABOVE_ZERO)?.min(MAX_DELIVERIES);
             }
             () if is_word(option, "JUSTID") => claim.only_ids = true,
             () => return Err(errors::SYNTAX),

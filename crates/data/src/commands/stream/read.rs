@@ -5,6 +5,8 @@
 //! entry. `$` means the stream's last id when the command arrived, so the server resolves it with
 //! [`last_ids_query`] before the first attempt.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use consort_resp::Value;
 
@@ -27,6 +29,8 @@ pub(crate) struct ReadArguments<'k> {
     /// The timeout in milliseconds; `Some(None)` blocks indefinitely.
     block: Option<Option<u64>>,
     no_ack: bool,
+    /// `CLAIM`: pending entries that have been idle for this many milliseconds are delivered first.
+    claim_after_ms: Option<u64>,
     /// The group and the consumer.
     group: Option<(&'k Bytes, &'k Bytes)>,
     keys: &'k [Bytes],
@@ -35,8 +39,15 @@ pub(crate) struct ReadArguments<'k> {
 
 impl<'k> ReadArguments<'k> {
     pub fn parse(arguments: &'k [Bytes], is_group: bool) -> Result<ReadArguments<'k>> {
-        let mut read =
-            ReadArguments { count: usize::MAX, block: None, no_ack: false, group: None, keys: &[], ids: &[] };
+        let mut read = ReadArguments {
+            count: usize::MAX,
+            block: None,
+            no_ack: false,
+            claim_after_ms: None,
+            group: None,
+            keys: &[],
+            ids: &[],
+        };
         let mut rest = &arguments[1..];
         while let Some((word, after)) = rest.split_first() {
             rest = after;
@@ -69,6 +80,14 @@ impl<'k> ReadArguments<'k> {
                     }
                     read.group = Some((&rest[0], &rest[1]));
                     rest = &rest[2..];
+                }
+                () if is_word(word, "CLAIM") && !rest.is_empty() => {
+                    if !is_group {
+                        return Err(errors::CLAIM_FOR_XREAD);
+                    }
+                    let idle_ms = parse_integer(&rest[0]).ok_or(errors::CLAIM_NOT_INTEGER)?;
+                    read.claim_after_ms = Some(idle_ms.try_into().map_err(|_| errors::CLAIM_NEGATIVE)?);
+                    rest = &rest[1..];
                 }
                 () if is_word(word, "NOACK") => {
                     if !is_group {
@@ -161,6 +180,7 @@ pub(crate) fn xreadgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Resu
     }
     let mut found = Vec::new();
     for (key, number, after) in requests {
+        groups[number].is_blocking = read.block.is_some();
         let entries = match after {
             None => new_entries(context, &mut groups[number], consumer, &read),
             Some(after) => Some(redeliver_pending(context, &mut groups[number], consumer, after, read.count)),
@@ -173,18 +193,36 @@ pub(crate) fn xreadgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Resu
     for group in groups {
         group.finish(context)?;
     }
-    let value = |(id, packed): Delivered<'_>| match packed {
-        Some(packed) => entry_value((id, packed)),
-        None => Value::Array(vec![id_value(id), Value::NullArray]),
-    };
     let found = found.into_iter().map(|(key, entries)| {
-        (Value::Bulk(shared_name_of(key)), Value::Array(entries.into_iter().map(value).collect()))
+        (
+            Value::Bulk(shared_name_of(key)),
+            Value::Array(entries.into_iter().map(Delivered::into_value).collect()),
+        )
     });
     Ok(if found.len() == 0 { Value::NullArray } else { Value::Keyed(found.collect()) })
 }
 
-/// An entry delivered to a consumer; it has no fields if it was deleted.
-type Delivered<'a> = (Id, Option<&'a [u8]>);
+/// An entry delivered to a consumer.
+struct Delivered<'a> {
+    id: Id,
+    /// `None` if the entry was deleted.
+    packed: Option<&'a [u8]>,
+    /// With `CLAIM`: the milliseconds since its previous delivery, and the number of earlier deliveries.
+    history: Option<[u64; 2]>,
+}
+
+impl Delivered<'_> {
+    fn into_value(self) -> Value {
+        let mut value = match self.packed {
+            Some(packed) => entry_value((self.id, packed)),
+            None => Value::Array(vec![id_value(self.id), Value::NullArray]),
+        };
+        if let (Value::Array(parts), Some(history)) = (&mut value, self.history) {
+            parts.extend(history.map(|number| Value::Integer(number as i64)));
+        }
+        value
+    }
+}
 
 fn new_entries<'a>(
     context: &Context<'_>,
@@ -192,22 +230,51 @@ fn new_entries<'a>(
     name: &Bytes,
     read: &ReadArguments<'_>,
 ) -> Option<Vec<Delivered<'a>>> {
-    let now_ms = context.wall_clock_ms();
+    let (now_ms, limit) = (context.wall_clock_ms(), read.count.min(MAX_DELIVERIES));
+    let mut idle = match read.claim_after_ms.and_then(|idle_ms| now_ms.checked_sub(idle_ms)) {
+        Some(until_ms) => longest_idle(group, until_ms, limit),
+        None => Vec::new(),
+    };
+    idle.retain(|((_, packed), _)| has_room(context, Some(*packed)));
     let entries = group.group.last.next().map(|next| group.stream.entries(next, Id::LAST));
-    let entries = entries.into_iter().flatten().take(read.count.min(MAX_DELIVERIES));
+    let entries = entries.into_iter().flatten().take(limit - idle.len());
     let entries: Vec<Entry<'a>> =
         entries.take_while(|(_, packed)| has_room(context, Some(*packed))).collect();
-    let consumer = group.consumer(name, now_ms, !entries.is_empty()).number;
-    if entries.is_empty() {
-        return None;
+    let is_active = !idle.is_empty() || !entries.is_empty();
+    let consumer = group.consumer(name, now_ms, is_active).number;
+    let mut delivered = Vec::with_capacity(idle.len() + entries.len());
+    for ((id, packed), Delivery { at_ms, count, .. }) in idle {
+        group.deliver(id, Delivery { consumer, at_ms: now_ms, count: count.saturating_add(1) });
+        delivered.push(Delivered { id, packed: Some(packed), history: Some([now_ms - at_ms, count]) });
     }
-    for (id, _) in &entries {
-        group.advance(*id);
+    for (id, packed) in entries {
+        group.advance(id);
         if !read.no_ack {
-            group.deliver(*id, Delivery { consumer, at_ms: now_ms, count: 1 });
+            group.deliver(id, Delivery { consumer, at_ms: now_ms, count: 1 });
+        }
+        delivered.push(Delivered { id, packed: Some(packed), history: read.claim_after_ms.map(|_| [0, 0]) });
+    }
+    is_active.then_some(delivered)
+}
+
+/// Up to `limit` pending entries that still exist and were last delivered by `until_ms`, the oldest delivery
+/// first.
+fn longest_idle<'a>(group: &GroupEdit<'a, '_>, until_ms: u64, limit: usize) -> Vec<(Entry<'a>, Delivery)> {
+    let mut oldest = BTreeMap::new();
+    for (id, delivery) in group.stream.pending(&group.group, Id::FIRST, Id::LAST) {
+        let is_displaced = oldest.len() == limit
+            && oldest.last_key_value().is_some_and(|(last, _)| *last < (delivery.at_ms, id));
+        if delivery.at_ms <= until_ms
+            && !is_displaced
+            && let Some(packed) = group.stream.entry(id)
+        {
+            oldest.insert((delivery.at_ms, id), ((id, packed), delivery));
+            if oldest.len() > limit {
+                oldest.pop_last();
+            }
         }
     }
-    Some(entries.into_iter().map(|(id, packed)| (id, Some(packed))).collect())
+    oldest.into_values().collect()
 }
 
 fn redeliver_pending<'a>(
@@ -230,7 +297,7 @@ fn redeliver_pending<'a>(
             group
                 .deliver(id, Delivery { at_ms: now_ms, count: delivery.count.saturating_add(1), ..delivery });
         }
-        values.push((id, packed));
+        values.push(Delivered { id, packed, history: None });
     }
     values
 }

@@ -31,11 +31,12 @@ impl Policy {
 
 /// `[KEEPREF|DELREF|ACKED] IDS numids id ...`, in either order.
 fn parse(mut rest: &[Bytes]) -> Result<(Policy, Vec<Id>)> {
-    let (mut policy, mut ids) = (Policy::KeepRef, &rest[..0]);
+    let (mut policy, mut ids) = (None, &rest[..0]);
     while let [word, after @ ..] = rest {
         rest = after;
         match Policy::parse(word) {
-            Some(named) => policy = named,
+            Some(_) if policy.is_some() => return Err(errors::SYNTAX),
+            Some(named) => policy = Some(named),
             None if is_word(word, "IDS") && !rest.is_empty() => {
                 let count = parse_integer(&rest[0]).and_then(|count| usize::try_from(count).ok());
                 let count = count.filter(|count| *count > 0).ok_or(errors::NUMIDS_POSITIVE)?;
@@ -47,7 +48,7 @@ fn parse(mut rest: &[Bytes]) -> Result<(Policy, Vec<Id>)> {
     if ids.is_empty() {
         return Err(errors::SYNTAX);
     }
-    Ok((policy, ids.iter().map(|id| id::parse(id, 0)).collect::<Result<_>>()?))
+    Ok((policy.unwrap_or(Policy::KeepRef), ids.iter().map(|id| id::parse(id, 0)).collect::<Result<_>>()?))
 }
 
 const NOT_FOUND: Value = Value::Integer(-1);

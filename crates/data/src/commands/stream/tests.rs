@@ -28,13 +28,16 @@ impl Fixture {
     }
 
     fn run(&mut self, line: &str) -> Value {
-        let arguments = words(line);
+        self.run_words(&words(line))
+    }
+
+    fn run_words(&mut self, arguments: &[Bytes]) -> Value {
         let command = Command::lookup(&arguments[0]).expect("a command");
-        if let Err(error) = command.check_arity(&arguments) {
+        if let Err(error) = command.check_arity(arguments) {
             return error;
         }
         let stamp = Stamp { time_ms: self.now_ms, ..Stamp::default() };
-        let prepared = prepare(command, &arguments, &View::new(&self.table, Some(&self.pending), 0), &stamp);
+        let prepared = prepare(command, arguments, &View::new(&self.table, Some(&self.pending), 0), &stamp);
         if let Some(mutation) = prepared.mutation {
             self.position += 1;
             self.pending.record(self.position, &mutation);
@@ -239,6 +242,12 @@ fn empty_group_reads_rarely_write() {
         ("XINFO CONSUMERS s g", "[[name=c pending=0 idle=0 inactive=-1]]"),
     ]);
     assert_eq!(fixture.position, before + 1);
+    for _ in 0..100 {
+        fixture.now_ms += 1;
+        fixture.expect(&[("XREADGROUP GROUP g c STREAMS s >", "nil")]);
+    }
+    fixture.expect(&[("XINFO CONSUMERS s g", "[[name=c pending=0 idle=0 inactive=-1]]")]);
+    assert_eq!(fixture.position, before + 3, "a polling consumer writes every 50 ms");
 }
 
 #[test]
@@ -373,4 +382,80 @@ fn keys_and_ids_follow_the_streams_keyword() {
     let (query, indexes) = last_ids_query(Command::lookup(b"xread").expect("a command"), &arguments)
         .expect("the command uses $");
     assert_eq!((query, indexes), (words("XLAST a b"), 6..8));
+}
+
+#[test]
+fn approximate_trimming_ends_at_a_batch_boundary() {
+    let mut fixture = Fixture::new(0);
+    for number in 1..=400 {
+        fixture.run(&format!("XADD s {number} f v"));
+    }
+    fixture.expect(&[
+        ("XTRIM s MAXLEN 355", "45"),
+        ("XTRIM s MAXLEN ~ 301", "0"),
+        ("XTRIM s MAXLEN ~ 244", "55"),
+        ("XTRIM s MINID ~ 250", "100"),
+    ]);
+}
+
+#[test]
+fn out_of_range_arguments_are_refused() {
+    Fixture::new(0).expect(&[
+        ("XADD s 1-3 f v", "1-3"),
+        ("XDEL s 1-3", "1"),
+        ("XSETID s 1-2", "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id"),
+        ("XAUTOCLAIM s g c 0 0 COUNT 1000000000000000000", "ERR COUNT must be > 0"),
+        ("XDELEX s ACKED DELREF IDS 1 1-3", "ERR syntax error"),
+        ("XREADGROUP GROUP g c CLAIM -1 STREAMS s >", "ERR min-idle-time must be a positive integer"),
+    ]);
+}
+
+#[test]
+fn group_read_claims_the_longest_idle_entries_first() {
+    let mut fixture = Fixture::new(2);
+    for id in 1..=5 {
+        fixture.run(&format!("XADD s {id} f v"));
+    }
+    fixture.run("XGROUP CREATE s g 0");
+    fixture.run("XREADGROUP GROUP g c COUNT 4 STREAMS s >");
+    fixture.now_ms += 10;
+    fixture.expect(&[("XCLAIM s g c 0 1 JUSTID", "[1-0]"), ("XDEL s 2", "1")]);
+    fixture.now_ms += 20;
+    fixture.expect(&[
+        ("XREADGROUP GROUP g d CLAIM 20 COUNT 1 STREAMS s >", "[s:[[3-0 [f v] 30 1]]]"),
+        (
+            "XREADGROUP GROUP g d CLAIM 20 STREAMS s >",
+            "[s:[[4-0 [f v] 30 1] [1-0 [f v] 20 1] [5-0 [f v] 0 0]]]",
+        ),
+        ("XREADGROUP GROUP g d CLAIM 1 STREAMS s >", "nil"),
+        ("XPENDING s g - + 3", "[[1-0 d 0 2] [2-0 c 30 1] [3-0 d 0 2]]"),
+    ]);
+}
+
+#[test]
+fn dump_and_restore_keep_groups_and_pending_entries() {
+    let mut fixture = Fixture::new(3);
+    for id in 1..=250 {
+        fixture.run(&format!("XADD s {id} f{} v", id % 3));
+    }
+    for line in [
+        "XGROUP CREATE s g 0",
+        "XGROUP CREATE s h $",
+        "XREADGROUP GROUP g c COUNT 3 STREAMS s >",
+        "XREADGROUP GROUP g d COUNT 2 STREAMS s >",
+        "XDEL s 2",
+    ] {
+        assert!(!fixture.run(line).is_error(), "{line}");
+    }
+    let Value::Bulk(payload) = fixture.run("DUMP s") else { panic!("the stream exists") };
+    let restore = [words("RESTORE t 0"), vec![payload]].concat();
+    assert_eq!(fixture.run_words(&restore), Value::OK);
+    for line in ["XINFO STREAM @ FULL COUNT 0", "XREADGROUP GROUP g e COUNT 1 STREAMS @ >", "XPENDING @ g"] {
+        let [original, restored] = ["s", "t"].map(|key| fixture.run_to_text(&line.replace('@', key)));
+        assert_eq!(original.replace("[s:", "[t:"), restored);
+    }
+    let command = Command::lookup(b"restore").expect("a command");
+    let (table, dot) = (MergedTable::new(), Dot { origin: 1, counter: 1 });
+    let merged = prepare_merged(command, &restore, &table, dot, &Stamp::default());
+    assert_eq!(merged.reply, errors::NO_MERGED_STREAMS);
 }

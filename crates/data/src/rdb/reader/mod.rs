@@ -17,6 +17,7 @@ use super::input::{Error, Input, Source, complete, malformed};
 use super::packed::{self, DecodeError};
 use super::{BAD_FOOTER, FOOTER_BYTES, LATEST_VERSION, VALKEY_VERSION, checksum, code, opcode};
 use crate::collection::Kind;
+use crate::collection::stream::Id;
 
 /// The first RDB version that ends with a checksum.
 const CHECKSUM_VERSION: u16 = 5;
@@ -83,6 +84,8 @@ pub struct Reader<S> {
     remaining: u64,
     /// The time that its field expiries count from.
     first_expiry_ms: u64,
+    /// The id of the first entry of the stream being read.
+    first_entry: Option<Id>,
     producer_streams: u64,
 }
 
@@ -126,6 +129,7 @@ impl<S: Source> Reader<S> {
             code,
             remaining,
             first_expiry_ms,
+            first_entry: None,
             producer_streams,
         }
     }

@@ -31,7 +31,7 @@ impl<S: Source> Reader<S> {
             parts.push(part);
             Ok(())
         })?;
-        Ok(entries(first, parts, visit)?)
+        Ok(entries(first, parts, &mut self.first_entry, visit)?)
     }
 
     /// Reads everything after the nodes.
@@ -54,6 +54,7 @@ impl<S: Source> Reader<S> {
         if code >= code::STREAM_PRODUCERS {
             self.skip_producers().await?;
         }
+        self.first_entry = None;
         parts.extend([Bytes::from_static(stream::METADATA), metadata.pack()]);
         Ok(parts)
     }
@@ -67,9 +68,11 @@ impl<S: Source> Reader<S> {
         let name = self.input.string().await?;
         let (number, last) = (metadata.next_number, self.stream_id().await?);
         metadata.next_number += 1;
-        // A negative count, stored as a large number, means unknown.
-        let read = if code >= code::STREAM { self.input.length().await? } else { u64::MAX };
-        let read = Some(read).filter(|read| i64::try_from(*read).is_ok());
+        let read = match code >= code::STREAM {
+            // A negative count, stored as a large number, means unknown.
+            true => Some(self.input.length().await?).filter(|read| i64::try_from(*read).is_ok()),
+            false => metadata.ordinal_of(last, || self.first_entry),
+        };
         parts.extend([stream::group(&name).into(), Group { number, last, read }.pack()]);
         let (mut delivered, mut placeholder) = (BTreeMap::new(), None);
         for _ in 0..self.input.length().await? {
@@ -150,7 +153,12 @@ fn pending_elements(group: u64, id: Id, delivery: Delivery) -> [Bytes; 4] {
 }
 
 /// Decodes a node's entries from its listpack parts and master id.
-fn entries(first: Id, parts: Vec<Bytes>, visit: &mut impl Visitor) -> Result<(), DecodeError> {
+fn entries(
+    first: Id,
+    parts: Vec<Bytes>,
+    first_entry: &mut Option<Id>,
+    visit: &mut impl Visitor,
+) -> Result<(), DecodeError> {
     let mut parts = parts.into_iter();
     fn number(parts: &mut std::vec::IntoIter<Bytes>) -> Result<i64, DecodeError> {
         parts.next().and_then(|part| std::str::from_utf8(&part).ok()?.parse().ok()).ok_or(MALFORMED_NODE)
@@ -180,6 +188,7 @@ fn entries(first: Id, parts: Vec<Bytes>, visit: &mut impl Visitor) -> Result<(),
         // The entry's part count, used for reverse iteration.
         number(&mut parts)?;
         if flags & IS_DELETED == 0 {
+            first_entry.get_or_insert(id);
             visit(Part::Text(stream::entry(id).into()))?;
             visit(Part::Text(stream::fields(&fields)))?;
         }

@@ -1,6 +1,6 @@
 //! Bitmap commands.
 
-use crate::commands::{bit, bitfield};
+use crate::commands::{bit, bitfield, bitop};
 use crate::registry::argument::*;
 use crate::registry::{Argument as A, ArgumentKind, Command};
 
@@ -52,12 +52,24 @@ pub(crate) const ROWS: &[Command] = &[
         .key()
         .docs("6.0.0", "O(1) for each integer", "Reads integers of any width in a string.")
         .arguments(&[KEY, GET_FIELD.optional().multiple()]),
-    Command::write("bitop", -4, bitfield::bitop)
+    Command::write("bitop", -4, bitop::bitop)
         .flags("write denyoom", "bitmap")
         .keys(2, -1, 1)
         .docs("2.6.0", "O(N) with N bytes", "Performs a bitwise operation on strings and stores the result.")
         .arguments(&[
-            A::new("operation", ArgumentKind::String),
+            A::one_of(
+                "operation",
+                &[
+                    A::word("and", "AND"),
+                    A::word("or", "OR"),
+                    A::word("xor", "XOR"),
+                    A::word("not", "NOT"),
+                    A::word("diff", "DIFF"),
+                    A::word("diff1", "DIFF1"),
+                    A::word("andor", "ANDOR"),
+                    A::word("one", "ONE"),
+                ],
+            ),
             A::new("destkey", ArgumentKind::Key),
             KEY.multiple(),
         ]),

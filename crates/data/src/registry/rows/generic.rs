@@ -25,6 +25,16 @@ const SORT: &[A] = &[
 const SORT_RO: &[A] = SORT.split_at(SORT.len() - 1).0;
 const SORT_COST: &str = "O(N+M*log(M)) with N elements and M returned";
 
+const RESTORE: &[A] = &[
+    KEY,
+    A::new("ttl", ArgumentKind::Integer),
+    A::new("serialized-value", ArgumentKind::String),
+    A::word("replace", "REPLACE").optional(),
+    A::word("absttl", "ABSTTL").optional(),
+    SECONDS.token("IDLETIME").optional(),
+    A::new("frequency", ArgumentKind::Integer).token("FREQ").optional(),
+];
+const PASSWORD: A = A::new("password", ArgumentKind::String);
 const NEW_KEY: A = A::new("newkey", ArgumentKind::Key);
 const PER_KEY: &str = "O(N) with N keys";
 
@@ -147,14 +157,37 @@ pub(crate) const ROWS: &[Command] = &[
             "O(N*log(N)) with N elements",
             "Creates a key from a value serialized by DUMP in Consort, Redis or Valkey.",
         )
+        .arguments(RESTORE),
+    Command::write("restore-asking", -4, dump::restore)
+        .flags("write denyoom asking", "keyspace dangerous")
+        .key()
+        .docs(
+            "3.0.0",
+            "O(N*log(N)) with N elements",
+            "The same as RESTORE; MIGRATE in Redis Cluster sends it.",
+        )
+        .arguments(RESTORE),
+    Command::server("migrate", -6)
+        .flags("write movablekeys", "keyspace dangerous")
+        .keys(3, 3, 1)
+        .docs("2.6.0", "O(N) with N bytes of values", "Moves or copies keys to another server.")
         .arguments(&[
-            KEY,
-            A::new("ttl", ArgumentKind::Integer),
-            A::new("serialized-value", ArgumentKind::String),
+            A::new("host", ArgumentKind::String),
+            A::new("port", ArgumentKind::Integer),
+            A::one_of("key-selector", &[KEY, A::word("empty-string", "\"\"")]),
+            A::new("destination-db", ArgumentKind::Integer),
+            A::new("timeout", ArgumentKind::Integer),
+            A::word("copy", "COPY").optional(),
             A::word("replace", "REPLACE").optional(),
-            A::word("absttl", "ABSTTL").optional(),
-            SECONDS.token("IDLETIME").optional(),
-            A::new("frequency", ArgumentKind::Integer).token("FREQ").optional(),
+            A::one_of(
+                "authentication",
+                &[
+                    PASSWORD.token("AUTH"),
+                    A::block("auth2", &[A::new("username", ArgumentKind::String), PASSWORD]).token("AUTH2"),
+                ],
+            )
+            .optional(),
+            KEY.token("KEYS").optional().multiple(),
         ]),
     Command::write("sort", -2, sort::sort)
         .flags("write denyoom movablekeys", "set sortedset list dangerous")

@@ -13,7 +13,8 @@ const UNIT: A =
 const FROM: A = A::one_of(
     "from",
     &[MEMBER.token("FROMMEMBER"), A::block("fromlonlat", &[LONGITUDE, LATITUDE]).token("FROMLONLAT")],
-);
+)
+.optional();
 const BY: A = A::one_of(
     "by",
     &[
@@ -24,6 +25,13 @@ const BY: A = A::one_of(
                 A::new("width", ArgumentKind::Double).token("BYBOX"),
                 A::new("height", ArgumentKind::Double),
                 UNIT,
+            ],
+        ),
+        A::block(
+            "polygon",
+            &[
+                A::new("num-vertices", ArgumentKind::Integer).token("BYPOLYGON"),
+                A::block("vertices", &[LONGITUDE, LATITUDE]).multiple(),
             ],
         ),
     ],

@@ -17,10 +17,12 @@ const COUNT: A = A::new("count", ArgumentKind::Integer).optional();
 const WHERE: A = A::one_of("where", &[A::word("min", "MIN"), A::word("max", "MAX")]);
 const COUNT_OPTION: A = A::new("count", ArgumentKind::Integer).token("COUNT").optional();
 const WEIGHT: A = A::new("weight", ArgumentKind::Integer).token("WEIGHTS").optional().multiple();
-const AGGREGATE: A =
-    A::one_of("aggregate", &[A::word("sum", "SUM"), A::word("min", "MIN"), A::word("max", "MAX")])
-        .token("AGGREGATE")
-        .optional();
+const AGGREGATE: A = A::one_of(
+    "aggregate",
+    &[A::word("sum", "SUM"), A::word("min", "MIN"), A::word("max", "MAX"), A::word("count", "COUNT")],
+)
+.token("AGGREGATE")
+.optional();
 
 pub(crate) const ROWS: &[Command] = &[
     Command::write("zadd", -4, sorted_set::zadd)

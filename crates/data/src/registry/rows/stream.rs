@@ -116,6 +116,7 @@ pub(crate) const ROWS: &[Command] = &[
             A::block("group-block", &[GROUP, CONSUMER]).token("GROUP"),
             COUNT_OPTION,
             BLOCK,
+            A::new("min-idle-time", ArgumentKind::Integer).token("CLAIM").optional(),
             A::word("noack", "NOACK").optional(),
             STREAMS,
         ]),

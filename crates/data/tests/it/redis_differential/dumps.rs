@@ -19,8 +19,8 @@ fn dumps_round_trip_through_redis() {
         for _ in 0..COMMANDS {
             redis.request(&generate(&mut random));
         }
-        for key in all_keys(&mut redis) {
-            // We do not support restoring streams.
+        for key in all_keys(&mut redis).into_iter().filter(|_| is_merged) {
+            // Merged keyspaces have no streams.
             if redis.request(&[Bytes::from("TYPE"), key.clone()]) == Value::Simple("stream".into()) {
                 redis.request(&[Bytes::from("DEL"), key]);
             }

@@ -177,7 +177,7 @@ impl Dispatch {
     }
 
     /// Replies with the future's result. No other command is accepted until then.
-    fn reply_with(&mut self, reply: impl Future<Output = Reply> + 'static) {
+    pub(super) fn reply_with(&mut self, reply: impl Future<Output = Reply> + 'static) {
         let target = self.reserve_slot(Finisher::Plain, 1, true, COMMAND_OVERHEAD_BYTES)(0);
         target.pipeline.borrow_mut().mark_blocking();
         self.exclusive = true;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use consort_data::Command;
 use consort_data::registry::Kind;
 use consort_replication::model::request::Reply;
-use consort_resp::Value;
+use consort_resp::{Limits, Oversized, Value};
 
 use super::Dispatch;
 use crate::command::{self, NO_CATALOGUE, is_temporary};
@@ -89,7 +89,7 @@ impl Dispatch {
     pub(super) fn check_routable(&self, command: &Command) -> Result<(), Value> {
         let routes = match command.name {
             _ if command.kind != Kind::Server => true,
-            "watch" | "idempotent" => true,
+            "watch" | "idempotent" | "migrate" => true,
             "exec" => self.transaction.has_keys(),
             _ => false,
         };
@@ -108,6 +108,21 @@ impl Dispatch {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Refuses a request that was too large to be read.
+    pub fn refuse_oversized(&mut self, request: &Oversized, limits: &Limits) {
+        self.closing |= Command::lookup(&request.name)
+            .is_some_and(|command| matches!(command.name, "client" | "exec") || changes_state(command, &[]));
+        let reason = match request.argument_bytes {
+            bytes if bytes > limits.bulk_bytes => format!(
+                "invalid bulk length: an argument has {bytes} bytes and limits.bulk_bytes (proto-max-bulk-len) \
+                 is {}",
+                limits.bulk_bytes
+            ),
+            _ => format!("too big request: limits.request_bytes is {}", limits.request_bytes),
+        };
+        self.fail(Value::error(format!("ERR {reason}, nothing was done")));
     }
 
     pub(super) fn refuse(&mut self, command: &Command, arguments: &[Bytes], error: Value) {

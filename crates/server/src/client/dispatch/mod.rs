@@ -9,8 +9,10 @@ mod actions;
 mod admission;
 mod databases;
 mod last_write;
+mod migrate;
 mod multi;
 mod route;
+mod scan;
 mod scope;
 mod scripts;
 mod submit;
@@ -66,6 +68,9 @@ enum Deferred {
     Submit(Submission),
     CheckSwap(Swap),
     Swap(Swap),
+    Migrate(Vec<Bytes>),
+    /// Continue a `SCAN` in the next partition, if its reply has room.
+    Scan(&'static Command, Vec<Bytes>),
     /// Return to this database and profile if `EXEC` was aborted, so that its `SELECT` has no effect.
     Reselect(u16, Profile),
     /// Start a long-running action. A catalogue change affects the routing of later commands and can hide the
@@ -243,6 +248,8 @@ impl Dispatch {
             Some(Deferred::CheckSwap(swap)) => self.check_swap(swap),
             Some(Deferred::Swap(swap)) => self.swap(swap),
             Some(Deferred::Submit(submission)) => self.submit_deferred(submission),
+            Some(Deferred::Migrate(arguments)) => self.begin_migrate(&arguments),
+            Some(Deferred::Scan(command, arguments)) => self.continue_scan(command, arguments),
             Some(Deferred::Begin(action)) => self.begin_action(action),
             Some(Deferred::Run(arguments)) => self.run(arguments, true),
             Some(Deferred::Reselect(..)) | None => {}
@@ -339,6 +346,7 @@ impl Dispatch {
             }
             "reset" | "quit" => self.run_local(command, &arguments),
             _ if self.transaction.is_open() => self.queue(called, command, arguments),
+            "migrate" => self.defer(Deferred::Migrate(arguments)),
             "idempotent" => self.on_idempotent(arguments),
             "swapdb" => self.on_swapdb(command, arguments),
             // A subcommand may be of kind `Server` even if its container is not (`MEMORY DOCTOR`, unlike

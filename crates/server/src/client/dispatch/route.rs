@@ -4,7 +4,6 @@ use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::registry::{Kind, returns_values};
 use consort_data::{Blocking, Command, KeyLocator, Route};
-use consort_replication::Placement;
 use consort_replication::model::request::Call;
 use consort_resp::Value;
 use sha2::{Digest, Sha256};
@@ -43,17 +42,7 @@ impl Dispatch {
             Route::Location(location) => {
                 let partition = placement.group_at(location);
                 let finish = match command.name {
-                    "scan"
-                        if is_dropped(&placement, partition) || !self.scan_filter(&placement)(&partition) =>
-                    {
-                        let next =
-                            placement.location_after(partition).map_or(0, consort_data::route::scan_cursor);
-                        return self.reply(Value::Array(vec![
-                            Value::bulk(next.to_string()),
-                            Value::Array(Vec::new()),
-                        ]));
-                    }
-                    "scan" => Finisher::Scan { next: placement.location_after(partition) },
+                    "scan" => return self.begin_scan(command, arguments),
                     _ if consort_data::script::may_publish(command, &arguments) => {
                         if !self.session.user.permits_all_channels() {
                             return self.fail(subscribe::NO_CHANNELS);
@@ -232,31 +221,4 @@ fn idempotency_token(token: &Bytes, command: &Command, arguments: &[Bytes]) -> B
         hash.update(part);
     }
     Bytes::copy_from_slice(&hash.finalize())
-}
-
-/// Relies on keyspace numbers being sequential and never reused.
-fn is_dropped(placement: &Placement, partition: PartitionId) -> bool {
-    (1..=placement.keyspaces_numbered).contains(&partition.keyspace()) && !placement.has(partition)
-}
-
-#[cfg(test)]
-mod tests {
-    use consort_data::KeyLocation;
-
-    use super::*;
-
-    #[test]
-    fn scan_skips_a_dropped_keyspace() {
-        let mut placement = Placement::with_equal_ranges(4);
-        placement.keyspaces_numbered = 3;
-        placement.prefixes.insert(Bytes::from_static(b"c:"), 3);
-        let dropped = PartitionId::of_keyspace(2, 0);
-        assert!(is_dropped(&placement, dropped));
-        assert_eq!(placement.location_after(dropped), Some(KeyLocation { keyspace: 3, slot: 0 }));
-        assert!(!is_dropped(&placement, PartitionId(3)));
-        assert!(
-            !is_dropped(&placement, PartitionId::of_keyspace(4, 0)),
-            "this keyspace is not known here yet"
-        );
-    }
 }

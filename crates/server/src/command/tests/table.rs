@@ -9,10 +9,11 @@ use crate::command::{COMMANDS, CONTAINERS};
 
 /// Commands of kind `Server` that the connection handles itself, because they concern its transaction or
 /// pipeline.
-const CONNECTION_COMMANDS: [&str; 17] = [
+const CONNECTION_COMMANDS: [&str; 18] = [
     "discard",
     "exec",
     "idempotent",
+    "migrate",
     "monitor",
     "multi",
     "psubscribe",

@@ -10,6 +10,8 @@
 //! with the table and its encoding never does. [`Pipeline::reply_bytes`] counts all unsent replies, including
 //! those stuck behind an unanswered command, so that the connection can apply backpressure.
 
+mod scan;
+
 use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -20,7 +22,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use consort_core::PartitionId;
 use consort_data::route::Gather;
 use consort_replication::model::consistency::SessionPosition;
@@ -29,6 +31,7 @@ use consort_resp::{Protocol, Value};
 use tokio::io::AsyncWrite;
 use tokio::net::tcp::OwnedWriteHalf;
 
+pub use self::scan::ScanProgress;
 use crate::base::stats::Stats;
 use crate::state::publish::{DeferredPublish, Publisher, TransactionPublishes};
 use crate::worker::partial::join;
@@ -58,11 +61,9 @@ const TOO_LARGE: Value = Value::Error(Cow::Borrowed(
 pub enum Finisher {
     Plain,
     Gather(Gather),
-    /// `SCAN` of one partition. When that is exhausted, the cursor continues at `next` (`None` ends the
-    /// scan).
-    Scan {
-        next: Option<consort_data::KeyLocation>,
-    },
+    /// `SCAN` of one partition, and the first cursor of the next. If the call continues there, this slot
+    /// sends no reply ([`Pipeline::take_scan`]).
+    Scan(Box<(ScanProgress, Option<Bytes>)>),
     /// `EXEC`. `local` holds the replies that the server produced itself, by ascending index; `publishes`
     /// holds the messages to publish.
     Transaction {
@@ -140,6 +141,7 @@ pub struct Pipeline {
     /// Extra bytes that may be encoded beyond `ENCODE_BYTES`.
     extra_encode_bytes: usize,
     fingerprints: Option<Value>,
+    scan: Option<Box<ScanProgress>>,
     /// An `EXEC` found a watched key changed since the field was last cleared.
     pub has_aborted_exec: bool,
     /// Session positions reported by replies since the field was last drained.
@@ -306,6 +308,10 @@ impl Pipeline {
         has_room: bool,
     ) -> (Outcome, bool) {
         let (outcome, advanced) = self.take_reply(slot, part, reply);
+        if self.scan.is_some() {
+            // Only the connection can continue the `SCAN`.
+            self.wake();
+        }
         if !advanced || self.worker_sends {
             return (outcome, false);
         }
@@ -330,7 +336,17 @@ impl Pipeline {
         let reply = match &mut entry.state {
             State::Ready(_) => return (outcome, false),
             State::WaitingForOne { finisher } => {
-                let finisher = std::mem::replace(finisher, Finisher::Plain);
+                let (finisher, value) = match std::mem::replace(finisher, Finisher::Plain) {
+                    Finisher::Scan(scan) => {
+                        let reply =
+                            scan.0.add(value, scan.1, !entry.style.silent).unwrap_or_else(|progress| {
+                                (self.scan, entry.style.silent) = (Some(Box::new(progress)), true);
+                                Value::Null
+                            });
+                        (Finisher::Plain, reply)
+                    }
+                    finisher => (finisher, value),
+                };
                 self.has_aborted_exec |=
                     matches!((&finisher, &value), (Finisher::Transaction { .. }, Value::NullArray));
                 let (reply, deferred) = finish_one(finisher, value, &mut self.fingerprints);
@@ -510,6 +526,11 @@ impl Pipeline {
         self.fingerprints.take()
     }
 
+    /// The progress of a `SCAN` that continues in the next partition.
+    pub fn take_scan(&mut self) -> Option<Box<ScanProgress>> {
+        self.scan.take()
+    }
+
     pub fn is_abandoned(&self) -> bool {
         self.abandoned
     }
@@ -586,14 +607,6 @@ fn finish_one(
     fingerprints: &mut Option<Value>,
 ) -> (Value, Option<DeferredPublish>) {
     let reply = match (finisher, reply) {
-        (Finisher::Scan { next: Some(next) }, Value::Array(mut parts)) => {
-            if let Some(Value::Bulk(cursor)) = parts.first_mut()
-                && cursor.as_ref() == b"0"
-            {
-                *cursor = consort_data::route::scan_cursor(next).to_string().into();
-            }
-            Value::Array(parts)
-        }
         (Finisher::Transaction { local, publishes }, Value::Array(mut replies)) => {
             for (index, reply) in local {
                 replies.insert(index.min(replies.len()), reply);

@@ -121,20 +121,21 @@ fn partly_applied_write_is_never_refused() {
 #[test]
 fn scan_continues_with_the_next_partition() {
     let mut pipeline = Pipeline::default();
-    let page =
-        |cursor: &'static str| Reply::Done(Value::Array(vec![Value::bulk(cursor), Value::Array(Vec::new())]));
-    let location = consort_data::KeyLocation { keyspace: 0, slot: 3 };
-    let inner = pipeline.wait(NORMAL, Finisher::Scan { next: Some(location) }, 1, false, 0);
-    pipeline.complete(inner, 0, page("77"));
-    assert_eq!(text(&mut pipeline), "*2\r\n$2\r\n77\r\n*0\r\n");
-    let end = pipeline.wait(NORMAL, Finisher::Scan { next: Some(location) }, 1, false, 0);
-    pipeline.complete(end, 0, page("0"));
-    let cursor = consort_data::route::scan_cursor(location).to_string();
-    let expected = format!("*2\r\n${}\r\n{cursor}\r\n*0\r\n", cursor.len());
-    assert_eq!(text(&mut pipeline), expected);
-    let last = pipeline.wait(NORMAL, Finisher::Scan { next: None }, 1, false, 0);
-    pipeline.complete(last, 0, page("0"));
-    assert_eq!(text(&mut pipeline), "*2\r\n$1\r\n0\r\n*0\r\n");
+    let mut scan = |count, next: Option<&'static str>, cursor: &'static str| {
+        let progress = ScanProgress { keys: Vec::new(), cursor: Bytes::from("0"), count, partitions: 0 };
+        let slot =
+            pipeline.wait(NORMAL, Finisher::Scan(Box::new((progress, next.map(Bytes::from)))), 1, false, 0);
+        let page = Value::Array(vec![Value::bulk(cursor), Value::Array(vec![Value::bulk("k")])]);
+        pipeline.complete(slot, 0, Reply::Done(page));
+        (text(&mut pipeline).replace("\r\n", " "), pipeline.take_scan())
+    };
+    assert_eq!(scan(9, Some("80"), "77").0, "*2 $2 77 *1 $1 k ");
+    assert_eq!(scan(1, Some("80"), "0").0, "*2 $2 80 *1 $1 k ");
+    assert_eq!(scan(9, None, "0").0, "*2 $1 0 *1 $1 k ");
+    let (sent, Some(progress)) = scan(9, Some("80"), "80") else { panic!("the reply has room") };
+    assert_eq!(sent, "");
+    let reply = progress.add(Value::error("CLUSTERDOWN"), None, true).expect("the call ends");
+    assert_eq!(reply, Value::Array(vec![Value::bulk("80"), Value::Array(vec![Value::bulk("k")])]));
 }
 
 #[test]

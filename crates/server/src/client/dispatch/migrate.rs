@@ -1,0 +1,47 @@
+//! Starts a [`Migration`] with the connection's acknowledgement level and session.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use consort_data::{Command, KeyLocator, MigrateOptions};
+use consort_replication::model::request::RequestOptions;
+use consort_resp::Value;
+
+use super::Dispatch;
+use crate::ops::migrate::{Key, Migration};
+
+const NEEDS_COPY: &str = "ERR MIGRATE needs COPY in a multi-primary or leaderless keyspace, because another \
+                          replica may change a key before it is deleted; nothing was done";
+
+impl Dispatch {
+    /// All earlier commands must have been answered, because the migration must see their writes.
+    pub(super) fn begin_migrate(&mut self, arguments: &[Bytes]) {
+        match self.migration(arguments) {
+            Ok(migration) => self.reply_with(migration.run(self.worker.clone())),
+            Err(error) => self.fail(error),
+        }
+    }
+
+    fn migration(&mut self, arguments: &[Bytes]) -> Result<Migration, Value> {
+        let options = MigrateOptions::parse(arguments)?;
+        // The keys are mapped into the selected database like those of any read.
+        let mut reading = [&arguments[..1], &arguments[options.keys.clone()]].concat();
+        self.qualify(Command::lookup(b"exists").expect("known command"), &mut reading)?;
+        self.collect_positions();
+        let (placement, mut seen, mut keys) = (self.worker.placement(), BTreeSet::new(), Vec::new());
+        for key in reading[1..].iter().filter(|key| seen.insert(*key)) {
+            let group = placement.group_at(placement.location_of(key));
+            let request_options = match placement.is_merged(group) {
+                true if !options.copy => return Err(Value::error(NEEDS_COPY)),
+                true => {
+                    let position = self.session.router.history().positions.get(&group).cloned();
+                    RequestOptions { position, quorum: self.session.quorum(), ..RequestOptions::default() }
+                        .boxed()
+                }
+                false => self.route_to_leader(group, !options.copy)?,
+            };
+            keys.push(Key::new(key.clone(), request_options));
+        }
+        Ok(Migration { options, keys })
+    }
+}
