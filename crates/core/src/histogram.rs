@@ -62,6 +62,11 @@ impl Histogram {
         self.counts.iter().sum()
     }
 
+    /// The number of durations below 2^`power` microseconds.
+    pub fn count_below_power_of_two(&self, power: usize) -> u64 {
+        self.counts[..(2 * power).clamp(1, BUCKETS)].iter().sum()
+    }
+
     pub fn longest(&self) -> Duration {
         self.longest
     }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::collection::{Kind, stream};
 use crate::number::parse_integer;
 use crate::view::Pending;
 use crate::{Command, Mutation, Operation, Stamp, View, route};
@@ -103,6 +104,7 @@ struct Change<'a> {
     key: &'a [u8],
     is_written: bool,
     removes_elements: bool,
+    adds_consumer: bool,
     /// The last operation deleted the key.
     is_deleted: bool,
     /// The new expiry, if an operation changed only that.
@@ -119,6 +121,7 @@ fn changes_of(mutation: &Mutation) -> Vec<Change<'_>> {
                 key,
                 is_written: false,
                 removes_elements: false,
+                adds_consumer: false,
                 is_deleted: false,
                 expiry: None,
             });
@@ -132,6 +135,9 @@ fn changes_of(mutation: &Mutation) -> Vec<Change<'_>> {
             _ => {
                 change.is_written = true;
                 change.removes_elements |= matches!(operation, Operation::RemoveElement { .. });
+                if let Operation::SetElement { kind: Kind::Stream, name, is_new: true, .. } = operation {
+                    change.adds_consumer |= stream::is_consumer(name);
+                }
             }
         }
     }
@@ -220,7 +226,11 @@ fn emit_change(sink: &mut EventSink, command: &Command, arguments: &[Bytes], cha
             }
         }
         // Reading, acknowledging or claiming entries does not change the stream.
-        "xreadgroup" | "xack" | "xclaim" | "xautoclaim" => {}
+        "xreadgroup" | "xack" | "xclaim" | "xautoclaim" => {
+            if change.adds_consumer {
+                sink.emit(class, "xgroup-createconsumer", key);
+            }
+        }
         _ if change.is_written || (change.is_deleted && takes_elements) => {
             sink.emit(class, event_name(command, arguments), key);
             if command.name == "xadd" && change.removes_elements {

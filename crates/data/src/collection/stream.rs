@@ -96,6 +96,10 @@ pub fn group(name: &[u8]) -> Vec<u8> {
     [&[GROUP], name].concat()
 }
 
+pub fn is_consumer(name: &[u8]) -> bool {
+    name.first() == Some(&CONSUMER)
+}
+
 /// An empty `name` gives the prefix of all the group's consumers.
 pub fn consumer(group: u64, name: &[u8]) -> Vec<u8> {
     [&[CONSUMER], &group.to_be_bytes()[..], name].concat()

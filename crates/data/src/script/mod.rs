@@ -95,6 +95,13 @@ pub fn is_script_command(command: &Command) -> bool {
     matches!(command.name, "eval" | "eval_ro")
 }
 
+/// Whether a script or function has the flag `no-writes`. `argument` is the first argument of `EVAL`.
+pub fn declares_no_writes(argument: &Bytes) -> bool {
+    let envelope = ScriptEnvelope::decode(argument);
+    let may_write = || with_engine(|engine| Ok(engine.compile(&envelope.text)?.1.may_write));
+    envelope.read_only || (envelope.function.is_none() && may_write() == Ok(Some(false)))
+}
+
 /// Whether the script might publish, in which case its reply carries the messages (see [`split_messages`]).
 /// The arguments are searched too, because they can supply the command name.
 pub fn may_publish(command: &Command, arguments: &[Bytes]) -> bool {

@@ -172,6 +172,7 @@ pub enum Event {
     /// Keyspace events of writes that can no longer be rolled back. Emitted once, in order, by the replica
     /// that prepared the writes.
     KeyspaceEvents(Vec<KeyspaceEvent>),
-    /// A mutation was applied to a local replica.
-    Changed(Mutation),
+    /// A mutation was applied to a local replica, with its
+    /// [author](crate::model::request::RequestOptions::author) if that alone caused it.
+    Changed(Mutation, Option<u64>),
 }

@@ -12,14 +12,18 @@ const SPLIT: u8 = 0;
 const SETTLED: u8 = 1;
 const HAS_TOKEN: u8 = 0x10;
 const HAS_MUTATION: u8 = 0x20;
+/// From cluster version 2 on.
+const HAS_AUTHOR: u8 = 0x40;
 const BUFFER_BYTES: usize = 16 << 10;
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Payload {
     /// The leader's wall clock, never lower than in an earlier entry.
     pub time_ms: u64,
     /// Token and encoded reply.
     pub token: Option<(Bytes, Bytes)>,
+    /// See [`RequestOptions::author`](super::request::RequestOptions::author).
+    pub author: Option<u64>,
     pub mutation: Option<Mutation>,
     /// If set, there is no token or mutation.
     pub split_record: Option<SplitRecord>,
@@ -62,7 +66,7 @@ impl Payload {
         }
         let token_bytes = self.token.as_ref().map_or(0, |(token, reply)| 5 + token.len() + reply.len());
         let mutation_bytes = self.mutation.as_ref().map_or(0, |mutation| mutation.0.len());
-        9 + token_bytes + mutation_bytes
+        9 + self.author.map_or(0, |_| 8) + token_bytes + mutation_bytes
     }
 
     fn put(&self, out: &mut BytesMut) {
@@ -72,8 +76,12 @@ impl Payload {
         let mut head = VERSION;
         head |= if self.token.is_some() { HAS_TOKEN } else { 0 };
         head |= if self.mutation.is_some() { HAS_MUTATION } else { 0 };
+        head |= if self.author.is_some() { HAS_AUTHOR } else { 0 };
         out.put_u8(head);
         out.put_u64_le(self.time_ms);
+        if let Some(author) = self.author {
+            out.put_u64_le(author);
+        }
         if let Some((token, reply)) = &self.token {
             out.put_u8(token.len() as u8);
             out.put_slice(token);
@@ -134,16 +142,16 @@ impl Payload {
                 _ => return None,
             };
             let split_record = bytes.is_empty().then_some(split_record)?;
-            return Some(Payload { time_ms, token: None, mutation: None, split_record: Some(split_record) });
+            return Some(Payload { time_ms, split_record: Some(split_record), ..Payload::default() });
         }
-        let PayloadRef { time_ms, token, mutation } = PayloadRef::parse(&bytes)?;
+        let PayloadRef { time_ms, author, token, mutation } = PayloadRef::parse(&bytes)?;
         let token = token.map(|(name, reply)| (bytes.slice_ref(name), bytes.slice_ref(reply)));
         let mutation = mutation.map(<[u8]>::len).map(|length| {
             // Advance in place: slicing would update the reference count for every write.
             bytes.advance(bytes.len() - length);
             Mutation(bytes)
         });
-        Some(Payload { time_ms, token, mutation, split_record: None })
+        Some(Payload { time_ms, author, token, mutation, split_record: None })
     }
 }
 
@@ -151,6 +159,7 @@ impl Payload {
 #[derive(Debug, Default)]
 pub(crate) struct PayloadRef<'p> {
     pub time_ms: u64,
+    pub author: Option<u64>,
     /// Token and encoded reply.
     pub token: Option<(&'p [u8], &'p [u8])>,
     pub mutation: Option<&'p [u8]>,
@@ -161,6 +170,7 @@ impl PayloadRef<'_> {
     pub fn parse(mut bytes: &[u8]) -> Option<PayloadRef<'_>> {
         let head = bytes.try_get_u8().ok().filter(|head| head & 0x0f == VERSION)?;
         let time_ms = bytes.try_get_u64_le().ok()?;
+        let author = if head & HAS_AUTHOR != 0 { Some(bytes.try_get_u64_le().ok()?) } else { None };
         let mut token = None;
         if head & HAS_TOKEN != 0 {
             let token_length = usize::from(bytes.try_get_u8().ok()?);
@@ -168,7 +178,7 @@ impl PayloadRef<'_> {
             let reply_length = bytes.try_get_u32_le().ok()? as usize;
             token = Some((name, bytes.split_off(..reply_length)?));
         }
-        Some(PayloadRef { time_ms, token, mutation: (head & HAS_MUTATION != 0).then_some(bytes) })
+        Some(PayloadRef { time_ms, author, token, mutation: (head & HAS_MUTATION != 0).then_some(bytes) })
     }
 }
 
@@ -202,8 +212,13 @@ mod tests {
         let (mut buffer, mut kept) = (BytesMut::new(), Vec::new());
         for token in [None, Some((Bytes::from_static(b"t"), Bytes::from_static(b"+OK\r\n")))] {
             for mutation in [None, Some(Mutation(Bytes::from_static(b"\x01abc")))] {
-                let payload =
-                    Payload { time_ms: 1 << 40, token: token.clone(), mutation, split_record: None };
+                let payload = Payload {
+                    time_ms: 1 << 40,
+                    author: token.is_none().then_some(7),
+                    token: token.clone(),
+                    mutation,
+                    split_record: None,
+                };
                 // Also after other payloads in the buffer, and when the buffer is full.
                 for _ in 0..BUFFER_BYTES / 8 {
                     let (bytes, mutation) = payload.encode_into(&mut buffer);
@@ -221,8 +236,7 @@ mod tests {
         for split_record in
             [SplitRecord::Split { child, first_slot: 300, slots: (2, 400) }, SplitRecord::Settled { child }]
         {
-            let payload =
-                Payload { time_ms: 9, token: None, mutation: None, split_record: Some(split_record) };
+            let payload = Payload { time_ms: 9, split_record: Some(split_record), ..Payload::default() };
             let bytes = payload.encode();
             assert_eq!(Payload::split_record_in(&bytes), Some(split_record));
             assert_eq!(Payload::decode(bytes.clone()), Some(payload));
@@ -241,7 +255,7 @@ mod tests {
         let mutation = builder.finish();
         assert!(mutation.is_some());
         for token in [None, Some((Bytes::from_static(b"t"), Bytes::from_static(b"+OK\r\n")))] {
-            let payload = Payload { time_ms: 9, token, mutation: mutation.clone(), split_record: None };
+            let payload = Payload { time_ms: 9, token, mutation: mutation.clone(), ..Payload::default() };
             let bytes = payload.encode();
             assert_eq!(Payload::first_key(&bytes), Some(&b"first"[..]));
             // Truncated input must not panic.

@@ -54,6 +54,9 @@ pub struct RequestOptions {
     pub wants_position: bool,
     /// The session position. A replica that is behind it waits or forwards the request.
     pub position: Option<SessionPosition>,
+    /// An opaque id that an ordered group logs with the write, so that every replica can attribute the
+    /// change. Needs cluster version 2.
+    pub author: Option<u64>,
 }
 
 impl RequestOptions {

@@ -98,6 +98,7 @@ impl Replica {
         outbox: &mut Outbox,
     ) {
         self.state.observe(payload.time_ms, now.time);
+        let author = payload.author.filter(|_| !self.changes_expired_key(&payload));
         if let Some(mutation) = &payload.mutation
             && let Err(malformed) = self.state.apply(mutation, hint)
         {
@@ -115,7 +116,7 @@ impl Replica {
                 changes.record(entry.index, mutation, now.time);
             }
             if self.options.notification_filter.reports_changes() {
-                outbox.event(Event::Changed(mutation.clone()));
+                outbox.event(Event::Changed(mutation.clone(), author));
             }
         }
         if let Some(split_record) = payload.split_record {
@@ -128,6 +129,13 @@ impl Replica {
             }
             self.state.record_token(&token, &reply, payload.time_ms, &self.options);
         }
+    }
+
+    /// A write also deletes the expired keys that it meets, which its author does not know of.
+    fn changes_expired_key(&self, payload: &Payload) -> bool {
+        let operations = payload.mutation.iter().flat_map(|mutation| mutation.operations());
+        let entries = operations.filter_map(|operation| self.state.table().get(operation.ok()?.key()?));
+        entries.filter_map(|entry| entry.expire_at_ms).any(|at_ms| at_ms <= payload.time_ms)
     }
 
     pub(super) fn release_stable(&mut self, outbox: &mut Outbox) {

@@ -60,7 +60,7 @@ impl Replica {
             let voters = [NOBODY].into_iter().chain(creates_child.then_some(self.options.node)).collect();
             let split_record = Some(SplitRecord::Split { child, first_slot, slots });
             let time_ms = self.state.clock().latest_ms();
-            let payload = Payload { time_ms, token: None, mutation: None, split_record };
+            let payload = Payload { time_ms, split_record, ..Payload::default() };
             entries.push(ForcedEntry::Membership(Membership { voters, ..Membership::default() }));
             entries.push(ForcedEntry::Normal(payload.encode()));
         }

@@ -253,7 +253,7 @@ impl Replica {
     fn propose_split_record(&mut self, split_record: SplitRecord, now: Now) -> bool {
         let time_ms = self.clock_ms(now);
         self.state.observe(time_ms, now.time);
-        let payload = Payload { time_ms, token: None, mutation: None, split_record: Some(split_record) };
+        let payload = Payload { time_ms, split_record: Some(split_record), ..Payload::default() };
         self.raft.propose(payload.encode(), now.time).is_ok()
     }
 
@@ -308,12 +308,7 @@ impl Replica {
         let leads = self.raft.is_leader();
         if leads {
             // This empty entry carries the split's commit index to the followers.
-            let payload = Payload {
-                time_ms: self.state.clock().latest_ms(),
-                token: None,
-                mutation: None,
-                split_record: None,
-            };
+            let payload = Payload { time_ms: self.state.clock().latest_ms(), ..Payload::default() };
             let _ = self.raft.propose(payload.encode(), now.time);
         }
         let node = self.options.node;

@@ -237,7 +237,8 @@ impl Replica {
         outbox: &mut Outbox,
     ) {
         let token_and_reply = token.clone().map(|token| (token, encode_value(&reply)));
-        let payload = Payload { time_ms, token: token_and_reply, mutation, split_record: None };
+        let author = work.options.author;
+        let payload = Payload { time_ms, author, token: token_and_reply, mutation, split_record: None };
         let (bytes, mutation) = self.proposals.encode(&payload);
         if bytes.len() > self.options.max_payload_bytes {
             let limit = self.options.max_payload_bytes;
@@ -306,7 +307,7 @@ impl Replica {
     ) -> Option<u64> {
         let time_ms = self.clock_ms(now);
         self.state.observe(time_ms, now.time);
-        let payload = Payload { time_ms, token: None, mutation: Some(mutation), split_record: None };
+        let payload = Payload { time_ms, mutation: Some(mutation), ..Payload::default() };
         let (bytes, mutation) = self.proposals.encode(&payload);
         let index = self.raft.propose(bytes, now.time).ok()?;
         if let Some(mutation) = &mutation {

@@ -21,6 +21,28 @@ use crate::command::is_temporary;
 /// data.
 const LOCAL: [&str; 8] = ["ping", "echo", "time", "select", "info", "command", "publish", "spublish"];
 
+/// Server commands that may change the node or the connection. They run after the transaction's other
+/// commands, and only if those have run.
+pub fn has_effects(command: &Command) -> bool {
+    matches!(command.name, "client" | "config" | "latency" | "script" | "slowlog")
+        || command.name.ends_with("unsubscribe")
+}
+
+/// Whether the server can answer this command of its own within `EXEC`.
+fn is_allowed(command: &Command, arguments: &[Bytes]) -> bool {
+    // These parameters are stored in the catalogue.
+    const SHARED: [&str; 3] = ["maxmemory-policy", "notify-keyspace-events", "requirepass"];
+    let is_shared = |name: &Bytes| SHARED.iter().any(|shared| name.eq_ignore_ascii_case(shared.as_bytes()));
+    match command.resolve(arguments).name {
+        "client|reply" | "client|session" | "script|kill" => false,
+        "config|set" => !arguments[2..].iter().step_by(2).any(is_shared),
+        // `EXEC` has room for one confirmation per command.
+        name if name.ends_with("unsubscribe") => arguments.len() == 2,
+        "unwatch" | "role" | "lastsave" | "acl|whoami" => true,
+        _ => LOCAL.contains(&command.name) || command.name == "pubsub" || has_effects(command),
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct Transaction {
     /// The database that a queued `SELECT` chooses for the commands behind it.
@@ -139,7 +161,7 @@ impl Transaction {
             return Err(Value::error("ERR the transaction exceeds the request size limit"));
         }
         if command.kind == Kind::Server {
-            if !LOCAL.contains(&command.name) && command.name != "unwatch" {
+            if !is_allowed(command, &arguments) {
                 return Err(Value::error("ERR Command not allowed inside a transaction"));
             }
         } else if let Some(location) = single_location(command, &arguments, locator)? {
@@ -175,6 +197,11 @@ impl Transaction {
     /// The queued commands as the client sent them, except that script digests are resolved.
     pub fn queued_commands(&self) -> impl Iterator<Item = (&'static Command, &[Bytes])> {
         self.queued.iter().map(|queued| (queued.original, &queued.arguments[..]))
+    }
+
+    /// The queued commands as they will run.
+    pub fn expanded_commands(&self) -> impl Iterator<Item = (&'static Command, &[Bytes])> {
+        self.queued.iter().map(|queued| (queued.command, &queued.arguments[..]))
     }
 
     /// `EXEC`. Ends the transaction and its watches, whatever the result. Fails if a keyspace change has

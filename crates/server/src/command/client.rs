@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use consort_replication::Version;
 use consort_replication::client::session::SessionHistory;
 use consort_replication::model::consistency::{Consistency, MAX_BOUND_MS};
 use consort_replication::model::replica_set::{Level, Quorum};
@@ -14,6 +15,7 @@ use super::{
 };
 use crate::base::clock::monotonic_ms;
 use crate::config::profile::parse_ack_level;
+use crate::peer::script_exchange::{self, Request};
 use crate::state::clients::{Client, Unblock};
 use crate::state::session::ReplyMode;
 
@@ -121,11 +123,16 @@ pub(super) const CLIENT: Container = Container {
             "Unblock a connection to this node, as if it had timed out or with an error.",
             unblock,
         ),
+        row(
+            "pause",
+            -3,
+            "PAUSE <timeout> [WRITE|ALL]",
+            "Hold back the writes, or all commands, of every node's clients for <timeout> milliseconds.",
+            pause,
+        ),
+        row("unpause", 2, "UNPAUSE", "End a pause on every node.", unpause),
     ],
-    unsupported: &[
-        ("pause", "it would pause writes on only one node of the cluster"),
-        ("unpause", "CLIENT PAUSE is not supported"),
-    ],
+    unsupported: &[],
 };
 
 fn ack(call: &mut Call<'_>) -> Action {
@@ -369,6 +376,38 @@ fn unblock(call: &mut Call<'_>) -> Action {
     let clients = call.context.clients.all();
     let unblocked = clients.iter().any(|client| client.id as i64 == id && client.unblock(mode));
     Value::Integer(unblocked.into()).into()
+}
+
+fn pause(call: &mut Call<'_>) -> Action {
+    let is_all = match call.arguments.len() {
+        3 => true,
+        4 if call.is(3, "all") || call.is(3, "write") => call.is(3, "all"),
+        4 => return error("ERR CLIENT PAUSE mode must be WRITE or ALL").into(),
+        _ => return syntax_error().into(),
+    };
+    let duration_ms = match parse_integer(&call.arguments[2]).map(u64::try_from) {
+        Some(Ok(duration_ms)) => duration_ms,
+        Some(Err(_)) => return error("ERR timeout is negative").into(),
+        None => return error("ERR timeout is not an integer or out of range").into(),
+    };
+    if let Err(reason) = call.context.cluster.state().placement.version.require(Version::V2, "CLIENT PAUSE") {
+        return error(format!("ERR {reason}")).into();
+    }
+    call.context.pause.begin(duration_ms, is_all);
+    on_all_nodes(call, Request::Pause { duration_ms, is_all })
+}
+
+fn unpause(call: &mut Call<'_>) -> Action {
+    call.context.pause.end();
+    on_all_nodes(call, Request::Unpause)
+}
+
+fn on_all_nodes(call: &Call<'_>, request: Request) -> Action {
+    if script_exchange::is_enabled(call.context) {
+        Action::Scripts(request, Value::OK)
+    } else {
+        Value::OK.into()
+    }
 }
 
 type Killed = Vec<Arc<Client>>;

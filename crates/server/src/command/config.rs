@@ -20,6 +20,7 @@ use crate::config::runtime::Settings;
 use crate::config::tuning::{self, Tuning, integer_between};
 use crate::config::units::parse_bytes;
 use crate::config::{MaxMemory, Redirect, ScanScope};
+use crate::state::diagnostics::CommandStats;
 
 struct Parameter {
     name: &'static str,
@@ -33,8 +34,8 @@ enum Setter {
     /// A number in `low..=high`, multiplied by `scale` to convert it to the setting's unit.
     Number {
         setting: fn(&Settings) -> &Counter,
-        low: u64,
-        high: u64,
+        low: i64,
+        high: i64,
         scale: u64,
     },
     /// A number of clients, limited by the available file descriptors.
@@ -99,6 +100,18 @@ const PARAMETERS: &[Parameter] = &[
     fixed("databases", |context| context.config.databases.to_string(), SET_IN_FILE),
     fixed("dir", |context| context.config.data.display().to_string(), SET_IN_FILE),
     fixed("io-threads", |context| context.config.workers.to_string(), SET_IN_FILE),
+    Parameter {
+        name: "latency-monitor-threshold",
+        get: |context| context.settings.latency_threshold_ms.get().to_string(),
+        setter: Setter::Number {
+            setting: |settings| &settings.latency_threshold_ms,
+            low: 0,
+            high: i64::MAX,
+            scale: 1,
+        },
+    },
+    fixed("latency-tracking", |_| "yes".into(), NOT_APPLICABLE),
+    fixed("latency-tracking-info-percentiles", |_| "50 99 99.9".into(), NOT_APPLICABLE),
     fixed("loglevel", |context| context.config.log.clone(), SET_IN_FILE),
     Parameter {
         name: "maxclients",
@@ -152,8 +165,36 @@ const PARAMETERS: &[Parameter] = &[
         setter: Setter::Password,
     },
     fixed("save", |_| String::new(), ALWAYS_DURABLE),
-    fixed("slowlog-log-slower-than", |_| "-1".into(), NOT_APPLICABLE),
-    fixed("slowlog-max-len", |_| "0".into(), NOT_APPLICABLE),
+    Parameter {
+        name: "slowlog-log-slower-than",
+        get: |context| (context.settings.slow_log_micros.get() as i64).to_string(),
+        setter: Setter::Number {
+            setting: |settings| &settings.slow_log_micros,
+            low: -1,
+            high: i64::MAX,
+            scale: 1,
+        },
+    },
+    Parameter {
+        name: "slowlog-max-len",
+        get: |context| context.settings.slow_log_entries.get().to_string(),
+        setter: Setter::Number {
+            setting: |settings| &settings.slow_log_entries,
+            low: 0,
+            high: 100_000,
+            scale: 1,
+        },
+    },
+    Parameter {
+        name: "tracking-table-max-keys",
+        get: |context| context.settings.tracked_keys.get().to_string(),
+        setter: Setter::Number {
+            setting: |settings| &settings.tracked_keys,
+            low: 0,
+            high: i64::MAX,
+            scale: 1,
+        },
+    },
     fixed("tcp-keepalive", |_| crate::config::KEEPALIVE.as_secs().to_string(), NOT_APPLICABLE),
     Parameter {
         name: "timeout",
@@ -224,6 +265,7 @@ fn get(call: &mut Call<'_>) -> Action {
 
 fn resetstat(call: &mut Call<'_>) -> Action {
     call.context.stats.reset();
+    *call.context.diagnostics.commands.lock() = CommandStats::default();
     Value::OK.into()
 }
 
@@ -317,7 +359,7 @@ impl Parameter {
             Setter::Never(_) if value == (self.get)(context) => Ok(Checked::Same),
             Setter::Never(reason) => Err(format!("can't set immutable config: {reason}")),
             Setter::Number { low, high, scale, .. } => {
-                Ok(Checked::Number(integer_between(value, *low as i64, *high as i64)? as u64 * scale))
+                Ok(Checked::Number(integer_between(value, *low, *high)? as u64 * scale))
             }
             Setter::Clients => {
                 let number = integer_between(value, 1, 1_000_000)? as u64;

@@ -1,11 +1,11 @@
-//! `MEMORY`, `SLOWLOG` and `LATENCY`. The last two record nothing yet and return empty lists, as Redis does
-//! when recording is off.
+//! `MEMORY`, `SLOWLOG` and `MODULE`.
 
 use consort_resp::Value;
 
 use super::process::process;
-use super::subcommand::{Container, Subcommand};
-use super::{Action, Call, integer, map, text};
+use super::subcommand::{Container, Subcommand, row};
+use super::{Action, Call, bulk, error, integer, map, parse_integer, text, wrong_arity};
+use crate::state::diagnostics::SlowEntry;
 
 pub(super) const MEMORY: Container = Container {
     name: "memory",
@@ -63,27 +63,20 @@ fn memory_stats(call: &mut Call<'_>) -> Action {
 pub(super) const SLOWLOG: Container = Container {
     name: "slowlog",
     subcommands: &[
-        Subcommand {
-            name: "get",
-            arity: -2,
-            usage: "GET [<count>]",
-            about: "Return the slow log, which is always empty.",
-            run: |_| Value::Array(Vec::new()).into(),
-        },
-        Subcommand {
-            name: "len",
-            arity: 2,
-            usage: "LEN",
-            about: "Return the length of the slow log.",
-            run: |_| Value::Integer(0).into(),
-        },
-        Subcommand {
-            name: "reset",
-            arity: 2,
-            usage: "RESET",
-            about: "Reset the slow log.",
-            run: |_| Value::OK.into(),
-        },
+        row(
+            "get",
+            -2,
+            "GET [<count>]",
+            "Return the latest <count> entries: 10 by default, all for -1.",
+            slow_entries,
+        ),
+        row("len", 2, "LEN", "Return the length of the slow log.", |call| {
+            integer(call.context.diagnostics.slow_log.lock().entries.len()).into()
+        }),
+        row("reset", 2, "RESET", "Empty the slow log.", |call| {
+            call.context.diagnostics.slow_log.lock().entries.clear();
+            Value::OK.into()
+        }),
     ],
     unsupported: &[],
 };
@@ -92,34 +85,37 @@ pub(super) fn slowlog(call: &mut Call<'_>) -> Action {
     SLOWLOG.run(call)
 }
 
-const NOT_RECORDED: &str = "latencies are not recorded";
+fn slow_entries(call: &mut Call<'_>) -> Action {
+    let count = match &call.arguments[2..] {
+        [] => 10,
+        [count] => match parse_integer(count) {
+            Some(count @ -1..) => usize::try_from(count).unwrap_or(usize::MAX),
+            _ => return error("ERR count should be greater than or equal to -1").into(),
+        },
+        _ => return wrong_arity("slowlog|get").into(),
+    };
+    let row = |entry: &SlowEntry| {
+        Value::Array(vec![
+            integer(entry.id),
+            integer(entry.time_seconds),
+            integer(entry.duration.as_micros()),
+            Value::Array(entry.arguments.iter().cloned().map(Value::Bulk).collect()),
+            bulk(&entry.address),
+            bulk(&entry.client_name),
+        ])
+    };
+    Value::Array(call.context.diagnostics.slow_log.lock().entries.iter().take(count).map(row).collect())
+        .into()
+}
 
-pub(super) const LATENCY: Container = Container {
-    name: "latency",
-    subcommands: &[
-        Subcommand {
-            name: "latest",
-            arity: 2,
-            usage: "LATEST",
-            about: "Return the latest latency samples. None are recorded.",
-            run: |_| Value::Array(Vec::new()).into(),
-        },
-        Subcommand {
-            name: "reset",
-            arity: -2,
-            usage: "RESET [<event> ...]",
-            about: "Reset latency data and return the number of events reset, which is always 0.",
-            run: |_| Value::Integer(0).into(),
-        },
-    ],
-    unsupported: &[
-        ("doctor", NOT_RECORDED),
-        ("graph", NOT_RECORDED),
-        ("histogram", NOT_RECORDED),
-        ("history", NOT_RECORDED),
-    ],
+const NO_MODULES: &str = "Consort has no modules";
+
+pub(super) const MODULE: Container = Container {
+    name: "module",
+    subcommands: &[row("list", 2, "LIST", "Return an empty list.", |_| Value::Array(Vec::new()).into())],
+    unsupported: &[("load", NO_MODULES), ("loadex", NO_MODULES), ("unload", NO_MODULES)],
 };
 
-pub(super) fn latency(call: &mut Call<'_>) -> Action {
-    LATENCY.run(call)
+pub(super) fn module(call: &mut Call<'_>) -> Action {
+    MODULE.run(call)
 }

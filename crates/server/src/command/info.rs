@@ -15,6 +15,7 @@ use crate::base::aliases::{INFO_FIELDS, ROW_FIELDS};
 use crate::base::{allocator, system_memory};
 use crate::state::clients::ExportProgress;
 use crate::state::cluster_view::ClusterState;
+use crate::state::diagnostics::CommandTotals;
 use crate::state::pubsub::ChannelKind;
 use crate::state::replication_lag::LagReport;
 
@@ -30,7 +31,9 @@ const SECTIONS: &[Section] = &[
     ("replication", "Replication", replication),
     ("cpu", "CPU", cpu),
     ("modules", "Modules", |_, _, _| {}),
+    ("commandstats", "Commandstats", commandstats),
     ("errorstats", "Errorstats", errorstats),
+    ("latencystats", "Latencystats", latencystats),
     ("cluster", "Cluster", cluster),
     ("keyspace", "Keyspace", keyspace),
     ("consort", "Consort", consort),
@@ -77,12 +80,16 @@ fn human_bytes(bytes: u64) -> String {
 }
 
 pub(super) fn info(call: &mut Call<'_>) -> Action {
-    let everything = |word: &str| matches!(word, "all" | "everything" | "default");
     let requested: Vec<String> =
         (1..call.arguments.len()).map(|index| call.text(index).to_ascii_lowercase()).collect();
     let wanted = |name: &str| {
-        requested.is_empty()
-            || requested.iter().any(|section| section == name || everything(section.as_str()))
+        let is_default = !matches!(name, "commandstats" | "latencystats");
+        let selects = |word: &String| match word.as_str() {
+            "all" | "everything" => true,
+            "default" => is_default,
+            word => word == name,
+        };
+        (requested.is_empty() && is_default) || requested.iter().any(selects)
     };
     let state = call.context.cluster.state();
     let mut lines = Lines(String::new());
@@ -169,6 +176,10 @@ fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("maxmemory_policy", state.maxmemory_policy().name());
     lines
         .add("mem_fragmentation_ratio", format!("{:.2}", process.resident_bytes as f64 / used.max(1) as f64));
+    // Deleted values are freed at once.
+    lines.add("lazyfree_pending_objects", 0);
+    lines.add("lazyfreed_objects", 0);
+    lines.add("mem_not_counted_for_evict", 0);
     lines.add("mem_allocator", "mimalloc");
 }
 
@@ -217,6 +228,10 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("oom_refusals", stats.errors().get("OOM").copied().unwrap_or(0));
     lines.add("latest_fork_usec", 0);
     lines.add("migrate_cached_sockets", 0);
+    let [keys, items, prefixes] = context.tracking.totals();
+    lines.add("tracking_total_keys", keys);
+    lines.add("tracking_total_items", items);
+    lines.add("tracking_total_prefixes", prefixes);
 }
 
 /// Each node leads some partitions, so it reports itself as a master with the other nodes as replicas.
@@ -262,6 +277,29 @@ fn cpu(lines: &mut Lines, _: &Context, _: &ClusterState) {
     lines.add("used_cpu_user", format!("{:.6}", process.user_seconds));
     lines.add("used_cpu_sys_children", "0.000000");
     lines.add("used_cpu_user_children", "0.000000");
+}
+
+fn commandstats(lines: &mut Lines, context: &Context, _: &ClusterState) {
+    for (name, CommandTotals { calls, micros, rejected, failed, .. }) in
+        context.diagnostics.commands.lock().used()
+    {
+        let mean = *micros as f64 / (*calls).max(1) as f64;
+        let row = format!(
+            "calls={calls},usec={micros},usec_per_call={mean:.2},rejected_calls={rejected},failed_calls={failed}"
+        );
+        lines.add(&format!("cmdstat_{name}"), row);
+    }
+}
+
+fn latencystats(lines: &mut Lines, context: &Context, _: &ClusterState) {
+    for (name, CommandTotals { durations, .. }) in context.diagnostics.commands.lock().used() {
+        if durations.count() > 0 {
+            let [p50, p99, p999] =
+                [0.5, 0.99, 0.999].map(|share| durations.quantile(share).as_secs_f64() * 1e6);
+            let row = format!("p50={p50:.3},p99={p99:.3},p99.9={p999:.3}");
+            lines.add(&format!("latency_percentiles_usec_{name}"), row);
+        }
+    }
 }
 
 fn errorstats(lines: &mut Lines, context: &Context, _: &ClusterState) {

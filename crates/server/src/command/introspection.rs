@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use consort_data::Command;
 use consort_data::glob::Pattern;
-use consort_data::registry::{Argument, Keys, Kind};
+use consort_data::registry::{self, Argument, Keys, Kind};
 use consort_data::route::get_keys;
 use consort_resp::Value;
 
@@ -210,9 +210,28 @@ fn document_argument(argument: &Argument) -> Value {
 
 fn get_keys_and_flags(call: &mut Call<'_>) -> Action {
     let command_line = &call.arguments[2..];
-    let flags = find(&command_line[0]).map_or(Value::Null, |command| access(command.resolve(command_line)));
-    let pair = |key: Bytes| Value::Array(vec![Value::Bulk(key), flags.clone()]);
-    get_keys(command_line).map(|keys| list(keys, pair)).into()
+    let flags =
+        |nth| find(&command_line[0]).map_or(Value::Null, |command| key_flags(command, command_line, nth));
+    let pair = |(nth, key)| Value::Array(vec![Value::Bulk(key), flags(nth)]);
+    get_keys(command_line).map(|keys| Value::Array(keys.into_iter().enumerate().map(pair).collect())).into()
+}
+
+/// Redis' flags for a command's `nth` key, refined from the permissions that it needs.
+fn key_flags(command: &Command, arguments: &[Bytes], nth: usize) -> Value {
+    const OVERWRITES: [&str; 8] = ["set", "mset", "msetex", "setex", "psetex", "restore", "copy", "sort"];
+    const MOVES: [&str; 5] = ["lmove", "blmove", "rpoplpush", "brpoplpush", "smove"];
+    let (needs, name) = (registry::access(command, arguments, nth), command.name);
+    let words: &[&'static str] = match (needs.reads, needs.writes) {
+        (false, false) => &["RO"],
+        (true, false) => &["RO", "access"],
+        (true, true) if MOVES.contains(&name) || name.contains("pop") => &["RW", "access", "delete"],
+        (true, true) => &["RW", "access", "update"],
+        (false, true) if matches!(name, "del" | "unlink") => &["RM", "delete"],
+        (false, true) if OVERWRITES.contains(&name) || name.ends_with("store") => &["OW", "update"],
+        (false, true) if MOVES.contains(&name) || name.contains("push") => &["RW", "insert"],
+        (false, true) => &["RW", "update"],
+    };
+    Value::Set(words.iter().map(|word| simple(*word)).collect())
 }
 
 fn list_names(call: &mut Call<'_>) -> Action {

@@ -21,6 +21,7 @@ mod function;
 pub mod info;
 mod introspection;
 mod keyspace;
+mod latency;
 mod memory_limit;
 mod node;
 pub mod prefix;
@@ -79,7 +80,7 @@ pub enum Action {
     /// `NODE UPGRADE`: asks every member for its version.
     Upgrade(crate::ops::upgrade::Upgrade),
     Recover(crate::ops::recover::Request),
-    /// Broadcast a script cache change to the other nodes, then send this reply.
+    /// Broadcast a pause or a script cache change to the other nodes, then send this reply.
     Scripts(crate::peer::script_exchange::Request, Value),
     SessionToken,
     BackupStart,
@@ -194,8 +195,9 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("info", info::info),
     ("keyspace", keyspace::keyspace),
     ("lastsave", save::lastsave),
-    ("latency", diagnostics::latency),
+    ("latency", latency::latency),
     ("memory", diagnostics::memory),
+    ("module", diagnostics::module),
     ("node", node::node),
     ("ping", connection::ping),
     ("psync", export::psync),
@@ -223,7 +225,8 @@ const CONTAINERS: &[&subcommand::Container] = &[
     &cluster::CLUSTER,
     &introspection::COMMAND,
     &consort::CONSORT,
-    &diagnostics::LATENCY,
+    &latency::LATENCY,
+    &diagnostics::MODULE,
     &diagnostics::MEMORY,
     &diagnostics::SLOWLOG,
     &function::FUNCTION,

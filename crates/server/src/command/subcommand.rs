@@ -38,7 +38,8 @@ impl Container {
     pub fn run(&self, call: &mut Call<'_>) -> Action {
         let Some(requested) = call.arguments.get(1) else { return wrong_arity(self.name).into() };
         if requested.eq_ignore_ascii_case(b"help") {
-            return self.help().into();
+            let extra = || wrong_arity(&format!("{}|help", self.name));
+            return if call.arguments.len() == 2 { self.help() } else { extra() }.into();
         }
         let is_requested = |name: &str| requested.eq_ignore_ascii_case(name.as_bytes());
         if let Some(row) = self.subcommands.iter().find(|row| is_requested(row.name)) {

@@ -19,6 +19,13 @@ pub struct Settings {
     /// 0 disables the timeout.
     pub idle_timeout_ms: Counter,
     pub request_timeout_ms: Counter,
+    /// A signed number; a negative one turns the slow log off.
+    pub slow_log_micros: Counter,
+    pub slow_log_entries: Counter,
+    /// 0 turns the latency monitor off.
+    pub latency_threshold_ms: Counter,
+    /// 0 means no limit.
+    pub tracked_keys: Counter,
     pub tuning: TuningValues,
     redirect: AtomicU8,
     scans_by_node: AtomicBool,
@@ -34,6 +41,10 @@ impl Settings {
         settings.output_buffer_bytes.set(config.limits.output_buffer_bytes as u64);
         settings.idle_timeout_ms.set(config.limits.idle_timeout.as_millis() as u64);
         settings.request_timeout_ms.set(config.timing.request_timeout.as_millis() as u64);
+        // Redis' defaults.
+        settings.slow_log_micros.set(10_000);
+        settings.slow_log_entries.set(128);
+        settings.tracked_keys.set(1_000_000);
         settings.set_redirect(config.redirect);
         settings.set_scan_scope(config.scan_scope);
         settings.set_password(config.password.clone());

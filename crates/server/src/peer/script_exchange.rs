@@ -3,6 +3,7 @@
 //! | request | sent | to | response |
 //! |---|---|---|---|
 //! | `Load`, `Flush` | before `SCRIPT LOAD` or `SCRIPT FLUSH` is answered | all peers | empty |
+//! | `Pause`, `Unpause` | before `CLIENT PAUSE` or `CLIENT UNPAUSE` is answered | all peers | empty |
 //! | `Fetch` | when a command names a script that the node lacks | all peers | those that it has |
 //! | `Page` | after a start | a few peers | the next loaded scripts |
 //!
@@ -46,6 +47,12 @@ pub enum Request {
     Fetch(Vec<Name>),
     /// Send the loaded scripts whose names follow this one.
     Page(Name),
+    /// `CLIENT PAUSE`, which also concerns every node and needs no order.
+    Pause {
+        duration_ms: u64,
+        is_all: bool,
+    },
+    Unpause,
 }
 
 type Response = Vec<(Vec<u8>, Origin)>;
@@ -70,7 +77,7 @@ pub fn is_enabled(context: &Context) -> bool {
     state.placement.version >= Version::V2 && state.nodes.len() > 1
 }
 
-/// Sends `Load` or `Flush` to all peers and waits for those that are reachable.
+/// Sends a request without a result to all peers and waits for those that are reachable.
 pub async fn broadcast(sink: &impl Sink, update: Request) {
     let context = &sink.node().context;
     call(sink, peers(context), update, deadline(context), |_| false).await;
@@ -133,10 +140,9 @@ async fn copy_from(sink: &impl Sink, peer: NodeId) -> bool {
 
 /// `frame` excludes the tag.
 pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
-    let scripts = &sink.node().context.scripts;
     match postcard::from_bytes(frame) {
         Ok(Message::Request { id, request }) => {
-            send(sink, [from], &Message::Response { id, scripts: respond(scripts, request) });
+            send(sink, [from], &Message::Response { id, scripts: respond(&sink.node().context, request) });
         }
         Ok(Message::Response { id, scripts: response }) => {
             if let Some(waiter) = sink.peers().script_requests.waiters.lock().get(&id) {
@@ -147,8 +153,17 @@ pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
     }
 }
 
-fn respond(scripts: &Scripts, request: Request) -> Response {
+fn respond(context: &Context, request: Request) -> Response {
+    let scripts = &context.scripts;
     match request {
+        Request::Pause { duration_ms, is_all } => {
+            context.pause.begin(duration_ms, is_all);
+            Response::new()
+        }
+        Request::Unpause => {
+            context.pause.end();
+            Response::new()
+        }
         Request::Load(text) => {
             scripts.insert(&text, Origin::Load);
             Response::new()

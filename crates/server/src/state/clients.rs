@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use consort_data::Command;
 use consort_replication::model::request::Reply;
 use consort_resp::Protocol;
 use tokio::sync::Notify;
@@ -14,6 +13,7 @@ use tokio::sync::Notify;
 use crate::base::clock::monotonic_ms;
 use crate::base::sync::Mutex;
 use crate::state::acl::{Credential, DEFAULT, Users};
+use crate::state::diagnostics::CommandId;
 use crate::state::session::Session;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +62,8 @@ pub struct Client {
     pub(crate) no_touch: AtomicBool,
     created_ms: u64,
     last_ms: AtomicU64,
-    last_command: AtomicUsize,
+    /// The bits of a [`CommandId`]; all ones before the first command.
+    last_command: AtomicU32,
     names: Mutex<Names>,
     /// The credential used to log in, retained while this node's users may be stale.
     unconfirmed: Mutex<Option<Credential>>,
@@ -71,6 +72,8 @@ pub struct Client {
     blocked: AtomicBool,
     /// The keys of its blocking command, and whether their deletion ends the command.
     awaited: Mutex<(Vec<Bytes>, bool)>,
+    /// A command is held back by `CLIENT PAUSE`.
+    pub(crate) paused: AtomicBool,
     /// A pending `CLIENT UNBLOCK`: 0 for none, otherwise 1 plus the [`Unblock`] value.
     unblock: AtomicUsize,
     unblocked: Notify,
@@ -116,7 +119,8 @@ impl Client {
             no_touch: AtomicBool::new(false),
             created_ms: now_ms,
             last_ms: AtomicU64::new(now_ms),
-            last_command: AtomicUsize::new(usize::MAX),
+            last_command: AtomicU32::new(u32::MAX),
+            paused: AtomicBool::new(false),
             names: Mutex::default(),
             unconfirmed: Mutex::default(),
             killed: AtomicBool::new(false),
@@ -159,6 +163,10 @@ impl Client {
         self.blocked.load(Ordering::Acquire)
     }
 
+    fn is_blocked_or_paused(&self) -> bool {
+        self.is_blocked() || self.paused.load(Ordering::Relaxed)
+    }
+
     pub fn protocol(&self) -> Protocol {
         if self.protocol.load(Ordering::Relaxed) == 3 { Protocol::Resp3 } else { Protocol::Resp2 }
     }
@@ -184,7 +192,7 @@ impl Client {
     /// clients are never idle.
     pub fn is_idle(&self, now_ms: u64, timeout_ms: u64) -> bool {
         let is_subscribed = self.is_subscribed() || self.is_monitor();
-        let waiting = self.is_blocked() || is_subscribed || self.waiting.load(Ordering::Acquire);
+        let waiting = self.is_blocked_or_paused() || is_subscribed || self.waiting.load(Ordering::Acquire);
         !waiting && now_ms.saturating_sub(self.last_ms()) > timeout_ms
     }
 
@@ -253,9 +261,9 @@ impl Client {
         change(&mut self.names.lock());
     }
 
-    pub(crate) fn touch(&self, command: &'static Command, now_ms: u64) {
+    pub(crate) fn touch(&self, command: CommandId, now_ms: u64) {
         self.last_ms.store(now_ms, Ordering::Relaxed);
-        self.last_command.store(command.number(), Ordering::Relaxed);
+        self.last_command.store(command.to_bits(), Ordering::Relaxed);
     }
 
     /// Resets the idle timer, after a wait or a partial read or write.
@@ -288,18 +296,19 @@ impl Client {
         let idle = now_ms.saturating_sub(self.last_ms()) / 1000;
         let [channels, patterns, shards, _] =
             self.subscription_counts.each_ref().map(|count| count.load(Ordering::Relaxed));
-        let command = Command::all().get(self.last_command.load(Ordering::Relaxed));
+        let command = Some(self.last_command.load(Ordering::Relaxed)).filter(|bits| *bits != u32::MAX);
+        let events = if output > 0 { "rw" } else { "r" };
         format!(
             "id={} addr={} laddr={} fd=-1 name={} age={age} idle={idle} flags={} db={database} sub={channels} \
              psub={patterns} ssub={shards} multi={queued} qbuf={input} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={output} oll=0 \
-             omem={output} tot-mem={} events=rw cmd={} user={} redir={} resp={} lib-name={} lib-ver={}",
+             omem={output} tot-mem={} events={events} cmd={} user={} redir={} resp={} lib-name={} lib-ver={}",
             self.id,
             self.peer,
             self.local,
             names.name,
             self.flags(queued),
             input + output + size_of::<Client>(),
-            command.map_or("NULL", |command| command.name),
+            command.map_or("NULL", |bits| CommandId::from_bits(bits).command().name),
             consort_resp::Escaped(&names.user),
             self.tracking_redirect.load(Ordering::Relaxed),
             self.protocol.load(Ordering::Relaxed),
@@ -315,7 +324,7 @@ impl Client {
             (self.is_subscribed(), 'P'),
             (self.is_tracking(), 't'),
             (queued >= 0, 'x'),
-            (self.is_blocked(), 'b'),
+            (self.is_blocked_or_paused(), 'b'),
             (self.is_killed(), 'A'),
             (self.readonly.load(Ordering::Relaxed), 'r'),
             (self.no_evict.load(Ordering::Relaxed), 'e'),
@@ -353,7 +362,7 @@ impl Clients {
     }
 
     pub fn blocked(&self) -> usize {
-        self.all.lock().values().filter(|client| client.is_blocked()).count()
+        self.all.lock().values().filter(|client| client.is_blocked_or_paused()).count()
     }
 
     /// In id order.

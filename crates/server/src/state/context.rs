@@ -16,10 +16,12 @@ use crate::state::acl::{Denied, Users, passwords};
 use crate::state::availability::AvailabilityLog;
 use crate::state::clients::Clients;
 use crate::state::cluster_view::ClusterView;
+use crate::state::diagnostics::Diagnostics;
 use crate::state::functions::Functions;
 use crate::state::imports::Imports;
 use crate::state::link_faults::LinkFaults;
 use crate::state::memory::Memory;
+use crate::state::pause::Pause;
 use crate::state::pubsub::{ChannelKind, Channels, Topic};
 use crate::state::rewrite::Rewrite;
 use crate::state::saves::Saves;
@@ -32,6 +34,8 @@ pub struct Context {
     pub settings: Arc<Settings>,
     pub clients: Arc<Clients>,
     pub stats: Arc<Stats>,
+    pub diagnostics: Arc<Diagnostics>,
+    pub pause: Arc<Pause>,
     pub memory: Arc<Memory>,
     pub cluster: Arc<ClusterView>,
     pub users: Arc<Users>,
@@ -57,7 +61,7 @@ impl Context {
         let (notification_filter, clients) = <(Arc<SharedNotificationFilter>, Arc<Clients>)>::default();
         let settings = Arc::new(Settings::new(&config));
         Context {
-            tracking: Arc::new(Tracking::new(notification_filter.clone(), clients.clone())),
+            tracking: Arc::new(Tracking::new(notification_filter.clone(), clients.clone(), settings.clone())),
             memory: Arc::new(Memory::new(settings.clone(), config.workers)),
             settings,
             users: Arc::new(Users::new(config.password.as_deref())),
@@ -73,11 +77,23 @@ impl Context {
             scripts: Arc::default(),
             functions: Arc::default(),
             stats: Arc::default(),
+            diagnostics: Arc::default(),
+            pause: Arc::default(),
             cluster,
             started: std::time::Instant::now(),
             incarnation,
             cluster_replies: Arc::default(),
         }
+    }
+
+    /// An id of a connection that is unique in the cluster, to be logged with its writes.
+    pub fn author_of(&self, client: u64) -> u64 {
+        self.incarnation.wrapping_add(client)
+    }
+
+    /// The inverse of [`Context::author_of`]. For an author on another node, no such connection exists.
+    pub fn client_of(&self, author: u64) -> u64 {
+        author.wrapping_sub(self.incarnation)
     }
 
     pub fn follow_users(&self, catalogue: &Catalogue) {

@@ -16,9 +16,7 @@ pub fn line(
     command: &Command,
     arguments: &[Bytes],
 ) -> Option<String> {
-    // `IDEMPOTENT` refuses to wrap a server command, but the arguments may still contain a password.
-    let inner = arguments.get(2).filter(|_| command.name == "idempotent");
-    if inner.is_some_and(|name| Command::lookup(name).is_none_or(|inner| inner.kind == Kind::Server)) {
+    if wraps_server_command(command, arguments) {
         return None;
     }
     if command.has_flag("admin") || command.resolve(arguments).has_flag("admin") {
@@ -41,8 +39,14 @@ pub fn line(
     Some(line)
 }
 
+/// `IDEMPOTENT` refuses to wrap a server command, but the arguments may still contain a password.
+pub fn wraps_server_command(command: &Command, arguments: &[Bytes]) -> bool {
+    let inner = arguments.get(2).filter(|_| command.name == "idempotent");
+    inner.is_some_and(|name| Command::lookup(name).is_none_or(|inner| inner.kind == Kind::Server))
+}
+
 /// The argument indexes of the user name and password.
-fn hidden(command: &Command, arguments: &[Bytes]) -> std::ops::Range<usize> {
+pub fn hidden(command: &Command, arguments: &[Bytes]) -> std::ops::Range<usize> {
     match command.name {
         "auth" => 1..arguments.len(),
         "hello" => {

@@ -195,7 +195,11 @@ mod tests {
         assert_eq!(reply, Value::Array(vec![map, Value::Integer(1), Value::Integer(7), Value::Integer(3)]));
         assert_eq!(received.texts(), ["a", "b", "c"]);
         let mut pipeline = Pipeline::default();
-        let finish = Finisher::Transaction { local: Vec::new(), publishes: Some(Box::new(publishes())) };
+        let finish = Finisher::Transaction {
+            local: Vec::new(),
+            publishes: Some(Box::new(publishes())),
+            is_held: false,
+        };
         let slot = pipeline.wait(NORMAL, finish, 1, true, 0);
         pipeline.complete(slot, 0, Reply::Done(Value::NullArray));
         assert!(received.texts().is_empty(), "the transaction was aborted");

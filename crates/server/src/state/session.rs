@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use consort_data::Command;
 use consort_raft::group::Acknowledgement;
 use consort_replication::Placement;
 use consort_replication::catalogue::generation;
@@ -17,6 +16,7 @@ use consort_resp::Protocol;
 use crate::config::profile::Profile;
 use crate::state::acl::{Credential, DEFAULT, User, Users};
 use crate::state::clients::{Client, Clients};
+use crate::state::diagnostics::CommandId;
 use crate::state::tracking::TrackingState;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -188,7 +188,7 @@ impl Session {
 
     /// Records a command's arrival; call it before each command. `now_ms` is monotonic time, and one reading
     /// serves a whole pipeline.
-    pub fn touch(&mut self, command: &'static Command, now_ms: u64) {
+    pub fn touch(&mut self, command: CommandId, now_ms: u64) {
         self.client.touch(command, now_ms);
     }
 

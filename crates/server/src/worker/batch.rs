@@ -279,18 +279,21 @@ impl Worker {
                 Output::Reply { id, reply, position } => self.reply(state, id.0, reply, position),
                 Output::Event(event) => {
                     state.roles_changed |= events::record(&event, &self.node.context.stats);
-                    let may_have_missed = tracking::may_have_missed(&event);
+                    let mut may_have_missed = tracking::may_have_missed(&event);
                     match event {
                         Event::Catalogue(catalogue, read_at) => {
                             if let Some(placement) = self.node.apply_catalogue(&catalogue, read_at) {
+                                may_have_missed |= tracking::keys_have_moved(&self.placement(), &placement);
                                 self.bus.share_placement(self.index, &placement);
                                 self.set_placement(&placement);
                             }
                         }
                         Event::Dropped { partition } => self.node.context.cluster.clear_status(partition),
                         Event::KeyspaceEvents(events) => self.bus.publish_keyspace_events(&events),
-                        Event::Changed(mutation) => {
-                            self.bus.send_to_subscribers(self.node.context.tracking.changed(&mutation));
+                        Event::Changed(mutation, author) => {
+                            let context = &self.node.context;
+                            let client = author.map(|author| context.client_of(author));
+                            self.bus.send_to_subscribers(context.tracking.changed(&mutation, client));
                         }
                         _ => {}
                     }

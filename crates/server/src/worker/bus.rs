@@ -80,6 +80,10 @@ impl Bus {
         }
     }
 
+    pub fn context(&self) -> &crate::state::Context {
+        &self.node.context
+    }
+
     /// Delivers a published message to local subscribers and returns their number.
     pub fn deliver(&self, message: &Publication) -> usize {
         let outgoing = self.node.context.channels.deliveries_for(message);

@@ -18,7 +18,7 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
         | Event::Covered { .. }
         | Event::EvictionProposed { .. }
         | Event::KeyspaceEvents(_)
-        | Event::Changed(_) => false,
+        | Event::Changed(..) => false,
         Event::Lost { partition, entries } => {
             stats.lost_writes.add(*entries);
             tracing::error!(

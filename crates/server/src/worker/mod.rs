@@ -363,8 +363,12 @@ impl Worker {
     }
 
     pub fn deadline(&self) -> Time {
+        self.deadline_after(Instant::now())
+    }
+
+    pub fn deadline_after(&self, start: Instant) -> Time {
         let timeout = Duration::from_millis(self.node.context.settings.request_timeout_ms.get());
-        self.node.clock.time_of(Instant::now()) + timeout
+        self.node.clock.time_of(start) + timeout
     }
 }
 

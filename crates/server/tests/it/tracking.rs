@@ -163,3 +163,36 @@ fn result_of_a_blocking_read_is_invalidated() {
     assert!(matches!(call_with_cache(&mut client, &mut [], "XREAD BLOCK 1000 STREAMS s 0"), Value::Map(_)));
     assert_invalidated(&mut client, "s");
 }
+
+#[test]
+fn noloop_hides_only_the_connections_own_writes() {
+    let cluster = Cluster::start(3, "partitions = 1");
+    for node in 0..3 {
+        let (mut client, mut other) =
+            (tracking_client(&cluster, node, " BCAST NOLOOP"), cluster.client(node));
+        // The last write changes nothing, so it must not hide the next change of that key.
+        for write in ["SET own 1", "MULTI", "INCR own", "EXEC", "DEL own", "DEL theirs"] {
+            assert!(!call_with_cache(&mut client, &mut [], write).is_error());
+        }
+        assert_eq!(other.call("SET theirs 1"), Value::OK);
+        assert_invalidated(&mut client, "theirs");
+        call_with_cache(&mut client, &mut [], "PEXPIRE theirs 1");
+        assert_invalidated(&mut client, "theirs");
+    }
+}
+
+#[test]
+fn keys_beyond_the_limit_are_invalidated() {
+    let cluster = Cluster::start(1, "");
+    let mut client = tracking_client(&cluster, 0, "");
+    assert_eq!(client.call("CONFIG SET tracking-table-max-keys 2"), Value::OK);
+    let mut cache = [Some(Value::Null), Some(Value::Null), Some(Value::Null)];
+    for key in 0..3 {
+        call_with_cache(&mut client, &mut cache, &format!("GET k{key}"));
+    }
+    eventually("an invalidation", || {
+        call_with_cache(&mut client, &mut cache, "PING");
+        cache[0].is_none().then_some(())
+    });
+    assert!(cache[2].is_some());
+}

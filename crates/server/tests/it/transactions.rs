@@ -184,3 +184,24 @@ fn blocked_move_loses_nothing_when_a_keyspace_is_created() {
     assert!(text.starts_with("TRYAGAIN"), "{text}");
     assert_eq!(client.call("LRANGE source 0 -1"), Value::Array(vec![bulk("x")]));
 }
+
+#[test]
+fn server_commands_take_effect_only_if_the_transaction_runs() {
+    let cluster = Cluster::start(3, "");
+    let (mut client, mut other) = (cluster.client(0), cluster.client(1));
+    for is_disturbed in [true, false] {
+        assert_eq!(client.call("WATCH a"), Value::OK);
+        if is_disturbed {
+            assert_eq!(other.call("SET a 1"), Value::OK);
+        }
+        let commands = ["MULTI", "CLIENT SETNAME app", "INCR a", "CLIENT GETNAME", "EXEC", "CLIENT GETNAME"];
+        let expected = match is_disturbed {
+            true => [Value::NullArray, Value::Null],
+            false => [Value::Array(vec![Value::OK, Value::Integer(2), bulk("app")]), bulk("app")],
+        };
+        assert_eq!(client.pipeline(&commands.map(String::from))[4..], expected);
+    }
+    let replies =
+        client.pipeline(&["MULTI", "CONFIG SET maxmemory-policy allkeys-lru", "EXEC"].map(String::from));
+    assert!(is_error(&replies[2], "EXECABORT"), "a cluster-wide change cannot be atomic with the others");
+}

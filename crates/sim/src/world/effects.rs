@@ -163,7 +163,7 @@ impl World {
             }
             ShardEvent::ControllerProposed(_) => self.counters.add("catalogue.steered"),
             // The simulator enables neither notifications nor tracking.
-            ShardEvent::KeyspaceEvents(_) | ShardEvent::Changed(_) => {}
+            ShardEvent::KeyspaceEvents(_) | ShardEvent::Changed(..) => {}
             ShardEvent::Opened { partition } => {
                 self.counters.add("catalogue.opened");
                 self.logs.on_opened(id, partition);

@@ -113,6 +113,8 @@ const CLIENT: &[Command] = &[
         "7.2.0",
         "Accepted for compatibility: access times are not tracked.",
     ),
+    client_row("client|pause", -3, ADMIN_FLAGS, "3.0.0", "Holds back writes or all commands for a time."),
+    client_row("client|unpause", 2, ADMIN_FLAGS, "6.2.0", "Ends a pause."),
     client_row("client|reply", 3, CLIENT_FLAGS, "3.2.0", "Turns replies on or off."),
     client_row("client|setinfo", 4, CLIENT_FLAGS, "7.2.0", "Sets the client library's name or version."),
     client_row("client|setname", 3, CLIENT_FLAGS, "2.6.9", "Sets the connection's name."),

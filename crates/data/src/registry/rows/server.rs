@@ -110,6 +110,7 @@ pub(crate) const ROWS: &[Command] = &[
         "Configures a replica's connection before PSYNC.",
     ),
     Command::server("latency", -2).docs("2.8.13", "O(1)", "Latency monitor commands.").subcommands(LATENCY),
+    Command::server("module", -2).docs("4.0.0", "O(1)", "Lists modules.").subcommands(MODULE),
     Command::server("slowlog", -2).docs("2.2.12", "O(1)", "Slow log commands.").subcommands(SLOWLOG),
     Command::server("consort", -2)
         .flags("admin noscript", "")
@@ -254,37 +255,25 @@ const CLUSTER: &[Command] = &[
 ];
 
 const LATENCY: &[Command] = &[
+    row("latency|doctor", 2, ADMIN, "", "2.8.13", "Summarizes the latency events."),
+    row("latency|graph", 3, ADMIN, "", "2.8.13", "Draws the samples of a latency event."),
     row("latency|help", 2, ALWAYS_ALLOWED, "", "2.8.13", "Lists the subcommands."),
-    row("latency|latest", 2, ADMIN, "", "2.8.13", "Returns an empty list: latency events are not recorded."),
-    row("latency|reset", -2, ADMIN, "", "2.8.13", "Does nothing: latency events are not recorded."),
+    row("latency|histogram", -2, ADMIN, "", "7.0.0", "Returns the distribution of commands' latencies."),
+    row("latency|history", 3, ADMIN, "", "2.8.13", "Returns the samples of a latency event."),
+    row("latency|latest", 2, ADMIN, "", "2.8.13", "Returns the latest sample of each latency event."),
+    row("latency|reset", -2, ADMIN, "", "2.8.13", "Forgets latency events."),
+];
+
+const MODULE: &[Command] = &[
+    row("module|help", 2, ALWAYS_ALLOWED, "", "5.0.0", "Lists the subcommands."),
+    row("module|list", 2, "admin noscript", "", "4.0.0", "Returns an empty list: there are no modules."),
 ];
 
 const SLOWLOG: &[Command] = &[
-    row(
-        "slowlog|get",
-        -2,
-        "admin loading stale",
-        "",
-        "2.2.12",
-        "Returns an empty list: slow commands are not recorded.",
-    ),
+    row("slowlog|get", -2, "admin loading stale", "", "2.2.12", "Returns the latest slow commands."),
     row("slowlog|help", 2, ALWAYS_ALLOWED, "", "6.2.0", "Lists the subcommands."),
-    row(
-        "slowlog|len",
-        2,
-        "admin loading stale",
-        "",
-        "2.2.12",
-        "Returns zero: slow commands are not recorded.",
-    ),
-    row(
-        "slowlog|reset",
-        2,
-        "admin loading stale",
-        "",
-        "2.2.12",
-        "Does nothing: slow commands are not recorded.",
-    ),
+    row("slowlog|len", 2, "admin loading stale", "", "2.2.12", "Returns the length of the slow log."),
+    row("slowlog|reset", 2, "admin loading stale", "", "2.2.12", "Empties the slow log."),
 ];
 
 const CONSORT: &[Command] = &[

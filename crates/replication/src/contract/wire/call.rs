@@ -34,6 +34,8 @@ const AWAIT_NEWS: u8 = 18;
 const EXPORT: u8 = 19;
 /// Since cluster version 2.
 const TAP: u8 = 20;
+/// From cluster version 2 on.
+const AUTHOR: u8 = 40;
 
 /// Encodes the options that are set, each behind its tag and in a fixed order, followed by the call.
 pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
@@ -202,6 +204,10 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
         out.put_u8(POSITION);
         put_string(&position.encode(), out);
     }
+    if let Some(author) = options.author {
+        out.put_u8(AUTHOR);
+        out.put_u64_le(author);
+    }
 }
 
 /// Leaves a repeated or misplaced option unread, so that its tag is then rejected as a call.
@@ -222,6 +228,9 @@ fn get_options(bytes: &mut Bytes) -> Option<RequestOptions> {
     }
     if take_tag(bytes, POSITION) {
         options.position = Some(SessionPosition::decode(&get_string(bytes)?)?);
+    }
+    if take_tag(bytes, AUTHOR) {
+        options.author = Some(bytes.try_get_u64_le().ok()?);
     }
     Some(options)
 }
@@ -363,19 +372,21 @@ mod tests {
             strict: false,
             wants_position: true,
             position: Some(SessionPosition::Log { term: 2, index: 3 }),
+            author: Some(5),
         };
         let parts = [
             [&[7][..], &Acknowledgement::Sync.rank().to_le_bytes()].concat(),
             [&[13, 0, 0, 0, 0][..], &Level::All.rank().to_le_bytes()].concat(),
             vec![14, 9, 0, 0, 0],
             [&[11, 17, 0, 0, 0, 0][..], &2u64.to_le_bytes(), &3u64.to_le_bytes()].concat(),
+            [&[40][..], &5u64.to_le_bytes()].concat(),
             vec![12],
         ];
         let bytes = encode_call(&Call::Admin(Admin::SessionPosition), &options);
         assert_eq!(bytes, parts.concat());
         assert_eq!(decode_call(bytes).map(|(_, decoded)| decoded), Some(options));
-        for (first, second) in (0..4).flat_map(|first| (0..4).map(move |second| (first, second))) {
-            let bytes = [first, second, 4].map(|part| &parts[part][..]).concat();
+        for (first, second) in (0..5).flat_map(|first| (0..5).map(move |second| (first, second))) {
+            let bytes = [first, second, 5].map(|part| &parts[part][..]).concat();
             assert_eq!(decode_call(bytes.into()).is_some(), first < second, "{first}, {second}");
         }
     }

@@ -11,6 +11,7 @@ mod databases;
 mod last_write;
 mod migrate;
 mod multi;
+mod pause;
 mod route;
 mod scan;
 mod scope;
@@ -21,6 +22,7 @@ mod wait;
 
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use consort_core::Time;
@@ -42,10 +44,11 @@ use crate::config::profile::Profile;
 use crate::ops::backup::ConnectionStream;
 use crate::ops::export::RedisReplica;
 use crate::state::Context;
+use crate::state::diagnostics::CommandId;
 use crate::state::pubsub::{ChannelKind, Subscriber, Subscriptions};
 use crate::state::session::Session;
 use crate::worker::Worker;
-use crate::worker::replies::{ENCODE_BYTES, ReplyStyle, SharedPipeline};
+use crate::worker::replies::{ENCODE_BYTES, Invocation, Recorder, ReplyStyle, SharedPipeline};
 
 /// The limit on one connection's in-flight commands and their expected replies. The last command accepted may
 /// exceed it.
@@ -76,8 +79,10 @@ enum Deferred {
     /// Start a long-running action. A catalogue change affects the routing of later commands and can hide the
     /// keys of earlier ones.
     Begin(Action),
-    /// Run a command whose scripts were being fetched from other nodes.
+    /// Run a command that was paused, or whose scripts were being fetched from other nodes.
     Run(Vec<Bytes>),
+    /// Run the server commands of a transaction, by reply index, if its other commands have run.
+    FinishTransaction(Vec<(usize, &'static Command, Vec<Bytes>)>),
 }
 
 #[derive(Debug)]
@@ -110,6 +115,8 @@ pub struct Dispatch {
     seed: u64,
     /// The monotonic clock at the first command of this turn.
     turn_ms: Option<u64>,
+    /// The start of this turn, or the end of its last command that the node answered itself.
+    command_started: Instant,
     /// The deadline for the commands of this turn.
     turn_deadline: Time,
     commands: u64,
@@ -122,6 +129,7 @@ impl Dispatch {
         session.client.worker.store(worker.index, std::sync::atomic::Ordering::Relaxed);
         let subscriber = Subscriber { worker: worker.index, client: session.client.clone() };
         let subscriptions = Subscriptions::new(worker.node.context.channels.clone(), subscriber);
+        pipeline.borrow_mut().recorder = Some(Recorder::new(worker.bus.clone(), session.client.clone()));
         Dispatch {
             worker,
             session,
@@ -142,6 +150,7 @@ impl Dispatch {
             wrote_partitions: false,
             seed: random::number(),
             turn_ms: None,
+            command_started: Instant::now(),
             turn_deadline: Time(0),
             commands: 0,
         }
@@ -252,6 +261,7 @@ impl Dispatch {
             Some(Deferred::Scan(command, arguments)) => self.continue_scan(command, arguments),
             Some(Deferred::Begin(action)) => self.begin_action(action),
             Some(Deferred::Run(arguments)) => self.run(arguments, true),
+            Some(Deferred::FinishTransaction(commands)) => self.finish_transaction(commands),
             Some(Deferred::Reselect(..)) | None => {}
         }
     }
@@ -284,7 +294,15 @@ impl Dispatch {
         self.session.client.output_bytes.store(bytes, std::sync::atomic::Ordering::Relaxed);
     }
 
-    pub fn run(&mut self, mut arguments: Vec<Bytes>, has_more_input: bool) {
+    pub fn run(&mut self, arguments: Vec<Bytes>, has_more_input: bool) {
+        self.dispatch(arguments, has_more_input);
+        // Pub/sub commands and `SHUTDOWN` neither reply in the usual way nor take a slot.
+        if self.deferred.is_empty() {
+            self.record_answer(&Value::OK, true);
+        }
+    }
+
+    fn dispatch(&mut self, mut arguments: Vec<Bytes>, has_more_input: bool) {
         self.commands += 1;
         self.has_more_input = has_more_input;
         let Some(name) = arguments.first() else { return };
@@ -300,13 +318,22 @@ impl Dispatch {
         };
         if self.turn_ms.is_none() {
             self.session.follow(&self.worker.node.context.users);
-            self.turn_deadline = self.worker.deadline();
+            self.command_started = Instant::now();
+            self.turn_deadline = self.worker.deadline_after(self.command_started);
         }
         let now_ms = *self.turn_ms.get_or_insert_with(monotonic_ms);
+        if let Some(paused) = self.context().pause.current(now_ms)
+            && self.is_paused(paused, command, &arguments)
+        {
+            return self.wait_for_pause(arguments);
+        }
         if let Some(tracking) = &mut self.session.tracking {
             tracking.begin_command(self.transaction.is_open());
         }
-        self.session.touch(command, now_ms);
+        let id = CommandId::of(command, &arguments);
+        self.session.touch(id, now_ms);
+        let invocation = Invocation::new(id, &arguments, self.command_started, self.context());
+        self.pipeline.borrow_mut().invocation = Some(invocation);
         if let Err(error) = self.admit(command, &arguments) {
             return self.refuse(command, &arguments, error);
         }
@@ -375,7 +402,14 @@ impl Dispatch {
         ReplyStyle { protocol: self.session.protocol, silent: !self.session.sends_reply() }
     }
 
+    fn record_answer(&mut self, reply: &Value, has_run: bool) {
+        if let Some(now) = self.pipeline.borrow_mut().record_answer(reply, has_run) {
+            self.command_started = now;
+        }
+    }
+
     fn reply(&mut self, reply: Value) {
+        self.record_answer(&reply, true);
         if let Value::Error(text) = &reply {
             self.context().stats.error(text);
         }
@@ -386,6 +420,7 @@ impl Dispatch {
     /// Replies with an error, which also aborts an open transaction.
     fn fail(&mut self, error: Value) {
         self.transaction.abort(&error);
+        self.record_answer(&error, false);
         self.reply(error);
     }
 }

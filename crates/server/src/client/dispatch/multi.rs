@@ -2,16 +2,20 @@
 //! [`Transaction`](crate::client::transaction::Transaction).
 
 use bytes::Bytes;
-use consort_data::Command;
 use consort_data::database::unqualified;
 use consort_data::registry::{Kind, returns_values};
+use consort_data::{Command, Eviction};
 use consort_replication::model::request::Call;
 use consort_resp::Value;
 
-use super::{Deferred, Dispatch, command_bytes, subscribe};
+use super::{Deferred, Dispatch, command_bytes, scripts, subscribe};
+use crate::client::transaction::has_effects;
 use crate::command::{self, Action};
+use crate::state::diagnostics::CommandId;
 use crate::state::publish::TransactionPublishes;
 use crate::worker::replies::Finisher;
+
+const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 
 impl Dispatch {
     pub(super) fn on_multi(&mut self) {
@@ -37,6 +41,9 @@ impl Dispatch {
         {
             self.transaction.database = Some(database);
         }
+        if command.may_grow(&arguments) && self.is_out_of_memory() {
+            return self.fail(Value::error(OUT_OF_MEMORY));
+        }
         let reply = {
             let (limit, placement) =
                 (self.worker.node.context.config.limits.request_bytes, self.worker.placement());
@@ -44,9 +51,19 @@ impl Dispatch {
         };
         self.update_client_transaction();
         match reply {
-            Ok(reply) => self.reply(reply),
+            Ok(reply) => {
+                // The command is counted when it runs.
+                self.pipeline.borrow_mut().invocation = None;
+                self.reply(reply);
+            }
             Err(error) => self.fail(error),
         }
+    }
+
+    /// Whether a growing write would be refused now. The leader decides again at `EXEC`.
+    fn is_out_of_memory(&self) -> bool {
+        let context = self.context();
+        context.memory.usage().is_full() && context.cluster.state().maxmemory_policy() == Eviction::Never
     }
 
     /// Updates the transaction state shown by `CLIENT LIST`.
@@ -62,6 +79,11 @@ impl Dispatch {
             .transaction
             .queued_commands()
             .try_for_each(|(command, arguments)| self.permit(command, &unqualified(command, arguments)));
+        if let Some(invocation) = &mut self.pipeline.borrow_mut().invocation {
+            let queued = self.transaction.queued_commands();
+            invocation.queued =
+                queued.map(|(command, arguments)| CommandId::of(command, arguments)).collect();
+        }
         let selects = self.transaction.selects();
         let was_interrupted = self.transaction.was_interrupted();
         let taken = self.transaction.take(&*self.worker.placement());
@@ -78,11 +100,14 @@ impl Dispatch {
         }
         let reselect = (selects && !execution.watches.is_empty())
             .then(|| Deferred::Reselect(self.session.database(), self.session.selected));
-        let (mut local, mut messages) = (Vec::new(), Vec::new());
+        let (mut local, mut messages, mut held) = (Vec::new(), Vec::new(), Vec::new());
         for (index, command, arguments) in &execution.local {
             let reply = if subscribe::is_publish(command) {
                 // Publish only once the transaction has run.
                 messages.push((*index, subscribe::publication_of(command, arguments)));
+                Value::Null
+            } else if execution.location.is_some() && has_effects(command) {
+                held.push((*index, *command, arguments.clone()));
                 Value::Null
             } else {
                 self.run_in_transaction(command, arguments)
@@ -112,18 +137,41 @@ impl Dispatch {
         let is_write = execution.commands.iter().any(|(command, _)| command.kind == Kind::Write);
         let call = Call::Transaction { commands: execution.commands, watches: execution.watches };
         let partition = self.worker.placement().group_at(location);
-        let finish = Finisher::Transaction { local, publishes: publisher.map(Box::new) };
+        let finish =
+            Finisher::Transaction { local, publishes: publisher.map(Box::new), is_held: !held.is_empty() };
         self.pipeline.borrow_mut().has_aborted_exec = false;
         self.submit_one(partition, call, finish, is_write, bytes);
         self.deferred.extend(reselect);
+        self.deferred.extend((!held.is_empty()).then_some(Deferred::FinishTransaction(held)));
+    }
+
+    pub(super) fn finish_transaction(&mut self, commands: Vec<(usize, &'static Command, Vec<Bytes>)>) {
+        if self.pipeline.borrow().holds_transaction() {
+            let run = |(index, command, arguments): (usize, _, Vec<Bytes>)| {
+                (index, self.run_in_transaction(command, &arguments))
+            };
+            let replies = commands.into_iter().map(run).collect();
+            self.pipeline.borrow_mut().release_transaction(replies);
+        }
     }
 
     fn run_in_transaction(&mut self, command: &'static Command, arguments: &[Bytes]) -> Value {
         if command.name == "unwatch" {
             return Value::OK; // EXEC clears all watches
         }
+        if let Some(reply) = self.unsubscribe_in_transaction(command, arguments) {
+            return reply;
+        }
         match command::run(command, arguments, &mut self.session, &self.worker.node.context) {
             Action::Reply(reply) => reply,
+            Action::Scripts(request, reply) => {
+                tokio::task::spawn_local(scripts::broadcast(self.worker.clone(), request, Value::OK));
+                reply
+            }
+            Action::Close(reply) => {
+                self.closing = true;
+                reply
+            }
             _ => Value::error("ERR Command not allowed inside a transaction"),
         }
     }

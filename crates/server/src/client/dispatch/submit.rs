@@ -5,6 +5,7 @@ use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::{Command, KeyLocator};
 use consort_raft::group::Acknowledgement;
+use consort_replication::Version;
 use consort_replication::client::session::SessionSettings;
 use consort_replication::model::request::{Call, RequestOptions};
 use consort_resp::Value;
@@ -78,7 +79,16 @@ impl Dispatch {
     ) -> Result<Option<Box<RequestOptions>>, Value> {
         let ack_level = if writes_keys { self.record_write(partition)? } else { None };
         self.session.router.record_untracked(partition);
-        Ok(ack_level.map(|_| Box::new(RequestOptions { ack_level, ..RequestOptions::default() })))
+        let author = self.author().filter(|_| writes_keys);
+        let options = || Box::new(RequestOptions { ack_level, author, ..RequestOptions::default() });
+        Ok((ack_level.is_some() || author.is_some()).then(options))
+    }
+
+    /// With `NOLOOP`, writes carry the connection's id, so that this node can tell them from those of others.
+    fn author(&self) -> Option<u64> {
+        let is_needed = self.session.tracking.as_ref().is_some_and(|tracking| tracking.no_loop);
+        (is_needed && self.worker.placement().version >= Version::V2)
+            .then(|| self.context().author_of(self.session.client.id))
     }
 
     /// Registers the keys that this command reads for `CLIENT TRACKING`.
@@ -194,7 +204,7 @@ impl Dispatch {
         for ((partition, call), options) in calls.iter().zip(&mut plan.options) {
             if is_write && !matches!(call, Call::Admin(_)) {
                 match self.record_write(*partition) {
-                    Ok(ack_level) => options.ack_level = ack_level,
+                    Ok(ack_level) => (options.ack_level, options.author) = (ack_level, self.author()),
                     Err(error) => return self.fail(error),
                 }
             }

@@ -130,6 +130,18 @@ impl Dispatch {
         }
     }
 
+    /// Returns the confirmation, or `None` for another command.
+    pub(super) fn unsubscribe_in_transaction(
+        &mut self,
+        command: &Command,
+        arguments: &[Bytes],
+    ) -> Option<Value> {
+        let kinds = [ChannelKind::Channels, ChannelKind::Patterns, ChannelKind::Shards];
+        let kind = kinds.into_iter().find(|kind| kind.confirmations()[1] == command.name)?;
+        let count = Value::Integer(self.subscriptions.unsubscribe(kind, &arguments[1]) as i64);
+        Some(Value::Push(vec![Value::bulk(command.name), Value::Bulk(arguments[1].clone()), count]))
+    }
+
     /// Ignores `CLIENT REPLY`.
     fn confirm_subscription(&mut self, word: &'static str, name: Value, count: usize) {
         let reply_mode = ReplyStyle { protocol: self.session.protocol, silent: false };

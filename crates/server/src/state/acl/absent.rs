@@ -7,17 +7,17 @@ pub const CATEGORIES: &str = "admin bitmap blocking connection dangerous fast ge
 /// The commands of Redis 8.8 and Valkey 9.1 that Consort lacks.
 const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop arring \
     arscan arseek arset clusterscan commandlog debug failover hexpire hexpireat hexpiretime \
-    hgetex hotkeys hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl lolwut module \
-    move pfdebug pfselftest replicaof slaveof swapdb \
+    hgetex hotkeys hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl lolwut \
+    pfdebug pfselftest replicaof slaveof \
     trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
     xcfgset xidmprecord xnack";
 
 /// Redis subcommands that are missing from commands that Consort has.
-const SUBCOMMANDS: &str = "acl|load acl|save client|pause client|unpause cluster|addslots \
+const SUBCOMMANDS: &str = "acl|load acl|save cluster|addslots \
     cluster|addslotsrange cluster|bumpepoch cluster|count-failure-reports cluster|delslots cluster|delslotsrange \
     cluster|failover cluster|flushslots cluster|forget cluster|meet cluster|migration cluster|replicate cluster|reset \
     cluster|saveconfig cluster|set-config-epoch cluster|setslot cluster|slot-stats cluster|syncslots config|rewrite \
-    latency|doctor latency|graph latency|histogram latency|history memory|malloc-stats script|debug";
+    memory|malloc-stats script|debug";
 
 pub fn has_category(name: &str) -> bool {
     CATEGORIES.split_ascii_whitespace().any(|known| known == name)

@@ -10,6 +10,7 @@
 //! with the table and its encoding never does. [`Pipeline::reply_bytes`] counts all unsent replies, including
 //! those stuck behind an unanswered command, so that the connection can apply backpressure.
 
+mod recorder;
 mod scan;
 
 use std::borrow::Cow;
@@ -20,7 +21,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
 use consort_core::PartitionId;
@@ -31,6 +32,7 @@ use consort_resp::{Protocol, Value};
 use tokio::io::AsyncWrite;
 use tokio::net::tcp::OwnedWriteHalf;
 
+pub use self::recorder::{Invocation, Recorder};
 pub use self::scan::ScanProgress;
 use crate::base::stats::Stats;
 use crate::state::publish::{DeferredPublish, Publisher, TransactionPublishes};
@@ -69,6 +71,8 @@ pub enum Finisher {
     Transaction {
         local: Vec<(usize, Value)>,
         publishes: Option<Box<TransactionPublishes>>,
+        /// If the transaction runs, its reply waits for [`Pipeline::release_transaction`].
+        is_held: bool,
     },
     /// A script, which may publish messages.
     Script(Arc<dyn Publisher>),
@@ -96,6 +100,8 @@ enum State {
     WaitingForOne {
         finisher: Finisher,
     },
+    /// The replies of a transaction whose server commands have yet to run.
+    Held(Value),
 }
 
 #[derive(Debug)]
@@ -107,8 +113,8 @@ struct Entry {
     bytes: usize,
     /// Memory held by the reply parts received so far.
     reply_bytes: usize,
-    /// The arrival time, if the command is sampled for latency.
-    started: Option<Instant>,
+    /// The command, until it is answered.
+    invocation: Option<Invocation>,
     /// Messages to publish when the reply reaches the front.
     deferred: Option<Box<DeferredPublish>>,
     /// Set for a blocking command, which is alone in flight.
@@ -153,15 +159,12 @@ pub struct Pipeline {
     /// The worker will send the output at the end of its batch.
     worker_sends: bool,
     abandoned: bool,
-    submitted: u32,
-    /// Latency samples not yet added to the statistics, as (is a write, duration).
-    latencies: Vec<(bool, Duration)>,
+    /// The command being dispatched, until it is answered or takes a slot.
+    pub invocation: Option<Invocation>,
+    pub recorder: Option<Recorder>,
     /// Error replies from partitions not yet added to the statistics.
     errors: Vec<Cow<'static, str>>,
 }
-
-/// One command in this many is sampled for latency.
-const SAMPLE_EVERY: u32 = 16;
 
 impl Pipeline {
     pub fn shared() -> SharedPipeline {
@@ -195,12 +198,19 @@ impl Pipeline {
                 parts: 0,
                 bytes: 0,
                 reply_bytes,
-                started: None,
+                invocation: None,
                 deferred: None,
                 is_blocking: false,
                 state,
             });
         }
+    }
+
+    /// Records that the node itself answered the command being dispatched, and returns the time.
+    pub fn record_answer(&mut self, reply: &Value, has_run: bool) -> Option<Instant> {
+        let (invocation, recorder) = (self.invocation.take()?, self.recorder.as_mut()?);
+        recorder.add(invocation, reply, has_run, None);
+        recorder.flush()
     }
 
     /// Queues a known reply with messages to publish once all earlier commands are answered.
@@ -267,15 +277,13 @@ impl Pipeline {
         self.in_flight_parts += parts;
         self.in_flight_bytes += bytes;
         let slot = self.first + self.entries.len() as u64;
-        self.submitted = self.submitted.wrapping_add(1);
-        let started = (self.submitted % SAMPLE_EVERY == 1).then(Instant::now);
         self.entries.push_back(Entry {
             style,
             is_write,
             parts: parts as u32,
             bytes,
             reply_bytes: 0,
-            started,
+            invocation: self.invocation.take(),
             deferred: None,
             is_blocking: false,
             state,
@@ -286,7 +294,8 @@ impl Pipeline {
     /// Marks the last command as blocking. It is alone in flight, and its latency is meaningless.
     pub fn mark_blocking(&mut self) {
         if let Some(entry) = self.entries.back_mut() {
-            (entry.started, entry.is_blocking) = (None, true);
+            entry.is_blocking = true;
+            entry.invocation.iter_mut().for_each(Invocation::exclude_wait);
         }
     }
 
@@ -333,8 +342,12 @@ impl Pipeline {
         let Some(entry) = self.entries.get_mut(index) else {
             return (outcome, false);
         };
+        let is_held = matches!(
+            entry.state,
+            State::WaitingForOne { finisher: Finisher::Transaction { is_held: true, .. } }
+        );
         let reply = match &mut entry.state {
-            State::Ready(_) => return (outcome, false),
+            State::Ready(_) | State::Held(_) => return (outcome, false),
             State::WaitingForOne { finisher } => {
                 let (finisher, value) = match std::mem::replace(finisher, Finisher::Plain) {
                     Finisher::Scan(scan) => {
@@ -375,19 +388,43 @@ impl Pipeline {
         if let Value::Error(text) = &reply {
             self.errors.push(text.clone());
         }
-        self.ready_bytes += entry.become_ready(reply);
+        if let (Some(invocation), Some(recorder)) = (entry.invocation.take(), &mut self.recorder) {
+            let has_run = outcome != Outcome::Refused || !reply.is_error();
+            recorder.add(invocation, &reply, has_run, Some(entry.is_write));
+        }
+        match reply {
+            Value::Array(_) if is_held => entry.state = State::Held(reply),
+            reply => self.ready_bytes += entry.become_ready(reply),
+        }
         let before = self.recent_max_reply.unwrap_or(FIRST_REPLY_BYTES);
         self.recent_max_reply = Some(entry.reply_bytes.max(before - before / 8));
         self.in_flight -= 1;
         self.in_flight_parts -= entry.parts as usize;
         self.in_flight_bytes -= entry.bytes;
-        if let Some(started) = entry.started {
-            self.latencies.push((entry.is_write, started.elapsed()));
-        }
         if index == 0 {
             self.advance();
         }
         (outcome, index == 0)
+    }
+
+    /// Whether a transaction has run and waits for the replies of its server commands.
+    pub fn holds_transaction(&self) -> bool {
+        self.entries.iter().any(|entry| matches!(entry.state, State::Held(_)))
+    }
+
+    /// Completes the held transaction with these replies, by index.
+    pub fn release_transaction(&mut self, local: Vec<(usize, Value)>) {
+        for entry in &mut self.entries {
+            let State::Held(Value::Array(replies)) = &mut entry.state else { continue };
+            let mut replies = std::mem::take(replies);
+            for (index, mut reply) in local {
+                reply.escape_error();
+                replies[index] = reply;
+            }
+            self.ready_bytes += entry.become_ready(Value::Array(replies));
+            break;
+        }
+        self.advance();
     }
 
     /// Encodes ready replies from the front of the queue while the output is short. Call again after sending
@@ -433,8 +470,8 @@ impl Pipeline {
         stats: &Stats,
         mut write: impl FnMut(&mut OwnedWriteHalf, &[u8]) -> Poll<std::io::Result<usize>>,
     ) -> Poll<std::io::Result<()>> {
-        for (is_write, latency) in self.latencies.drain(..) {
-            stats.record_latency(is_write, latency);
+        if let Some(recorder) = &mut self.recorder {
+            recorder.flush();
         }
         self.errors.drain(..).for_each(|text| stats.error(&text));
         while !self.output.is_empty() {
@@ -607,13 +644,16 @@ fn finish_one(
     fingerprints: &mut Option<Value>,
 ) -> (Value, Option<DeferredPublish>) {
     let reply = match (finisher, reply) {
-        (Finisher::Transaction { local, publishes }, Value::Array(mut replies)) => {
+        (Finisher::Transaction { local, publishes, .. }, Value::Array(mut replies)) => {
             for (index, reply) in local {
                 replies.insert(index.min(replies.len()), reply);
             }
             let deferred = publishes.map(|publishes| publishes.resolve(&mut replies));
             replies.iter_mut().for_each(Value::escape_error);
             return (Value::Array(replies), deferred);
+        }
+        (Finisher::Transaction { .. }, Value::Error(reason)) if reason.starts_with("OOM ") => {
+            Value::error(format!("EXECABORT Transaction discarded because of: {reason}"))
         }
         (Finisher::Script(publisher), reply) => return DeferredPublish::from_script(publisher, reply),
         (Finisher::Watch, reply) if !reply.is_error() => {

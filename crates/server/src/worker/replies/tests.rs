@@ -142,11 +142,17 @@ fn scan_continues_with_the_next_partition() {
 fn local_replies_are_inserted_into_exec_reply() {
     let mut pipeline = Pipeline::default();
     let local = vec![(0, Value::Integer(0)), (2, Value::Integer(2)), (3, Value::Integer(3))];
-    let slot =
-        pipeline.wait(NORMAL, Finisher::Transaction { local: local.clone(), publishes: None }, 1, true, 0);
+    let slot = pipeline.wait(
+        NORMAL,
+        Finisher::Transaction { local: local.clone(), publishes: None, is_held: false },
+        1,
+        true,
+        0,
+    );
     pipeline.complete(slot, 0, Reply::Done(Value::Array(vec![Value::Integer(1), Value::Integer(4)])));
     assert_eq!(text(&mut pipeline), "*5\r\n:0\r\n:1\r\n:2\r\n:3\r\n:4\r\n");
-    let slot = pipeline.wait(NORMAL, Finisher::Transaction { local, publishes: None }, 1, true, 0);
+    let slot =
+        pipeline.wait(NORMAL, Finisher::Transaction { local, publishes: None, is_held: false }, 1, true, 0);
     pipeline.complete(slot, 0, Reply::Done(Value::NullArray));
     assert_eq!(text(&mut pipeline), "*-1\r\n", "a watched key changed");
 }

@@ -12,8 +12,8 @@
 //!
 //! As in Redis, keys are tracked by name: a write invalidates that name in every database.
 //!
-//! Tracked keys take at most [`MAX_TRACKED_BYTES`]; beyond that everything is invalidated and tracking starts
-//! afresh.
+//! Beyond `tracking-table-max-keys`, single keys are invalidated. Beyond [`MAX_TRACKED_BYTES`], everything
+//! is, and tracking starts afresh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,6 +28,7 @@ use consort_replication::contract::status::PartitionStatus;
 use consort_resp::{Protocol, Value};
 
 use crate::base::sync::Mutex;
+use crate::config::runtime::Settings;
 use crate::state::clients::{Client, Clients};
 use crate::state::cluster_view::ClusterState;
 use crate::state::pubsub::{ChannelKind, Push, Subscriber};
@@ -60,8 +61,7 @@ pub struct TrackingState {
     pub mode: TrackingMode,
     /// The id of the connection that receives the invalidations instead.
     pub redirect: Option<u64>,
-    /// `NOLOOP`. It is accepted but not honoured: the client's own changes are still reported, which costs it
-    /// a read.
+    /// `NOLOOP`: the connection's own changes are not reported.
     pub no_loop: bool,
     /// `CLIENT CACHING` was sent and applies to the next command.
     pub caching_next: bool,
@@ -96,6 +96,7 @@ impl TrackingState {
 pub struct Tracking {
     notifications: Arc<SharedNotificationFilter>,
     clients: Arc<Clients>,
+    settings: Arc<Settings>,
     table: Mutex<TrackingTable>,
 }
 
@@ -114,30 +115,40 @@ struct TrackingTable {
 #[derive(Debug, Default)]
 struct Readers {
     by_key: BTreeMap<Bytes, BTreeSet<u64>>,
+    /// The readers of all keys.
+    count: usize,
     bytes: usize,
 }
 
 impl Readers {
     fn track(&mut self, key: &Bytes, client: u64) {
         if let Some(readers) = self.by_key.get_mut(key) {
-            self.bytes += if readers.insert(client) { ENTRY_BYTES } else { 0 };
+            let added = usize::from(readers.insert(client));
+            self.count += added;
+            self.bytes += added * ENTRY_BYTES;
             return;
         }
         // Copy the key: it is a slice of a larger read buffer.
         self.by_key.insert(Bytes::copy_from_slice(key), BTreeSet::from([client]));
+        self.count += 1;
         self.bytes += key.len() + 2 * ENTRY_BYTES;
     }
 
     fn take(&mut self, key: &[u8]) -> BTreeSet<u64> {
         let Some(readers) = self.by_key.remove(key) else { return BTreeSet::new() };
+        self.count -= readers.len();
         self.bytes -= key.len() + (1 + readers.len()) * ENTRY_BYTES;
         readers
     }
 }
 
 impl Tracking {
-    pub fn new(notifications: Arc<SharedNotificationFilter>, clients: Arc<Clients>) -> Tracking {
-        Tracking { notifications, clients, table: Mutex::default() }
+    pub fn new(
+        notifications: Arc<SharedNotificationFilter>,
+        clients: Arc<Clients>,
+        settings: Arc<Settings>,
+    ) -> Tracking {
+        Tracking { notifications, clients, settings, table: Mutex::default() }
     }
 
     pub fn begin(&self, client: &Arc<Client>, options: &TrackingState) {
@@ -175,26 +186,59 @@ impl Tracking {
             return self.invalidation(&table, client, None).into_iter().collect();
         }
         let over_limit = table.read.bytes + table.unobserved.bytes + key.len() > MAX_TRACKED_BYTES;
-        let invalidation = if over_limit { self.invalidate_table(&mut table) } else { Vec::new() };
+        let mut invalidation = if over_limit { self.invalidate_table(&mut table) } else { Vec::new() };
+        if !table.read.by_key.contains_key(key) {
+            invalidation.extend(self.evict(&mut table, 1));
+        }
         let TrackingTable { read, unobserved, .. } = &mut *table;
         if is_observed { read } else { unobserved }.track(key, client);
         invalidation
     }
 
-    /// Returns the invalidations for a locally applied mutation.
-    pub fn changed(&self, mutation: &Mutation) -> Vec<Push> {
+    /// Invalidates keys until `room` more fit under `tracking-table-max-keys`.
+    fn evict(&self, table: &mut TrackingTable, room: usize) -> Vec<Push> {
+        let (limit, mut invalidations) = (self.settings.tracked_keys.get() as usize, Vec::new());
+        let excess = if limit == 0 { 0 } else { (table.read.by_key.len() + room).saturating_sub(limit) };
+        if excess > MAX_LISTED_KEYS {
+            return self.invalidate_table(table);
+        }
+        for key in table.read.by_key.keys().take(excess).cloned().collect::<Vec<_>>() {
+            let readers = table.read.take(&key).into_iter();
+            invalidations.extend(
+                readers.filter_map(|reader| self.invalidation(table, reader, Some(vec![key.clone()]))),
+            );
+        }
+        invalidations
+    }
+
+    /// The numbers of tracked keys, of their readers and of `BCAST` prefixes.
+    pub fn totals(&self) -> [usize; 3] {
+        let table = self.table.lock();
+        let tables = [&table.read, &table.unobserved];
+        let keys = tables.iter().map(|readers| readers.by_key.len()).sum();
+        let prefixes: BTreeSet<&Bytes> = table.prefixes.values().flatten().collect();
+        [keys, tables.iter().map(|readers| readers.count).sum(), prefixes.len()]
+    }
+
+    /// Returns the invalidations for a locally applied mutation. `author` is a connection with `NOLOOP` that
+    /// caused it.
+    pub fn changed(&self, mutation: &Mutation, author: Option<u64>) -> Vec<Push> {
         let mut table = self.table.lock();
-        let mut changed: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
+        // As in Redis, each `BCAST` prefix gets its own message.
+        let mut changed: BTreeMap<(u64, usize), Vec<Bytes>> = BTreeMap::new();
         for operation in mutation.operations().filter_map(Result::ok) {
             let Some(key) = operation.key().map(database::name_of) else {
                 return self.invalidate_table(&mut table);
             };
             let mut readers = table.read.take(key);
             readers.extend(table.unobserved.take(key));
-            let matches_key =
-                |(_, prefixes): &(&u64, &Vec<Bytes>)| prefixes.iter().any(|prefix| key.starts_with(prefix));
-            readers.extend(table.prefixes.iter().filter(matches_key).map(|(client, _)| *client));
-            for reader in readers {
+            let by_prefix = table.prefixes.iter().filter_map(|(client, prefixes)| {
+                Some((*client, prefixes.iter().position(|prefix| key.starts_with(prefix))?))
+            });
+            // A connection that has switched to `BCAST` may still be listed as a reader.
+            readers.retain(|reader| !table.prefixes.contains_key(reader));
+            let all = readers.into_iter().map(|reader| (reader, 0)).chain(by_prefix);
+            for reader in all.filter(|(reader, _)| Some(*reader) != author) {
                 let keys = changed.entry(reader).or_default();
                 if keys.len() <= MAX_LISTED_KEYS && keys.last().is_none_or(|last| last != key) {
                     keys.push(Bytes::copy_from_slice(key));
@@ -203,7 +247,7 @@ impl Tracking {
         }
         changed
             .into_iter()
-            .filter_map(|(client, keys)| self.invalidation(&table, client, Some(keys)))
+            .filter_map(|((client, _), keys)| self.invalidation(&table, client, Some(keys)))
             .collect()
     }
 
@@ -231,6 +275,7 @@ impl Tracking {
         if state.partitions.iter().flatten().any(is_cut_off) {
             return self.invalidate_table(&mut table);
         }
+        let evicted = self.evict(&mut table, 0);
         let mut unobserved: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
         for (key, readers) in std::mem::take(&mut table.unobserved).by_key {
             readers.into_iter().for_each(|reader| unobserved.entry(reader).or_default().push(key.clone()));
@@ -240,7 +285,10 @@ impl Tracking {
         };
         let all = table.prefixes.iter().filter(misses).map(|(client, _)| (*client, None));
         let some = unobserved.into_iter().map(|(client, keys)| (client, Some(keys)));
-        all.chain(some).filter_map(|(client, keys)| self.invalidation(&table, client, keys)).collect()
+        all.chain(some)
+            .filter_map(|(client, keys)| self.invalidation(&table, client, keys))
+            .chain(evicted)
+            .collect()
     }
 
     /// Invalidates the keys that a blocking command has read, since they may have changed meanwhile.
@@ -300,148 +348,18 @@ fn observes_prefix(state: &ClusterState, prefix: &[u8]) -> bool {
         && !prefixes.iter().any(overlaps)
 }
 
+/// Whether keys that this node observed may now be changed without its knowledge.
+pub fn keys_have_moved(before: &Placement, after: &Placement) -> bool {
+    before.prefixes != after.prefixes || before.partitions != after.partitions
+}
+
 /// Whether this node may have missed changes, or may miss them from now on.
 pub fn may_have_missed(event: &Event) -> bool {
     matches!(
         event,
-        Event::SnapshotInstalled { .. }
-            | Event::Dropped { .. }
-            | Event::Catalogue(..)
-            | Event::Role { leader: None, .. }
+        Event::SnapshotInstalled { .. } | Event::Dropped { .. } | Event::Role { leader: None, .. }
     )
 }
 
 #[cfg(test)]
-mod tests {
-    use consort_data::{MutationBuilder, Operation};
-
-    use super::*;
-    use crate::state::acl::Users;
-    use crate::state::session::Session;
-    use crate::worker::replies::{Finisher, Pipeline, ReplyStyle};
-
-    struct Harness {
-        clients: Arc<Clients>,
-        tracking: Tracking,
-    }
-
-    impl Harness {
-        fn new() -> Harness {
-            let clients = Arc::<Clients>::default();
-            Harness { tracking: Tracking::new(Arc::default(), clients.clone()), clients }
-        }
-
-        fn tracker(&self, mode: TrackingMode, redirect: Option<u64>) -> Session {
-            let somewhere = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
-            let mut session = self.clients.register(somewhere, somewhere, &Users::new(None));
-            session.set_protocol(Protocol::Resp3);
-            self.tracking.begin(&session.client, &TrackingState::new(mode, redirect, false));
-            session
-        }
-
-        fn track(&self, session: &Session, key: &'static str) -> Vec<Push> {
-            self.tracking.track(session.client.id, &Bytes::from(key), true)
-        }
-
-        /// Sets these keys and returns the invalidations, by connection.
-        fn changed(&self, keys: &[&str]) -> Vec<(u64, Value)> {
-            let set = |key: &&str| {
-                let mut one = MutationBuilder::new();
-                one.push(&Operation::Set { key: key.as_bytes(), value: b"v", expire_at_ms: None });
-                self.tracking.changed(&one.finish().expect("it has an operation"))
-            };
-            keys.iter()
-                .flat_map(set)
-                .map(|invalidation| (invalidation.subscriber.client.id, invalidation.message))
-                .collect()
-        }
-    }
-
-    fn invalidate(key: &'static str) -> Value {
-        Value::Push(vec![Value::bulk("invalidate"), Value::Array(vec![Value::bulk(key)])])
-    }
-
-    #[test]
-    fn reader_is_notified_once_and_broadcast_every_time() {
-        let harness = Harness::new();
-        let (reader, broad) = (
-            harness.tracker(TrackingMode::Read, None),
-            harness.tracker(TrackingMode::Broadcast(vec!["a".into()]), None),
-        );
-        assert!(harness.track(&reader, "a1").is_empty() && harness.track(&reader, "b").is_empty());
-        let [reader_id, broad_id] = [&reader, &broad].map(|session| session.client.id);
-        assert_eq!(harness.changed(&["a1"]), [(reader_id, invalidate("a1")), (broad_id, invalidate("a1"))]);
-        assert_eq!(
-            harness.changed(&["a1", "b", "c"]),
-            [(broad_id, invalidate("a1")), (reader_id, invalidate("b"))]
-        );
-        harness.tracking.end(broad_id);
-        harness.tracking.end(reader_id);
-        assert!(harness.changed(&["a1"]).is_empty() && !harness.tracking.notifications.reports_changes());
-    }
-
-    #[test]
-    fn exceeding_the_limit_invalidates_everything() {
-        let harness = Harness::new();
-        let reader = harness.tracker(TrackingMode::Read, None);
-        let track = |number: usize, length: usize| {
-            let mut key = number.to_string().into_bytes();
-            key.resize(length, b'.');
-            let key = Bytes::from(key);
-            let invalidation = harness.tracking.track(reader.client.id, &key, true);
-            invalidation.into_iter().map(|invalidation| invalidation.message).collect::<Vec<_>>()
-        };
-        let all = [Value::Push(vec![Value::bulk("invalidate"), Value::Null])];
-        assert_eq!(track(0, MAX_KEY_BYTES + 1), all);
-        let first = (0..).find(|number| !track(*number, MAX_KEY_BYTES).is_empty());
-        assert!(
-            first.is_some_and(|first| first > 1000 && first <= MAX_TRACKED_BYTES / MAX_KEY_BYTES),
-            "{first:?}"
-        );
-        assert!(harness.tracking.table.lock().read.bytes < MAX_TRACKED_BYTES / 2);
-    }
-
-    #[test]
-    fn large_invalidation_names_no_keys() {
-        let harness = Harness::new();
-        let _broad = harness.tracker(TrackingMode::Broadcast(vec![Bytes::new()]), None);
-        let mut many = MutationBuilder::new();
-        for number in 0..=MAX_LISTED_KEYS {
-            many.push(&Operation::Delete { key: number.to_string().as_bytes() });
-        }
-        let invalidation = harness.tracking.changed(&many.finish().expect("it has operations"));
-        let all = Value::Push(vec![Value::bulk("invalidate"), Value::Null]);
-        assert_eq!(
-            invalidation.into_iter().map(|invalidation| invalidation.message).collect::<Vec<_>>(),
-            [all]
-        );
-    }
-
-    #[test]
-    fn invalidation_follows_pending_replies() {
-        let style = ReplyStyle { protocol: Protocol::Resp3, silent: false };
-        for (is_blocking, left) in [(false, 2), (true, 1)] {
-            let mut pipeline = Pipeline::default();
-            pipeline.wait(style, Finisher::Plain, 1, false, 0);
-            if is_blocking {
-                pipeline.mark_blocking();
-            }
-            pipeline.push_message(Protocol::Resp3, invalidate("k"), true, true);
-            assert_eq!(pipeline.len(), left);
-        }
-    }
-
-    #[test]
-    fn broken_redirect_is_reported() {
-        let harness = Harness::new();
-        let other = harness.tracker(TrackingMode::Read, None);
-        let reader = harness.tracker(TrackingMode::Read, Some(other.client.id));
-        harness.track(&reader, "k");
-        assert_eq!(harness.changed(&["k"]), [(other.client.id, invalidate("k"))]);
-        let gone = other.client.id as i64;
-        drop(other);
-        harness.track(&reader, "k");
-        let broken = Value::Push(vec![Value::bulk("tracking-redir-broken"), Value::Integer(gone)]);
-        assert_eq!(harness.changed(&["k"]), [(reader.client.id, broken)]);
-    }
-}
+mod tests;

@@ -1,0 +1,101 @@
+//! The counters behind `INFO commandstats`, `INFO latencystats` and `LATENCY HISTOGRAM`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use consort_core::histogram::Histogram;
+use consort_data::Command;
+
+/// A command or subcommand, as a position in the command table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommandId {
+    row: u16,
+    /// 0 for the command itself, otherwise 1 plus the subcommand's index.
+    subcommand: u16,
+}
+
+impl CommandId {
+    pub fn of(command: &'static Command, arguments: &[Bytes]) -> CommandId {
+        let resolved = command.resolve(arguments);
+        let index = command.subcommands.iter().position(|row| std::ptr::eq(row, resolved));
+        CommandId { row: command.number() as u16, subcommand: index.map_or(0, |index| index as u16 + 1) }
+    }
+
+    pub fn command(self) -> &'static Command {
+        let row = &Command::all()[usize::from(self.row)];
+        usize::from(self.subcommand).checked_sub(1).map_or(row, |index| &row.subcommands[index])
+    }
+
+    /// For storage in an atomic.
+    pub fn to_bits(self) -> u32 {
+        u32::from(self.row) << 16 | u32::from(self.subcommand)
+    }
+
+    pub fn from_bits(bits: u32) -> CommandId {
+        CommandId { row: (bits >> 16) as u16, subcommand: bits as u16 }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Completion {
+    Succeeded,
+    /// The command ran and replied with an error, or its outcome is unknown.
+    Failed,
+    /// The command did not run.
+    Rejected,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct CommandTotals {
+    /// Includes the failed calls, but not the rejected ones.
+    pub calls: u64,
+    pub micros: u64,
+    pub rejected: u64,
+    pub failed: u64,
+    /// Omits the calls inside transactions and scripts, which are not timed separately.
+    pub durations: Histogram,
+}
+
+/// Indexed by [`CommandId`], and grown on demand.
+#[derive(Debug, Default)]
+pub struct CommandStats(Vec<Vec<CommandTotals>>);
+
+impl CommandStats {
+    pub fn record(&mut self, id: CommandId, completion: Completion, duration: Duration) {
+        let totals = self.count(id, completion, 1);
+        if completion != Completion::Rejected {
+            totals.micros += duration.as_micros() as u64;
+            totals.durations.add(duration);
+        }
+    }
+
+    /// Counts calls without timing them.
+    pub fn count(&mut self, id: CommandId, completion: Completion, calls: u64) -> &mut CommandTotals {
+        let totals = grown_to(grown_to(&mut self.0, id.row), id.subcommand);
+        match completion {
+            Completion::Succeeded => totals.calls += calls,
+            Completion::Failed => {
+                (totals.calls, totals.failed) = (totals.calls + calls, totals.failed + calls)
+            }
+            Completion::Rejected => totals.rejected += calls,
+        }
+        totals
+    }
+
+    /// The commands that were called or rejected, with their names.
+    pub fn used(&self) -> impl Iterator<Item = (&'static str, &CommandTotals)> {
+        let all = (0..).zip(&self.0).flat_map(|(row, subcommands)| {
+            (0..).zip(subcommands).map(move |(subcommand, totals)| (CommandId { row, subcommand }, totals))
+        });
+        all.filter(|(_, totals)| totals.calls + totals.rejected > 0)
+            .map(|(id, totals)| (id.command().name, totals))
+    }
+}
+
+fn grown_to<T: Default>(items: &mut Vec<T>, index: u16) -> &mut T {
+    let index = usize::from(index);
+    if items.len() <= index {
+        items.resize_with(index + 1, T::default);
+    }
+    &mut items[index]
+}

@@ -1,0 +1,21 @@
+//! Per-command statistics, the slow log and latency events of this node's clients.
+//!
+//! A command's duration runs from its arrival to its reply, so it includes replication, but not the time that
+//! a blocking command waits.
+
+mod command_stats;
+mod latency_events;
+mod slow_log;
+
+pub use command_stats::{CommandId, CommandStats, CommandTotals, Completion};
+pub use latency_events::{LatencyEvents, LatencyHistory};
+pub use slow_log::{SlowEntry, SlowLog};
+
+use crate::base::sync::Mutex;
+
+#[derive(Debug, Default)]
+pub struct Diagnostics {
+    pub commands: Mutex<CommandStats>,
+    pub slow_log: Mutex<SlowLog>,
+    pub events: Mutex<LatencyEvents>,
+}
