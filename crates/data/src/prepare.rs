@@ -152,6 +152,8 @@ pub(crate) struct Transaction<'a> {
     grows: bool,
     /// Whether the running script has the flag `allow-oom`.
     allows_oom: bool,
+    /// The report of the running script, if one was requested.
+    pub report: Option<script::ReportBuilder>,
     is_in_script: bool,
 }
 
@@ -171,6 +173,7 @@ impl<'a> Transaction<'a> {
             scripts: 0,
             grows: false,
             allows_oom: false,
+            report: None,
             is_in_script: false,
         }
     }
@@ -286,7 +289,11 @@ impl<'a> Transaction<'a> {
             }
             self.changed_bytes = self.changes.iter().map(|change| change.0.len()).sum();
         }
-        Ok(reply.unwrap_or_else(|error| error))
+        let reply = reply.unwrap_or_else(|error| error);
+        Ok(match self.report.take() {
+            Some(report) => report.attach_to(reply),
+            None => reply,
+        })
     }
 }
 

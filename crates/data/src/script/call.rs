@@ -96,7 +96,7 @@ impl<'c, 'v> Caller<'c, 'v> {
             let is_permitted = arguments.and_then(|arguments| self.is_permitted(&arguments));
             return is_permitted.map(mlua::Value::Boolean).map_err(mlua::Error::runtime);
         }
-        let reply = match arguments.map_or_else(refused, |arguments| self.run(arguments)) {
+        let reply = match arguments.map_or_else(refused, |arguments| self.run_and_report(arguments)) {
             Ok(reply) => reply,
             Err(reason) => {
                 self.fatal.replace(Some(reason));
@@ -107,6 +107,15 @@ impl<'c, 'v> Caller<'c, 'v> {
         self.meter.spend(CALL_STEPS).map_err(mlua::Error::runtime)?;
         self.meter.check_clock();
         convert::to_lua(lua, &reply, self.meter)
+    }
+
+    fn run_and_report(&mut self, arguments: Vec<Bytes>) -> Result<Value, Value> {
+        let name = self.transaction.report.as_mut().and_then(|report| report.record(&arguments));
+        let reply = self.run(arguments)?;
+        if let (Some(report), Some(name)) = (&mut self.transaction.report, name) {
+            report.count(name, reply.is_error());
+        }
+        Ok(reply)
     }
 
     /// `redis.acl_check_cmd`

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 
 use super::permissions::{KEY_DENIED, KeyRule, Selector, UserPermissions, permits_keys};
+use super::report::ReportRequest;
 use crate::Command;
 use crate::varint::{self, Reader};
 
@@ -16,6 +17,8 @@ const READ_ONLY: u8 = 8;
 /// The seed follows the text as a Lua comment, so that a release that does not know this flag skips it.
 const HAS_SEED: u8 = 16;
 const ALLOWS_OOM: u8 = 32;
+/// From cluster version 2 on.
+const HAS_REPORT: u8 = 64;
 /// From cluster version 2 on.
 const HAS_USER: u8 = 128;
 const SEED_PREFIX: &str = "\n--";
@@ -38,6 +41,7 @@ pub struct ScriptEnvelope {
     /// The seed for `math.random`, if the script drew numbers during key inference. It must draw the same
     /// ones again, since the key's name may depend on them.
     pub seed: Option<u64>,
+    pub report: Option<ReportRequest>,
     pub text: Bytes,
 }
 
@@ -56,6 +60,7 @@ impl ScriptEnvelope {
             (self.read_only, READ_ONLY),
             (self.seed.is_some(), HAS_SEED),
             (self.allows_oom, ALLOWS_OOM),
+            (self.report.is_some(), HAS_REPORT),
             (self.user.is_some(), HAS_USER),
         ];
         let flags = flags.iter().filter(|(is_set, _)| *is_set).fold(0, |all, (_, flag)| all | flag);
@@ -63,6 +68,7 @@ impl ScriptEnvelope {
             return self.text.clone();
         }
         let mut out = vec![MARK, flags];
+        out.extend(self.report.map(|report| u8::from(report.keys) | u8::from(report.commands) << 1));
         if let Some(function) = &self.function {
             put_block(&mut out, function);
         }
@@ -131,6 +137,8 @@ fn read(argument: &Bytes) -> Option<ScriptEnvelope> {
     let mut reader = Reader::new(&argument[1..]);
     let flags = reader.byte().ok()?;
     let has = |flag| flags & flag != 0;
+    let parts = if has(HAS_REPORT) { Some(reader.byte().ok()?) } else { None };
+    let report = parts.map(|parts| ReportRequest { keys: parts & 1 != 0, commands: parts & 2 != 0 });
     let function = match has(HAS_FUNCTION) {
         true => Some(argument.slice_ref(reader.block().ok()?)),
         false => None,
@@ -151,6 +159,7 @@ fn read(argument: &Bytes) -> Option<ScriptEnvelope> {
         rules,
         user,
         seed,
+        report,
         text,
     })
 }
@@ -180,6 +189,7 @@ mod tests {
                         allows_oom: is_keyless,
                         rules,
                         seed,
+                        report: seed.map(|_| ReportRequest { keys: true, commands: false }),
                         text,
                     };
                     let encoded = envelope.encode();

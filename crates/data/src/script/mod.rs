@@ -27,6 +27,7 @@ mod packed;
 mod pattern;
 mod permissions;
 mod random;
+mod report;
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -44,6 +45,8 @@ use meter::Meter;
 use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Table, VmState};
 pub use permissions::{KeyRule, Selector, UserPermissions};
+pub(crate) use report::ReportBuilder;
+pub use report::{ReportRequest, ScriptReport};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::database::{self, Selection};
@@ -160,6 +163,7 @@ fn run_with_mode(
     let count = usize::try_from(count).map_err(|_| Value::error("ERR Number of keys can't be negative"))?;
     let (keys, arguments) = rest.split_at_checked(count).ok_or(errors::TOO_MANY_KEYS)?;
     let envelope = ScriptEnvelope::decode(text);
+    transaction.report = envelope.report.map(ReportBuilder::new);
     let location = keys.first().map(|key| transaction.location_of(key));
     let names: Vec<Bytes> = keys.iter().map(database::shared_name_of).collect();
     let keys = if envelope.is_keyless { &[] } else { &names[..] };

@@ -2,7 +2,7 @@
 
 use consort_resp::Value;
 
-use crate::support::client::{bulk, elements, field, text_of};
+use crate::support::client::{bulk, elements, field, is_error, text_of};
 use crate::support::{Client, Cluster};
 
 /// The calls, rejected calls and failed calls of a command.
@@ -74,4 +74,22 @@ fn slow_commands_are_logged_but_waiting_is_not() {
     assert!(text_of(&client.call("LATENCY GRAPH command")).contains('#'));
     assert_eq!(client.call("CONFIG SET latency-monitor-threshold 0"), Value::OK);
     assert_eq!(client.call("LATENCY RESET command none"), Value::Integer(1));
+}
+
+#[test]
+fn commands_of_scripts_reach_the_clients_node() {
+    let cluster = Cluster::start(3, "partitions = 1");
+    for node in 0..3 {
+        let (mut client, mut monitor) = (cluster.client(node), cluster.client(node));
+        assert_eq!(monitor.call("MONITOR"), Value::OK);
+        let fails = b"redis.call('set', 'a', 'x') return redis.call('incr', 'a')";
+        assert!(is_error(&client.call_args(&[b"EVAL", fails, b"0"]), "ERR value is not an integer"));
+        let lines = [(); 3].map(|()| format!("{:?}", monitor.read().unwrap()).replace('\\', ""));
+        assert!(lines[1].contains(r#"[0 lua] "set" "a" "x""#) && lines[2].contains("incr"), "{lines:?}");
+
+        client.pipeline(&["MULTI", "PING", "SET a 1"].map(String::from));
+        client.call_args(&[b"EVAL", b"redis.call('publish', 'c', 'm') return redis.call('incr', 'a')", b"0"]);
+        assert_eq!(elements(&client.call("EXEC"))[1..], [Value::OK, Value::Integer(2)]);
+        assert_eq!([counts(&mut client, "set"), counts(&mut client, "incr")], [[2, 0, 0], [2, 0, 1]]);
+    }
 }

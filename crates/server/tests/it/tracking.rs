@@ -196,3 +196,15 @@ fn keys_beyond_the_limit_are_invalidated() {
     });
     assert!(cache[2].is_some());
 }
+
+#[test]
+fn script_tracks_the_keys_that_it_reads() {
+    let cluster = Cluster::start(3, "partitions = 1");
+    for node in 0..3 {
+        let (mut client, mut other) = (tracking_client(&cluster, node, ""), cluster.client((node + 1) % 3));
+        let script = format!("EVAL \"return redis.call('get', 'read{node}')\" 1 declared");
+        assert_eq!(call_with_cache(&mut client, &mut [], &script), Value::Null);
+        assert_eq!(other.call(&format!("MSET declared 1 read{node} 1")), Value::OK);
+        assert_invalidated(&mut client, &format!("read{node}"));
+    }
+}

@@ -94,7 +94,8 @@ impl Dispatch {
             Ok(execution) => execution,
             Err(error) => return self.fail(error),
         };
-        for (command, arguments) in &mut execution.commands {
+        for (index, (command, arguments)) in execution.commands.iter_mut().enumerate() {
+            self.request_report(command, arguments, Some(index));
             self.track_keys(command, arguments);
             self.attach_key_rules(command, arguments);
         }

@@ -24,6 +24,10 @@ impl Dispatch {
         token: Option<Bytes>,
     ) {
         self.attach_key_rules(command, &mut arguments);
+        // A report would be stored with the token.
+        if token.is_none() {
+            self.request_report(command, &mut arguments, None);
+        }
         self.seed = self.seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
         let placement = self.worker.placement();
         let route = match consort_data::route(command, &arguments, &*placement, self.seed) {

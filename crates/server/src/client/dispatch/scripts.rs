@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use consort_data::script::{ScriptEnvelope, UserPermissions};
+use consort_data::script::{ReportRequest, ScriptEnvelope, UserPermissions};
 use consort_data::{Command, script};
 use consort_replication::Version;
 use consort_replication::catalogue::Catalogue;
@@ -18,8 +18,9 @@ use crate::ops::catalogue::{change_catalogue, wait_until_applied};
 use crate::peer::script_exchange::{self, Request};
 use crate::state::acl::Denied;
 use crate::state::functions::Edit;
+use crate::state::tracking::TrackingState;
 use crate::worker::Worker;
-use crate::worker::replies::{Finisher, ReplyStyle};
+use crate::worker::replies::{Finisher, ReplyStyle, ReportedScripts};
 
 /// Changes the function libraries and waits until all reachable nodes have them, because a client may call a
 /// function through any node.
@@ -114,6 +115,27 @@ impl Dispatch {
             arguments[1] = ScriptEnvelope { rules: None, user: None, ..envelope }.encode();
         }
         Ok(command)
+    }
+
+    /// Asks a script for a report of its commands. `index` is its position in a transaction.
+    pub(super) fn request_report(&self, command: &Command, arguments: &mut [Bytes], index: Option<usize>) {
+        if !script::is_script_command(command) || self.is_version_1() {
+            return;
+        }
+        let (context, mut pipeline) = (self.context(), self.pipeline.borrow_mut());
+        let Some(invocation) = &mut pipeline.invocation else { return };
+        let keys = self.session.tracking.as_ref().is_some_and(TrackingState::tracks_reads);
+        let scripts = invocation.scripts.get_or_insert_with(|| {
+            let tracked_since = keys.then(|| context.tracking.mark());
+            Box::new(ReportedScripts {
+                indexes: Vec::new(),
+                database: self.session.database(),
+                tracked_since,
+            })
+        });
+        scripts.indexes.extend(index);
+        let report = Some(ReportRequest { keys, commands: context.channels.has_monitors() });
+        arguments[1] = ScriptEnvelope { report, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
     }
 
     /// Attaches the user's permissions to a script, because its commands and keys are not known in advance.

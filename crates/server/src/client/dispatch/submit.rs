@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use consort_core::PartitionId;
+use consort_data::script::{self, ScriptEnvelope};
 use consort_data::{Command, KeyLocator};
 use consort_raft::group::Acknowledgement;
 use consort_replication::Version;
@@ -93,7 +94,11 @@ impl Dispatch {
 
     /// Registers the keys that this command reads for `CLIENT TRACKING`.
     pub(super) fn track_keys(&self, command: &Command, arguments: &[Bytes]) {
-        let reads = || command.is_read() || command.group == "scripting";
+        // A script's report lists the keys that it has read.
+        let reads = || match script::is_script_command(command) {
+            true => ScriptEnvelope::decode(&arguments[1]).report.is_none(),
+            false => command.is_read(),
+        };
         if !self.session.tracking.as_ref().is_some_and(TrackingState::tracks_reads) || !reads() {
             return;
         }

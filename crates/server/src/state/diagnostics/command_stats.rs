@@ -21,6 +21,12 @@ impl CommandId {
         CommandId { row: command.number() as u16, subcommand: index.map_or(0, |index| index as u16 + 1) }
     }
 
+    /// `name` is a full name, such as `object|encoding`.
+    pub fn named(name: &Bytes) -> Option<CommandId> {
+        let words: Vec<Bytes> = name.split(|byte| *byte == b'|').map(|word| name.slice_ref(word)).collect();
+        Some(CommandId::of(Command::lookup(&words[0])?, &words))
+    }
+
     pub fn command(self) -> &'static Command {
         let row = &Command::all()[usize::from(self.row)];
         usize::from(self.subcommand).checked_sub(1).map_or(row, |index| &row.subcommands[index])

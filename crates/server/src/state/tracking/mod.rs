@@ -6,6 +6,9 @@
 //! invalidations queue behind pending replies. The first change after a read is therefore always reported
 //! after that read.
 //!
+//! The keys that a script reads are known only from its reply, so they are checked against the
+//! [recent changes](recent) instead.
+//!
 //! Keys whose changes the node cannot observe are invalidated within a second ([`Tracking::sweep`]): those in
 //! partitions without a local replica or a known leader, and in keyspaces with their own groups. All keys are
 //! invalidated when the node may have missed a change ([`may_have_missed`]).
@@ -14,6 +17,8 @@
 //!
 //! Beyond `tracking-table-max-keys`, single keys are invalidated. Beyond [`MAX_TRACKED_BYTES`], everything
 //! is, and tracking starts afresh.
+
+mod recent;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +32,8 @@ use consort_replication::contract::event::{Event, SharedNotificationFilter};
 use consort_replication::contract::status::PartitionStatus;
 use consort_resp::{Protocol, Value};
 
+pub use self::recent::ChangeMark;
+use self::recent::RecentChanges;
 use crate::base::sync::Mutex;
 use crate::config::runtime::Settings;
 use crate::state::clients::{Client, Clients};
@@ -110,6 +117,7 @@ struct TrackingTable {
     read: Readers,
     /// The same, for keys whose changes this node cannot observe.
     unobserved: Readers,
+    recent: RecentChanges,
 }
 
 #[derive(Debug, Default)]
@@ -173,7 +181,8 @@ impl Tracking {
             client.tracking_redirect.store(-1, Ordering::Relaxed);
         }
         if table.trackers.is_empty() {
-            *table = TrackingTable::default();
+            table.recent.forget();
+            *table = TrackingTable { recent: std::mem::take(&mut table.recent), ..TrackingTable::default() };
             self.notifications.set_reports_changes(false);
         }
     }
@@ -193,6 +202,33 @@ impl Tracking {
         let TrackingTable { read, unobserved, .. } = &mut *table;
         if is_observed { read } else { unobserved }.track(key, client);
         invalidation
+    }
+
+    pub fn mark(&self) -> ChangeMark {
+        self.table.lock().recent.mark()
+    }
+
+    /// Tracks keys that were read at some time after `since`, and invalidates those that have changed since
+    /// then. `None` stands for unknown keys.
+    pub fn track_after_read(
+        &self,
+        client: u64,
+        keys: Option<BTreeSet<Bytes>>,
+        since: ChangeMark,
+        is_observed: impl Fn(&[u8]) -> bool,
+    ) -> Vec<Push> {
+        let Some(keys) = keys else {
+            return self.invalidation(&self.table.lock(), client, None).into_iter().collect();
+        };
+        // Track first, so that no change falls between the two steps.
+        let mut invalidations: Vec<Push> =
+            keys.iter().flat_map(|key| self.track(client, key, is_observed(key))).collect();
+        let table = self.table.lock();
+        let changed = table.recent.changed_among(keys, since, client);
+        if !changed.is_empty() {
+            invalidations.extend(self.invalidation(&table, client, Some(changed)));
+        }
+        invalidations
     }
 
     /// Invalidates keys until `room` more fit under `tracking-table-max-keys`.
@@ -230,6 +266,7 @@ impl Tracking {
             let Some(key) = operation.key().map(database::name_of) else {
                 return self.invalidate_table(&mut table);
             };
+            table.recent.record(key, author);
             let mut readers = table.read.take(key);
             readers.extend(table.unobserved.take(key));
             let by_prefix = table.prefixes.iter().filter_map(|(client, prefixes)| {
@@ -257,6 +294,7 @@ impl Tracking {
 
     fn invalidate_table(&self, table: &mut TrackingTable) -> Vec<Push> {
         (table.read, table.unobserved) = Default::default();
+        table.recent.forget();
         let table = &*table;
         table.trackers.keys().filter_map(|client| self.invalidation(table, *client, None)).collect()
     }

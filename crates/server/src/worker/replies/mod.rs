@@ -32,7 +32,7 @@ use consort_resp::{Protocol, Value};
 use tokio::io::AsyncWrite;
 use tokio::net::tcp::OwnedWriteHalf;
 
-pub use self::recorder::{Invocation, Recorder};
+pub use self::recorder::{Invocation, Recorder, ReportedScripts};
 pub use self::scan::ScanProgress;
 use crate::base::stats::Stats;
 use crate::state::publish::{DeferredPublish, Publisher, TransactionPublishes};
@@ -334,7 +334,6 @@ impl Pipeline {
     /// Returns the outcome, and whether the queue advanced.
     fn take_reply(&mut self, slot: ReplySlot, part: u32, reply: Reply) -> (Outcome, bool) {
         let (mut value, outcome) = reply_value(reply);
-        value.escape_error();
         if slot < self.first {
             return (outcome, false);
         }
@@ -342,6 +341,10 @@ impl Pipeline {
         let Some(entry) = self.entries.get_mut(index) else {
             return (outcome, false);
         };
+        if let (Some(invocation), Some(recorder)) = (&entry.invocation, &self.recorder) {
+            recorder.take_reports(invocation, &mut value);
+        }
+        value.escape_error();
         let is_held = matches!(
             entry.state,
             State::WaitingForOne { finisher: Finisher::Transaction { is_held: true, .. } }

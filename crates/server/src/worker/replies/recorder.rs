@@ -5,11 +5,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use consort_data::script::ScriptReport;
+use consort_data::{Command, KeyLocator};
 use consort_resp::Value;
 
-use crate::state::Context;
+use crate::base::clock::wall_clock_ms;
 use crate::state::clients::Client;
 use crate::state::diagnostics::{CommandId, Completion, LatencyEvents, SlowLog};
+use crate::state::tracking::{self, ChangeMark};
+use crate::state::{Context, monitor};
 use crate::worker::bus::Bus;
 
 /// One command of a client.
@@ -23,6 +27,17 @@ pub struct Invocation {
     argument_count: usize,
     /// For `EXEC`: the commands of the transaction.
     pub queued: Box<[CommandId]>,
+    pub scripts: Option<Box<ReportedScripts>>,
+}
+
+/// The scripts of a command that were asked for a [report](ScriptReport).
+#[derive(Debug, Default)]
+pub struct ReportedScripts {
+    /// Their indexes among the commands that a transaction sends; empty for a lone script.
+    pub indexes: Vec<usize>,
+    pub database: u16,
+    /// If the connection tracks the scripts' reads: the mark from before they were sent.
+    pub tracked_since: Option<ChangeMark>,
 }
 
 impl Invocation {
@@ -34,6 +49,7 @@ impl Invocation {
             arguments: arguments[..arguments.len().min(retained)].into(),
             argument_count: arguments.len(),
             queued: Box::default(),
+            scripts: None,
         }
     }
 
@@ -80,6 +96,48 @@ impl Recorder {
         }
         let completion = if has_run { completion_of(reply) } else { Completion::Rejected };
         self.answered.push((invocation, completion, is_write));
+    }
+
+    /// Removes the scripts' reports from a partition's reply, and acts on them.
+    pub(super) fn take_reports(&self, invocation: &Invocation, reply: &mut Value) {
+        let Some(scripts) = &invocation.scripts else { return };
+        let reports: Vec<ScriptReport> = match reply {
+            Value::Array(replies) => scripts
+                .indexes
+                .iter()
+                .filter_map(|index| ScriptReport::detach(replies.get_mut(*index)?))
+                .collect(),
+            reply => ScriptReport::detach(reply).into_iter().collect(),
+        };
+        reports.into_iter().for_each(|report| self.on_report(scripts, report));
+    }
+
+    fn on_report(&self, scripts: &ReportedScripts, report: ScriptReport) {
+        let context = self.bus.context();
+        for (name, (calls, failed)) in report.counts {
+            let Some(command) = CommandId::named(&name) else { continue };
+            let mut commands = context.diagnostics.commands.lock();
+            commands.count(command, Completion::Succeeded, calls.saturating_sub(failed));
+            commands.count(command, Completion::Failed, failed);
+        }
+        for arguments in report.commands {
+            let command = arguments.first().and_then(|name| Command::lookup(name));
+            let from = (scripts.database, "lua");
+            if let Some(line) =
+                command.and_then(|command| monitor::line(wall_clock_ms(), from, command, &arguments))
+            {
+                self.bus.send_to_subscribers(context.channels.monitor_deliveries(line));
+            }
+        }
+        if let Some(since) = scripts.tracked_since {
+            let state = context.cluster.state();
+            let placement = &state.placement;
+            let is_observed =
+                |key: &[u8]| tracking::observes(&state, placement.group_at(placement.location_of(key)));
+            let invalidations =
+                context.tracking.track_after_read(self.client.id, report.keys, since, is_observed);
+            self.bus.send_to_subscribers(invalidations);
+        }
     }
 
     /// Records the answered commands as ending now, and returns that time if there were any.
