@@ -262,6 +262,7 @@ impl Connection {
         if self.reading_ended.is_some_and(|end| end == CloseReason::Protocol) {
             return false;
         }
+        self.dispatch.note_input(self.input.len());
         let mut stopped = false;
         while self.dispatch.has_deferred() || !self.input.is_empty() {
             if !self.dispatch.accepts_more() {

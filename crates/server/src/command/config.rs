@@ -49,6 +49,8 @@ enum Setter {
     /// used.
     OutputBuffer,
     MaxMemory,
+    /// `maxmemory-clients`, which accepts only no limit.
+    ClientMemory,
     Password,
     Redirect,
     ScanScope,
@@ -59,6 +61,7 @@ enum Setter {
 const SET_IN_FILE: &str = "it is set in the configuration file";
 const ALWAYS_DURABLE: &str = "every acknowledged write is stored on disk; this cannot be turned off";
 const SET_BY_KEYSPACE: &str = "a keyspace's strategy decides how many replicas a write needs";
+const USE_IMPORT: &str = "use KEYSPACE IMPORT to follow a Redis";
 const NOT_APPLICABLE: &str = "it does not apply to Consort";
 
 const fn fixed(name: &'static str, get: fn(&Context) -> String, reason: &'static str) -> Parameter {
@@ -98,6 +101,7 @@ const PARAMETERS: &[Parameter] = &[
         setter: Setter::ScanScope,
     },
     fixed("databases", |context| context.config.databases.to_string(), SET_IN_FILE),
+    fixed("daemonize", |_| "no".into(), NOT_APPLICABLE),
     fixed("dir", |context| context.config.data.display().to_string(), SET_IN_FILE),
     fixed("io-threads", |context| context.config.workers.to_string(), SET_IN_FILE),
     Parameter {
@@ -128,7 +132,7 @@ const PARAMETERS: &[Parameter] = &[
         get: |context| context.cluster.state().maxmemory_policy().name().into(),
         setter: Setter::Eviction,
     },
-    fixed("maxmemory-clients", |_| "0".into(), "clients are not evicted; use client-output-buffer-limit"),
+    Parameter { name: "maxmemory-clients", get: |_| "0".into(), setter: Setter::ClientMemory },
     fixed("min-replicas-max-lag", |_| "10".into(), SET_BY_KEYSPACE),
     fixed("min-replicas-to-write", |_| "0".into(), SET_BY_KEYSPACE),
     Parameter {
@@ -149,6 +153,8 @@ const PARAMETERS: &[Parameter] = &[
         setter: Setter::Bytes { setting: |settings| &settings.bulk_bytes, low: 1 << 10, high: 512 << 20 },
     },
     fixed("replica-read-only", |_| "yes".into(), NOT_APPLICABLE),
+    fixed("replicaof", |_| String::new(), USE_IMPORT),
+    fixed("slaveof", |_| String::new(), USE_IMPORT),
     Parameter {
         name: "request-timeout",
         get: |context| context.settings.request_timeout_ms.get().to_string(),
@@ -377,6 +383,7 @@ impl Parameter {
             Setter::MaxMemory => {
                 Ok(Checked::Number(MaxMemory::parse(value).ok_or("argument must be a memory value")?.bytes()))
             }
+            Setter::ClientMemory => check_client_memory(value),
             Setter::OutputBuffer => parse_output_buffer_limit(value),
             Setter::Notifications => Ok(Checked::Notifications(
                 NotificationFilter::parse(value)
@@ -422,6 +429,19 @@ impl Parameter {
             (Checked::ScanScope(scope), _) => settings.set_scan_scope(scope),
             (Checked::Same | Checked::Notifications(_) | Checked::Eviction(_), _) => {}
         }
+    }
+}
+
+fn check_client_memory(value: &str) -> Result<Checked, String> {
+    let limit = match value.strip_suffix('%').map(str::parse::<u64>) {
+        Some(Ok(101..)) => return Err("percentage argument must be less or equal to 100".into()),
+        Some(percentage) => percentage.ok(),
+        None => parse_bytes(value),
+    };
+    match limit {
+        Some(0) => Ok(Checked::Same),
+        Some(_) => Err("clients are not evicted; use client-output-buffer-limit".into()),
+        None => Err("argument must be a memory or percent value".into()),
     }
 }
 

@@ -278,7 +278,6 @@ impl Dispatch {
 
     /// Ends a turn of the connection, with `unread` bytes of input left unparsed.
     pub fn end_turn(&mut self, unread: usize) {
-        use std::sync::atomic::Ordering::Relaxed;
         if self.commands > 0 {
             self.context().stats.commands.add(self.commands);
             self.commands = 0;
@@ -287,7 +286,11 @@ impl Dispatch {
         if unread > 0 {
             self.session.client.mark_active();
         }
-        self.session.client.input_bytes.store(unread, Relaxed);
+        self.note_input(unread);
+    }
+
+    pub fn note_input(&self, bytes: usize) {
+        self.session.client.input_bytes.store(bytes, std::sync::atomic::Ordering::Relaxed);
     }
 
     pub fn note_unsent(&self, bytes: usize) {
