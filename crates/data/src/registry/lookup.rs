@@ -2,12 +2,12 @@
 
 use super::Command;
 use super::rows::{
-    bitmap, conflict, connection, generic, geo, hash, hyperloglog, list, pubsub, script, server, set,
-    sorted_set, stream, string, transaction,
+    bitmap, conflict, connection, generic, geo, hash, hyperloglog, list, pubsub, script, sentinel, server,
+    set, sorted_set, stream, string, transaction,
 };
 
 /// Each module's rows, and the group of the rows that do not name their own.
-const GROUPS: [(&str, &[Command]); 16] = [
+const GROUPS: [(&str, &[Command]); 17] = [
     ("bitmap", bitmap::ROWS),
     ("generic", conflict::ROWS),
     ("connection", connection::ROWS),
@@ -18,6 +18,7 @@ const GROUPS: [(&str, &[Command]); 16] = [
     ("list", list::ROWS),
     ("pubsub", pubsub::ROWS),
     ("scripting", script::ROWS),
+    ("sentinel", sentinel::ROWS),
     ("server", server::ROWS),
     ("set", set::ROWS),
     ("sorted-set", sorted_set::ROWS),

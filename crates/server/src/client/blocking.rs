@@ -27,6 +27,8 @@ use crate::worker::replies::{ReplySlot, SharedPipeline};
 const RENEW_INTERVAL_MS: u64 = 1000;
 /// The delay before a retry when the leader could not be reached.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How often an attempt is repeated at once after `TRYAGAIN`, which a leader change may cause.
+const MAX_RETRIES: usize = 3;
 
 #[derive(Debug)]
 pub struct BlockedCommand {
@@ -53,6 +55,10 @@ pub async fn run(
     client.mark_active();
     client.set_awaited_keys(Vec::new(), false);
     client.set_blocked(false);
+    if matches!(reply, Reply::Unknown(_)) {
+        // Queue workers reconnect after a broken connection, but exit on an error. Both mean unknown.
+        pipeline.borrow_mut().disconnect();
+    }
     pipeline.borrow_mut().complete(slot, 0, reply);
     if waiting.command.is_read() {
         worker.bus.send_to_subscribers(
@@ -69,7 +75,7 @@ async fn wait(
 ) -> Reply {
     let BlockedCommand { command, arguments, options, blocking, .. } = waiting;
     let started_ms = monotonic_ms();
-    let mut previous = None;
+    let (mut previous, mut retries) = (None, 0);
     loop {
         let call = Call::Command { command, arguments: arguments.clone(), token: None };
         let null_reply = match (waiting.send(worker, call, options.clone()).await, previous.take()) {
@@ -78,8 +84,17 @@ async fn wait(
             (Reply::Done(Value::Error(text)), Some(null_reply)) if text.starts_with("WRONGTYPE") => {
                 null_reply
             }
+            (Reply::Refused(text), null_reply) if text.starts_with("TRYAGAIN") && retries < MAX_RETRIES => {
+                (previous, retries) = (null_reply, retries + 1);
+                // The refusal may have taken long, and an element popped for a disconnected client is lost.
+                if pipeline.borrow().is_abandoned() {
+                    return Reply::Refused(text);
+                }
+                continue;
+            }
             (reply, _) => return reply,
         };
+        retries = 0;
         if !client.is_blocked() {
             client.set_awaited_keys(blocking.keys.clone(), command.name == "xreadgroup");
             client.set_blocked(true);

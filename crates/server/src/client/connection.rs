@@ -112,6 +112,7 @@ async fn run(
     };
     let (read_half, write_half) = stream.into_split();
     pipeline.borrow_mut().attach(write_half);
+    pipeline.borrow_mut().disconnects_on_failover = context.config.disconnect_on_failover;
     let mut connection = Connection {
         socket: read_half,
         decoder: RequestDecoder::new(limits),

@@ -283,7 +283,7 @@ fn setinfo(call: &mut Call<'_>) -> Action {
 }
 
 /// Names are printable ASCII without spaces, because `CLIENT LIST` separates fields with spaces.
-pub(super) fn valid_name(name: &[u8], field: &str) -> Result<String, Value> {
+pub(crate) fn valid_name(name: &[u8], field: &str) -> Result<String, Value> {
     match std::str::from_utf8(name) {
         Ok(name) if name.bytes().all(|byte| (b'!'..=b'~').contains(&byte)) => Ok(name.to_string()),
         _ => Err(error(format!("ERR {field} cannot contain spaces, newlines or special characters."))),

@@ -124,6 +124,10 @@ pub(super) const CLUSTER: Container = Container {
 };
 
 pub(super) fn cluster(call: &mut Call<'_>) -> Action {
+    // Some libraries take any successful reply as proof of a cluster.
+    if call.context.config.is_standalone && !call.is(1, "partitions") {
+        return error("ERR This instance has cluster support disabled").into();
+    }
     CLUSTER.run(call)
 }
 

@@ -87,7 +87,11 @@ const PARAMETERS: &[Parameter] = &[
         |context| context.config.limits.request_bytes.to_string(),
         SET_IN_FILE,
     ),
-    fixed("cluster-enabled", |_| "yes".into(), SET_IN_FILE),
+    fixed(
+        "cluster-enabled",
+        |context| if context.config.is_standalone { "no" } else { "yes" }.into(),
+        SET_IN_FILE,
+    ),
     fixed("cluster-node-timeout", |context| ms(context.config.timing.election_timeout), SET_IN_FILE),
     Parameter {
         name: "cluster-redirect",

@@ -10,6 +10,7 @@ use super::{
     Action, Call, REDIS_VERSION, bulk, error, integer, map, parse_integer, simple, syntax_error, wrong_arity,
 };
 use crate::state::acl::{DEFAULT, User};
+use crate::state::sentinel::{note_role_query, replica_of};
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 const NO_PASSWORD_YET: &str = "WRONGPASS this node does not know the cluster's password yet: set it in this \
@@ -150,13 +151,14 @@ fn hello_checked(call: &mut Call<'_>) -> Result<Value, Value> {
     if let Some(name) = name {
         call.session.client.change_names(|names| names.name = name);
     }
+    let is_replica = replica_of(call.context, &call.context.cluster.state()).is_some();
     Ok(map([
         ("server", bulk("redis")),
         ("version", bulk(REDIS_VERSION)),
         ("proto", integer(call.session.client.protocol.load(Ordering::Relaxed))),
         ("id", integer(call.session.client.id)),
-        ("mode", bulk("cluster")),
-        ("role", bulk("master")),
+        ("mode", bulk(call.context.config.redis_mode())),
+        ("role", bulk(if is_replica { "replica" } else { "master" })),
         ("modules", Value::Array(Vec::new())),
     ]))
 }
@@ -166,10 +168,15 @@ pub(super) fn time(_: &mut Call<'_>) -> Action {
     Value::Array(vec![bulk(now.as_secs().to_string()), bulk(now.subsec_micros().to_string())]).into()
 }
 
-/// Every node leads some partitions, so each reports itself as a master with the other nodes as replicas.
+/// Every node accepts writes, so by default it reports itself as a master with the other nodes as replicas.
 pub(super) fn role(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
     let offset: u64 = state.statuses().map(|status| status.applied).sum();
+    note_role_query(call.context, &state, &call.session.client);
+    if let Some(master) = replica_of(call.context, &state) {
+        let (host, port) = (bulk(master.host.clone()), integer(master.port));
+        return Value::Array(vec![bulk("slave"), host, port, bulk("connected"), integer(offset)]).into();
+    }
     let replicas = state.nodes.iter().filter(|node| node.alive && node.id != state.myself).map(|node| {
         let (host, port) = (node.client.host.clone(), node.client.port.to_string());
         Value::Array(vec![bulk(host), bulk(port), bulk(offset.to_string())])

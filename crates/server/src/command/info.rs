@@ -18,6 +18,7 @@ use crate::state::cluster_view::ClusterState;
 use crate::state::diagnostics::CommandTotals;
 use crate::state::pubsub::ChannelKind;
 use crate::state::replication_lag::LagReport;
+use crate::state::sentinel;
 
 /// A section's lowercase name, its title, and the function that writes it.
 type Section = (&'static str, &'static str, fn(&mut Lines, &Context, &ClusterState));
@@ -92,6 +93,9 @@ pub(super) fn info(call: &mut Call<'_>) -> Action {
         (requested.is_empty() && is_default) || requested.iter().any(selects)
     };
     let state = call.context.cluster.state();
+    if wanted("replication") {
+        sentinel::note_role_query(call.context, &state, &call.session.client);
+    }
     let mut lines = Lines(String::new());
     for (_, title, write) in SECTIONS.iter().filter(|(name, _, _)| wanted(name)) {
         if !lines.0.is_empty() {
@@ -118,7 +122,7 @@ fn server(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("redis_git_sha1", "00000000");
     lines.add("redis_git_dirty", 0);
     lines.add("redis_build_id", "0");
-    lines.add("redis_mode", "cluster");
+    lines.add("redis_mode", context.config.redis_mode());
     lines.add("os", operating_system());
     lines.add("arch_bits", usize::BITS);
     lines.add("process_id", std::process::id());
@@ -234,11 +238,21 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("tracking_total_prefixes", prefixes);
 }
 
-/// Each node leads some partitions, so it reports itself as a master with the other nodes as replicas.
+/// Every node accepts writes, so by default it reports itself as a master with the other nodes as replicas.
 fn replication(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let offset: u64 = state.statuses().map(|status| status.applied).sum();
-    let peers: Vec<_> = state.nodes.iter().filter(|node| node.alive && node.id != state.myself).collect();
-    lines.add("role", "master");
+    let mut peers: Vec<_> = state.nodes.iter().filter(|node| node.alive && node.id != state.myself).collect();
+    let master = sentinel::replica_of(context, state);
+    lines.add("role", if master.is_some() { "slave" } else { "master" });
+    if let Some(master) = master {
+        lines.add("master_host", &master.host);
+        lines.add("master_port", master.port);
+        lines.add("master_link_status", "up");
+        lines.add("master_sync_in_progress", 0);
+        lines.add("slave_repl_offset", offset);
+        lines.add("slave_read_only", 0);
+        peers.clear();
+    }
     lines.add("connected_slaves", peers.len());
     for (number, node) in peers.iter().enumerate() {
         let (ip, port) = (&node.client.host, node.client.port);
@@ -308,8 +322,8 @@ fn errorstats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     }
 }
 
-fn cluster(lines: &mut Lines, _: &Context, _: &ClusterState) {
-    lines.add("cluster_enabled", 1);
+fn cluster(lines: &mut Lines, context: &Context, _: &ClusterState) {
+    lines.add("cluster_enabled", u8::from(!context.config.is_standalone));
 }
 
 /// Counts the keys of all local replicas, both leaders and followers.

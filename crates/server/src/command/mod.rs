@@ -29,6 +29,7 @@ mod process;
 mod pubsub;
 mod save;
 mod script;
+mod sentinel;
 mod subcommand;
 mod tracking;
 
@@ -211,6 +212,7 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("save", save::save),
     ("script", script::script),
     ("select", connection::select),
+    ("sentinel", sentinel::sentinel),
     ("shutdown", connection::shutdown),
     ("slowlog", diagnostics::slowlog),
     ("sync", export::psync),
@@ -235,6 +237,7 @@ const CONTAINERS: &[&subcommand::Container] = &[
     &config::CONFIG,
     &pubsub::PUBSUB,
     &script::SCRIPT,
+    &sentinel::SENTINEL,
 ];
 
 /// Runs a command of kind `Server`. The caller has checked the arity and authentication.
@@ -265,6 +268,7 @@ pub fn is_temporary(reply: &Value) -> bool {
 }
 
 pub(crate) use acl::{check_permission, denial_message};
+pub(crate) use client::valid_name;
 
 fn error(text: impl Into<std::borrow::Cow<'static, str>>) -> Value {
     Value::error(text)

@@ -63,6 +63,10 @@ fn name(text: &str) -> Option<String> {
     ((1..=64).contains(&text.len()) && text.bytes().all(allowed)).then(|| text.to_string())
 }
 
+fn yes_or_no(text: &str) -> Option<bool> {
+    ["no", "yes"].iter().position(|word| *word == text).map(|index| index == 1)
+}
+
 fn between<T: PartialOrd>(value: T, low: T, high: T) -> Option<T> {
     (value >= low && value <= high).then_some(value)
 }
@@ -189,6 +193,32 @@ pub const FIELDS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "redis_mode",
+        about: "The mode that INFO and HELLO report. Use standalone for libraries that detect a cluster and \
+                then refuse commands across slots themselves, such as StackExchange.Redis. The node then \
+                refuses CLUSTER, except CLUSTER PARTITIONS, and never sends MOVED, so cluster clients cannot \
+                connect. Use the same value on all nodes.",
+        accepts: "cluster or standalone",
+        set: |draft, text| {
+            let index = ["cluster", "standalone"].iter().position(|word| *word == text)?;
+            put(&mut draft.config.is_standalone, index == 1)
+        },
+        get: |config| quoted(config.redis_mode()),
+        secret: false,
+    },
+    Field {
+        path: "disconnect_on_failover",
+        about: "Whether the node closes a connection instead of replying UNKNOWN, TRYAGAIN, TIMEOUT or \
+                CLUSTERDOWN. Programs written for one Redis reconnect after a broken connection, but may \
+                exit on an error that they do not know. The client can then no longer tell a refused write \
+                from one that may have happened, and its library may send the write again. Connections that \
+                have sent CONSORT, KEYSPACE, NODE, BACKUP or ACL still get the errors.",
+        accepts: "no or yes",
+        set: |draft, text| put(&mut draft.config.disconnect_on_failover, yes_or_no(text)?),
+        get: |config| quoted(if config.disconnect_on_failover { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
         path: "maxmemory_policy",
         about: "Which keys of the default keyspace are evicted when a node nears maxmemory. With noeviction, \
                 writes that grow data are refused instead. The policy belongs to the cluster, and this \
@@ -252,6 +282,47 @@ pub const FIELDS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "sentinel.name",
+        about: "The service name under which Sentinel clients find the cluster. If empty, the node reports \
+                no service and does not publish +switch-master. Use the same value on all nodes.",
+        accepts: "up to 64 letters, digits, '.', '_' or '-', empty for none",
+        set: |draft, text| {
+            put(&mut draft.config.sentinel.name, if text.is_empty() { None } else { Some(name(text)?) })
+        },
+        get: |config| quoted(config.sentinel.name.as_deref().unwrap_or_default()),
+        secret: false,
+    },
+    Field {
+        path: "sentinel.port_offset",
+        about: "Opens a Sentinel port this far above the client port: 20000 gives 26379 for 6379. There the \
+                node is only a Sentinel, and asks for sentinel.password instead of the cluster's passwords. \
+                Sentinel queries also work on the client port. Use the same value on all nodes.",
+        accepts: "a number from 1 to 65534, 0 for no Sentinel port",
+        set: |draft, text| put(&mut draft.config.sentinel.port_offset, text.parse().ok()?),
+        get: |config| config.sentinel.port_offset.to_string(),
+        secret: false,
+    },
+    Field {
+        path: "sentinel.password",
+        about: "The password of the Sentinel port, with any user name. If empty, anyone who can reach that \
+                port can read the nodes' addresses and see which are up.",
+        accepts: "a string, empty for none",
+        set: |draft, text| put(&mut draft.config.sentinel.password, secret(text)?),
+        get: |config| quoted(config.sentinel.password.as_deref().unwrap_or_default()),
+        secret: true,
+    },
+    Field {
+        path: "sentinel.replica_role",
+        about: "Whether the nodes that SENTINEL lists as replicas also report that role in ROLE, INFO and \
+                HELLO, for libraries that check it before they read from a replica. These nodes still accept \
+                writes, but some libraries will send them none. A node that becomes the master closes the \
+                connections on which ROLE or INFO called it a replica.",
+        accepts: "no or yes",
+        set: |draft, text| put(&mut draft.config.sentinel.replica_role, yes_or_no(text)?),
+        get: |config| quoted(if config.sentinel.replica_role { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
         path: "backup.destination",
         about: "The folder on this node, or the S3 bucket, to which SAVE and BGSAVE write a backup of the \
              whole cluster. S3 is configured by the node's AWS_* environment variables. If empty, both \
@@ -273,10 +344,7 @@ pub const FIELDS: &[Field] = &[
         about: "Whether a node without AWS_ACCESS_KEY_ID uses the role of its instance, container or service \
              account for S3, which means asking the cloud's metadata service.",
         accepts: "no or yes",
-        set: |draft, text| {
-            let is_enabled = ["no", "yes"].iter().position(|word| *word == text)? == 1;
-            put(&mut draft.config.backup.instance_credentials, is_enabled)
-        },
+        set: |draft, text| put(&mut draft.config.backup.instance_credentials, yes_or_no(text)?),
         get: |config| quoted(if config.backup.instance_credentials { "yes" } else { "no" }),
         secret: false,
     },

@@ -92,6 +92,19 @@ pub struct Backup {
     pub instance_credentials: bool,
 }
 
+/// How the node answers Sentinel clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sentinel {
+    /// The service name; `None` means that there is no service.
+    pub name: Option<String>,
+    /// The distance from the client port to the Sentinel port; 0 means that there is none.
+    pub port_offset: u16,
+    /// The password of the Sentinel port.
+    pub password: Option<String>,
+    /// Whether nodes other than the master report themselves as replicas.
+    pub replica_role: bool,
+}
+
 /// Settings for test clusters only.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Development {
@@ -124,6 +137,11 @@ pub struct Config {
     pub password: Option<String>,
     pub redirect: Redirect,
     pub scan_scope: ScanScope,
+    /// Whether the node presents itself as a single Redis instead of a Redis Cluster node.
+    pub is_standalone: bool,
+    /// Whether a command that a failover interrupts closes its connection instead of getting an error.
+    pub disconnect_on_failover: bool,
+    pub sentinel: Sentinel,
     /// The eviction policy of the default keyspace, unless the catalogue already has one.
     pub maxmemory_policy: consort_data::Eviction,
     /// The number of databases.
@@ -145,6 +163,18 @@ pub struct Config {
     pub development: Development,
     /// The filter for the log on standard error: a level, or directives such as `info,server=debug`.
     pub log: String,
+}
+
+impl Config {
+    /// The mode in `INFO` and `HELLO`.
+    pub fn redis_mode(&self) -> &'static str {
+        if self.is_standalone { "standalone" } else { "cluster" }
+    }
+
+    pub fn listen_sentinel(&self) -> Option<Address> {
+        let offset = Some(self.sentinel.port_offset).filter(|offset| *offset > 0)?;
+        Some(Address { port: self.listen_client.port.checked_add(offset)?, ..self.listen_client.clone() })
+    }
 }
 
 /// Which connections get `MOVED` for a slot that another node leads. All others are served by forwarding.

@@ -188,6 +188,19 @@ fn cross_field_errors_show_the_arithmetic() {
 }
 
 #[test]
+fn contradictory_client_settings_are_refused() {
+    for (text, expected) in [
+        ("redis_mode = 'standalone'\nredirect = 'always'", "redis_mode is standalone"),
+        ("redis_mode = 'standalone'\nscan_scope = 'node'", "redis_mode is standalone"),
+        ("sentinel.port_offset = 65000", "accepted: an offset of at most"),
+        ("sentinel.port_offset = 9\nsentinel.name = ''", "sentinel.name is empty"),
+        ("sentinel.password = 'x'", "applies only to the Sentinel port"),
+    ] {
+        assert!(problem(text).contains(expected), "{text}");
+    }
+}
+
+#[test]
 fn replication_factor_is_checked_only_when_founding() {
     let founder = load_with("replication_factor = 3").expect("valid").config;
     assert_eq!(founder.check_founding(), Ok(()));

@@ -1,13 +1,41 @@
 //! Cross-field validation. Each message names the conflicting fields and shows the values that would work.
 
 use super::units::{format_bytes, format_duration};
-use super::{Config, load, redact};
+use super::{Config, Redirect, ScanScope, load, redact};
 
 pub fn validate(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<String>) {
     check_nodes(config, problems);
     check_replication(config, problems, warnings);
     check_timing(config, problems, warnings);
     check_limits(config, problems);
+    check_compatibility(config, problems);
+}
+
+fn check_compatibility(config: &Config, problems: &mut Vec<String>) {
+    if config.is_standalone && (config.redirect == Redirect::Always || config.scan_scope == ScanScope::Node) {
+        problems.push(
+            "redis_mode is standalone, but redirect = always and scan_scope = node need cluster clients; \
+             accepted: redis_mode = cluster, or the defaults of the other two"
+                .into(),
+        );
+    }
+    let (port, offset) = (config.listen_client.port, config.sentinel.port_offset);
+    if port.checked_add(offset).is_none() {
+        problems.push(format!(
+            "sentinel.port_offset is {offset} and the client port is {port}; accepted: an offset of at most {}",
+            u16::MAX - port
+        ));
+    }
+    if offset > 0 && config.sentinel.name.is_none() {
+        problems.push("sentinel.port_offset is set, but sentinel.name is empty; set both or neither".into());
+    }
+    if offset == 0 && config.sentinel.password.is_some() {
+        problems.push(
+            "sentinel.password is set, but sentinel.port_offset is 0; the password applies only to the \
+             Sentinel port"
+                .into(),
+        );
+    }
 }
 
 fn check_nodes(config: &Config, problems: &mut Vec<String>) {

@@ -5,12 +5,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::task::JoinSet;
 
 use crate::base::clock::monotonic_ms;
 use crate::base::preauth::PreAuthLimiter;
+use crate::client::sentinel_port;
 use crate::config::{Address, KEEPALIVE};
 use crate::node::workers::Workers;
-use crate::state::Shared;
+use crate::state::session::Session;
+use crate::state::{Context, Shared};
 use crate::worker::inbox::Accepted;
 
 const BACKLOG: u32 = 1024;
@@ -65,26 +68,46 @@ pub async fn accept(node: &Shared, workers: &mut Workers, clients: &TcpListener,
 }
 
 fn accept_client(node: &Shared, workers: &mut Workers, stream: TcpStream, peer: SocketAddr) {
-    let context = &node.context;
+    let Some(session) = register(&node.context, &stream, peer) else { return };
+    match stream.into_std() {
+        Ok(stream) => workers.assign(Accepted::Client(stream, Box::new(session))),
+        Err(error) => tracing::debug!(%error, "client disconnected before it was served"),
+    }
+}
+
+/// Serves the Sentinel port, if there is one, until cancelled. It needs no worker.
+pub async fn accept_sentinel_clients(node: &Shared, listener: Option<TcpListener>) {
+    let Some(listener) = listener else { return };
+    let mut connections = JoinSet::new();
+    loop {
+        match listener.accept().await {
+            Ok((stream, peer)) => {
+                if let Some(session) = register(&node.context, &stream, peer) {
+                    connections.spawn(sentinel_port::serve(node.context.clone(), stream, session));
+                }
+            }
+            Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
+        }
+        while connections.try_join_next().is_some() {}
+    }
+}
+
+/// Returns the new client's session, unless there are too many clients or it has disconnected.
+fn register(context: &Context, stream: &TcpStream, peer: SocketAddr) -> Option<Session> {
     context.stats.connections_received.add(1);
     if context.clients.len() as u64 >= context.settings.max_clients.get() {
         context.stats.connections_rejected.add(1);
         let _ = stream.try_write(b"-ERR max number of clients reached\r\n");
-        return;
+        return None;
     }
     let keepalive =
         socket2::TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3).with_retries(3);
-    let prepared = stream
+    let local = stream
         .set_nodelay(true)
-        .and_then(|()| socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive))
-        .and_then(|()| stream.local_addr());
-    match prepared.and_then(|local| stream.into_std().map(|stream| (local, stream))) {
-        Ok((local, stream)) => {
-            let session = context.clients.register(peer, local, &context.users);
-            workers.assign(Accepted::Client(stream, Box::new(session)));
-        }
-        Err(error) => tracing::debug!(%error, "client disconnected before it was served"),
-    }
+        .and_then(|()| socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive))
+        .and_then(|()| stream.local_addr())
+        .inspect_err(|error| tracing::debug!(%error, "client disconnected before it was served"));
+    Some(context.clients.register(peer, local.ok()?, &context.users))
 }
 
 const SAMPLES_PER_AVAILABILITY_CHECK: u32 = 5;

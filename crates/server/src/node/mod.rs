@@ -47,6 +47,10 @@ pub async fn run(
     };
     let clients = acceptor::listen(&config.listen_client, "listen.client").await.map_err(Failure)?;
     let peers = acceptor::listen(&config.listen_peer, "listen.peer").await.map_err(Failure)?;
+    let sentinel = match config.listen_sentinel() {
+        Some(address) => Some(acceptor::listen(&address, "sentinel.port_offset").await.map_err(Failure)?),
+        None => None,
+    };
     let node = Arc::new(Shared::new(config, opened));
     node.context.saves.writer.get_or_init(|| backup_writer);
     let mut workers = Workers::start(&node).await.map_err(Failure)?;
@@ -55,6 +59,7 @@ pub async fn run(
     let serve = async {
         tokio::join!(
             acceptor::accept(&node, &mut workers, &clients, &peers),
+            acceptor::accept_sentinel_clients(&node, sentinel),
             acceptor::run_housekeeping(&node),
             rebuild::watch(&node)
         )

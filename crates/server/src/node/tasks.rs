@@ -18,7 +18,7 @@ use crate::ops::acl::{freshness, passwords};
 use crate::ops::catalogue::change_catalogue;
 use crate::ops::recover;
 use crate::peer::{link, script_exchange};
-use crate::state::{Shared, or_fail};
+use crate::state::{Shared, or_fail, sentinel};
 use crate::worker::Worker;
 use crate::worker::inbox::Delivery;
 
@@ -30,6 +30,7 @@ const TRACKING_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Disk space returns within three of these: the interval of the deletion, one to see that the writes have
 /// ended, and one for the log to see the same.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(10);
+const MASTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CATALOGUE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a starting node waits before it falls back to its checkpoint. Other nodes may be starting too.
 const CATALOGUE_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -44,6 +45,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     local.spawn_local(or_fail(node.clone(), passwords::keep_published(worker.clone())));
     local.spawn_local(or_fail(node.clone(), flush_checkpoint_periodically(node.clone())));
     local.spawn_local(or_fail(node.clone(), sweep_tracking(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), announce_master(worker.clone())));
     local.spawn_local(or_fail(node.clone(), recover::force_new_cluster(worker.clone())));
     local.spawn_local(or_fail(node.clone(), recover::warn_without_quorum(node.clone())));
     local.spawn_local(or_fail(node.clone(), reclaim_periodically(worker.clone())));
@@ -124,6 +126,22 @@ async fn sweep_tracking(worker: Rc<Worker>) {
     loop {
         tokio::time::sleep(TRACKING_SWEEP_INTERVAL).await;
         worker.bus.send_to_subscribers(context.tracking.sweep(&context.cluster.state()));
+    }
+}
+
+/// Publishes `+switch-master` to this node's subscribers only, as each Sentinel does.
+async fn announce_master(worker: Rc<Worker>) {
+    let context = &worker.node.context;
+    let Some(name) = &context.config.sentinel.name else { return };
+    let mut switches = context.announcer.subscribe();
+    loop {
+        let master = context.announcer.observe(name, &context.cluster.state()).map(|master| master.id);
+        if context.config.sentinel.replica_role && master == Some(worker.node.identity.node()) {
+            sentinel::disconnect_misinformed(context);
+        }
+        if let Ok(Ok(message)) = tokio::time::timeout(MASTER_POLL_INTERVAL, switches.recv()).await {
+            worker.bus.deliver(&message);
+        }
     }
 }
 

@@ -58,6 +58,8 @@ pub struct Client {
     pub(crate) protocol: AtomicUsize,
     pub(crate) readonly: AtomicBool,
     pub(crate) database: AtomicU16,
+    /// The node has told the client that it is a replica.
+    pub(crate) has_seen_replica_role: AtomicBool,
     pub(crate) no_evict: AtomicBool,
     pub(crate) no_touch: AtomicBool,
     created_ms: u64,
@@ -115,6 +117,7 @@ impl Client {
             protocol: AtomicUsize::new(2),
             readonly: AtomicBool::new(false),
             database: AtomicU16::new(0),
+            has_seen_replica_role: AtomicBool::new(false),
             no_evict: AtomicBool::new(false),
             no_touch: AtomicBool::new(false),
             created_ms: now_ms,

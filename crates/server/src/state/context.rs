@@ -26,6 +26,7 @@ use crate::state::pubsub::{ChannelKind, Channels, Topic};
 use crate::state::rewrite::Rewrite;
 use crate::state::saves::Saves;
 use crate::state::scripts::Scripts;
+use crate::state::sentinel::Announcer;
 use crate::state::tracking::Tracking;
 
 #[derive(Clone, Debug)]
@@ -44,6 +45,7 @@ pub struct Context {
     pub imports: Arc<Imports>,
     pub rewrite: Arc<Rewrite>,
     pub channels: Arc<Channels>,
+    pub announcer: Arc<Announcer>,
     pub notification_filter: Arc<SharedNotificationFilter>,
     pub tracking: Arc<Tracking>,
     pub saves: Arc<Saves>,
@@ -72,6 +74,7 @@ impl Context {
             imports: Arc::default(),
             rewrite: Arc::default(),
             channels: Arc::default(),
+            announcer: Arc::default(),
             notification_filter,
             saves: Arc::default(),
             scripts: Arc::default(),

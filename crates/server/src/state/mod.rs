@@ -19,6 +19,7 @@ pub mod replication_lag;
 pub mod rewrite;
 pub mod saves;
 pub mod scripts;
+pub mod sentinel;
 pub mod session;
 mod shared;
 pub mod tracking;

@@ -41,6 +41,7 @@ mod rebuild;
 mod refusals;
 mod scan;
 mod scripts;
+mod sentinel;
 mod splits;
 mod start;
 mod status;

@@ -35,6 +35,11 @@ impl Cluster {
         Self::start_with(test, &[])
     }
 
+    /// A cluster as a new user gets it.
+    pub fn start_default(test: &str) -> Self {
+        Self::start_with(test, &["--set", "partitions=auto"])
+    }
+
     /// There are twelve partitions unless `options` set them; `--set partitions=auto` gives the default.
     pub fn start_with(test: &str, options: &[&str]) -> Self {
         Self::start_nodes(test, NODES, options)

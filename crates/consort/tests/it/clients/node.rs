@@ -1,4 +1,4 @@
-//! ioredis (plain and cluster clients), and BullMQ, which is built on it.
+//! ioredis (plain, cluster and Sentinel clients), and BullMQ, which is built on it.
 
 use std::process::Command;
 
@@ -6,11 +6,15 @@ use crate::clients::cluster::Cluster;
 use crate::clients::tools;
 
 fn with_node(test: &str, script: &str) {
+    with_node_on(test, script, Cluster::start);
+}
+
+fn with_node_on(test: &str, script: &str, start: fn(&str) -> Cluster) {
     let modules = match tools::node_modules() {
         Ok(modules) => modules,
         Err(missing) => return tools::skip(test, &missing),
     };
-    let cluster = Cluster::start(test);
+    let cluster = start(test);
     let mut command = Command::new("node");
     command.env("NODE_PATH", modules).arg(tools::scripts("node").join(script));
     tools::run(&mut command, &cluster);
@@ -44,4 +48,10 @@ fn ioredis_users_and_levels() {
 #[ignore = "long: ./test clients"]
 fn bullmq() {
     with_node("bullmq", "queues.js");
+}
+
+#[test]
+#[ignore = "long: ./test clients"]
+fn bullmq_with_sentinel_survives_a_leader_kill() {
+    with_node_on("bullmq_with_sentinel_survives_a_leader_kill", "single_redis.js", Cluster::start_default);
 }

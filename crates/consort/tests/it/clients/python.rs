@@ -1,5 +1,5 @@
-//! redis-py (plain and cluster clients, users, leader kills under load), RQ and Celery, which are built on
-//! it, and the dashboard in a browser.
+//! redis-py (plain and cluster clients, users, leader kills under load), RQ, Celery and Django's cache, which
+//! are built on it, and the dashboard in a browser.
 
 use std::fs;
 use std::process::Command;
@@ -76,6 +76,13 @@ fn redis_py_pipeline_across_a_temporary_refusal() {
 #[ignore = "long: ./test clients"]
 fn rq_and_celery() {
     without_faults("rq_and_celery", "queues.py");
+}
+
+#[test]
+#[ignore = "long: ./test clients"]
+fn programs_for_one_redis_survive_leader_kills() {
+    let test = "programs_for_one_redis_survive_leader_kills";
+    with_python(test, "single_redis.py", Cluster::start_default, |_, _| {});
 }
 
 #[test]

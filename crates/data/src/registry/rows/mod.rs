@@ -10,6 +10,7 @@ pub(crate) mod hyperloglog;
 pub(crate) mod list;
 pub(crate) mod pubsub;
 pub(crate) mod script;
+pub(crate) mod sentinel;
 pub(crate) mod server;
 pub(crate) mod set;
 pub(crate) mod sorted_set;

@@ -24,6 +24,13 @@ impl Dispatch {
             self.worker.publish_now();
         }
         let action = command::run(command, arguments, &mut self.session, &self.worker.node.context);
+        // Operators' tools and imports act on the errors.
+        if self.context().config.disconnect_on_failover
+            && (matches!(command.name, "consort" | "keyspace" | "node" | "backup" | "acl")
+                || self.session.client.names().user == crate::state::acl::INTERNAL_USER)
+        {
+            self.pipeline.borrow_mut().disconnects_on_failover = false;
+        }
         match action {
             Action::Reply(reply) => self.reply(reply),
             Action::Close(reply) => {

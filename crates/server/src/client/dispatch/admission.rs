@@ -71,7 +71,10 @@ impl Dispatch {
         }
         // The client has given a password, or the node has not been part of a cluster yet.
         let is_operator = !self.session.user.is_open() || self.worker.node.is_founding();
-        is_connection_command || (is_operator && NODE_COMMANDS.contains(&command.name))
+        // `SENTINEL` then reveals only that this node has no master, which sends libraries to the next node.
+        is_connection_command
+            || command.name == "sentinel"
+            || (is_operator && NODE_COMMANDS.contains(&command.name))
     }
 
     pub(super) fn permit(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Value> {
@@ -142,6 +145,9 @@ impl Dispatch {
             }
             // Subscribers reconnect and subscribe again; on this connection they would miss messages.
             _ if subscribes(command) && is_temporary(&error) => self.closing = true,
+            (_, Value::Error(text)) if command.kind != Kind::Server => {
+                self.pipeline.borrow_mut().disconnect_if_failover(text);
+            }
             _ => {}
         }
         self.fail(error);

@@ -105,6 +105,9 @@ impl Dispatch {
         if !redirects || !one_partition || self.transaction.watches() > 0 || is_import() {
             return None;
         }
+        if self.context().config.is_standalone {
+            return None;
+        }
         // Commands without a key (SCAN, RANDOMKEY) go to a partition that the client did not choose.
         let keys = consort_data::route::keys_of(command, arguments).ok()?;
         let placement = self.worker.placement();

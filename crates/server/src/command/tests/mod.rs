@@ -22,6 +22,7 @@ use crate::state::session::{ReplyMode, Session};
 
 mod aliases;
 mod cluster;
+mod sentinel;
 mod table;
 
 /// One node of a three-node cluster, with one connection.

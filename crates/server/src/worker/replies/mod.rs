@@ -162,6 +162,10 @@ pub struct Pipeline {
     /// The command being dispatched, until it is answered or takes a slot.
     pub invocation: Option<Invocation>,
     pub recorder: Option<Recorder>,
+    /// Whether the errors of a failover end the connection instead of being sent.
+    pub disconnects_on_failover: bool,
+    /// Nothing more is sent, and the connection ends.
+    is_disconnected: bool,
     /// Error replies from partitions not yet added to the statistics.
     errors: Vec<Cow<'static, str>>,
 }
@@ -299,6 +303,16 @@ impl Pipeline {
         }
     }
 
+    /// Ends the connection without sending the remaining replies.
+    pub fn disconnect(&mut self) {
+        self.is_disconnected = true;
+    }
+
+    /// Ends the connection before `error` is sent, if [`Self::disconnects_on_failover`] applies to it.
+    pub fn disconnect_if_failover(&mut self, error: &str) {
+        self.is_disconnected |= self.disconnects_on_failover && is_failover_error(error);
+    }
+
     /// Records the reply to one part, and wakes the connection if the queue advanced.
     pub fn complete(&mut self, slot: ReplySlot, part: u32, reply: Reply) {
         if self.take_reply(slot, part, reply).1 {
@@ -390,6 +404,7 @@ impl Pipeline {
         };
         if let Value::Error(text) = &reply {
             self.errors.push(text.clone());
+            self.is_disconnected |= self.disconnects_on_failover && is_failover_error(text);
         }
         if let (Some(invocation), Some(recorder)) = (entry.invocation.take(), &mut self.recorder) {
             let has_run = outcome != Outcome::Refused || !reply.is_error();
@@ -477,6 +492,9 @@ impl Pipeline {
             recorder.flush();
         }
         self.errors.drain(..).for_each(|text| stats.error(&text));
+        if self.is_disconnected {
+            return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));
+        }
         while !self.output.is_empty() {
             let Some(client) = &mut self.client else {
                 return Poll::Ready(Err(ErrorKind::NotConnected.into()));
@@ -609,6 +627,10 @@ impl Entry {
         self.state = State::Ready(reply);
         self.reply_bytes
     }
+}
+
+fn is_failover_error(text: &str) -> bool {
+    ["UNKNOWN ", "TRYAGAIN ", "TIMEOUT ", "CLUSTERDOWN "].iter().any(|prefix| text.starts_with(prefix))
 }
 
 /// A value's approximate size in memory.

@@ -88,7 +88,7 @@ pub fn bulk(text: &str) -> Value {
 #[track_caller]
 pub fn text_of(value: &Value) -> String {
     match value {
-        Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        Value::Bulk(bytes) | Value::Verbatim(_, bytes) => String::from_utf8_lossy(bytes).into_owned(),
         other => panic!("{other:?} is not a bulk string"),
     }
 }
