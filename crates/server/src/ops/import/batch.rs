@@ -12,8 +12,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::{Command, KeyLocator, Route, database};
+use consort_raft::group::Acknowledgement;
 use consort_replication::Placement;
-use consort_replication::model::request::{Call, Reply, TOKEN_EVICTED};
+use consort_replication::model::request::{Call, Reply, RequestOptions, TOKEN_EVICTED};
 use consort_resp::{Escaped, Value};
 use serde::{Deserialize, Serialize};
 
@@ -108,8 +109,11 @@ impl Writer {
             let calls: Vec<Call> = groups.iter().map(call).collect::<Result<_, Interruption>>()?;
             let request = |(&group, call): (&PartitionId, Call)| {
                 let worker = job.worker.clone();
+                // A failover must not lose a batch that the feed has moved past.
+                let ack_level = (has_tokens && !group.is_raft()).then_some(Acknowledgement::Sync);
+                let options = RequestOptions { ack_level, ..RequestOptions::default() }.boxed();
                 tokio::task::spawn_local(async move {
-                    worker.request_with((group, routed), call, None, worker.deadline()).await
+                    worker.request_with((group, routed), call, options, worker.deadline()).await
                 })
             };
             let requests: Vec<_> = groups.keys().zip(calls).map(request).collect();
@@ -207,8 +211,8 @@ fn too_large(reason: &str, commands: &Commands) -> Interruption {
 
 fn rejected(arguments: &[Bytes], reason: &str) -> Interruption {
     let word = |index: usize| arguments.get(index).map_or(&[][..], |word| &word[..]);
-    let (name, key) = (Escaped(database::command_name(word(0))), Escaped(database::name_of(word(1))));
-    Interruption::Failed(format!("the cluster rejected the command '{name}' for the key '{key}': {reason}"))
+    let (name, key) = (Escaped(database::command_name(word(0))), database::describe(word(1)));
+    Interruption::Failed(format!("the cluster rejected the command '{name}' for the key {key}: {reason}"))
 }
 
 fn commands_of(job: &Job, batch: &Batch) -> Result<Commands, Interruption> {

@@ -100,9 +100,7 @@ impl Job {
     /// Fails if the cluster has no separate database with this number.
     pub fn selection(&self, database: u64) -> Result<Selection, Interruption> {
         let selection = self.worker.node.context.config.selection(database.try_into().unwrap_or(u16::MAX));
-        if database == 0
-            || selection.database < selection.count && !selection.aliases.contains(&selection.database)
-        {
+        if database == 0 || selection.has(selection.database) {
             return Ok(selection);
         }
         Err(Interruption::Failed(format!(

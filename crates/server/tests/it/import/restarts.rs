@@ -25,14 +25,16 @@ fn files(cluster: &Cluster) -> Vec<PathBuf> {
     list(cluster.nodes[0].data().join("imports")).flat_map(list).collect()
 }
 
-fn crash_while_importing(settings: &str, victims: &[usize]) {
+fn crash_while_importing(settings: &str, setup: &[&str], victims: &[usize]) {
     let Some(redis) = Redis::start(&["--requirepass", PASSWORD, "--repl-backlog-size", "64mb"]) else {
         return;
     };
     let mut source = redis.client();
     assert_eq!(source.call(&format!("AUTH {PASSWORD}")), Value::OK);
     let mut cluster = Cluster::start(3, settings);
+    setup.iter().for_each(|command| cluster.client(0).call_until_ok(command));
     whole::start(&mut cluster.client(0), &format!("redis://:{PASSWORD}@127.0.0.1:{}", redis.port), &[]);
+    assert!(!format!("{:?}", cluster.client(0).call("SLOWLOG GET -1")).contains(PASSWORD));
     let record = files(&cluster).into_iter().find(|path| path.ends_with("import.json")).unwrap();
     assert_eq!(record.metadata().unwrap().permissions().mode() & 0o077, 0, "only the owner may read it");
     let write = |round| assert!(source.pipeline(&writes(round)).iter().all(|reply| !reply.is_error()));
@@ -60,15 +62,17 @@ fn crash_while_importing(settings: &str, victims: &[usize]) {
 
 #[test]
 fn restarted_import_continues_at_its_position() {
-    crash_while_importing("", &[0, 1, 0]);
+    crash_while_importing("", &["CONFIG SET slowlog-log-slower-than 0"], &[0, 1, 0]);
 }
 
 mod survival {
     #[test]
     #[ignore = "long: ./test survival"]
     fn import_survives_many_crashes() {
-        for settings in ["", super::DEFAULT] {
-            super::crash_while_importing(settings, &[0, 1, 2, 0, 0, 2, 1, 0, 0, 0, 1, 2]);
+        // Every key begins with a brace.
+        let asynchronous = ["KEYSPACE CREATE { STRATEGY primary-replica ACK async"];
+        for (settings, setup) in [("", &[][..]), (super::DEFAULT, &[]), ("", &asynchronous)] {
+            super::crash_while_importing(settings, setup, &[0, 1, 2, 0, 0, 2, 1, 0, 0, 0, 1, 2]);
         }
     }
 }
@@ -138,6 +142,32 @@ fn transactions_stay_atomic_and_a_busy_key_keeps_up() {
     });
     whole::finish(&mut client);
     assert_eq!(client.call("GET busy"), bulk("40000"));
+}
+
+#[test]
+fn partitions_split_under_a_running_import() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let mut source = redis.client();
+    let cluster = Cluster::start(3, "partitions = 1");
+    let mut client = cluster.client(0);
+    whole::start(&mut client, &format!("redis://127.0.0.1:{}", redis.port), &[]);
+    while_writing(
+        |round| drop(source.pipeline(&writes(round))),
+        || {
+            for (partition, count) in [(0, 2), (0, 3), (1, 4)] {
+                whole::wait_for_progress(&mut client);
+                eventually("a split", || {
+                    (!client.call(&format!("NODE SPLIT {partition}")).is_error()).then_some(())
+                });
+                eventually("its end", || {
+                    (elements(&client.call("CLUSTER SLOTS")).len() == count).then_some(())
+                });
+            }
+            whole::wait_for_progress(&mut client);
+        },
+    );
+    assert_eq!(count(&whole::finish(&mut client), "full_syncs"), 1);
+    assert_same(&data(&mut source, false), &data(&mut client, false));
 }
 
 #[test]
