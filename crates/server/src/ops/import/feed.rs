@@ -223,6 +223,9 @@ impl Feed {
         let mut link = SourceLink::open(primary, &self.job.import.definition.source.credentials).await?;
         // Announce support for snapshots of unknown length and for replication ID changes.
         link.request(&["REPLCONF", "capa", "eof", "capa", "psync2"]).await?;
+        // Valkey writes the snapshot for this version, and cannot put field expiry into older formats. Redis
+        // replies with an error.
+        link.request(&["REPLCONF", "version", "9.0.0"]).await?;
         let answer = match &self.position {
             Some(saved) => {
                 link.request(&["PSYNC", &saved.replication_id, &(saved.offset + 1).to_string()]).await?

@@ -293,7 +293,7 @@ fn mock_source(snapshot: Vec<u8>, missing: usize, stream: &'static [u8]) -> u16 
                     let request = String::from_utf8_lossy(&request[..count]);
                     if request.contains("INFO") {
                         let _ = connection.write_all(b"$17\r\ncluster_enabled:0\r\n");
-                    } else if request.contains("capa") {
+                    } else if request.contains("capa") || request.contains("version") {
                         let _ = connection.write_all(b"+OK\r\n");
                     } else if request.contains("PSYNC") {
                         let (history, length) = ("0".repeat(40), snapshot.len() + missing);

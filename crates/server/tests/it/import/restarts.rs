@@ -7,7 +7,7 @@ use consort_resp::Value;
 use consort_server::StartMode;
 
 use super::whole::{self, DEFAULT, assert_same, count, data, while_writing, writes};
-use crate::support::client::{bulk, elements, field};
+use crate::support::client::{bulk, elements, field, text_of};
 use crate::support::redis::Redis;
 use crate::support::{Cluster, eventually};
 
@@ -160,7 +160,7 @@ fn partitions_split_under_a_running_import() {
                     (!client.call(&format!("NODE SPLIT {partition}")).is_error()).then_some(())
                 });
                 eventually("its end", || {
-                    (elements(&client.call("CLUSTER SLOTS")).len() == count).then_some(())
+                    text_of(&client.call("INFO")).contains(&format!("\npartitions:{count}\r")).then_some(())
                 });
             }
             whole::wait_for_progress(&mut client);
