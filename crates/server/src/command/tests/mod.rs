@@ -711,7 +711,7 @@ fn import_rejects_merged_keyspaces_and_overlapping_imports() {
         assert!(refusal.contains("an import of the prefix 'a:' is running"), "{refusal}");
     }
     for words in ["STOP", "STOP NOW"] {
-        assert_eq!(fixture.reply(&format!("KEYSPACE IMPORT a: {words}")), Value::OK);
+        assert!(matches!(fixture.action(&format!("KEYSPACE IMPORT a: {words}")), Action::StopImport(_)));
     }
     // The keyspace may be dropped and recreated through another node.
     let mut catalogue = (**view.state().catalogue.as_ref().expect("the catalogue is loaded")).clone();
