@@ -3,7 +3,7 @@
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::text_of;
+use crate::support::client::{field, text_of};
 use crate::support::process::Node;
 use crate::support::redis::{Redis, content};
 use crate::support::{Client, Cluster, eventually, request};
@@ -225,6 +225,51 @@ fn a_swap_that_one_group_cannot_do_changes_no_group() {
     let replies =
         client.pipeline(&["GET small", "SWAPDB 0 1", "GET small", "SELECT 1", "GET small"].map(String::from));
     assert_eq!(show(&Value::Array(replies)), "v OK nil OK v");
+}
+
+/// A merged keyspace deletes most keys of a large flush in batches.
+#[test]
+fn a_large_merged_flush_spares_the_other_databases() {
+    let cluster = Cluster::start(1, ONE_NODE);
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary");
+    let pairs: String = (0..5000).map(|number| format!(" m:{number} v")).collect();
+    for database in [0, 1, 2] {
+        expect(&mut client, &format!("SELECT {database}"));
+        client.call_until_ok(&format!("MSET{pairs}"));
+    }
+    expect(&mut client, "FLUSHDB\nDBSIZE -> 0\nSELECT 0\nDBSIZE -> 5000\nFLUSHDB\nDBSIZE -> 0");
+    expect(&mut client, "SELECT 1\nDBSIZE -> 5000");
+}
+
+#[test]
+fn conflicts_are_listed_and_restored_in_their_database() {
+    let cluster = Cluster::start(3, "partitions = 1");
+    cluster.client(0).call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary");
+    let mut clients = [0, 1].map(|node| client_in(&cluster, node, 4));
+    clients.iter_mut().for_each(|client| client.call_until_ok("SET m:ready v"));
+    // Both writes wait in the sockets, so they are usually concurrent.
+    let log = eventually("a conflict", || {
+        cluster.nodes[..2].iter().for_each(Node::pause);
+        for (client, value) in clients.iter_mut().zip(["one", "two"]) {
+            client.send(&request(&format!("SET m:k {value}"))).unwrap();
+        }
+        cluster.nodes[..2].iter().for_each(Node::resume);
+        clients.iter_mut().for_each(|client| drop(client.read().unwrap()));
+        clients[0].call("WAIT 2 1000");
+        match clients[0].call("CONFLICTS LOG m:") {
+            Value::Array(log) => log.into_iter().find(|entry| show(field(entry, "key")) == "m:k"),
+            _ => None,
+        }
+    });
+    let [id, lost] = ["id", "lost"].map(|name| text_of(field(&log, name)));
+    assert!(id.starts_with("m:k@"), "{id}");
+    let restore = format!("CONFLICTS RESTORE {id}");
+    expect(
+        &mut cluster.client(0),
+        &format!("CONFLICTS LOG ->\n{restore} -> ERR this replica has no conflict*"),
+    );
+    expect(&mut clients[0], &format!("{restore}\nGET m:k -> {lost}"));
 }
 
 #[test]
