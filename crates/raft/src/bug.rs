@@ -69,6 +69,12 @@ consort_core::enum_with_all! {
         ServesChildKeys,
         /// The parent's log is trimmed after a split before a majority holds the child.
         SplitForgottenTooEarly,
+        /// A cross-slot request is served while its record is still on the way to the catalogue.
+        CrossSlotBeforeRecord,
+        /// A cross-slot request is served although the automatic split has been decided.
+        CrossSlotDuringGrowth,
+        /// The controller knows of cross-slot uses only from its memory, which a failover or restart empties.
+        CrossSlotRecordLost,
         /// A split's child is not made durable promptly, and the parent's log does not wait for it.
         SnapshotBeforeChildIsDurable,
         /// A primary acknowledges writes that only it holds, regardless of the acknowledgement level.

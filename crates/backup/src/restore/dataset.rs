@@ -19,6 +19,8 @@ pub struct Dataset {
     pub users: BTreeMap<Bytes, Bytes>,
     /// The source of each function library, by name.
     pub libraries: BTreeMap<Bytes, Bytes>,
+    /// Whether the cluster had recorded commands that combine keys of different slots.
+    pub combines_slots: bool,
     /// Each key, followed by its packed value.
     bytes: Vec<u8>,
     spans: Vec<Span>,
@@ -61,6 +63,7 @@ impl Dataset {
             keyspaces: keyspaces.collect(),
             users: metadata.users.clone(),
             libraries: metadata.libraries.clone(),
+            combines_slots: metadata.growth.as_ref().is_some_and(|growth| !growth.uses.is_empty()),
             bytes: Vec::new(),
             spans: Vec::with_capacity(replay.key_count() as usize),
         };

@@ -145,7 +145,11 @@ struct Restore {
     users: Definitions,
     limits: Limits,
     has_keys: bool,
+    /// Whether the cluster must not split by itself, because the backup's programs combine slots.
+    keeps_one_partition: bool,
 }
+
+const KEEP_ONE_PARTITION: [&str; 4] = ["NODE", "SETTING", "partitions", "1"];
 
 impl Restore {
     async fn plan(
@@ -165,7 +169,16 @@ impl Restore {
         let libraries =
             definitions::plan_libraries(link, &dataset.libraries, options.replace, findings).await?;
         let users = definitions::plan_users(link, &dataset.users, options.replace).await?;
-        let needed: [(bool, &[&str]); 4] = [
+        let keeps_one_partition = dataset.combines_slots && partitions == 1;
+        if dataset.combines_slots {
+            let effect = match keeps_one_partition {
+                true => "this cluster will not split by itself".into(),
+                false => format!("those that need one slot fail in these {partitions} partitions"),
+            };
+            findings.notes.push(format!("commands combined slots in the backup's cluster: {effect}"));
+        }
+        let needed: [(bool, &[&str]); 5] = [
+            (keeps_one_partition, &KEEP_ONE_PARTITION),
             (true, &["CLIENT", "ACK", "sync"]),
             (keyspaces.created().next().is_some(), &["KEYSPACE", "CREATE", "", "STRATEGY", "raft"]),
             (!libraries.changed.is_empty(), &["FUNCTION", "RESTORE", ""]),
@@ -188,12 +201,15 @@ impl Restore {
         }
         // Only database 0 is known to be empty.
         let has_keys = existing.has_keys || !others.is_empty();
-        Ok(Restore { keyspaces, libraries, users, limits, has_keys })
+        Ok(Restore { keyspaces, libraries, users, limits, has_keys, keeps_one_partition })
     }
 
     /// Returns the keys that were left unchanged.
     async fn write(&self, options: &Options, target: &Target, loader: &Loader<'_>) -> Result<Tally, String> {
         let link = &mut target.link();
+        if self.keeps_one_partition {
+            link.call(&KEEP_ONE_PARTITION).await?;
+        }
         self.keyspaces.apply(link).await?;
         definitions::write_libraries(link, &self.libraries).await?;
         let kept = loader.run(target, if options.replace { Mode::Replace } else { Mode::Keep }).await?;

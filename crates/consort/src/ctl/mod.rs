@@ -2,6 +2,7 @@
 
 pub(crate) mod catalogue;
 mod clocks;
+mod growth;
 mod recover;
 mod shortage;
 pub(crate) mod table;
@@ -17,6 +18,7 @@ use consort_resp::Value;
 use serde::Serialize;
 
 use crate::ctl::catalogue::Catalogue;
+use crate::ctl::growth::Growth;
 use crate::terminal;
 
 #[derive(Args, Debug)]
@@ -125,6 +127,8 @@ struct Report {
     /// Keyed by node name.
     nodes: BTreeMap<String, NodeReport>,
     partitions: Vec<PartitionReport>,
+    /// Set while a cluster that was founded small has one partition.
+    growth: Option<Growth>,
     alarms: Vec<String>,
 }
 
@@ -167,9 +171,12 @@ impl Report {
     /// Retries while applied indexes differ, since digests are comparable only at equal indexes.
     async fn collect(asked: &str, mut first: Connection, login: &Login) -> Result<Report, String> {
         let seed = Status::fetch(&mut first, REQUEST_TIMEOUT).await?;
-        let parse = |reply: &Value| list(field(reply, "keyspaces")?, |row| Some(shortage::alarm(row)));
+        let parse = |reply: &Value| {
+            Some((list(field(reply, "keyspaces")?, |row| Some(shortage::alarm(row)))?, Growth::parse(reply)))
+        };
         // A node without a catalogue refuses this, and raises other alarms.
-        let shortages = query(&mut first, "CATALOGUE", REQUEST_TIMEOUT, parse).await.unwrap_or_default();
+        let (shortages, growth) =
+            query(&mut first, "CATALOGUE", REQUEST_TIMEOUT, parse).await.unwrap_or_default();
         let mut connections = BTreeMap::new();
         for node in seed.nodes.iter().filter(|node| node.id != seed.id) {
             connections
@@ -196,7 +203,7 @@ impl Report {
         }
         let mut report = report.ok_or("no node replied")?;
         report.alarms.extend(shortages.into_iter().flatten());
-        Ok(report)
+        Ok(Report { growth, ..report })
     }
 
     fn from_statuses(
@@ -249,7 +256,14 @@ impl Report {
             }
         }
         alarms.extend(clocks::alarms(nodes.values().filter_map(|node| node.status.as_ref())));
-        Report { cluster: seed.cluster.clone(), asked: asked.to_string(), nodes, partitions, alarms }
+        Report {
+            cluster: seed.cluster.clone(),
+            asked: asked.to_string(),
+            nodes,
+            partitions,
+            growth: None,
+            alarms,
+        }
     }
 
     fn lines(&self) -> Vec<String> {
@@ -262,6 +276,7 @@ impl Report {
         let headings = ["PARTITION", "SLOTS", "LEADER", "TERM", "MEMBERS", "APPLIED", "DIGESTS"];
         let rows: Vec<_> = self.partitions.iter().map(PartitionReport::row).collect();
         lines.extend(table::table(&headings, &rows));
+        lines.extend(self.growth.iter().flat_map(Growth::lines));
         let rows = self.keyspaces();
         if !rows.is_empty() {
             let headings = [

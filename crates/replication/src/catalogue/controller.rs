@@ -10,7 +10,7 @@ use std::time::Duration;
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_raft::group::{Configuration, PrimaryReplica, Reconfiguration, ReconfigurationRequest};
 
-use super::{Catalogue, Change, MemberState, Report, plan, read_replicas};
+use super::{Catalogue, Change, MemberState, Report, growth, plan, read_replicas};
 use crate::model::placement::PartitionPlacement;
 use crate::model::policy::Policy;
 use crate::model::replica_set::Replicas;
@@ -77,6 +77,7 @@ pub fn next_change(input: &ControllerInput<'_>) -> Option<Change> {
         .or_else(|| next_voters(input))
         .or_else(|| next_removal(input))
         .or_else(|| read_replicas::next(input))
+        .or_else(|| growth::next(catalogue))
         .or_else(|| next_placement(input))
         .or_else(|| next_group_moves(input))
         .or_else(|| next_split(catalogue))
@@ -435,6 +436,9 @@ fn next_placement(input: &ControllerInput<'_>) -> Option<Change> {
 fn next_split(catalogue: &Catalogue) -> Option<Change> {
     if catalogue.split.is_some() || catalogue.partitions.len() >= catalogue.partitions_wanted as usize {
         return None;
+    }
+    if let Some(split) = growth::even_split(catalogue) {
+        return Some(split);
     }
     let slots = |record: &PartitionPlacement| record.last_slot - record.first_slot;
     let partitions = (0..).map(PartitionId).zip(&catalogue.partitions);

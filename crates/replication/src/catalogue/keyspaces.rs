@@ -8,7 +8,7 @@ use consort_data::Eviction;
 use consort_raft::group::{Acknowledgement, Configuration, PrimaryReplica};
 
 use super::change::{Refusal, no_keyspace, refuse};
-use super::{Catalogue, Record};
+use super::{Catalogue, DEFAULT_PARTITIONS, Record};
 use crate::model::consistency::Consistency;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::Placement;
@@ -247,7 +247,8 @@ fn create_multi_primary_set(
     Ok(number)
 }
 
-/// Creates one replica set per partition. Returns the keyspace number.
+/// Creates one replica set per partition. Sets never split, so a cluster that may grow gets as many as it
+/// would have partitions. Returns the keyspace number.
 fn create_leaderless_sets(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
@@ -255,7 +256,9 @@ fn create_leaderless_sets(
 ) -> Result<u16, Refusal> {
     check_quorums(catalogue, options)?;
     let number = next_number(catalogue, touched)?;
-    for (position, slots) in (0..).zip(slot_ranges(catalogue, 0)) {
+    let may_grow = catalogue.growth.is_some() && catalogue.partitions.len() < DEFAULT_PARTITIONS as usize;
+    let sets = if may_grow { DEFAULT_PARTITIONS } else { 0 };
+    for (position, slots) in (0..).zip(slot_ranges(catalogue, sets)) {
         let nodes = super::plan::leaderless_nodes(catalogue, slots.0, options.replicas);
         let partition = PartitionId::of_keyspace(number, position);
         catalogue.replica_sets.insert(partition, ReplicaSet::founding_leaderless(&nodes, slots, *options));

@@ -23,6 +23,7 @@ mod controller;
 mod copies;
 mod explain;
 mod failover;
+mod growth;
 mod keyspaces;
 mod last_backup;
 mod libraries;
@@ -46,6 +47,7 @@ pub use controller::{ControllerInput, LIVENESS_WINDOW, next_change};
 pub use copies::Move;
 pub use explain::{Answer, Answers, Explanation, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
+pub use growth::Growth;
 pub use last_backup::LastBackup;
 pub use libraries::check_libraries;
 pub use record::{Record, RecordError, epoch_of, load, read_epoch};
@@ -98,6 +100,8 @@ pub struct Catalogue {
     /// The target partition count, reached by splitting one partition at a time; 0 keeps the current count.
     pub partitions_wanted: u32,
     pub split: Option<Split>,
+    /// Set if the cluster was founded with one partition because it was small.
+    pub growth: Option<Growth>,
     /// See [`Placement::parents`].
     pub parents: Vec<PartitionId>,
     /// The groups of `primary-replica` keyspaces.
@@ -206,6 +210,7 @@ impl Catalogue {
             reads: self.read_levels(),
             memory_limits: self.placed_memory_limits(),
             keyspaces_numbered: self.keyspaces_numbered,
+            cross_slot: self.cross_slot_policy(),
             ..Placement::new(self.partitions.clone())
         }
     }

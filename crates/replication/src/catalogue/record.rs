@@ -40,6 +40,7 @@ pub enum Record {
     PartitionsWanted,
     Split,
     Parents,
+    Growth,
     Group(PartitionId),
     KeyspacesNumbered,
     NotificationFilter,
@@ -64,6 +65,7 @@ impl Record {
                 crate::model::version::Version::V1
             }
             Passwords | LastBackup | MemoryLimit(_) => crate::model::version::Version::V2,
+            Growth => crate::model::version::Version::V2,
             Version => crate::model::version::Version::V2,
         }
     }
@@ -77,6 +79,7 @@ impl Record {
             Record::PartitionsWanted => key.put_slice(b"partitions-wanted"),
             Record::Split => key.put_slice(b"split"),
             Record::Parents => key.put_slice(b"parents"),
+            Record::Growth => key.put_slice(b"growth"),
             Record::KeyspacesNumbered => key.put_slice(b"keyspaces-numbered"),
             Record::NotificationFilter => key.put_slice(b"told"),
             Record::Passwords => key.put_slice(b"passwords"),
@@ -125,6 +128,7 @@ impl Record {
             b"partitions-wanted" => Record::PartitionsWanted,
             b"split" => Record::Split,
             b"parents" => Record::Parents,
+            b"growth" => Record::Growth,
             b"keyspaces-numbered" => Record::KeyspacesNumbered,
             b"told" => Record::NotificationFilter,
             b"passwords" => Record::Passwords,
@@ -169,6 +173,7 @@ impl Record {
                 (catalogue.partitions_wanted > 0).then(|| encode(&catalogue.partitions_wanted))
             }
             Record::Split => catalogue.split.as_ref().map(encode),
+            Record::Growth => catalogue.growth.as_ref().map(encode),
             Record::Group(number) => catalogue.groups.get(number).map(encode_group),
             Record::ReplicaSet(number) => catalogue.replica_sets.get(number).map(encode),
             Record::ReadReplicas(number) => catalogue.read_replicas.get(number).map(encode),
@@ -204,6 +209,7 @@ impl Record {
             Record::PartitionsWanted,
             Record::Split,
             Record::Parents,
+            Record::Growth,
             Record::KeyspacesNumbered,
             Record::NotificationFilter,
             Record::Passwords,
@@ -342,6 +348,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             }
             Record::PartitionsWanted => catalogue.partitions_wanted = decode(&record, bytes)?,
             Record::Split => catalogue.split = Some(decode(&record, bytes)?),
+            Record::Growth => catalogue.growth = Some(decode(&record, bytes)?),
             Record::Parents => catalogue.parents = decode(&record, bytes)?,
             Record::KeyspacesNumbered => catalogue.keyspaces_numbered = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,

@@ -98,6 +98,10 @@ impl Finish {
         // Every change adds one.
         catalogue.epoch = self.epoch - 1;
         catalogue.keyspaces_numbered = catalogue.keyspaces_numbered.max(self.keyspaces_numbered);
+        if catalogue.splits_automatically() {
+            // The lost majority may have recorded a cross-slot use.
+            catalogue.partitions_wanted = 1;
+        }
         catalogue.voters.retain(survives);
         catalogue.voters = plan::catalogue_voters(catalogue);
         if catalogue.voters.is_empty() {

@@ -14,6 +14,7 @@ use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::wire::Message;
 use crate::model::consistency::{Consistency, SessionPosition};
+use crate::model::cross_slot::CrossSlotUses;
 use crate::model::memory::MemoryPressure;
 use crate::model::memory_limit::Headroom;
 use crate::model::placement::Placement;
@@ -132,6 +133,8 @@ pub(crate) struct Outbox {
     /// node, or later.
     pub redirected: Vec<(PartitionId, Work, Option<NodeId>)>,
     pub reports: Vec<Report>,
+    /// For the controller to record.
+    pub cross_slot_uses: CrossSlotUses,
     pub reconfigurations: Vec<ReconfigurationRequest>,
     pub lost_writes: Vec<(PartitionId, Vec<Lost>)>,
     /// Groups whose local replica must be reset to empty.

@@ -2,6 +2,7 @@
 
 pub mod cluster_clock;
 pub mod consistency;
+pub mod cross_slot;
 pub mod export;
 pub mod memory;
 pub mod memory_limit;

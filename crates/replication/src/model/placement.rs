@@ -13,6 +13,7 @@ use consort_raft::group::Group;
 use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;
+use crate::model::cross_slot::CrossSlotPolicy;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::policy::StrategyKind;
 use crate::model::replica_set::ReplicaSet;
@@ -69,6 +70,8 @@ pub struct Placement {
     /// Keyspace numbers by prefix, if any keyspace has its own groups; 0 for those that do not.
     #[serde(skip)]
     pub prefixes: BTreeMap<Bytes, u16>,
+    #[serde(skip)]
+    pub cross_slot: CrossSlotPolicy,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,7 +24,8 @@ pub struct Request {
     pub connection: u64,
     /// A partition that this shard owns.
     pub partition: PartitionId,
-    /// The partition count when the request was routed (`Placement::partition_count`).
+    /// The partition count when the request was routed (`Placement::partition_count`). 0 stands for one
+    /// partition, and says that the sender does not rely on keys of different slots being together.
     pub partition_count: u32,
     /// The value of `Placement::keyspaces_numbered` when the request was routed.
     pub keyspaces: u16,

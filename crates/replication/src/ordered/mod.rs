@@ -17,6 +17,7 @@ mod acks;
 mod admin;
 mod apply;
 mod blocking;
+mod cross_slot;
 mod digests;
 mod eviction;
 mod export;
@@ -49,6 +50,7 @@ pub use idempotency::TOKEN_BYTES;
 
 use self::acks::Acks;
 use self::blocking::BlockedClients;
+use self::cross_slot::CrossSlot;
 use self::digests::Digests;
 use self::eviction::Evictions;
 use self::export::Changes;
@@ -96,6 +98,7 @@ pub(crate) struct Replica {
     reconfiguration: Reconfiguration,
     leadership: Leadership,
     splits: Splits,
+    cross_slot: CrossSlot,
 
     /// Requests received by a leader that is not serving, because it is still applying earlier terms' entries
     /// or is transferring leadership.
@@ -163,6 +166,7 @@ impl Replica {
             reconfiguration: Reconfiguration::default(),
             leadership: Leadership::new(options.node, preferred),
             splits: Splits::default(),
+            cross_slot: CrossSlot::default(),
             parked: Vec::new(),
             next_sweep: Time::NEVER,
             clock_usable: true,
@@ -177,6 +181,7 @@ impl Replica {
     pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         self.note_deadline(work.deadline, now.time);
         let Some(work) = self.check_ownership(work, outbox) else { return };
+        let Some(work) = self.check_cross_slot(work, now, outbox) else { return };
         match &work.call {
             Call::Command { command, .. } if command.is_read() => self.read(work, now, outbox),
             Call::Fingerprint { .. } => self.read(work, now, outbox),
@@ -310,7 +315,7 @@ impl Replica {
         at = at.min(self.leadership.wake_at(&self.raft, now.time));
         at = at.min(self.changes.as_ref().map_or(Time::NEVER, Changes::expires_at));
         at = at.min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at));
-        at = at.min(self.evictions.wake_at());
+        at = at.min(self.evictions.wake_at()).min(self.cross_slot.wake_at());
         if self.raft.has_more_to_apply() {
             at = now.time;
         }
@@ -343,6 +348,7 @@ impl Replica {
     /// Ends a batch: collects Raft's effects, applies committed entries and answers requests.
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
         self.expire_due(now);
+        self.resume_cross_slot(now, outbox);
         // Applying may cause new proposals (parked requests, expired keys), hence the loop.
         loop {
             self.request_read_index(now, outbox);
@@ -368,6 +374,7 @@ impl Replica {
             self.reconfiguration.reconcile(self.partition, &mut self.raft, is_serving, now.time, outbox);
         }
         self.advance_split(now);
+        self.report_cross_slot(now, outbox);
         self.raft.keep_awake(self.reconfiguration.is_changing() || self.splits.is_wanted());
         self.compare_on_quiesce(outbox);
         self.take_snapshot(outbox);
@@ -510,7 +517,7 @@ impl Replica {
         self.leadership.step_down();
         self.reconfiguration.step_down();
         let may_drop = self.raft.is_appointed();
-        for work in self.parked.drain(..) {
+        for work in self.parked.drain(..).chain(self.cross_slot.take_held()) {
             // As in `abandon_work`: the read may have to observe entries that this replica is about to drop.
             let work = match work.weak_level() {
                 Some(_) if may_drop => Work { ordered: true, ..work.into_strong() },
@@ -533,14 +540,16 @@ impl Replica {
         let has_proposals = self.proposals.time_out(now.time, outbox);
         let is_done =
             |work: &Work| work.call.token().is_some_and(|token| self.state.tokens().reply(token).is_some());
-        for work in self.parked.extract_if(.., |work| work.deadline <= now.time) {
+        let held = self.cross_slot.take_timed_out(now.time);
+        for work in self.parked.extract_if(.., |work| work.deadline <= now.time).chain(held) {
             match is_done(&work) {
                 true => outbox.answers.push((work.requester, retry_unknown())),
                 false => outbox.timed_out.push((self.partition, work)),
             }
         }
         let first = self.reads.time_out(self.partition, now.time, outbox);
-        let waiting = has_proposals || !self.parked.is_empty() || first.is_some();
+        let waiting =
+            has_proposals || !self.parked.is_empty() || self.cross_slot.is_holding() || first.is_some();
         self.next_sweep =
             if waiting { sweep_at(first.unwrap_or(Time::NEVER), now.time) } else { Time::NEVER };
     }

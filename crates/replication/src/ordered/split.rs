@@ -21,6 +21,7 @@
 //! until the catalogue there has the new route. From the moment the split is proposed, the leader accepts no
 //! requests for the child's slots.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -28,13 +29,14 @@ use consort_core::{Now, PartitionId, planted};
 use consort_data::Table;
 use consort_data::errors::{CROSS_KEYSPACE, CROSS_SLOT, SORT_CROSS_SLOT};
 use consort_data::route::{Gather, KeyLocation, KeyLocator, Route};
-use consort_data::slot::key_slot;
+use consort_data::slot::{has_tag, key_slot};
 use consort_raft::{Membership, SnapshotMeta};
 
 use super::Replica;
 use super::snapshot::Trailer;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
+use crate::model::cross_slot::KeySummary;
 use crate::model::payload::{Payload, SplitRecord};
 use crate::model::placement::{PartitionPlacement, Placement, Split};
 use crate::model::request::{Call, Reply};
@@ -128,6 +130,8 @@ pub(crate) fn destination_of(call: &Call, locations: &dyn KeyLocator) -> Destina
 pub(super) struct ConservativeLocations<'p> {
     placement: &'p Placement,
     is_split: bool,
+    /// Collects the keys that a script accesses in the partitions.
+    accessed: Option<&'p RefCell<KeySummary>>,
 }
 
 impl KeyLocator for ConservativeLocations<'_> {
@@ -141,7 +145,21 @@ impl KeyLocator for ConservativeLocations<'_> {
 
     fn location_of(&self, key: &[u8]) -> KeyLocation {
         let location = self.placement.location_of(key);
+        if let Some(accessed) = self.accessed.filter(|_| location.keyspace == 0) {
+            accessed.borrow_mut().add_key(key);
+        }
         if self.is_split { KeyLocation { slot: key_slot(key), ..location } } else { location }
+    }
+
+    fn location_of_prefix(&self, prefix: &[u8]) -> Option<KeyLocation> {
+        if self.is_split {
+            return has_tag(prefix).then(|| self.location_of(prefix));
+        }
+        let location = self.placement.location_of_prefix(prefix)?;
+        if let Some(accessed) = self.accessed.filter(|_| location.keyspace == 0) {
+            accessed.borrow_mut().add_keys_under(prefix);
+        }
+        Some(location)
     }
 }
 
@@ -206,10 +224,19 @@ impl Replica {
         }
     }
 
-    pub(super) fn conservative_locations<'p>(&self, placement: &'p Placement) -> ConservativeLocations<'p> {
+    /// Whether a split has involved this partition, or has been proposed.
+    pub(super) fn is_split(&self) -> bool {
+        self.splits.proposed.is_some() || self.state.split().slots.is_some()
+    }
+
+    pub(super) fn conservative_locations<'p>(
+        &'p self,
+        placement: &'p Placement,
+    ) -> ConservativeLocations<'p> {
         ConservativeLocations {
             placement,
-            is_split: self.splits.proposed.is_some() || self.state.split().slots.is_some(),
+            is_split: self.is_split(),
+            accessed: self.cross_slot.script_keys(),
         }
     }
 

@@ -147,6 +147,7 @@ impl Replica {
             return outbox.answers.push((requester, Reply::Refused(refusal.clone())));
         }
         let mut stamp = self.stamp(now);
+        self.observe_script_keys(&work, outbox);
         let mut prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
         if let Some(refusal) = oom.filter(|_| prepared.grows) {
             return outbox.answers.push((work.requester, Reply::Refused(refusal)));
@@ -160,6 +161,7 @@ impl Replica {
             stamp.time_ms = self.time_before_expiry(keys);
             prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
         }
+        let Some(work) = self.check_script_keys(work, now, outbox) else { return };
         let token = work.call.token().cloned();
         let growth = match self.admit(&work.call, &prepared, now, outbox) {
             Ok(growth) => growth,

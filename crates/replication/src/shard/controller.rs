@@ -17,6 +17,7 @@ use crate::contract::event::Event;
 use crate::contract::options::Options;
 use crate::contract::outbox::{Requester, Work};
 use crate::contract::wire::Message;
+use crate::model::cross_slot::CrossSlotUses;
 use crate::model::request::{Call, RequestOptions};
 use crate::{catalogue, ordered};
 
@@ -36,6 +37,8 @@ pub(super) struct Controller {
     pending_change: Option<(u64, Time)>,
     reports: Vec<Report>,
     requests: Vec<ReconfigurationRequest>,
+    /// All uses reported since this node became the controller.
+    cross_slot_uses: CrossSlotUses,
     suspected_at: BTreeMap<(PartitionId, NodeId), Time>,
     /// Each replica's latest rate of weak reads, and when it was reported.
     read_rates: BTreeMap<(PartitionId, NodeId), (u32, Time)>,
@@ -49,6 +52,7 @@ impl Controller {
             pending_change: None,
             reports: Vec::new(),
             requests: Vec::new(),
+            cross_slot_uses: CrossSlotUses::default(),
             suspected_at: BTreeMap::new(),
             read_rates: BTreeMap::new(),
             leads_since: None,
@@ -130,6 +134,15 @@ impl Controller {
         // A suspicion is repeated every election timeout, which is randomised up to twice the configured
         // value.
         self.expire_suspicions(options.raft.election_timeout * 3, now);
+        if let Some(change) = catalogue.record_of(&self.cross_slot_uses) {
+            return Some(change);
+        }
+        if planted!(options.raft, raft::Bug::CrossSlotRecordLost)
+            && self.cross_slot_uses.is_empty()
+            && catalogue.has_outgrown_one_partition()
+        {
+            return Some(Change::Partitions(catalogue::DEFAULT_PARTITIONS));
+        }
         let read_load = self.read_load(now);
         let change = catalogue::next_change(&ControllerInput {
             catalogue,
@@ -188,6 +201,13 @@ impl Shard {
         }
     }
 
+    pub(super) fn on_cross_slot_uses(&mut self, uses: &CrossSlotUses, now: Now) {
+        if self.leads_catalogue() {
+            self.controller.cross_slot_uses.merge(uses);
+            self.controller.next_at = now.time;
+        }
+    }
+
     fn is_catalogue_shard(&self) -> bool {
         self.placement.shard_of(CATALOGUE, self.options.shard_count) == self.options.shard_index
     }
@@ -207,7 +227,10 @@ impl Shard {
         let requests =
             std::mem::take(&mut self.outbox.reconfigurations).into_iter().map(Message::Reconfigure);
         let reports = std::mem::take(&mut self.outbox.reports).into_iter().map(Message::Members);
-        let messages: Vec<Message> = requests.chain(reports).collect();
+        let mut messages: Vec<Message> = requests.chain(reports).collect();
+        if !self.outbox.cross_slot_uses.is_empty() {
+            messages.push(Message::CrossSlotUses(std::mem::take(&mut self.outbox.cross_slot_uses)));
+        }
         if messages.is_empty() {
             return;
         }
@@ -219,6 +242,9 @@ impl Shard {
                         self.on_reconfiguration_request(request, now)
                     }
                     Message::Members(report) if to == node && is_here => self.on_report(report, now),
+                    Message::CrossSlotUses(uses) if to == node && is_here => {
+                        self.on_cross_slot_uses(&uses, now)
+                    }
                     message => self.outbox.send(to, message),
                 }
             }

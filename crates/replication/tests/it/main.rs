@@ -3,6 +3,7 @@
 //! parts that apply to them.
 
 mod clocks;
+mod cross_slot;
 mod eviction;
 mod expiry;
 mod forced;

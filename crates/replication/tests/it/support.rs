@@ -20,6 +20,7 @@ use consort_replication::contract::recovered::Recovered;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
 use consort_replication::model::consistency::Consistency;
+use consort_replication::model::cross_slot::CrossSlotPolicy;
 use consort_replication::model::memory_limit::MemoryLimit;
 use consort_replication::model::placement::PartitionPlacement;
 use consort_replication::model::request::{Call, RequestId, RequestOptions};
@@ -235,6 +236,13 @@ impl Cluster {
         to.iter().for_each(|id| self.node(*id).inputs.push_back(Input::Placement(placement.clone())));
         self.placement = placement;
         self.run_for(Duration::from_millis(50));
+    }
+
+    pub fn set_cross_slot_policy(&mut self, cross_slot: CrossSlotPolicy) {
+        let placement = Arc::make_mut(&mut self.placement);
+        placement.epoch += 1;
+        placement.cross_slot = cross_slot;
+        self.send_placement();
     }
 
     /// Sends the placement to all nodes that are not isolated.

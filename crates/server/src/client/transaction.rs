@@ -12,6 +12,7 @@ use consort_core::Watch;
 use consort_data::errors::{CROSS_KEYSPACE, CROSS_SLOT};
 use consort_data::registry::Kind;
 use consort_data::route::Route;
+use consort_data::slot::key_slot;
 use consort_data::{Command, KeyLocation, KeyLocator};
 use consort_resp::Value;
 
@@ -256,6 +257,11 @@ impl Transaction {
         }
         // Deduplicate, since each fingerprint hashes the key's whole value.
         let (mut keys, mut seen) = (keys.to_vec(), BTreeSet::new());
+        // Separate calls need one slot too, so the partition must see that they are used together.
+        let is_elsewhere =
+            |watched: &&Bytes| location.keyspace == 0 && key_slot(watched) != key_slot(&keys[0]);
+        let earlier = self.watches.keys().next().filter(is_elsewhere).cloned();
+        keys.extend(earlier);
         keys.retain(|key| seen.insert(key.clone()));
         Ok(PendingWatch { location, keys })
     }

@@ -179,6 +179,7 @@ fn catalogue(call: &mut Call<'_>) -> Action {
         ("readers", read_replicas(catalogue)),
         ("partitions_wanted", integer(target_partitions(catalogue))),
         ("split", catalogue.split.as_ref().map_or(Value::Null, split)),
+        ("growth", super::growth::of_cluster(catalogue)),
     ])
     .into()
 }

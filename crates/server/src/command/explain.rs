@@ -118,6 +118,7 @@ fn reply(
     ];
     fields.extend(memory_limit::fields(prefix, catalogue, state));
     fields.push(("when_full", bulk(memory_limit::when_full(prefix, catalogue.memory_limit(prefix)))));
+    fields.push(("growth", super::growth::of_keyspace(catalogue, prefix)));
     map(fields)
 }
 

@@ -18,6 +18,7 @@ mod diagnostics;
 mod explain;
 mod export;
 mod function;
+mod growth;
 pub mod info;
 mod introspection;
 mod keyspace;

@@ -108,8 +108,9 @@ pub const FIELDS: &[Field] = &[
              More partitions spread load more evenly and fail over independently, but each costs some \
              memory and, while busy, heartbeats. With one partition, commands, transactions and scripts may \
              combine any keys. `auto` is 1 if there is one worker and no more founders than \
-             `replication_factor`, and otherwise 12. Used only when the cluster is founded; `NODE SETTING \
-             partitions` can raise it later, but never lower it.",
+             `replication_factor`, and otherwise 12; that one partition splits when members join, unless \
+             commands have combined keys of different slots. Used only when the cluster is founded; `NODE \
+             SETTING partitions` can raise it later, but never lower it.",
         accepts: "auto, or a number from 1 to 16384",
         set: |draft, text| match text {
             "auto" => put(&mut draft.config.partitions, None),

@@ -231,6 +231,10 @@ fn founding_catalogue(node: &Shared) -> Option<Arc<Catalogue>> {
     }
     // Founders formatted by the previous release may still be running it.
     catalogue.version = node.version.get();
+    let is_small = node.identity.partitions == 1 && node.context.config.partitions.is_none();
+    if is_small && catalogue.version >= consort_replication::Version::V2 {
+        catalogue = catalogue.with_growth();
+    }
     catalogue.voters.clone_from(&placement.catalogue);
     for (record, placed) in catalogue.partitions.iter_mut().zip(&placement.partitions) {
         record.replicas.clone_from(&placed.replicas);

@@ -7,6 +7,7 @@ use consort_core::{NodeId, PartitionId};
 use consort_data::events::NotificationFilter;
 use consort_replication::Placement;
 use consort_replication::catalogue::{Catalogue, Member};
+use consort_replication::model::cross_slot::CrossSlotPolicy;
 use consort_storage::FolderLock;
 use tokio::sync::Notify;
 
@@ -65,7 +66,11 @@ impl Shared {
             peer: address(&record.peer),
             alive: record.node == identity.node,
         });
-        let placement = founding.unwrap_or_else(|| Placement::with_equal_ranges(identity.partitions));
+        let mut placement = founding.unwrap_or_else(|| Placement::with_equal_ranges(identity.partitions));
+        if identity.partitions == 1 {
+            // Peers may forward requests before this node has read the catalogue.
+            placement.cross_slot = CrossSlotPolicy::Undecided;
+        }
         let cluster = ClusterView::new(identity.node(), views.collect(), Arc::new(placement.clone()));
         let context = Context::new(Arc::new(config), Arc::new(cluster), random::number());
         context.users.set_stage(Stage::Unknown);

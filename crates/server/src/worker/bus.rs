@@ -165,7 +165,9 @@ impl Sink for Worker {
             | Message::Digest { partition, .. } => send_to(node.owner(partition), message),
             Message::SnapshotChunk(ref chunk) => send_to(node.owner(chunk.partition), message),
             Message::SnapshotAck(ref ack) => send_to(node.owner(ack.partition), message),
-            Message::Members(_) | Message::Reconfigure(_) => send_to(node.owner(CATALOGUE), message),
+            Message::Members(_) | Message::Reconfigure(_) | Message::CrossSlotUses(_) => {
+                send_to(node.owner(CATALOGUE), message)
+            }
         }
     }
 

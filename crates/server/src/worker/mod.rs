@@ -43,6 +43,13 @@ pub struct Routed {
     keyspaces: u16,
 }
 
+impl Routed {
+    /// For a command of the node itself that needs no atomicity, and so does not count as a cross-slot use.
+    pub fn without_atomicity(self) -> Routed {
+        if self.partition_count == 1 { Routed { partition_count: 0, ..self } } else { self }
+    }
+}
+
 /// The destination of a reply: one part of a command on one of this worker's connections.
 #[derive(Debug)]
 pub struct ReplyTarget {

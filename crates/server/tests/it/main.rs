@@ -19,6 +19,7 @@ mod eviction;
 mod export;
 mod faults;
 mod fd_limit;
+mod growth;
 mod import;
 mod leaderless;
 mod limits;

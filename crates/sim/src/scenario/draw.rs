@@ -118,6 +118,7 @@ impl Scenario {
             backups: false,
             upgrades: false,
             memory: false,
+            grows: false,
             reclaims: false,
             hot_reads: 0,
             clients: random.between(4, 9) as usize,
@@ -196,6 +197,8 @@ consort_core::enum_with_all! {
         Memory,
         /// Nodes reclaim disk space all the time, on any strategy and among its usual faults.
         Disk,
+        /// A node joins a cluster of one partition at about the time of the first cross-slot request.
+        Growth,
     }
 }
 
@@ -251,6 +254,7 @@ impl Scenario {
                 // The garbage that a replica may keep scales with this threshold.
                 scenario.snapshot_log_bytes = scenario.snapshot_log_bytes.min(1 << 20);
             }
+            Focus::Growth => scenario = Scenario::draw_with_growth(random),
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
             Focus::Recovery => scenario = Scenario::draw_with_lost_quorum(random),
             Focus::Memory => scenario = Scenario::draw_with_memory_pressure(random),

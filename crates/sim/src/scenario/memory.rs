@@ -38,7 +38,7 @@ impl Scenario {
 }
 
 impl Fault {
-    fn changes_members(self) -> bool {
+    pub(super) fn changes_members(self) -> bool {
         use Fault::{BitRot, HastyRebuild, LyingSync, Members, Move, Rebuild, RollingRebuild};
         matches!(self, Members | Move | Rebuild | RollingRebuild | HastyRebuild | LyingSync | BitRot)
     }

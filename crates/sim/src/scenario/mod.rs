@@ -8,6 +8,7 @@
 mod cache;
 mod clocks;
 mod draw;
+mod growth;
 mod memory;
 mod recovery;
 mod text;
@@ -97,6 +98,10 @@ pub enum Fault {
     LoseQuorum,
     /// A node's memory exceeds its `maxmemory`.
     MemoryFull,
+    /// The next node that is not a founder joins.
+    Join,
+    /// A program sends a request that needs keys of different slots in one partition.
+    CrossSlot,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -203,6 +208,9 @@ pub struct Scenario {
     /// The nodes have a `maxmemory`, and are too close to it for a second copy of a table or a long log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub memory: bool,
+    /// The cluster's one partition splits when a node joins, unless a cross-slot request came first.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub grows: bool,
     /// Nodes reclaim disk space at intervals and on demand, and their segments vary in size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reclaims: bool,

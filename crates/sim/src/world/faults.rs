@@ -114,6 +114,8 @@ impl World {
             Fault::LyingSync => self.lie_about_syncs(number, lasts),
             Fault::BitRot => self.corrupt_disk(number, lasts),
             Fault::Members => self.request_change(),
+            Fault::Join => self.request_join(),
+            Fault::CrossSlot => self.send_cross_slot_request(),
             Fault::Split => self.request_split(),
             Fault::SwapBinary => self.swap_binary(lasts),
             Fault::Finalize => self.finalize_upgrade(),

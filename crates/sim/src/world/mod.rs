@@ -14,6 +14,7 @@ mod effects;
 mod export;
 mod faults;
 mod forced;
+mod growth;
 mod hints;
 mod memory;
 mod nodes;
@@ -207,6 +208,7 @@ pub struct World {
     history: History,
     follower: export::Follower,
     cache: cache::Cache,
+    growth: growth::Growth,
     backup: backup::Backup,
     upgrade: upgrade::Upgrade,
     disaster: recovery::Disaster,
@@ -284,6 +286,7 @@ impl World {
             history: History::default(),
             follower: export::Follower::default(),
             cache: cache::Cache::new(scenario.chance),
+            growth: growth::Growth::default(),
             backup: backup::Backup::new(scenario.chance),
             upgrade: upgrade::Upgrade::default(),
             disaster: recovery::Disaster::default(),
@@ -402,7 +405,7 @@ impl World {
                 Ok(())
             }
             Event::BackupTurn => self.on_backup_turn(),
-            Event::Tick => self.on_tick(),
+            Event::Tick => self.check_automatic_split().and_then(|()| self.on_tick()),
         }
     }
 

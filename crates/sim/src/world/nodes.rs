@@ -302,6 +302,7 @@ impl World {
                 Output::Reclaim { on_demand, .. } => self.reclaim_journal(node, Some(on_demand)),
                 Output::Reply { id, reply, position } => {
                     self.on_export_reply((node, generation, id), &reply)?;
+                    self.on_cross_slot_reply((node, generation, id), &reply);
                     self.on_backup_reply((node, generation, id), &reply);
                     let mut effects = Default::default();
                     let now = self.nodes[node].now(self.at);

@@ -101,6 +101,9 @@ impl Operator {
             move_bytes_per_second: [0, 200_000, 1_000_000][(scenario.chance / 16 % 3) as usize],
         };
         let mut founding = Catalogue::genesis(members, scenario.partitions, settings);
+        if scenario.grows {
+            founding = founding.with_growth();
+        }
         if scenario.upgrades {
             founding.version = consort_replication::Version::OLDEST;
         }
@@ -248,11 +251,9 @@ impl World {
         };
         let partition = PartitionId(self.random.below(u64::from(self.scenario.partitions)) as u32);
         let can_lose_disk = self.can_lose_a_disk();
-        let total = self.nodes.len();
         let catalogue = self.operator.newest().clone();
         let node = self.nodes[chosen].id;
-        let waiting =
-            self.nodes.iter().position(|node| node.outside && !catalogue.removed.contains_key(&node.id));
+        let waiting = self.waiting_node();
         let group_change = match self.scenario.acknowledgement {
             Some(mode) if self.random.chance(500) => Some(self.random_group_change(mode)),
             _ => None,
@@ -260,15 +261,7 @@ impl World {
         let change = match (kind, waiting) {
             _ if group_change.is_some() => group_change.expect("checked by the guard"),
             (3 | 5 | 8, _) if self.scenario.alters => self.other_quorums(&catalogue),
-            (0..=2, Some(waiting)) => {
-                let node = self.nodes[waiting].id;
-                self.nodes[waiting].outside = false;
-                self.fault_ends.insert(self.next_fault, super::FaultEnd::Start(vec![waiting]));
-                self.nodes[waiting].down_faults += 1;
-                self.queue.push(self.at, super::Event::EndFault { number: self.next_fault });
-                self.next_fault += 1;
-                Change::Join { node, member: member(node, total), replaces: None }
-            }
+            (0..=2, Some(waiting)) => self.start_joining(waiting),
             (3, _) => Change::State { node, state: MemberState::Draining },
             // Removal is permanent, so no other fault may have cost a copy.
             (4, _) if can_lose_disk => Change::State { node, state: MemberState::Leaving },
@@ -290,6 +283,29 @@ impl World {
             return;
         }
         self.counters.add("fault.catalogue_change");
+        self.log(|| format!("operator requests {change:?}"));
+        self.operator.pending.push(change);
+    }
+
+    /// A node that has yet to join.
+    fn waiting_node(&self) -> Option<usize> {
+        let removed = &self.operator.newest().removed;
+        self.nodes.iter().position(|node| node.outside && !removed.contains_key(&node.id))
+    }
+
+    fn start_joining(&mut self, waiting: usize) -> Change {
+        let node = self.nodes[waiting].id;
+        self.nodes[waiting].outside = false;
+        self.fault_ends.insert(self.next_fault, super::FaultEnd::Start(vec![waiting]));
+        self.nodes[waiting].down_faults += 1;
+        self.queue.push(self.at, super::Event::EndFault { number: self.next_fault });
+        self.next_fault += 1;
+        Change::Join { node, member: member(node, self.nodes.len()), replaces: None }
+    }
+
+    pub(super) fn request_join(&mut self) {
+        let Some(waiting) = self.waiting_node() else { return };
+        let change = self.start_joining(waiting);
         self.log(|| format!("operator requests {change:?}"));
         self.operator.pending.push(change);
     }

@@ -157,7 +157,7 @@ impl World {
         if let Some(text) = self.operator.unsettled(&self.members) {
             return Some(text);
         }
-        if let Some(text) = self.cache_excess() {
+        if let Some(text) = self.cache_excess().or_else(|| self.missing_growth()) {
             return Some(text);
         }
         if let Some(text) = self.leftover_replica() {

@@ -111,6 +111,20 @@ fn rolling_upgrades_roll_back_and_finalize_under_faults() {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
+fn first_cross_slot_request_races_with_the_automatic_split() {
+    let mut counters = Counters::default();
+    for seed in 1..=24 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Growth), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    for name in ["growth.served", "growth.refused", "growth.split"] {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}
+
+#[test]
 fn disk_space_returns_under_faults() {
     let mut counters = Counters::default();
     for seed in 1..=6 {

@@ -9,8 +9,8 @@ use super::support::{PREFIXES, Tool, address, call, eventually, files, path, try
 use crate::clients::cluster::Cluster;
 
 /// As in the manual.
-const RESTORE_RULES: &str =
-    "~* +consort|status +backup|load +keyspace +client|ack +config|get +randomkey +scan +time +function +acl";
+const RESTORE_RULES: &str = "~* +consort|status +backup|load +keyspace +client|ack +config|get +randomkey +scan +time +function +acl \
+     +node|setting";
 const LIBRARY: &str = "#!lua name=lib\nredis.register_function('seven', function() return 7 end)";
 
 pub fn connect(cluster: &Cluster, node: usize) -> Connection {
@@ -156,6 +156,18 @@ fn everything_is_restored_into_a_smaller_cluster() {
     restore(&target, &backup, &["--replace"]).unwrap();
     assert!(contents(&target) == expected);
     assert_eq!(call::<Vec<String>>(&target, 0, "ACL LIST"), call::<Vec<String>>(&source, 0, "ACL LIST"));
+}
+
+#[test]
+fn cluster_restored_for_cross_slot_programs_does_not_split_by_itself() {
+    let settings = ["partitions=auto", "storage.segment_bytes=1MiB"];
+    let [source, target] =
+        ["restore-used", "restore-unused"].map(|name| Cluster::start_single(name, &settings));
+    run_all(&source, &["MSETNX a 1 b 2"]);
+    let growth = || format!("{:?}", call::<Value>(&target, 0, "CONSORT CATALOGUE"));
+    assert_mentions(&growth(), &["splits when members join"]);
+    restore(&target, &create(&source), &[]).unwrap();
+    assert_mentions(&growth(), &["automatic split is turned off"]);
 }
 
 #[test]

@@ -22,6 +22,7 @@ use consort_core::{NodeId, PartitionId};
 use consort_raft::group::{Acknowledgement, Reconfiguration, ReconfigurationRequest};
 use fields::{Reader, put_bytes, put_cursor, put_number, put_option};
 
+use crate::model::cross_slot::CrossSlotUses;
 use crate::model::memory::MemoryUsage;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -84,6 +85,8 @@ pub enum Message {
     },
     Members(crate::catalogue::Report),
     Reconfigure(ReconfigurationRequest),
+    /// For the controller to record.
+    CrossSlotUses(CrossSlotUses),
     Causal {
         partition: PartitionId,
         message: Box<crate::causal::Message>,
@@ -138,6 +141,7 @@ mod tag {
     pub const USAGE: u8 = 24;
     pub const KEYS_READ: u8 = 25;
     pub const MEMORY: u8 = 20;
+    pub const CROSS_SLOT_USES: u8 = 31;
 }
 
 /// The transport adds the length prefix.
@@ -223,6 +227,10 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
             put_number(out, u64::from(report.partition.0));
             put_number(out, report.index);
             raft::put_nodes(out, &report.voters);
+        }
+        Message::CrossSlotUses(uses) => {
+            out.put_u8(tag::CROSS_SLOT_USES);
+            put_bytes(out, &postcard::to_allocvec(uses).expect("strings can always be encoded").into());
         }
         Message::Usage(report) => {
             out.put_u8(tag::USAGE);
@@ -331,6 +339,9 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
             index: reader.number()?,
             voters: raft::nodes(&mut reader)?,
         }),
+        tag::CROSS_SLOT_USES => Message::CrossSlotUses(
+            postcard::from_bytes(&reader.bytes()?).map_err(|_| Malformed("malformed cross-slot uses"))?,
+        ),
         tag::USAGE => Message::Usage(Box::new(usage::report(&mut reader)?)),
         tag::KEYS_READ => {
             Message::KeysRead { partition: reader.partition()?, positions: usage::words(&mut reader)? }

@@ -401,6 +401,14 @@ fn fixtures() -> Vec<(Message, &'static str)> {
             ]),
             "0102010803050400020804060500",
         ),
+        (
+            Message::CrossSlotUses({
+                let mut uses = crate::model::cross_slot::CrossSlotUses::default();
+                uses.insert("exec", b"a:");
+                uses
+            }),
+            "011f0b0104657865630102613a00",
+        ),
         (Message::KeysRead { partition: PartitionId(1), positions: vec![2] }, "011901010200000000000000"),
         (
             Message::Usage(Box::new(crate::model::memory_limit::UsageReport {

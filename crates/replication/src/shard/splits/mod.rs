@@ -143,7 +143,7 @@ impl Shard {
     /// rerouted, so that none overtakes an earlier one of its connection.
     pub(super) fn reroute(&mut self, partition: PartitionId, mut work: Work) -> Option<(PartitionId, Work)> {
         let partition_count = self.placement.partition_count();
-        if work.partition_count >= partition_count
+        if work.partition_count.max(1) >= partition_count
             || partition == consort_core::CATALOGUE
             || !partition.is_raft()
         {

@@ -1,0 +1,67 @@
+//! Describes whether a cluster of one partition will split by itself, and what a split would break.
+
+use bytes::Bytes;
+use consort_replication::catalogue::{Catalogue, Growth};
+use consort_replication::model::cross_slot::survives_split;
+use consort_replication::model::policy::Policy;
+use consort_resp::Value;
+
+use super::{bulk, map};
+
+/// For `CONSORT CATALOGUE`. Nil unless the cluster was founded small and is still unsplit.
+pub(super) fn of_cluster(catalogue: &Catalogue) -> Value {
+    describe(catalogue, &|_| true)
+}
+
+/// For `KEYSPACE EXPLAIN`. Nil also for a keyspace with its own groups, which never split.
+pub(super) fn of_keyspace(catalogue: &Catalogue, keyspace: &[u8]) -> Value {
+    if catalogue.keyspaces.get(keyspace).is_none_or(|keyspace| keyspace.policy != Policy::Raft) {
+        return Value::Null;
+    }
+    // A recorded prefix may be shorter than the keyspace's, and then stands for its keys too.
+    let is_within = |prefix: &[u8]| {
+        keyspace.starts_with(prefix)
+            || catalogue.keyspace_of(prefix).is_some_and(|(owner, _)| owner == keyspace)
+    };
+    describe(catalogue, &is_within)
+}
+
+fn describe(catalogue: &Catalogue, is_shown: &dyn Fn(&[u8]) -> bool) -> Value {
+    let Some(growth) = catalogue.growth.as_ref().filter(|_| catalogue.is_unsplit()) else {
+        return Value::Null;
+    };
+    let uses = growth.uses.iter().filter_map(|(command, prefixes)| {
+        let shown = prefixes.listed.iter().filter(|prefix| is_shown(prefix));
+        let shown: Vec<Value> = shown.map(|prefix| Value::Bulk(Bytes::copy_from_slice(prefix))).collect();
+        let effect = if survives_split(command) { "is no longer atomic" } else { "fails" };
+        (!shown.is_empty() || prefixes.has_more).then(|| {
+            map([
+                ("command", bulk(command.to_ascii_uppercase())),
+                ("prefixes", Value::Array(shown)),
+                ("more_prefixes", Value::Boolean(prefixes.has_more)),
+                ("after_split", bulk(effect)),
+            ])
+        })
+    });
+    map([
+        ("automatic", Value::Boolean(catalogue.splits_automatically())),
+        ("summary", bulk(summary(catalogue, growth))),
+        ("cross_slot_uses", Value::Array(uses.collect())),
+    ])
+}
+
+fn summary(catalogue: &Catalogue, growth: &Growth) -> String {
+    if catalogue.splits_automatically() {
+        return "one partition, which splits when members join: no command has combined slots".into();
+    }
+    let reason = match growth.uses.is_empty() {
+        true => "its automatic split is turned off",
+        false => "commands have combined slots",
+    };
+    let idle = if catalogue.has_outgrown_one_partition() {
+        ". Until then, some members hold none of it"
+    } else {
+        ""
+    };
+    format!("one partition, which splits only on NODE SETTING partitions: {reason}{idle}")
+}

@@ -1,0 +1,57 @@
+//! Scenarios of [`Focus::Growth`]: a node joins a cluster of one partition at about the time of the first
+//! cross-slot request.
+
+use super::draw::planned;
+use super::{Fault, Scenario};
+use crate::clock::{MILLISECOND, SECOND};
+use crate::random::Random;
+
+const FAULTS: [Fault; 7] = [
+    Fault::CrashLeader,
+    Fault::CrashCatalogueLeader,
+    Fault::CrashCatalogueLeader,
+    Fault::CrashAll,
+    Fault::CutIsolated,
+    Fault::Pause,
+    Fault::Transfer,
+];
+
+impl Scenario {
+    pub(super) fn draw_with_growth(random: &mut Random) -> Scenario {
+        let drawn = Scenario::draw(random);
+        let mut scenario = Scenario {
+            grows: true,
+            nodes: 4,
+            founders: 3,
+            partitions: 1,
+            replication_factor: 3,
+            sync_time: drawn.sync_time.iter().cycle().take(4).copied().collect(),
+            breaks_until: 12 * SECOND,
+            ..drawn
+        };
+        // The clients' own `MSET` would be the first use, right at the start.
+        if random.chance(850) {
+            scenario.workload.weights[5] = 0;
+        }
+        let until = scenario.breaks_until;
+        scenario.faults.retain(|planned| planned.at < until && !planned.fault.changes_members());
+        let join_at = random.between(5000, 8000) * MILLISECOND;
+        let first_use = match random.below(4) {
+            0 => join_at - random.between(500, 4000) * MILLISECOND,
+            _ => join_at + random.between(0, 400) * MILLISECOND - 100 * MILLISECOND,
+        };
+        scenario.faults.push(planned(Fault::Join, join_at, 0, random));
+        let mut at = first_use;
+        for _ in 0..*random.pick(&[0, 1, 1, 5, 30, 30]) {
+            scenario.faults.push(planned(Fault::CrossSlot, at, 0, random));
+            at += random.between(1, 80) * MILLISECOND;
+        }
+        for _ in 0..random.below(4) {
+            let at = first_use + random.between(0, 600) * MILLISECOND - 200 * MILLISECOND;
+            let (fault, lasts) = (*random.pick(&FAULTS), random.between(20, 1500) * MILLISECOND);
+            scenario.faults.push(planned(fault, at, lasts, random));
+        }
+        scenario.faults.sort_by_key(|planned| planned.at);
+        scenario
+    }
+}

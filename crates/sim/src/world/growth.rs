@@ -1,0 +1,103 @@
+//! Cross-slot requests in a cluster that splits by itself, and the checks on its growth.
+//!
+//! No operator splits this cluster, so once such a request has been served it must keep its one partition.
+//! If none is recorded, it must have twelve after a node has joined.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use consort_core::PartitionId;
+use consort_data::Command;
+use consort_replication::contract::Input;
+use consort_replication::model::request::{Call, RequestId};
+use consort_replication::{Reply, Request};
+
+use super::World;
+use crate::oracle::Violation;
+
+#[derive(Debug, Default)]
+pub(super) struct Growth {
+    /// By node, generation and id.
+    pending: BTreeSet<(usize, u64, RequestId)>,
+    was_served: bool,
+    was_refused: bool,
+    has_split: bool,
+}
+
+fn command(words: &[&'static str]) -> (&'static Command, Vec<Bytes>) {
+    let arguments: Vec<Bytes> = words.iter().copied().map(Bytes::from).collect();
+    (Command::lookup(&arguments[0]).expect("a command"), arguments)
+}
+
+/// The keys' slots differ, but are close enough to stay in one of twelve partitions.
+fn cross_slot_call(kind: u64) -> Call {
+    const KEYS: [&str; 2] = ["{b}cross", "{f}cross"];
+    let single = |(command, arguments)| Call::Command { command, arguments, token: None };
+    match kind {
+        0 => single(command(&["msetnx", KEYS[0], "1", KEYS[1], "1"])),
+        1 => single(command(&["lcs", KEYS[0], KEYS[1]])),
+        2 => single(command(&["eval", "return redis.call('get', ARGV[1])", "1", KEYS[0], KEYS[1]])),
+        3 => Call::Fingerprint { keys: KEYS.map(Bytes::from).to_vec() },
+        _ => {
+            Call::Transaction { commands: KEYS.map(|key| command(&["incr", key])).to_vec(), watches: vec![] }
+        }
+    }
+}
+
+impl World {
+    /// Sends a request through a node that still sees one partition. Any other would refuse it by itself.
+    pub(super) fn send_cross_slot_request(&mut self) {
+        let (node, kind) = (self.pick_node(), self.random.below(5));
+        let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
+        let Some(process) = self.process(node, generation) else { return };
+        if process.placement.partition_count() > 1 {
+            return;
+        }
+        let request = process.frontend.request(PartitionId(0), cross_slot_call(kind), now);
+        self.growth.pending.insert((node, generation, request.id));
+        self.enqueue(node, generation, Input::Request(Request { partition_count: 1, ..request }));
+    }
+
+    pub(super) fn on_cross_slot_reply(&mut self, request: (usize, u64, RequestId), reply: &Reply) {
+        if !self.growth.pending.remove(&request) {
+            return;
+        }
+        self.log(|| format!("a cross-slot request is answered with {reply:?}"));
+        match reply {
+            Reply::Done(value) if !value.is_error() => {
+                self.counters.add("growth.served");
+                self.growth.was_served = true;
+            }
+            Reply::Refused(text) if text.starts_with("CROSSSLOT") => {
+                self.counters.add("growth.refused");
+                self.growth.was_refused = true;
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn check_automatic_split(&mut self) -> Result<(), Violation> {
+        let catalogue = self.operator.newest();
+        if !self.scenario.grows {
+            return Ok(());
+        }
+        if catalogue.partitions_wanted > 1 && !std::mem::replace(&mut self.growth.has_split, true) {
+            self.counters.add("growth.split");
+        }
+        let text = match self.growth {
+            Growth { was_served: true, has_split: true, .. } => "is served, and the cluster splits by itself",
+            Growth { was_refused: true, has_split: false, .. } => "is refused, but no split is decided",
+            _ => return Ok(()),
+        };
+        Err(Violation::new("growth", format!("a cross-slot request {text}")))
+    }
+
+    /// Describes an automatic split that is overdue.
+    pub(super) fn missing_growth(&self) -> Option<String> {
+        let catalogue = self.operator.newest();
+        let growth = catalogue.growth.as_ref()?;
+        let is_due = growth.uses.is_empty() && catalogue.members.len() > self.scenario.founders();
+        (is_due && catalogue.partitions.len() != 12)
+            .then(|| format!("a node has joined, but there are {} partitions", catalogue.partitions.len()))
+    }
+}
