@@ -1,0 +1,289 @@
+//! The donor's side of a repair: reads slices, builds deltas and sends both in pieces.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use consort_core::{NodeId, Now, Time, planted};
+use consort_data::crdt::{ChunkWriter, HybridTime, VersionVector};
+
+use crate::causal::flow_control::FlowControl;
+use crate::causal::message::{PieceBody, RepairKind, RepairRequest};
+use crate::causal::state::{Cursor, slice_chunk};
+use crate::causal::{Bug, Causal, Message, Peer, SILENT_AFTER};
+
+const RECEIVER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Building a delta is slow, so this replica's own request goes first and peers build in parallel.
+const SEND_FIRST_DELAY: Duration = Duration::from_millis(5);
+/// How long to wait for other returning peers that need the same delta, to avoid building it twice.
+const SHARED_DELTA_DELAY: Duration = Duration::from_millis(150);
+/// Approximate. Other messages are delayed by the time that one piece takes.
+const PIECE_BYTES: usize = 128 << 10;
+/// The wait for a lagging peer's first request. Such peers are served first, because applying a repair is
+/// slow and nothing is sent meanwhile.
+const PEER_REQUEST_WAIT: Duration = Duration::from_millis(300);
+/// How long to wait for a peer that has requested a delta but not acknowledged all of it.
+const PEER_TRANSFER_WAIT: Duration = Duration::from_millis(500);
+const MAX_PEER_WAIT: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(in crate::causal) struct OutgoingRepair {
+    id: u64,
+    delta: Option<OutgoingDelta>,
+    /// A request whose delta has yet to be built, and when it arrived.
+    pending_request: Option<(Time, RepairRequest)>,
+    /// Sent piece by piece once its contents are durable.
+    slice: Option<OutgoingSlice>,
+    /// Read ahead, so that its contents may be durable by the time it is requested.
+    next_slice: Option<OutgoingSlice>,
+    /// The applied vector when the state transfer began.
+    since: Option<VersionVector>,
+    requested_at: Time,
+    flow: FlowControl,
+}
+
+/// A slice of the table, read at log entry `index`.
+#[derive(Debug)]
+struct OutgoingSlice {
+    /// Unique per read, because pieces of different reads cannot be combined.
+    number: u64,
+    from: Cursor,
+    next: Option<Cursor>,
+    index: u64,
+    vector: VersionVector,
+    latest: HybridTime,
+    bytes: Bytes,
+    /// The number of bytes in flight or delivered.
+    sent: usize,
+    /// Whether the receiver has requested more.
+    is_wanted: bool,
+}
+
+impl OutgoingSlice {
+    fn piece(&mut self, max_bytes: usize) -> PieceBody {
+        let offset = self.sent;
+        let end = self.bytes.len().min(offset + max_bytes);
+        self.sent = end;
+        PieceBody::Slice {
+            from: self.from,
+            next: self.next,
+            vector: self.vector.clone(),
+            latest: self.latest,
+            read_id: self.number,
+            offset: offset as u64,
+            total: self.bytes.len() as u64,
+            bytes: self.bytes.slice(offset..end),
+        }
+    }
+}
+
+impl OutgoingRepair {
+    /// For a state transfer, returns the vector after which the receiver will request a delta.
+    pub fn since(&self) -> Option<&VersionVector> {
+        self.since.as_ref()
+    }
+
+    fn is_delivered(&self) -> bool {
+        self.delta.as_ref().is_some_and(|delta| delta.received == delta.pieces.len())
+    }
+}
+
+#[derive(Debug)]
+struct OutgoingDelta {
+    /// Unique per encoding, because pieces of different encodings cannot be combined.
+    number: u64,
+    pieces: Vec<Bytes>,
+    /// The number of pieces in flight or delivered.
+    sent: usize,
+    /// The number of pieces acknowledged by the last request.
+    received: usize,
+    vector: VersionVector,
+}
+
+impl Causal {
+    pub(super) fn outgoing_at(&self) -> Time {
+        let expiries = self.outgoing.values().map(|outgoing| outgoing.requested_at + RECEIVER_TIMEOUT);
+        expiries.fold(self.build_delta_at(), Time::min)
+    }
+
+    /// Sends the pieces that were waiting for durability, and builds the deltas that are due.
+    pub(super) fn advance_outgoing(&mut self, now: Now) {
+        self.outgoing.retain(|_, outgoing| outgoing.requested_at + RECEIVER_TIMEOUT > now.time);
+        let (persisted, piece_bytes) = (self.persisted, self.options.slice_bytes.min(PIECE_BYTES));
+        for (&node, OutgoingRepair { id, slice, flow, .. }) in &mut self.outgoing {
+            let Some(read) = slice.as_mut().filter(|read| read.is_wanted && read.index <= persisted) else {
+                continue;
+            };
+            read.is_wanted = false;
+            while read.sent < read.bytes.len() && flow.has_room() {
+                let body = read.piece(piece_bytes);
+                flow.on_send(read.sent as u64, now.time);
+                self.effects.send.push((node, Message::Piece { id: *id, body }));
+            }
+        }
+        if self.build_delta_at() <= now.time {
+            let requests = self.outgoing.iter_mut();
+            let requests =
+                requests.filter_map(|(node, outgoing)| Some((*node, outgoing.pending_request.take()?.1)));
+            let requests = requests.collect();
+            self.build_delta(requests, now);
+        }
+    }
+
+    fn build_delta_at(&self) -> Time {
+        let wanted = self.outgoing.values().filter_map(|outgoing| outgoing.pending_request.as_ref());
+        let Some(since) =
+            wanted.map(|(since, _)| *since).max().filter(|_| self.retained.compacted_index <= self.persisted)
+        else {
+            return Time::NEVER;
+        };
+        let has_all = |peer: &Peer| peer.has_reported && peer.durable.includes(&self.retained.repair_only);
+        let expects_no_request = |(node, peer)| self.outgoing.contains_key(node) || has_all(peer);
+        since + if self.peers.iter().all(expects_no_request) { SEND_FIRST_DELAY } else { SHARED_DELTA_DELAY }
+    }
+
+    /// Until when lagging peers may fetch their deltas first, if the local repair arrived at `since`.
+    pub(super) fn peers_served_at(&self, since: Time) -> Time {
+        let is_reachable =
+            |peer: &Peer| peer.has_reported && (peer.quiesced || peer.last_message_at + SILENT_AFTER > since);
+        let served_at = |(node, peer): (&NodeId, &Peer)| match self.outgoing.get(node) {
+            Some(outgoing) if outgoing.is_delivered() => since,
+            Some(outgoing) => outgoing.requested_at + PEER_TRANSFER_WAIT,
+            None if is_reachable(peer) && !peer.durable.includes(&self.retained.repair_only) => {
+                since + PEER_REQUEST_WAIT
+            }
+            None => since,
+        };
+        let all_served_at = self.peers.iter().map(served_at).max();
+        // The donor must first receive the final acknowledgement.
+        all_served_at.unwrap_or(since).clamp(since + SEND_FIRST_DELAY, since + MAX_PEER_WAIT)
+    }
+
+    pub(in crate::causal) fn on_repair_request(&mut self, from: NodeId, request: RepairRequest, now: Now) {
+        if !self.peers.contains_key(&from)
+            || (!self.has_table && matches!(request.kind, RepairKind::State { .. }))
+        {
+            return;
+        }
+        let fresh = || OutgoingRepair {
+            id: request.id,
+            delta: None,
+            pending_request: None,
+            slice: None,
+            next_slice: None,
+            since: None,
+            requested_at: now.time,
+            flow: FlowControl::default(),
+        };
+        let outgoing = self.outgoing.entry(from).or_insert_with(fresh);
+        if outgoing.id > request.id {
+            return;
+        }
+        if outgoing.id < request.id {
+            *outgoing = fresh();
+        }
+        outgoing.requested_at = now.time;
+        match request.kind {
+            RepairKind::State { from: cursor, read_id, received } => {
+                if outgoing.since.is_none() {
+                    outgoing.since = Some(self.vector.clone());
+                }
+                let mut read = |from: Cursor| {
+                    let mut slice = BytesMut::new();
+                    let next = self.table.slice(from, self.options.slice_bytes, &mut slice);
+                    let bytes = slice_chunk(from.0, &slice);
+                    let (vector, latest) = (self.vector.clone(), self.clock.latest());
+                    self.next_request_id += 1;
+                    let number = unique_id(self.options.incarnation, self.next_request_id);
+                    OutgoingSlice {
+                        number,
+                        from,
+                        next,
+                        index: self.last_index,
+                        vector,
+                        latest,
+                        bytes,
+                        sent: 0,
+                        is_wanted: true,
+                    }
+                };
+                match outgoing.slice.as_mut().filter(|slice| slice.from == cursor) {
+                    Some(slice) => {
+                        let received = if read_id == slice.number { received } else { 0 };
+                        if outgoing.flow.on_ack(received, now.time) {
+                            slice.sent = received as usize;
+                        }
+                        slice.is_wanted = true;
+                    }
+                    None => {
+                        let ahead = outgoing.next_slice.take().filter(|ahead| ahead.from == cursor);
+                        let slice = ahead.unwrap_or_else(|| read(cursor));
+                        outgoing.flow.begin(now.time);
+                        outgoing.next_slice = slice.next.map(&mut read);
+                        outgoing.slice = Some(slice);
+                    }
+                }
+                // A delta built for this receiver's previous state is useless.
+                outgoing.delta = None;
+            }
+            RepairKind::Delta { delta_id, received } => {
+                outgoing.slice = None;
+                if !request.vector.includes(&self.retained.base) {
+                    self.effects
+                        .send
+                        .push((from, Message::Piece { id: request.id, body: PieceBody::NotRetained }));
+                } else if outgoing.delta.is_some() {
+                    self.send_delta(from, delta_id, received, now);
+                } else {
+                    let since = outgoing.pending_request.take().map_or(now.time, |(since, _)| since);
+                    outgoing.pending_request = Some((since, request));
+                }
+            }
+        }
+    }
+
+    /// Peers from the same side of a network partition lack the same mutations, so one delta serves all.
+    fn build_delta(&mut self, mut requests: Vec<(NodeId, RepairRequest)>, now: Now) {
+        requests.retain(|(_, request)| request.vector.includes(&self.retained.base));
+        let Some(mut known) = requests.first().map(|(_, request)| request.vector.clone()) else { return };
+        requests.iter().for_each(|(_, request)| known.meet(&request.vector));
+        let mut pieces = ChunkWriter::new(&known, self.options.slice_bytes.min(PIECE_BYTES));
+        self.retained.write_to(&mut pieces, self.persisted);
+        let pieces = pieces.finish();
+        self.next_request_id += 1;
+        let number = unique_id(self.options.incarnation, self.next_request_id);
+        for (to, _) in requests {
+            let Some(outgoing) = self.outgoing.get_mut(&to) else { continue };
+            let (pieces, vector) = (pieces.clone(), self.durable.clone());
+            outgoing.delta = Some(OutgoingDelta { number, pieces, sent: 0, received: 0, vector });
+            outgoing.flow.begin(now.time);
+            self.send_delta(to, number, 0, now);
+        }
+    }
+
+    fn send_delta(&mut self, to: NodeId, delta_id: u64, received: u32, now: Now) {
+        let Some(OutgoingRepair { id, delta: Some(delta), flow, .. }) = self.outgoing.get_mut(&to) else {
+            return;
+        };
+        let number = &delta.number;
+        let delta_id = if planted!(self.options, Bug::DeltasMixed) { *number } else { delta_id };
+        let received = if delta_id == *number { received as usize } else { 0 };
+        delta.received = received;
+        if flow.on_ack(received as u64, now.time) {
+            delta.sent = received;
+        }
+        let total = delta.pieces.len() as u32;
+        while delta.sent < delta.pieces.len() && flow.has_room() {
+            let (delta_id, number, vector) = (delta.number, delta.sent as u32, delta.vector.clone());
+            let bytes = delta.pieces[delta.sent].clone();
+            delta.sent += 1;
+            flow.on_send(delta.sent as u64, now.time);
+            let body = PieceBody::Delta { delta_id, number, total, vector, bytes };
+            self.effects.send.push((to, Message::Piece { id: *id, body }));
+        }
+    }
+}
+
+/// Unique across a replica's restarts.
+fn unique_id(incarnation: u64, count: u64) -> u64 {
+    incarnation.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ count
+}

@@ -1,0 +1,205 @@
+//! Applies a repair whose pieces have all arrived: logs a delta, or persists a full state and installs it.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use consort_core::{Now, planted};
+use consort_data::crdt::{ChunkWriter, DeltaChunk, DeltaEntry, VersionVector, resolve, resolve_chunks};
+use consort_data::table::Malformed;
+
+use super::receiver::REQUEST_RETRY;
+use super::{IncomingRepair, IncomingState, Stage};
+use crate::causal::retention::RetainedLog;
+use crate::causal::state::{ChunkKind, Meta, delta_chunk};
+use crate::causal::{Bug, Causal, Coverage, Event, StateFile};
+
+/// The log entry that commits a delta. The delta's pieces precede it as separate entries, possibly
+/// interleaved with mutations, and are applied atomically.
+#[derive(Debug)]
+pub(in crate::causal) struct DeltaEnd {
+    pub pieces: usize,
+    pub vector: VersionVector,
+}
+
+impl DeltaEnd {
+    /// Distinct from the tags of mutations and pieces.
+    pub const TAG: u8 = 0x82;
+
+    fn encode(&self) -> Bytes {
+        let mut bytes = BytesMut::new();
+        bytes.put_u8(DeltaEnd::TAG);
+        bytes.put_u32_le(self.pieces as u32);
+        self.vector.encode(&mut bytes);
+        bytes.freeze()
+    }
+
+    pub fn decode(mut bytes: Bytes) -> Result<DeltaEnd, Malformed> {
+        const TRUNCATED: Malformed = Malformed("a delta's end marker is truncated");
+        bytes.try_get_u8().map_err(|_| TRUNCATED)?;
+        let pieces = bytes.try_get_u32_le().map_err(|_| TRUNCATED)? as usize;
+        Ok(DeltaEnd { pieces, vector: VersionVector::decode(&mut bytes)? })
+    }
+}
+
+impl Causal {
+    pub(super) fn apply_incoming(&mut self, now: Now) {
+        let Some(mut incoming) = self.incoming.take() else { return };
+        let pieces = std::mem::take(&mut incoming.pieces);
+        let Some(mut state) = incoming.state.take() else {
+            // The log is written while the delta is applied.
+            if let Some(new) = self.resolve_new(pieces, now) {
+                self.log_pieces(&new);
+                (incoming.pieces, incoming.stage) = (new, Stage::Logged);
+                self.incoming = Some(incoming);
+            }
+            return;
+        };
+        let vector = std::mem::take(&mut incoming.vector);
+        // The new state must cover everything that is no longer retained locally.
+        if !vector.includes(&state.slices.all()) || !vector.includes(&self.retained.base) {
+            return;
+        }
+        let slices = &state.slices;
+        let empty = VersionVector::new();
+        let known = |crdt_kind, key: &[u8]| slices.vector_of(crdt_kind, key).unwrap_or(&empty);
+        let steps: Vec<DeltaEntry> = pieces.iter().flat_map(DeltaChunk::entries).collect();
+        let removal_context: Vec<DeltaEntry> =
+            steps.iter().filter(|step| step.has_observed()).cloned().collect();
+        let Ok(steps) = resolve(steps, &state.table, known, &Vec::new) else { return };
+        state.table.apply_entries(&steps, known);
+        let own = self.retained.all_entries(u64::MAX);
+        let own = if planted!(self.options, Bug::LocalWritesNotReapplied) { Vec::new() } else { own };
+        let Ok(own) = resolve(own, &state.table, |_, _| &vector, &|| removal_context.clone()) else { return };
+        state.table.apply_entries(&own, |_, _| &vector);
+        (state.delta, state.removal_context, state.donor_vector) = (steps, removal_context, vector.clone());
+        (state.own, state.vector) = (own, vector);
+        state.vector.merge(&self.vector);
+        state.index = self.last_index;
+        self.effects.state = Some(self.state_file(incoming.id, &mut state));
+        incoming.state = Some(state);
+        incoming.stage = Stage::Written;
+        self.incoming = Some(incoming);
+    }
+
+    fn log_pieces(&mut self, pieces: &[DeltaChunk]) {
+        for piece in pieces {
+            self.last_index += 1;
+            self.effects.persist.push((self.last_index, piece.bytes().clone()));
+        }
+    }
+
+    /// The part of a delta that is new here; `None` if that is undecidable and another repair is needed.
+    fn resolve_new(&mut self, pieces: Vec<DeltaChunk>, now: Now) -> Option<Vec<DeltaChunk>> {
+        let others = || self.retained.all_entries(u64::MAX);
+        let new = resolve_chunks(pieces, &self.table, &self.vector, &others).ok();
+        if new.is_none() {
+            // Only a peer that was never excluded has the context for this; else a full state is needed.
+            self.needs_full_state = self.peers.values().all(|peer| !peer.excluded);
+            self.repair_retry_at = now.time + REQUEST_RETRY;
+        }
+        new
+    }
+
+    pub(super) fn apply_logged_delta(&mut self, now: Now) {
+        let Some(IncomingRepair { from, pieces: logged, vector, .. }) = self.incoming.take() else { return };
+        if self.vector.includes(&vector) {
+            return;
+        }
+        let Some(new) = self.resolve_new(logged.clone(), now) else { return };
+        let address = |piece: &DeltaChunk| piece.bytes().as_ptr();
+        if !new.iter().map(address).eq(logged.iter().map(address)) {
+            // Some has since arrived by another route: log the rest in place of the earlier pieces.
+            self.log_pieces(&new);
+        }
+        let known = self.vector.clone();
+        self.table.apply_chunks(&new, |_, _| &known);
+        self.vector.merge(&vector);
+        new.iter().for_each(|piece| self.clock.observe(piece.latest()));
+        let end = DeltaEnd { pieces: new.len(), vector: vector.clone() };
+        let index = self.append(Coverage::Delta(vector.clone()), end.encode());
+        self.all_keys_barrier = index;
+        self.retained.append_pieces(new, &vector, index);
+        self.repairs += 1;
+        self.effects.events.push(Event::Repaired { from, with_state: false });
+    }
+
+    /// Whether the log holds delta pieces without their end marker, which no snapshot may cover.
+    pub(in crate::causal) fn is_logging_delta(&self) -> bool {
+        self.incoming.as_ref().is_some_and(|incoming| incoming.stage == Stage::Logged)
+    }
+
+    fn observe_delta(&mut self, entries: &[DeltaEntry], vector: &VersionVector) {
+        self.vector.merge(vector);
+        entries.iter().for_each(|entry| self.clock.observe(entry.time()));
+    }
+
+    fn state_file(&self, repair: u64, state: &mut IncomingState) -> StateFile {
+        let from = state.slices.0.first().map_or_else(VersionVector::new, |(_, vector)| vector.clone());
+        let mut latest = self.clock;
+        latest.observe(state.latest);
+        state.delta.iter().chain(&state.own).for_each(|step| latest.observe(step.time()));
+        let mut chunks = std::mem::take(&mut state.chunks);
+        let all = [
+            (&state.delta, ChunkKind::Retained),
+            (&state.own, ChunkKind::Local),
+            (&state.removal_context, ChunkKind::RemovalContext),
+        ];
+        for (steps, kind) in all {
+            let pieces = encode_pieces(steps, self.options.slice_bytes);
+            chunks.extend(pieces.iter().map(|piece| delta_chunk(&piece[1..], kind)));
+        }
+        let meta = Meta {
+            base: state.donor_vector.clone(),
+            from,
+            donor_vector: state.donor_vector.clone(),
+            to: state.vector.clone(),
+            index: self.last_index,
+            latest: latest.latest(),
+            slices: state.slices.clone(),
+        };
+        StateFile { repair, chunks, meta: meta.encode(), index: self.last_index }
+    }
+
+    /// Installs the received state, once the file emitted for it is durable.
+    pub fn state_is_durable(&mut self) {
+        let Some(incoming) = self.incoming.take_if(|incoming| incoming.stage == Stage::Written) else {
+            return;
+        };
+        let Some(mut state) = incoming.state else { return };
+        // Reapply the mutations logged since the file was built.
+        let mut late = Vec::new();
+        self.retained.for_recent(state.index, u64::MAX, &mut |entry| late.push(entry.to_owned_entry()));
+        let others = || state.removal_context.iter().chain(&state.own).cloned().collect();
+        let Ok(late) = resolve(late, &state.table, |_, _| &state.vector, &others) else { return };
+        state.table.apply_entries(&late, |_, _| &state.vector);
+        let IncomingState {
+            table, delta: steps, donor_vector, own, vector, latest, mut removal_context, ..
+        } = state;
+        // The local removal context is as valid as the donor's.
+        self.retained.for_all(u64::MAX, &mut |entry| {
+            removal_context.extend(entry.has_observed().then(|| entry.to_owned_entry()))
+        });
+        self.observe_delta(&steps, &vector);
+        self.clock.observe(latest);
+        let own = own.into_iter().chain(late).collect();
+        let mut table_before = std::mem::replace(&mut self.table, table);
+        self.table.take_conflicts(&mut table_before);
+        (self.needs_full_state, self.has_table) = (false, true);
+        self.anti_entropy.mark_rebuilt();
+        self.retained = RetainedLog::from_entries(
+            donor_vector,
+            own,
+            self.vector.clone(),
+            self.last_index,
+            removal_context,
+        );
+        self.durable.merge(&vector);
+        self.repairs += 1;
+        self.effects.events.push(Event::Repaired { from: incoming.from, with_state: true });
+    }
+}
+
+fn encode_pieces(entries: &[DeltaEntry], piece_bytes: usize) -> Vec<Bytes> {
+    let empty = VersionVector::new();
+    let mut pieces = ChunkWriter::new(&empty, piece_bytes);
+    entries.iter().for_each(|entry| pieces.push(entry));
+    pieces.finish()
+}

@@ -1,0 +1,94 @@
+//! Repair: a lagging replica (the receiver) pulls its missed mutations from one peer (the donor), piece by
+//! piece.
+//!
+//! - A *delta* is the donor's retained log in compacted form. It is applied atomically, because its entries
+//!   may depend on each other in any order.
+//! - A *full state* consists of slices, each read at a different time, followed by a delta of everything
+//!   since the first slice. A slice holds whole values of any size and is sent in as many pieces as needed.
+//!   Writes that the donor lacks are reapplied from the receiver's own retained log. The new state is made
+//!   durable before it is used; until then the replica serves from its old state, unless it has
+//!   dropped that for lack of memory.
+//!
+//! A donor sends only durable mutations, because it could otherwise crash and reuse their dots. It keeps a
+//! list of pieces for each receiver, and compacts little during a repair, so that the delta after a full
+//! state consists mostly of single mutations.
+//!
+//! `donor` sends, `receiver` requests and collects, and `install` applies what has arrived.
+
+mod donor;
+mod install;
+mod receiver;
+
+use std::collections::BTreeMap;
+
+use bytes::{Bytes, BytesMut};
+use consort_core::{NodeId, Now, Time};
+use consort_data::crdt::{DeltaChunk, DeltaEntry, HybridTime, MergedTable, VersionVector};
+
+pub(super) use self::donor::OutgoingRepair;
+pub(super) use self::install::DeltaEnd;
+use super::Causal;
+use super::state::{Cursor, Slices};
+
+#[derive(Debug)]
+pub(super) struct IncomingRepair {
+    from: NodeId,
+    id: u64,
+    requested_at: Time,
+    last_piece_at: Time,
+    state: Option<IncomingState>,
+    /// Parsed on arrival, because applying them is slow enough already.
+    pieces: Vec<DeltaChunk>,
+    delta_id: u64,
+    vector: VersionVector,
+    out_of_order: BTreeMap<u32, Bytes>,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Slices(Cursor),
+    Delta,
+    /// All pieces had arrived at this time.
+    Received(Time),
+    /// The delta is being written to the log and has yet to be applied.
+    Logged,
+    /// The state is being written to disk.
+    Written,
+}
+
+#[derive(Debug, Default)]
+struct IncomingState {
+    table: MergedTable,
+    slices: Slices,
+    /// An upper bound on the timestamps in the slices.
+    latest: HybridTime,
+    /// The partially received slice, and the id of its read.
+    partial_slice: BytesMut,
+    read_id: u64,
+    /// The slices that have not been [taken](Causal::take_state_chunks) for the file yet.
+    chunks: Vec<Bytes>,
+    /// Whether too many slices wait for the disk to request another.
+    is_paused: bool,
+    delta: Vec<DeltaEntry>,
+    /// The context of earlier removals: those in the slices and those that the donor had discarded.
+    removal_context: Vec<DeltaEntry>,
+    /// The mutations that the slices and the delta cover.
+    donor_vector: VersionVector,
+    /// Local mutations that the donor lacked.
+    own: Vec<DeltaEntry>,
+    /// The mutations that the combined state covers, and the last local log index included.
+    vector: VersionVector,
+    index: u64,
+}
+
+impl Causal {
+    pub(super) fn repair_at(&self) -> Time {
+        self.incoming_at().min(self.outgoing_at())
+    }
+
+    pub(super) fn repair(&mut self, now: Now) {
+        self.advance_outgoing(now);
+        self.advance_incoming(now);
+    }
+}

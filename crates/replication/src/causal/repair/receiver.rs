@@ -1,0 +1,281 @@
+//! The receiver's side of a repair: chooses a donor, requests pieces and collects them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consort_core::{NodeId, Now, Time, planted};
+use consort_data::crdt::{DeltaChunk, VersionVector};
+
+use super::{IncomingRepair, IncomingState, Stage};
+use crate::causal::message::{PieceBody, RepairKind, RepairRequest};
+use crate::causal::state::{START, slice_chunk};
+use crate::causal::{Bug, Causal, Event, Message, Peer, flow_control};
+
+pub(super) const REQUEST_RETRY: Duration = Duration::from_millis(300);
+const SUSPECTED_DONOR_TIMEOUT: Duration = Duration::from_secs(3);
+/// For a donor that is not suspected; a piece may take long on a slow link.
+const DONOR_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long missing mutations may be in flight before a repair starts.
+const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
+
+impl Causal {
+    pub(super) fn incoming_at(&self) -> Time {
+        let request_at = self.incoming.as_ref().map_or(Time::NEVER, |incoming| match incoming.stage {
+            Stage::Slices(_) | Stage::Delta => incoming.requested_at + REQUEST_RETRY,
+            Stage::Received(since) => self.peers_served_at(since),
+            Stage::Logged => Time::default(),
+            Stage::Written => Time::NEVER,
+        });
+        let lacking_since = self.peers.values().filter_map(|peer| peer.lacking_since).min();
+        let start_at = match self.incoming {
+            None if !self.disk_full && !self.has_table && !self.peers.is_empty() => self.repair_retry_at,
+            None if !self.disk_full => {
+                lacking_since.map_or(Time::NEVER, |since| (since + IN_FLIGHT_GRACE).max(self.repair_retry_at))
+            }
+            _ => Time::NEVER,
+        };
+        request_at.min(start_at)
+    }
+
+    /// Whether this replica is being repaired by a peer whose node sends heartbeats.
+    pub fn is_catching_up(&self) -> bool {
+        let donor = self.incoming.as_ref().and_then(|incoming| self.peers.get(&incoming.from));
+        donor.is_some_and(|donor| !donor.suspected)
+    }
+
+    /// A full disk suspends repairs: there is no room for the data, and the donor would retain more.
+    pub fn set_disk_full(&mut self, full: bool) {
+        self.disk_full = full;
+        if full {
+            self.incoming.take_if(|incoming| !matches!(incoming.stage, Stage::Logged | Stage::Written));
+        }
+    }
+
+    /// Starts, continues or applies a repair.
+    pub(super) fn advance_incoming(&mut self, now: Now) {
+        for peer in self.peers.values_mut() {
+            let lacks = peer.has_reported && !self.vector.includes(&peer.compacted);
+            // If the peer was unreachable until now, none of the missing mutations are in flight.
+            let is_back = peer.returned_at + IN_FLIGHT_GRACE > now.time;
+            let since = if is_back { now.time - IN_FLIGHT_GRACE } else { now.time };
+            peer.lacking_since = lacks.then(|| peer.lacking_since.unwrap_or(since));
+        }
+        self.needs_full_state &= self.peers.values().any(|peer| peer.lacking_since.is_some());
+        let is_member = |node: &NodeId| self.peers.contains_key(node);
+        match &self.incoming {
+            Some(IncomingRepair { stage: Stage::Written, .. }) => {}
+            Some(IncomingRepair { stage: Stage::Logged, .. }) => self.apply_logged_delta(now),
+            Some(IncomingRepair { stage: Stage::Received(since), from, .. }) if is_member(from) => {
+                if self.peers_served_at(*since) <= now.time {
+                    self.apply_incoming(now);
+                }
+            }
+            Some(incoming) if self.has_timed_out(incoming, now) => {
+                self.incoming = None;
+                self.begin_repair(now);
+            }
+            Some(incoming) if incoming.requested_at + REQUEST_RETRY <= now.time => {
+                self.send_repair_request(now)
+            }
+            Some(_) => {}
+            None if self.disk_full || self.repair_retry_at > now.time => {}
+            None => self.begin_repair(now),
+        }
+    }
+
+    fn has_timed_out(&self, incoming: &IncomingRepair, now: Now) -> bool {
+        let Some(donor) = self.peers.get(&incoming.from) else { return true };
+        let timeout = if donor.suspected { SUSPECTED_DONOR_TIMEOUT } else { DONOR_TIMEOUT };
+        incoming.last_piece_at + timeout <= now.time
+    }
+
+    fn begin_repair(&mut self, now: Now) {
+        let is_late = |since: Time| since + IN_FLIGHT_GRACE <= now.time || self.is_blank();
+        let lacking = self.peers.iter().filter(|(_, peer)| peer.lacking_since.is_some_and(is_late));
+        // Prefer a peer that can send a delta, then an active one, then the one with the most recent message.
+        let can_use_delta = |base: &VersionVector| !self.needs_full_state && self.vector.includes(base);
+        let best =
+            lacking.max_by_key(|(_, peer)| (can_use_delta(&peer.base), !peer.excluded, peer.last_message_at));
+        let is_member = |node: &NodeId| self.peers.contains_key(node);
+        let rebuild_from = self.anti_entropy.rebuild_from().filter(is_member);
+        let (from, can_use_delta) = match (rebuild_from.or_else(|| self.donor_for_table()), best) {
+            (Some(from), _) => (from, false),
+            (None, Some((&from, peer))) => {
+                // Another peer may still retain what this one discarded, possibly uncompacted.
+                let still_retains = |other: &Peer| {
+                    other.has_reported
+                        && can_use_delta(&other.base)
+                        && other.durable.includes(&peer.compacted)
+                };
+                let other =
+                    self.peers.iter().find(|(_, other)| !can_use_delta(&peer.base) && still_retains(other));
+                other.map_or((from, can_use_delta(&peer.base)), |(&other, _)| (other, true))
+            }
+            (None, None) => return,
+        };
+        self.next_request_id += 1;
+        self.incoming = Some(IncomingRepair {
+            from,
+            id: self.next_request_id,
+            requested_at: now.time,
+            last_piece_at: now.time,
+            state: (!can_use_delta).then(IncomingState::default),
+            pieces: Vec::new(),
+            delta_id: 0,
+            vector: VersionVector::new(),
+            out_of_order: BTreeMap::new(),
+            stage: if can_use_delta { Stage::Delta } else { Stage::Slices(START) },
+        });
+        self.send_repair_request(now);
+    }
+
+    /// Without a table, any peer's full state is needed. Peers take turns, since one may lack its own.
+    fn donor_for_table(&self) -> Option<NodeId> {
+        let turn = self.next_request_id.checked_rem(self.peers.len() as u64).filter(|_| !self.has_table)?;
+        self.peers.keys().nth(turn as usize).copied()
+    }
+
+    /// Frees the table while a full state is received, which does not depend on it. The caller must serve no
+    /// requests until [`Causal::has_table`]. The stored state is unaffected, so a restart recovers the table.
+    pub fn drop_table(&mut self) {
+        let mut table = std::mem::take(&mut self.table);
+        self.table.take_conflicts(&mut table);
+        self.has_table = false;
+    }
+
+    pub fn has_table(&self) -> bool {
+        self.has_table
+    }
+
+    fn send_repair_request(&mut self, now: Now) {
+        let Some(incoming) = &mut self.incoming else { return };
+        let kind = match incoming.stage {
+            Stage::Slices(_) if incoming.state.as_ref().is_some_and(|state| state.is_paused) => {
+                // The retry timer resumes the transfer.
+                incoming.requested_at = now.time;
+                return;
+            }
+            Stage::Slices(from) => {
+                let partial_slice =
+                    incoming.state.as_ref().map(|state| (state.read_id, state.partial_slice.len() as u64));
+                let (read_id, received) = partial_slice.unwrap_or_default();
+                RepairKind::State { from, read_id, received }
+            }
+            Stage::Delta => {
+                RepairKind::Delta { delta_id: incoming.delta_id, received: incoming.pieces.len() as u32 }
+            }
+            Stage::Received(_) | Stage::Logged | Stage::Written => return,
+        };
+        incoming.requested_at = now.time;
+        // After a full state, request everything since its first slice.
+        let vector = match &incoming.state {
+            Some(state) => {
+                state.slices.0.first().map_or_else(VersionVector::new, |(_, vector)| vector.clone())
+            }
+            None => self.vector.clone(),
+        };
+        let request = RepairRequest { id: incoming.id, vector, kind };
+        self.effects.send.push((incoming.from, Message::RepairRequest(request)));
+    }
+
+    pub(in crate::causal) fn on_piece(&mut self, from: NodeId, id: u64, body: PieceBody, now: Now) {
+        let Some(incoming) = &mut self.incoming else { return };
+        if (incoming.from, incoming.id) != (from, id) {
+            return;
+        }
+        incoming.last_piece_at = now.time;
+        match (body, incoming.stage) {
+            (PieceBody::NotRetained, Stage::Delta) => {
+                let had_state = incoming.state.is_some();
+                self.incoming = None;
+                // The donor's last report overstated its retained log; the next one will correct that.
+                self.needs_full_state |= !had_state;
+            }
+            (
+                PieceBody::Slice { from: at, next, vector, latest, read_id, offset, total, bytes },
+                Stage::Slices(wanted),
+            ) if at == wanted => {
+                let Some(state) = &mut incoming.state else { return };
+                if read_id != state.read_id {
+                    state.read_id = read_id;
+                    state.partial_slice.clear();
+                }
+                if offset != state.partial_slice.len() as u64 {
+                    return;
+                }
+                state.partial_slice.extend_from_slice(&bytes);
+                if (state.partial_slice.len() as u64) < total {
+                    return self.send_repair_request(now);
+                }
+                let bytes = std::mem::take(&mut state.partial_slice).freeze();
+                let is_slice = bytes.first().is_some_and(|&first| first == slice_chunk(at.0, &[])[0]);
+                if !is_slice || state.table.load(at.0, &bytes[1..]).is_err() {
+                    self.incoming = None;
+                    return self.effects.events.push(Event::Malformed { from });
+                }
+                state.slices.0.push((at, vector));
+                state.latest = state.latest.max(latest);
+                state.chunks.push(bytes);
+                incoming.stage = next.map_or(Stage::Delta, Stage::Slices);
+                self.send_repair_request(now);
+            }
+            (PieceBody::Delta { delta_id, number, total, vector, bytes }, Stage::Delta) => {
+                if planted!(self.options, Bug::DeltasMixed) {
+                    incoming.delta_id = delta_id;
+                }
+                if delta_id != incoming.delta_id {
+                    incoming.delta_id = delta_id;
+                    incoming.pieces.clear();
+                    incoming.out_of_order.clear();
+                }
+                let received = incoming.pieces.len() as u32;
+                if !(received..received.saturating_add(flow_control::MAX_WINDOW as u32)).contains(&number) {
+                    return;
+                }
+                incoming.out_of_order.insert(number, bytes);
+                while let Some(next) = incoming.out_of_order.remove(&(incoming.pieces.len() as u32)) {
+                    let Ok(piece) = DeltaChunk::read(next) else {
+                        self.incoming = None;
+                        return self.effects.events.push(Event::Malformed { from });
+                    };
+                    incoming.pieces.push(piece);
+                }
+                if incoming.pieces.len() as u32 == received {
+                    return;
+                }
+                // Acknowledge the last piece too, so that the donor can go on to its own repair.
+                self.send_repair_request(now);
+                if let Some(incoming) = &mut self.incoming
+                    && incoming.pieces.len() as u32 >= total
+                {
+                    (incoming.vector, incoming.stage) = (vector, Stage::Received(now.time));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The repair that is receiving a full state.
+    pub fn state_repair(&self) -> Option<u64> {
+        self.incoming.as_ref().filter(|incoming| incoming.state.is_some()).map(|incoming| incoming.id)
+    }
+
+    /// Takes the slices received so far, if there are more than `min_bytes`. They precede the chunks of the
+    /// repair's [`StateFile`].
+    pub fn take_state_chunks(&mut self, min_bytes: u64) -> Option<Vec<Bytes>> {
+        let chunks = &mut self.incoming.as_mut()?.state.as_mut()?.chunks;
+        (chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>() > min_bytes)
+            .then(|| std::mem::take(chunks))
+    }
+
+    pub fn pause_state_transfer(&mut self, is_paused: bool) {
+        if let Some(state) = self.incoming.as_mut().and_then(|incoming| incoming.state.as_mut()) {
+            state.is_paused = is_paused;
+        }
+    }
+
+    pub fn state_failed(&mut self, repair: u64) {
+        self.incoming.take_if(|incoming| incoming.id == repair);
+    }
+}
