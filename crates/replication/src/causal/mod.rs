@@ -302,6 +302,8 @@ pub struct Causal {
     needs_full_state: bool,
     /// False from [`Causal::drop_table`] until a full state is installed.
     has_table: bool,
+    /// See [`Causal::stream_slices`].
+    streams_slices: bool,
     next_request_id: u64,
     anti_entropy: AntiEntropy,
     quorum_rounds: QuorumRounds,
@@ -368,6 +370,7 @@ impl Causal {
             disk_full: false,
             needs_full_state: false,
             has_table: true,
+            streams_slices: false,
             // Must differ from the request ids used before a restart.
             next_request_id: now.wall_ms << 20,
             anti_entropy: AntiEntropy::default(),
@@ -638,12 +641,19 @@ impl Causal {
         if !self.knows_all_members || self.retention_pin.is_pinned() {
             return;
         }
-        if self.incoming.is_some() && !forgets {
+        // Mutations in the first slice are an exception to the rule below, as if they had been discarded
+        // before the transfer. After a restart they are the whole log, which a dropped table must not leave
+        // behind.
+        let received = self.first_slice_vector().filter(|_| !self.has_table);
+        if self.incoming.is_some() && received.is_none() && !forgets {
             // Local writes made during a state transfer must be reapplied to that state. Also, a peer may
             // have read its delta before the entries needed to resolve it became stable (test seed 889).
             return;
         }
         let mut stable = self.stable();
+        if let Some(received) = received {
+            stable.meet(received);
+        }
         // Do not leave a returned excluded peer behind again. A peer that fetches a full state will also need
         // everything since the transfer began.
         for (node, peer) in &self.peers {

@@ -538,6 +538,7 @@ impl Replica {
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
         self.knows_time |= self.own_clock_at <= now.time;
         self.make_room_for_state(outbox);
+        self.write_slices(now, outbox);
         self.drive_membership(now, outbox);
         // Clear the timer of a request that was not repeated.
         self.requested_at = self.requested_at.filter(|at| *at + REQUEST_INTERVAL > now.time);

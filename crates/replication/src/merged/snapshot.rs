@@ -13,10 +13,6 @@ use crate::contract::footprint::Footprint;
 use crate::contract::outbox::Outbox;
 
 const MAX_CHUNKS_IN_FLIGHT: u64 = 2;
-const MAX_HELD_BYTES: u64 = 4 << 20;
-/// Bounds on the received slices that may wait for the disk.
-const MIN_QUEUED_BYTES: u64 = 8 << 20;
-const MAX_QUEUED_BYTES: u64 = 256 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
@@ -116,23 +112,6 @@ impl Snapshots {
         incoming.chunks.extend(chunks);
         incoming.end = Some((index, meta));
     }
-
-    /// Writes the slices of a large state as they arrive, so that they do not double its memory.
-    fn write_early(&mut self, partition: PartitionId, causal: &mut Causal, outbox: &mut Outbox) {
-        let (repair, limit_bytes) = (causal.state_repair(), outbox.memory.own.limit_bytes);
-        self.abort_incoming_unless(partition, repair, outbox);
-        if let Some(repair) = repair.filter(|_| limit_bytes > 0)
-            && let Some(chunks) = causal.take_state_chunks((limit_bytes / 64).min(MAX_HELD_BYTES))
-        {
-            self.incoming(partition, repair, outbox).chunks.extend(chunks);
-        }
-        // A donor can send faster than this disk writes.
-        let queued = self.incoming.iter().flat_map(|incoming| &incoming.chunks);
-        let queued_bytes: u64 = queued.map(|chunk| chunk.len() as u64).sum();
-        causal.pause_state_transfer(
-            limit_bytes > 0 && queued_bytes > (limit_bytes / 8).clamp(MIN_QUEUED_BYTES, MAX_QUEUED_BYTES),
-        );
-    }
 }
 
 /// A snapshot holds the table and the mutations retained for other replicas.
@@ -166,11 +145,26 @@ impl Replica {
         self.snapshots.local.as_ref().map(|(file, _)| (file.number, file.written))
     }
 
+    /// Under a memory limit, writes the slices of a state as they arrive, and lets the disk set their pace.
+    /// At most [`MAX_CHUNKS_IN_FLIGHT`] slices and one more are then in memory beside the new table.
+    pub(super) fn write_slices(&mut self, now: Now, outbox: &mut Outbox) {
+        let Some(causal) = &mut self.causal else { return };
+        let is_limited = outbox.memory.own.limit_bytes > 0;
+        causal.stream_slices(is_limited);
+        let Some(repair) = causal.state_repair().filter(|_| is_limited && causal.has_slice()) else { return };
+        let file = &mut self.snapshots.incoming(self.partition, repair, outbox).file;
+        while file.has_room()
+            && let Some(slice) = causal.take_slice(now)
+        {
+            file.chunk(self.partition, slice, outbox);
+        }
+    }
+
     pub(super) fn take_snapshot(&mut self, now: Now, outbox: &mut Outbox) {
         let partition = self.partition;
         let Some(causal) = &mut self.causal else { return };
         let snapshots = &mut self.snapshots;
-        snapshots.write_early(partition, causal, outbox);
+        snapshots.abort_incoming_unless(partition, causal.state_repair(), outbox);
         let is_requested = snapshots.footprint.take_request();
         if let Some(incoming) = &mut snapshots.incoming {
             while incoming.file.has_room() {

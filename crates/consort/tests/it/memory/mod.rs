@@ -7,28 +7,36 @@
 mod survival;
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 const CAP_BYTES: u64 = 400 << 20;
 const NODES: usize = 3;
+/// Well below the speed at which a peer sends a copy.
+const SLOW_DISK_BYTES_PER_SECOND: u64 = 25 << 20;
 
 struct Cgroup(PathBuf);
 
 impl Cgroup {
-    fn create(name: &str) -> Option<Cgroup> {
+    /// The path of a group below the test's own: in the controller's hierarchy, or else in the unified one.
+    fn path(controller: &str, name: &str) -> Option<PathBuf> {
         let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
         let own = |marker: &str| groups.lines().find_map(|line| Some(line.split_once(marker)?.1));
-        let (parent, file) = match own(":memory:") {
-            Some(group) => (format!("/sys/fs/cgroup/memory{group}"), "memory.limit_in_bytes"),
-            None => (format!("/sys/fs/cgroup{}", own("0::")?), "memory.max"),
+        let parent = match own(&format!(":{controller}:")) {
+            Some(group) => format!("/sys/fs/cgroup/{controller}{group}"),
+            None => format!("/sys/fs/cgroup{}", own("0::")?),
         };
-        let path = Path::new(&parent).join(name);
-        fs::create_dir(&path).ok()?;
-        let group = Cgroup(path);
-        let limit = group.0.join(file);
-        (limit.exists() && fs::write(limit, CAP_BYTES.to_string()).is_ok()).then_some(group)
+        Some(Path::new(&parent).join(name))
+    }
+
+    /// Sets a limit, which is given as the file and value for each cgroup version.
+    fn create(controller: &str, name: &str, limits: [(&str, String); 2]) -> Option<Cgroup> {
+        let group = Cgroup(Cgroup::path(controller, name)?);
+        fs::create_dir_all(&group.0).ok()?;
+        let (file, value) = limits.into_iter().find(|(file, _)| group.0.join(file).exists())?;
+        fs::write(group.0.join(file), value).ok().map(|()| group)
     }
 }
 
@@ -44,6 +52,7 @@ struct Cluster {
     host: String,
     children: [Option<Child>; NODES],
     cgroups: [Option<Cgroup>; NODES],
+    slow_disk: Option<Cgroup>,
 }
 
 impl Cluster {
@@ -51,7 +60,8 @@ impl Cluster {
         let process = std::process::id();
         let name = format!("consort-memory-{process}-{number}");
         let host = format!("127.{}.{}.{number}", 1 + process / 256 % 254, process % 256);
-        let cgroups = std::array::from_fn(|node| Cgroup::create(&format!("{name}-{node}")));
+        let cap = || ["memory.limit_in_bytes", "memory.max"].map(|file| (file, CAP_BYTES.to_string()));
+        let cgroups = std::array::from_fn(|node| Cgroup::create("memory", &format!("{name}-{node}"), cap()));
         let folder = std::env::temp_dir().join(name);
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir_all(&folder).unwrap();
@@ -62,7 +72,7 @@ impl Cluster {
         };
         let nodes: String = (0..NODES).map(entry).collect();
         fs::write(folder.join("consort.toml"), format!("partitions = 12\n{nodes}")).unwrap();
-        let mut cluster = Cluster { folder, host, children: Default::default(), cgroups };
+        let mut cluster = Cluster { folder, host, children: Default::default(), cgroups, slow_disk: None };
         (0..NODES).for_each(|node| cluster.start_node(node));
         cluster
     }
@@ -86,6 +96,23 @@ impl Cluster {
             .current_dir(&self.folder);
         let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log.unwrap()).spawn();
         self.children[node] = Some(child.expect("the binary starts"));
+    }
+
+    /// Throttles the writes of a running node, where the system allows it.
+    fn slow_down_disk(&mut self, node: usize) {
+        let device = fs::metadata(&self.folder).unwrap().dev();
+        let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+        let limits = [
+            ("blkio.throttle.write_bps_device", format!("{device} {SLOW_DISK_BYTES_PER_SECOND}")),
+            ("io.max", format!("{device} wbps={SLOW_DISK_BYTES_PER_SECOND}")),
+        ];
+        // In the unified hierarchy this names the group that already caps the node's memory.
+        let name = format!("{}-{node}", self.folder.file_name().unwrap().display());
+        self.slow_disk = Cgroup::create("blkio", &name, limits);
+        let pid = self.children[node].as_ref().expect("the node was started").id().to_string();
+        if self.slow_disk.as_ref().is_none_or(|group| fs::write(group.0.join("cgroup.procs"), pid).is_err()) {
+            println!("the disk cannot be throttled: the node catches up at full speed");
+        }
     }
 
     fn kill(&mut self, node: usize) {

@@ -1,4 +1,4 @@
-//! A writer fills the cluster; a full node restarts, and then catches up with different data.
+//! A writer fills the cluster; a full node restarts, and then catches up with different data on a slow disk.
 
 use std::process::Command;
 
@@ -76,6 +76,7 @@ fn survives(number: u8, strategy: &str) {
     });
     fill(&cluster, 2);
     cluster.start_node(2);
+    cluster.slow_down_disk(2);
     let refilled = wait_until_equal(&cluster) >> 20;
     let peaks: Vec<u64> = (0..NODES).map(|node| cluster.peak_bytes(node) >> 20).collect();
     println!("{strategy}: {refilled} MiB of other data, catch-up {peaks:?}");
@@ -96,14 +97,8 @@ fn primary_replica_survives_a_memory_cap() {
 
 #[test]
 #[ignore = "long: ./test survival"]
-fn multi_primary_restarts_under_a_memory_cap() {
-    fill_and_restart(103, "multi-primary");
-}
-
-#[test]
-#[ignore = "known defect: the returning node can exceed the cap when the disk is busy (docs/limitations.md)"]
-fn known_defect_multi_primary_catches_up_under_a_memory_cap() {
-    survives(105, "multi-primary");
+fn multi_primary_survives_a_memory_cap() {
+    survives(103, "multi-primary");
 }
 
 #[test]

@@ -61,19 +61,25 @@ impl Causal {
         let empty = VersionVector::new();
         let known = |crdt_kind, key: &[u8]| slices.vector_of(crdt_kind, key).unwrap_or(&empty);
         let steps: Vec<DeltaEntry> = pieces.iter().flat_map(DeltaChunk::entries).collect();
+        drop(pieces);
         let removal_context: Vec<DeltaEntry> =
             steps.iter().filter(|step| step.has_observed()).cloned().collect();
         let Ok(steps) = resolve(steps, &state.table, known, &Vec::new) else { return };
         state.table.apply_entries(&steps, known);
-        let own = self.retained.all_entries(u64::MAX);
+        // After a restart the whole log may be retained. Entries that the donor has matter only as context.
+        let mut own = Vec::new();
+        self.retained.for_all(u64::MAX, &mut |entry| {
+            own.extend((!vector.covers(entry.dot()) || entry.has_observed()).then(|| entry.to_owned_entry()))
+        });
         let own = if planted!(self.options, Bug::LocalWritesNotReapplied) { Vec::new() } else { own };
         let Ok(own) = resolve(own, &state.table, |_, _| &vector, &|| removal_context.clone()) else { return };
         state.table.apply_entries(&own, |_, _| &vector);
-        (state.delta, state.removal_context, state.donor_vector) = (steps, removal_context, vector.clone());
+        state.latest = steps.iter().map(DeltaEntry::time).fold(state.latest, Ord::max);
+        (state.removal_context, state.donor_vector) = (removal_context, vector.clone());
         (state.own, state.vector) = (own, vector);
         state.vector.merge(&self.vector);
         state.index = self.last_index;
-        self.effects.state = Some(self.state_file(incoming.id, &mut state));
+        self.effects.state = Some(self.state_file(incoming.id, &mut state, &steps));
         incoming.state = Some(state);
         incoming.stage = Stage::Written;
         self.incoming = Some(incoming);
@@ -126,25 +132,20 @@ impl Causal {
         self.incoming.as_ref().is_some_and(|incoming| incoming.stage == Stage::Logged)
     }
 
-    fn observe_delta(&mut self, entries: &[DeltaEntry], vector: &VersionVector) {
-        self.vector.merge(vector);
-        entries.iter().for_each(|entry| self.clock.observe(entry.time()));
-    }
-
-    fn state_file(&self, repair: u64, state: &mut IncomingState) -> StateFile {
+    fn state_file(&self, repair: u64, state: &mut IncomingState, delta: &[DeltaEntry]) -> StateFile {
         let from = state.slices.0.first().map_or_else(VersionVector::new, |(_, vector)| vector.clone());
         let mut latest = self.clock;
         latest.observe(state.latest);
-        state.delta.iter().chain(&state.own).for_each(|step| latest.observe(step.time()));
-        let mut chunks = std::mem::take(&mut state.chunks);
+        state.own.iter().for_each(|step| latest.observe(step.time()));
+        let mut chunks = Vec::from(std::mem::take(&mut state.chunks));
         let all = [
-            (&state.delta, ChunkKind::Retained),
-            (&state.own, ChunkKind::Local),
-            (&state.removal_context, ChunkKind::RemovalContext),
+            (delta, ChunkKind::Retained),
+            (&state.own[..], ChunkKind::Local),
+            (&state.removal_context[..], ChunkKind::RemovalContext),
         ];
         for (steps, kind) in all {
             let pieces = encode_pieces(steps, self.options.slice_bytes);
-            chunks.extend(pieces.iter().map(|piece| delta_chunk(&piece[1..], kind)));
+            chunks.extend(pieces.into_iter().map(|piece| delta_chunk(&piece[1..], kind)));
         }
         let meta = Meta {
             base: state.donor_vector.clone(),
@@ -170,14 +171,12 @@ impl Causal {
         let others = || state.removal_context.iter().chain(&state.own).cloned().collect();
         let Ok(late) = resolve(late, &state.table, |_, _| &state.vector, &others) else { return };
         state.table.apply_entries(&late, |_, _| &state.vector);
-        let IncomingState {
-            table, delta: steps, donor_vector, own, vector, latest, mut removal_context, ..
-        } = state;
+        let IncomingState { table, donor_vector, own, vector, latest, mut removal_context, .. } = state;
         // The local removal context is as valid as the donor's.
         self.retained.for_all(u64::MAX, &mut |entry| {
             removal_context.extend(entry.has_observed().then(|| entry.to_owned_entry()))
         });
-        self.observe_delta(&steps, &vector);
+        self.vector.merge(&vector);
         self.clock.observe(latest);
         let own = own.into_iter().chain(late).collect();
         let mut table_before = std::mem::replace(&mut self.table, table);

@@ -19,7 +19,7 @@ mod donor;
 mod install;
 mod receiver;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 use consort_core::{NodeId, Now, Time};
@@ -61,16 +61,13 @@ enum Stage {
 struct IncomingState {
     table: MergedTable,
     slices: Slices,
-    /// An upper bound on the timestamps in the slices.
+    /// An upper bound on the timestamps in the slices and the delta.
     latest: HybridTime,
     /// The partially received slice, and the id of its read.
     partial_slice: BytesMut,
     read_id: u64,
-    /// The slices that have not been [taken](Causal::take_state_chunks) for the file yet.
-    chunks: Vec<Bytes>,
-    /// Whether too many slices wait for the disk to request another.
-    is_paused: bool,
-    delta: Vec<DeltaEntry>,
+    /// The slices that have not been [taken](Causal::take_slice) for the file yet.
+    chunks: VecDeque<Bytes>,
     /// The context of earlier removals: those in the slices and those that the donor had discarded.
     removal_context: Vec<DeltaEntry>,
     /// The mutations that the slices and the delta cover.

@@ -149,10 +149,11 @@ impl Causal {
     }
 
     fn send_repair_request(&mut self, now: Now) {
+        let is_paused = self.streams_slices && self.has_slice();
         let Some(incoming) = &mut self.incoming else { return };
         let kind = match incoming.stage {
-            Stage::Slices(_) if incoming.state.as_ref().is_some_and(|state| state.is_paused) => {
-                // The retry timer resumes the transfer.
+            Stage::Slices(_) if is_paused => {
+                // `take_slice` resumes the transfer.
                 incoming.requested_at = now.time;
                 return;
             }
@@ -204,6 +205,10 @@ impl Causal {
                 if offset != state.partial_slice.len() as u64 {
                     return;
                 }
+                if offset == 0 {
+                    // Growing by doubling would leave most slices half empty.
+                    state.partial_slice.reserve(total.min(2 * self.options.slice_bytes as u64) as usize);
+                }
                 state.partial_slice.extend_from_slice(&bytes);
                 if (state.partial_slice.len() as u64) < total {
                     return self.send_repair_request(now);
@@ -216,7 +221,7 @@ impl Causal {
                 }
                 state.slices.0.push((at, vector));
                 state.latest = state.latest.max(latest);
-                state.chunks.push(bytes);
+                state.chunks.push_back(bytes);
                 incoming.stage = next.map_or(Stage::Delta, Stage::Slices);
                 self.send_repair_request(now);
             }
@@ -261,18 +266,33 @@ impl Causal {
         self.incoming.as_ref().filter(|incoming| incoming.state.is_some()).map(|incoming| incoming.id)
     }
 
-    /// Takes the slices received so far, if there are more than `min_bytes`. They precede the chunks of the
-    /// repair's [`StateFile`].
-    pub fn take_state_chunks(&mut self, min_bytes: u64) -> Option<Vec<Bytes>> {
-        let chunks = &mut self.incoming.as_mut()?.state.as_mut()?.chunks;
-        (chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>() > min_bytes)
-            .then(|| std::mem::take(chunks))
+    /// With `is_on`, a slice is requested only once the previous one has been [taken](Causal::take_slice).
+    /// A state then arrives no faster than the caller persists it.
+    pub fn stream_slices(&mut self, is_on: bool) {
+        self.streams_slices = is_on;
     }
 
-    pub fn pause_state_transfer(&mut self, is_paused: bool) {
-        if let Some(state) = self.incoming.as_mut().and_then(|incoming| incoming.state.as_mut()) {
-            state.is_paused = is_paused;
+    pub fn has_slice(&self) -> bool {
+        let state = self.incoming.as_ref().and_then(|incoming| incoming.state.as_ref());
+        state.is_some_and(|state| !state.chunks.is_empty())
+    }
+
+    /// Takes the oldest received slice. Such slices precede the chunks of the repair's
+    /// [`StateFile`](crate::causal::StateFile).
+    pub fn take_slice(&mut self, now: Now) -> Option<Bytes> {
+        let incoming = self.incoming.as_mut()?;
+        let slice = incoming.state.as_mut()?.chunks.pop_front()?;
+        if matches!(incoming.stage, Stage::Slices(_)) {
+            self.send_repair_request(now);
         }
+        Some(slice)
+    }
+
+    /// The vector of an incoming state's first slice, until the state's delta is requested.
+    pub(in crate::causal) fn first_slice_vector(&self) -> Option<&VersionVector> {
+        let incoming =
+            self.incoming.as_ref().filter(|incoming| matches!(incoming.stage, Stage::Slices(_)))?;
+        incoming.state.as_ref()?.slices.0.first().map(|(_, vector)| vector)
     }
 
     pub fn state_failed(&mut self, repair: u64) {

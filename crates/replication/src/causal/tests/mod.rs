@@ -8,6 +8,7 @@
 //! replica has all acknowledged writes and all replicas are byte-identical.
 
 mod line;
+mod memory;
 mod world;
 
 use world::{Counters, World};
