@@ -132,5 +132,7 @@ consort_core::enum_with_all! {
         FollowerPressureIgnored,
         /// Deletes are refused too when memory is full.
         DeletesRefused,
+        /// Writes are refused as soon as a node is full, although the default keyspace evicts.
+        EvictionNotAwaited,
     }
 }

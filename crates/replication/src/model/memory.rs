@@ -2,7 +2,8 @@
 //!
 //! The worker measures its node and passes the result to the shard, which reports it to the nodes that share
 //! a group with it. A leader or merged replica refuses writes that grow data while any replica of its group
-//! is full. A report expires unless it is repeated, so a dead node blocks nothing.
+//! is full. A report expires unless it is repeated, so a dead node blocks nothing. If the default keyspace
+//! evicts, a leader first lets such writes wait for room.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,6 +15,10 @@ use crate::model::request::Call;
 
 /// How long a peer's report counts. It outlasts the stalls that peers tolerate in a live node.
 pub const REPORT_TTL: Duration = Duration::from_secs(3);
+
+/// How long after a node became full writes wait for eviction. Shorter than the request timeout, so that
+/// clients get the reason.
+pub const EVICTION_WAIT: Duration = Duration::from_secs(2);
 
 /// Less padding than this is treated like any other small write.
 const MIN_PADDING_BYTES: u64 = 64 << 10;
@@ -49,6 +54,10 @@ pub(crate) struct MemoryPressure {
     /// The nodes with [excess](MemoryUsage::excess_bytes), which may include this one, and when each entry
     /// expires.
     nodes: BTreeMap<NodeId, (MemoryUsage, Time)>,
+    /// The full ones among them, and since when they have been full without a break.
+    full_since: BTreeMap<NodeId, Time>,
+    /// Whether the default keyspace has an eviction policy, and so gives way when a node is full.
+    pub evicts: bool,
     pub own: MemoryUsage,
     /// With a limit: how much each merged replica may retain for an absent peer before excluding it.
     pub max_retained_bytes: Option<u64>,
@@ -63,7 +72,11 @@ impl MemoryPressure {
         self.nodes.is_empty()
     }
 
-    pub fn record(&mut self, node: NodeId, usage: MemoryUsage, until: Time) {
+    pub fn record(&mut self, node: NodeId, usage: MemoryUsage, now: Time, until: Time) {
+        match usage.is_full() {
+            true => _ = self.full_since.entry(node).or_insert(now),
+            false => _ = self.full_since.remove(&node),
+        }
         match usage.excess_bytes() {
             0 => self.nodes.remove(&node),
             _ => self.nodes.insert(node, (usage, until)),
@@ -72,6 +85,14 @@ impl MemoryPressure {
 
     pub fn expire(&mut self, now: Time) {
         self.nodes.retain(|_, (_, until)| now < *until);
+        self.full_since.retain(|node, _| self.nodes.contains_key(node));
+    }
+
+    /// Whether eviction may soon make room on the full nodes that `holds` selects; false if there are none.
+    #[inline]
+    pub fn awaits_eviction(&self, holds: impl Fn(NodeId) -> bool, now: Time) -> bool {
+        let full = self.full_since.iter().filter(|(node, _)| holds(**node));
+        self.evicts && full.map(|(_, since)| *since).min().is_some_and(|since| now < since + EVICTION_WAIT)
     }
 
     /// Whether snapshots may be received beside the tables that they replace.

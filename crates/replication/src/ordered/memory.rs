@@ -5,9 +5,9 @@ use consort_data::Prepared;
 use consort_raft::Bug;
 
 use super::Replica;
-use crate::contract::outbox::Outbox;
+use crate::contract::outbox::{Outbox, Work};
 use crate::model::memory::{MemoryUsage, oom_refusal, padding_bytes};
-use crate::model::request::Call;
+use crate::model::request::{Call, Reply};
 
 impl Replica {
     /// The replica of this group that is shortest of memory, if any is near its limit. The catalogue is
@@ -17,10 +17,28 @@ impl Replica {
         if outbox.memory.is_empty() || self.partition == CATALOGUE {
             return None;
         }
+        outbox.memory.highest(|node| self.has_replica_on(node))
+    }
+
+    fn has_replica_on(&self, node: NodeId) -> bool {
         let ignores_followers = planted!(self.options.raft, Bug::FollowerPressureIgnored);
-        let holds =
-            |node| node == self.options.node || (!ignores_followers && self.membership().contains(node));
-        outbox.memory.highest(holds)
+        node == self.options.node || (!ignores_followers && self.membership().contains(node))
+    }
+
+    /// Whether a replica of this group is full, but writes should wait for eviction instead of being refused.
+    pub(super) fn awaits_eviction(&self, now: Time, outbox: &Outbox) -> bool {
+        self.partition != CATALOGUE
+            && !planted!(self.options.raft, Bug::EvictionNotAwaited)
+            && outbox.memory.awaits_eviction(|node| self.has_replica_on(node), now)
+    }
+
+    /// Handles a write that would grow a full replica. Later writes queue behind a waiting one, which keeps
+    /// pipelines in order.
+    pub(super) fn delay_or_refuse(&mut self, work: Work, refusal: String, now: Time, outbox: &mut Outbox) {
+        match self.awaits_eviction(now, outbox) {
+            true => self.parked.push(work),
+            false => outbox.answers.push((work.requester, Reply::Refused(refusal))),
+        }
     }
 
     /// Reserves the memory with which a write pads strings, or returns the error if it does not fit.

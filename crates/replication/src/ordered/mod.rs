@@ -101,7 +101,7 @@ pub(crate) struct Replica {
     cross_slot: CrossSlot,
 
     /// Requests received by a leader that is not serving, because it is still applying earlier terms' entries
-    /// or is transferring leadership.
+    /// or is transferring leadership, and writes that wait for a cut, for lagging replicas or for eviction.
     parked: Vec<Work>,
     next_sweep: Time,
     /// Whether cluster time is known. Until then a leader could expire keys by a wrong clock.
@@ -480,7 +480,11 @@ impl Replica {
         for (ticket, answer) in effects.reads.drain(..) {
             more |= self.on_read_index(ticket, answer.ok(), now, outbox);
         }
-        if self.is_serving() && !self.parked.is_empty() && !self.must_delay_writes(now) {
+        if self.is_serving()
+            && !self.parked.is_empty()
+            && !self.must_delay_writes(now)
+            && !self.awaits_eviction(now.time, outbox)
+        {
             more = true;
             for work in std::mem::take(&mut self.parked) {
                 self.handle(work, now, outbox);

@@ -126,7 +126,7 @@ impl Replica {
             return outbox.answers.push((work.requester, Reply::Done(mark.to_value())));
         }
         // Requests that one hold delayed run before the next hold begins.
-        if !self.parked.is_empty() && !self.is_held(now.time) {
+        if !self.parked.is_empty() && !self.is_held(now.time) && !self.awaits_eviction(now.time, outbox) {
             return refuse(work, "TRYAGAIN writes are waiting at the leader, nothing was done", outbox);
         }
         let until = now.time + Duration::from_millis(hold_ms.into()).min(MAX_HOLD);

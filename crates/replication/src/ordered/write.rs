@@ -137,20 +137,19 @@ impl Replica {
         if let Some(refusal) = &oom
             && (work.call.may_grow() || planted!(self.options.raft, Bug::DeletesRefused))
         {
-            let requester = work.requester;
             if planted!(self.options.raft, Bug::OomAfterProposing) {
                 let stamp = self.stamp(now);
                 let prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
-                let work = Work { requester: Requester::Internal, ..work };
+                let work = Work { requester: Requester::Internal, ..work.clone() };
                 self.propose(work, prepared, None, stamp.time_ms, now, outbox);
             }
-            return outbox.answers.push((requester, Reply::Refused(refusal.clone())));
+            return self.delay_or_refuse(work, refusal.clone(), now.time, outbox);
         }
         let mut stamp = self.stamp(now);
         self.observe_script_keys(&work, outbox);
         let mut prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
         if let Some(refusal) = oom.filter(|_| prepared.grows) {
-            return outbox.answers.push((work.requester, Reply::Refused(refusal)));
+            return self.delay_or_refuse(work, refusal, now.time, outbox);
         }
         if let Err(refusal) = self.reserve_padding(&work.call, &prepared, now.time, outbox) {
             return outbox.answers.push((work.requester, Reply::Refused(refusal)));

@@ -11,11 +11,11 @@ use crate::model::memory::{MemoryUsage, REPORT_TTL};
 use crate::model::version::Version;
 
 impl Shard {
-    pub(super) fn on_memory(&mut self, usage: MemoryUsage) {
+    pub(super) fn on_memory(&mut self, usage: MemoryUsage, now: Now) {
         let before = std::mem::replace(&mut self.memory, usage);
         self.outbox.memory.own = usage;
         self.replicas.all_hints_mut().for_each(|(_, hints)| hints.set_memory_full(usage.is_full()));
-        self.record_pressure(self.options.node, usage, Time::NEVER);
+        self.record_pressure(self.options.node, usage, now.time, Time::NEVER);
         let level = |usage: MemoryUsage| (usage.is_full(), usage.excess_bytes() > 0);
         if level(before) != level(usage) {
             self.report_memory();
@@ -23,13 +23,14 @@ impl Shard {
     }
 
     pub(super) fn on_peer_memory(&mut self, node: NodeId, usage: MemoryUsage, now: Now) {
-        self.record_pressure(node, usage, now.time + REPORT_TTL);
+        self.record_pressure(node, usage, now.time, now.time + REPORT_TTL);
     }
 
-    fn record_pressure(&mut self, node: NodeId, usage: MemoryUsage, until: Time) {
-        self.outbox.memory.record(node, usage, until);
-        if usage.excess_bytes() > 0 {
-            // Leaders may evict.
+    fn record_pressure(&mut self, node: NodeId, usage: MemoryUsage, now: Time, until: Time) {
+        let was_awaited = self.outbox.memory.awaits_eviction(|other| other == node, now);
+        self.outbox.memory.record(node, usage, now, until);
+        if usage.excess_bytes() > 0 || was_awaited {
+            // Leaders may evict, or resume writes.
             self.touch_ordered();
         }
     }

@@ -198,7 +198,7 @@ impl Shard {
                 self.replicas.all_mut().for_each(|(_, replica)| replica.set_disk_full(full));
                 self.touch_ordered();
             }
-            Input::Memory(usage) => self.on_memory(usage),
+            Input::Memory(usage) => self.on_memory(usage, now),
             Input::Reclaim { on_demand } => self.on_reclaim(on_demand),
             Input::ShortenLogs { bytes } => self.shorten_logs(bytes),
             Input::SnapshotRead { partition, snapshot, bytes, next } => {

@@ -8,7 +8,7 @@ use consort_data::Eviction;
 use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_replication::Reply;
 use consort_replication::contract::event::Event;
-use consort_replication::model::memory::MemoryUsage;
+use consort_replication::model::memory::{EVICTION_WAIT, MemoryUsage};
 use consort_replication::model::memory_limit::MemoryLimit;
 
 use crate::support::{Cluster, bulk, command, integer, ok};
@@ -118,4 +118,53 @@ fn only_the_default_keyspace_gives_way_to_a_follower_near_its_maxmemory() {
     // The target is 170 keys.
     assert!((110..=120).contains(&present(&mut cluster, "a:", 0..200)));
     assert_eq!(present(&mut cluster, "c:", 0..50), 50);
+}
+
+/// Keeps a node at this usage, of a limit of 1,000 bytes.
+fn stay_at(cluster: &mut Cluster, node: NodeId, used_bytes: u64, duration: Duration) {
+    cluster.report_memory(node, MemoryUsage { used_bytes, limit_bytes: 1000 });
+    cluster.run_for(duration);
+}
+
+#[test]
+fn writes_wait_in_order_while_eviction_makes_room() {
+    let mut cluster = limited(0, Eviction::AllKeysLru);
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    write(&mut cluster, leader, "a:", 0..100);
+    stay_at(&mut cluster, follower, 1001, Duration::from_millis(10));
+    let script = "return redis.call('set', KEYS[1], 'script')";
+    let pipeline: [&[&str]; 5] = [
+        &["eval", script, "1", "k"],
+        &["del", "k"],
+        &["set", "k", "v"],
+        &["append", "k", "w"],
+        &["get", "k"],
+    ];
+    let ids = pipeline.map(|words| cluster.send(leader, command(words, None), true));
+    cluster.run_for(EVICTION_WAIT / 2);
+    assert!(ids.iter().all(|id| cluster.reply(*id).is_none()));
+    assert!(cluster.shard(leader).status()[0].keys < 100, "eviction goes on");
+    stay_at(&mut cluster, follower, 500, Duration::from_millis(30));
+    let replies = ids.map(|id| cluster.reply(id).cloned());
+    assert_eq!(replies, [ok(), integer(1), ok(), integer(2), bulk("vw")].map(Some));
+}
+
+#[test]
+fn writes_are_refused_while_a_node_stays_full_and_wait_again_after_a_break() {
+    let is_oom =
+        |reply: Option<&Reply>| matches!(reply, Some(Reply::Refused(text)) if text.starts_with("OOM "));
+    let mut cluster = limited(0, Eviction::VolatileLru);
+    let leader = cluster.leader();
+    for _ in 0..2 {
+        stay_at(&mut cluster, leader, 1001, Duration::from_millis(10));
+        let first = cluster.send_command(leader, &["set", "k", "v"]);
+        cluster.run_for(EVICTION_WAIT / 2);
+        assert_eq!(cluster.reply(first), None);
+        cluster.run_for(EVICTION_WAIT * 3 / 4);
+        let second = cluster.send_command(leader, &["set", "k", "v"]);
+        cluster.run_for(Duration::from_millis(10));
+        assert!(is_oom(cluster.reply(first)) && is_oom(cluster.reply(second)));
+        assert_eq!(cluster.execute(leader, &["del", "k"]), integer(0));
+        stay_at(&mut cluster, leader, 500, Duration::from_millis(10));
+    }
 }

@@ -6,7 +6,7 @@ use consort_core::{Now, Time};
 use consort_replication::contract::Input;
 use consort_replication::model::memory::MemoryUsage;
 
-use super::{State, Worker};
+use super::{InFlight, State, Worker};
 
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -47,6 +47,7 @@ impl Worker {
         let usage = self.node.context.memory.usage();
         if !state.memory.covers(usage) {
             state.memory.set(usage);
+            state.in_flight_limit = InFlight::limit(usage.limit_bytes, self.bus.inboxes.len());
             state.shard.step(now, Input::Memory(usage), &mut state.outputs);
         }
     }

@@ -94,14 +94,23 @@ struct InFlight {
 
 /// Above this total, each connection is limited to an equal share and the rest of its input stays unread.
 const MAX_IN_FLIGHT: InFlight = InFlight { requests: 4096, bytes: 64 << 20 };
+/// The part of `maxmemory` that a node's requests in flight may take. Each is copied several times on its way
+/// to the replicas, and eviction cannot free it.
+const IN_FLIGHT_MEMORY_DIVISOR: u64 = 16;
 
 impl InFlight {
+    /// The limit of one of `workers` on a node with this `maxmemory`.
+    fn limit(maxmemory_bytes: u64, workers: usize) -> InFlight {
+        let share = (maxmemory_bytes / IN_FLIGHT_MEMORY_DIVISOR) as usize / workers;
+        let bytes = if maxmemory_bytes == 0 { MAX_IN_FLIGHT.bytes } else { share.min(MAX_IN_FLIGHT.bytes) };
+        InFlight { bytes, ..MAX_IN_FLIGHT }
+    }
+
     /// Whether a connection with `own` in flight may submit more. One with nothing in flight always may.
-    fn has_room_for(self, own: InFlight, connections: usize) -> bool {
+    fn has_room_for(self, own: InFlight, limit: InFlight, connections: usize) -> bool {
         let within =
             |all: usize, own: usize, limit: usize| all < limit || own < (limit / connections.max(1)).max(1);
-        within(self.requests, own.requests, MAX_IN_FLIGHT.requests)
-            && within(self.bytes, own.bytes, MAX_IN_FLIGHT.bytes)
+        within(self.requests, own.requests, limit.requests) && within(self.bytes, own.bytes, limit.bytes)
     }
 }
 
@@ -117,6 +126,7 @@ struct State {
     deliveries: Vec<Delivery>,
     reply_targets: Slab<ReplyTo>,
     in_flight: InFlight,
+    in_flight_limit: InFlight,
     memory: memory::Reported,
     for_workers: Vec<ForWorker>,
     outbox: Outbox,
@@ -183,6 +193,7 @@ impl Worker {
             deliveries: Vec::new(),
             reply_targets: Slab::new(),
             in_flight: InFlight::default(),
+            in_flight_limit: MAX_IN_FLIGHT,
             memory: memory::Reported::default(),
             for_workers: (0..workers).map(|_| ForWorker::default()).collect(),
             outbox: Outbox::default(),
@@ -323,7 +334,8 @@ impl Worker {
     /// worker's total limit, each gets an equal share.
     pub fn has_room_for(&self, requests: usize, bytes: usize) -> bool {
         let own = InFlight { requests, bytes };
-        self.state.borrow().in_flight.has_room_for(own, self.connections.borrow().len())
+        let state = self.state.borrow();
+        state.in_flight.has_room_for(own, state.in_flight_limit, self.connections.borrow().len())
     }
 
     /// Counts or lists the keys of a slot in the local replica.
@@ -387,14 +399,30 @@ mod tests {
     fn every_connection_gets_a_share_under_load() {
         let own = |requests, bytes| InFlight { requests, bytes };
         let calm = own(MAX_IN_FLIGHT.requests - 1, MAX_IN_FLIGHT.bytes - 1);
-        assert!(calm.has_room_for(own(4000, 1 << 20), 10_000), "below the total limit");
+        assert!(calm.has_room_for(own(4000, 1 << 20), MAX_IN_FLIGHT, 10_000), "below the total limit");
         let crowded = own(MAX_IN_FLIGHT.requests, 0);
         assert!(
-            crowded.has_room_for(own(3, 0), 1000) && !crowded.has_room_for(own(4, 0), 1000),
+            crowded.has_room_for(own(3, 0), MAX_IN_FLIGHT, 1000)
+                && !crowded.has_room_for(own(4, 0), MAX_IN_FLIGHT, 1000),
             "limited to an equal share"
         );
-        assert!(crowded.has_room_for(own(0, 0), 1_000_000) && !crowded.has_room_for(own(1, 0), 1_000_000));
+        assert!(
+            crowded.has_room_for(own(0, 0), MAX_IN_FLIGHT, 1_000_000)
+                && !crowded.has_room_for(own(1, 0), MAX_IN_FLIGHT, 1_000_000)
+        );
         let full = own(1, MAX_IN_FLIGHT.bytes);
-        assert!(full.has_room_for(own(0, 0), 1_000_000_000) && !full.has_room_for(own(1, 1 << 20), 1000));
+        assert!(
+            full.has_room_for(own(0, 0), MAX_IN_FLIGHT, 1_000_000_000)
+                && !full.has_room_for(own(1, 1 << 20), MAX_IN_FLIGHT, 1000)
+        );
+    }
+
+    #[test]
+    fn a_small_maxmemory_lowers_the_bytes_in_flight() {
+        let limits = [(0, 1), (160 << 20, 1), (160 << 20, 2), (8 << 30, 1)];
+        assert_eq!(
+            limits.map(|(bytes, workers)| InFlight::limit(bytes, workers).bytes >> 20),
+            [64, 10, 5, 64]
+        );
     }
 }

@@ -22,6 +22,14 @@ impl Scenario {
             None => Scenario::draw(random),
         };
         let eviction = *random.pick(&Eviction::ALL[1..]);
-        Scenario { cache: Some(MemoryLimit { max_bytes: random.between(2_000, 8_000), eviction }), ..base }
+        let cache = Some(MemoryLimit { max_bytes: random.between(2_000, 8_000), eviction });
+        let mut scenario = Scenario { cache, ..base };
+        if random.chance(400) {
+            // The default keyspace then evicts keys with an expiry, so the checked clients must set none.
+            scenario.workload.weights[1] = 0;
+            scenario.workload.weights[0] += 1;
+            scenario.add_memory_faults(random);
+        }
+        scenario
     }
 }

@@ -16,18 +16,22 @@ impl Scenario {
                 Scenario::draw_focused(base, random)
             }
         };
-        scenario.memory = true;
+        scenario.add_memory_faults(random);
+        scenario
+    }
+
+    pub(super) fn add_memory_faults(&mut self, random: &mut Random) {
+        self.memory = true;
         if random.chance(500) {
-            scenario.faults.retain(|planned| !planned.fault.changes_members());
+            self.faults.retain(|planned| !planned.fault.changes_members());
         }
         let mut at = random.between(1, 3) * SECOND;
-        while at < scenario.breaks_until {
+        while at < self.breaks_until {
             let lasts = random.between(200, 2500) * MILLISECOND;
-            scenario.faults.push(planned(Fault::MemoryFull, at, lasts, random));
+            self.faults.push(planned(Fault::MemoryFull, at, lasts, random));
             at += lasts + random.between(100, 6000) * MILLISECOND;
         }
-        scenario.faults.sort_by_key(|planned| planned.at);
-        scenario
+        self.faults.sort_by_key(|planned| planned.at);
     }
 
     /// Whether every node holds a replica of every key at all times.

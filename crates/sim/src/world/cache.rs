@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use consort_core::{Batch, EntryKind, PartitionId, Write};
 use consort_data::table::KEY_OVERHEAD_BYTES;
-use consort_data::{Command, KeyLocator};
+use consort_data::{Command, Eviction, KeyLocator};
 use consort_replication::Request;
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::contract::Input;
@@ -48,15 +48,19 @@ impl Cache {
     }
 }
 
-/// The cache has the strategy of the default keyspace.
-pub(super) fn with_cache(founding: Catalogue, limit: MemoryLimit) -> Catalogue {
+/// The cache has the strategy of the default keyspace. If nodes have a `maxmemory`, the default keyspace gets
+/// a policy too, so that writes wait for eviction.
+pub(super) fn with_cache(founding: Catalogue, limit: MemoryLimit, has_maxmemory: bool) -> Catalogue {
     let policy = &founding.keyspaces[&Bytes::new()].policy;
     let create = |prefix: &'static str| Change::CreateKeyspace {
         prefix: prefix.into(),
         policy: policy.clone(),
         read: None,
     };
-    let changes = vec![create(PREFIX), create(NESTED), Change::LimitMemory { prefix: PREFIX.into(), limit }];
+    let mut changes =
+        vec![create(PREFIX), create(NESTED), Change::LimitMemory { prefix: PREFIX.into(), limit }];
+    let limit = MemoryLimit { max_bytes: 0, eviction: Eviction::VolatileLru };
+    changes.extend(has_maxmemory.then(|| Change::LimitMemory { prefix: Bytes::new(), limit }));
     let (after, _) = Change::Sequence(changes).apply(&founding).expect("the cache can be created");
     Catalogue { epoch: founding.epoch, ..after }
 }

@@ -203,6 +203,9 @@ impl World {
             self.clients[client].session_state =
                 process.and_then(|process| process.frontend.session(connection));
         }
+        if bytes.starts_with(b"-OOM") {
+            self.check_oom()?;
+        }
         let growing_since = self.clients[client].growing_since();
         let next = self.with_client(client, |state, shared| state.on_bytes(bytes, shared))?;
         if let (Some(sent), Next::Ready, Some(b'+' | b':')) = (growing_since, &next, bytes.first()) {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use consort_core::NodeId;
 use consort_replication::contract::Input;
-use consort_replication::model::memory::MemoryUsage;
+use consort_replication::model::memory::{EVICTION_WAIT, MemoryUsage};
 
 use super::World;
 use super::faults::FaultEnd;
@@ -24,6 +24,7 @@ pub(super) struct Memory {
     faults: BTreeMap<usize, u32>,
     /// By receiver, its generation and the full node: the first and last of a series of reports.
     reports: BTreeMap<(usize, u64, NodeId), (TrueTime, TrueTime)>,
+    first_full_at: Option<TrueTime>,
     ticks: u64,
 }
 
@@ -33,6 +34,7 @@ impl World {
         let id = self.nodes[node].id.0;
         self.log(|| format!("#{number} node {id}'s memory is full for {} ms", lasts / MILLISECOND));
         *self.memory.faults.entry(node).or_default() += 1;
+        self.memory.first_full_at.get_or_insert(self.at);
         self.counters.add("memory.full");
         self.schedule_fault_end(number, lasts, FaultEnd::FreeMemory(node));
     }
@@ -74,6 +76,19 @@ impl World {
         let series = self.memory.reports.remove(&key).filter(|(_, last)| at <= last + MAX_REPORT_GAP);
         if usage.is_full() && self.nodes[node].process.is_some() {
             self.memory.reports.insert(key, (series.map_or(at, |(first, _)| first), at));
+        }
+    }
+
+    /// Checks an `OOM` reply. Only the first shortage is judged, because lost reports and pauses can make a
+    /// later one seem to continue an earlier one. Half of the wait allows for fast clocks.
+    pub(super) fn check_oom(&self) -> Result<(), Violation> {
+        let wait = EVICTION_WAIT.as_millis() as u64 * MILLISECOND / 2;
+        match self.scenario.cache.is_some() && self.memory.first_full_at.is_some_and(|at| self.at < at + wait)
+        {
+            true => {
+                Err(Violation::new("memory", "a write was refused without waiting for eviction".to_owned()))
+            }
+            false => Ok(()),
         }
     }
 

@@ -117,7 +117,7 @@ impl Operator {
             founding = with_multi_primary(founding, counters);
         }
         if let Some(limit) = scenario.cache {
-            founding = super::cache::with_cache(founding, limit);
+            founding = super::cache::with_cache(founding, limit, scenario.memory);
         }
         let founding = Arc::new(founding);
         Operator { founding, catalogues: BTreeMap::new(), pending: Vec::new() }

@@ -146,7 +146,7 @@ fn caches_evict_only_their_own_keys_under_faults() {
         assert_eq!(outcome.violation, None, "seed {seed}");
         counters.merge(&outcome.counters);
     }
-    for name in ["eviction.keys", "check.evictions", "split.applied"] {
+    for name in ["eviction.keys", "check.evictions", "split.applied", "memory.full"] {
         assert!(counters.get(name) > 0, "{name} never happened");
     }
 }

@@ -144,6 +144,8 @@ impl Shard {
         }
         limits.heard.retain(|node, _| placement.members.contains(node));
         (limits.rules, limits.is_report_due, limits.wake_at) = (rules, true, None);
+        self.outbox.memory.evicts =
+            limits.budgets.get(&b""[..]).is_some_and(|budget| budget.limit.eviction != Eviction::Never);
         self.outbox.headroom = Headroom::default();
         self.measure_usage(0, now);
     }
