@@ -231,14 +231,16 @@ impl Report {
             }
         }
         // A node that has just started is not connected yet, which alone is no cause for alarm.
-        if !alarms.is_empty() && statuses.values().any(|status| status.counter("without_quorum") != 0) {
+        let lacks_majority =
+            !alarms.is_empty() && statuses.values().any(|status| status.counter("without_quorum") != 0);
+        if lacks_majority {
             alarms.push(
                 "a group has no reachable majority. If its other nodes are lost for good, run consort ctl \
                  recover plan, or restart a lone survivor with --force-new-cluster"
                     .into(),
             );
         }
-        alarms.extend(incomplete_copies(&statuses));
+        alarms.extend(incomplete_copies(&statuses, lacks_majority));
         let node = |node: &consort_client::status::Node| {
             let (id, client) = (node.id.clone(), node.client.clone());
             let report = NodeReport { id, client, alive: node.alive, status: statuses.remove(&node.name) };
@@ -345,7 +347,10 @@ impl Report {
 }
 
 /// Uses every node's status, because each node has the most current view of its own copies.
-fn incomplete_copies(statuses: &BTreeMap<String, Status>) -> Vec<String> {
+///
+/// A restarted node lists its replicas until a leader confirms them. Without a majority that never happens,
+/// and says nothing about their data.
+fn incomplete_copies(statuses: &BTreeMap<String, Status>, lacks_majority: bool) -> Vec<String> {
     let mut by_node: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (name, status) in statuses {
         if status.moves.is_none() {
@@ -358,7 +363,11 @@ fn incomplete_copies(statuses: &BTreeMap<String, Status>) -> Vec<String> {
         }
     }
     let alarm = |(node, copies): (&str, BTreeSet<&str>)| {
-        format!("node {node} has an incomplete copy of {}", Vec::from_iter(copies).join(", "))
+        let copies = Vec::from_iter(copies).join(", ");
+        match lacks_majority && statuses.get(node).is_some_and(|own| own.counter("without_quorum") != 0) {
+            true => format!("node {node} needs a majority to confirm that it is up to date in {copies}"),
+            false => format!("node {node} has an incomplete copy of {copies}"),
+        }
     };
     by_node.into_iter().map(alarm).collect()
 }

@@ -238,6 +238,18 @@ fn incomplete_copy_reported_by_any_node_raises_an_alarm() {
 }
 
 #[test]
+fn restarted_survivor_without_a_majority_is_not_called_incomplete() {
+    let mut survivor = status(1, None, replica("follower", 1, 5, "same"));
+    survivor.counters.insert("without_quorum".into(), 1);
+    let pending = consort_client::status::Move { of: "partition 0".into(), incomplete: vec!["n1".into()] };
+    survivor.moves = Some(vec![pending]);
+    let answers = [("n1".to_owned(), Ok(survivor.clone()))].into_iter().collect();
+    let alarms = Report::from_statuses("n1", &survivor, answers).alarms;
+    let expected = "node n1 needs a majority to confirm that it is up to date in partition 0";
+    assert_eq!(alarms.last().map(String::as_str), Some(expected));
+}
+
+#[test]
 fn clock_skew_alarm_names_the_node_if_known() {
     let node = |number, ahead_ms| {
         let role = if number == 1 { "leader" } else { "follower" };

@@ -17,6 +17,7 @@ use consort_data::crdt::Change;
 use consort_data::crdt::bounded::{ALL, escrow, print};
 
 use super::Replica;
+use crate::causal::Causal;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::replica_set::ReplicaSet;
 use crate::model::request::{Call, Reply};
@@ -89,14 +90,25 @@ impl EscrowWaits {
 }
 
 /// The node that must run the call, if it is a `BACKUP LOAD` of bounded counters. They are loaded as
-/// increments, so a retry on a replica that lacks the first attempt would double them.
+/// increments, so a retry on a replica that lacks the first attempt would double them. A leaving
+/// replica stays the loader, because the others may lack its writes until it has left.
 pub(super) fn counter_loader(replica_set: &ReplicaSet, call: &Call, changes: &[Change]) -> Option<NodeId> {
     let is_load = matches!(call, Call::Command { command, .. } if command.name == "backup");
     if !is_load || !changes.iter().any(|change| matches!(change, Change::Add { .. })) {
         return None;
     }
-    let staying = replica_set.origins().filter(|(node, _)| !replica_set.members[node].leaving);
-    staying.min_by_key(|(_, origin)| *origin).map(|(node, _)| node)
+    replica_set.origins().min_by_key(|(_, origin)| *origin).map(|(node, _)| node)
+}
+
+/// Whether the [loader](counter_loader) `origin` has all that its peers hold of earlier loaders' writes. A
+/// replica that was removed or rebuilt may have sent its last writes to any one of them.
+pub(super) fn has_earlier_loads(replica_set: &ReplicaSet, causal: &Causal, origin: u64, now: Now) -> bool {
+    let has_all_of = |node| {
+        let held = causal.held_by(node).filter(|_| causal.is_peer_live(node, SILENT_AFTER, now));
+        held.is_some_and(|held| held.iter().all(|dot| dot.origin >= origin || causal.vector().covers(dot)))
+    };
+    let is_first = origin == 1;
+    is_first || replica_set.origins().all(|(node, other)| other == origin || has_all_of(node))
 }
 
 impl Replica {
@@ -169,7 +181,7 @@ impl Replica {
         if self.escrow_waits.is_empty() {
             return;
         }
-        let last = self.causal.as_ref().map_or(0, super::Causal::last_index);
+        let last = self.causal.as_ref().map_or(0, Causal::last_index);
         let has_new_mutations = last != self.escrow_waits.tried_at;
         let keys: Vec<Bytes> = self.escrow_waits.counters.keys().cloned().collect();
         for key in keys {
@@ -193,7 +205,7 @@ impl Replica {
                 false => self.request_missing_escrow(&key, now),
             }
         }
-        self.escrow_waits.tried_at = self.causal.as_ref().map_or(0, super::Causal::last_index);
+        self.escrow_waits.tried_at = self.causal.as_ref().map_or(0, Causal::last_index);
         self.resume_connections(now, outbox);
     }
 

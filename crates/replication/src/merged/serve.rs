@@ -21,7 +21,7 @@ use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 
 use super::Replica;
-use super::escrow::{EscrowShortfall, counter_loader};
+use super::escrow::{EscrowShortfall, counter_loader, has_earlier_loads};
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
@@ -485,11 +485,16 @@ impl Replica {
             return refuse(work, text, outbox);
         }
         if self.replica_set.bounded {
-            if let Some(node) = counter_loader(&self.replica_set, &work.call, &prepared.changes)
-                && node != self.options.node
-            {
-                outbox.redirected.push((self.partition, work, Some(node)));
-                return None;
+            if let Some(node) = counter_loader(&self.replica_set, &work.call, &prepared.changes) {
+                if node != self.options.node {
+                    outbox.redirected.push((self.partition, work, Some(node)));
+                    return None;
+                }
+                if !has_earlier_loads(&self.replica_set, causal, dot.origin, now) {
+                    let text = "TRYAGAIN another replica may hold an earlier load of these counters; nothing \
+                         was written";
+                    return refuse(work, text, outbox);
+                }
             }
             let checked = bounded::check(&prepared.changes, causal.table(), dot.origin);
             let checked =

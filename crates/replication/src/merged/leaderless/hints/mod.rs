@@ -11,6 +11,8 @@
 //!   on it. Writes that need it are then refused, and mutations that were not hinted arrive by anti-entropy,
 //!   as in any merged keyspace.
 //! - Excluded members are not waited for; they fetch a full state.
+//! - After a forced recovery, a hint may depend on writes that were lost with the dead members. No member can
+//!   apply such an *orphan*, so it is deleted.
 //!
 //! This module does no I/O and uses no clock or randomness.
 
@@ -21,6 +23,7 @@ use bytes::Bytes;
 use consort_core::{Entry, EntryKind, NodeId, Now, PartitionId, PersistToken, Time, Write, planted};
 use consort_data::crdt::{CrdtMutation, Dot, VersionVector};
 
+use crate::catalogue::generation;
 use crate::causal;
 use crate::causal::{Message, Round};
 use crate::contract::event::Event;
@@ -38,6 +41,8 @@ const HANDOFF_DELAY: Duration = Duration::from_secs(1);
 const HANDOFF_BATCH_BYTES: usize = 512 << 10;
 /// A member that has sent nothing for this long no longer relies on this node.
 const SENDER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long other fallback nodes have to hand off the dependencies of a hint before it counts as an orphan.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit for mutations that arrived before their dependencies.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
 /// The term of all entries, since there are no elections.
@@ -121,6 +126,12 @@ pub(crate) struct Hints {
     memory_full: bool,
     /// Whether the node is leaving.
     is_refusing: bool,
+    /// Whether the group has been recovered by force, and `members` are all its replicas.
+    may_have_orphans: bool,
+    /// Since when the members have all answered and lacked a dependency of the oldest hint.
+    orphaned_since: Option<Time>,
+    /// Whether the vectors cover lost writes.
+    had_orphans: bool,
     poll_at: Time,
     round: u64,
     idle_since: Time,
@@ -154,6 +165,9 @@ impl Hints {
             disk_full: false,
             memory_full: false,
             is_refusing: false,
+            may_have_orphans: false,
+            orphaned_since: None,
+            had_orphans: false,
             poll_at: now.time,
             round: 0,
             idle_since: now.time,
@@ -193,6 +207,8 @@ impl Hints {
                 repaired_at: None,
             });
         }
+        let is_whole = replica_set.origins().all(|(node, _)| self.members.contains_key(&node));
+        self.may_have_orphans = is_whole && generation(replica_set.version) > 0;
     }
 
     pub fn set_disk_full(&mut self, full: bool) {
@@ -360,7 +376,7 @@ impl Hints {
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
         self.last_batch_at = now.time;
         self.senders.retain(|_, sender| sender.last_message_at + SENDER_TIMEOUT > now.time);
-        self.drop_delivered();
+        self.drop_delivered(now);
         if !self.hints.is_empty() || !self.senders.is_empty() {
             self.idle_since = now.time;
         }
@@ -382,15 +398,28 @@ impl Hints {
         }
     }
 
-    fn drop_delivered(&mut self) {
+    /// Whether all members answer, and none holds some dependency of the oldest hint.
+    fn is_oldest_orphaned(&self, now: Now) -> bool {
+        let answers =
+            |member: &Member| member.last_message_at.is_some_and(|at| now.time < at + 4 * POLL_INTERVAL);
+        let is_held = |dot| self.members.values().any(|member| member.durable.covers(dot));
+        let Some(hint) = self.hints.front().filter(|_| self.may_have_orphans) else { return false };
+        self.members.values().all(answers)
+            && CrdtMutation::decode(&hint.bytes).is_ok_and(|mutation| !mutation.vector.iter().all(is_held))
+    }
+
+    fn drop_delivered(&mut self, now: Now) {
         if self.members.is_empty() {
             return;
         }
         let drops_early = planted!(self.options, causal::Bug::HintsDroppedEarly);
+        self.orphaned_since = self.is_oldest_orphaned(now).then(|| self.orphaned_since.unwrap_or(now.time));
+        let drops_orphans = self.orphaned_since.is_some_and(|since| since + ORPHAN_TIMEOUT <= now.time);
+        self.had_orphans |= drops_orphans;
         while let Some(hint) = self.hints.front() {
             let mut hold = self.members.values().map(|member| member.durable.covers(hint.dot));
             let all_hold = if drops_early { hold.any(|holds| holds) } else { hold.all(|holds| holds) };
-            if hint.index > self.persisted || !all_hold {
+            if hint.index > self.persisted || !(all_hold || (drops_orphans && self.is_oldest_orphaned(now))) {
                 break;
             }
             self.bytes -= hint.bytes.len() as u64;
@@ -400,6 +429,10 @@ impl Hints {
             // A log can start only at its first entry or after a snapshot, so it is deleted only as a whole.
             self.writes.push(Write::Forget { partition: self.partition });
             (self.last_index, self.persisted, self.log_bytes, self.is_full) = (0, 0, 0, false);
+            if std::mem::take(&mut self.had_orphans) {
+                // A read that consults this node would wait for those writes.
+                (self.vector, self.durable) = Default::default();
+            }
         }
     }
 

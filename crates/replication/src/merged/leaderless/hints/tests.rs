@@ -205,3 +205,29 @@ fn hints_survive_a_restart() {
     assert_eq!(emitted.last_ack(MEMBERS[0]), Some((vector(&[(1, 5), (2, 8)]), true)));
     assert_eq!(hints.status().hints, 3);
 }
+
+/// The survivor was excluded, and holds only 3 of the 4 writes on which the hints of the dead depend.
+#[test]
+fn hints_that_depend_on_lost_writes_are_deleted_only_after_a_forced_recovery() {
+    let remaining = |version, survivor_holds: u64| {
+        let mut hints = hints(1 << 20, Recovered::empty(GROUP.hints_id()));
+        hint(&mut hints, &[(1, 4)], vec![mutation(1, 5, &[(1, 4)]), mutation(1, 6, &[(1, 5)])], at(0));
+        finish(&mut hints, at(0));
+        hints.persisted(PersistToken(2));
+        let mut recovered = ReplicaSet { version, ..replica_set() };
+        recovered.members.retain(|node, _| *node == MEMBERS[2]);
+        hints.set_members(&recovered);
+        // Silence proves nothing.
+        (0..60).for_each(|step| drop(finish(&mut hints, at(step * 500))));
+        assert_eq!(hints.status().hints, 2);
+        for step in 60..90 {
+            report(&mut hints, MEMBERS[2], &[(1, survivor_holds)], at(step * 500));
+            finish(&mut hints, at(step * 500));
+        }
+        (hints.status().hints, hints.durable.get(1))
+    };
+    let forced = crate::catalogue::first_of_generation(1);
+    assert_eq!(remaining(forced, 3), (0, 0));
+    assert_eq!(remaining(forced, 4), (2, 6), "the survivor can apply them");
+    assert_eq!(remaining(7, 3), (2, 6), "nothing was recovered by force");
+}
