@@ -412,6 +412,11 @@ impl Raft {
         self.copy_throttle.bytes_per_second = bytes_per_second;
     }
 
+    /// Replaces [`Options::max_inflight_bytes`].
+    pub fn set_max_inflight_bytes(&mut self, bytes: usize) {
+        self.options.max_inflight_bytes = bytes;
+    }
+
     pub fn wake_at(&self) -> Time {
         let own = match &self.leading {
             Some(_) if self.quiesced => Time::NEVER,

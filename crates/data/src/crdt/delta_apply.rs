@@ -144,7 +144,13 @@ impl<'a> ChunkWriter<'a> {
 
     fn cut_if_full(&mut self) {
         if self.chunk.len() >= self.chunk_bytes {
-            self.chunks.push(self.chunk.split().freeze());
+            if self.chunk.capacity() - self.chunk.len() > LAST_ENTRY_BYTES {
+                // A large last entry has doubled the buffer, and a delta holds all its chunks at once.
+                self.chunks.push(Bytes::copy_from_slice(&self.chunk));
+                self.chunk.clear();
+            } else {
+                self.chunks.push(self.chunk.split().freeze());
+            }
             // More chunks usually follow; reserve to avoid copying on growth.
             self.chunk.reserve(self.chunk_bytes + LAST_ENTRY_BYTES);
             self.chunk.put_u8(DeltaChunk::TAG);

@@ -302,8 +302,8 @@ pub struct Causal {
     needs_full_state: bool,
     /// False from [`Causal::drop_table`] until a full state is installed.
     has_table: bool,
-    /// See [`Causal::stream_slices`].
-    streams_slices: bool,
+    /// See [`Causal::save_memory`].
+    saves_memory: bool,
     next_request_id: u64,
     anti_entropy: AntiEntropy,
     quorum_rounds: QuorumRounds,
@@ -370,7 +370,7 @@ impl Causal {
             disk_full: false,
             needs_full_state: false,
             has_table: true,
-            streams_slices: false,
+            saves_memory: false,
             // Must differ from the request ids used before a restart.
             next_request_id: now.wall_ms << 20,
             anti_entropy: AntiEntropy::default(),

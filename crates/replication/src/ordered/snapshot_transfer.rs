@@ -72,6 +72,18 @@ struct Incoming {
     finishing: Option<(NodeId, Trailer)>,
 }
 
+impl Incoming {
+    fn is_backlogged(&self) -> bool {
+        self.sequence > self.written + MAX_UNWRITTEN_CHUNKS
+    }
+
+    /// Any acknowledgement brings another window of chunks. Under a memory limit, none is sent until the
+    /// backlog is gone, even if the leader asks or the disk makes some progress.
+    fn is_paused(&self, outbox: &Outbox) -> bool {
+        outbox.memory.own.limit_bytes > 0 && self.is_backlogged()
+    }
+}
+
 impl Transfer {
     fn record_progress(&mut self, next: &Cursor, now: Time) {
         if *next > self.furthest {
@@ -363,10 +375,14 @@ impl Replica {
         let is_offer = chunk.from == start && chunk.next.as_ref() == Some(&start);
         let same =
             self.transfers.incoming.as_ref().is_some_and(|incoming| incoming.meta.index == chunk.meta.index);
-        match (&self.transfers.incoming, is_offer) {
+        match (&mut self.transfers.incoming, is_offer) {
+            (Some(incoming), true) if incoming.is_paused(outbox) => {
+                incoming.ack_owed_to = Some(from);
+                return;
+            }
             (Some(incoming), true) => {
-                let next = incoming.next.clone();
-                return self.acknowledge(from, incoming.meta.index, Some(next), outbox);
+                let (index, next) = (incoming.meta.index, incoming.next.clone());
+                return self.acknowledge(from, index, Some(next), outbox);
             }
             (None, true) => return self.acknowledge(from, chunk.meta.index, Some(start), outbox),
             (_, false) if !same && chunk.from == start => {
@@ -445,7 +461,7 @@ impl Replica {
                 bytes,
             }));
         }
-        if incoming.sequence > incoming.written + MAX_UNWRITTEN_CHUNKS {
+        if incoming.is_backlogged() {
             incoming.ack_owed_to = Some(from);
             return;
         }
@@ -482,7 +498,9 @@ impl Replica {
         if sequence != incoming.sequence || incoming.finishing.is_none() {
             incoming.written = incoming.written.max(sequence + 1);
             let (index, wanted) = (incoming.meta.index, incoming.next.clone());
-            if let Some(leader) = incoming.ack_owed_to.take() {
+            if !incoming.is_paused(outbox)
+                && let Some(leader) = incoming.ack_owed_to.take()
+            {
                 self.acknowledge(leader, index, Some(wanted), outbox);
             }
             return true;

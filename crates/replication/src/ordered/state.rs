@@ -245,6 +245,10 @@ impl StateMachine {
         seed: u64,
         scan: &mut usize,
     ) -> bool {
+        if self.is_loading {
+            // Slices bypass the accounts, so the scan must follow the last one.
+            return true;
+        }
         self.table.set_accounting(rules, now_ms, seed);
         self.table.scan_usage(scan)
     }

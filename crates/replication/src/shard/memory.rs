@@ -10,6 +10,10 @@ use crate::contract::wire::Message;
 use crate::model::memory::{MemoryUsage, REPORT_TTL};
 use crate::model::version::Version;
 
+/// The part of `maxmemory` that a node's unwritten log entries may take, over all its ordered groups.
+const INFLIGHT_DIVISOR: u64 = 16;
+const MIN_INFLIGHT_BYTES: u64 = 256 << 10;
+
 impl Shard {
     pub(super) fn on_memory(&mut self, usage: MemoryUsage, now: Now) {
         let before = std::mem::replace(&mut self.memory, usage);
@@ -39,9 +43,21 @@ impl Shard {
     pub(super) fn refresh_pressure(&mut self, now: Now) {
         self.outbox.memory.expire(now.time);
         self.limit_retention();
+        self.limit_inflight();
         if self.memory.excess_bytes() > 0 {
             self.report_memory();
         }
+    }
+
+    /// A follower with a slow disk holds a full window of every group, and after a crash recovers as much
+    /// that it cannot apply yet. This node's limit and groups stand in for the follower's.
+    fn limit_inflight(&mut self) {
+        let groups = self.replicas.all_ordered().count() as u64 * u64::from(self.options.shard_count);
+        let bytes = match self.memory.limit_bytes {
+            0 => usize::MAX,
+            limit => (limit / INFLIGHT_DIVISOR / groups.max(1)).max(MIN_INFLIGHT_BYTES) as usize,
+        };
+        self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.limit_inflight(bytes));
     }
 
     fn limit_retention(&mut self) {

@@ -7,6 +7,7 @@ mod cross_slot;
 mod eviction;
 mod expiry;
 mod forced;
+mod memory;
 mod notifications;
 mod reads;
 mod support;

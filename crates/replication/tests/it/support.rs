@@ -69,6 +69,9 @@ pub struct Cluster {
     pub events: Vec<(NodeId, Event)>,
     pub refused_forwards: u64,
     pub largest_chunk_bytes: usize,
+    /// A node whose snapshot writes wait in `unwritten_chunks` for [`Cluster::write_one_chunk`].
+    pub slow_disk: Option<NodeId>,
+    pub unwritten_chunks: VecDeque<Input>,
     pub reconfigurations: Vec<Reconfiguration>,
     /// The options of nodes started from now on.
     pub options: Options,
@@ -129,6 +132,8 @@ impl Cluster {
             events: Vec::new(),
             refused_forwards: 0,
             largest_chunk_bytes: 0,
+            slow_disk: None,
+            unwritten_chunks: VecDeque::new(),
             reconfigurations: Vec::new(),
             options,
         };
@@ -229,7 +234,7 @@ impl Cluster {
     pub fn limit_memory(&mut self, limits: &[(&'static str, MemoryLimit)], to: &[NodeId]) {
         let mut placement = (*self.placement).clone();
         placement.epoch += 1;
-        placement.members = self.ids();
+        (placement.members, placement.version) = (self.ids(), consort_replication::Version::V2);
         placement.memory_limits =
             limits.iter().map(|(prefix, limit)| (Bytes::from(*prefix), *limit)).collect();
         let placement = Arc::new(placement);
@@ -257,6 +262,11 @@ impl Cluster {
 
     pub fn set_disk_stuck(&mut self, id: NodeId, stuck: bool) {
         self.node(id).stuck = stuck;
+    }
+
+    pub fn write_one_chunk(&mut self, id: NodeId) {
+        let written = self.unwritten_chunks.pop_front();
+        self.node(id).inputs.extend(written);
     }
 
     pub fn set_disk_full(&mut self, id: NodeId, full: bool) {
@@ -396,16 +406,23 @@ impl Cluster {
                 self.node(id).inputs.push_back(Input::Fetched { partition, from, entries });
             }
             Output::Snapshot(write) => {
-                let node = self.node(id);
-                if let Some(input) = node.disk.snapshot(write) {
-                    node.inputs.push_back(input);
+                let written = self.node(id).disk.snapshot(write);
+                match self.slow_disk == Some(id) {
+                    true => self.unwritten_chunks.extend(written),
+                    false => self.node(id).inputs.extend(written),
                 }
             }
             Output::Reply { id: request, reply, .. } => {
                 let former = self.replies.insert(request, reply);
                 assert!(former.is_none(), "request {request:?} was answered twice");
             }
-            Output::ReadSnapshot { .. } | Output::Reclaim { .. } => {}
+            Output::ReadSnapshot { partition, snapshot, offset } => {
+                // Offsets count chunks here.
+                let node = self.node(id);
+                let bytes = node.disk.snapshots[&partition].2[offset as usize].clone();
+                node.inputs.push_back(Input::SnapshotRead { partition, snapshot, bytes, next: offset + 1 });
+            }
+            Output::Reclaim { .. } => {}
             Output::Event(event) => self.events.push((id, event)),
         }
     }

@@ -108,6 +108,9 @@ impl Causal {
     /// Sends the pieces that were waiting for durability, and builds the deltas that are due.
     pub(super) fn advance_outgoing(&mut self, now: Now) {
         self.outgoing.retain(|_, outgoing| outgoing.requested_at + RECEIVER_TIMEOUT > now.time);
+        if self.saves_memory && !self.outgoing.is_empty() {
+            self.free_delivered();
+        }
         let (persisted, piece_bytes) = (self.persisted, self.options.slice_bytes.min(PIECE_BYTES));
         for (&node, OutgoingRepair { id, slice, flow, .. }) in &mut self.outgoing {
             let Some(read) = slice.as_mut().filter(|read| read.is_wanted && read.index <= persisted) else {
@@ -127,6 +130,17 @@ impl Causal {
             let requests = requests.collect();
             self.build_delta(requests, now);
         }
+    }
+
+    /// A delivered repair would otherwise hold its delta, and retain all later writes, until it times out.
+    fn free_delivered(&mut self) {
+        self.outgoing.retain(|node, outgoing| {
+            let is_delivered = outgoing.is_delivered();
+            let Some(delta) = outgoing.delta.as_mut().filter(|_| is_delivered) else { return true };
+            // A delayed request is answered with empty pieces, which the receiver ignores.
+            delta.pieces.fill(Bytes::new());
+            !self.peers.get(node).is_some_and(|peer| peer.durable.includes(&delta.vector))
+        });
     }
 
     fn build_delta_at(&self) -> Time {

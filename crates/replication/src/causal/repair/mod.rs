@@ -80,6 +80,13 @@ struct IncomingState {
 }
 
 impl Causal {
+    /// For a node with a memory limit. A receiver then requests a slice only once the previous one has been
+    /// [taken](Causal::take_slice), so that a state arrives no faster than the caller persists it. A donor
+    /// frees a repair as soon as it is delivered.
+    pub fn save_memory(&mut self, is_on: bool) {
+        self.saves_memory = is_on;
+    }
+
     pub(super) fn repair_at(&self) -> Time {
         self.incoming_at().min(self.outgoing_at())
     }

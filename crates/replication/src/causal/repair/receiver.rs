@@ -149,7 +149,7 @@ impl Causal {
     }
 
     fn send_repair_request(&mut self, now: Now) {
-        let is_paused = self.streams_slices && self.has_slice();
+        let is_paused = self.saves_memory && self.has_slice();
         let Some(incoming) = &mut self.incoming else { return };
         let kind = match incoming.stage {
             Stage::Slices(_) if is_paused => {
@@ -264,12 +264,6 @@ impl Causal {
     /// The repair that is receiving a full state.
     pub fn state_repair(&self) -> Option<u64> {
         self.incoming.as_ref().filter(|incoming| incoming.state.is_some()).map(|incoming| incoming.id)
-    }
-
-    /// With `is_on`, a slice is requested only once the previous one has been [taken](Causal::take_slice).
-    /// A state then arrives no faster than the caller persists it.
-    pub fn stream_slices(&mut self, is_on: bool) {
-        self.streams_slices = is_on;
     }
 
     pub fn has_slice(&self) -> bool {

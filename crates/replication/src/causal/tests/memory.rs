@@ -1,4 +1,4 @@
-//! The memory that a replica holds while it fetches a full state.
+//! The memory that a replica holds while it fetches or sends a full state.
 
 use consort_core::{NodeId, Now};
 
@@ -29,7 +29,7 @@ fn returning(now: &mut impl FnMut() -> Now) -> [Causal; 2] {
         donor.persisted(donor.last_index());
     }
     let mut replicas = [donor, start(2, Recovered { state: None, log }, now())];
-    replicas[1].stream_slices(true);
+    replicas[1].save_memory(true);
     // A node that has just restarted discards nothing until it has read the current catalogue.
     replicas[1].set_knows_all_members(false);
     for _ in 0..100 {
@@ -81,4 +81,20 @@ fn dropped_table_takes_the_recovered_log_with_it_except_for_writes_that_the_dono
     (0..100).for_each(|_| drop(exchange(&mut replicas, now(), |_, _, _| true)));
     assert_eq!(replicas[0].vector().get(2), 51);
     assert_eq!(replicas[0].table().digest(), replicas[1].table().digest());
+}
+
+#[test]
+fn donor_retains_nothing_once_the_receiver_has_caught_up() {
+    let mut now = clock();
+    let mut replicas = returning(&mut now);
+    replicas[0].save_memory(true);
+    write(&mut replicas[0], "SET during 1", now());
+    complete(&mut replicas, &mut now);
+    write(&mut replicas[0], "SET after 1", now());
+    exchange(&mut replicas, now(), |_, _, _| true);
+    assert_eq!(replicas[0].retained.recent().count(), 2);
+    replicas[1].state_is_durable();
+    (0..60).for_each(|_| drop(exchange(&mut replicas, now(), |_, _, _| true)));
+    assert_eq!(replicas[0].table().digest(), replicas[1].table().digest());
+    assert!(replicas[0].outgoing.is_empty() && replicas[0].retained.recent().count() == 0);
 }
