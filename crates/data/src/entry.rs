@@ -84,6 +84,14 @@ impl<'a> Entry<'a> {
         Bytes::copy_from_slice(self.key)
     }
 
+    /// The earliest expiry of a hash field.
+    pub fn field_expiry_ms(&self) -> Option<u64> {
+        match self.value {
+            ValueRef::String(_) => None,
+            ValueRef::Collection(collection) => collection.first_field_expiry_ms(),
+        }
+    }
+
     pub(crate) fn is_out_of_line(&self) -> bool {
         self.key.len() + self.value.bytes() > MAX_INLINE_BYTES
     }
@@ -161,7 +169,7 @@ impl<'a> Entry<'a> {
     pub(crate) fn digest(&self) -> Digest {
         match self.value {
             ValueRef::Collection(collection) => {
-                self.head_digest().wrapping_add(collection.elements_digest(self.key))
+                self.head_digest().wrapping_add(collection.summary(self.key).0)
             }
             ValueRef::String(value) if self.is_long() => {
                 self.head_digest().wrapping_add(chunk_digest(self.key, value, 0..chunk_count(value.len())))

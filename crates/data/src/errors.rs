@@ -29,6 +29,12 @@ pub(crate) const FIELDS_MISSING: Value =
 pub(crate) const FIELDS_POSITIVE: Value = text("ERR Number of fields must be a positive integer");
 pub(crate) const FIELDS_COUNT: Value =
     text("ERR The `numfields` parameter must match the number of arguments");
+pub(crate) const FIELDS_ABOVE_ZERO: Value = text("ERR Parameter `numFields` should be greater than 0");
+pub(crate) const FIELDS_INVALID: Value = text("ERR invalid number of fields");
+pub(crate) const NEGATIVE_FIELD_EXPIRY: Value = text("ERR invalid expire time, must be >= 0");
+pub(crate) const FIELD_EXPIRY_VERSION: Value =
+    text("ERR hash field expiry needs cluster version 2: upgrade every node, then run NODE UPGRADE FINALIZE");
+pub(crate) const NO_VALUES: Value = text("ERR NOVALUES option can only be used in HSCAN");
 pub(crate) const HASH_NOT_INTEGER: Value = text("ERR hash value is not an integer");
 pub(crate) const HASH_NOT_FLOAT: Value = text("ERR hash value is not a float");
 pub(crate) const OUT_OF_RANGE: Value = text("ERR value is out of range");
@@ -241,6 +247,10 @@ pub(crate) fn no_key_or_group(key: &[u8], group: &[u8], suffix: &str) -> Value {
 pub(crate) fn no_group(key: &[u8], group: &[u8]) -> Value {
     let (key, group) = (sanitized(name_of(key)), sanitized(group));
     Value::error(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
+}
+
+pub(crate) fn unknown_argument(argument: &[u8]) -> Value {
+    Value::error(format!("ERR unknown argument: {}", sanitized(argument)))
 }
 
 pub(crate) fn unsupported_option(option: &[u8]) -> Value {

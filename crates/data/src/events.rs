@@ -9,8 +9,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::collection::{Kind, stream};
+use crate::commands::hash_expiry::hsetex_has_time;
+use crate::mutation::FieldChange;
 use crate::number::parse_integer;
-use crate::view::Pending;
+use crate::view::{Found, Pending};
 use crate::{Command, Mutation, Operation, Stamp, View, route};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,10 +111,39 @@ struct Change<'a> {
     is_deleted: bool,
     /// The new expiry, if an operation changed only that.
     expiry: Option<Option<u64>>,
+    /// Likewise for a hash field.
+    field_expiry: Option<Option<u64>>,
+    before: Before<'a>,
+    removes_expired_fields: bool,
+    /// Whether the command changed the key, rather than only finding expired fields.
+    is_changed: bool,
+}
+
+/// A key's state before the mutation.
+enum Before<'a> {
+    Absent,
+    Expired,
+    /// A hash whose fields have all expired.
+    Emptied,
+    Live(Found<'a>),
+}
+
+impl<'a> Before<'a> {
+    fn new(found: Option<Found<'a>>, now_ms: u64) -> Self {
+        match found {
+            None => Before::Absent,
+            Some(found) if found.is_expired(now_ms) => Before::Expired,
+            Some(found) => found.at(now_ms).map_or(Before::Emptied, Before::Live),
+        }
+    }
 }
 
 /// One per key, in order of first occurrence.
-fn changes_of(mutation: &Mutation) -> Vec<Change<'_>> {
+fn changes_of<'a>(
+    mutation: &'a Mutation,
+    (view, transaction): (&'a View<'a>, Option<&'a Pending>),
+    now_ms: u64,
+) -> Vec<Change<'a>> {
     let (mut changes, mut indexes) = (Vec::new(), BTreeMap::new());
     for operation in mutation.operations().filter_map(Result::ok) {
         let Some(key) = operation.key() else { continue };
@@ -124,14 +155,29 @@ fn changes_of(mutation: &Mutation) -> Vec<Change<'_>> {
                 adds_consumer: false,
                 is_deleted: false,
                 expiry: None,
+                field_expiry: None,
+                before: Before::new(view.find(transaction, key), now_ms),
+                removes_expired_fields: false,
+                is_changed: false,
             });
             changes.len() - 1
         });
         let change = &mut changes[index];
+        if let (Operation::RemoveElement { name, .. }, Before::Live(Found::Collection(hash))) =
+            (&operation, &change.before)
+            && hash.is_hidden(name)
+        {
+            change.removes_expired_fields = true;
+            continue;
+        }
+        change.is_changed = true;
         change.is_deleted = matches!(operation, Operation::Delete { .. });
         match operation {
             Operation::Delete { .. } => {}
             Operation::Expire { expire_at_ms, .. } => change.expiry = Some(expire_at_ms),
+            Operation::SetField { expire_at_ms, change: FieldChange::Expiry, .. } => {
+                change.field_expiry = Some(expire_at_ms);
+            }
             _ => {
                 change.is_written = true;
                 change.removes_elements |= matches!(operation, Operation::RemoveElement { .. });
@@ -155,6 +201,23 @@ impl EventSink {
             self.events.push(KeyspaceEvent { name, key: Bytes::copy_from_slice(key) });
         }
     }
+
+    /// Reports the expired key or fields that a change removes.
+    fn emit_expiry(&mut self, change: &Change<'_>) {
+        match change.before {
+            Before::Expired => self.emit(NotificationFilter::EXPIRED, "expired", change.key),
+            Before::Emptied => self.emit_expired_fields(change.key, true),
+            _ if change.removes_expired_fields => self.emit_expired_fields(change.key, false),
+            _ => {}
+        }
+    }
+
+    fn emit_expired_fields(&mut self, key: &[u8], is_deleted: bool) {
+        self.emit(NotificationFilter::HASH, "hexpired", key);
+        if is_deleted {
+            self.emit(NotificationFilter::GENERIC, "del", key);
+        }
+    }
 }
 
 pub(crate) fn for_command(
@@ -168,15 +231,15 @@ pub(crate) fn for_command(
         return Vec::new();
     }
     let mut sink = EventSink { filter: stamp.notify, events: Vec::new() };
-    for change in changes_of(mutation) {
+    for change in changes_of(mutation, (view, transaction), stamp.time_ms) {
         let key = change.key;
-        let before = view.find(transaction, key).map(|found| found.is_expired(stamp.time_ms));
-        let (existed, had_expired) = (before == Some(false), before == Some(true));
+        let existed = matches!(change.before, Before::Live(_));
+        let had_expired = matches!(change.before, Before::Expired | Before::Emptied);
         // In a merged keyspace an expired key remains until its expiry is settled, unless it is recreated.
-        if had_expired && (change.is_written || view.merged().is_none()) {
-            sink.emit(NotificationFilter::EXPIRED, "expired", key);
+        if change.is_written || view.merged().is_none() {
+            sink.emit_expiry(&change);
         }
-        if had_expired && !change.is_written {
+        if had_expired && !change.is_written || !change.is_changed {
             continue;
         }
         // These commands delete the previous value first.
@@ -225,6 +288,16 @@ fn emit_change(sink: &mut EventSink, command: &Command, arguments: &[Bytes], cha
                 sink.emit(class, if is_lmove && is_word_at(3, "left") { "lpop" } else { "rpop" }, key);
             }
         }
+        "hsetex" => {
+            sink.emit(class, "hset", key);
+            if change.removes_elements || change.is_deleted {
+                sink.emit(class, "hdel", key);
+            } else if hsetex_has_time(arguments) {
+                sink.emit(class, "hexpire", key);
+            }
+        }
+        _ if change.field_expiry == Some(None) => sink.emit(class, "hpersist", key),
+        _ if change.field_expiry.is_some() => sink.emit(class, "hexpire", key),
         // Reading, acknowledging or claiming entries does not change the stream.
         "xreadgroup" | "xack" | "xclaim" | "xautoclaim" => {
             if change.adds_consumer {
@@ -271,7 +344,7 @@ fn event_name(command: &Command, arguments: &[Bytes]) -> &'static str {
         "bitfield" => "setbit",
         "pfmerge" => "pfadd",
         "hmset" | "hsetnx" => "hset",
-        "hgetdel" => "hdel",
+        "hgetdel" | "hgetex" | "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" => "hdel",
         "lpushx" => "lpush",
         "rpushx" => "rpush",
         "blpop" => "lpop",
@@ -319,6 +392,28 @@ pub fn expired<'k>(keys: impl Iterator<Item = &'k [u8]>, filter: NotificationFil
     sink.events
 }
 
+/// The events of a mutation that only removes expired keys and fields.
+pub(crate) fn for_expiry(
+    mutation: &Mutation,
+    view: &View<'_>,
+    filter: NotificationFilter,
+) -> Vec<KeyspaceEvent> {
+    let mut sink = EventSink { filter, events: Vec::new() };
+    if !filter.is_disabled() {
+        changes_of(mutation, (view, None), view.now_ms).iter().for_each(|change| sink.emit_expiry(change));
+    }
+    sink.events
+}
+
+/// For hashes that lost expired fields, each with whether none is left.
+pub(crate) fn expired_fields(hashes: &[(&Bytes, bool)], filter: NotificationFilter) -> Vec<KeyspaceEvent> {
+    let mut sink = EventSink { filter, events: Vec::new() };
+    if !filter.is_disabled() {
+        hashes.iter().for_each(|(key, is_deleted)| sink.emit_expired_fields(key, *is_deleted));
+    }
+    sink.events
+}
+
 pub fn evicted<'k>(keys: impl Iterator<Item = &'k [u8]>, filter: NotificationFilter) -> Vec<KeyspaceEvent> {
     let mut sink = EventSink { filter, events: Vec::new() };
     if !filter.is_disabled() {
@@ -330,7 +425,7 @@ pub fn evicted<'k>(keys: impl Iterator<Item = &'k [u8]>, filter: NotificationFil
 /// The `keymiss` events of a read.
 pub fn missed(command: &Command, arguments: &[Bytes], view: &View<'_>) -> Vec<KeyspaceEvent> {
     let keys = route::keys_of(command, arguments).unwrap_or_default().into_iter().map(|at| &arguments[at]);
-    let is_missed = |key: &&Bytes| view.find(None, key).is_none_or(|found| found.is_expired(view.now_ms));
+    let is_missed = |key: &&Bytes| view.find(None, key).and_then(|found| found.at(view.now_ms)).is_none();
     keys.filter(is_missed)
         .map(|key| KeyspaceEvent { name: "keymiss", key: Bytes::copy_from_slice(key) })
         .collect()

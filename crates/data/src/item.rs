@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::collection::{CollectionRef, Kind};
+use crate::collection::{CollectionRef, Kind, expiry};
 use crate::entry::{Entry, ValueRef};
 use crate::rdb::{self, Dumped};
 use crate::view::Found;
@@ -46,9 +46,30 @@ impl Item {
         Entry { key: &self.key, value, expire_at_ms: self.expire_at_ms }
     }
 
+    /// Subtracts `ahead_ms` from all expiries, and leaves out the fields that have then expired by `now_ms`.
+    /// `None` if nothing is left.
+    pub fn at(mut self, now_ms: u64, ahead_ms: u64) -> Option<Item> {
+        let shifted = |at_ms: u64| Some(at_ms.saturating_sub(ahead_ms));
+        if let ItemValue::Collection(Kind::Hash, content) = &mut self.value
+            && expiry::has_field_expiry(content)
+        {
+            let live = expiry::live_fields(&expiry::map_field_expiries(content, shifted), now_ms);
+            *content = Some(live).filter(|live| !live.is_empty())?.into();
+        }
+        self.expire_at_ms = self.expire_at_ms.and_then(shifted);
+        self.expire_at_ms.is_none_or(|at_ms| at_ms > now_ms).then_some(self)
+    }
+
+    /// Makes all fields of a hash persistent.
+    pub fn drop_field_expiry(&mut self) {
+        if let ItemValue::Collection(Kind::Hash, content) = &mut self.value {
+            *content = expiry::map_field_expiries(content, |_| None).into();
+        }
+    }
+
     /// The value in the format of `DUMP`.
     pub fn dumped(&self) -> Dumped {
-        let payload = rdb::write(&Found::from_entry(&self.as_entry())).into();
+        let payload = rdb::write(&Found::from_entry(&self.as_entry()), 0).into();
         Dumped { payload, expire_at_ms: self.expire_at_ms }
     }
 }

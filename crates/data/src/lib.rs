@@ -49,7 +49,7 @@ pub use item::{Item, ItemValue};
 pub use mutation::{Mutation, MutationBuilder, Operation};
 pub use prepare::{
     Answer, Prepared, SingleLocation, answer, fingerprint, prepare, prepare_merged,
-    prepare_merged_transaction, prepare_transaction,
+    prepare_merged_transaction, prepare_transaction, remove_expired,
 };
 pub use registry::Command;
 pub use route::{KeyLocation, KeyLocator, Route, route};

@@ -16,12 +16,12 @@ use crate::commands::scan::splitmix64;
 use crate::context::{Context, Handler, MAX_BYTES, UNMEASURED_BYTES, bytes_in, delete_all, memory_of};
 use crate::crdt::{Dot, MergedTable};
 use crate::entry::{Entry, ValueRef};
-use crate::events::{self, KeyspaceEvent};
+use crate::events::{self, KeyspaceEvent, NotificationFilter};
 use crate::mutation::MutationBuilder;
 use crate::registry::Spread;
 use crate::route::{self, KeyLocation, KeyLocator, Route};
 use crate::view::{Found, Pending};
-use crate::{Command, Mutation, Stamp, View, crdt, errors, script};
+use crate::{Command, Mutation, Stamp, Table, View, crdt, errors, script};
 
 /// No log accepts a larger mutation, so stop before building one: a short command can copy a collection, and
 /// a transaction can hold a million such commands.
@@ -61,15 +61,29 @@ impl Prepared {
 pub struct Answer {
     /// Expired keys count as absent.
     pub reply: Value,
-    /// Expired keys that are still in the table. The reply is valid only once their deletion is committed, so
-    /// that all replicas agree on when a key disappeared. [`Answer::expire`] builds that mutation.
+    /// Keys in the table that have expired or have expired fields. The reply is valid only once their removal
+    /// is committed, so that all replicas agree on when they disappeared. [`remove_expired`] prepares it.
     pub expired: Vec<Bytes>,
 }
 
-impl Answer {
-    pub fn expire(&self) -> Option<Mutation> {
-        delete_all(&self.expired).finish()
-    }
+/// The mutation that deletes the expired ones of `keys` and some expired fields of the others, and its events.
+pub fn remove_expired(
+    keys: &[Bytes],
+    table: &Table,
+    now_ms: u64,
+    notify: NotificationFilter,
+) -> Option<(Mutation, Vec<KeyspaceEvent>)> {
+    let view = View::new(table, None, now_ms);
+    let find_all: Handler =
+        |context, keys| Ok(Value::Integer(keys.iter().filter_map(|key| context.find(key)).count() as i64));
+    let is_expired = |key: &Bytes| view.find(None, key).is_some_and(|found| found.is_expired(now_ms));
+    let (expired, hashes): (Vec<_>, Vec<_>) = keys.iter().cloned().partition(is_expired);
+    let (_, fields, _) = Context::new(&view, None, now_ms, 0, "").run(find_all, &hashes);
+    let mut removals = delete_all(&expired);
+    fields.iter().for_each(|fields| removals.append(fields));
+    let mutation = removals.finish()?;
+    let events = events::for_expiry(&mutation, &view, notify);
+    Some((mutation, events))
 }
 
 /// Prepares a write command. `arguments[0]` is the command name, and the caller has checked the arity
@@ -335,7 +349,7 @@ pub fn fingerprint(key: &[u8], view: &View<'_>) -> u128 {
 }
 
 fn fingerprint_at(key: &[u8], view: &View<'_>, now_ms: u64) -> u128 {
-    let Some(found) = view.find(None, key).filter(|found| !found.is_expired(now_ms)) else { return 0 };
+    let Some(found) = view.find(None, key).and_then(|found| found.at(now_ms)) else { return 0 };
     let expire_at_ms = found.expire_at_ms();
     match found {
         Found::String(string) => {

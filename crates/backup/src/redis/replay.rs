@@ -54,10 +54,10 @@ fn option<'a>(words: &'a [Bytes], name: &str) -> Option<&'a Bytes> {
     words.windows(2).find(|pair| has_word(&pair[..1], name)).map(|pair| &pair[1])
 }
 
-/// Splits `... <keyword> <count> <items> ...` into the items, of `width` words each, and the other words.
-fn counted<'a>(words: &'a [Bytes], keyword: &str, width: usize) -> Result<(&'a [Bytes], Vec<Bytes>), String> {
+/// Splits `... <keyword> <count> <items> ...` into the items and the other words.
+fn counted<'a>(words: &'a [Bytes], keyword: &str) -> Result<(&'a [Bytes], Vec<Bytes>), String> {
     let at = words.windows(2).position(|pair| has_word(&pair[..1], keyword)).ok_or(SYNTAX)?;
-    let count = number::<usize>(&words[at + 1])?.saturating_mul(width);
+    let count = number::<usize>(&words[at + 1])?;
     let (items, after) = words[at + 2..].split_at_checked(count).ok_or(SYNTAX)?;
     Ok((items, [&words[..at], after].concat()))
 }
@@ -129,14 +129,6 @@ impl Contents {
                 let text = self.scripts.get(&hash.to_ascii_lowercase()).ok_or("the file lacks its script")?;
                 self.script(text.clone(), rest)?;
             }
-            ("hpexpireat", [key, at_ms, rest @ ..]) => self.expire_fields(key, Some(number(at_ms)?), rest)?,
-            ("hpersist", [key, rest @ ..]) => self.expire_fields(key, None, rest)?,
-            ("hsetex", [key, rest @ ..]) => {
-                let (pairs, options) = counted(rest, "fields", 2)?;
-                let at_ms = option(&options, "pxat").map(|word| number(word)).transpose()?;
-                self.set_fields(key, pairs, (!has_word(&options, "keepttl")).then_some(at_ms))?;
-            }
-            ("hset" | "hmset", [key, pairs @ ..]) => self.set_fields(key, pairs, Some(None))?,
             ("xnack", [key, group, rest @ ..]) => self.return_entries(key, group, rest)?,
             ("xadd" | "xtrim", _) => {
                 self.has_producers |= rdb::simplify_stream_options(&mut arguments);
@@ -166,7 +158,7 @@ impl Contents {
         let overwrites =
             matches!(command.name, "set" | "msetex") && !has_word(&arguments[3.min(arguments.len())..], "nx");
         let database = self.current();
-        if !database.extras.is_empty()
+        if !database.other_types.is_empty()
             && command.group != "generic"
             && !overwrites
             && command.check_arity(arguments).is_ok()
@@ -243,45 +235,10 @@ impl Contents {
         self.run(&[&[name, envelope.encode()], &count[..], rest].concat()).map(drop)
     }
 
-    /// An `expiry` of `None` keeps that of each field.
-    fn set_fields(
-        &mut self,
-        key: &Bytes,
-        pairs: &[Bytes],
-        expiry: Option<Option<u64>>,
-    ) -> Result<(), String> {
-        self.write(&[&["HSET".into(), key.clone()], pairs].concat())?;
-        if let Some(at_ms) = expiry {
-            pairs.iter().step_by(2).for_each(|field| self.current().set_field_expiry(key, field, at_ms));
-        }
-        Ok(())
-    }
-
-    fn expire_fields(&mut self, key: &Bytes, at_ms: Option<u64>, arguments: &[Bytes]) -> Result<(), String> {
-        let (fields, conditions) = counted(arguments, "fields", 1)?;
-        for field in fields {
-            let before = self.current().field_expiry(key, field);
-            // No expiry counts as later than any other.
-            let order = at_ms.unwrap_or(u64::MAX).cmp(&before.unwrap_or(u64::MAX));
-            let rules = [
-                ("nx", before.is_none()),
-                ("xx", before.is_some()),
-                ("gt", order.is_gt()),
-                ("lt", order.is_lt()),
-            ];
-            if rules.iter().all(|(name, holds)| *holds || !has_word(&conditions, name))
-                && self.run(&["HEXISTS".into(), key.clone(), field.clone()])? == Value::Integer(1)
-            {
-                self.current().set_field_expiry(key, field, at_ms);
-            }
-        }
-        Ok(())
-    }
-
     /// `XNACK`. As in an RDB file, the entries go to a placeholder consumer, from which others can claim
     /// them.
     fn return_entries(&mut self, key: &Bytes, group: &Bytes, arguments: &[Bytes]) -> Result<(), String> {
-        let (ids, options) = counted(arguments, "ids", 1)?;
+        let (ids, options) = counted(arguments, "ids")?;
         for id in ids {
             let query = ["XPENDING".into(), key.clone(), group.clone(), id.clone(), id.clone(), "1".into()];
             let Value::Array(rows) = self.run(&query)? else { return Err(SYNTAX.into()) };

@@ -2,10 +2,12 @@
 //! unless an option says what to do with it; then it is reported.
 
 use consort_data::database::{self, describe};
+use consort_data::Item;
 use consort_data::script::functions::load_library;
+use consort_data::table::Entry;
 use consort_resp::{Escaped, Value};
 
-use super::database::{Database, Extra};
+use super::database::Database;
 use super::loader::Loader;
 use crate::restore::Dataset;
 
@@ -53,7 +55,6 @@ impl Loader {
             contents.module_data.clear();
         }
         let now_ms = contents.now_ms;
-        contents.databases.values_mut().try_for_each(|database| database.expire_fields(now_ms))?;
         let matters = |key: &[u8], expire_at_ms: Option<u64>| {
             expire_at_ms.is_none_or(|at_ms| at_ms > now_ms)
                 && (prefixes.is_empty()
@@ -66,11 +67,9 @@ impl Loader {
         for (number, other) in contents.databases.extract_if(.., fits) {
             all.absorb(number as u16, &other);
         }
-        let Database { table, extras } = all;
-        let extras_that_matter = || {
-            extras
-                .iter()
-                .filter(|(key, _)| table.get(key).is_some_and(|entry| matters(key, entry.expire_at_ms)))
+        let Database { table, other_types } = all;
+        let is_emptied = |entry: &Entry<'_>| {
+            entry.field_expiry_ms().is_some() && Item::from_entry(entry).at(now_ms, 0).is_none()
         };
 
         let mut errors = Vec::new();
@@ -81,23 +80,16 @@ impl Loader {
         };
         for (number, database) in &contents.databases {
             let entries = database.table.entries_from(0).map(|(_, entry)| entry);
-            let keys = entries.filter(|entry| matters(entry.key, entry.expire_at_ms));
+            let keys = entries.filter(|entry| matters(entry.key, entry.expire_at_ms) && !is_emptied(entry));
             let found =
                 summary(keys.map(|entry| format!("the key '{}' in database {number}", Escaped(entry.key))));
             let way_out = format!("database numbers end at 65534; restore it alone with --database {number}");
             report(found, choices.database.is_some(), "left out", &way_out);
         }
-        let expiring = extras_that_matter().filter(|(_, extra)| matches!(extra, Extra::FieldExpiries(_)));
-        let found = summary(expiring.map(|(key, _)| format!("the hash {} with field expiry", describe(key))));
-        let way_out = "--drop-field-expiry keeps the fields without their expiry";
-        report(found, choices.drop_field_expiry, "fields no longer expire", way_out);
-
-        let other_types = extras_that_matter().filter_map(|(key, extra)| match extra {
-            Extra::OtherType(description) => {
-                Some(format!("the key {}, which holds {description}", describe(key)))
-            }
-            Extra::FieldExpiries(_) => None,
-        });
+        let unsupported = other_types
+            .iter()
+            .filter(|(key, _)| table.get(key).is_some_and(|entry| matters(key, entry.expire_at_ms)))
+            .map(|(key, description)| format!("the key {}, which holds {description}", describe(key)));
         let mut refused_libraries = Vec::new();
         contents.libraries.retain(|name, text| {
             let Err(Value::Error(reason)) = load_library(text, true) else { return true };
@@ -105,7 +97,7 @@ impl Loader {
             false
         });
         for found in [
-            summary(other_types),
+            summary(unsupported),
             summary(contents.module_data.into_iter()),
             summary(refused_libraries.into_iter()),
         ] {
@@ -119,11 +111,21 @@ impl Loader {
         }
         let mut dataset = Dataset::default();
         dataset.libraries = contents.libraries;
-        for (_, entry) in table.entries_from(0) {
-            if !matches!(extras.get(entry.key), Some(Extra::OtherType(_))) {
+        let mut made_persistent = Vec::new();
+        for (_, entry) in table.entries_from(0).filter(|(_, entry)| !other_types.contains_key(entry.key)) {
+            if entry.field_expiry_ms().is_none() {
                 dataset.insert(entry.key, entry.value, entry.expire_at_ms);
+            } else if let Some(mut item) = Item::from_entry(&entry).at(now_ms, 0) {
+                if choices.drop_field_expiry && item.as_entry().field_expiry_ms().is_some() {
+                    made_persistent.extend(matters(entry.key, None).then_some(entry.key));
+                    item.drop_field_expiry();
+                }
+                dataset.insert(entry.key, item.as_entry().value, item.expire_at_ms);
             }
         }
+        let hashes =
+            made_persistent.iter().map(|key| format!("the hash {} with field expiry", describe(key)));
+        warnings.extend(summary(hashes).map(|found| format!("fields no longer expire: {found}")));
         Ok(Selected { dataset, time_ms: time_ms.filter(|_| undated.is_none()), warnings })
     }
 }

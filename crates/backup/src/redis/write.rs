@@ -48,6 +48,7 @@ pub fn write<'a>(
     let mut snapshot = Snapshot::begin(&mut buffer);
     snapshot.add_time(time_ms, &mut buffer);
     libraries.for_each(|text| snapshot.add_library(text, &mut buffer));
+    let mut has_field_expiry = false;
     for item in items {
         if has_disputed_length(item.as_entry().value) {
             written.warnings.push(format!(
@@ -57,7 +58,14 @@ pub fn write<'a>(
                 describe(&item.key)
             ));
         }
-        snapshot.add(&item.key, &item.dumped(), &mut buffer);
+        let dumped = item.dumped();
+        if dumped.has_field_expiry() && !std::mem::replace(&mut has_field_expiry, true) {
+            written.warnings.push(format!(
+                "only Redis 7.4 and later can load this file, because fields of the hash '{}' expire",
+                Escaped(&item.key)
+            ));
+        }
+        snapshot.add(&item.key, &dumped, &mut buffer);
         out.write_all(&buffer)?;
         written.keys += 1;
         written.bytes += buffer.len() as u64;

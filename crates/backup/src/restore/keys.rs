@@ -210,7 +210,7 @@ impl<'a> Loader<'a> {
                 }
                 Some(_) => (step(Step::Next), piece.operation(key, None)),
             });
-            let last = (step(Step::Last(digest)), Operation::Expire { key, expire_at_ms });
+            let last = (step(Step::Last(value.lasting_digest())), Operation::Expire { key, expire_at_ms });
             let operations: Vec<_> = next.chain([last]).collect();
             for (header, operation) in operations {
                 if self.send(link, header, [operation]).await?.is_some_and(|lost| !lost.is_empty()) {

@@ -1,12 +1,19 @@
 //! A packed run of elements. Each is a name and a value, both prefixed with a varint length.
 //!
-//! All functions except [`checked`] assume a well-formed run.
+//! A hash field that expires has a third varint after its name: its expiry plus 2^32, which no length reaches.
+//! [`Element`]s omit the expiry and [`Field`]s include it.
+//!
+//! All functions except [`checked`] and [`checked_fields`] assume a well-formed run.
 
 use bytes::BufMut;
 
 use super::Order;
 use crate::table::Malformed;
 use crate::varint::{self, Reader};
+
+const EXPIRY_BASE: u64 = 1 << 32;
+/// The latest expiry that Redis' formats can hold, in the year 10889.
+pub(crate) const MAX_FIELD_EXPIRY_MS: u64 = (1 << 48) - 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Element<'a> {
@@ -28,11 +35,76 @@ impl<'a> Element<'a> {
     }
 
     fn read(reader: &mut Reader<'a>) -> Self {
+        Field::read(reader).element()
+    }
+}
+
+/// An element with its expiry. Only the elements of hashes can have one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Field<'a> {
+    pub name: &'a [u8],
+    pub value: &'a [u8],
+    /// In wall-clock milliseconds; at most [`MAX_FIELD_EXPIRY_MS`].
+    pub expire_at_ms: Option<u64>,
+}
+
+impl<'a> From<Element<'a>> for Field<'a> {
+    fn from(Element { name, value }: Element<'a>) -> Self {
+        Field { name, value, expire_at_ms: None }
+    }
+}
+
+impl<'a> Field<'a> {
+    pub fn element(&self) -> Element<'a> {
+        Element { name: self.name, value: self.value }
+    }
+
+    pub fn is_expired(&self, now_ms: u64) -> bool {
+        self.expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
+    }
+
+    pub fn encoded_bytes(&self) -> usize {
+        self.element().encoded_bytes()
+            + self.expire_at_ms.map_or(0, |at_ms| varint::length(EXPIRY_BASE + at_ms))
+    }
+
+    pub fn write(&self, out: &mut impl BufMut) {
+        varint::put(out, self.name.len() as u64);
+        out.put_slice(self.name);
+        if let Some(at_ms) = self.expire_at_ms {
+            varint::put(out, EXPIRY_BASE + at_ms);
+        }
+        varint::put(out, self.value.len() as u64);
+        out.put_slice(self.value);
+    }
+
+    #[inline]
+    fn read(reader: &mut Reader<'a>) -> Self {
         #[cfg(test)]
         super::looked_at::record();
-        let mut block = || reader.block().expect("the run is well formed");
-        Element { name: block(), value: block() }
+        Field::try_read(reader).expect("the run is well formed")
     }
+
+    #[inline]
+    fn try_read(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+        let (name, number) = (reader.block()?, reader.varint()?);
+        match number.checked_sub(EXPIRY_BASE) {
+            None => Ok(Field { name, value: reader.take(number as usize)?, expire_at_ms: None }),
+            Some(at_ms) => {
+                Ok(Field { name, value: reader.block()?, expire_at_ms: Some(check_expiry(at_ms)?) })
+            }
+        }
+    }
+}
+
+pub(crate) fn check_expiry(at_ms: u64) -> Result<u64, Malformed> {
+    if at_ms <= MAX_FIELD_EXPIRY_MS { Ok(at_ms) } else { Err(Malformed("a field expiry out of range")) }
+}
+
+/// Like [`checked`], but accepts expiries.
+pub(crate) fn checked_fields(run: &[u8]) -> Result<Vec<Element<'_>>, Malformed> {
+    let mut reader = Reader::new(run);
+    std::iter::from_fn(|| (!reader.is_empty()).then(|| Ok(Field::try_read(&mut reader)?.element()))).collect()
 }
 
 /// Parses a run from an untrusted source.
@@ -48,6 +120,11 @@ pub(crate) fn checked(run: &[u8]) -> Result<Vec<Element<'_>>, Malformed> {
 pub(crate) fn elements(run: &[u8]) -> impl Iterator<Item = Element<'_>> {
     let mut reader = Reader::new(run);
     std::iter::from_fn(move || (!reader.is_empty()).then(|| Element::read(&mut reader)))
+}
+
+pub(crate) fn fields(run: &[u8]) -> impl Iterator<Item = Field<'_>> {
+    let mut reader = Reader::new(run);
+    std::iter::from_fn(move || (!reader.is_empty()).then(|| Field::read(&mut reader)))
 }
 
 /// Usually only the last element is needed, so the others are collected lazily.
@@ -68,12 +145,15 @@ pub(crate) fn reversed(run: &[u8]) -> impl Iterator<Item = Element<'_>> {
 }
 
 pub(crate) fn encodings(run: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let mut start = 0;
-    elements(run).map(move |element| {
-        let end = start + element.encoded_bytes();
-        let encoding = &run[start..end];
-        start = end;
-        encoding
+    encoded_fields(run).map(|(encoding, _)| encoding)
+}
+
+pub(crate) fn encoded_fields(run: &[u8]) -> impl Iterator<Item = (&[u8], Field<'_>)> {
+    let mut reader = Reader::new(run);
+    std::iter::from_fn(move || {
+        let rest = Some(reader.rest()).filter(|rest| !rest.is_empty())?;
+        let field = Field::read(&mut reader);
+        Some((&rest[..rest.len() - reader.remaining()], field))
     })
 }
 
@@ -113,11 +193,12 @@ pub(crate) fn find(run: &[u8], name: &[u8], order: Order) -> ElementSpan {
     }
 }
 
-pub(crate) fn get<'a>(run: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
-    elements(run).find(|element| element.name == name).map(|element| element.value)
+pub(crate) fn get<'a>(run: &'a [u8], name: &[u8]) -> Option<Field<'a>> {
+    fields(run).find(|field| field.name == name)
 }
 
-pub(crate) fn put(run: &mut Vec<u8>, span: ElementSpan, element: &Element<'_>) {
+pub(crate) fn put<'a>(run: &mut Vec<u8>, span: ElementSpan, element: impl Into<Field<'a>>) {
+    let element = element.into();
     let (old_bytes, new_bytes) = (span.end - span.start, element.encoded_bytes());
     let old_length = run.len();
     if new_bytes > old_bytes {

@@ -5,7 +5,7 @@
 //!
 //! | type | name | value |
 //! |---|---|---|
-//! | hash | the field | its value |
+//! | hash | the field | its value, and perhaps an [`expiry`] |
 //! | set | the member | empty |
 //! | sorted set | the member | its score (see [`score`]) |
 //! | list | its position (see [`position`]) | the item |
@@ -23,12 +23,13 @@
 //! Read `block` and `tree` next, then `view::collection`, which overlays pending writes.
 
 pub(crate) mod block;
+pub mod expiry;
 pub(crate) mod position;
 pub(crate) mod score;
 pub mod stream;
 mod tree;
 
-pub(crate) use block::Element;
+pub(crate) use block::{Element, Field};
 pub(crate) use tree::{Order, Tree};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
@@ -92,7 +93,8 @@ impl Kind {
     }
 
     pub(crate) fn check_content(self, content: &[u8]) -> Result<(), Malformed> {
-        let elements = block::checked(content)?;
+        let elements =
+            if self == Kind::Hash { block::checked_fields(content)? } else { block::checked(content)? };
         elements.iter().try_for_each(|element| self.check_element(element))?;
         self.check_names(&elements)
     }
@@ -157,9 +159,21 @@ impl<'a> CollectionRef<'a> {
     }
 
     pub(crate) fn get(&self, name: &[u8]) -> Option<&'a [u8]> {
+        self.field(name).map(|field| field.value)
+    }
+
+    pub(crate) fn field(&self, name: &[u8]) -> Option<Field<'a>> {
         match self.content {
             Content::Packed(bytes) => block::get(bytes, name),
-            Content::Tree(collection) => collection.elements.get(name),
+            Content::Tree(collection) => collection.elements.field(name),
+        }
+    }
+
+    /// In the order of [`CollectionRef::elements`].
+    pub(crate) fn fields(&self) -> Box<dyn Iterator<Item = Field<'a>> + 'a> {
+        match self.content {
+            Content::Packed(bytes) => Box::new(block::fields(bytes)),
+            Content::Tree(collection) => Box::new(collection.elements.blocks().flat_map(block::fields)),
         }
     }
 
@@ -187,11 +201,12 @@ impl<'a> CollectionRef<'a> {
         }
     }
 
-    /// The elements' total contribution to the table's digest under this key.
-    pub(crate) fn elements_digest(&self, key: &[u8]) -> Digest {
+    /// The elements' total contribution to the table's digest under this key, and the earliest expiry of a
+    /// field. Every write needs both, so they are computed in one pass.
+    pub(crate) fn summary(&self, key: &[u8]) -> (Digest, Option<u64>) {
         match self.content {
-            Content::Packed(bytes) => digest_of_packed(digest_seed(key), bytes),
-            Content::Tree(collection) => collection.digest,
+            Content::Packed(bytes) => summary_of_packed(digest_seed(key), bytes),
+            Content::Tree(collection) => (collection.digest, self.first_field_expiry_ms()),
         }
     }
 }
@@ -199,8 +214,7 @@ impl<'a> CollectionRef<'a> {
 impl PartialEq for CollectionRef<'_> {
     fn eq(&self, other: &Self) -> bool {
         let sorted = |collection: &Self| {
-            let mut elements: Vec<_> =
-                collection.elements().map(|element| (element.name, element.value)).collect();
+            let mut elements: Vec<_> = collection.fields().collect();
             elements.sort_unstable();
             elements
         };
@@ -215,8 +229,13 @@ fn digest_seed(key: &[u8]) -> u64 {
     xxh3_64(key)
 }
 
-fn digest_of_packed(seed: u64, bytes: &[u8]) -> Digest {
-    block::encodings(bytes).fold(0, |sum: Digest, piece| sum.wrapping_add(xxh3_128_with_seed(piece, seed)))
+fn summary_of_packed(seed: u64, bytes: &[u8]) -> (Digest, Option<u64>) {
+    let (mut digest, mut first_ms): (Digest, _) = (0, u64::MAX);
+    for (piece, field) in block::encoded_fields(bytes) {
+        digest = digest.wrapping_add(xxh3_128_with_seed(piece, seed));
+        first_ms = field.expire_at_ms.map_or(first_ms, |at_ms| at_ms.min(first_ms));
+    }
+    (digest, (first_ms != u64::MAX).then_some(first_ms))
 }
 
 #[derive(Debug)]
@@ -225,6 +244,8 @@ pub(crate) struct Collection {
     elements: Tree,
     /// A sorted set's members by score (see [`score::rank_name`]).
     by_score: Option<Tree>,
+    /// A hash's expiring fields by time (see [`expiry::index_name`]); `None` if there are none.
+    by_expiry: Option<Box<Tree>>,
     seed: u64,
     digest: Digest,
 }
@@ -235,12 +256,13 @@ impl Collection {
             kind,
             elements: Tree::new(kind.order()),
             by_score: None,
+            by_expiry: None,
             seed: digest_seed(key),
             digest: 0,
         };
-        for element in content.elements() {
-            collection.elements.push(&element);
-            collection.index_element(element.name, element.value);
+        for field in content.fields() {
+            collection.elements.push(field);
+            collection.index_element(field);
         }
         if kind == Kind::SortedSet {
             // Sort first, so that building the index only appends.
@@ -249,7 +271,7 @@ impl Collection {
             let mut names: Vec<_> = content.elements().map(rank_name).collect();
             names.sort_unstable();
             let by_score = collection.by_score.insert(Tree::new(Order::ByName));
-            names.iter().for_each(|name| by_score.push(&Element { name, value: b"" }));
+            names.iter().for_each(|name| by_score.push(Element { name, value: b"" }));
         }
         collection
     }
@@ -263,29 +285,47 @@ impl Collection {
     }
 
     pub fn set(&mut self, name: &[u8], value: &[u8]) {
-        if let Some(old) = self.elements.set(name, value) {
-            self.unindex_element(name, &old);
-        }
-        self.index_element(name, value);
+        self.set_field(Element { name, value }.into());
     }
 
-    fn index_element(&mut self, name: &[u8], value: &[u8]) {
-        if let Some(by_score) = &mut self.by_score {
-            by_score.set(&score::rank_name(score::of_value(value), name), b"");
+    pub fn set_field(&mut self, field: Field<'_>) {
+        let expire_at_ms = self.expiry_of(field.name);
+        if let Some(old) = self.elements.set_field(field) {
+            self.unindex_element(Field { value: &old, expire_at_ms, ..field });
         }
-        self.digest = self.digest.wrapping_add(self.element_digest(name, value));
+        self.index_element(field);
     }
 
-    fn unindex_element(&mut self, name: &[u8], old: &[u8]) {
+    fn expiry_of(&self, name: &[u8]) -> Option<u64> {
+        self.by_expiry.as_ref().and_then(|_| self.elements.field(name)?.expire_at_ms)
+    }
+
+    fn index_element(&mut self, field: Field<'_>) {
         if let Some(by_score) = &mut self.by_score {
-            by_score.remove(&score::rank_name(score::of_value(old), name));
+            by_score.set(&score::rank_name(score::of_value(field.value), field.name), b"");
         }
-        self.digest = self.digest.wrapping_sub(self.element_digest(name, old));
+        if let Some(at_ms) = field.expire_at_ms {
+            let by_expiry = self.by_expiry.get_or_insert_with(|| Box::new(Tree::new(Order::ByName)));
+            by_expiry.set(&expiry::index_name(at_ms, field.name), b"");
+        }
+        self.digest = self.digest.wrapping_add(self.element_digest(field));
+    }
+
+    fn unindex_element(&mut self, old: Field<'_>) {
+        if let Some(by_score) = &mut self.by_score {
+            by_score.remove(&score::rank_name(score::of_value(old.value), old.name));
+        }
+        if let (Some(by_expiry), Some(at_ms)) = (&mut self.by_expiry, old.expire_at_ms) {
+            by_expiry.remove(&expiry::index_name(at_ms, old.name));
+            self.by_expiry.take_if(|by_expiry| by_expiry.len() == 0);
+        }
+        self.digest = self.digest.wrapping_sub(self.element_digest(old));
     }
 
     pub fn remove(&mut self, name: &[u8]) {
+        let expire_at_ms = self.expiry_of(name);
         if let Some(old) = self.elements.remove(name) {
-            self.unindex_element(name, &old);
+            self.unindex_element(Field { name, value: &old, expire_at_ms });
         }
     }
 
@@ -301,11 +341,12 @@ impl Collection {
         size_of::<Self>()
             + self.elements.memory_bytes()
             + self.by_score.as_ref().map_or(0, Tree::memory_bytes)
+            + self.by_expiry.as_deref().map_or(0, Tree::memory_bytes)
     }
 
-    fn element_digest(&self, name: &[u8], value: &[u8]) -> Digest {
-        let mut piece = Vec::with_capacity(Element { name, value }.encoded_bytes());
-        Element { name, value }.write(&mut piece);
+    fn element_digest(&self, field: Field<'_>) -> Digest {
+        let mut piece = Vec::with_capacity(field.encoded_bytes());
+        field.write(&mut piece);
         xxh3_128_with_seed(&piece, self.seed)
     }
 }

@@ -90,7 +90,7 @@ proptest! {
             prop_assert_eq!(span.exists(), model.contains_key(name));
             match value {
                 Some(value) => {
-                    block::put(&mut run, span, &Element { name, value });
+                    block::put(&mut run, span, Element { name, value });
                     model.insert(name.clone(), value.clone());
                 }
                 None => {
@@ -98,7 +98,7 @@ proptest! {
                     model.remove(name);
                 }
             }
-            prop_assert_eq!(block::get(&run, name), value.as_deref());
+            prop_assert_eq!(block::get(&run, name).map(|field| field.value), value.as_deref());
         }
         let mut all: Vec<_> = block::elements(&run).map(|e| (e.name.to_vec(), e.value.to_vec())).collect();
         if !by_name {
@@ -144,8 +144,8 @@ fn digests_depend_on_the_content_alone() {
     let (one, other) = (tree(b"k", &one), tree(b"k", &other));
     let packed = CollectionRef::packed(Kind::Hash, &packed);
     assert_eq!(one.digest, other.digest);
-    assert_eq!(one.digest, packed.elements_digest(b"k"));
-    assert_ne!(one.digest, packed.elements_digest(b"another"));
+    assert_eq!(one.digest, packed.summary(b"k").0);
+    assert_ne!(one.digest, packed.summary(b"another").0);
     assert_eq!(one.as_ref(), packed);
     let mut content = Vec::new();
     one.as_ref().write_content(&mut content);

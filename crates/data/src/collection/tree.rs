@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::block::{self, Element, ElementSpan};
+use super::block::{self, Element, ElementSpan, Field};
 
 const SPLIT_BYTES: usize = 1536;
 
@@ -81,26 +81,36 @@ impl Tree {
     }
 
     pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
+        self.field(name).map(|field| field.value)
+    }
+
+    pub fn field(&self, name: &[u8]) -> Option<Field<'_>> {
         block::get(&self.runs[self.find_run(name)], name)
     }
 
     /// Returns the previous value.
     pub fn set(&mut self, name: &[u8], value: &[u8]) -> Option<Vec<u8>> {
-        let run_index = self.find_run(name);
-        let span = block::find(&self.runs[run_index], name, self.order);
+        self.set_field(Element { name, value }.into())
+    }
+
+    /// Returns the previous value.
+    pub fn set_field(&mut self, field: Field<'_>) -> Option<Vec<u8>> {
+        let run_index = self.find_run(field.name);
+        let span = block::find(&self.runs[run_index], field.name, self.order);
         let old = span.exists().then(|| self.runs[run_index][span.value..span.end].to_vec());
-        self.put(run_index, span, &Element { name, value });
+        self.put(run_index, span, field);
         old
     }
 
     /// The element must be new, and in name order sort after all others.
-    pub fn push(&mut self, element: &Element<'_>) {
+    pub fn push<'a>(&mut self, element: impl Into<Field<'a>>) {
+        let element = element.into();
         let run_index = self.find_run(element.name);
         let (index, end) = (self.counts[run_index] as usize, self.runs[run_index].len());
         self.put(run_index, ElementSpan { index, start: end, end, value: end }, element);
     }
 
-    fn put(&mut self, run_index: usize, span: ElementSpan, element: &Element<'_>) {
+    fn put(&mut self, run_index: usize, span: ElementSpan, element: Field<'_>) {
         let before = self.runs[run_index].len();
         block::put(&mut self.runs[run_index], span, element);
         self.bytes = self.bytes + self.runs[run_index].len() - before;
@@ -177,11 +187,11 @@ impl Tree {
     }
 
     /// The elements of one run with hashes from `rank` on, and the next run's start (`None` at the end).
-    pub fn run_from(&self, rank: u64) -> (impl Iterator<Item = Element<'_>>, Option<u64>) {
+    pub fn run_from(&self, rank: u64) -> (impl Iterator<Item = Field<'_>>, Option<u64>) {
         let run_index = self.starts.partition_point(|&start| start <= rank).saturating_sub(1);
         let order = self.order;
-        let run = block::elements(&self.runs[run_index])
-            .filter(move |element| order.sort_key(element.name) >= rank);
+        let run =
+            block::fields(&self.runs[run_index]).filter(move |element| order.sort_key(element.name) >= rank);
         (run, self.starts.get(run_index + 1).copied())
     }
 
@@ -202,7 +212,7 @@ impl Tree {
         let mut rank = Order::ByName.sort_key(cursor);
         loop {
             let (run, next) = self.run_from(rank);
-            run.for_each(|element| element.write(&mut part));
+            run.for_each(|field| field.write(&mut part));
             match next {
                 Some(next) if part.len() < max_bytes => rank = next,
                 next => return (part, next.map(|next| next.to_be_bytes().to_vec())),

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use super::{integer, is_word};
-use crate::collection::{Element as CollectionElement, Kind, score};
+use crate::collection::{Field, Kind, score};
 use crate::context::Context;
 use crate::crdt::view::value_of;
 use crate::crdt::{Conflict, CrdtKind, Dot, Element, HybridTime, MergedTable, Version, bounded};
@@ -25,6 +25,21 @@ fn element_name(arguments: &[Bytes], field: usize) -> (CrdtKind, Bytes) {
     match arguments.get(field) {
         Some(field) => (CrdtKind::Hash, field.clone()),
         None => (CrdtKind::String, Bytes::new()),
+    }
+}
+
+/// Absent if the key or the field has expired.
+fn live_element(
+    table: &MergedTable,
+    found: Option<&Found<'_>>,
+    key: &[u8],
+    crdt_kind: CrdtKind,
+    name: &[u8],
+) -> Element {
+    match found {
+        Some(Found::Collection(hash)) if hash.is_hidden(name) => Element::default(),
+        Some(_) => table.element(key, crdt_kind, name),
+        None => Element::default(),
     }
 }
 
@@ -52,10 +67,8 @@ fn stamp(dot: Dot, time: HybridTime) -> [(Value, Value); 4] {
 pub(crate) fn siblings(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let table = context.merged().ok_or(NOT_MERGED)?;
     let (crdt_kind, name) = element_name(arguments, 2);
-    let element = match context.find(&arguments[1]) {
-        Some(_) => table.element(&arguments[1], crdt_kind, &name),
-        None => Element::default(),
-    };
+    let found = context.find(&arguments[1]);
+    let element = live_element(table, found.as_ref(), &arguments[1], crdt_kind, &name);
     let mut versions: Vec<_> = element.versions().iter().collect();
     versions.sort_by_key(|version| std::cmp::Reverse((version.time, version.dot)));
     let shown = |element: &Element| {
@@ -96,7 +109,7 @@ pub(crate) fn resolve(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
     let (key, seen, value) = (&arguments[1], &arguments[2], &arguments[3]);
     let (crdt_kind, name) = element_name(arguments, 4);
     let found = context.find(key);
-    let element = if found.is_some() { table.element(key, crdt_kind, &name) } else { Element::default() };
+    let element = live_element(table, found.as_ref(), key, crdt_kind, &name);
     if context_of(&element).as_bytes() != &seen[..] {
         return Err(CHANGED);
     }
@@ -104,7 +117,7 @@ pub(crate) fn resolve(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
     Ok(Value::OK)
 }
 
-/// Overwrites a value, preserving the key's expiry.
+/// Overwrites a value, preserving the expiry of the key and the field.
 fn put(
     context: &mut Context<'_>,
     found: Option<Found<'_>>,
@@ -123,11 +136,12 @@ fn put(
             {
                 return Err(errors::WRONG_TYPE);
             }
-            let is_new = match &found {
-                Some(Found::Collection(found)) => found.get(name).is_none(),
-                _ => true,
+            let before = match &found {
+                Some(Found::Collection(found)) => found.field(name),
+                _ => None,
             };
-            context.set_element(key, kind, CollectionElement { name, value }, is_new);
+            let expire_at_ms = before.and_then(|before| before.expire_at_ms);
+            context.set_element(key, kind, Field { name, value, expire_at_ms }, before.is_none());
         }
         _ => return Err(errors::WRONG_TYPE),
     }

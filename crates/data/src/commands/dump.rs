@@ -4,7 +4,7 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use super::{hyperloglog, integer, is_word, list};
-use crate::collection::Kind;
+use crate::collection::{Kind, expiry};
 use crate::context::Context;
 use crate::rdb::Restored;
 use crate::view::{Found, FoundString};
@@ -14,7 +14,7 @@ pub(crate) fn dump(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Val
     let Some(found) = context.find(&arguments[1]) else { return Ok(Value::Null) };
     let joined = hyperloglog::joined(context, &arguments[1], &found);
     let found = joined.as_ref().map_or(found, |joined| Found::String(FoundString::new(joined, None)));
-    Ok(Value::bulk(rdb::write(&found)))
+    Ok(Value::bulk(rdb::write(&found, context.ahead_ms)))
 }
 
 pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -28,7 +28,13 @@ pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
     if ttl_ms < 0 {
         return Err(errors::NEGATIVE_TTL);
     }
-    let restored = rdb::read(bytes, list::positions(context))?;
+    let mut restored = rdb::read(bytes, list::positions(context))?;
+    if let Restored::Collection(Kind::Hash, content) = &mut restored
+        && expiry::has_field_expiry(content)
+    {
+        context.check_field_expiry()?;
+        *content = context.live_fields(content);
+    }
     if context.merges() && matches!(restored, Restored::Collection(Kind::Stream, _)) {
         return Err(errors::NO_MERGED_STREAMS);
     }
@@ -36,7 +42,8 @@ pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
     let end_ms =
         ttl_ms.checked_add(start_ms as i64).ok_or_else(|| errors::invalid_expire_time(context.name))?;
     let expire_at_ms = (ttl_ms > 0).then_some(end_ms as u64);
-    if expire_at_ms.is_some_and(|at_ms| context.has_passed(at_ms)) {
+    let is_empty = matches!(&restored, Restored::Collection(_, content) if content.is_empty());
+    if is_empty || expire_at_ms.is_some_and(|at_ms| context.has_passed(at_ms)) {
         if exists {
             context.delete(key);
         }

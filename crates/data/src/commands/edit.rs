@@ -7,7 +7,7 @@ use consort_resp::Value;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::collection::{Element, End, Kind, Order};
+use crate::collection::{Element, End, Field, Kind, Order};
 use crate::context::{Context, Increment, MAX_BYTES};
 use crate::errors;
 use crate::number::Decimal;
@@ -21,6 +21,7 @@ pub(super) struct Edit<'a, 'k> {
     changes: Vec<Change<'a>>,
     /// The hash of each name and its index in `changes`; empty while there are few changes.
     by_name: HashTable<(u64, usize)>,
+    /// Includes the expired fields of a hash.
     len: usize,
 }
 
@@ -32,6 +33,16 @@ struct Change<'a> {
     at_end: Option<End>,
     /// For an increment: the amount.
     added: Option<Decimal>,
+    /// The expiry of a hash field before and after the change.
+    expiry: (Option<u64>, Option<u64>),
+    /// Whether only the expiry was set.
+    keeps_value: bool,
+}
+
+impl<'a> Change<'a> {
+    fn new(name: Bytes, before: Option<&'a [u8]>, after: Option<Bytes>) -> Self {
+        Change { name, before, after, at_end: None, added: None, expiry: (None, None), keeps_value: true }
+    }
 }
 
 /// The minimum encoded size of an element removal, excluding the key.
@@ -41,7 +52,7 @@ const LINEAR_SEARCH_MAX: usize = 8;
 impl<'a, 'k> Edit<'a, 'k> {
     pub fn open(context: &mut Context<'a>, key: &'k Bytes, kind: Kind) -> Result<Self, Value> {
         let found = context.collection(key, kind)?;
-        let len = found.as_ref().map_or(0, FoundCollection::len);
+        let len = found.as_ref().map_or(0, FoundCollection::stored_len);
         Ok(Edit { key, kind, found, changes: Vec::new(), by_name: HashTable::new(), len })
     }
 
@@ -54,7 +65,7 @@ impl<'a, 'k> Edit<'a, 'k> {
         self.found.as_ref()
     }
 
-    /// Includes buffered changes.
+    /// Includes buffered changes, and the expired fields of a hash.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -63,31 +74,47 @@ impl<'a, 'k> Edit<'a, 'k> {
     pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
         match self.index_of(name) {
             Some(index) => self.changes[index].after.as_deref(),
-            None => self.before(name),
+            None => self.before(name).map(|field| field.value),
         }
     }
 
-    /// Returns true if the element is new.
+    /// The expiry of a hash field; `None` if there is no such field. Includes buffered changes.
+    pub fn expiry(&self, name: &[u8]) -> Option<Option<u64>> {
+        match self.index_of(name).map(|index| &self.changes[index]) {
+            Some(change) => change.after.as_ref().map(|_| change.expiry.1),
+            None => Some(self.before(name)?.expire_at_ms),
+        }
+    }
+
+    /// The hash field must exist.
+    pub fn set_expiry(&mut self, name: Bytes, expire_at_ms: Option<u64>) {
+        let index = self.change_index(name);
+        self.changes[index].expiry.1 = expire_at_ms;
+    }
+
+    /// Removes a hash field's expiry. Returns true if the element is new.
     pub fn set(&mut self, name: Bytes, value: Bytes) -> bool {
         let index = self.change_index(name);
         let change = &mut self.changes[index];
         let is_new = change.after.is_none();
         self.len += usize::from(is_new);
-        change.after = Some(value);
+        (change.after, change.expiry.1, change.keeps_value) = (Some(value), None, false);
         is_new
     }
 
+    /// Keeps a hash field's expiry.
     pub fn increase(&mut self, name: Bytes, value: Bytes, amount: Decimal) {
         self.set(name.clone(), value);
         if let Some(index) = self.index_of(&name) {
-            self.changes[index].added = Some(amount);
+            let change = &mut self.changes[index];
+            (change.added, change.expiry.1) = (Some(amount), change.expiry.0);
         }
     }
 
     /// The element must not exist.
     pub fn add(&mut self, name: Bytes, value: Bytes) {
         self.len += 1;
-        self.push_change(Change { name, before: None, after: Some(value), at_end: None, added: None });
+        self.push_change(Change { keeps_value: false, ..Change::new(name, None, Some(value)) });
     }
 
     /// Returns true if the element existed.
@@ -102,7 +129,7 @@ impl<'a, 'k> Edit<'a, 'k> {
     pub fn remove_existing(&mut self, name: &[u8], value: &'a [u8], at_end: Option<End>) {
         self.len -= 1;
         let name = Bytes::copy_from_slice(name);
-        self.push_change(Change { name, before: Some(value), after: None, at_end, added: None });
+        self.push_change(Change { at_end, ..Change::new(name, Some(value), None) });
     }
 
     /// Deletes the key if it became empty. Fails if an increment or the collection is too large.
@@ -117,7 +144,8 @@ impl<'a, 'k> Edit<'a, 'k> {
             return Err(errors::COLLECTION_TOO_LARGE);
         }
         // In a merged keyspace the key may also hold a hidden value of another type, which must survive.
-        if self.len == 0 && !context.merged().is_some_and(|table| table.holds_several_types(self.key)) {
+        if self.leaves_nothing() && !context.merged().is_some_and(|table| table.holds_several_types(self.key))
+        {
             if self.found.is_some() {
                 context.delete(self.key);
             }
@@ -127,6 +155,7 @@ impl<'a, 'k> Edit<'a, 'k> {
         if let Some(found) = &self.found
             && removed_count > self.len
             && !merges
+            && !found.may_expire_fields()
             && try_rewrite(
                 context,
                 self.key,
@@ -138,15 +167,17 @@ impl<'a, 'k> Edit<'a, 'k> {
             return Ok(());
         }
         // A merged keyspace writes even an unchanged value, so that it wins over a concurrent removal.
-        let needs_write = |before: &Option<&[u8]>, after: &Bytes| merges || *before != Some(&after[..]);
-        for Change { name, before, after, added, .. } in &self.changes {
-            let Some(value) = after.as_ref().filter(|value| needs_write(before, value)) else { continue };
+        for Change { name, before, after, added, expiry, keeps_value, .. } in &self.changes {
+            let needs_write = |value: &&Bytes| merges || *before != Some(&value[..]) || expiry.0 != expiry.1;
+            let Some(value) = after.as_ref().filter(needs_write) else { continue };
             let (kind, is_new) = (self.kind, before.is_none());
+            let field = Field { name, value, expire_at_ms: expiry.1 };
             match *added {
-                None => context.set_element(self.key, kind, Element { name, value }, is_new),
+                None if *keeps_value => context.set_field_expiry(self.key, field),
+                None => context.set_element(self.key, kind, field, is_new),
                 Some(amount) => {
                     let increment = Increment { kind: Some(kind), name, value, amount, is_new };
-                    context.increase(self.key, increment, None)?;
+                    context.increase(self.key, increment, expiry.1)?;
                 }
             }
         }
@@ -156,6 +187,16 @@ impl<'a, 'k> Edit<'a, 'k> {
             }
         }
         Ok(())
+    }
+
+    fn leaves_nothing(&self) -> bool {
+        match self.found.as_ref().filter(|found| found.hides_fields()) {
+            Some(found) => {
+                self.changes.iter().all(|change| change.after.is_none())
+                    && found.has_at_most(self.removed_count())
+            }
+            None => self.len == 0,
+        }
     }
 
     fn removed_count(&self) -> usize {
@@ -176,8 +217,8 @@ impl<'a, 'k> Edit<'a, 'k> {
         resulting_elements
     }
 
-    fn before(&self, name: &[u8]) -> Option<&'a [u8]> {
-        self.found.as_ref()?.get(name)
+    fn before(&self, name: &[u8]) -> Option<Field<'a>> {
+        self.found.as_ref()?.field(name)
     }
 
     fn index_of(&self, name: &[u8]) -> Option<usize> {
@@ -196,9 +237,11 @@ impl<'a, 'k> Edit<'a, 'k> {
         if let Some(index) = self.index_of(&name) {
             return index;
         }
-        let before = self.before(&name);
-        let after = before.map(Bytes::copy_from_slice);
-        self.push_change(Change { name, before, after, at_end: None, added: None })
+        let field = self.before(&name);
+        let (before, expire_at_ms) =
+            (field.map(|field| field.value), field.and_then(|field| field.expire_at_ms));
+        let change = Change::new(name, before, before.map(Bytes::copy_from_slice));
+        self.push_change(Change { expiry: (expire_at_ms, expire_at_ms), ..change })
     }
 
     fn push_change(&mut self, change: Change<'a>) -> usize {

@@ -8,7 +8,7 @@ use crate::context::Context;
 use crate::errors;
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Conditions {
+pub(super) struct Conditions {
     nx: bool,
     xx: bool,
     gt: bool,
@@ -16,7 +16,7 @@ struct Conditions {
 }
 
 impl Conditions {
-    fn parse(options: &[Bytes]) -> Result<Self, Value> {
+    pub fn parse(options: &[Bytes]) -> Result<Self, Value> {
         let mut conditions = Conditions::default();
         for option in options {
             match () {
@@ -38,7 +38,7 @@ impl Conditions {
     }
 
     /// No expiry counts as later than any other.
-    fn allow(&self, old_ms: Option<u64>, new_ms: i64) -> bool {
+    pub fn allow(&self, old_ms: Option<u64>, new_ms: i64) -> bool {
         let old = old_ms.map_or(i64::MAX, |at_ms| at_ms as i64);
         !(self.nx && old_ms.is_some()
             || self.xx && old_ms.is_none()

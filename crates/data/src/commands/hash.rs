@@ -70,15 +70,8 @@ pub(crate) fn hdel(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
 /// `HGETDEL key FIELDS count field ...`
 pub(crate) fn hgetdel(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let mut hash = Edit::open(context, &arguments[1], Kind::Hash)?;
-    if !is_word(&arguments[2], "FIELDS") {
-        return Err(errors::FIELDS_MISSING);
-    }
-    let count = parse_integer(&arguments[3]).filter(|count| *count > 0).ok_or(errors::FIELDS_POSITIVE)?;
-    if usize::try_from(count) != Ok(arguments.len() - 4) {
-        return Err(errors::FIELDS_COUNT);
-    }
     let mut values = Vec::new();
-    for name in &arguments[4..] {
+    for name in counted_fields(arguments)? {
         values.push(hash.get(name).map_or(Value::Null, bulk));
         hash.remove(name.clone());
     }
@@ -86,6 +79,16 @@ pub(crate) fn hgetdel(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
         hash.finish(context)?;
     }
     Ok(Value::Array(values))
+}
+
+/// The fields of `<command> key FIELDS count field ...`.
+pub(super) fn counted_fields(arguments: &[Bytes]) -> Result<&[Bytes]> {
+    if !is_word(&arguments[2], "FIELDS") {
+        return Err(errors::FIELDS_MISSING);
+    }
+    let count = parse_integer(&arguments[3]).filter(|count| *count > 0).ok_or(errors::FIELDS_POSITIVE)?;
+    let fields = &arguments[4..];
+    if usize::try_from(count) == Ok(fields.len()) { Ok(fields) } else { Err(errors::FIELDS_COUNT) }
 }
 
 pub(crate) fn hexists(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {

@@ -114,7 +114,13 @@ fn encoding_of_collection(collection: &FoundCollection<'_>) -> &'static str {
             });
             if is_packed { "listpack" } else { "quicklist" }
         }
-        Kind::Hash if fits_listpack(HASH_LISTPACK_ELEMENTS) => "listpack",
+        Kind::Hash if fits_listpack(HASH_LISTPACK_ELEMENTS) => {
+            if collection.may_expire_fields() {
+                "listpackex"
+            } else {
+                "listpack"
+            }
+        }
         Kind::SortedSet if fits_listpack(LISTPACK_ELEMENTS) => "listpack",
         Kind::Set
             if collection.len() <= INTSET_ELEMENTS

@@ -37,6 +37,7 @@ pub(crate) mod expire;
 pub(crate) mod expiring;
 pub(crate) mod geo;
 pub(crate) mod hash;
+pub(crate) mod hash_expiry;
 pub(crate) mod hyperloglog;
 pub(crate) mod increx;
 pub(crate) mod inspect;

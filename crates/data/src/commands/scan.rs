@@ -60,13 +60,19 @@ struct Options<'a> {
     pattern: Option<Pattern>,
     count: usize,
     type_name: Option<&'a Bytes>,
+    omits_values: bool,
 }
 
 impl<'a> Options<'a> {
-    fn parse(arguments: &'a [Bytes]) -> Result<Self, Value> {
-        let mut options = Options { pattern: None, count: 10, type_name: None };
-        for pair in arguments.chunks(2) {
-            let [word, value] = pair else { return Err(errors::SYNTAX) };
+    fn parse(arguments: &'a [Bytes], is_hash: bool) -> Result<Self, Value> {
+        let mut options = Options { pattern: None, count: 10, type_name: None, omits_values: false };
+        let mut rest = arguments.iter();
+        while let Some(word) = rest.next() {
+            if is_word(word, "NOVALUES") {
+                options.omits_values = if is_hash { true } else { return Err(errors::NO_VALUES) };
+                continue;
+            }
+            let value = rest.next().ok_or(errors::SYNTAX)?;
             match () {
                 () if is_word(word, "MATCH") => options.pattern = Some(Pattern::parse(value)?),
                 () if is_word(word, "TYPE") => options.type_name = Some(value),
@@ -94,7 +100,7 @@ pub(crate) fn count_of(arguments: &[Bytes]) -> Result<usize, Value> {
 
 pub(crate) fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let (KeyLocation { keyspace, .. }, from) = parse_cursor(&arguments[1])?;
-    let options = Options::parse(&arguments[2..])?;
+    let options = Options::parse(&arguments[2..], false)?;
     let mut keys = Vec::new();
     let mut next = cursor_after(keyspace, context.slots().1);
     let mut last = None;
@@ -195,7 +201,7 @@ pub(super) fn element_scan(
     let Some(found) = found else {
         return Ok(Value::Array(vec![Value::bulk("0"), Value::Array(Vec::new())]));
     };
-    let options = Options::parse(&arguments[3..])?;
+    let options = Options::parse(&arguments[3..], kind == Kind::Hash)?;
     if options.type_name.is_some() {
         return Err(errors::SYNTAX);
     }
@@ -203,7 +209,10 @@ pub(super) fn element_scan(
     let mut out = Vec::new();
     for element in elements {
         if options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name)) {
-            put(element, &mut out);
+            match options.omits_values {
+                true => out.push(Value::Bulk(Bytes::copy_from_slice(element.name))),
+                false => put(element, &mut out),
+            }
         }
     }
     Ok(Value::Array(vec![Value::bulk(next.to_string()), Value::Array(out)]))

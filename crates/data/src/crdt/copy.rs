@@ -12,8 +12,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::table::{MergedTable, check};
 use super::view::{Scratch, visible_kind, visible_value};
-use super::{CrdtKind, Element, element};
-use crate::collection;
+use super::{CrdtKind, Element, element, field_expiry};
+use crate::collection::{CollectionRef, Field};
 use crate::commands::hyperloglog;
 use crate::entry::ValueRef;
 use crate::item::{Item, ItemValue};
@@ -103,7 +103,8 @@ impl MergedTable {
         let is_visible = |crdt_kind, key| visible_kind(self, key).is_some_and(|(kind, _)| kind == crdt_kind);
         Ok(stored.filter(move |(crdt_kind, entry)| is_visible(*crdt_kind, entry.key)).filter_map(
             move |(crdt_kind, entry)| {
-                let value = visible_item_value(crdt_kind, entry.value)?;
+                let expiries = self.field_expiries(entry.key).filter(|_| crdt_kind == CrdtKind::Hash);
+                let value = visible_item_value(crdt_kind, entry.value, expiries)?;
                 let expire_at_ms = self.visible_expire_at_ms(entry.key, now_ms);
                 Some(Item { key: entry.key_bytes(), value, expire_at_ms })
             },
@@ -111,7 +112,11 @@ impl MergedTable {
     }
 }
 
-fn visible_item_value(crdt_kind: CrdtKind, value: ValueRef<'_>) -> Option<ItemValue> {
+fn visible_item_value(
+    crdt_kind: CrdtKind,
+    value: ValueRef<'_>,
+    field_expiries: Option<CollectionRef<'_>>,
+) -> Option<ItemValue> {
     match value {
         ValueRef::String(bytes) => {
             let scratch = Scratch::default();
@@ -129,7 +134,9 @@ fn visible_item_value(crdt_kind: CrdtKind, value: ValueRef<'_>) -> Option<ItemVa
             for element in stored.elements() {
                 let scratch = Scratch::default();
                 let value = visible_value(crdt_kind, element.value, &scratch);
-                collection::Element { name: element.name, value }.write(&mut content);
+                let expiry = field_expiries.and_then(|expiries| expiries.get(element.name));
+                let expire_at_ms = expiry.and_then(|expiry| field_expiry::deadline(expiry, element.value));
+                Field { name: element.name, value, expire_at_ms }.write(&mut content);
             }
             Some(ItemValue::Collection(crdt_kind.kind()?, content.into()))
         }

@@ -405,6 +405,8 @@ pub(super) enum Fault {
     /// An increment that arrives after a concurrent removal resurrects all earlier increments.
     FloorForgotten,
     AddedTwice,
+    /// A field's expiry also applies to a value that was written concurrently.
+    FieldExpiryUnbound,
     EscrowDuplicated,
     /// A delta omits an entry that a later entry overwrites, even if the later one had not observed it.
     DeltaDropsUnobserved,

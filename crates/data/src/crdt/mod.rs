@@ -34,6 +34,7 @@ mod delta;
 mod delta_apply;
 mod delta_codec;
 pub mod element;
+pub(crate) mod field_expiry;
 mod prepare;
 mod table;
 mod vector;
@@ -45,7 +46,7 @@ pub use delta::{Delta, DeltaCursor, DeltaEntry, DeltaGarbage};
 pub use delta_apply::{AmbiguousIncrement, ChunkWriter, DeltaChunk, resolve, resolve_chunks};
 pub use delta_codec::DeltaEntryWriter;
 pub use element::{Contribution, CounterIncrement, Element, HybridTime, ObservedContribution, Version};
-pub use prepare::{Prepared, purge_changes};
+pub use prepare::{Prepared, purge_changes, purge_field_changes};
 pub use table::MergedTable;
 pub use vector::{Dot, VersionVector};
 
@@ -68,11 +69,13 @@ pub enum CrdtKind {
     Expiry = 5,
     /// Escrow granted to the replica whose id is the element's name (see [`bounded`]).
     Escrow = 6,
+    /// The expiry of the hash field with the same name (see [`field_expiry`]). Needs cluster version 2.
+    FieldExpiry = 7,
 }
 
 impl CrdtKind {
     /// In numeric order.
-    pub const ALL: [CrdtKind; 7] = [
+    pub const ALL: [CrdtKind; 8] = [
         CrdtKind::String,
         CrdtKind::Hash,
         CrdtKind::Set,
@@ -80,6 +83,7 @@ impl CrdtKind {
         CrdtKind::SortedSet,
         CrdtKind::Expiry,
         CrdtKind::Escrow,
+        CrdtKind::FieldExpiry,
     ];
     /// The kinds that can be a key's visible type.
     pub(crate) const VISIBLE: [CrdtKind; 5] =
@@ -89,7 +93,7 @@ impl CrdtKind {
         let fits = match self {
             CrdtKind::String | CrdtKind::Expiry => name.is_empty(),
             CrdtKind::List => position::is_position(name),
-            CrdtKind::Hash | CrdtKind::Set | CrdtKind::SortedSet => true,
+            CrdtKind::Hash | CrdtKind::Set | CrdtKind::SortedSet | CrdtKind::FieldExpiry => true,
             CrdtKind::Escrow => name.len() == size_of::<u64>(),
         };
         if fits { Ok(()) } else { Err(Malformed("an element name that is invalid for its kind")) }
@@ -102,6 +106,7 @@ impl CrdtKind {
             CrdtKind::SortedSet => score::is_score(value),
             CrdtKind::Expiry => value.len() == size_of::<u64>(),
             CrdtKind::Escrow => false,
+            CrdtKind::FieldExpiry => field_expiry::is_value(value),
         };
         if fits { Ok(()) } else { Err(Malformed("an element value that is invalid for its kind")) }
     }

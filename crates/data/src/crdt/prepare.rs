@@ -14,11 +14,12 @@ use consort_resp::Value;
 
 use super::element::{CausalContext, Element, HybridTime, ObservedContribution, Version};
 use super::table::{MergedTable, NEVER, created_after, deadline, effective_deadline, is_deadline};
-use super::{Change, CrdtKind, Dot, VersionVector};
-use crate::collection::block;
-use crate::errors;
-use crate::events::KeyspaceEvent;
-use crate::mutation::Operation;
+use super::{Change, CrdtKind, Dot, VersionVector, field_expiry};
+use crate::collection::{Field, Kind, block};
+use crate::context::REMOVAL_BYTES;
+use crate::events::{self, KeyspaceEvent, NotificationFilter};
+use crate::mutation::{FieldChange, Operation};
+use crate::{View, errors};
 
 /// Copying this much takes about half a second.
 const MAX_COPIED_BYTES: usize = 1 << 30;
@@ -71,6 +72,41 @@ pub fn purge_changes(keys: &[Bytes], table: &MergedTable, dot: Dot) -> Vec<Chang
     draft.changes
 }
 
+/// Removes some of the fields of these hashes that expired by the given times, and expiries that do not
+/// apply. Also returns the events.
+pub fn purge_field_changes(
+    hashes: &[(Bytes, u64)],
+    table: &MergedTable,
+    dot: Dot,
+    filter: NotificationFilter,
+) -> (Vec<Change>, Vec<KeyspaceEvent>) {
+    let (mut draft, mut purged, mut bytes) = (Draft::new(table, dot), Vec::new(), 0);
+    for &(ref key, until_ms) in hashes {
+        if draft.are_all_fields_expired(key, until_ms) && !table.holds_several_types(key) {
+            draft.clear(key);
+            purged.push((key, true));
+            continue;
+        }
+        let mut has_removed = false;
+        for name in table.field_expiries(key).iter().flat_map(|expiries| expiries.due(until_ms)) {
+            if bytes >= REMOVAL_BYTES {
+                break;
+            }
+            bytes += key.len() + name.len() + 1;
+            match table.field_deadline(key, name) {
+                Some(at_ms) if at_ms <= until_ms => {
+                    draft.remove_element(key, Kind::Hash, name);
+                    has_removed = true;
+                }
+                Some(at_ms) => draft.put_field_expiry(key, name, Some(at_ms)),
+                None => draft.remove_field_expiry(key, name),
+            }
+        }
+        purged.extend(has_removed.then_some((key, false)));
+    }
+    (draft.changes, events::expired_fields(&purged, filter))
+}
+
 /// Key, kind and name.
 type ElementKey = (Bytes, CrdtKind, Bytes);
 
@@ -87,6 +123,8 @@ struct Draft<'a> {
     refusal: Option<Value>,
     /// The bytes copied for range writes, each of which stores the whole string, and for repeated keys.
     copied_bytes: usize,
+    /// Whether this mutation has set the expiry of a field.
+    sets_field_expiry: bool,
     changes: Vec<Change>,
 }
 
@@ -101,6 +139,7 @@ impl Draft<'_> {
             is_last: false,
             refusal: None,
             copied_bytes: 0,
+            sets_field_expiry: false,
             changes: Vec::new(),
         }
     }
@@ -153,12 +192,21 @@ impl Draft<'_> {
             }
             Operation::SetElement { key, kind, name, value, .. } => {
                 self.drop_stale_expiry(key);
-                self.put(key, CrdtKind::from_collection_kind(kind), copy(name), copy(value));
+                self.put_element(key, kind, Field { name, value, expire_at_ms: None });
+                self.preserve_expiry(key);
+            }
+            Operation::SetField { key, name, expire_at_ms, change: FieldChange::Expiry, .. } => {
+                self.drop_stale_expiry(key);
+                self.put_field_expiry(key, name, expire_at_ms);
+            }
+            Operation::SetField { key, name, value, expire_at_ms, .. } => {
+                self.drop_stale_expiry(key);
+                self.put_element(key, Kind::Hash, Field { name, value, expire_at_ms });
                 self.preserve_expiry(key);
             }
             Operation::RemoveElement { key, kind, name, .. } => {
                 self.drop_stale_expiry(key);
-                self.remove(key, CrdtKind::from_collection_kind(kind), copy(name));
+                self.remove_element(key, kind, name);
                 self.preserve_expiry(key);
             }
             Operation::SetCollection { key, kind, content, expire_at_ms } => {
@@ -169,19 +217,16 @@ impl Draft<'_> {
                     return;
                 }
                 let previous = self.clear_for_replace(key);
-                for element in block::elements(content) {
-                    self.put(
-                        key,
-                        CrdtKind::from_collection_kind(kind),
-                        copy(element.name),
-                        copy(element.value),
-                    );
-                }
+                block::fields(content).for_each(|field| self.put_element(key, kind, field));
                 self.put_expiry(key, expire_at_ms.or(previous));
             }
-            Operation::Increase { key, kind, name, amount, .. } => {
+            Operation::Increase { key, kind, name, amount, is_new, .. } => {
                 let crdt_kind = kind.map_or(CrdtKind::String, CrdtKind::from_collection_kind);
                 self.drop_stale_expiry(key);
+                if is_new && crdt_kind == CrdtKind::Hash {
+                    // An expiry may have outlived its field.
+                    self.remove_field_expiry(key, name);
+                }
                 self.add(key, crdt_kind, copy(name), amount);
                 self.preserve_expiry(key);
             }
@@ -200,7 +245,48 @@ impl Draft<'_> {
     /// Whether the key has expired and this mutation has not changed it yet.
     fn has_expired(&self, key: &[u8]) -> bool {
         let expire_at_ms = self.table.visible_expire_at_ms(key, self.now_ms);
-        expire_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) && self.changed(key).next().is_none()
+        (expire_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms)
+            || self.are_all_fields_expired(key, self.now_ms))
+            && self.changed(key).next().is_none()
+    }
+
+    /// Ignores this mutation's changes.
+    fn are_all_fields_expired(&self, key: &[u8], now_ms: u64) -> bool {
+        self.table.has_field_expiries(key) && {
+            let view = View::from_merged(self.table, self.dot, now_ms);
+            view.find(None, key).is_some_and(|mut found| !found.hide_expired_fields(now_ms))
+        }
+    }
+
+    fn put_element(&mut self, key: &[u8], kind: Kind, Field { name, value, expire_at_ms }: Field<'_>) {
+        let copy = Bytes::copy_from_slice;
+        self.put(key, CrdtKind::from_collection_kind(kind), copy(name), copy(value));
+        match expire_at_ms {
+            Some(_) => self.put_field_expiry(key, name, expire_at_ms),
+            None if kind == Kind::Hash => self.remove_field_expiry(key, name),
+            None => {}
+        }
+    }
+
+    fn remove_element(&mut self, key: &[u8], kind: Kind, name: &[u8]) {
+        self.remove(key, CrdtKind::from_collection_kind(kind), Bytes::copy_from_slice(name));
+        if kind == Kind::Hash {
+            self.remove_field_expiry(key, name);
+        }
+    }
+
+    /// `None` is written too, so that it wins over a concurrent expiry.
+    fn put_field_expiry(&mut self, key: &[u8], name: &[u8], expire_at_ms: Option<u64>) {
+        let value = field_expiry::value(expire_at_ms, &self.element(key, CrdtKind::Hash, name));
+        self.put(key, CrdtKind::FieldExpiry, Bytes::copy_from_slice(name), value);
+        self.sets_field_expiry = true;
+    }
+
+    fn remove_field_expiry(&mut self, key: &[u8], name: &[u8]) {
+        let may_exist = self.sets_field_expiry || self.table.has_field_expiries(key);
+        if may_exist && !self.element(key, CrdtKind::FieldExpiry, name).is_absent() {
+            self.remove(key, CrdtKind::FieldExpiry, Bytes::copy_from_slice(name));
+        }
     }
 
     /// Includes this mutation's changes so far.

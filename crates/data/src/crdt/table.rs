@@ -13,7 +13,7 @@ use super::change::Block;
 use super::copy::RecordedChanges;
 use super::element::{self, CausalContext, CounterIncrement, Element, HybridTime, Version};
 use super::view::{value_of, visible_kind};
-use super::{Change, Conflicts, CrdtKind, Dot};
+use super::{Change, Conflicts, CrdtKind, Dot, field_expiry};
 use crate::collection::{CollectionRef, Content, Kind, block, score};
 use crate::database::KeyCounts;
 use crate::entry::{Entry, ValueRef};
@@ -242,23 +242,29 @@ impl MergedTable {
     }
 
     pub fn next_expiry_ms(&self) -> Option<u64> {
-        self.table_of(CrdtKind::Expiry).next_expiry_ms()
+        let fields = self.table_of(CrdtKind::FieldExpiry).next_field_expiry_ms();
+        self.table_of(CrdtKind::Expiry).next_expiry_ms().into_iter().chain(fields).min()
     }
 
-    /// The id of the replica that set the key's latest deadline.
+    /// The id of the replica that set the key's latest deadline, or that of a field that expires first.
     pub fn expiry_origin(&self, key: &[u8]) -> Option<u64> {
         let element = self.element(key, CrdtKind::Expiry, b"");
         let deadlines = element.versions().iter().filter(|version| is_deadline(deadline(&version.value)));
         let latest = deadlines.max_by_key(|version| (deadline(&version.value), version.dot));
-        latest.map(|version| version.dot.origin)
+        self.field_expiry_origin(key).or(latest.map(|version| version.dot.origin))
     }
 
+    /// Includes hashes with expired fields.
     pub fn expired_after(
         &self,
         cursor: Option<ExpiryCursor>,
         now_ms: u64,
     ) -> impl Iterator<Item = (ExpiryCursor, Bytes)> {
-        self.table_of(CrdtKind::Expiry).expired_after(cursor, now_ms)
+        self.table_of(CrdtKind::Expiry).expired_with_fields_of(
+            self.table_of(CrdtKind::FieldExpiry),
+            cursor,
+            now_ms,
+        )
     }
 
     /// Whether the key has any state, visible or not.
@@ -274,7 +280,7 @@ impl MergedTable {
 
     /// Includes keys with only expiry state left, after their last elements were removed concurrently.
     pub(crate) fn all_keys(&self) -> impl Iterator<Item = (Position, &[u8])> {
-        self.keys_of(&[&CrdtKind::VISIBLE[..], &[CrdtKind::Expiry]].concat(), 0)
+        self.keys_of(&[&CrdtKind::VISIBLE[..], &[CrdtKind::Expiry, CrdtKind::FieldExpiry]].concat(), 0)
     }
 
     fn keys_of(
@@ -426,7 +432,11 @@ impl MergedTable {
                 let expire_at_ms = is_expiry.then(|| effective_deadline(element.versions().iter())).flatten();
                 table.put(&Entry { key, value: ValueRef::String(&bytes), expire_at_ms });
             }
-            Some(kind) if !element.is_absent() => table.change_element(key, kind, name, Some(&bytes)),
+            Some(kind) if !element.is_absent() => {
+                let is_expiry = crdt_kind == CrdtKind::FieldExpiry;
+                let check_at_ms = is_expiry.then(|| field_expiry::check_at_ms(element)).flatten();
+                table.change_field(key, kind, name, Some(&bytes), check_at_ms);
+            }
             Some(kind) => {
                 table.change_element(key, kind, name, None);
                 remove_if_empty(table, key);
@@ -443,9 +453,17 @@ impl MergedTable {
         kind: Kind,
         changes: impl Iterator<Item = (CausalContext<'a>, HybridTime, &'a Change<B>)> + Clone,
     ) {
+        let name = |change: &'a Change<B>| change.element().map_or(&b""[..], |(_, name)| name.as_ref());
+        if crdt_kind == CrdtKind::FieldExpiry {
+            // Only `store` indexes them.
+            return changes.for_each(|(context, time, change)| {
+                let mut element = self.element(key, crdt_kind, name(change));
+                element.apply_change(context, time, change);
+                self.store(key, crdt_kind, name(change), &element);
+            });
+        }
         self.forget_outlived(key);
         let (table, conflicts) = (&mut self.tables[crdt_kind as usize], &mut self.conflicts);
-        let name = |change: &'a Change<B>| change.element().map_or(&b""[..], |(_, name)| name.as_ref());
         let names = changes.clone().map(|(.., change)| name(change));
         let mut changes = changes;
         table.change_elements(key, kind, names.clone(), |before| {
@@ -472,8 +490,14 @@ impl MergedTable {
         let (crdt_kind, position) = from;
         match self.table_of(crdt_kind).slice_whole(position, max_bytes, out) {
             Some(next) => Some((crdt_kind, next)),
-            None => Some((*CrdtKind::ALL.get(crdt_kind as usize + 1)?, 0)),
+            None => Some((self.kind_after(crdt_kind)?, 0)),
         }
+    }
+
+    /// The next kind that a copy must read. Unused field expiries are left out for the previous release.
+    pub fn kind_after(&self, crdt_kind: CrdtKind) -> Option<CrdtKind> {
+        let next = *CrdtKind::ALL.get(crdt_kind as usize + 1)?;
+        (next != CrdtKind::FieldExpiry || !self.table_of(next).is_empty()).then_some(next)
     }
 
     /// Loads a slice that [`MergedTable::slice`] wrote for this kind. On error nothing is loaded.
@@ -505,7 +529,7 @@ impl CrdtKind {
         match self {
             CrdtKind::String | CrdtKind::Expiry => None,
             // Set members carry CRDT state as values, so they need a hash.
-            CrdtKind::Hash | CrdtKind::Set | CrdtKind::Escrow => Some(Kind::Hash),
+            CrdtKind::Hash | CrdtKind::Set | CrdtKind::Escrow | CrdtKind::FieldExpiry => Some(Kind::Hash),
             CrdtKind::List => Some(Kind::List),
             CrdtKind::SortedSet => Some(Kind::SortedSet),
         }
@@ -560,7 +584,7 @@ fn remove_if_empty(table: &mut Table, key: &[u8]) {
     }
 }
 
-fn read(bytes: &[u8]) -> Element {
+pub(super) fn read(bytes: &[u8]) -> Element {
     Element::read(bytes).expect("stored elements are well formed")
 }
 
@@ -574,7 +598,11 @@ pub(super) fn check(crdt_kind: CrdtKind, entry: &Entry<'_>) -> Result<(), Malfor
         (ValueRef::Collection(CollectionRef { kind, content: Content::Packed(run) }), Some(expected))
             if kind == expected =>
         {
-            let elements = block::checked(run)?;
+            let elements = if crdt_kind == CrdtKind::FieldExpiry {
+                block::checked_fields(run)?
+            } else {
+                block::checked(run)?
+            };
             for found in &elements {
                 crdt_kind.check_name(found.name)?;
                 if crdt_kind == CrdtKind::SortedSet && found.value.len() < score::SCORE_BYTES {

@@ -78,7 +78,7 @@ impl CrdtKind {
             CrdtKind::Set => Some(Kind::Set),
             CrdtKind::List => Some(Kind::List),
             CrdtKind::SortedSet => Some(Kind::SortedSet),
-            CrdtKind::String | CrdtKind::Expiry | CrdtKind::Escrow => None,
+            CrdtKind::String | CrdtKind::Expiry | CrdtKind::Escrow | CrdtKind::FieldExpiry => None,
         }
     }
 
@@ -112,6 +112,8 @@ pub(crate) fn value_of(crdt_kind: CrdtKind, element: &Element) -> Option<Vec<u8>
                 None => Some(value.to_vec()),
             },
         },
-        CrdtKind::Set | CrdtKind::List | CrdtKind::Expiry | CrdtKind::Escrow => winner.map(<[u8]>::to_vec),
+        CrdtKind::Set | CrdtKind::List | CrdtKind::Expiry | CrdtKind::Escrow | CrdtKind::FieldExpiry => {
+            winner.map(<[u8]>::to_vec)
+        }
     }
 }

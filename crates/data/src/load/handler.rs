@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::value::{counter, digest_of_elements};
+use super::value::{counter, digest_of_elements, lasting_digest};
 use super::{Header, Mode, PARTIAL_EXPIRY_MS, Packed, Step, invalid};
-use crate::collection::{Kind, block};
+use crate::collection::{Kind, block, expiry};
 use crate::context::{Context, Increment, MAX_BYTES};
 use crate::number::Decimal;
 use crate::table::Malformed;
@@ -30,7 +30,7 @@ pub(super) fn check<'a>(header: Header, index: usize, operation: &Operation<'a>)
             refuse("a key or value above 512 MiB")
         }
         (_, Operation::SetCollection { content, .. })
-            if block::elements(content).map(|element| element.encoded_bytes()).sum::<usize>()
+            if block::fields(content).map(|element| element.encoded_bytes()).sum::<usize>()
                 != content.len() =>
         {
             refuse("an element with a padded length")
@@ -55,6 +55,16 @@ pub(crate) fn load(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Val
     for (index, operation) in batch.operations().enumerate() {
         let operation = operation.map_err(invalid)?;
         let key = batch.0.slice_ref(check(header, index, &operation)?);
+        let live;
+        let operation = match operation {
+            Operation::SetCollection { key, kind: kind @ Kind::Hash, content, expire_at_ms }
+                if expiry::has_field_expiry(content) =>
+            {
+                live = context.live_fields(content);
+                Operation::SetCollection { key, kind, content: &live, expire_at_ms }
+            }
+            other => other,
+        };
         let outcome = match (header.step, operation) {
             (Step::Next, operation) => extend(context, header, &key, &operation)?,
             (Step::Last(digest), Operation::Expire { expire_at_ms, .. }) => {
@@ -93,18 +103,18 @@ fn put(
     expire_at_ms: Option<u64>,
 ) -> Result<Outcome, Value> {
     let expire_at_ms = shifted(context, expire_at_ms);
-    if expire_at_ms.is_some_and(|at_ms| at_ms <= context.now_ms) {
+    // The longest-lived fields of a hash come first.
+    let has_no_fields = value.kind.is_some() && value.bytes.is_empty();
+    if has_no_fields || expire_at_ms.is_some_and(|at_ms| at_ms <= context.now_ms) {
         return Ok(Outcome::Complete);
     }
     let first = if let Step::First(digest) = header.step { Some(digest) } else { None };
     let is_blind = header.mode == Mode::Replace && first.is_none() && !header.bounded;
     let found = if is_blind { None } else { context.find(key) };
     if let Some(found) = found.as_ref().filter(|found| !is_partial(found)) {
-        let is_same_expiry = match (found.expire_at_ms(), expire_at_ms) {
-            (Some(one), Some(other)) => one.abs_diff(other) <= EXPIRY_TOLERANCE_MS,
-            (one, other) => one == other,
-        };
-        match is_same_expiry && digest_of(found) == first.unwrap_or_else(|| value.digest()) {
+        let has_same_expiries =
+            is_same_expiry(found.expire_at_ms(), expire_at_ms) && has_field_expiries_of(found, value);
+        match has_same_expiries && digest_of(found) == first.unwrap_or_else(|| value.digest()) {
             true if first.is_some() || header.bounded => return Ok(Outcome::Complete),
             // An equal value is written again, so that the reply to a retry also waits for the replicas.
             true => {}
@@ -122,6 +132,16 @@ fn put(
         None => context.set(key, value.bytes, expire_at_ms),
     }
     Ok(Outcome::Loaded)
+}
+
+fn is_same_expiry(one: Option<u64>, other: Option<u64>) -> bool {
+    one.zip(other).map_or(one == other, |(one, other)| one.abs_diff(other) <= EXPIRY_TOLERANCE_MS)
+}
+
+fn has_field_expiries_of(found: &Found<'_>, value: Packed<'_>) -> bool {
+    let (Found::Collection(hash), Some(Kind::Hash)) = (found, value.kind) else { return true };
+    let expiry_of = |name| hash.field(name).and_then(|field| field.expire_at_ms);
+    block::fields(value.bytes).all(|field| is_same_expiry(expiry_of(field.name), field.expire_at_ms))
 }
 
 /// A bounded counter changes only by increments, so this adds the difference.
@@ -167,7 +187,7 @@ fn extend(
             if found.kind == kind =>
         {
             let mut bytes = found.bytes();
-            for element in block::elements(content) {
+            for element in block::fields(content) {
                 let is_new = !found.contains(element.name);
                 bytes += if is_new { element.name.len() + element.value.len() } else { 0 };
                 context.set_element(key, kind, element, is_new);
@@ -189,7 +209,11 @@ fn complete(
     expire_at_ms: Option<u64>,
 ) -> Outcome {
     let expire_at_ms = shifted(context, expire_at_ms);
-    if context.find(key).is_none_or(|found| digest_of(&found) != digest) {
+    let digest_of = |found: Found<'_>| match &found {
+        Found::Collection(collection) => lasting_digest(collection.kind, collection.fields()),
+        Found::String(_) => digest_of(&found),
+    };
+    if context.find(key).map(digest_of) != Some(digest) {
         return Outcome::Skipped;
     }
     match expire_at_ms {

@@ -50,7 +50,8 @@ pub enum Step {
     First(u128),
     /// A further piece. The reply lists the key if it has lost the earlier pieces.
     Next,
-    /// An `Expire` operation that completes the value. The reply lists the key if its digest differs.
+    /// An `Expire` operation that completes the value. The reply lists the key if its
+    /// [digest](Packed::lasting_digest) differs.
     Last(u128),
 }
 

@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use crate::collection::{Element, Kind, block};
+use crate::collection::{Element, Field, Kind, block};
 use crate::number::Decimal;
 use crate::{Operation, ValueRef};
 
@@ -71,12 +71,17 @@ impl<'a> Packed<'a> {
         starts.iter().zip(ends).map(piece).collect()
     }
 
-    /// Equal for values that clients cannot tell apart.
+    /// Equal for values that clients cannot tell apart, except by the expiry of fields.
     pub fn digest(self) -> u128 {
         match self.kind {
             None => xxh3_128_with_seed(self.bytes, 0),
             Some(kind) => digest_of_elements(kind, block::elements(self.bytes)),
         }
+    }
+
+    /// The digest without the hash fields that expire, which may be gone before the last piece arrives.
+    pub fn lasting_digest(self) -> u128 {
+        self.kind.map_or_else(|| self.digest(), |kind| lasting_digest(kind, block::fields(self.bytes)))
     }
 
     /// Whether a bounded counter can have exactly this value.
@@ -91,6 +96,10 @@ pub(super) fn digest_of_elements<'e>(kind: Kind, elements: impl Iterator<Item = 
         let seed = if kind == Kind::List { index } else { xxh3_64(element.name) };
         sum.wrapping_add(xxh3_128_with_seed(element.value, seed))
     })
+}
+
+pub(super) fn lasting_digest<'e>(kind: Kind, fields: impl Iterator<Item = Field<'e>>) -> u128 {
+    digest_of_elements(kind, fields.filter(|field| field.expire_at_ms.is_none()).map(|field| field.element()))
 }
 
 pub(super) fn counter(text: &[u8]) -> Option<Decimal> {

@@ -17,6 +17,7 @@
 //! 10 SetCollection, no expiry    kind (1 byte), key block, content block (packed elements, see `collection`)
 //! 11 SetCollection, with expiry  expiry (8 bytes, little endian), then the same
 //! 20 FlushDatabase    database (2 bytes, little endian); since cluster version 2
+//! 24 SetField         change (1 byte), expiry plus 1 or else 0 (varint), key block, name block, value block
 //! ```
 //!
 //! Invariant: replaying a mutation and all its successors on a later state gives the same result as applying
@@ -26,7 +27,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::collection::{Element, End, Kind, block, score};
+use crate::collection::{Element, End, Field, Kind, block, score};
 use crate::database::{self, Selection};
 use crate::table::Malformed;
 use crate::varint::{self, Reader};
@@ -49,12 +50,23 @@ const REMOVE_ELEMENT: u8 = 9;
 const SET_COLLECTION: u8 = 10;
 const SET_COLLECTION_WITH_EXPIRY: u8 = 11;
 const INCREASE: u8 = 12;
+const SET_FIELD: u8 = 24;
 
 /// A flag in the kind byte of [`Operation::SetElement`].
 const IS_NEW: u8 = 0x80;
 /// Flags in the kind byte of [`Operation::RemoveElement`].
 const IS_FIRST: u8 = 0x80;
 const IS_LAST: u8 = 0x40;
+
+/// The part of a hash field that an [`Operation::SetField`] changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum FieldChange {
+    New = 0,
+    Value = 1,
+    /// The value is the same as before.
+    Expiry = 2,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation<'a> {
@@ -86,6 +98,15 @@ pub enum Operation<'a> {
         value: &'a [u8],
         is_new: bool,
     },
+    /// Like `SetElement`, which removes a hash field's expiry, but sets the expiry too. Applying ignores
+    /// `change`. Needs cluster version 2.
+    SetField {
+        key: &'a [u8],
+        name: &'a [u8],
+        value: &'a [u8],
+        expire_at_ms: Option<u64>,
+        change: FieldChange,
+    },
     /// Removes an existing element, which must not be the only one. `at_end` is set if it was the first or
     /// last element (for a stream: entry), so that reads over pending writes find the next one quickly;
     /// applying the operation ignores it. `score` is set only for a sorted set member with `at_end`.
@@ -104,6 +125,7 @@ pub enum Operation<'a> {
     },
     /// Adds `amount` (in units of 10^-17) to a string or an element, resulting in `value`. Produced only in
     /// [merged keyspaces](crate::crdt) and never logged; as a pending write it acts as setting `value`.
+    /// `expire_at_ms` is that of the string or the hash field.
     Increase {
         key: &'a [u8],
         kind: Option<Kind>,
@@ -130,6 +152,7 @@ impl<'a> Operation<'a> {
             | Operation::Delete { key }
             | Operation::Expire { key, .. }
             | Operation::SetElement { key, .. }
+            | Operation::SetField { key, .. }
             | Operation::RemoveElement { key, .. }
             | Operation::SetCollection { key, .. }
             | Operation::Increase { key, .. } => Some(key),
@@ -147,6 +170,16 @@ impl<'a> Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
+    /// A `SetElement`, unless the field has an expiry.
+    pub(crate) fn set_element(key: &'a [u8], kind: Kind, field: Field<'a>, is_new: bool) -> Self {
+        let Field { name, value, expire_at_ms } = field;
+        let change = if is_new { FieldChange::New } else { FieldChange::Value };
+        match expire_at_ms {
+            None => Operation::SetElement { key, kind, name, value, is_new },
+            Some(_) => Operation::SetField { key, name, value, expire_at_ms, change },
+        }
+    }
+
     pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
         read_operation(&mut Reader::new(bytes))
     }
@@ -159,7 +192,19 @@ impl Operation<'_> {
         let number = |number: u64| Bytes::from(number.to_string());
         let copy = Bytes::copy_from_slice;
         let pexpireat = |key: &[u8], at_ms: u64| vec![text("PEXPIREAT"), copy(key), number(at_ms)];
+        let field_expiry = |key: &[u8], name: &[u8], at_ms: Option<u64>| {
+            let command = text(if at_ms.is_some() { "HPEXPIREAT" } else { "HPERSIST" });
+            let fields = [text("FIELDS"), text("1"), copy(name)];
+            [command, copy(key)].into_iter().chain(at_ms.map(number)).chain(fields).collect::<Vec<_>>()
+        };
         vec![match *self {
+            Operation::SetField { key, name, expire_at_ms, change: FieldChange::Expiry, .. } => {
+                field_expiry(key, name, expire_at_ms)
+            }
+            Operation::SetField { key, name, value, expire_at_ms, .. } => {
+                let set = set_elements(key, Kind::Hash, std::iter::once(Element { name, value }));
+                return vec![set, field_expiry(key, name, expire_at_ms)];
+            }
             Operation::Set { key, value, expire_at_ms: None } => vec![text("SET"), copy(key), copy(value)],
             Operation::Set { key, value, expire_at_ms: Some(at_ms) } => {
                 vec![text("SET"), copy(key), copy(value), text("PXAT"), number(at_ms)]
@@ -187,6 +232,8 @@ impl Operation<'_> {
             Operation::SetCollection { key, kind, content, expire_at_ms } => {
                 let mut commands =
                     vec![vec![text("DEL"), copy(key)], set_elements(key, kind, block::elements(content))];
+                let expiring = block::fields(content).filter(|field| field.expire_at_ms.is_some());
+                commands.extend(expiring.map(|field| field_expiry(key, field.name, field.expire_at_ms)));
                 commands.extend(expire_at_ms.map(|at_ms| pexpireat(key, at_ms)));
                 return commands;
             }
@@ -324,6 +371,7 @@ fn read_operation<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malforme
             let score = if has_score { reader.take(score::SCORE_BYTES)? } else { &[] };
             Ok(Operation::RemoveElement { key, kind, name, at_end, score })
         }
+        SET_FIELD => read_set_field(reader),
         INCREASE => read_increase(reader),
         SET_COLLECTION => read_set_collection(reader, None),
         SET_COLLECTION_WITH_EXPIRY => {
@@ -355,6 +403,15 @@ fn read_set_element<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malfor
     Ok(Operation::SetElement { key, kind, name, value, is_new: first & IS_NEW != 0 })
 }
 
+fn read_set_field<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malformed> {
+    let changes = [FieldChange::New, FieldChange::Value, FieldChange::Expiry];
+    let change =
+        *changes.get(usize::from(reader.byte()?)).ok_or(Malformed("an unknown change of a field"))?;
+    let expire_at_ms = reader.varint()?.checked_sub(1).map(block::check_expiry).transpose()?;
+    let (key, name, value) = (reader.block()?, reader.block()?, reader.block()?);
+    Ok(Operation::SetField { key, name, value, expire_at_ms, change })
+}
+
 fn read_increase<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malformed> {
     let first = reader.byte()?;
     let kind = match first & !IS_NEW {
@@ -368,6 +425,11 @@ fn read_increase<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malformed
     let (is_new, expire_at_ms) = (first & IS_NEW != 0, (at_ms != 0).then_some(at_ms));
     let value = reader.block()?;
     kind.map_or(Ok(()), |kind| kind.check_element(&Element { name, value }))?;
+    match (kind, expire_at_ms) {
+        (None, _) | (_, None) => {}
+        (Some(Kind::Hash), Some(at_ms)) => drop(block::check_expiry(at_ms)?),
+        (Some(_), Some(_)) => return Err(Malformed("an expiry of an element that is not a hash field")),
+    }
     Ok(Operation::Increase { key, kind, name, amount, value, is_new, expire_at_ms })
 }
 
@@ -433,6 +495,14 @@ impl MutationBuilder {
                 self.start(key.len() + name.len() + value.len());
                 self.bytes.put_u8(SET_ELEMENT);
                 self.bytes.put_u8(kind as u8 | if is_new { IS_NEW } else { 0 });
+                self.block(key);
+                self.block(name);
+                self.block(value);
+            }
+            Operation::SetField { key, name, value, expire_at_ms, change } => {
+                self.start(key.len() + name.len() + value.len());
+                self.bytes.put_slice(&[SET_FIELD, change as u8]);
+                varint::put(&mut self.bytes, expire_at_ms.map_or(0, |at_ms| at_ms.saturating_add(1)));
                 self.block(key);
                 self.block(name);
                 self.block(value);

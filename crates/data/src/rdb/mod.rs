@@ -1,14 +1,16 @@
 //! The RDB format of Redis and Valkey: whole files, and the payload of `DUMP` and `RESTORE`, which is one
 //! value followed by the RDB version and a checksum.
 //!
-//! Values are written in the simplest encoding, which Redis 4 and later can read (streams: Redis 7). All
-//! encodings up to Redis 8.8 and Valkey 9.1 can be read. `RESTORE`, imports and restores of Redis' files
+//! Values are written in the simplest encoding, which Redis 4 and later can read (streams: Redis 7;
+//! hashes with field expiry: Redis 7.4). All encodings up to Redis 8.8 and Valkey 9.1 can be read. `RESTORE`, imports and restores of Redis' files
 //! share one [`Reader`], whose input is untrusted.
 //!
 //! Submodules: `input` (lengths and strings), `packed` (compact collections), `reader`, `stream` and
-//! `snapshot` (writing streams and files), `functions` (`FUNCTION DUMP`), `commands` (replicated commands).
+//! `snapshot` (writing streams and files), `functions` (`FUNCTION DUMP`), `commands` (replicated commands),
+//! `expiring_hash` (writing field expiries).
 
 mod commands;
+mod expiring_hash;
 pub mod functions;
 mod input;
 mod packed;
@@ -24,7 +26,7 @@ use self::code::{HASH, LIST, SET, SORTED_SET, STREAM, STRING};
 pub use self::commands::simplify_stream_options;
 pub use self::input::{Error, Input, Source, complete};
 use self::packed::DecodeError;
-pub use self::reader::{Item, Key, Loaded, Part, Reader, Restored, Type, Visitor, in_key};
+pub use self::reader::{Item, Key, Part, Reader, Restored, Type, Visitor, in_key};
 pub use self::snapshot::Snapshot;
 pub use self::stream::has_disputed_length;
 use crate::collection::{Element, Kind, score};
@@ -113,15 +115,16 @@ pub struct Dumped {
 }
 
 impl Dumped {
-    /// Dumps the key even if it has expired.
-    pub fn from_table(table: &Table, key: &[u8]) -> Option<Dumped> {
+    /// Dumps the key even if it has expired. `ahead_ms` is subtracted from the expiries of fields.
+    pub fn from_table(table: &Table, key: &[u8], ahead_ms: u64) -> Option<Dumped> {
         let expire_at_ms = table.get(key)?.expire_at_ms;
-        let payload = write(&View::new(table, None, 0).find(None, key)?).into();
+        let payload = write(&View::new(table, None, 0).find(None, key)?, ahead_ms).into();
         Some(Dumped { payload, expire_at_ms })
     }
 }
 
-pub(crate) fn write(found: &Found<'_>) -> Vec<u8> {
+/// `ahead_ms` is subtracted from the expiries of fields.
+pub(crate) fn write(found: &Found<'_>, ahead_ms: u64) -> Vec<u8> {
     let mut out = Vec::new();
     match found {
         Found::String(string) => {
@@ -133,7 +136,10 @@ pub(crate) fn write(found: &Found<'_>) -> Vec<u8> {
                 Kind::List => LIST,
                 Kind::Set => SET,
                 Kind::SortedSet => SORTED_SET,
-                Kind::Hash => HASH,
+                Kind::Hash => match expiring_hash::write(collection, ahead_ms) {
+                    Some(payload) => return payload,
+                    None => HASH,
+                },
                 Kind::Stream => {
                     out.push(STREAM);
                     stream::write(collection, &mut out);
@@ -198,14 +204,13 @@ pub(crate) fn read(payload: &Bytes, positions: impl Iterator<Item = Vec<u8>>) ->
     };
     let (mut reader, value_type) = Reader::for_payload(payload).map_err(reply)?;
     let unsupported = match &value_type {
-        Type::ExpiringHash => Some("a hash with field expiry"),
         Type::Other(description) => Some(&description[..]),
-        Type::String | Type::Collection(_) => None,
+        Type::String | Type::Collection(_) | Type::ExpiringHash => None,
     };
     if let Some(other) = unsupported {
         return Err(Value::error(format!("ERR Bad data format: it is {other}, which is not supported")));
     }
-    let Loaded { value, .. } = complete(reader.value_with(positions, ELEMENT_BYTES)).map_err(reply)?;
+    let value = complete(reader.value_with(positions, ELEMENT_BYTES)).map_err(reply)?;
     let is_empty = matches!(&value, Restored::Collection(_, content) if content.is_empty());
     match complete(reader.input().peek()) {
         Ok(None) if !is_empty => Ok(value),

@@ -73,7 +73,7 @@ fn redis_and_valkey_payloads_decode() {
 fn strings_of_any_length_round_trip() {
     for length in [0, 1, 63, 64, 16_383, 16_384, 70_000] {
         let string = vec![b'x'; length];
-        let payload = write(&Found::String(FoundString::new(&string, None)));
+        let payload = write(&Found::String(FoundString::new(&string, None)), 0);
         assert_eq!(decode(&payload), Ok(Restored::String(string.into())));
     }
 }

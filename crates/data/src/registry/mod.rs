@@ -89,6 +89,8 @@ pub struct Command {
     pub streams: bool,
     /// The command may use databases other than the selected one.
     pub names_databases: bool,
+    /// The first release lacks the command, so it must not be forwarded before cluster version 2.
+    pub needs_version_2: bool,
     pub spread: Spread,
     /// The group in `COMMAND DOCS`.
     pub group: &'static str,
@@ -211,6 +213,7 @@ impl Command {
             numkeys_step: 1,
             stores: 0,
             streams: false,
+            needs_version_2: false,
             names_databases: false,
             spread: Spread::OneSlot,
             group: "",
@@ -267,6 +270,10 @@ impl Command {
 
     const fn names_databases(self) -> Command {
         Command { names_databases: true, ..self }
+    }
+
+    const fn needs_version_2(self) -> Command {
+        Command { needs_version_2: true, ..self }
     }
 
     const fn spread(self, spread: Spread) -> Command {

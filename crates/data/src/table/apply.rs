@@ -1,6 +1,6 @@
 //! Applies mutations to the table.
 
-use crate::collection::{Collection, CollectionRef, Element, Kind, block};
+use crate::collection::{Collection, CollectionRef, Element, Field, Kind, block};
 use crate::entry::{Entry, ValueRef};
 use crate::mutation::{Mutation, Operation};
 use crate::table::leaf::Leaf;
@@ -55,6 +55,9 @@ impl Table {
             Operation::SetElement { key, kind, name, value, .. } => {
                 self.change_element(key, kind, name, Some(value));
             }
+            Operation::SetField { key, name, value, expire_at_ms, .. } => {
+                self.change_field(key, Kind::Hash, name, Some(value), expire_at_ms);
+            }
             Operation::RemoveElement { key, kind, name, .. } => self.change_element(key, kind, name, None),
             Operation::SetCollection { key, kind, content, expire_at_ms } => {
                 let value = ValueRef::Collection(CollectionRef::packed(kind, content));
@@ -62,8 +65,8 @@ impl Table {
             }
             Operation::Delete { key } => self.remove(key),
             Operation::Expire { key, expire_at_ms } => self.set_expiry(key, expire_at_ms),
-            Operation::Increase { key, kind: Some(kind), name, value, .. } => {
-                self.change_element(key, kind, name, Some(value));
+            Operation::Increase { key, kind: Some(kind), name, value, expire_at_ms, .. } => {
+                self.change_field(key, kind, name, Some(value), expire_at_ms);
             }
             Operation::Increase { key, kind: None, value, expire_at_ms, .. } => {
                 self.put(&Entry { key, value: ValueRef::String(value), expire_at_ms });
@@ -187,12 +190,12 @@ impl Table {
         let position = position_of(key);
         let (leaf_index, found) = self.leaves.find_key(position, key);
         let in_tree = |collection: &mut Collection| {
-            more.elements().for_each(|element| collection.set(element.name, element.value));
+            more.fields().for_each(|field| collection.set_field(field));
         };
         if !self.change_tree(position, leaf_index, found, more.kind, in_tree) {
             // The value was replaced between the parts.
-            more.elements().for_each(|element| {
-                self.change_element(key, more.kind, element.name, Some(element.value));
+            more.fields().for_each(|field| {
+                self.change_field(key, more.kind, field.name, Some(field.value), field.expire_at_ms);
             });
         }
     }
@@ -200,10 +203,23 @@ impl Table {
     /// Setting turns a missing key, or one of another type, into a collection of this kind. Removing the last
     /// element leaves an empty collection; prepared commands delete the key instead.
     pub(crate) fn change_element(&mut self, key: &[u8], kind: Kind, name: &[u8], value: Option<&[u8]>) {
+        self.change_field(key, kind, name, value, None);
+    }
+
+    /// Like [`Table::change_element`], with the expiry of a hash field.
+    pub(crate) fn change_field(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        name: &[u8],
+        value: Option<&[u8]>,
+        expire_at_ms: Option<u64>,
+    ) {
+        let field = value.map(|value| Field { name, value, expire_at_ms });
         let position = position_of(key);
         let (leaf_index, found) = self.leaves.find_key(position, key);
-        let in_tree = |collection: &mut Collection| match value {
-            Some(value) => collection.set(name, value),
+        let in_tree = |collection: &mut Collection| match field {
+            Some(field) => collection.set_field(field),
             None => collection.remove(name),
         };
         if self.change_tree(position, leaf_index, found, kind, in_tree) {
@@ -212,8 +228,8 @@ impl Table {
         let entry = found.map(|index| self.leaves.leaf(leaf_index).entry(index));
         let (mut content, expire_at_ms) = content_of(entry, kind);
         let span = block::find(&content, name, kind.order());
-        match value {
-            Some(value) => block::put(&mut content, span, &Element { name, value }),
+        match field {
+            Some(field) => block::put(&mut content, span, field),
             None if entry.is_none() => return,
             None => block::remove(&mut content, span),
         }
@@ -275,7 +291,7 @@ impl Table {
             let span = block::find(&content, name, kind.order());
             let before = span.exists().then(|| &content[span.value..span.end]);
             match change(before) {
-                Some(value) => block::put(&mut content, span, &Element { name, value: &value }),
+                Some(value) => block::put(&mut content, span, Element { name, value: &value }),
                 None => block::remove(&mut content, span),
             }
         }
@@ -303,6 +319,7 @@ impl Table {
         leaf.remove(index);
         self.totals.subtract(weight);
         self.forget_expiry(weight.expire_at_ms, position);
+        self.forget_field_expiry(weight.field_expiry_ms, position);
         self.leaves.merge_if_small(leaf_index);
     }
 
@@ -325,6 +342,17 @@ impl Table {
         self.totals.add(position, after);
         if before.expire_at_ms != after.expire_at_ms {
             self.forget_expiry(before.expire_at_ms, position);
+        }
+        if before.field_expiry_ms != after.field_expiry_ms {
+            self.forget_field_expiry(before.field_expiry_ms, position);
+        }
+    }
+
+    fn forget_field_expiry(&mut self, field_expiry_ms: Option<u64>, position: Position) {
+        if let Some(at_ms) = field_expiry_ms
+            && self.hashes_expiring(at_ms, position).next().is_none()
+        {
+            self.totals.field_expiries.remove(&(at_ms, position));
         }
     }
 

@@ -151,20 +151,27 @@ impl Leaf {
     }
 
     pub fn weight(&self, index: usize) -> Weight {
-        let (entry, digest) = match self.out_of_line_index(index) {
-            Some(number) => (self.out_of_line(number).entry(), self.out_of_line(number).digest()),
-            None => {
-                let (entry, length) = self.packed(index);
-                let encoding = &self.arena.tail(self.start(index))[..length];
-                let digest = match entry.value {
-                    ValueRef::String(_) => crate::entry::encoding_digest(encoding),
-                    ValueRef::Collection(_) => entry.digest(),
-                };
-                (entry, digest)
+        let number = self.out_of_line_index(index);
+        let (entry, length) =
+            number.map_or_else(|| self.packed(index), |at| (self.out_of_line(at).entry(), 0));
+        let (digest, field_expiry_ms) = match (entry.value, number) {
+            (ValueRef::Collection(collection), _) => {
+                let (digest, field_expiry_ms) = collection.summary(entry.key);
+                (entry.head_digest().wrapping_add(digest), field_expiry_ms)
+            }
+            (ValueRef::String(_), Some(number)) => (self.out_of_line(number).digest(), None),
+            (ValueRef::String(_), None) => {
+                (crate::entry::encoding_digest(&self.arena.tail(self.start(index))[..length]), None)
             }
         };
         let bytes = entry.key.len() + entry.value.bytes();
-        Weight { database: number_of(entry.key), bytes, expire_at_ms: entry.expire_at_ms, digest }
+        Weight {
+            database: number_of(entry.key),
+            bytes,
+            expire_at_ms: entry.expire_at_ms,
+            field_expiry_ms,
+            digest,
+        }
     }
 
     pub fn out_of_line_mut(&mut self, index: usize) -> Option<&mut OutOfLine> {
@@ -224,6 +231,7 @@ impl Leaf {
             database,
             bytes: entry.key.len() + entry.value.bytes(),
             expire_at_ms,
+            field_expiry_ms: None,
             digest: crate::entry::encoding_digest(encoding),
         };
         let before = weigh(old.expire_at_ms, &buffer[..length]);

@@ -5,7 +5,7 @@
 //! order depends only on the keys, never on history, so a position is a stable cursor: everything before it
 //! has been visited.
 //!
-//! Expired keys remain until a mutation deletes them, because a table has no clock and replicas must agree on
+//! Expired keys and fields remain until a mutation deletes them, because a table has no clock and replicas must agree on
 //! when a key disappeared. [`View`](crate::View) hides them.
 //!
 //! See `apply` (mutations), `undo` (rollback), `slice` (snapshots), `usage` (memory limits), `leaf`, and
@@ -80,6 +80,8 @@ pub struct Table {
 struct Totals {
     /// Entries with the same expiry and position share one item.
     expiries: BTreeSet<ExpiryCursor>,
+    /// Likewise, the earliest field expiry of each hash.
+    field_expiries: BTreeSet<ExpiryCursor>,
     len: usize,
     databases: DatabaseCounts,
     bytes: u64,
@@ -92,6 +94,7 @@ struct Weight {
     database: u16,
     bytes: usize,
     expire_at_ms: Option<u64>,
+    field_expiry_ms: Option<u64>,
     digest: Digest,
 }
 
@@ -107,6 +110,9 @@ impl Totals {
         self.add_unindexed(weight);
         if let Some(at_ms) = weight.expire_at_ms {
             self.expiries.insert((at_ms, position));
+        }
+        if let Some(at_ms) = weight.field_expiry_ms {
+            self.field_expiries.insert((at_ms, position));
         }
     }
 
@@ -157,6 +163,8 @@ impl Table {
         }
         upper.totals.expiries =
             self.totals.expiries.extract_if(.., |&(_, position)| position >= at).collect();
+        upper.totals.field_expiries =
+            self.totals.field_expiries.extract_if(.., |&(_, position)| position >= at).collect();
         self.split_accounts(&mut upper);
         upper
     }
@@ -220,12 +228,17 @@ impl Table {
         })
     }
 
-    /// In wall-clock time.
+    /// The earliest expiry of a key or a hash field, in wall-clock time.
     pub fn next_expiry_ms(&self) -> Option<u64> {
-        self.totals.expiries.first().map(|&(at_ms, _)| at_ms)
+        let next = self.totals.expiries.first().map(|&(at_ms, _)| at_ms);
+        self.next_field_expiry_ms().map(|at_ms| at_ms.min(next.unwrap_or(at_ms))).or(next)
     }
 
-    /// Keys whose expiry is at or before `now_ms`, earliest first.
+    pub(crate) fn next_field_expiry_ms(&self) -> Option<u64> {
+        self.totals.field_expiries.first().map(|&(at_ms, _)| at_ms)
+    }
+
+    /// Keys that expire by `now_ms` or have a field that does, earliest first. A key may appear for both.
     pub fn expired(&self, now_ms: u64, limit: usize) -> Vec<Bytes> {
         self.expired_after(None, now_ms).take(limit).map(|(_, key)| key).collect()
     }
@@ -236,10 +249,31 @@ impl Table {
         cursor: Option<ExpiryCursor>,
         now_ms: u64,
     ) -> impl Iterator<Item = (ExpiryCursor, Bytes)> {
-        let from = cursor.map_or(Bound::Unbounded, Bound::Excluded);
-        let due = self.totals.expiries.range((from, Bound::Unbounded));
-        due.take_while(move |(at_ms, _)| *at_ms <= now_ms).flat_map(|&cursor| {
-            self.entries_expiring(cursor.0, cursor.1).map(move |entry| (cursor, entry.key_bytes()))
+        self.expired_with_fields_of(self, cursor, now_ms)
+    }
+
+    /// Like `expired_after`, but takes the fields from `hashes`.
+    pub(crate) fn expired_with_fields_of<'t>(
+        &'t self,
+        hashes: &'t Table,
+        cursor: Option<ExpiryCursor>,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (ExpiryCursor, Bytes)> {
+        let due = |index: &'t BTreeSet<ExpiryCursor>| {
+            let later = index.range((cursor.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+            later.copied().take_while(move |(at_ms, _)| *at_ms <= now_ms).peekable()
+        };
+        let (mut keys, mut fields) = (due(&self.totals.expiries), due(&hashes.totals.field_expiries));
+        let cursors = std::iter::from_fn(move || {
+            let next = *keys.peek().into_iter().chain(fields.peek()).min()?;
+            keys.next_if_eq(&next);
+            fields.next_if_eq(&next);
+            Some(next)
+        });
+        cursors.flat_map(move |cursor @ (at_ms, position)| {
+            let entries =
+                self.entries_expiring(at_ms, position).chain(hashes.hashes_expiring(at_ms, position));
+            entries.map(move |entry| (cursor, entry.key_bytes()))
         })
     }
 
@@ -247,11 +281,18 @@ impl Table {
         self.totals.expiries.len()
     }
 
+    fn entries_at(&self, position: Position) -> impl Iterator<Item = Entry<'_>> {
+        self.entries_from(position).take_while(move |(other, _)| *other == position).map(|(_, entry)| entry)
+    }
+
     fn entries_expiring(&self, at_ms: u64, position: Position) -> impl Iterator<Item = Entry<'_>> {
-        self.entries_from(position)
-            .take_while(move |(other, _)| *other == position)
-            .map(|(_, entry)| entry)
-            .filter(move |entry| entry.expire_at_ms == Some(at_ms))
+        self.entries_at(position).filter(move |entry| entry.expire_at_ms == Some(at_ms))
+    }
+
+    fn hashes_expiring(&self, at_ms: u64, position: Position) -> impl Iterator<Item = Entry<'_>> {
+        let is_indexed = self.totals.field_expiries.contains(&(at_ms, position));
+        let entries = is_indexed.then(|| self.entries_at(position)).into_iter().flatten();
+        entries.filter(move |entry| entry.field_expiry_ms() == Some(at_ms))
     }
 }
 

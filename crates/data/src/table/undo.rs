@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use crate::collection::Kind;
 use crate::entry::{Entry, ValueRef};
 use crate::mutation::{Mutation, MutationBuilder, Operation};
 use crate::table::{Malformed, Table};
@@ -88,24 +89,12 @@ impl Table {
                     None => changes.push(&Operation::Delete { key }),
                 },
                 Operation::SetElement { key, kind, name, .. }
-                | Operation::RemoveElement { key, kind, name, .. } => match self.get(key) {
-                    Some(Entry { value: ValueRef::Collection(collection), .. })
-                        if collection.kind == kind =>
-                    {
-                        match collection.get(name) {
-                            Some(value) if saved.needs_saving(key, Some(name), value.len()) => {
-                                let is_new = false;
-                                changes.push(&Operation::SetElement { key, kind, name, value, is_new });
-                            }
-                            Some(_) => {}
-                            None => {
-                                let (at_end, score) = (None, &[][..]);
-                                changes.push(&Operation::RemoveElement { key, kind, name, at_end, score });
-                            }
-                        }
-                    }
-                    entry => restore_key(&mut changes, &mut saved, key, entry),
-                },
+                | Operation::RemoveElement { key, kind, name, .. } => {
+                    restore_element(&mut changes, &mut saved, (key, kind, name), self.get(key));
+                }
+                Operation::SetField { key, name, .. } => {
+                    restore_element(&mut changes, &mut saved, (key, Kind::Hash, name), self.get(key));
+                }
                 Operation::Flush if saved.all => {}
                 Operation::Flush => {
                     let is_saved = |entry: &Entry<'_>| saved.long.contains(&(entry.key, None));
@@ -174,6 +163,27 @@ fn restore_key<'a>(
         None => changes.push(&Operation::Delete { key }),
         Some(entry) if saved.needs_saving(key, None, entry.value.bytes()) => save_entry(changes, &entry),
         Some(_) => {}
+    }
+}
+
+fn restore_element<'a>(
+    changes: &mut MutationBuilder,
+    saved: &mut SavedValues<'a>,
+    (key, kind, name): (&'a [u8], Kind, &'a [u8]),
+    entry: Option<Entry<'_>>,
+) {
+    let field = match entry {
+        Some(Entry { value: ValueRef::Collection(collection), .. }) if collection.kind == kind => {
+            collection.field(name)
+        }
+        entry => return restore_key(changes, saved, key, entry),
+    };
+    match field {
+        Some(field) if saved.needs_saving(key, Some(name), field.value.len()) => {
+            changes.push(&Operation::set_element(key, kind, field, false));
+        }
+        Some(_) => {}
+        None => changes.push(&Operation::RemoveElement { key, kind, name, at_end: None, score: &[] }),
     }
 }
 

@@ -48,8 +48,21 @@ impl<'a> Found<'a> {
         }
     }
 
+    /// The value at `now_ms`, without expired fields. `None` if the key or all its fields have expired.
+    pub fn at(mut self, now_ms: u64) -> Option<Self> {
+        (!self.is_expired(now_ms) && self.hide_expired_fields(now_ms)).then_some(self)
+    }
+
+    /// Ignores the expiry of fields.
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expire_at_ms().is_some_and(|at_ms| at_ms <= now_ms)
+    }
+
+    /// Returns false if no field is left.
+    pub(crate) fn hide_expired_fields(&mut self, now_ms: u64) -> bool {
+        let Found::Collection(hash) = self else { return true };
+        hash.hide_expired(now_ms);
+        !(hash.hides_fields() && hash.has_at_most(0))
     }
 
     pub(super) fn set_expiry(&mut self, at_ms: Option<u64>) {

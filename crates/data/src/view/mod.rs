@@ -45,6 +45,8 @@ pub struct View<'a> {
     pub keeps_expired: bool,
     /// `stream-node-max-entries`: the step of approximate trimming, or 0 for the default.
     pub trim_step: usize,
+    /// Whether the cluster version allows the formats of version 2 in mutations.
+    pub is_version_2: bool,
     /// A script may construct key names, but can access only keys located with its declared keys.
     pub locator: &'a dyn KeyLocator,
     /// For CRDT tables: the dot of the mutation being prepared, the table, and space for rendered values.
@@ -63,6 +65,7 @@ impl<'a> View<'a> {
             ahead_ms,
             keeps_expired: false,
             trim_step: 0,
+            is_version_2: true,
             locator: ONE_KEYSPACE,
             crdt,
             slots,
@@ -81,6 +84,7 @@ impl<'a> View<'a> {
             ahead_ms,
             keeps_expired: false,
             trim_step: 0,
+            is_version_2: true,
             locator: ONE_KEYSPACE,
             crdt,
             slots,
@@ -112,6 +116,12 @@ impl<'a> View<'a> {
         }
     }
 
+    /// Whether any hash of the applied state may have a field that expires by `now_ms`.
+    pub(crate) fn has_expired_fields(&self, now_ms: u64) -> bool {
+        let table = self.merged().map_or(self.table, |table| table.table_of(CrdtKind::FieldExpiry));
+        table.next_field_expiry_ms().is_some_and(|at_ms| at_ms <= now_ms)
+    }
+
     /// Returns the value of `key` after the pending writes and those in `own`, even if it has expired.
     pub(crate) fn find<'v>(&'v self, own: Option<&'v Pending>, key: &[u8]) -> Option<Found<'v>> {
         let base = || self.found_in_table(key);
@@ -129,7 +139,9 @@ impl<'a> View<'a> {
             return Some(match (entry.value, crdt_kind.kind()) {
                 (ValueRef::Collection(collection), Some(kind)) => {
                     let crdt = Some((crdt_kind, scratch));
-                    Found::Collection(FoundCollection::new(collection, kind, expire_at_ms, crdt))
+                    let expiries = if crdt_kind == CrdtKind::Hash { table.field_expiries(key) } else { None };
+                    let found = FoundCollection::new(collection, kind, expire_at_ms, crdt);
+                    Found::Collection(found.with_merged_expiries(expiries))
                 }
                 (value, _) => {
                     let bytes = visible_value(crdt_kind, value.as_string()?, scratch);

@@ -90,7 +90,15 @@ impl Overlay {
         *self = Overlay { base, last_position: position, ..Overlay::transparent() };
     }
 
-    pub fn set_element(&mut self, position: u64, kind: Kind, name: Bytes, value: Bytes, is_new: bool) {
+    /// The value comes with the expiry of a hash field.
+    pub fn set_element(
+        &mut self,
+        position: u64,
+        kind: Kind,
+        name: Bytes,
+        value: (Bytes, Option<u64>),
+        is_new: bool,
+    ) {
         self.changes(kind).set(position, name, value, is_new);
         self.last_position = position;
     }

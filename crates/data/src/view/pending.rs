@@ -7,10 +7,10 @@ use bytes::Bytes;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::collection::CollectionRef;
+use crate::collection::{CollectionRef, Kind};
 use crate::database::number_of;
 use crate::entry::{Entry, ValueRef};
-use crate::mutation::{Mutation, Operation};
+use crate::mutation::{FieldChange, Mutation, Operation};
 use crate::view::overlay::Overlay;
 
 /// Recording a mutation costs only its size, whatever it modifies: keys and values are slices of it. A plain
@@ -206,11 +206,16 @@ impl ByKey {
                 self.overlay(position, encoded, key).set_range(position, offset, encoded.slice_ref(bytes));
             }
             Operation::SetElement { key, kind, name, value, is_new } => {
-                let (name, value) = (encoded.slice_ref(name), encoded.slice_ref(value));
+                let (name, value) = (encoded.slice_ref(name), (encoded.slice_ref(value), None));
                 self.overlay(position, encoded, key).set_element(position, kind, name, value, is_new);
             }
-            Operation::Increase { key, kind: Some(kind), name, value, is_new, .. } => {
-                let (name, value) = (encoded.slice_ref(name), encoded.slice_ref(value));
+            Operation::SetField { key, name, value, expire_at_ms, change } => {
+                let (name, value) = (encoded.slice_ref(name), (encoded.slice_ref(value), expire_at_ms));
+                let is_new = change == FieldChange::New;
+                self.overlay(position, encoded, key).set_element(position, Kind::Hash, name, value, is_new);
+            }
+            Operation::Increase { key, kind: Some(kind), name, value, is_new, expire_at_ms, .. } => {
+                let (name, value) = (encoded.slice_ref(name), (encoded.slice_ref(value), expire_at_ms));
                 self.overlay(position, encoded, key).set_element(position, kind, name, value, is_new);
             }
             Operation::Increase { key, kind: None, value, expire_at_ms, .. } => {

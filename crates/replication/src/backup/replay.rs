@@ -107,13 +107,11 @@ impl Replay {
                 }
                 Content::Merged(table) => Box::new(table.items(mark.time_ms).map_err(in_group(*group))?),
             };
-            all.push(items.filter_map(move |mut item| {
-                item.expire_at_ms = item.expire_at_ms.map(|at_ms| at_ms.saturating_sub(mark.ahead_ms));
+            all.push(items.filter_map(move |item| {
                 // A table may also hold keys that a later keyspace hides.
                 let owner =
                     self.metadata.keyspace_of(&item.key).map(|(_, keyspace)| keyspace.policy.number());
-                let is_live = item.expire_at_ms.is_none_or(|at_ms| at_ms > mark.time_ms);
-                (is_live && owner == Some(group.keyspace())).then_some(item)
+                item.at(mark.time_ms, mark.ahead_ms).filter(|_| owner == Some(group.keyspace()))
             }));
         }
         Ok(all.into_iter().flatten())

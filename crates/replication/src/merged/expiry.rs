@@ -9,14 +9,15 @@
 //!
 //! Expiry follows the median clock, so a single wrong clock deletes nothing.
 //!
-//! The replica that last set a key's expiry deletes it; the others do so later if it does not.
+//! The replica that last set a key's expiry deletes it; the others do so later if it does not. Hash
+//! fields are treated alike.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, Now, Time};
-use consort_data::crdt::{Change, VersionVector, purge_changes};
+use consort_data::crdt::{Change, VersionVector, purge_changes, purge_field_changes};
 use consort_data::events;
 use consort_data::table::ExpiryCursor;
 
@@ -137,12 +138,32 @@ impl Replica {
         due.retain(|((at_ms, _), key)| {
             table.expiry_origin(key) == Some(origin) || at_ms + delay_ms <= now_ms
         });
-        let is_settled = |((at_ms, _), key): &(ExpiryCursor, Bytes)| {
-            others_needed == 0 || *at_ms <= self.expiry.settled_ms || causal.is_unshared(key)
+        let settled_ms = |key: &Bytes| match others_needed == 0 || causal.is_unshared(key) {
+            true => now_ms,
+            false => self.expiry.settled_ms.min(now_ms),
         };
+        let is_settled = |((at_ms, _), key): &(ExpiryCursor, Bytes)| *at_ms <= settled_ms(key);
         let (settled, open): (Vec<_>, Vec<_>) = due.into_iter().partition(is_settled);
-        let settled: Vec<Bytes> = settled.into_iter().map(|(_, key)| key).collect();
-        let changes: Vec<Change> = purge_changes(&settled, table, causal.next_dot());
+        let (mut keys, mut hashes) = (Vec::new(), Vec::new());
+        for (_, key) in settled {
+            let until_ms = settled_ms(&key);
+            match table.expire_at_ms(&key).is_some_and(|at_ms| at_ms <= until_ms) {
+                true if table.has_field_expiries(&key) && keys.contains(&key) => {}
+                true => keys.push(key),
+                false => hashes.push((key, until_ms)),
+            }
+        }
+        let (dot, filter) = (causal.next_dot(), self.options.notification_filter.filter());
+        let mut changes: Vec<Change> = purge_changes(&keys, table, dot);
+        // The other changes only remove expiry times that had no effect.
+        let gone = changes.iter().filter_map(|change| match change {
+            Change::Clear { key, .. } => Some(&key[..]),
+            _ => None,
+        });
+        let mut notifications = events::expired(gone, filter);
+        let (field_changes, field_events) = purge_field_changes(&hashes, table, dot, filter);
+        changes.extend(field_changes);
+        notifications.extend(field_events);
         if !open.is_empty() {
             match &mut self.expiry.round {
                 Some(round) => {
@@ -163,12 +184,6 @@ impl Replica {
             self.expiry.scan_at = now.time + RETRY_INTERVAL;
             return;
         }
-        // The other changes only remove expiry times that had no effect.
-        let gone = changes.iter().filter_map(|change| match change {
-            Change::Clear { key, .. } => Some(&key[..]),
-            _ => None,
-        });
-        let notifications = events::expired(gone, self.options.notification_filter.filter());
         // A deletion is no larger than the data it deletes, so it needs no size limit.
         if let Ok(index) = causal.write(changes, usize::MAX, now) {
             self.replies.queue_notifications(index, notifications);

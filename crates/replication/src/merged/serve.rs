@@ -29,6 +29,7 @@ use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::memory::padding_bytes;
 use crate::model::replica_set::Level;
 use crate::model::request::{Admin, Call, Reply, RequestOptions};
+use crate::model::version::Version;
 
 /// How long a reply that names a position waits for durability.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -429,7 +430,7 @@ impl Replica {
         let stamp =
             Stamp { time_ms, logical: 0, origin: dot.origin, sequence: dot.counter, seed, notify: filter };
         let mut view = View::from_merged(causal.table(), dot, time_ms);
-        view.locator = &*outbox.locations;
+        (view.locator, view.is_version_2) = (&*outbox.locations, outbox.locations.version >= Version::V2);
         let prepared = match &work.call {
             Call::Command { command, arguments, .. } => {
                 consort_data::prepare(command, arguments, &view, &stamp)

@@ -229,16 +229,10 @@ impl Replica {
 /// Returns a slice of one CRDT kind, and the start of the next slice.
 fn slice(table: &MergedTable, from: &SliceCursor, max_bytes: usize) -> Option<(Bytes, Option<SliceCursor>)> {
     let mut out = BytesMut::new();
-    let next = match table.slice_in_parts(
-        CrdtKind::from_number(from.table).ok()?,
-        &from.in_table(),
-        max_bytes,
-        &mut out,
-    ) {
+    let crdt_kind = CrdtKind::from_number(from.table).ok()?;
+    let next = match table.slice_in_parts(crdt_kind, &from.in_table(), max_bytes, &mut out) {
         Some(cursor) => Some(SliceCursor::new(from.table, cursor)),
-        None => CrdtKind::from_number(from.table + 1)
-            .ok()
-            .map(|kind| SliceCursor::new(kind as u8, Cursor::default())),
+        None => table.kind_after(crdt_kind).map(|kind| SliceCursor::new(kind as u8, Cursor::default())),
     };
     Some((out.freeze(), next))
 }

@@ -90,12 +90,13 @@ impl Replica {
             if self.state.table().memory_bytes(key) > Some(MAX_VALUE_BYTES) {
                 return ExportReply::Ended(End::TooLarge);
             }
-            let value =
-                Dumped::from_table(self.state.table(), key).map(|Dumped { payload, expire_at_ms }| {
+            let value = Dumped::from_table(self.state.table(), key, ahead_ms).map(
+                |Dumped { payload, expire_at_ms }| {
                     bytes += payload.len();
                     // 0 would mean no expiry.
                     (payload, expire_at_ms.map(|at_ms| at_ms.saturating_sub(ahead_ms).max(1)))
-                });
+                },
+            );
             values.push(value);
             if bytes >= ANSWER_BYTES {
                 break;

@@ -684,9 +684,8 @@ impl Replica {
         // Writes that came after this read already treat the key as expired. Expired keys that none of them
         // covers are deleted now, after all of them.
         let reply = answer.reply;
-        match (Answer { reply: Value::Null, expired: due }).expire() {
-            Some(mutation) => {
-                let events = self.expiry_events(&mutation);
+        match self.remove_expired(&due, clock_ms) {
+            Some((mutation, events)) => {
                 let prepared = Prepared { reply, mutation: Some(mutation), events, grows: false };
                 self.propose(work, prepared, None, clock_ms, now, outbox);
             }
@@ -694,10 +693,11 @@ impl Replica {
         }
     }
 
-    /// The time just before the first of `keys` expired. A key exists until it is deleted, so this time is
-    /// used when deletions are impossible.
+    /// The time just before the first of `keys` or their fields expired. A key exists until it is deleted, so
+    /// this time is used when deletions are impossible.
     pub(super) fn time_before_expiry<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> u64 {
-        let expiries = keys.filter_map(|key| self.state.table().get(key)?.expire_at_ms);
+        let entries = keys.filter_map(|key| self.state.table().get(key));
+        let expiries = entries.flat_map(|entry| [entry.expire_at_ms, entry.field_expiry_ms()]).flatten();
         expiries.min().unwrap_or_default().saturating_sub(1)
     }
 

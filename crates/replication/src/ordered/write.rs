@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_core::{Now, Time, Watch, planted};
 use consort_data::events::KeyspaceEvent;
-use consort_data::{Mutation, Prepared, Stamp, View, events};
+use consort_data::{Mutation, Prepared, Stamp, View};
 use consort_raft::group::Acknowledgement;
 use consort_raft::{Bug, ProposeRefused};
 use consort_resp::Value;
@@ -20,6 +20,7 @@ use crate::model::consistency::SessionPosition;
 use crate::model::payload::Payload;
 use crate::model::placement::Placement;
 use crate::model::request::{Call, Reply, TOKEN_EVICTED};
+use crate::model::version::Version;
 
 const DISK_FULL: &str = "DISKFULL the disk of the partition's leader is full, nothing was written";
 
@@ -184,6 +185,7 @@ impl Replica {
         let mut view = View::new(self.state.table(), Some(self.proposals.pending()), stamp.time_ms);
         (view.ahead_ms, view.locator) = (self.state.clock().ahead_ms(now), &locations);
         view.trim_step = self.options.trim_step.load(std::sync::atomic::Ordering::Relaxed);
+        view.is_version_2 = placement.version >= Version::V2;
         match call {
             Call::Command { command, arguments, .. } => {
                 consort_data::prepare(command, arguments, &view, stamp)
@@ -328,9 +330,18 @@ impl Replica {
         Some(index)
     }
 
-    pub(super) fn expiry_events(&self, mutation: &Mutation) -> Vec<KeyspaceEvent> {
-        let keys = mutation.operations().filter_map(Result::ok).filter_map(|operation| operation.key());
-        events::expired(keys, self.options.notification_filter.filter())
+    /// Prepares the removal of expired keys and hash fields. `keys` must have no pending writes.
+    pub(super) fn remove_expired(
+        &self,
+        keys: &[Bytes],
+        clock_ms: u64,
+    ) -> Option<(Mutation, Vec<KeyspaceEvent>)> {
+        consort_data::remove_expired(
+            keys,
+            self.state.table(),
+            clock_ms,
+            self.options.notification_filter.filter(),
+        )
     }
 
     /// Records a proposed mutation, so that later writes are prepared on top of it.
@@ -357,13 +368,13 @@ impl Replica {
         !self.disk_full && self.raft.may_acknowledge().is_ok()
     }
 
-    /// Deletes expired keys through the log, so that all replicas agree on when they disappear.
+    /// Deletes expired keys and fields through the log, so that all replicas agree on when they disappear.
     pub(super) fn expire_due(&mut self, now: Now) {
         const MAX_EXPIRY_BATCH: usize = 512;
         let clock_ms = self.clock_ms(now);
         if planted!(self.options.raft, Bug::ExpiryByFollower) && !self.raft.is_leader() {
             let expired = self.state.table().expired(now.wall_ms, MAX_EXPIRY_BATCH);
-            if let Some(mutation) = (consort_data::Answer { reply: Value::Null, expired }).expire() {
+            if let Some((mutation, _)) = self.remove_expired(&expired, now.wall_ms) {
                 self.state.apply(&mutation, None).expect("a locally built mutation is well formed");
             }
         }
@@ -374,8 +385,7 @@ impl Replica {
         }
         let mut expired = self.state.table().expired(clock_ms, MAX_EXPIRY_BATCH);
         expired.retain(|key| self.proposals.pending().position_of(key).is_none());
-        if let Some(mutation) = (consort_data::Answer { reply: Value::Null, expired }).expire() {
-            let events = self.expiry_events(&mutation);
+        if let Some((mutation, events)) = self.remove_expired(&expired, clock_ms) {
             self.propose_own(mutation, events, now);
         }
     }

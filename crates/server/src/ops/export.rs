@@ -204,6 +204,8 @@ struct Stream {
     held_back: BytesMut,
     /// The database of the commands that follow the snapshot.
     selected: u16,
+    /// The expiring fields of the hashes in the snapshot, by key. They are sent after it.
+    field_expiries: Vec<(Bytes, Vec<(u64, Bytes)>)>,
     /// The offset after the last key.
     keys_end: u64,
     /// A replica that has reached an offset has every write acknowledged before the paired time.
@@ -222,8 +224,18 @@ impl Stream {
         unsent.extend_from_slice(format!("$EOF:{eof_marker}\r\n").as_bytes());
         let snapshot = Some(Snapshot::begin(&mut unsent));
         let progress = ExportProgress { port: replica.options.port, ..ExportProgress::default() };
-        let (held_back, checkpoints) = Default::default();
-        Stream { unsent, snapshot, eof_marker, held_back, selected: 0, keys_end: 0, checkpoints, progress }
+        let (held_back, field_expiries, checkpoints) = Default::default();
+        Stream {
+            unsent,
+            snapshot,
+            eof_marker,
+            held_back,
+            selected: 0,
+            field_expiries,
+            keys_end: 0,
+            checkpoints,
+            progress,
+        }
     }
 
     fn has_room(&self) -> bool {
@@ -234,11 +246,9 @@ impl Stream {
         self.snapshot.is_none() && self.unsent.is_empty()
     }
 
-    fn key(&mut self, key: &[u8], dumped: Option<Dumped>) {
-        let (database, name) = consort_data::database::split(key);
-        if self.snapshot.is_none() && std::mem::replace(&mut self.selected, database) != database {
-            self.command(&[b"SELECT", database.to_string().as_bytes()]);
-        }
+    fn key(&mut self, key: &[u8], mut dumped: Option<Dumped>) {
+        let field_expiries = dumped.as_mut().map(Dumped::take_field_expiries).unwrap_or_default();
+        let name = self.select(key);
         match (&mut self.snapshot, dumped) {
             (Some(snapshot), Some(dumped)) => snapshot.add(key, &dumped, &mut self.unsent),
             (Some(_), None) => return,
@@ -248,8 +258,32 @@ impl Stream {
             }
             (None, None) => self.command(&[b"DEL", name]),
         }
+        match self.snapshot.is_some() && !field_expiries.is_empty() {
+            true => self.field_expiries.push((Bytes::copy_from_slice(key), field_expiries)),
+            false => self.expire_fields(name, &field_expiries),
+        }
         self.keys_end = self.progress.offset;
         self.progress.keys += 1;
+    }
+
+    /// Selects the key's database for the next command, and returns the key's name in it.
+    fn select<'k>(&mut self, key: &'k [u8]) -> &'k [u8] {
+        let (database, name) = consort_data::database::split(key);
+        if self.snapshot.is_none() && std::mem::replace(&mut self.selected, database) != database {
+            self.command(&[b"SELECT", database.to_string().as_bytes()]);
+        }
+        name
+    }
+
+    /// Redis and Valkey share this command but no format for such hashes. A replica that lacks the command
+    /// skips it, and loses each field when Consort removes it.
+    fn expire_fields(&mut self, name: &[u8], expiries: &[(u64, Bytes)]) {
+        for fields in expiries.chunk_by(|one, next| one.0 == next.0) {
+            let (at_ms, count) = (fields[0].0.to_string(), fields.len().to_string());
+            let mut words = vec![b"HPEXPIREAT", name, at_ms.as_bytes(), b"FIELDS", count.as_bytes()];
+            words.extend(fields.iter().map(|(_, field)| &field[..]));
+            self.command(&words);
+        }
     }
 
     fn end_snapshot(&mut self) {
@@ -257,6 +291,11 @@ impl Stream {
         snapshot.end(&mut self.unsent);
         self.unsent.extend_from_slice(self.eof_marker.as_bytes());
         self.command(&[b"SELECT", b"0"]);
+        for (key, expiries) in std::mem::take(&mut self.field_expiries) {
+            let name = self.select(&key);
+            self.expire_fields(name, &expiries);
+            self.keys_end = self.progress.offset;
+        }
     }
 
     fn command(&mut self, words: &[&[u8]]) {

@@ -158,7 +158,7 @@ impl World {
                 let keys = table.entries_from(0).map(|(_, entry)| Bytes::copy_from_slice(entry.key));
                 let own = keys.filter(|key| placement.keyspace_of(key) == group.keyspace());
                 cluster_keys
-                    .extend(own.filter_map(|key| Some((key.clone(), Dumped::from_table(table, &key)?))));
+                    .extend(own.filter_map(|key| Some((key.clone(), Dumped::from_table(table, &key, 0)?))));
             }
         }
         let is_persistent = |dumped: &&Dumped| dumped.expire_at_ms.is_none();

@@ -111,8 +111,6 @@ fn commands_of_newer_servers_are_replayed() {
             let expected = [("a", later), ("b", LATER_MS), ("e", later), ("f", latest), ("g", latest)];
             let path = folder.0.join("appendonlydir/appendonly.aof.1.incr.aof");
             assert_eq!(rdb_files::field_expiries(&path, "i"), expected.map(|(field, at)| (field.into(), at)));
-            let error = read(&folder.0, "").unwrap_err();
-            assert!(error.contains("the hash 'i' with field expiry: --drop"), "{error}");
         }
         if server.has("xnack") {
             for policy in ["KEEPREF", "DELREF", "ACKED"] {

@@ -2,7 +2,6 @@
 
 use consort_data::{Item, rdb};
 
-use super::super::database::Extra;
 use super::*;
 
 fn write(selected: &Selected) -> (Vec<u8>, Vec<String>) {
@@ -139,10 +138,12 @@ fn old_versions_and_encodings_are_read_as_the_servers_read_them() {
 pub(super) fn field_expiries(path: &Path, key: &str) -> Vec<(String, u64)> {
     let mut loader = Loader::new(now_ms(), None);
     loader.load("file", Bytes::from(std::fs::read(path).unwrap()), true).unwrap();
-    let Extra::FieldExpiries(fields) = &loader.contents.databases[&0].extras[key.as_bytes()] else {
-        panic!("{key}")
-    };
-    fields.iter().map(|(field, at_ms)| (field.escape_ascii().to_string(), *at_ms)).collect()
+    let entry = loader.contents.databases[&0].table.get(key.as_bytes()).expect(key);
+    let expiries = consort_data::Item::from_entry(&entry).dumped().take_field_expiries();
+    let mut fields: Vec<_> =
+        expiries.iter().map(|(at_ms, field)| (field.escape_ascii().to_string(), *at_ms)).collect();
+    fields.sort();
+    fields
 }
 
 #[test]
@@ -195,12 +196,14 @@ fn contents_that_consort_cannot_hold_need_an_option() {
                 let expected = [("a".into(), LATER_MS), ("c".into(), LATER_MS + 5)];
                 assert_eq!(field_expiries(&folder.0.join("dump.rdb"), key), expected);
             }
-            let error = read(&folder.0, "--skip-unsupported").unwrap_err();
-            assert!(
-                error.contains("the hash 'large' with field expiry (and 1 more): --drop-field"),
-                "{error}"
-            );
-            assert_eq!(assert_same(&read(&folder.0, "--drop-field-expiry").unwrap(), &mut server), 2);
+            let [kept, dropped] =
+                ["", "--drop-field-expiry"].map(|options| read(&folder.0, options).unwrap());
+            assert_eq!([&kept, &dropped].map(|selected| assert_same(selected, &mut server)), [2, 2]);
+            let query = ["HPEXPIRETIME", "large", "FIELDS", "2", "a", "b"].map(Bytes::from);
+            let expiries = |selected: &Selected| database_of(&selected.dataset).run(&query, 0).unwrap();
+            assert_eq!((expiries(&kept), kept.warnings.len()), (server.request(&query), 0));
+            assert_eq!(expiries(&dropped), Value::Array(vec![Value::Integer(-1); 2]));
+            assert!(dropped.warnings[0].contains("with field expiry (and 1 more)"), "{:?}", dropped.warnings);
             server.run("FLUSHALL");
         }
         for (command, arguments) in [("vadd", "VALUES 1 1 x"), ("arset", "5 x")] {

@@ -11,7 +11,7 @@ mod value;
 
 use bytes::Bytes;
 use consort_resp::Escaped;
-pub use value::{Loaded, Restored};
+pub use value::Restored;
 
 use super::input::{Error, Input, Source, complete, malformed};
 use super::packed::{self, DecodeError};

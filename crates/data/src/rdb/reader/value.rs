@@ -3,8 +3,9 @@
 use bytes::Bytes;
 
 use super::{Part, Reader, kind_of};
+use crate::collection::block::MAX_FIELD_EXPIRY_MS;
 use crate::collection::stream::{self, Id, StreamMetadata, VarintFields};
-use crate::collection::{Element, Kind, block, position, score};
+use crate::collection::{Element, Field, Kind, block, position, score};
 use crate::context::MAX_BYTES;
 use crate::mutation::Operation;
 use crate::rdb::TOO_LARGE;
@@ -34,16 +35,9 @@ impl Restored {
     }
 }
 
-#[derive(Debug, PartialEq, Eq)]
-pub struct Loaded {
-    pub value: Restored,
-    /// The hash fields that expire, with their times in milliseconds since the Unix epoch.
-    pub field_expiries: Vec<(Bytes, u64)>,
-}
-
 impl<S: Source> Reader<S> {
     /// Reads the whole value of the last key, which must not be of [another type](super::Type::Other).
-    pub async fn value(&mut self) -> Result<Loaded, Error> {
+    pub async fn value(&mut self) -> Result<Restored, Error> {
         let positions = std::iter::successors(Some(position::first()), |last| Some(position::after(last)));
         self.value_with(positions, 0).await
     }
@@ -54,19 +48,16 @@ impl<S: Source> Reader<S> {
         &mut self,
         positions: impl Iterator<Item = Vec<u8>>,
         overhead_bytes: usize,
-    ) -> Result<Loaded, Error> {
+    ) -> Result<Restored, Error> {
         let Some(kind) = kind_of(self.code) else {
             self.remaining = 0;
-            return Ok(Loaded {
-                value: Restored::String(self.input.string().await?),
-                field_expiries: Vec::new(),
-            });
+            return Ok(Restored::String(self.input.string().await?));
         };
         let mut elements = Elements {
             kind,
             content: Vec::new(),
             stream_state: Vec::new(),
-            field_expiries: Vec::new(),
+            last_start: 0,
             name: Bytes::new(),
             expects_value: false,
             positions,
@@ -85,7 +76,8 @@ struct Elements<P> {
     content: Vec<u8>,
     /// A stream's elements other than entries. They arrive last and in any order, but sort first.
     stream_state: Vec<(Bytes, Bytes)>,
-    field_expiries: Vec<(Bytes, u64)>,
+    /// The offset of the latest element in `content`.
+    last_start: usize,
     /// The first half of the latest pair.
     name: Bytes,
     expects_value: bool,
@@ -100,7 +92,10 @@ impl<P: Iterator<Item = Vec<u8>>> Elements<P> {
             Part::Text(text) => text,
             Part::Score(score) => return self.put_score(score),
             Part::Expiry(at_ms) => {
-                self.field_expiries.push((Bytes::copy_from_slice(&self.name), at_ms));
+                let last = self.content.split_off(self.last_start);
+                let expire_at_ms = Some(at_ms.min(MAX_FIELD_EXPIRY_MS));
+                block::fields(&last)
+                    .for_each(|field| Field { expire_at_ms, ..field }.write(&mut self.content));
                 return Ok(());
             }
         };
@@ -140,12 +135,13 @@ impl<P: Iterator<Item = Vec<u8>>> Elements<P> {
         if self.bytes > MAX_BYTES {
             return Err(TOO_LARGE);
         }
+        self.last_start = self.content.len();
         element.write(&mut self.content);
         self.expects_value = false;
         Ok(())
     }
 
-    fn finish(mut self) -> Result<Loaded, DecodeError> {
+    fn finish(mut self) -> Result<Restored, DecodeError> {
         if self.expects_value {
             return Err("an incomplete pair");
         }
@@ -153,10 +149,7 @@ impl<P: Iterator<Item = Vec<u8>>> Elements<P> {
             self.finish_stream()?;
         }
         self.kind.check_content(&self.content).map_err(|_| "invalid or duplicate elements")?;
-        Ok(Loaded {
-            value: Restored::Collection(self.kind, self.content),
-            field_expiries: self.field_expiries,
-        })
+        Ok(Restored::Collection(self.kind, self.content))
     }
 
     fn finish_stream(&mut self) -> Result<(), DecodeError> {

@@ -1,6 +1,6 @@
 //! Hash commands.
 
-use crate::commands::hash;
+use crate::commands::{hash, hash_expiry};
 use crate::registry::argument::*;
 use crate::registry::{Argument as A, ArgumentKind, Command};
 
@@ -8,6 +8,17 @@ const FIELDS_AND_VALUES: A =
     A::block("field_value", &[A::new("field", ArgumentKind::String), A::new("value", ArgumentKind::String)])
         .multiple();
 const FIELDS: A = A::new("field", ArgumentKind::String).multiple();
+const FIELD_COUNT: A = A::new("numfields", ArgumentKind::Integer);
+const COUNTED_FIELDS: A = A::block("fields", &[FIELD_COUNT, FIELDS]).token("FIELDS");
+const CONDITION: A = A::one_of(
+    "condition",
+    &[A::word("nx", "NX"), A::word("xx", "XX"), A::word("gt", "GT"), A::word("lt", "LT")],
+)
+.optional();
+const EX: A = SECONDS.token("EX");
+const PX: A = MILLISECONDS.token("PX");
+const EXAT: A = AT_SECONDS.token("EXAT");
+const PXAT: A = AT_MILLISECONDS.token("PXAT");
 
 pub(crate) const ROWS: &[Command] = &[
     Command::write("hset", -4, hash::hset)
@@ -44,10 +55,7 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write fast", "hash")
         .key()
         .docs("8.0.0", "O(N) with N fields", "Removes fields of a hash and returns their values.")
-        .arguments(&[
-            KEY,
-            A::block("fields", &[A::new("numfields", ArgumentKind::Integer), FIELDS]).token("FIELDS"),
-        ]),
+        .arguments(&[KEY, COUNTED_FIELDS]),
     Command::read("hexists", 3, hash::hexists)
         .flags("readonly fast", "hash")
         .key()
@@ -109,5 +117,98 @@ pub(crate) const ROWS: &[Command] = &[
             A::new("cursor", ArgumentKind::Integer),
             A::new("pattern", ArgumentKind::Pattern).token("MATCH").optional(),
             A::new("count", ArgumentKind::Integer).token("COUNT").optional(),
+            A::word("novalues", "NOVALUES").optional(),
+        ]),
+    Command::write("hexpire", -6, hash_expiry::hexpire)
+        .flags("write fast", "hash")
+        .key()
+        .needs_version_2()
+        .docs("7.4.0", "O(N) with N fields", "Sets fields of a hash to expire after a number of seconds.")
+        .arguments(&[KEY, SECONDS, CONDITION, COUNTED_FIELDS]),
+    Command::write("hpexpire", -6, hash_expiry::hpexpire)
+        .flags("write fast", "hash")
+        .key()
+        .needs_version_2()
+        .docs(
+            "7.4.0",
+            "O(N) with N fields",
+            "Sets fields of a hash to expire after a number of milliseconds.",
+        )
+        .arguments(&[KEY, MILLISECONDS, CONDITION, COUNTED_FIELDS]),
+    Command::write("hexpireat", -6, hash_expiry::hexpireat)
+        .flags("write fast", "hash")
+        .key()
+        .needs_version_2()
+        .docs("7.4.0", "O(N) with N fields", "Sets fields of a hash to expire at a Unix time in seconds.")
+        .arguments(&[KEY, AT_SECONDS, CONDITION, COUNTED_FIELDS]),
+    Command::write("hpexpireat", -6, hash_expiry::hpexpireat)
+        .flags("write fast", "hash")
+        .key()
+        .needs_version_2()
+        .docs(
+            "7.4.0",
+            "O(N) with N fields",
+            "Sets fields of a hash to expire at a Unix time in milliseconds.",
+        )
+        .arguments(&[KEY, AT_MILLISECONDS, CONDITION, COUNTED_FIELDS]),
+    Command::read("httl", -5, hash_expiry::httl)
+        .flags("readonly fast", "hash")
+        .key()
+        .needs_version_2()
+        .docs("7.4.0", "O(N) with N fields", "Returns the seconds until fields of a hash expire.")
+        .arguments(&[KEY, COUNTED_FIELDS]),
+    Command::read("hpttl", -5, hash_expiry::hpttl)
+        .flags("readonly fast", "hash")
+        .key()
+        .needs_version_2()
+        .docs("7.4.0", "O(N) with N fields", "Returns the milliseconds until fields of a hash expire.")
+        .arguments(&[KEY, COUNTED_FIELDS]),
+    Command::read("hexpiretime", -5, hash_expiry::hexpiretime)
+        .flags("readonly fast", "hash")
+        .key()
+        .needs_version_2()
+        .docs(
+            "7.4.0",
+            "O(N) with N fields",
+            "Returns the Unix times at which fields of a hash expire, in seconds.",
+        )
+        .arguments(&[KEY, COUNTED_FIELDS]),
+    Command::read("hpexpiretime", -5, hash_expiry::hpexpiretime)
+        .flags("readonly fast", "hash")
+        .key()
+        .needs_version_2()
+        .docs(
+            "7.4.0",
+            "O(N) with N fields",
+            "Returns the Unix times at which fields expire, in milliseconds.",
+        )
+        .arguments(&[KEY, COUNTED_FIELDS]),
+    Command::write("hpersist", -5, hash_expiry::hpersist)
+        .flags("write fast", "hash")
+        .key()
+        .needs_version_2()
+        .docs("7.4.0", "O(N) with N fields", "Removes the expiry of fields of a hash.")
+        .arguments(&[KEY, COUNTED_FIELDS]),
+    Command::write("hgetex", -5, hash_expiry::hgetex)
+        .flags("write fast", "hash")
+        .key()
+        .needs_version_2()
+        .docs("8.0.0", "O(N) with N fields", "Returns fields of a hash, and sets or removes their expiry.")
+        .arguments(&[
+            KEY,
+            A::one_of("expiration", &[EX, PX, EXAT, PXAT, A::word("persist", "PERSIST")]).optional(),
+            COUNTED_FIELDS,
+        ]),
+    Command::write("hsetex", -6, hash_expiry::hsetex)
+        .flags("write denyoom fast", "hash")
+        .key()
+        .needs_version_2()
+        .docs("8.0.0", "O(N) with N fields", "Sets fields of a hash together with their expiry.")
+        .arguments(&[
+            KEY,
+            A::one_of("key-condition", &[A::word("nx", "NX"), A::word("xx", "XX")]).optional(),
+            A::one_of("condition", &[A::word("fnx", "FNX"), A::word("fxx", "FXX")]).optional(),
+            A::one_of("expiration", &[EX, PX, EXAT, PXAT, A::word("keepttl", "KEEPTTL")]).optional(),
+            A::block("fields", &[FIELD_COUNT, FIELDS_AND_VALUES]).token("FIELDS"),
         ]),
 ];

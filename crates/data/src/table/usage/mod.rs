@@ -18,7 +18,7 @@ use consort_core::Random;
 
 use crate::entry::Entry;
 use crate::eviction::{Accesses, Coldness, Eviction};
-use crate::mutation::{Mutation, Operation};
+use crate::mutation::{FieldChange, Mutation, Operation};
 use crate::route::longest_prefix;
 use crate::table::{Malformed, Position, Table, position_of};
 
@@ -292,6 +292,9 @@ impl Table {
                 }
                 Operation::SetElement { name, value, is_new, .. } => {
                     (if is_new { name.len() + value.len() } else { 0 }, expiry)
+                }
+                Operation::SetField { name, value, change, .. } => {
+                    (if change == FieldChange::New { name.len() + value.len() } else { 0 }, expiry)
                 }
                 _ => continue,
             };

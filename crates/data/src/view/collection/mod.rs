@@ -5,13 +5,15 @@
 //! elements that no higher layer shadows, merged in order if the type is ordered. The length is computed from
 //! the deltas recorded in the mutations, without reading lower layers.
 //!
-//! See also `ranks` (rank queries) and `sampling` (random elements).
+//! See also `ranks` (rank queries), `sampling` (random elements) and `fields` (field expiry).
 
+mod fields;
 mod ranks;
 mod sampling;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::iter::Peekable;
+use std::num::NonZeroU64;
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -22,7 +24,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use self::ranks::Ranks;
 pub(crate) use self::sampling::Sampler;
 use super::found::LAYERS;
-use crate::collection::{CollectionRef, Content, Element, End, Kind, Order, Tree, block, score};
+use crate::collection::{CollectionRef, Content, Element, End, Kind, Order, Tree, block, expiry, score};
 use crate::crdt::CrdtKind;
 use crate::crdt::view::{Scratch, visible_value};
 
@@ -57,7 +59,8 @@ pub(super) struct Changes {
     elements: HashTable<ElementWrite>,
     /// Number of written elements that are not deletions.
     present: usize,
-    /// Sort keys of the present elements of a list, stream or sorted set. Empty for other types.
+    /// Sort keys of the present elements of a list, stream or sorted set, and index names of the expiring
+    /// fields of a hash.
     in_order: BTreeSet<Bytes>,
     /// Every write, as log position, element name and change in length.
     writes: VecDeque<(u64, Bytes, i8)>,
@@ -76,6 +79,7 @@ struct ElementWrite {
     position: u64,
     /// `None` if the element was removed.
     value: Option<Bytes>,
+    expire_at_ms: Option<u64>,
 }
 
 impl Changes {
@@ -91,7 +95,13 @@ impl Changes {
         }
     }
 
-    pub fn set(&mut self, position: u64, name: Bytes, value: Bytes, is_new: bool) {
+    pub fn set(
+        &mut self,
+        position: u64,
+        name: Bytes,
+        (value, expire_at_ms): (Bytes, Option<u64>),
+        is_new: bool,
+    ) {
         let ordered_name = sort_key(self.kind, &name, &value);
         // Widen the bounds, so that the new element stays visible once it moves to a lower layer.
         let is_before = |popped: &&mut Bytes| ordered_name < **popped && self.kind.can_be_end(&ordered_name);
@@ -102,8 +112,10 @@ impl Changes {
             // Appending a zero byte gives the immediate successor of a key.
             *popped = [&ordered_name, &[0][..]].concat().into();
         }
-        self.record(position, name, Some(value), i8::from(is_new));
-        if self.has_order() {
+        self.record(position, name, Some(value), expire_at_ms, i8::from(is_new));
+        if let Some(at_ms) = expire_at_ms {
+            self.in_order.insert(expiry::index_name(at_ms, &ordered_name).into());
+        } else if self.has_order() {
             self.in_order.insert(ordered_name);
         }
     }
@@ -112,7 +124,7 @@ impl Changes {
         if let Some(end) = at_end {
             self.popped[end as usize] = Some(sort_key(self.kind, &name, score));
         }
-        self.record(position, name, None, -1);
+        self.record(position, name, None, None, -1);
     }
 
     /// Discards writes up to `position`, which the lower layers now contain.
@@ -135,11 +147,18 @@ impl Changes {
         matches!(self.kind, Kind::List | Kind::SortedSet | Kind::Stream)
     }
 
-    fn record(&mut self, position: u64, name: Bytes, value: Option<Bytes>, delta: i8) {
+    fn record(
+        &mut self,
+        position: u64,
+        name: Bytes,
+        value: Option<Bytes>,
+        expire_at_ms: Option<u64>,
+        delta: i8,
+    ) {
         self.len_delta += i64::from(delta);
         self.writes.push_back((position, name.clone(), delta));
         self.present += usize::from(value.is_some());
-        let write = ElementWrite { hash: xxh3_64(&name), name, position, value };
+        let write = ElementWrite { hash: xxh3_64(&name), name, position, value, expire_at_ms };
         let is_same = |other: &ElementWrite| other.name == write.name;
         match self.elements.entry(write.hash, is_same, |other| other.hash) {
             Entry::Occupied(mut found) => {
@@ -153,7 +172,9 @@ impl Changes {
     fn unindex(&mut self, previous: &ElementWrite) {
         let Some(value) = &previous.value else { return };
         self.present -= 1;
-        if self.has_order() {
+        if let Some(at_ms) = previous.expire_at_ms {
+            self.in_order.remove(&expiry::index_name(at_ms, &previous.name)[..]);
+        } else if self.has_order() {
             self.in_order.remove(&sort_key(self.kind, &previous.name, value));
         }
     }
@@ -195,6 +216,10 @@ pub struct FoundCollection<'a> {
     crdt: Option<(CrdtKind, &'a Scratch)>,
     /// Ordered from lowest to topmost.
     layers: [Option<&'a Changes>; LAYERS],
+    /// The encoded field expiries of a hash in a merged keyspace.
+    merged_expiries: Option<CollectionRef<'a>>,
+    /// Set if fields of a hash may have expired. Those that expire by this time are hidden.
+    hidden_until_ms: Option<NonZeroU64>,
     /// Wall-clock time.
     pub expire_at_ms: Option<u64>,
 }
@@ -208,7 +233,16 @@ impl<'a> FoundCollection<'a> {
         expire_at_ms: Option<u64>,
         crdt: Option<(CrdtKind, &'a Scratch)>,
     ) -> Self {
-        FoundCollection { kind, base, crdt, layers: [None; LAYERS], expire_at_ms }
+        let (merged_expiries, hidden_until_ms) = (None, None);
+        FoundCollection {
+            kind,
+            base,
+            crdt,
+            layers: [None; LAYERS],
+            merged_expiries,
+            hidden_until_ms,
+            expire_at_ms,
+        }
     }
 
     pub(super) fn empty(kind: Kind) -> Self {
@@ -245,11 +279,16 @@ impl<'a> FoundCollection<'a> {
         self.layers.into_iter().flatten()
     }
 
-    fn has_no_layers(&self) -> bool {
+    pub(crate) fn has_no_layers(&self) -> bool {
         self.layers[0].is_none()
     }
 
     pub fn len(&self) -> usize {
+        self.stored_len() - if self.hides_fields() { self.expired_fields().count() } else { 0 }
+    }
+
+    /// Includes expired fields, which take time to count.
+    pub(crate) fn stored_len(&self) -> usize {
         let added: i64 = self.layers().map(|layer| layer.len_delta).sum();
         (self.base.len() as i64 + added).max(0) as usize
     }
@@ -264,12 +303,7 @@ impl<'a> FoundCollection<'a> {
     }
 
     pub(crate) fn get(&self, name: &[u8]) -> Option<&'a [u8]> {
-        for layer in self.layers().rev() {
-            if let Some(write) = layer.find(name) {
-                return write.value.as_deref();
-            }
-        }
-        self.base.get(name).map(|value| self.render(Element { name: &[], value }).value)
+        self.field(name).map(|field| field.value)
     }
 
     pub(crate) fn contains(&self, name: &[u8]) -> bool {
@@ -282,7 +316,12 @@ impl<'a> FoundCollection<'a> {
 
     /// In order for lists and streams, otherwise in arbitrary order.
     pub(crate) fn elements(&self) -> Boxed<'a, Element<'a>> {
-        self.elements_at(&[])
+        let elements = self.elements_at(&[]);
+        if !self.hides_fields() {
+            return elements;
+        }
+        let found = self.clone();
+        Box::new(elements.filter(move |element| !found.is_hidden(element.name)))
     }
 
     /// Iterates over a list or stream from `position` on, or over everything if it is empty.
@@ -311,7 +350,7 @@ impl<'a> FoundCollection<'a> {
 
     pub(crate) fn content(&self) -> Vec<u8> {
         let mut content = Vec::with_capacity(self.base.bytes());
-        self.elements().for_each(|element| element.write(&mut content));
+        self.fields().for_each(|field| field.write(&mut content));
         content
     }
 
@@ -388,13 +427,13 @@ impl<'a> FoundCollection<'a> {
         // Pending writes are visible only in transactions. They are returned with the first page.
         let mut found = Vec::new();
         if cursor == 0 {
-            found.extend(self.written_elements());
+            found.extend(self.written_elements().filter(|element| !self.is_hidden(element.name)));
         }
         let mut rank = cursor << CURSOR_SHIFT;
         loop {
             let (run, next) = tree.run_from(rank);
-            let run = run.filter(|element| !self.is_shadowed(element.name, 0));
-            found.extend(run.map(|element| self.render(element)));
+            let run = run.filter(|field| !self.is_shadowed(field.name, 0) && !self.is_hidden(field.name));
+            found.extend(run.map(|field| self.render(field.element())));
             let Some(next) = next else { return (found, 0) };
             // A cursor has fewer bits than a rank, so runs with the same cursor are returned together.
             let same_cursor = next >> CURSOR_SHIFT == rank >> CURSOR_SHIFT;

@@ -23,6 +23,9 @@ impl<'a, 'f> Sampler<'a, 'f> {
     /// The choice is uniform if `random` is.
     pub fn draw(&self, mut random: u64) -> Option<Element<'a>> {
         let found = self.found;
+        if found.hides_fields() {
+            return self.draw_live(random);
+        }
         let rank = (random % found.len().max(1) as u64) as usize;
         let Content::Tree(collection) = found.base.content else { return found.elements().nth(rank) };
         let tree = collection.elements();
@@ -45,8 +48,20 @@ impl<'a, 'f> Sampler<'a, 'f> {
         found.elements().nth(rank)
     }
 
+    /// Draws from all fields of a hash, and rejects the expired ones.
+    fn draw_live(&self, random: u64) -> Option<Element<'a>> {
+        const MAX_DRAWS: usize = 64;
+        let (found, stored) = (self.found, self.found.unhidden());
+        let sampler = Sampler::new(&stored);
+        let draws = std::iter::successors(Some(random), |random| Some(splitmix64(!random))).take(MAX_DRAWS);
+        let drawn =
+            draws.filter_map(|random| sampler.draw(random)).find(|drawn| !found.is_hidden(drawn.name));
+        drawn.or_else(|| found.elements().nth((splitmix64(random) % found.len().max(1) as u64) as usize))
+    }
+
     pub fn is_scan_cheaper(&self, count: u64) -> bool {
         let max_draws = match self.found.base.content {
+            _ if self.found.has_at_most(self.found.stored_len() / 2) => 1,
             Content::Packed(_) => 1,
             Content::Tree(_) => self.found.len() / DRAW_COST,
         };

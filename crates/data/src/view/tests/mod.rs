@@ -589,9 +589,11 @@ fn read_reports_expired_keys() {
     let answered = answer(command_spec(&arguments), &arguments, &store.view(), 0);
     assert_eq!(answered.reply, Value::Array(vec![Value::Null, Value::bulk("2"), Value::Null]));
     assert_eq!(answered.expired, ["a"]);
-    store.table.apply(&answered.expire().expect("a mutation")).expect("well formed");
+    let removal =
+        crate::remove_expired(&answered.expired, &store.table, store.view().now_ms, Default::default());
+    store.table.apply(&removal.expect("a mutation").0).expect("well formed");
     assert_eq!(store.table.len(), 2);
-    assert_eq!(answer(command_spec(&arguments), &arguments, &store.view(), 0).expire(), None);
+    assert!(answer(command_spec(&arguments), &arguments, &store.view(), 0).expired.is_empty());
 }
 
 #[test]

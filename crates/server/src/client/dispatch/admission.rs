@@ -12,6 +12,7 @@ use bytes::Bytes;
 use consort_data::Command;
 use consort_data::registry::Kind;
 use consort_replication::model::request::Reply;
+use consort_replication::model::version::Version;
 use consort_resp::{Limits, Oversized, Value};
 
 use super::Dispatch;
@@ -101,6 +102,10 @@ impl Dispatch {
         }
         if !self.worker.is_catalogue_loaded() {
             return Err(NO_CATALOGUE);
+        }
+        if command.needs_version_2 {
+            let allowed = self.worker.placement().version.require(Version::V2, &command.name.to_uppercase());
+            allowed.map_err(|reason| Value::error(format!("ERR {reason}")))?;
         }
         match self.session.resumed_at {
             Some(resumed) if resumed.precedes_recovery(self.worker.placement().epoch) => {

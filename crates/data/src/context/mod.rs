@@ -1,12 +1,16 @@
 //! The execution context of a command handler.
 
+mod field_expiry;
+
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consort_resp::Value;
 
-use crate::collection::{Element, End, Kind, score};
+use self::field_expiry::ExpiredFields;
+pub(crate) use self::field_expiry::REMOVAL_BYTES;
+use crate::collection::{Element, End, Field, Kind, score};
 use crate::crdt::view::value_of;
 use crate::crdt::{CrdtKind, Dot, MergedTable};
 use crate::mutation::{MAX_STRING_BYTES, Mutation, MutationBuilder, Operation};
@@ -54,8 +58,8 @@ pub(crate) struct Increment<'a> {
 
 /// A running command's view of the data and its changes so far.
 ///
-/// A command does not see its own changes, so it must read before it writes. Expired keys appear absent and
-/// are recorded, so that the mutation deletes them.
+/// A command does not see its own changes, so it must read before it writes. Expired keys and fields appear
+/// absent and are recorded, so that the mutation deletes them.
 pub(crate) struct Context<'a> {
     view: &'a View<'a>,
     /// The earlier writes of the same transaction.
@@ -70,6 +74,7 @@ pub(crate) struct Context<'a> {
     changes: MutationBuilder,
     changes_overflowed: bool,
     expired: Vec<Bytes>,
+    expired_fields: ExpiredFields<'a>,
     /// The mutation's dot, in a merged keyspace.
     dot: Option<Dot>,
     reply_bytes: Cell<usize>,
@@ -96,6 +101,7 @@ impl<'a> Context<'a> {
             changes,
             changes_overflowed,
             expired,
+            expired_fields: ExpiredFields::default(),
             dot,
             reply_bytes,
         }
@@ -124,7 +130,12 @@ impl<'a> Context<'a> {
             self.expired.push(key.clone());
             return None;
         }
-        Some(found)
+        match found {
+            Found::Collection(FoundCollection { kind: Kind::Hash, .. }) => {
+                self.hide_expired_fields(key, found)
+            }
+            _ => Some(found),
+        }
     }
 
     pub fn string(&mut self, key: &Bytes) -> Result<Option<FoundString<'a>>, Value> {
@@ -158,6 +169,17 @@ impl<'a> Context<'a> {
 
     /// Includes expired keys, but not pending writes.
     pub fn keys_from(&self, position: Position) -> Box<dyn Iterator<Item = (Position, Key<'a>)> + 'a> {
+        let (view, now_ms) = (self.view, self.now_ms);
+        let keys = self.stored_keys_from(position);
+        match view.has_expired_fields(now_ms) {
+            true => {
+                Box::new(keys.map(move |(position, key)| (position, key.with_field_expiry(view, now_ms))))
+            }
+            false => keys,
+        }
+    }
+
+    fn stored_keys_from(&self, position: Position) -> Box<dyn Iterator<Item = (Position, Key<'a>)> + 'a> {
         let now_ms = self.now_ms;
         match self.view.merged() {
             None => Box::new(self.view.table.entries_from(position).map(|(position, entry)| {
@@ -173,13 +195,14 @@ impl<'a> Context<'a> {
 
     /// The key at `rank` modulo the number of keys.
     pub fn key_at_rank(&self, rank: u64) -> Option<Key<'a>> {
-        match self.view.merged() {
+        let key = match self.view.merged() {
             None => {
                 let entry = self.view.table.entry_at_rank(rank)?;
-                Some(Key { key: entry.key, expire_at_ms: entry.expire_at_ms })
+                Key { key: entry.key, expire_at_ms: entry.expire_at_ms }
             }
-            Some(table) => table.key_at_rank(rank).map(|key| merged_key(table, key, self.now_ms)),
-        }
+            Some(table) => merged_key(table, table.key_at_rank(rank)?, self.now_ms),
+        };
+        Some(key.with_field_expiry(self.view, self.now_ms))
     }
 
     /// Like [`Context::keys_from`], for all of one database.
@@ -269,9 +292,8 @@ impl<'a> Context<'a> {
     }
 
     /// `is_new` must be true if the collection, with this command's changes, lacks this name.
-    pub fn set_element(&mut self, key: &[u8], kind: Kind, element: Element<'_>, is_new: bool) {
-        let Element { name, value } = element;
-        self.change(&Operation::SetElement { key, kind, name, value, is_new });
+    pub fn set_element<'e>(&mut self, key: &[u8], kind: Kind, element: impl Into<Field<'e>>, is_new: bool) {
+        self.change(&Operation::set_element(key, kind, element.into(), is_new));
     }
 
     /// The element must exist, and must not be the only one.
@@ -306,7 +328,7 @@ impl<'a> Context<'a> {
         if !self.merges() {
             match kind {
                 None => self.set(key, value, expire_at_ms),
-                Some(kind) => self.set_element(key, kind, Element { name, value }, is_new),
+                Some(kind) => self.set_element(key, kind, Field { name, value, expire_at_ms }, is_new),
             }
             return Ok(());
         }
@@ -379,7 +401,8 @@ impl<'a> Context<'a> {
         self.change(&Operation::FlushDatabase { database });
     }
 
-    /// Returns the reply, the mutation (which first deletes the expired keys) and the expired keys.
+    /// Returns the reply, the mutation (which first deletes the expired keys and fields) and the keys that
+    /// have expired in whole or in part.
     pub fn run(mut self, handler: Handler, arguments: &[Bytes]) -> (Value, Option<Mutation>, Vec<Bytes>) {
         let mut result = handler(&mut self, arguments);
         if result.as_ref().is_ok_and(|reply| !self.has_room(0) || bytes_in(reply) > MAX_BYTES) {
@@ -391,18 +414,22 @@ impl<'a> Context<'a> {
         self.expired.sort_unstable();
         self.expired.dedup();
         let mut combined = delete_all(&self.expired);
-        let reply = match result {
-            Ok(reply) => {
-                if let Some(changes) = self.changes.finish() {
-                    if combined.is_empty() {
-                        return (reply, Some(changes), self.expired);
-                    }
-                    combined.append(&changes);
-                }
-                reply
-            }
-            Err(error) => error,
+        let (reply, changes) = match result {
+            Ok(reply) => (reply, self.changes.finish()),
+            Err(error) => (error, None),
         };
+        if !self.expired_fields.is_empty() {
+            self.expired_fields.remove(
+                changes.as_ref(),
+                self.dot.is_some(),
+                &mut combined,
+                &mut self.expired,
+            );
+        }
+        if combined.is_empty() {
+            return (reply, changes, self.expired);
+        }
+        changes.iter().for_each(|changes| combined.append(changes));
         (reply, combined.finish(), self.expired)
     }
 }

@@ -1,0 +1,78 @@
+//! The expiry of hash fields. A field's expiry is part of its encoding (see [`block`]), so it goes wherever
+//! the packed elements go. A large hash also indexes its expiring fields by time.
+
+use super::block::{self, Field, MAX_FIELD_EXPIRY_MS};
+use super::{CollectionRef, Content, Kind};
+
+const TIME_BYTES: usize = size_of::<u64>();
+
+/// A field's name in an index by expiry.
+pub(crate) fn index_name(at_ms: u64, name: &[u8]) -> Vec<u8> {
+    [&at_ms.to_be_bytes()[..], name].concat()
+}
+
+/// The inverse of [`index_name`].
+pub(crate) fn split_index_name(index_name: &[u8]) -> (u64, &[u8]) {
+    let (time, name) = index_name.split_first_chunk::<TIME_BYTES>().expect("the name begins with a time");
+    (u64::from_be_bytes(*time), name)
+}
+
+/// Whether the packed elements of a hash include a field that expires.
+pub fn has_field_expiry(content: &[u8]) -> bool {
+    block::fields(content).any(|field| field.expire_at_ms.is_some())
+}
+
+/// Replaces each expiry in the packed elements of a hash; `None` makes the field persistent.
+pub fn map_field_expiries(content: &[u8], map: impl Fn(u64) -> Option<u64>) -> Vec<u8> {
+    let mut mapped = Vec::with_capacity(content.len());
+    for field in block::fields(content) {
+        let expire_at_ms = field.expire_at_ms.and_then(&map).map(|at_ms| at_ms.min(MAX_FIELD_EXPIRY_MS));
+        Field { expire_at_ms, ..field }.write(&mut mapped);
+    }
+    mapped
+}
+
+/// The packed elements of a hash that outlive `now_ms`, the longest-lived first.
+pub fn live_fields(content: &[u8], now_ms: u64) -> Vec<u8> {
+    let mut fields: Vec<_> = block::fields(content).filter(|field| !field.is_expired(now_ms)).collect();
+    fields.sort_by_key(|field| std::cmp::Reverse(field.expire_at_ms.unwrap_or(u64::MAX)));
+    let mut live = Vec::with_capacity(content.len());
+    fields.iter().for_each(|field| field.write(&mut live));
+    live
+}
+
+impl<'a> CollectionRef<'a> {
+    /// The earliest expiry of a field.
+    pub fn first_field_expiry_ms(&self) -> Option<u64> {
+        match self.content {
+            _ if self.kind != Kind::Hash => None,
+            Content::Packed(run) => block::fields(run).filter_map(|field| field.expire_at_ms).min(),
+            Content::Tree(collection) => Some(split_index_name(collection.by_expiry.as_ref()?.at(0)?.name).0),
+        }
+    }
+
+    /// The fields that expire by `until_ms`; the earliest first if the hash is large.
+    pub(crate) fn due(&self, until_ms: u64) -> Box<dyn Iterator<Item = &'a [u8]> + 'a> {
+        match self.content {
+            Content::Packed(run) => Box::new(
+                block::fields(run).filter(move |field| field.is_expired(until_ms)).map(|field| field.name),
+            ),
+            Content::Tree(collection) => {
+                let index = collection.by_expiry.iter().flat_map(|index| index.iter_from(0));
+                let expiries = index.map(|element| split_index_name(element.name));
+                Box::new(expiries.take_while(move |(at_ms, _)| *at_ms <= until_ms).map(|(_, name)| name))
+            }
+        }
+    }
+
+    /// Counts [`CollectionRef::due`] without reading the fields of a large hash.
+    pub(crate) fn due_count(&self, until_ms: u64) -> usize {
+        match self.content {
+            Content::Packed(_) => self.due(until_ms).count(),
+            Content::Tree(collection) => {
+                let end = until_ms.saturating_add(1).to_be_bytes();
+                collection.by_expiry.as_ref().map_or(0, |index| index.rank_of(&end))
+            }
+        }
+    }
+}
