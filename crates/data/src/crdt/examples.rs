@@ -31,7 +31,7 @@ impl Replica {
         (prepared.reply, Some(self.write(dot, at_ms, prepared.changes)))
     }
 
-    fn write(&mut self, dot: Dot, at_ms: u64, changes: Vec<Change>) -> CrdtMutation {
+    pub fn write(&mut self, dot: Dot, at_ms: u64, changes: Vec<Change>) -> CrdtMutation {
         let HybridTime { ms, logical } = self.latest;
         let time = HybridTime { ms: at_ms + self.ahead_ms, logical: 0 };
         let time = time.max(HybridTime { ms, logical: logical + 1 });

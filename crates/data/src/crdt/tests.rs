@@ -91,6 +91,7 @@ fn name(crdt_kind: CrdtKind, number: u8) -> Bytes {
 fn value(crdt_kind: CrdtKind, dot: Dot) -> Bytes {
     match crdt_kind {
         CrdtKind::Set => Bytes::new(),
+        CrdtKind::FieldExpiry => field_expiry::value(Some(dot.counter), &Element::default()),
         CrdtKind::SortedSet => Bytes::copy_from_slice(&crate::collection::score::encode(dot.counter as f64)),
         _ => Bytes::from(format!("v{}.{}", dot.origin, dot.counter)),
     }
@@ -342,6 +343,7 @@ fn actions() -> impl Strategy<Value = Action> {
         4 => (0..3u8, crdt_kind(), 0..3u8).prop_map(|(k, f, n)| Action::Put(k, f, n)),
         2 => (0..3u8, crdt_kind(), 0..3u8).prop_map(|(k, f, n)| Action::Remove(k, f, n)),
         2 => (0..3u8).prop_map(Action::Clear),
+        1 => (0..3u8, 0..3u8).prop_map(|(k, n)| Action::Put(k, CrdtKind::FieldExpiry, n)),
         6 => (0..3u8, crdt_kind(), 0..2u8, -5..50i64).prop_map(|(k, f, n, a)| Action::Add(k, f, n, a)),
         1 => (0..3u8, crdt_kind(), 0..2u8, -5..50i64).prop_map(|(k, f, n, a)| Action::Several(k, f, n, a)),
         2 => (0..3u8).prop_map(Action::Set),

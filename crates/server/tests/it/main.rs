@@ -20,6 +20,7 @@ mod export;
 mod faults;
 mod fd_limit;
 mod growth;
+mod field_expiry;
 mod import;
 mod leaderless;
 mod limits;

@@ -150,7 +150,7 @@ fn value_number(bytes: &[u8]) -> Result<u64, Violation> {
     }
 }
 
-fn command(parts: &[&str]) -> Vec<Bytes> {
+pub(super) fn command(parts: &[&str]) -> Vec<Bytes> {
     parts.iter().map(|part| Bytes::copy_from_slice(part.as_bytes())).collect()
 }
 
@@ -204,6 +204,9 @@ fn uses_script(key: &str) -> bool {
 impl Intent {
     /// The commands to send as one pipeline.
     pub fn commands(&self) -> Vec<Vec<Bytes>> {
+        if let Some(command) = super::field::command_for(self) {
+            return vec![command];
+        }
         let set = |key: &str, value: u64, ttl: &Option<u64>, condition: &[&str]| {
             let mut arguments = command(&["SET", key, &value_text(value)]);
             if let Some(ttl) = ttl {
@@ -460,6 +463,8 @@ impl Intent {
         }
         let interval = if is_done { interval } else { Interval::open(interval.invoked) };
         let reply = replies.last().unwrap_or(&Value::Null);
+        let translated = super::field::string_reply(self, reply);
+        let reply = translated.as_ref().unwrap_or(reply);
         let lives_until = |ttl_ms: u64| match expiry_tolerance_ms {
             Some(early_ms) => {
                 (interval.invoked + ttl_ms * MILLISECOND).saturating_sub(early_ms * MILLISECOND)

@@ -29,6 +29,9 @@ pub struct Workload {
     pub queue_per_mille: u32,
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub ttl_factor: u64,
+    /// The expiring registers are fields of a few hashes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expiring_fields: bool,
     /// Use only bounded counters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bounded: bool,
@@ -63,6 +66,7 @@ impl Workload {
             token_per_mille: *random.pick(&[200, 500, 900]),
             queue_per_mille: 0,
             ttl_factor: 1,
+            expiring_fields: false,
             bounded: false,
             levels: Vec::new(),
         }
@@ -90,6 +94,15 @@ impl Workload {
         }
         match random.weighted(&self.weights) {
             0 => Self::register(name("r", random), unique, random),
+            1 if self.expiring_fields => {
+                let key = format!(
+                    "x{}.{epoch}{}{}",
+                    random.below(2),
+                    super::field::SEPARATOR,
+                    random.below(self.keys)
+                );
+                self.expiring(key, unique, random)
+            }
             1 => self.expiring(name("x", random), unique, random),
             2 => {
                 let key = name("c", random);

@@ -199,6 +199,8 @@ consort_core::enum_with_all! {
         Disk,
         /// A node joins a cluster of one partition at about the time of the first cross-slot request.
         Growth,
+        /// Hash fields expire, in any strategy and among its usual faults.
+        Fields,
     }
 }
 
@@ -256,6 +258,15 @@ impl Scenario {
             }
             Focus::Growth => scenario = Scenario::draw_with_growth(random),
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
+            Focus::Fields => {
+                use Focus::{Backups, Clocks, Leaderless, Merged, Moves, Pauses, Primary, Sloppy, Splits};
+                let bases = [Pauses, Moves, Splits, Primary, Merged, Leaderless, Sloppy, Backups, Clocks];
+                if random.chance(800) {
+                    scenario = Scenario::draw_focused(*random.pick(&bases), random);
+                }
+                scenario.workload.expiring_fields = true;
+                scenario.workload.weights[1] += 80;
+            }
             Focus::Recovery => scenario = Scenario::draw_with_lost_quorum(random),
             Focus::Memory => scenario = Scenario::draw_with_memory_pressure(random),
             Focus::Members => {

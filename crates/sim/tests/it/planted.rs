@@ -197,3 +197,10 @@ fn focused_seeds_pass() {
         }
     }
 }
+
+/// This focus has no keys that expire.
+#[test]
+#[ignore = "long: ./test simulator"]
+fn detects_field_expiry_by_follower_clocks() {
+    assert_detected_in(Some(Focus::Fields), Sabotage::Consensus(Bug::ExpiryByFollower), 10, &["digest"]);
+}

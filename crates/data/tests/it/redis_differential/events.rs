@@ -36,7 +36,7 @@ fn is_intended_difference(
 }
 
 /// Reads notifications up to the end marker, as key and event name, sorted by key.
-fn read_events(listener: &mut Redis) -> Vec<(Bytes, Bytes)> {
+pub fn read_events(listener: &mut Redis) -> Vec<(Bytes, Bytes)> {
     let mut events = Vec::new();
     loop {
         let Value::Array(words) = listener.read() else { panic!("a message") };

@@ -15,6 +15,7 @@ mod distributions;
 mod dumps;
 mod events;
 mod examples;
+mod field_expiry;
 mod generator;
 mod ours;
 mod redis;

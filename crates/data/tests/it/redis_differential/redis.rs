@@ -21,12 +21,31 @@ pub struct Redis {
 impl Redis {
     /// `None` if `redis-server` is not installed.
     pub fn start() -> Option<Redis> {
+        Redis::start_program("redis-server".as_ref())
+    }
+
+    /// Starts the first Redis on the PATH that has `command`, or says that there is none.
+    pub fn start_with(command: &str) -> Option<Redis> {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let programs = std::env::split_paths(&path).map(|folder| folder.join("redis-server"));
+        let found = programs.filter(|program| program.exists()).find_map(|program| {
+            let mut redis = Redis::start_program(&program)?;
+            (redis.request_line(&format!("COMMAND INFO {command}")) != Value::Array(vec![Value::Null]))
+                .then_some(redis)
+        });
+        if found.is_none() {
+            println!("skipped: no redis-server on the PATH has {command}");
+        }
+        found
+    }
+
+    fn start_program(program: &std::path::Path) -> Option<Redis> {
         // A port that was free a moment ago.
         let port = TcpListener::bind("127.0.0.1:0")
             .and_then(|listener| listener.local_addr())
             .expect("a port")
             .port();
-        let process = Process::new("redis-server")
+        let process = Process::new(program)
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"])
             .args(["--hz", "1", "--dir"])
             .arg(std::env::temp_dir())

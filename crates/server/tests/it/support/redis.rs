@@ -21,6 +21,17 @@ impl Redis {
         Redis::start_program(&["redis-server"], arguments)
     }
 
+    /// Starts every Redis and Valkey on the PATH.
+    pub fn start_all() -> Vec<Redis> {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let programs = std::env::split_paths(&path)
+            .flat_map(|folder| ["redis-server", "valkey-server"].map(|name| folder.join(name)));
+        let mut targets = std::collections::BTreeSet::new();
+        let distinct = programs.filter(|path| path.canonicalize().is_ok_and(|target| targets.insert(target)));
+        let all: Vec<_> = distinct.filter_map(|program| Redis::start_program(&[program.to_str()?], &[])).collect();
+        if all.is_empty() { Redis::start(&[]).into_iter().collect() } else { all }
+    }
+
     /// `program` may be followed by the arguments that have to come first.
     pub fn start_program(program: &[&str], arguments: &[&str]) -> Option<Redis> {
         // Another test may have taken the port meanwhile; Redis then exits and the next port is tried.

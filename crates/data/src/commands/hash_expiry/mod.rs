@@ -280,3 +280,6 @@ pub(crate) fn hsetex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     hash.finish(context)?;
     Ok(Value::Integer(1))
 }
+
+#[cfg(test)]
+mod tests;

@@ -94,3 +94,6 @@ impl MergedTable {
         Some(expiry.versions().iter().find(|version| decode(version).0 == at_ms)?.dot.origin)
     }
 }
+
+#[cfg(test)]
+mod tests;
