@@ -66,7 +66,7 @@ pub struct Answer {
     pub expired: Vec<Bytes>,
 }
 
-/// The mutation that deletes the expired ones of `keys` and some expired fields of the others, and its events.
+/// Deletes the expired ones of `keys` and some expired fields of the others. Also returns the events.
 pub fn remove_expired(
     keys: &[Bytes],
     table: &Table,

@@ -1,8 +1,8 @@
 //! Turns the contents of Redis' files into a [`Dataset`]. Anything that Consort cannot hold is an error,
 //! unless an option says what to do with it; then it is reported.
 
-use consort_data::database::{self, describe};
 use consort_data::Item;
+use consort_data::database::{self, describe};
 use consort_data::script::functions::load_library;
 use consort_data::table::Entry;
 use consort_resp::{Escaped, Value};

@@ -1,7 +1,7 @@
 //! A packed run of elements. Each is a name and a value, both prefixed with a varint length.
 //!
-//! A hash field that expires has a third varint after its name: its expiry plus 2^32, which no length reaches.
-//! [`Element`]s omit the expiry and [`Field`]s include it.
+//! A hash field that expires has a third varint after its name: its expiry plus 2^32, which no length
+//! reaches. [`Element`]s omit the expiry and [`Field`]s include it.
 //!
 //! All functions except [`checked`] and [`checked_fields`] assume a well-formed run.
 

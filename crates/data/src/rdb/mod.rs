@@ -2,8 +2,8 @@
 //! value followed by the RDB version and a checksum.
 //!
 //! Values are written in the simplest encoding, which Redis 4 and later can read (streams: Redis 7;
-//! hashes with field expiry: Redis 7.4). All encodings up to Redis 8.8 and Valkey 9.1 can be read. `RESTORE`, imports and restores of Redis' files
-//! share one [`Reader`], whose input is untrusted.
+//! hashes with field expiry: Redis 7.4). All encodings up to Redis 8.8 and Valkey 9.1 can be read. `RESTORE`,
+//! imports and restores of Redis' files share one [`Reader`], whose input is untrusted.
 //!
 //! Submodules: `input` (lengths and strings), `packed` (compact collections), `reader`, `stream` and
 //! `snapshot` (writing streams and files), `functions` (`FUNCTION DUMP`), `commands` (replicated commands),

@@ -5,8 +5,8 @@
 //! order depends only on the keys, never on history, so a position is a stable cursor: everything before it
 //! has been visited.
 //!
-//! Expired keys and fields remain until a mutation deletes them, because a table has no clock and replicas must agree on
-//! when a key disappeared. [`View`](crate::View) hides them.
+//! Expired keys and fields remain until a mutation deletes them, because a table has no clock and replicas
+//! must agree on when a key disappeared. [`View`](crate::View) hides them.
 //!
 //! See `apply` (mutations), `undo` (rollback), `slice` (snapshots), `usage` (memory limits), `leaf`, and
 //! `entry` for the entry encoding.

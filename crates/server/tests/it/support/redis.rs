@@ -28,7 +28,8 @@ impl Redis {
             .flat_map(|folder| ["redis-server", "valkey-server"].map(|name| folder.join(name)));
         let mut targets = std::collections::BTreeSet::new();
         let distinct = programs.filter(|path| path.canonicalize().is_ok_and(|target| targets.insert(target)));
-        let all: Vec<_> = distinct.filter_map(|program| Redis::start_program(&[program.to_str()?], &[])).collect();
+        let all: Vec<_> =
+            distinct.filter_map(|program| Redis::start_program(&[program.to_str()?], &[])).collect();
         if all.is_empty() { Redis::start(&[]).into_iter().collect() } else { all }
     }
 
