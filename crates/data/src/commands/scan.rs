@@ -95,7 +95,7 @@ impl<'a> Options<'a> {
 }
 
 pub(crate) fn count_of(arguments: &[Bytes]) -> Result<usize, Value> {
-    Ok(Options::parse(&arguments[2..])?.count)
+    Ok(Options::parse(&arguments[2..], false)?.count)
 }
 
 pub(crate) fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
