@@ -61,8 +61,8 @@ pub fn write<'a>(
         let dumped = item.dumped();
         if dumped.has_field_expiry() && !std::mem::replace(&mut has_field_expiry, true) {
             written.warnings.push(format!(
-                "only Redis 7.4 and later can load this file, because fields of the hash '{}' expire",
-                Escaped(&item.key)
+                "only Redis 7.4 and later can load this file, because fields of the hash {} expire",
+                describe(&item.key)
             ));
         }
         snapshot.add(&item.key, &dumped, &mut buffer);
