@@ -150,9 +150,9 @@ pub fn returns_values(command: &Command, arguments: &[Bytes]) -> bool {
     match command.name {
         "bitfield" | "georadius" | "georadiusbymember" | "sort" | "blmove" | "blmpop" | "blpop" | "brpop"
         | "brpoplpush" | "bzmpop" | "bzpopmax" | "bzpopmin" | "eval" | "eval_ro" | "evalsha"
-        | "evalsha_ro" | "fcall" | "fcall_ro" | "getdel" | "getex" | "getset" | "hgetdel" | "lmove"
-        | "lmpop" | "lpop" | "rpop" | "rpoplpush" | "spop" | "xautoclaim" | "xclaim" | "xreadgroup"
-        | "zmpop" | "zpopmax" | "zpopmin" => true,
+        | "evalsha_ro" | "fcall" | "fcall_ro" | "getdel" | "getex" | "getset" | "hgetdel" | "hgetex"
+        | "lmove" | "lmpop" | "lpop" | "rpop" | "rpoplpush" | "spop" | "xautoclaim" | "xclaim"
+        | "xreadgroup" | "zmpop" | "zpopmax" | "zpopmin" => true,
         "set" => has_get_option(arguments),
         _ => command.is_read(),
     }

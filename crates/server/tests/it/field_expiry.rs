@@ -92,7 +92,7 @@ fn redis_replicas_of_any_version_follow_expiring_hashes() {
 
 #[test]
 fn field_expiry_waits_for_the_cluster_version() {
-    let cluster = Cluster::start_unfinalized(1, "");
+    let cluster = Cluster::start_unfinalized(3, "");
     let mut client = cluster.client(0);
     client.call_until_success("HSET h a 1");
     let script: &[&[u8]] =
