@@ -94,13 +94,13 @@ fn delete(
         let is_acked = |group: &stream::Group| {
             group.last >= id && edit.get(&stream::pending(group.number, id)).is_none()
         };
-        if edit.get(&stream::entry(id)).is_none() {
-            return NOT_FOUND;
-        }
         if policy == Policy::Acked && !groups.iter().all(is_acked) {
             return STILL_REFERENCED;
         }
-        edit.remove(stream::entry(id).into());
+        if !edit.remove(stream::entry(id).into()) {
+            // As in Redis, acknowledging an entry that is already gone counts as a deletion.
+            return if ack_group.is_some() { DELETED } else { NOT_FOUND };
+        }
         metadata = StreamMetadata {
             length: metadata.length.saturating_sub(1),
             deleted: metadata.deleted.max(id),
