@@ -36,6 +36,16 @@ const LOG_FACTOR: u64 = 10;
 /// The frequency falls by one in each such period without an access.
 const DECAY_MS: u64 = 60_000;
 
+/// Added to all times, so that an access can lie before the clock's start. About 30 years.
+const EPOCH_MS: u64 = DECAY_MS << 24;
+
+/// The `IDLETIME` or `FREQ` of `RESTORE`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoredAccesses {
+    IdleMs(u64),
+    Frequency(u8),
+}
+
 /// The time of a key's last access in the upper 56 bits, and its frequency in the lower 8. Under
 /// `volatile-ttl`, its expiry instead.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +53,16 @@ pub(crate) struct Accesses(u64);
 
 impl Accesses {
     fn new(at_ms: u64, frequency: u8) -> Accesses {
-        Accesses(at_ms << 8 | u64::from(frequency))
+        Accesses((at_ms + EPOCH_MS) << 8 | u64::from(frequency))
+    }
+
+    pub fn restored(accesses: RestoredAccesses, now_ms: u64) -> Accesses {
+        match accesses {
+            RestoredAccesses::Frequency(frequency) => Accesses::new(now_ms, frequency),
+            RestoredAccesses::IdleMs(idle_ms) => {
+                Accesses(Accesses::first(now_ms).0 - (idle_ms.min(EPOCH_MS) << 8))
+            }
+        }
     }
 
     pub fn first(now_ms: u64) -> Accesses {
@@ -55,12 +74,12 @@ impl Accesses {
     }
 
     pub fn idle_ms(self, now_ms: u64) -> u64 {
-        now_ms.saturating_sub(self.0 >> 8)
+        (now_ms + EPOCH_MS).saturating_sub(self.0 >> 8)
     }
 
     /// A logarithmic count of accesses (Morris 1978): about 10 after a hundred, 19 after a thousand.
     pub fn frequency(self, now_ms: u64) -> u8 {
-        let periods = (now_ms / DECAY_MS).saturating_sub((self.0 >> 8) / DECAY_MS);
+        let periods = ((now_ms + EPOCH_MS) / DECAY_MS).saturating_sub((self.0 >> 8) / DECAY_MS);
         (self.0 & 0xff).saturating_sub(periods) as u8
     }
 

@@ -6,9 +6,10 @@ use consort_resp::Value;
 use super::{hyperloglog, integer, is_word, list};
 use crate::collection::{Kind, expiry};
 use crate::context::Context;
+use crate::eviction::RestoredAccesses;
 use crate::rdb::Restored;
 use crate::view::{Found, FoundString};
-use crate::{errors, rdb};
+use crate::{Command, errors, rdb};
 
 pub(crate) fn dump(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let Some(found) = context.find(&arguments[1]) else { return Ok(Value::Null) };
@@ -56,15 +57,22 @@ pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
     Ok(Value::OK)
 }
 
+/// The access record that a `RESTORE` gives its key. It is no part of the mutation, because every replica
+/// keeps its own records.
+pub fn restored_accesses(command: &Command, arguments: &[Bytes]) -> Option<RestoredAccesses> {
+    let options = arguments.get(4..).filter(|_| command.name.starts_with("restore"))?;
+    Options::parse(options).ok()?.accesses
+}
+
 struct Options {
     replace: bool,
     is_absolute: bool,
+    accesses: Option<RestoredAccesses>,
 }
 
 impl Options {
-    /// `IDLETIME` and `FREQ` are validated and ignored: access statistics are not tracked.
     fn parse(arguments: &[Bytes]) -> Result<Options, Value> {
-        let mut options = Options { replace: false, is_absolute: false };
+        let mut options = Options { replace: false, is_absolute: false, accesses: None };
         let (mut idle, mut frequency) = (false, false);
         let mut rest = arguments.iter();
         while let Some(word) = rest.next() {
@@ -73,15 +81,14 @@ impl Options {
                 () if is_word(word, "ABSTTL") => options.is_absolute = true,
                 () if is_word(word, "IDLETIME") && !frequency => {
                     let seconds = integer(rest.next().ok_or(errors::SYNTAX)?)?;
-                    if seconds < 0 {
-                        return Err(errors::NEGATIVE_IDLETIME);
-                    }
+                    let seconds = u64::try_from(seconds).map_err(|_| errors::NEGATIVE_IDLETIME)?;
+                    options.accesses = Some(RestoredAccesses::IdleMs(seconds.saturating_mul(1000)));
                     idle = true;
                 }
                 () if is_word(word, "FREQ") && !idle => {
-                    if !(0..=255).contains(&integer(rest.next().ok_or(errors::SYNTAX)?)?) {
-                        return Err(errors::FREQUENCY_RANGE);
-                    }
+                    let count = u8::try_from(integer(rest.next().ok_or(errors::SYNTAX)?)?);
+                    options.accesses =
+                        Some(RestoredAccesses::Frequency(count.map_err(|_| errors::FREQUENCY_RANGE)?));
                     frequency = true;
                 }
                 () => return Err(errors::SYNTAX),

@@ -64,6 +64,7 @@ impl Replica {
             self.apply_payload(&entry, payload, hint, now, outbox);
         }
         self.state.advance(index, term);
+        self.apply_restores(index);
         let leads = term == self.raft.term() && self.raft.is_leader();
         self.proposals.resolve((index, term), leads, outbox, |proposal, outbox| {
             if !proposal.events.is_empty() {

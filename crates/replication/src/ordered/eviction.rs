@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{Now, Random, Time, planted};
-use consort_data::eviction::Coldness;
+use consort_data::eviction::{Coldness, RestoredAccesses};
 use consort_data::table::{AccountingRules, Usage, position_of};
 use consort_data::{Command, Mutation, MutationBuilder, Operation, Position, Prepared, events, route};
 use consort_raft::Bug;
@@ -49,6 +49,8 @@ pub(super) struct Evictions {
     term: u64,
     /// Their sums by prefix: what writes add, and what evictions remove.
     totals: BTreeMap<Bytes, [Usage; 2]>,
+    /// The keys of this leader's unapplied `RESTORE` commands that set an access record, by log index.
+    restored: VecDeque<(u64, Bytes, RestoredAccesses)>,
     /// The keys read here that the other replicas do not know of yet.
     read: Vec<Position>,
     share_reads_at: Time,
@@ -79,6 +81,7 @@ impl Evictions {
             unapplied: VecDeque::new(),
             term: 0,
             totals: BTreeMap::new(),
+            restored: VecDeque::new(),
             read: Vec::new(),
             share_reads_at: Time::NEVER,
             random: Random::new(seed),
@@ -102,6 +105,7 @@ impl Evictions {
         if std::mem::replace(&mut self.term, term) != term {
             self.unapplied.clear();
             self.totals.clear();
+            self.restored.clear();
         }
     }
 
@@ -244,6 +248,30 @@ impl Replica {
         for (prefix, usage) in growth {
             outbox.headroom.deduct(&prefix, usage.bytes - usage.evictable_bytes);
             self.evictions.push(self.raft.term(), Unapplied { index, prefix, usage, is_eviction: false });
+        }
+    }
+
+    /// Keeps the `IDLETIME` and `FREQ` of a call that is about to be proposed at `index`.
+    pub(super) fn record_restores(&mut self, index: u64, call: &Call) {
+        self.evictions.keep_only(self.raft.term());
+        let mut record = |command: &Command, arguments: &[Bytes]| {
+            let accesses = consort_data::restored_accesses(command, arguments);
+            let restored = accesses.map(|accesses| (index, Bytes::copy_from_slice(&arguments[1]), accesses));
+            self.evictions.restored.extend(restored);
+        };
+        match call {
+            Call::Command { command, arguments, .. } => record(command, arguments),
+            Call::Transaction { commands, .. } => {
+                commands.iter().for_each(|(command, arguments)| record(command, arguments));
+            }
+            Call::Fingerprint { .. } | Call::Admin(_) => {}
+        }
+    }
+
+    #[inline]
+    pub(super) fn apply_restores(&mut self, index: u64) {
+        while let Some((_, key, accesses)) = self.evictions.restored.pop_front_if(|(at, ..)| *at <= index) {
+            self.state.restore_accesses(&key, accesses);
         }
     }
 

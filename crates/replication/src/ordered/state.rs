@@ -258,6 +258,10 @@ impl StateMachine {
         self.table.record_read(position)
     }
 
+    pub fn restore_accesses(&mut self, key: &[u8], accesses: consort_data::eviction::RestoredAccesses) {
+        self.table.restore_accesses(key, accesses);
+    }
+
     pub fn set_access_time(&mut self, now_ms: u64) {
         self.table.set_access_time(now_ms);
     }

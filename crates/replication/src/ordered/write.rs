@@ -174,6 +174,9 @@ impl Replica {
             return self.confirm(work, prepared.reply, min_index, now, outbox);
         }
         let index = self.raft.last_index() + 1;
+        if !growth.is_empty() {
+            self.record_restores(index, &work.call);
+        }
         self.propose(work, prepared, token, stamp.time_ms, now, outbox);
         if !growth.is_empty() && self.raft.last_index() >= index {
             self.record_growth(index, growth, outbox);

@@ -161,3 +161,21 @@ fn the_policy_setting_applies_once_and_a_restart_does_not_undo_config_set() {
     eventually("the warning", || cluster.nodes[0].log().contains("another maxmemory_policy").then_some(()));
     assert_eq!(info_field(&mut cluster.client(0), "maxmemory_policy"), "noeviction");
 }
+
+#[test]
+fn restore_sets_the_idle_time_or_the_frequency() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.call_until_ok("SET k v");
+    let Value::Bulk(payload) = client.call("DUMP k") else { panic!("the key exists") };
+    for (policy, option, expected) in [("lru", "IDLETIME", 50_000_000..50_001_000), ("lfu", "FREQ", 99..101)]
+    {
+        client.call_until_ok(&format!("CONFIG SET maxmemory-policy allkeys-{policy}"));
+        let value = if policy == "lru" { &b"50000000"[..] } else { b"100" };
+        eventually("the policy to track the key", || {
+            let restore = [&b"RESTORE"[..], b"k", b"0", &payload, b"REPLACE", option.as_bytes(), value];
+            assert_eq!(client.call_args(&restore), Value::OK);
+            matches!(client.call(&format!("OBJECT {option} k")), Value::Integer(found) if expected.contains(&found)).then_some(())
+        });
+    }
+}

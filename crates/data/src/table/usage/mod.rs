@@ -17,7 +17,7 @@ use candidates::Candidates;
 use consort_core::Random;
 
 use crate::entry::Entry;
-use crate::eviction::{Accesses, Coldness, Eviction};
+use crate::eviction::{Accesses, Coldness, Eviction, RestoredAccesses};
 use crate::mutation::{FieldChange, Mutation, Operation};
 use crate::route::longest_prefix;
 use crate::table::{Malformed, Position, Table, position_of};
@@ -320,6 +320,19 @@ impl Table {
         let mut counting = accounts.values_mut().filter(|account| account.eviction.counts_reads());
         let accesses = counting.find_map(|account| account.candidates.get_mut(position));
         accesses.map(|accesses| accesses.record(*now_ms, random)).is_some()
+    }
+
+    /// Has no effect unless the key's policy ranks by this kind of record.
+    pub fn restore_accesses(&mut self, key: &[u8], restored: RestoredAccesses) {
+        let Some(accounting) = self.accounting.as_deref_mut() else { return };
+        let (now_ms, is_frequency) = (accounting.now_ms, matches!(restored, RestoredAccesses::Frequency(_)));
+        if let Some(Account { eviction, candidates, .. }) = accounting.account_mut(key)
+            && eviction.counts_writes()
+            && eviction.counts_frequency() == is_frequency
+            && let Some(accesses) = candidates.get_mut(position_of(key))
+        {
+            *accesses = Accesses::restored(restored, now_ms);
+        }
     }
 
     pub fn set_access_time(&mut self, now_ms: u64) {
