@@ -34,6 +34,7 @@ pub(crate) const FIELDS_INVALID: Value = text("ERR invalid number of fields");
 pub(crate) const NEGATIVE_FIELD_EXPIRY: Value = text("ERR invalid expire time, must be >= 0");
 pub(crate) const FIELD_EXPIRY_VERSION: Value =
     text("ERR hash field expiry needs cluster version 2: upgrade every node, then run NODE UPGRADE FINALIZE");
+pub(crate) const NO_SCORES: Value = text("ERR NOSCORES option can only be used in ZSCAN");
 pub(crate) const NO_VALUES: Value = text("ERR NOVALUES option can only be used in HSCAN");
 pub(crate) const HASH_NOT_INTEGER: Value = text("ERR hash value is not an integer");
 pub(crate) const HASH_NOT_FLOAT: Value = text("ERR hash value is not a float");
@@ -93,6 +94,12 @@ pub(crate) const SETID_DELETED: Value =
     text("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id");
 pub(crate) const SETID_BELOW_DELETED: Value =
     text("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id");
+pub(crate) const IDMP_TWICE: Value = text("ERR syntax error, IDMP/IDMPAUTO specified multiple times");
+pub(crate) const IDMP_EXPLICIT_ID: Value =
+    text("ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs");
+pub(crate) const IDMP_VERSION: Value = text(
+    "ERR idempotent producers need cluster version 2: upgrade every node, then run NODE UPGRADE FINALIZE",
+);
 pub(crate) const SETID_ADDED: Value = text("ERR entries_added must be positive");
 pub(crate) const SETID_LENGTH: Value =
     text("ERR The entries_added specified in XSETID is smaller than the target stream length");

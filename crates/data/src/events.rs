@@ -147,6 +147,12 @@ fn changes_of<'a>(
     let (mut changes, mut indexes) = (Vec::new(), BTreeMap::new());
     for operation in mutation.operations().filter_map(Result::ok) {
         let Some(key) = operation.key() else { continue };
+        if let Operation::SetElement { kind: Kind::Stream, name, .. }
+        | Operation::RemoveElement { kind: Kind::Stream, name, .. } = operation
+            && stream::is_producer_state(name)
+        {
+            continue;
+        }
         let index = *indexes.entry(key).or_insert_with(|| {
             changes.push(Change {
                 key,

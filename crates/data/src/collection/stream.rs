@@ -3,6 +3,10 @@
 //! | name | value |
 //! |---|---|
 //! | 0 | the stream's metadata: [`StreamMetadata`] |
+//! | 0, 1 | the settings and counters for idempotent producers: [`Deduplication`] |
+//! | 0, 2, producer, message id | the id of the message's entry |
+//! | 0, 3, producer, id | the entry's message id: an index of the messages by producer and age |
+//! | 0, 4, id | the entry's producer: an index of the messages by age |
 //! | 1, group name | the group's position: [`Group`] |
 //! | 2, group number, consumer name | the consumer's last activity: [`Consumer`] |
 //! | 3, group number, id | a delivered but unacknowledged entry: [`Delivery`] |
@@ -11,6 +15,8 @@
 //!
 //! Numbers and ids are big-endian, so a range of ids is a range of names. Groups and consumers have numbers
 //! that are never reused, so that their possibly long names are stored once rather than in every delivery.
+//!
+//! A producer is preceded by its length. The elements for producers exist since cluster version 2.
 //!
 //! The metadata element always exists, so a stream may have no entries, and removing an entry never removes
 //! the last element. Entries sort after everything else, because runs that grow at the end of a tree are
@@ -25,6 +31,10 @@ use crate::table::Malformed;
 use crate::varint::{self, Reader};
 
 pub const METADATA: &[u8] = &[0];
+pub const DEDUPLICATION: &[u8] = &[0, 1];
+const MESSAGE: [u8; 2] = [0, 2];
+const PRODUCER_ENTRY: [u8; 2] = [0, 3];
+const ENTRY_PRODUCER: [u8; 2] = [0, 4];
 const GROUP: u8 = 1;
 const CONSUMER: u8 = 2;
 const PENDING: u8 = 3;
@@ -111,6 +121,22 @@ pub fn pending(group: u64, id: Id) -> Vec<u8> {
 
 pub fn consumer_pending(consumer: u64, id: Id) -> Vec<u8> {
     [&[CONSUMER_PENDING], &consumer.to_be_bytes()[..], &id.0.to_be_bytes()].concat()
+}
+
+pub fn message(producer: &[u8], message: &[u8]) -> Vec<u8> {
+    [&MESSAGE[..], &(producer.len() as u32).to_be_bytes(), producer, message].concat()
+}
+
+pub fn producer_entry(producer: &[u8], id: Id) -> Vec<u8> {
+    [&PRODUCER_ENTRY[..], &(producer.len() as u32).to_be_bytes(), producer, &id.0.to_be_bytes()].concat()
+}
+
+pub fn entry_producer(id: Id) -> Vec<u8> {
+    [&ENTRY_PRODUCER[..], &id.0.to_be_bytes()].concat()
+}
+
+pub fn is_producer_state(name: &[u8]) -> bool {
+    matches!(name, [0, _, ..])
 }
 
 pub trait VarintFields<const N: usize>: Sized {
@@ -242,17 +268,55 @@ impl VarintFields<3> for Delivery {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Deduplication {
+    /// How long a message is remembered.
+    pub duration_s: u64,
+    /// The number of messages remembered per producer.
+    pub max_ids: u64,
+    pub added: u64,
+    pub duplicates: u64,
+}
+
+impl Deduplication {
+    /// The smallest entry id whose message has not expired.
+    pub fn oldest_live(&self, now_ms: u64) -> Id {
+        Id::new(now_ms.saturating_sub(self.duration_s.saturating_mul(1000)), 0)
+    }
+}
+
+impl Default for Deduplication {
+    /// The defaults of Redis.
+    fn default() -> Self {
+        Deduplication { duration_s: 100, max_ids: 100, added: 0, duplicates: 0 }
+    }
+}
+
+impl VarintFields<4> for Deduplication {
+    fn numbers(&self) -> [u64; 4] {
+        [self.duration_s, self.max_ids, self.added, self.duplicates]
+    }
+
+    fn from_numbers([duration_s, max_ids, added, duplicates]: [u64; 4]) -> Self {
+        Deduplication { duration_s, max_ids, added, duplicates }
+    }
+}
+
 pub(crate) fn check(element: &Element<'_>) -> Result<(), Malformed> {
     let Element { name, value } = *element;
     match (name.first().copied(), name.len()) {
+        (Some(ENTRY), length) if length == 1 + ID_BYTES => block::checked(value).map(drop),
         (Some(0), 1) => read::<7>(value).map(drop),
+        _ if name == DEDUPLICATION => read::<4>(value).map(drop),
+        _ if name.starts_with(&MESSAGE) && value.len() == ID_BYTES => Ok(()),
+        (_, length) if name.starts_with(&PRODUCER_ENTRY) && length > 2 + ID_BYTES => Ok(()),
+        (_, length) if name.starts_with(&ENTRY_PRODUCER) && length == 2 + ID_BYTES => Ok(()),
         (Some(GROUP), _) => read::<4>(value).map(drop),
         (Some(CONSUMER), length) if length > NUMBER_BYTES => read::<3>(value).map(drop),
         (Some(PENDING), length) if length == 1 + NUMBER_BYTES + ID_BYTES => read::<3>(value).map(drop),
         (Some(CONSUMER_PENDING), length) if length == 1 + NUMBER_BYTES + ID_BYTES && value.is_empty() => {
             Ok(())
         }
-        (Some(ENTRY), length) if length == 1 + ID_BYTES => block::checked(value).map(drop),
         _ => Err(Malformed("invalid stream element")),
     }
 }

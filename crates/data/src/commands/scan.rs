@@ -64,12 +64,19 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    fn parse(arguments: &'a [Bytes], is_hash: bool) -> Result<Self, Value> {
+    /// `kind` is `None` for keys.
+    fn parse(arguments: &'a [Bytes], kind: Option<Kind>) -> Result<Self, Value> {
         let mut options = Options { pattern: None, count: 10, type_name: None, omits_values: false };
         let mut rest = arguments.iter();
         while let Some(word) = rest.next() {
             if is_word(word, "NOVALUES") {
-                options.omits_values = if is_hash { true } else { return Err(errors::NO_VALUES) };
+                options.omits_values =
+                    if kind == Some(Kind::Hash) { true } else { return Err(errors::NO_VALUES) };
+                continue;
+            }
+            if is_word(word, "NOSCORES") {
+                options.omits_values =
+                    if kind == Some(Kind::SortedSet) { true } else { return Err(errors::NO_SCORES) };
                 continue;
             }
             let value = rest.next().ok_or(errors::SYNTAX)?;
@@ -95,12 +102,12 @@ impl<'a> Options<'a> {
 }
 
 pub(crate) fn count_of(arguments: &[Bytes]) -> Result<usize, Value> {
-    Ok(Options::parse(&arguments[2..], false)?.count)
+    Ok(Options::parse(&arguments[2..], None)?.count)
 }
 
 pub(crate) fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let (KeyLocation { keyspace, .. }, from) = parse_cursor(&arguments[1])?;
-    let options = Options::parse(&arguments[2..], false)?;
+    let options = Options::parse(&arguments[2..], None)?;
     let mut keys = Vec::new();
     let mut next = cursor_after(keyspace, context.slots().1);
     let mut last = None;
@@ -201,7 +208,7 @@ pub(super) fn element_scan(
     let Some(found) = found else {
         return Ok(Value::Array(vec![Value::bulk("0"), Value::Array(Vec::new())]));
     };
-    let options = Options::parse(&arguments[3..], kind == Kind::Hash)?;
+    let options = Options::parse(&arguments[3..], Some(kind))?;
     if options.type_name.is_some() {
         return Err(errors::SYNTAX);
     }

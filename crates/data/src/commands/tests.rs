@@ -199,3 +199,12 @@ fn geosearch_finds_the_members_in_a_polygon() {
         ("GEOSEARCH g FROMMEMBER P BYPOLYGON 3 12 36 16 36 16 39", "-ERR syntax error"),
     ]);
 }
+
+#[test]
+fn zscan_can_omit_the_scores() {
+    expect(&[
+        ("ZADD z 5 a", ":1"),
+        ("ZSCAN z 0 NOSCORES MATCH a", "*2 $1 0 *1 $1 a"),
+        ("SCAN 0 NOSCORES", "-ERR NOSCORES option can only be used in ZSCAN"),
+    ]);
+}

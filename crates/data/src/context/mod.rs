@@ -146,6 +146,11 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// Fails if the cluster version does not allow a stream to remember its producers.
+    pub fn require_producers(&self) -> Result<(), Value> {
+        if self.view.is_version_2 { Ok(()) } else { Err(errors::IDMP_VERSION) }
+    }
+
     /// [`View::trim_step`].
     pub fn trim_step(&self) -> usize {
         self.view.trim_step

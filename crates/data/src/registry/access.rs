@@ -104,6 +104,7 @@ pub fn access(command: &Command, arguments: &[Bytes], nth: usize) -> Access {
         | "xack"
         | "xackdel"
         | "xadd"
+        | "xcfgset"
         | "xdel"
         | "xdelex"
         | "xgroup|create"

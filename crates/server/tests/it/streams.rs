@@ -110,3 +110,19 @@ fn stream_node_max_entries_sets_the_step_of_approximate_trimming() {
     assert_eq!(client.call("CONFIG SET stream-node-max-entries 10"), Value::OK);
     assert_eq!(client.call("XTRIM s MAXLEN ~ 5"), Value::Integer(20));
 }
+
+#[test]
+fn a_message_is_recognised_after_a_failover_and_a_restart() {
+    let mut cluster = Cluster::start(3, "partitions = 1");
+    let add = "XADD s IDMP producer message * f v";
+    cluster.client(0).call_until_ok("XGROUP CREATE s g $ MKSTREAM");
+    cluster.client(0).call_until_ok("XCFGSET s IDMP-DURATION 3600");
+    let id = cluster.client(0).call_until_success(add);
+    for node in 0..3 {
+        cluster.nodes[node].kill();
+        assert_eq!(cluster.client((node + 1) % 3).call_until_success(add), id);
+        cluster.nodes[node].start(consort_server::StartMode::Normal);
+        cluster.wait_until_serving(node);
+    }
+    assert_eq!(cluster.client(0).call_until_success("XLEN s"), Value::Integer(1));
+}

@@ -5,6 +5,7 @@ use consort_resp::Value;
 
 use super::group::release;
 use super::id::{self, IdSpec};
+use super::producers::Identity;
 use super::references::Policy;
 use super::{Entry, Result, Stream, entry_values, id_value};
 use crate::collection::stream::{self, Id, StreamMetadata, VarintFields};
@@ -64,7 +65,8 @@ impl Trim {
     }
 }
 
-struct Options {
+struct Options<'k> {
+    identity: Option<Identity<'k>>,
     /// `XADD` only.
     id: Option<IdSpec>,
     only_present: bool,
@@ -72,14 +74,14 @@ struct Options {
     policy: Option<Policy>,
 }
 
-impl Options {
+impl<'k> Options<'k> {
     /// Returns the options and the arguments after the id.
-    fn parse<'k>(
+    fn parse(
         context: &Context<'_>,
         mut rest: &'k [Bytes],
         is_add: bool,
-    ) -> Result<(Options, &'k [Bytes])> {
-        let mut options = Options { id: None, only_present: false, trim: None, policy: None };
+    ) -> Result<(Options<'k>, &'k [Bytes])> {
+        let mut options = Options { identity: None, id: None, only_present: false, trim: None, policy: None };
         let mut limit = None;
         while let (None, Some((word, after))) = (options.id, rest.split_first()) {
             rest = after;
@@ -115,6 +117,13 @@ impl Options {
                 () if options.policy.is_none() && Policy::parse(word).is_some() => {
                     options.policy = Policy::parse(word);
                 }
+                () if is_add && Identity::arity(word).is_some_and(|count| count <= rest.len()) => {
+                    let (given, after) = rest.split_at(Identity::arity(word).unwrap_or_default());
+                    rest = after;
+                    if options.identity.replace(Identity::parse(given)?).is_some() {
+                        return Err(errors::IDMP_TWICE);
+                    }
+                }
                 () if is_add => options.id = Some(IdSpec::parse(word)?),
                 () => return Err(errors::SYNTAX),
             }
@@ -141,6 +150,12 @@ pub(crate) fn xadd(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     if id_spec == IdSpec::Explicit(Id::FIRST) {
         return Err(errors::ID_ZERO);
     }
+    if options.identity.is_some() {
+        if id_spec != IdSpec::Auto {
+            return Err(errors::IDMP_EXPLICIT_ID);
+        }
+        context.require_producers()?;
+    }
     let mut edit = Edit::open(context, &arguments[1], Kind::Stream)?;
     let stream = edit.found().map(Stream::new);
     if stream.is_none() && options.only_present {
@@ -148,6 +163,12 @@ pub(crate) fn xadd(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     }
     let mut metadata = stream.as_ref().map_or_else(StreamMetadata::default, |stream| stream.metadata);
     let id = id_spec.after(metadata.last, context.wall_clock_ms())?;
+    if let Some(identity) = &options.identity
+        && let Some(earlier) = identity.record(&mut edit, fields, id, context.wall_clock_ms())
+    {
+        edit.finish(context)?;
+        return Ok(id_value(earlier));
+    }
     metadata = StreamMetadata {
         last: id,
         length: metadata.length.saturating_add(1),
@@ -329,6 +350,9 @@ pub(crate) fn xput(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         let parts = decode_hex(&pair[0]).zip(decode_hex(&pair[1]));
         let (name, value) = parts.ok_or(errors::INVALID_STREAM_ELEMENT)?;
         stream::check(&Element { name: &name, value: &value }).map_err(|_| errors::INVALID_STREAM_ELEMENT)?;
+        if stream::is_producer_state(&name) {
+            context.require_producers()?;
+        }
         edit.set(name, value);
     }
     let length = edit.len();

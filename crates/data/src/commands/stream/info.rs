@@ -54,7 +54,7 @@ pub(crate) fn xinfo(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
             ))
         }
         () => Ok(map(match &arguments[3..] {
-            [] => summary(&stream),
+            [] => summary(context, &stream),
             [word] if is_word(word, "FULL") => full(context, &stream, DEFAULT_FULL_COUNT)?,
             [word, option, count] if is_word(word, "FULL") && is_word(option, "COUNT") => {
                 let count = usize::try_from(integer(count)?).unwrap_or(DEFAULT_FULL_COUNT);
@@ -65,11 +65,11 @@ pub(crate) fn xinfo(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     }
 }
 
-fn stream_fields(stream: &Stream<'_>) -> Fields {
+fn stream_fields(context: &Context<'_>, stream: &Stream<'_>) -> Fields {
     let StreamMetadata { last, deleted, length, added, .. } = stream.metadata;
     let first = stream.entries(Id::FIRST, Id::LAST).next().map_or(Id::FIRST, |(id, _)| id);
     let nodes = length.div_ceil(ENTRIES_PER_NODE);
-    vec![
+    let mut fields = vec![
         ("length", number(length)),
         ("radix-tree-keys", number(nodes)),
         ("radix-tree-nodes", number(nodes + 1)),
@@ -77,12 +77,15 @@ fn stream_fields(stream: &Stream<'_>) -> Fields {
         ("max-deleted-entry-id", id_value(deleted)),
         ("entries-added", number(added)),
         ("recorded-first-entry-id", id_value(first)),
-    ]
+    ];
+    let producers = stream.producer_fields(context.wall_clock_ms());
+    fields.extend(producers.into_iter().map(|(name, count)| (name, number(count))));
+    fields
 }
 
-fn summary(stream: &Stream<'_>) -> Fields {
+fn summary(context: &Context<'_>, stream: &Stream<'_>) -> Fields {
     let entry = |entry: Option<_>| entry.map_or(Value::Null, entry_value);
-    let mut fields = stream_fields(stream);
+    let mut fields = stream_fields(context, stream);
     fields.push(("groups", number(stream.groups().count())));
     fields.push(("first-entry", entry(stream.entries(Id::FIRST, Id::LAST).next())));
     fields.push(("last-entry", entry(stream.entries_back(Id::FIRST, Id::LAST).next())));
@@ -96,7 +99,7 @@ fn full(context: &Context<'_>, stream: &Stream<'_>, limit: usize) -> Result<Fiel
         let pending = stream.pending(&group, Id::FIRST, Id::LAST).take(limit);
         context.reserve(pending.filter_map(|(_, delivery)| Some(names.get(&delivery.consumer)?.len())))?;
     }
-    let mut fields = stream_fields(stream);
+    let mut fields = stream_fields(context, stream);
     let entries = stream.entries(Id::FIRST, Id::LAST).take(limit);
     fields.push(("entries", Value::Array(entry_values(context, entries))));
     let group = |(name, group): (&[u8], Group)| {

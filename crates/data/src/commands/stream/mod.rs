@@ -14,13 +14,14 @@
 //!   `BLOCK`, so that idle consumers write little.
 //!
 //! Submodules: `entries` (`XADD`, `XRANGE`, `XTRIM`), `group`, `read` (`XREAD`, `XREADGROUP`), `pending`
-//! (`XCLAIM`), `references` (`XDELEX`, `XACKDEL`), `info`.
+//! (`XCLAIM`), `references` (`XDELEX`, `XACKDEL`), `producers` (`XADD ... IDMP`), `info`.
 
 mod entries;
 mod group;
 mod id;
 mod info;
 mod pending;
+mod producers;
 mod read;
 mod references;
 
@@ -30,6 +31,7 @@ pub(crate) use entries::{xadd, xdel, xlast, xlen, xput, xrange, xrevrange, xseti
 pub(crate) use group::{xack, xgroup};
 pub(crate) use info::xinfo;
 pub(crate) use pending::{xautoclaim, xclaim, xpending};
+pub(crate) use producers::xcfgset;
 pub(crate) use read::{blocking_condition, key_indexes, xread, xreadgroup};
 pub use read::{last_ids_query, ready_waiters};
 pub(crate) use references::{xackdel, xdelex};

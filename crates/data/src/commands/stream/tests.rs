@@ -463,3 +463,71 @@ fn dump_and_restore_keep_groups_and_pending_entries() {
     let merged = prepare_merged(command, &restore, &table, dot, &Stamp::default());
     assert_eq!(merged.reply, errors::NO_MERGED_STREAMS);
 }
+
+#[test]
+fn a_repeated_message_returns_the_first_id() {
+    for lag in [0, 5] {
+        Fixture::new(lag).expect(&[
+            ("XADD s IDMP p one * f v", "1000-0"),
+            ("XADD s IDMP p one MAXLEN 0 * f other", "1000-0"),
+            ("XADD s IDMP po ne * f v", "1000-1"),
+            ("XADD s IDMPAUTO p * a 1 b 2", "1000-2"),
+            ("XADD s IDMPAUTO p * b 2 a 1", "1000-2"),
+            ("XADD s IDMPAUTO p * a 2 b 1", "1000-3"),
+            ("XTRIM s MAXLEN 0", "4"),
+            ("XADD s IDMP p one * f v", "1000-0"),
+            ("XCFGSET s IDMP-DURATION 100", "OK"),
+            ("XADD s IDMP p one * f v", "1000-0"),
+            ("XCFGSET s IDMP-MAXSIZE 2", "OK"),
+            ("XADD s IDMP p one * f v", "1000-4"),
+            ("XADD s IDMP p two * f v", "1000-5"),
+            ("XADD s IDMP p three * f v", "1000-6"),
+            ("XADD s IDMP p two * f v", "1000-5"),
+            ("XADD s IDMP p one * f v", "1000-7"),
+            (
+                "XADD s IDMP p i 9-* f v",
+                "ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs",
+            ),
+            ("XADD s IDMP p i IDMPAUTO p * f v", "ERR syntax error, IDMP/IDMPAUTO specified multiple times"),
+            ("XCFGSET s IDMP-DURATION 0", "ERR IDMP-DURATION must be between 1 and 86400 seconds"),
+            ("XCFGSET t IDMP-DURATION 1", "ERR no such key"),
+        ]);
+    }
+}
+
+#[test]
+fn expired_messages_are_ignored_and_removed() {
+    let mut fixture = Fixture::new(0);
+    for number in 0..2000 {
+        fixture.now_ms += 1000;
+        fixture.run(&format!("XADD s IDMP producer{number} m MAXLEN 1 * f v"));
+    }
+    let info = fixture.run_to_text("XINFO STREAM s");
+    assert!(info.contains("pids-tracked=101 iids-tracked=101 iids-added=2000 iids-duplicates=0"), "{info}");
+    let elements = View::new(&fixture.table, None, 0).element_count(b"s", Kind::Stream);
+    assert_eq!(elements, 3 + 3 * 101);
+    fixture.now_ms += 100_000;
+    fixture.expect(&[("XADD s IDMP producer1999 m * f v", "2001000-0")]);
+    fixture.now_ms += 1;
+    fixture.expect(&[("XADD s IDMP producer1999 m * f v", "2101001-0"); 2]);
+}
+
+#[test]
+fn producers_need_cluster_version_2_and_send_no_events_of_their_own() {
+    let mut fixture = Fixture::new(0);
+    fixture.expect(&[("XADD s IDMP p old * f v", "1000-0")]);
+    let prepared = |line: &str, is_version_2, time_ms| {
+        let (arguments, mut view) = (words(line), View::new(&fixture.table, None, 0));
+        view.is_version_2 = is_version_2;
+        let notify = crate::events::NotificationFilter::parse("KEA").expect("valid flags");
+        let command = Command::lookup(&arguments[0]).expect("a command");
+        prepare(command, &arguments, &view, &Stamp { time_ms, notify, ..Stamp::default() })
+    };
+    for line in ["XADD s IDMP p new * f v", "XCFGSET s IDMP-MAXSIZE 1", "XPUT s 0001 01010000"] {
+        assert_eq!(prepared(line, false, 0).reply, errors::IDMP_VERSION, "{line}");
+    }
+    let events = |time_ms| -> Vec<_> {
+        prepared("XADD s IDMP p old * f v", true, time_ms).events.iter().map(|event| event.name).collect()
+    };
+    assert_eq!([events(2000), events(900_000)], [vec![], vec!["xadd"]]);
+}

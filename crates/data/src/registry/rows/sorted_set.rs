@@ -400,5 +400,6 @@ pub(crate) const ROWS: &[Command] = &[
             A::new("cursor", ArgumentKind::Integer),
             A::new("pattern", ArgumentKind::Pattern).token("MATCH").optional(),
             COUNT_OPTION,
+            A::word("noscores", "NOSCORES").optional(),
         ]),
 ];

@@ -6,6 +6,7 @@ use crate::registry::{Argument as A, ArgumentKind, Command};
 
 const GROUP: A = A::new("group", ArgumentKind::String);
 const CONSUMER: A = A::new("consumer", ArgumentKind::String);
+const PRODUCER: A = A::new("pid", ArgumentKind::String);
 const ID: A = A::new("id", ArgumentKind::String);
 const IDS: A = ID.multiple();
 const START_ID: A = A::new("start", ArgumentKind::String);
@@ -47,10 +48,28 @@ pub(crate) const ROWS: &[Command] = &[
             KEY,
             A::word("nomkstream", "NOMKSTREAM").optional(),
             POLICY,
+            A::one_of(
+                "idmp",
+                &[
+                    PRODUCER.token("IDMPAUTO"),
+                    A::block("idmp-with-iid", &[PRODUCER, A::new("iid", ArgumentKind::String)]).token("IDMP"),
+                ],
+            )
+            .optional(),
             TRIM.optional(),
             A::one_of("id-selector", &[A::word("auto-id", "*"), ID]),
             A::block("data", &[A::new("field", ArgumentKind::String), VALUE]).multiple(),
         ]),
+    Command::write("xcfgset", -2, stream::xcfgset)
+        .flags("write fast", "stream")
+        .key()
+        .needs_version_2()
+        .docs(
+            "8.6.0",
+            "O(N) with N remembered messages",
+            "Sets how long and how many messages of each producer a stream remembers.",
+        )
+        .arguments(&[KEY, SECONDS.token("IDMP-DURATION").optional(), COUNT.token("IDMP-MAXSIZE").optional()]),
     Command::read("xlen", 2, stream::xlen)
         .flags("readonly fast", "stream")
         .key()
