@@ -38,13 +38,14 @@ impl Scenario {
         let join_at = random.between(5000, 8000) * MILLISECOND;
         let first_use = match random.below(4) {
             0 => join_at - random.between(500, 4000) * MILLISECOND,
-            _ => join_at + random.between(0, 400) * MILLISECOND - 100 * MILLISECOND,
+            // The operator submits the join within one tick, and the controller decides a commit later.
+            _ => join_at + random.between(20, 130) * MILLISECOND,
         };
         scenario.faults.push(planned(Fault::Join, join_at, 0, random));
         let mut at = first_use;
         for _ in 0..*random.pick(&[0, 1, 1, 5, 30, 30]) {
             scenario.faults.push(planned(Fault::CrossSlot, at, 0, random));
-            at += random.between(1, 80) * MILLISECOND;
+            at += random.between(1, 12) * MILLISECOND;
         }
         for _ in 0..random.below(4) {
             let at = first_use + random.between(0, 600) * MILLISECOND - 200 * MILLISECOND;

@@ -114,7 +114,7 @@ fn rolling_upgrades_roll_back_and_finalize_under_faults() {
 #[ignore = "long: ./test simulator"]
 fn first_cross_slot_request_races_with_the_automatic_split() {
     let mut counters = Counters::default();
-    for seed in 1..=24 {
+    for seed in 1..=32 {
         let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Growth), false);
         assert_eq!(outcome.violation, None, "seed {seed}");
         counters.merge(&outcome.counters);
