@@ -248,6 +248,15 @@ impl<'a> Transaction<'a> {
             return Ok(error);
         }
         let Some(handler) = command.handler else { return self.run_script(command, arguments) };
+        self.run_with(handler, command, arguments)
+    }
+
+    pub fn run_with(
+        &mut self,
+        handler: Handler,
+        command: &Command,
+        arguments: &[Bytes],
+    ) -> Result<Value, Value> {
         // Each command gets its own seed but the same time.
         let seed = self.stamp.seed.wrapping_add(self.count);
         let context = Context::new(self.view, Some(&self.pending), self.stamp.time_ms, seed, command.name);

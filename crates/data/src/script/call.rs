@@ -9,7 +9,7 @@ use mlua::{Lua, Variadic};
 
 use super::envelope::ScriptEnvelope;
 use super::meter::Meter;
-use super::{MAX_MEMORY_BYTES, convert};
+use super::{MAX_MEMORY_BYTES, convert, listing};
 use crate::database::{self, Selection};
 use crate::prepare::Transaction;
 use crate::registry::Kind;
@@ -36,6 +36,8 @@ pub struct ScriptEnvironment<'c> {
     /// The database in which the script starts.
     pub selection: Selection,
     pub read_only: bool,
+    /// Whether the client sent `EVAL_RO` or `FCALL_RO`.
+    pub is_ro_command: bool,
     pub may_publish: bool,
     /// Stop at the first key access and return that key.
     pub is_dry_run: bool,
@@ -163,6 +165,19 @@ impl<'c, 'v> Caller<'c, 'v> {
         if self.environment.read_only && row.kind == Kind::Write {
             return refused("Write commands are not allowed from read-only scripts.");
         }
+        if let Some((handler, prefix)) = listing::handler_of(row.name, &arguments) {
+            if self.environment.is_dry_run {
+                return Err(Value::Bulk(Bytes::copy_from_slice(prefix)));
+            }
+            if !self.holds_all_with(prefix) {
+                let name = row.name.to_uppercase();
+                return refused(&format!(
+                    "a script can call {name} only if one group holds all the keys that it may list"
+                ));
+            }
+            self.selection.qualify(command, &mut arguments);
+            return self.transaction.run_with(handler, command, &arguments);
+        }
         let indexes = match route::keys_of(command, &arguments) {
             Ok(indexes) => indexes,
             Err(error) => return Ok(error),
@@ -177,12 +192,7 @@ impl<'c, 'v> Caller<'c, 'v> {
                 return refused(&format!("Script attempted to access the key '{key}', {reason}"));
             }
         }
-        let is_here = |prefix: &Bytes| {
-            let location =
-                self.transaction.location_of_prefix(&database::stored_slice(self.selection.database, prefix));
-            location.is_some() && location == self.environment.location
-        };
-        if !crate::key_prefixes(row.name, &arguments).iter().all(is_here) {
+        if !crate::key_prefixes(row.name, &arguments).iter().all(|prefix| self.holds_all_with(prefix)) {
             return Ok(errors::SORT_CROSS_SLOT);
         }
         self.selection.qualify(command, &mut arguments);
@@ -199,6 +209,16 @@ impl<'c, 'v> Caller<'c, 'v> {
             Err(error) => return error,
         }
         Value::OK
+    }
+
+    /// Whether all keys with this prefix are where the script runs.
+    fn holds_all_with(&self, prefix: &[u8]) -> bool {
+        let prefix = database::stored_slice(self.selection.database, prefix);
+        let location = self.transaction.location_of_prefix(&prefix);
+        // From two such keys the locator learns whether the script relies on slots being together.
+        let is_here =
+            |last: &u8| location == Some(self.transaction.location_of(&[&prefix[..], &[*last]].concat()));
+        location == self.environment.location && b"01".iter().all(is_here)
     }
 
     /// A script can reach only the location of its declared keys.

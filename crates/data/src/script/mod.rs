@@ -21,6 +21,7 @@ pub mod functions;
 mod host;
 mod json;
 mod library;
+mod listing;
 mod meter;
 mod msgpack;
 mod packed;
@@ -175,6 +176,7 @@ fn run_with_mode(
         location,
         selection,
         read_only,
+        is_ro_command: command.name == "eval_ro",
         may_publish: publishes,
         is_dry_run,
     };
@@ -282,7 +284,7 @@ impl Engine {
         }
         self.meter.is_dry_run.set(environment.is_dry_run);
         self.meter.function_call.replace(function.as_ref().map(|name| {
-            let command = if environment.envelope.read_only { "fcall_ro" } else { "fcall" };
+            let command = if environment.is_ro_command { "fcall_ro" } else { "fcall" };
             let start = [command.into(), name.clone(), environment.keys.len().to_string().into()];
             [&start, environment.keys, environment.arguments].concat()
         }));

@@ -40,7 +40,7 @@ function string.upper(...) return counted(native.upper(...)) end
 local function numbers(...)
     local values, count = { ... }, select("#", ...)
     for place = 1, count do
-        if type(values[place]) == "string" then values[place] = tonumber(values[place]) or values[place] end
+        if type(values[place]) == "string" then values[place] = tonumber((counted(values[place]))) or values[place] end
     end
     return unpack(values, 1, count)
 end
@@ -77,7 +77,7 @@ function string.format(...)
     local function convert(specifier)
         if specifier == "%%" then return "%" end
         place = place + 1
-        return native.format(specifier, values[place])
+        return native.format(specifier, (counted(values[place])))
     end
     return (string.gsub(values[1], "%%[-+ #0]*%d*%.?%d*.?", convert))
 end
@@ -91,6 +91,7 @@ function table.concat(list, separator, first, last)
     if last - first < LONG then return counted(native.concat(list, separator, first, last)) end
     local slices = {}
     for from = first, last, LONG do
+        host.spend(LONG)
         slices[#slices + 1] = counted(native.concat(list, separator, from, native.min(from + LONG - 1, last)))
     end
     return counted(native.concat(slices, separator))

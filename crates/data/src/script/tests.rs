@@ -481,6 +481,42 @@ fn blocking_commands_do_not_wait() {
 }
 
 #[test]
+fn listings_see_the_scripts_own_writes() {
+    let mut table = Table::new();
+    for key in (0..30).map(|number| format!("a:{number}")).chain(["b".into()]) {
+        run(&mut table, &["SET", &key, "x"]);
+    }
+    let eval = |tail: &str| {
+        let script = format!(
+            "redis.call('DEL', 'a:1', 'a:2') redis.call('SADD', 'a:new', 1) redis.call('INCR', 'a:n') {tail}"
+        );
+        let (command, mut view) = (Command::lookup(b"EVAL").expect("a command"), View::new(&table, None, 0));
+        view.locator = &crate::prepare::SingleLocation;
+        crate::prepare(command, &words(&["EVAL", &script, "1", "a:1"]), &view, &Stamp::default()).reply
+    };
+    let scan = |options: &str| {
+        format!(
+            "local cursor, count = '0', 0 repeat local page = redis.call('SCAN', cursor, {options}) \
+             cursor, count = page[1], count + #page[2] until cursor == '0' return count"
+        )
+    };
+    for (tail, expected) in [
+        ("return #redis.call('KEYS', 'a:*')".into(), 30),
+        ("return #redis.call('KEYS', 'a:[12]')".into(), 0),
+        ("redis.call('SET', 'b', 'y') return redis.call('DBSIZE')".into(), 31),
+        ("return redis.call('EXISTS', redis.call('RANDOMKEY'))".into(), 1),
+        (scan("'MATCH', 'a:*', 'COUNT', 4"), 30),
+        (scan("'TYPE', 'set'"), 1),
+    ] {
+        assert_eq!(eval(&tail), Value::Integer(expected), "{tail}");
+    }
+    let sharded = prepare_in_two_keyspaces(&["EVAL", "return redis.call('KEYS', 'a*')", "1", "a"], |_| {});
+    assert!(error_of(sharded).contains("only if one group holds all the keys"));
+    let tagged = prepare_in_two_keyspaces(&["EVAL", "return redis.call('KEYS', '{a}*')", "1", "a"], |_| {});
+    assert_eq!(tagged, Value::Array(Vec::new()));
+}
+
+#[test]
 fn standard_globals_work_as_in_redis() {
     let table = Table::new();
     for (script, expected) in [

@@ -1,0 +1,87 @@
+//! `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` in scripts. Their usual handlers read only the applied table, but
+//! a script must also see pending writes and its own.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use consort_resp::Value;
+
+use crate::commands::scan::{self, splitmix64};
+use crate::context::{Context, Handler};
+use crate::database::{self, Selection};
+use crate::glob::Pattern;
+
+/// The handler of such a command, and the prefix of all the keys that it can list.
+pub(super) fn handler_of<'a>(name: &str, arguments: &'a [Bytes]) -> Option<(Handler, &'a [u8])> {
+    let (handler, pattern): (Handler, _) = match name {
+        "keys" => (keys, Some(&arguments[1])),
+        "scan" => (scan, option(arguments, "MATCH")),
+        "dbsize" => {
+            (|context, arguments| Ok(Value::Integer(all(context, arguments, None).len() as i64)), None)
+        }
+        "randomkey" => (random_key, None),
+        _ => return None,
+    };
+    let literal = pattern.and_then(|pattern| pattern.split(|byte| b"*?[\\".contains(byte)).next());
+    Some((handler, literal.unwrap_or_default()))
+}
+
+/// An option of `SCAN`; the last one counts.
+fn option<'a>(arguments: &'a [Bytes], name: &str) -> Option<&'a Bytes> {
+    arguments[2..]
+        .chunks_exact(2)
+        .rfind(|pair| pair[0].eq_ignore_ascii_case(name.as_bytes()))
+        .map(|pair| &pair[1])
+}
+
+fn keys(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    let keys = all(context, arguments, Some(&Pattern::parse(&arguments[1])?));
+    Ok(Value::Array(keys.iter().map(name).collect()))
+}
+
+fn random_key(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    let keys = all(context, arguments, None);
+    let rank = splitmix64(context.seed).checked_rem(keys.len() as u64);
+    Ok(rank.map_or(Value::Null, |rank| name(&keys[rank as usize])))
+}
+
+/// Pending keys come with the first page, because they may be applied behind the cursor before the next call.
+fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    let mut reply = scan::scan(context, arguments)?;
+    let Value::Array(parts) = &mut reply else { return Ok(reply) };
+    let Some(Value::Array(page)) = parts.last_mut() else { return Ok(reply) };
+    let selected = Selection::of(arguments).database;
+    let mut keys: BTreeSet<Bytes> = (page.iter())
+        .filter_map(
+            |name| if let Value::Bulk(name) = name { Some(database::stored(selected, name)) } else { None },
+        )
+        .collect();
+    if arguments[1].iter().all(|digit| *digit == b'0') {
+        let pattern = option(arguments, "MATCH").map(|pattern| Pattern::parse(pattern)).transpose()?;
+        let pending = context.pending_keys().filter(|key| is_selected(key, selected, pattern.as_ref()));
+        keys.extend(pending.map(Bytes::copy_from_slice));
+    }
+    let wanted = option(arguments, "TYPE");
+    let has_type = |actual: &str| wanted.is_none_or(|wanted| wanted.eq_ignore_ascii_case(actual.as_bytes()));
+    keys.retain(|key| context.find(key).is_some_and(|found| has_type(found.type_name())));
+    *page = keys.iter().map(name).collect();
+    Ok(reply)
+}
+
+/// The stored names of the matching keys of the selected database.
+fn all(context: &mut Context<'_>, arguments: &[Bytes], pattern: Option<&Pattern>) -> Vec<Bytes> {
+    let selected = Selection::of(arguments).database;
+    let pending: BTreeSet<&[u8]> = context.pending_keys().collect();
+    let applied = context.keys_in(selected).map(|key| key.key).filter(|key| !pending.contains(key));
+    let matching = applied.chain(pending.iter().copied()).filter(|key| is_selected(key, selected, pattern));
+    matching.map(Bytes::copy_from_slice).filter(|key| context.find(key).is_some()).collect()
+}
+
+fn is_selected(key: &[u8], selected: u16, pattern: Option<&Pattern>) -> bool {
+    database::number_of(key) == selected
+        && pattern.is_none_or(|pattern| pattern.matches(database::name_of(key)))
+}
+
+fn name(key: &Bytes) -> Value {
+    Value::Bulk(database::shared_name_of(key))
+}
