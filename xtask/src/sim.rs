@@ -31,9 +31,9 @@ pub struct Arguments {
     /// Run the scenario in this file instead, such as one printed by a failing run.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "first_seed", "keep_going"])]
     scenario: Option<PathBuf>,
-    /// Focus the scenarios on one area: members, pauses, elections, moves, splits, primary, forced, relaxed,
-    /// merged, bounded, leaderless, sloppy, reads, hot, exports, backups, rebuilds, upgrades, hours, clocks,
-    /// recovery, disk, memory.
+    /// Focus the scenarios on one area: members, pauses, busy, elections, moves, splits, primary, forced,
+    /// relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, backups, rebuilds, upgrades, hours,
+    /// clocks, recovery, disk, memory.
     #[arg(long)]
     focus: Option<Focus>,
     /// Print the first seed's scenario without running it.

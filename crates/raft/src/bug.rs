@@ -134,5 +134,15 @@ consort_core::enum_with_all! {
         DeletesRefused,
         /// Writes are refused as soon as a node is full, although the default keyspace evicts.
         EvictionNotAwaited,
+        /// Followers ignore the notices of a busy leader.
+        BusyLeaderDeposed,
+        /// A leader that was busy blames its followers for the silence.
+        OwnPauseCountsAsSilence,
+        /// The time for which a leader was busy is added to its lease.
+        PauseExtendsLease,
+        /// The watchdog sends notices however long a worker is busy.
+        BusyWithoutLimit,
+        /// The watchdog sends notices for a worker that is blocked.
+        StuckCountsAsBusy,
     }
 }

@@ -33,6 +33,7 @@ impl Raft {
             return;
         }
         self.suspected = true;
+        self.leader_busy_until = Time(0);
         let spread = self.random.duration_below(self.options.election_timeout / 4);
         let soon = now.max(self.promise_until) + spread;
         if self.quiesced || soon < self.election_deadline {
@@ -172,7 +173,10 @@ impl Raft {
             self.wake_as_follower(from, now);
         } else if term <= self.term() {
             self.send(from, Message::Stale { term: self.term() });
-        } else if now >= self.promise_until && self.is_up_to_date(last_index, last_term) {
+        } else if now >= self.promise_until
+            && !self.waits_for_busy_leader(from, now)
+            && self.is_up_to_date(last_index, last_term)
+        {
             self.send(from, Message::PreVoteGranted { term });
         }
     }
@@ -333,6 +337,7 @@ impl Raft {
             self.refuse_pending_reads();
         }
         self.leader = leader;
+        self.leader_busy_until = Time(0);
         let round_seen = if planted!(self.options, Bug::RoundsOfFormerLeader) { self.round_seen } else { 0 };
         // Each leader numbers its own rounds.
         self.round_seen = round_seen;

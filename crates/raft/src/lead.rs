@@ -8,6 +8,7 @@
 //! of all groups in one frame per peer.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use consort_core::{NodeId, Role, Time};
 
@@ -92,6 +93,11 @@ impl Rounds {
 
     pub fn confirmed_start(&self) -> Option<Time> {
         self.confirmed_start
+    }
+
+    /// For `Bug::PauseExtendsLease`.
+    pub fn postpone_confirmed(&mut self, pause: Duration) {
+        self.confirmed_start = self.confirmed_start.map(|start| start + pause);
     }
 
     fn confirm(&mut self, round: u64) {

@@ -17,6 +17,7 @@
 mod admission;
 mod batching;
 mod bug;
+mod busy;
 mod elect;
 mod finish;
 mod force;
@@ -81,6 +82,8 @@ pub struct Raft {
     election_deadline: Time,
     /// Until this time, an unsuccessful pre-vote is retried quickly.
     early_until: Time,
+    /// Until this time the leader is known to be busy.
+    leader_busy_until: Time,
     /// Whether the leader may be dead; cleared by its next message.
     suspected: bool,
     /// The latest round received from the current leader.
@@ -176,6 +179,7 @@ impl Raft {
             promise_until: if is_new { Time(0) } else { now + options.election_timeout },
             election_deadline: Time::NEVER,
             early_until: Time(0),
+            leader_busy_until: Time(0),
             suspected: false,
             round_seen: 0,
             removed_at: 0,

@@ -1,5 +1,7 @@
 //! The commit and stable indexes of a `primary-replica` group, derived from the members' copies.
 
+use std::time::Duration;
+
 use consort_core::{NodeId, Time, planted};
 
 use super::{Appended, Lag};
@@ -157,6 +159,13 @@ impl Raft {
             let before = appointed.appended_bytes;
             appointed.unstable.push_back(Appended { index, at: now, bytes_before: before });
             appointed.appended_bytes += bytes as u64;
+        }
+    }
+
+    /// Makes the unstable entries younger by a time in which they could not be replicated.
+    pub(crate) fn postpone_lag(&mut self, pause: Duration, now: Time) {
+        for appended in self.appointed.iter_mut().flat_map(|appointed| &mut appointed.unstable) {
+            appended.at = now.min(appended.at + pause);
         }
     }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! Input  : Request | Message | Persisted | Written | Fetched | SnapshotWritten | SnapshotFailed
 //!        | Disk | Reclaim | Memory | PeerLost | Placement | AppliedEpoch | RebuildWithdrawn | Wake
-//!        | ShortenLogs | SnapshotRead
+//!        | ShortenLogs | SnapshotRead | Busy
 //! Output : Send | Persist | Fetch | Snapshot | ReadSnapshot | Reclaim | Reply | Event
 //! ```
 //!
@@ -27,6 +27,7 @@ pub mod options;
 pub(crate) mod outbox;
 pub mod recovered;
 pub mod status;
+pub mod watchdog;
 pub mod wire;
 
 use std::sync::Arc;
@@ -114,6 +115,8 @@ pub enum Input {
     },
     /// The catalogue can no longer admit this node's request to be rebuilt.
     RebuildWithdrawn,
+    /// This shard has been unable to receive messages because a worker of its node was busy.
+    Busy(watchdog::BusyPeriod),
     Wake,
 }
 

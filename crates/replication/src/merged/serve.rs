@@ -627,6 +627,15 @@ impl Replica {
         }
     }
 
+    /// Extends the deadlines of the replies that wait for the disk or for peers.
+    pub fn postpone_deadlines(&mut self, by: Duration) {
+        let replies = &mut self.replies;
+        let awaiting_peers = replies.awaiting_peers.iter_mut().map(|(.., waiting)| waiting);
+        for waiting in replies.durable.values_mut().flatten().chain(awaiting_peers) {
+            waiting.deadline = waiting.deadline + by;
+        }
+    }
+
     fn sweep(&mut self, now: Now, outbox: &mut Outbox) {
         let replies = &mut self.replies;
         let late = |waiting: &Waiting| waiting.deadline <= now.time;

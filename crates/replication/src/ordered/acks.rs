@@ -149,6 +149,10 @@ impl Acks {
         }
     }
 
+    pub fn deadlines(&mut self) -> impl Iterator<Item = &mut Time> {
+        self.deferred.iter_mut().map(|deferred| &mut deferred.deadline)
+    }
+
     pub fn wake_at(&self) -> Time {
         let deferred = self.deferred.iter().map(|deferred| deferred.deadline);
         deferred.chain(self.waits.iter().map(|wait| wait.until)).min().unwrap_or(Time::NEVER)

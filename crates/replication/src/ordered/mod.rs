@@ -214,6 +214,19 @@ impl Replica {
         self.raft.suspect(node, now.time);
     }
 
+    /// Returns whether this replica waits for that node.
+    pub fn on_peer_busy(&mut self, node: NodeId, now: Now) -> bool {
+        self.raft.on_peer_busy(node, now.time);
+        self.raft.leader() == Some(node) || self.raft.is_leader()
+    }
+
+    pub fn on_own_pause(&mut self, pause: Duration, now: Now) {
+        self.raft.on_own_pause(pause, now.time);
+        let parked = self.parked.iter_mut().map(|work| &mut work.deadline);
+        let waiting = self.proposals.deadlines().chain(self.reads.deadlines()).chain(self.acks.deadlines());
+        parked.chain(waiting).for_each(|deadline| *deadline = *deadline + pause);
+    }
+
     pub fn set_disk_full(&mut self, full: bool) {
         self.disk_full = full;
         self.raft.set_disk_full(full);

@@ -120,6 +120,10 @@ impl Proposals {
         }
     }
 
+    pub fn deadlines(&mut self) -> impl Iterator<Item = &mut Time> {
+        self.queue.iter_mut().map(|proposal| &mut proposal.deadline)
+    }
+
     /// Returns true if other clients are still waiting.
     pub fn time_out(&mut self, now: Time, outbox: &mut Outbox) -> bool {
         for proposal in self.queue.iter_mut().filter(|proposal| proposal.deadline <= now) {

@@ -348,6 +348,11 @@ impl Reads {
         }
     }
 
+    pub fn deadlines(&mut self) -> impl Iterator<Item = &mut Time> {
+        let reads = self.unapplied.values_mut().chain(self.requested.values_mut()).flatten();
+        reads.chain(&mut self.open).map(|waiting| &mut waiting.work.deadline)
+    }
+
     /// Returns the earliest deadline of the remaining requests.
     pub fn time_out(&mut self, partition: PartitionId, now: Time, outbox: &mut Outbox) -> Option<Time> {
         for reads in self.unapplied.values_mut().chain(self.requested.values_mut()) {

@@ -5,10 +5,11 @@
 //! enough to route forwards and to detect a member that is gone for good. A node in a large cluster therefore
 //! sends little more than one in a small cluster, and no gossip is needed.
 //!
-//! A live node may be silent while its worker runs a long command or its machine is paused. Without tolerance
-//! for this it would lose its leaderships, and the same command would then depose each successive leader. So
-//! a shard that stalled reports for how long, and for a while all nodes extend their timeouts to 1.5 times
-//! that length (a failure detector that learns from its mistakes: Chandra and Toueg 1996, section 5).
+//! A live node may be silent while its machine is paused or overloaded. Without tolerance for this it would
+//! lose its leaderships again and again. So a shard that stalled reports for how long, and for a while all
+//! nodes extend their timeouts to 1.5 times that length (a failure detector that learns from its mistakes:
+//! Chandra and Toueg 1996, section 5). A long command is no stall while [notices](crate::contract::watchdog)
+//! cover it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -224,6 +225,12 @@ impl Peers {
             self.peers.entry(*node).or_default().suspected = true;
         }
         silent
+    }
+
+    /// This shard could not receive for `pause`. Its peers knew that it was busy until `covered_until`.
+    pub fn on_own_pause(&mut self, pause: Duration, covered_until: Time, now: Time) {
+        self.peers.values_mut().for_each(|peer| peer.heard_at = now.min(peer.heard_at + pause));
+        self.next_heartbeat = self.next_heartbeat.max(covered_until);
     }
 
     pub fn record_stall(&mut self, node: NodeId, stalled_ms: u32, now: Time) {

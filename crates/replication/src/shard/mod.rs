@@ -6,6 +6,7 @@
 //! `routing` finds the replica for a request, `replica` dispatches on its kind, and `reconcile` opens and
 //! drops replicas as the catalogue directs.
 
+mod busy;
 mod clock;
 mod commit_delay;
 mod controller;
@@ -41,6 +42,7 @@ use consort_raft as raft;
 
 use self::controller::Controller;
 use self::forward::Forwards;
+pub use self::forward::refuse_forward;
 use self::group_commit::GroupCommit;
 use self::limits::Limits;
 use self::liveness::{Peers, SenderState};
@@ -90,6 +92,8 @@ pub struct Shard {
     /// The time of the next check for such nodes, if any may exist.
     next_peer_timeout_check: Time,
     next_hand_over: Time,
+    /// The end of the latest pause for which the timers have been postponed.
+    paused_until: Time,
     reconciler: Reconciler,
     controller: Controller,
     read_load: ReadLoad,
@@ -150,6 +154,7 @@ impl Shard {
             earliest_peer_timeout: Time::default(),
             next_peer_timeout_check: Time::default(),
             next_hand_over: Time::NEVER,
+            paused_until: now.time,
             reconciler: Reconciler::new(recovered),
             controller: Controller::new(),
             read_load: ReadLoad::new(),
@@ -211,6 +216,7 @@ impl Shard {
             Input::Placement(placement) => self.set_placement(placement, now),
             Input::AppliedEpoch { shard: shard_index, epoch } => self.record_shard_epoch(shard_index, epoch),
             Input::RebuildWithdrawn => self.on_rebuild_withdrawn(),
+            Input::Busy(period) => self.on_own_pause(period, now),
             Input::Wake => self.wake(now),
         }
         self.settle(now, outputs);
@@ -242,6 +248,9 @@ impl Shard {
                 self.peers.record_stall(from, stalled_ms, now.time);
                 self.peers.record_clock(from, wall_ms, now.time);
                 self.compare_clocks();
+            }
+            Message::Busy { elapsed_ms } => {
+                self.on_peer_busy(from, Duration::from_millis(elapsed_ms.into()), now)
             }
             Message::Memory(usage) => self.on_peer_memory(from, usage, now),
             Message::Forward {

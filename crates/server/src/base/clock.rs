@@ -27,7 +27,7 @@ impl Clock {
         Now { time: self.time(), wall_ms }
     }
 
-    fn time(&self) -> Time {
+    pub fn time(&self) -> Time {
         Time(0) + (since_boot().saturating_sub(self.start) + OFFSET)
     }
 
@@ -58,12 +58,42 @@ fn since_boot() -> Duration {
     // On macOS this clock includes sleep.
     #[cfg(not(target_os = "linux"))]
     const CLOCK: libc::clockid_t = libc::CLOCK_MONOTONIC;
+    read_clock(CLOCK).unwrap_or_else(|error| panic!("cannot read the boot clock: {error}"))
+}
+
+fn read_clock(clock: libc::clockid_t) -> std::io::Result<Duration> {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call only writes to `time`, which is valid for that.
     #[allow(unsafe_code)]
-    let result = unsafe { libc::clock_gettime(CLOCK, &raw mut time) };
-    assert_eq!(result, 0, "cannot read the boot clock: {}", std::io::Error::last_os_error());
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    match unsafe { libc::clock_gettime(clock, &raw mut time) } {
+        0 => Ok(Duration::new(time.tv_sec as u64, time.tv_nsec as u32)),
+        _ => Err(std::io::Error::last_os_error()),
+    }
+}
+
+/// Measures the processor time of a thread, from any other.
+#[derive(Clone, Copy, Debug)]
+pub struct ThreadClock(Option<libc::clockid_t>);
+
+impl ThreadClock {
+    #[cfg(target_os = "linux")]
+    pub fn of_current_thread() -> ThreadClock {
+        let mut clock = 0;
+        // SAFETY: the thread is alive, and the call only writes to `clock`.
+        #[allow(unsafe_code)]
+        let result = unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut clock) };
+        ThreadClock((result == 0).then_some(clock))
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub fn of_current_thread() -> ThreadClock {
+        ThreadClock(None)
+    }
+
+    /// `None` if the system has no such clock, or the thread has ended.
+    pub fn read(self) -> Option<Duration> {
+        read_clock(self.0?).ok()
+    }
 }
 
 /// The time since the first call. For measuring durations, as it is unaffected by wall clock changes.

@@ -5,6 +5,7 @@ pub mod allocator;
 pub mod clock;
 pub mod fd_limit;
 pub mod planted;
+pub mod polled;
 pub mod preauth;
 pub mod random;
 pub mod slab;

@@ -10,10 +10,12 @@
 //! higher limit; if it still reads nothing for a while, it is disconnected. An oversized request gets an
 //! error and is skipped; a malformed one gets an error and closes the connection.
 
+use std::cell::RefCell;
 use std::future::Future;
 use std::net::TcpStream;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -23,9 +25,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::{Instant, Sleep, sleep};
 
+use crate::base::polled::{Polled, read_now};
 use crate::client::dispatch::{Dispatch, REPLY_BYTES};
 use crate::ops::catalogue::wait_for_catalogue;
 use crate::ops::export;
+use crate::state::clients::Client;
 use crate::state::session::Session;
 use crate::worker::Worker;
 use crate::worker::replies::{ReplyStyle, SharedPipeline};
@@ -87,24 +91,29 @@ impl Drop for ConnectionGuard {
     }
 }
 
-pub async fn serve(worker: Rc<Worker>, stream: TcpStream, session: Session, pipeline: SharedPipeline) {
-    let client = session.client.id;
-    let guard = ConnectionGuard { worker, client, pipeline };
-    match tokio::net::TcpStream::from_std(stream) {
-        Ok(stream) => run(&guard.worker, stream, session, &guard.pipeline).await,
-        Err(error) => tracing::warn!(client, %error, "cannot serve a connection"),
-    }
+/// Spawns the connection's task. A long script can answer the connection before that task first runs.
+pub fn start(worker: Rc<Worker>, stream: TcpStream, session: Session, pipeline: SharedPipeline) {
+    let client = session.client.clone();
+    let guard = ConnectionGuard { worker, client: client.id, pipeline };
+    let stream = match tokio::net::TcpStream::from_std(stream) {
+        Ok(stream) => stream,
+        Err(error) => return tracing::warn!(client = client.id, %error, "cannot serve a connection"),
+    };
+    let connection = Rc::new(RefCell::new(open(&guard.worker, stream, session, &guard.pipeline)));
+    guard.worker.polled_clients.insert(Rc::<RefCell<Connection>>::downgrade(&connection));
+    tokio::task::spawn_local(async move {
+        let guard = guard;
+        run(&guard.worker, connection, client, &guard.pipeline).await;
+    });
 }
 
-async fn run(
+fn open(
     worker: &Rc<Worker>,
     stream: tokio::net::TcpStream,
     session: Session,
     pipeline: &SharedPipeline,
-) {
-    wait_for_catalogue(worker).await;
+) -> Connection {
     let context = &worker.node.context;
-    let client = session.client.clone();
     let limits = Limits {
         bulk_bytes: context.settings.bulk_bytes.get() as usize,
         request_bytes: context.config.limits.request_bytes,
@@ -113,7 +122,7 @@ async fn run(
     let (read_half, write_half) = stream.into_split();
     pipeline.borrow_mut().attach(write_half);
     pipeline.borrow_mut().disconnects_on_failover = context.config.disconnect_on_failover;
-    let mut connection = Connection {
+    Connection {
         socket: read_half,
         decoder: RequestDecoder::new(limits),
         input: BytesMut::new(),
@@ -122,9 +131,20 @@ async fn run(
         output_limit: context.settings.output_buffer_bytes.get() as usize,
         stall_timer: None,
         reading_ended: None,
-    };
+    }
+}
+
+async fn run(
+    worker: &Rc<Worker>,
+    connection: Rc<RefCell<Connection>>,
+    client: Arc<Client>,
+    pipeline: &SharedPipeline,
+) {
+    wait_for_catalogue(worker).await;
+    let context = &worker.node.context;
     let mut killed = pin!(client.killed());
-    let reason = std::future::poll_fn(|cx| connection.poll(cx, killed.as_mut())).await;
+    let reason = std::future::poll_fn(|cx| connection.borrow_mut().poll(cx, killed.as_mut())).await;
+    let mut connection = Rc::into_inner(connection).expect("other references are weak").into_inner();
     match reason {
         CloseReason::Done => {
             let Some(follower) = connection.dispatch.follower.take() else { return };
@@ -156,6 +176,25 @@ async fn linger(socket: &mut OwnedReadHalf) {
         remaining = remaining.saturating_sub(count);
         if remaining == 0 {
             return;
+        }
+    }
+}
+
+impl Polled for RefCell<Connection> {
+    /// Skips the connection that is running the script, and those that wait for an earlier reply.
+    fn poll_now(&self) {
+        let Ok(mut connection) = self.try_borrow_mut() else { return };
+        if connection.reading_ended.is_some() || !connection.dispatch.accepts_more() {
+            return;
+        }
+        let Connection { socket, dispatch, input, .. } = &mut *connection;
+        let count = read_now(socket.as_ref(), &mut dispatch.scratch(), input);
+        dispatch.context().stats.client_bytes_in.add(count as u64);
+        if !input.is_empty() {
+            connection.run_commands();
+            let mut pipeline = connection.pipeline.borrow_mut();
+            pipeline.send_now(&connection.dispatch.context().stats);
+            pipeline.wake();
         }
     }
 }

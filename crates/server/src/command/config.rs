@@ -64,6 +64,19 @@ const SET_BY_KEYSPACE: &str = "a keyspace's strategy decides how many replicas a
 const USE_IMPORT: &str = "use KEYSPACE IMPORT to follow a Redis";
 const NOT_APPLICABLE: &str = "it does not apply to Consort";
 
+const fn busy_reply_threshold(name: &'static str) -> Parameter {
+    Parameter {
+        name,
+        get: |context| context.settings.busy_reply_threshold_ms.get().to_string(),
+        setter: Setter::Number {
+            setting: |settings| &settings.busy_reply_threshold_ms,
+            low: 0,
+            high: i64::MAX as u64,
+            scale: 1,
+        },
+    }
+}
+
 const fn fixed(name: &'static str, get: fn(&Context) -> String, reason: &'static str) -> Parameter {
     Parameter { name, get, setter: Setter::Never(reason) }
 }
@@ -74,6 +87,7 @@ const PARAMETERS: &[Parameter] = &[
     fixed("appendfsync", |_| "always".into(), ALWAYS_DURABLE),
     fixed("appendonly", |_| "yes".into(), ALWAYS_DURABLE),
     fixed("bind", |context| context.config.listen_client.host.clone(), SET_IN_FILE),
+    busy_reply_threshold("busy-reply-threshold"),
     Parameter {
         name: "client-output-buffer-limit",
         get: |context| {
@@ -121,6 +135,7 @@ const PARAMETERS: &[Parameter] = &[
     fixed("latency-tracking", |_| "yes".into(), NOT_APPLICABLE),
     fixed("latency-tracking-info-percentiles", |_| "50 99 99.9".into(), NOT_APPLICABLE),
     fixed("loglevel", |context| context.config.log.clone(), SET_IN_FILE),
+    busy_reply_threshold("lua-time-limit"),
     Parameter {
         name: "maxclients",
         get: |context| context.settings.max_clients.get().to_string(),

@@ -10,6 +10,7 @@ use consort_resp::Value;
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, integer, lossy, map, simple};
 use crate::state::functions::{Edit, RestorePolicy};
+use crate::state::long_scripts::ScriptKind;
 
 pub(super) const FUNCTION: Container = Container {
     name: "function",
@@ -25,8 +26,8 @@ pub(super) const FUNCTION: Container = Container {
             |call| Value::Bulk(call.context.functions.registry().dump()).into(),
         ),
         row("flush", -2, "FLUSH [ASYNC|SYNC]", "Delete all libraries on all nodes.", flush),
-        row("kill", 2, "KILL", "Always reply NOTBUSY: functions terminate on their own.", |_| {
-            error("NOTBUSY No scripts in execution right now.").into()
+        row("kill", 2, "KILL", "Kill the function that keeps a node busy.", |call| {
+            super::script::kill(call, ScriptKind::Function)
         }),
         row(
             "list",
@@ -50,7 +51,13 @@ pub(super) const FUNCTION: Container = Container {
              fails on a name conflict, REPLACE overwrites on a name conflict.",
             restore,
         ),
-        row("stats", 2, "STATS", "Return the number of libraries and functions.", stats),
+        row(
+            "stats",
+            2,
+            "STATS",
+            "Return the running function and the number of libraries and functions.",
+            stats,
+        ),
     ],
     unsupported: &[],
 };
@@ -157,5 +164,12 @@ fn stats(call: &mut Call<'_>) -> Action {
         ("libraries_count", integer(registry.libraries().count())),
         ("functions_count", integer(registry.function_count())),
     ]);
-    map([("running_script", Value::Null), ("engines", map([("LUA", lua)]))]).into()
+    let running = call.context.long_scripts.function().map_or(Value::Null, |(command, elapsed)| {
+        map([
+            ("name", Value::Bulk(command[1].clone())),
+            ("command", Value::Array(command.into_iter().map(Value::Bulk).collect())),
+            ("duration_ms", integer(elapsed.as_millis())),
+        ])
+    });
+    map([("running_script", running), ("engines", map([("LUA", lua)]))]).into()
 }

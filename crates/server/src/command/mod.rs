@@ -82,7 +82,8 @@ pub enum Action {
     /// `NODE UPGRADE`: asks every member for its version.
     Upgrade(crate::ops::upgrade::Upgrade),
     Recover(crate::ops::recover::Request),
-    /// Broadcast a pause or a script cache change to the other nodes, then send this reply.
+    /// Broadcast a pause or a request about scripts to the other nodes, then send this reply, or `OK` if one
+    /// of them has killed a script.
     Scripts(crate::peer::script_exchange::Request, Value),
     SessionToken,
     BackupStart,

@@ -5,6 +5,7 @@ use consort_resp::Value;
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, syntax_error};
 use crate::peer::script_exchange::{self, Request};
+use crate::state::long_scripts::{NOT_BUSY, ScriptKind};
 use crate::state::scripts::Origin;
 
 pub(super) const SCRIPT: Container = Container {
@@ -18,8 +19,8 @@ pub(super) const SCRIPT: Container = Container {
             exists,
         ),
         row("flush", -2, "FLUSH [ASYNC|SYNC]", "Flush the script cache on all nodes.", flush),
-        row("kill", 2, "KILL", "Always reply NOTBUSY: scripts terminate on their own.", |_| {
-            error("NOTBUSY No scripts in execution right now.").into()
+        row("kill", 2, "KILL", "Kill the script that keeps a node busy.", |call| {
+            kill(call, ScriptKind::Eval)
         }),
         row("load", 3, "LOAD <script>", "Load a script on all nodes without running it.", load),
     ],
@@ -51,6 +52,15 @@ fn load(call: &mut Call<'_>) -> Action {
     }
     let digest = call.context.scripts.insert(text, Origin::Load);
     broadcast(call, Request::Load(text.to_vec()), bulk(digest))
+}
+
+/// The other nodes are asked only if this one runs no long script.
+pub(super) fn kill(call: &Call<'_>, kind: ScriptKind) -> Action {
+    match call.context.long_scripts.kill(kind) {
+        Ok(()) => Value::OK.into(),
+        Err(NOT_BUSY) => broadcast(call, Request::Kill(kind), error(NOT_BUSY)),
+        Err(busy) => error(busy).into(),
+    }
 }
 
 fn broadcast(call: &Call<'_>, update: Request, reply: Value) -> Action {

@@ -521,6 +521,24 @@ pub const FIELDS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "timing.busy_reply_threshold",
+        about: "How long a script or function runs before other clients get BUSY instead of waiting for it. \
+             With 0s they always wait.",
+        accepts: "a duration from 0s to 24h",
+        set: |draft, text| put(&mut draft.config.timing.busy_reply_threshold, duration(text, 0, 86_400_000)?),
+        get: |config| quoted(&format_duration(config.timing.busy_reply_threshold)),
+        secret: false,
+    },
+    Field {
+        path: "timing.busy_timeout",
+        about: "How long one command may occupy a worker. Until then the node keeps its leaderships. After \
+             that, a script is aborted without effect, and with any other command the node is treated as dead.",
+        accepts: "a duration from 100ms to 24h",
+        set: |draft, text| put(&mut draft.config.timing.busy_timeout, duration(text, 100, 86_400_000)?),
+        get: |config| quoted(&format_duration(config.timing.busy_timeout)),
+        secret: false,
+    },
+    Field {
         path: "timing.commit_delay",
         about: "The maximum time that a write to a raft or primary-replica keyspace waits for other clients \
              that are about to write again, so that all share one sync. A lone client never waits, and a \

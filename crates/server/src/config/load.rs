@@ -108,6 +108,8 @@ fn defaults() -> Config {
             election_timeout: Duration::from_millis(300),
             heartbeat: Duration::from_millis(60),
             request_timeout: Duration::from_secs(4),
+            busy_reply_threshold: Duration::from_secs(5),
+            busy_timeout: Duration::from_secs(30),
             commit_delay: consort_replication::contract::options::Options::COMMIT_DELAY,
             ship_interval: consort_replication::contract::options::Options::SHIP_INTERVAL,
         },

@@ -241,6 +241,10 @@ pub struct Timing {
     pub heartbeat: Duration,
     /// The time after which a command fails as refused or unknown.
     pub request_timeout: Duration,
+    /// How long a script runs before other clients get `BUSY`; zero means never.
+    pub busy_reply_threshold: Duration,
+    /// How long one command may occupy a worker.
+    pub busy_timeout: Duration,
     /// The maximum time that a write waits to share a batch with other clients' writes.
     pub commit_delay: Duration,
     /// The minimum interval between shipments to asynchronous replicas.

@@ -19,6 +19,8 @@ pub struct Settings {
     /// 0 disables the timeout.
     pub idle_timeout_ms: Counter,
     pub request_timeout_ms: Counter,
+    /// 0 disables `BUSY` replies.
+    pub busy_reply_threshold_ms: Counter,
     /// A signed number; a negative one turns the slow log off.
     pub slow_log_micros: Counter,
     pub slow_log_entries: Counter,
@@ -41,6 +43,7 @@ impl Settings {
         settings.output_buffer_bytes.set(config.limits.output_buffer_bytes as u64);
         settings.idle_timeout_ms.set(config.limits.idle_timeout.as_millis() as u64);
         settings.request_timeout_ms.set(config.timing.request_timeout.as_millis() as u64);
+        settings.busy_reply_threshold_ms.set(config.timing.busy_reply_threshold.as_millis() as u64);
         // Redis' defaults.
         settings.slow_log_micros.set(10_000);
         settings.slow_log_entries.set(128);

@@ -1,7 +1,7 @@
 //! A node's lifecycle: startup, serving and shutdown.
 //!
-//! The caller's runtime accepts connections and does housekeeping. Each worker has a thread for its shard and
-//! clients, a log thread and a snapshot thread. Worker 0 also owns the peer sockets.
+//! The caller's runtime accepts connections, does housekeeping and watches the workers. Each worker has a
+//! thread for its shard and clients, a log thread and a snapshot thread. Worker 0 owns the peer sockets.
 
 mod acceptor;
 mod http;
@@ -56,8 +56,10 @@ pub async fn run(
     let mut workers = Workers::start(&node).await.map_err(Failure)?;
     http::start(&node.context).map_err(Failure)?;
     tracing::info!(node = node.identity.name, clients = %node.context.config.listen_client, "ready");
+    let watchdog = workers.watchdog();
     let serve = async {
         tokio::join!(
+            watchdog,
             acceptor::accept(&node, &mut workers, &clients, &peers),
             acceptor::accept_sentinel_clients(&node, sentinel),
             acceptor::run_housekeeping(&node),

@@ -16,6 +16,7 @@ use consort_replication::recovery::Order;
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
+use crate::base::clock::ThreadClock;
 use crate::base::{planted, random};
 use crate::client::connection;
 use crate::datadir::{format, shard_folder, unclean_shutdown};
@@ -25,7 +26,7 @@ use crate::state::{Shared, or_fail};
 use crate::worker::bus::Bus;
 use crate::worker::inbox::{Accepted, Delivery};
 use crate::worker::log_writer::LogHandle;
-use crate::worker::{Worker, log_writer};
+use crate::worker::{Worker, log_writer, watchdog};
 
 /// How long a stopping node tries to transfer its leaderships.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,14 +40,21 @@ pub struct Workers {
     bus: Arc<Bus>,
     threads: Vec<JoinHandle<()>>,
     logs: Vec<LogHandle>,
+    clocks: Vec<ThreadClock>,
     next: usize,
 }
 
 impl Workers {
     pub async fn start(node: &Arc<Shared>) -> Result<Workers, String> {
         let bus = Arc::new(Bus::new(node.clone()));
-        let mut workers =
-            Workers { node: node.clone(), bus: bus.clone(), threads: Vec::new(), logs: Vec::new(), next: 0 };
+        let mut workers = Workers {
+            node: node.clone(),
+            bus: bus.clone(),
+            threads: Vec::new(),
+            logs: Vec::new(),
+            clocks: Vec::new(),
+            next: 0,
+        };
         let mut started = Vec::new();
         for index in 0..node.workers() {
             let (sender, receiver) = oneshot::channel();
@@ -64,10 +72,16 @@ impl Workers {
             started.push(receiver);
         }
         for started in started {
-            let log = started.await.map_err(|_| "a worker did not start".to_string())??;
+            let (log, clock) = started.await.map_err(|_| "a worker did not start".to_string())??;
             workers.logs.push(log);
+            workers.clocks.push(clock);
         }
         Ok(workers)
+    }
+
+    /// Tells the peers whenever a worker is busy, until it is cancelled.
+    pub fn watchdog(&self) -> impl Future<Output = ()> + use<> {
+        watchdog::watch(self.node.clone(), self.bus.clone(), raft_options(&self.node), self.clocks.clone())
     }
 
     /// Passes a connection to a worker: clients round-robin, peers to worker 0.
@@ -85,6 +99,7 @@ impl Workers {
     /// Transfers leadership, drains clients and stops the threads.
     pub async fn stop(self) -> Result<(), String> {
         let node = self.node.clone();
+        node.context.long_scripts.kill_for_shutdown();
         let alone = self.node.context.cluster.state().nodes.len() == 1;
         if !self.node.stops_now() && !alone {
             self.bus.broadcast(|| Delivery::HandOver);
@@ -136,7 +151,7 @@ fn run_worker(
     index: usize,
     node: &Arc<Shared>,
     bus: Arc<Bus>,
-    started: oneshot::Sender<Result<LogHandle, String>>,
+    started: oneshot::Sender<Result<(LogHandle, ThreadClock), String>>,
 ) {
     crate::base::allocator::batch_counts();
     let folder = shard_folder(&node.context.config.data, index);
@@ -149,7 +164,7 @@ fn run_worker(
     };
     node.checkpoint.restore_commit(&mut recovered);
     let shard = make_shard(index, node, recovered);
-    if started.send(Ok(log.clone())).is_err() {
+    if started.send(Ok((log.clone(), ThreadClock::of_current_thread()))).is_err() {
         return;
     }
     let local = LocalSet::new();
@@ -168,7 +183,7 @@ fn start_connection(worker: &Rc<Worker>, accepted: Accepted) {
     match accepted {
         Accepted::Client(stream, session) => {
             let pipeline = worker.add_connection(session.client.id);
-            tokio::task::spawn_local(connection::serve(worker, stream, *session, pipeline));
+            connection::start(worker, stream, *session, pipeline);
         }
         Accepted::Peer(stream, permit) => {
             tokio::task::spawn_local(or_fail(worker.node.clone(), async move {
@@ -180,19 +195,24 @@ fn start_connection(worker: &Rc<Worker>, accepted: Accepted) {
     }
 }
 
+fn raft_options(node: &Shared) -> raft::Options {
+    let config = &node.context.config;
+    raft::Options {
+        election_timeout: config.timing.election_timeout,
+        heartbeat_interval: config.timing.heartbeat,
+        lease_reads: config.lease_reads,
+        losses: node.losses,
+        planted: planted::bug(),
+        ..raft::Options::default()
+    }
+}
+
 fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
     let config = &node.context.config;
     let options = Options {
         shard_index: index as u8,
         shard_count: node.workers() as u8,
-        raft: raft::Options {
-            election_timeout: config.timing.election_timeout,
-            heartbeat_interval: config.timing.heartbeat,
-            lease_reads: config.lease_reads,
-            losses: node.losses,
-            planted: planted::bug(),
-            ..raft::Options::default()
-        },
+        raft: raft_options(node),
         snapshot_log_bytes: config.storage.snapshot_log_bytes,
         max_payload_bytes: config.max_entry_bytes(),
         token_retention_ms: config.tokens.retention.as_millis() as u64,

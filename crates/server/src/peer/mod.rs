@@ -11,6 +11,7 @@ use std::sync::Arc;
 use consort_core::NodeId;
 use consort_replication::contract::wire::Message;
 
+use crate::base::polled::PolledSet;
 use crate::peer::link::Peers;
 use crate::state::Shared;
 use crate::state::pubsub::Publication;
@@ -19,6 +20,8 @@ use crate::state::pubsub::Publication;
 pub trait Sink: 'static {
     fn node(&self) -> &Arc<Shared>;
     fn peers(&self) -> &Peers;
+    /// The sockets to read while a script runs.
+    fn polled(&self) -> &PolledSet;
     fn on_message(&self, from: NodeId, incarnation: u64, message: Message);
     fn on_publication(&self, publication: &Publication);
     /// A connection to or from this peer broke.

@@ -1,4 +1,4 @@
-//! Shares the script cache between nodes, from cluster version 2 on.
+//! Shares the script cache between nodes and kills their scripts, from cluster version 2 on.
 //!
 //! | request | sent | to | response |
 //! |---|---|---|---|
@@ -6,6 +6,7 @@
 //! | `Pause`, `Unpause` | before `CLIENT PAUSE` or `CLIENT UNPAUSE` is answered | all peers | empty |
 //! | `Fetch` | when a command names a script that the node lacks | all peers | those that it has |
 //! | `Page` | after a start | a few peers | the next loaded scripts |
+//! | `Kill` | for `SCRIPT KILL` or `FUNCTION KILL` | all peers | one empty script if any was killed |
 //!
 //! A script's name is the hash of its text, so copies cannot disagree and need neither order nor a majority.
 //! The worst outcome of a lost message is `NOSCRIPT`, or a script that outlives a flush.
@@ -25,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::base::sync::Mutex;
 use crate::peer::Sink;
 use crate::state::Context;
+use crate::state::long_scripts::ScriptKind;
 use crate::state::scripts::{Name, Origin, Scripts};
 
 /// The first byte of a peer frame that holds a [`Message`].
@@ -34,6 +36,7 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(250);
 const FETCH_NAMES: usize = 16;
 /// The size of a response to `Page`.
 const PAGE_BYTES: usize = 256 << 10;
+const SHORT_RESPONSE_BYTES: usize = 1 << 10;
 /// A starting node copies from this many peers, since some may have just started too.
 const COPY_PEERS: usize = 3;
 /// Messages are dropped while this much is queued for a peer.
@@ -53,6 +56,7 @@ pub enum Request {
         is_all: bool,
     },
     Unpause,
+    Kill(ScriptKind),
 }
 
 type Response = Vec<(Vec<u8>, Origin)>;
@@ -81,6 +85,17 @@ pub fn is_enabled(context: &Context) -> bool {
 pub async fn broadcast(sink: &impl Sink, update: Request) {
     let context = &sink.node().context;
     call(sink, peers(context), update, deadline(context), |_| false).await;
+}
+
+/// Returns whether a peer has killed a script.
+pub async fn kill(sink: &impl Sink, kind: ScriptKind) -> bool {
+    let (context, mut was_killed) = (&sink.node().context, false);
+    let on_response = |response: Response| {
+        was_killed |= !response.is_empty();
+        was_killed
+    };
+    call(sink, peers(context), Request::Kill(kind), deadline(context), on_response).await;
+    was_killed
 }
 
 /// Copies the scripts that this node lacks from any peer that has them.
@@ -142,7 +157,12 @@ async fn copy_from(sink: &impl Sink, peer: NodeId) -> bool {
 pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
     match postcard::from_bytes(frame) {
         Ok(Message::Request { id, request }) => {
-            send(sink, [from], &Message::Response { id, scripts: respond(&sink.node().context, request) });
+            let body = encode(&Message::Response { id, scripts: respond(&sink.node().context, request) });
+            // While this node runs a script, queued frames are not sent.
+            match body.len() <= SHORT_RESPONSE_BYTES {
+                true => sink.peers().send_now(Some(from), &body),
+                false => sink.peers().send_low_priority([from], &body, QUEUED_BYTES),
+            }
         }
         Ok(Message::Response { id, scripts: response }) => {
             if let Some(waiter) = sink.peers().script_requests.waiters.lock().get(&id) {
@@ -163,6 +183,9 @@ fn respond(context: &Context, request: Request) -> Response {
         Request::Unpause => {
             context.pause.end();
             Response::new()
+        }
+        Request::Kill(kind) => {
+            context.long_scripts.kill(kind).map(|()| (Vec::new(), Origin::Eval)).into_iter().collect()
         }
         Request::Load(text) => {
             scripts.insert(&text, Origin::Load);
@@ -198,11 +221,11 @@ async fn call(
     let id = sink.node().context.incarnation.wrapping_add(pending.count.fetch_add(1, Ordering::Relaxed));
     let (sender, mut responses) = unbounded_channel();
     pending.waiters.lock().insert(id, sender);
-    let message = Message::Request { id, request };
+    let body = encode(&Message::Request { id, request });
     let mut send_at = Instant::now();
     while Instant::now() < deadline {
         if Instant::now() >= send_at {
-            send(sink, waiting.iter().copied(), &message);
+            sink.peers().send_low_priority(waiting.iter().copied(), &body, QUEUED_BYTES);
             send_at = Instant::now() + RESEND_INTERVAL;
         }
         let state = sink.node().context.cluster.state();
@@ -220,9 +243,8 @@ async fn call(
     pending.waiters.lock().remove(&id);
 }
 
-fn send(sink: &impl Sink, to: impl IntoIterator<Item = NodeId>, message: &Message) {
-    let body = postcard::to_extend(message, vec![FRAME_TAG]).expect("numbers and bytes always encode");
-    sink.peers().send_low_priority(to, &body, QUEUED_BYTES);
+fn encode(message: &Message) -> Vec<u8> {
+    postcard::to_extend(message, vec![FRAME_TAG]).expect("numbers and bytes always encode")
 }
 
 fn insert_all(scripts: &Scripts, response: &Response) {

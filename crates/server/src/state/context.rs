@@ -20,6 +20,7 @@ use crate::state::diagnostics::Diagnostics;
 use crate::state::functions::Functions;
 use crate::state::imports::Imports;
 use crate::state::link_faults::LinkFaults;
+use crate::state::long_scripts::LongScripts;
 use crate::state::memory::Memory;
 use crate::state::pause::Pause;
 use crate::state::pubsub::{ChannelKind, Channels, Topic};
@@ -50,6 +51,7 @@ pub struct Context {
     pub tracking: Arc<Tracking>,
     pub saves: Arc<Saves>,
     pub scripts: Arc<Scripts>,
+    pub long_scripts: Arc<LongScripts>,
     pub functions: Arc<Functions>,
     pub started: std::time::Instant,
     /// Random for each process; shown as `run_id` in `INFO`.
@@ -78,6 +80,7 @@ impl Context {
             notification_filter,
             saves: Arc::default(),
             scripts: Arc::default(),
+            long_scripts: Arc::default(),
             functions: Arc::default(),
             stats: Arc::default(),
             diagnostics: Arc::default(),

@@ -10,6 +10,7 @@ pub mod diagnostics;
 pub mod functions;
 pub mod imports;
 pub mod link_faults;
+pub mod long_scripts;
 pub mod memory;
 pub mod monitor;
 pub mod pause;

@@ -46,7 +46,7 @@ const SENDS_PER_BATCH: usize = 256;
 const MAX_SUBSCRIBER_BYTES: usize = 32 << 20;
 
 /// Inputs left after this time wait for the next batch, so that outputs go out before peers consider the node
-/// dead. One script may take three times as long.
+/// dead.
 const MAX_BATCH_TIME: Duration = Duration::from_millis(50);
 
 impl Worker {
@@ -62,6 +62,7 @@ impl Worker {
             if self.state.borrow().finished {
                 return;
             }
+            self.bus.pulses[self.index].set_due_at(wake_at.max(self.node.clock.time()));
             match self.node.clock.instant_of(wake_at) {
                 // Let this batch's output be sent before the next batch, which may be long.
                 Some(instant) if instant <= Instant::now() => tokio::task::yield_now().await,
@@ -101,12 +102,14 @@ impl Worker {
         let state = &mut *guard;
         let mut deliveries = std::mem::take(&mut state.deliveries);
         self.inbox.take(&mut deliveries);
+        self.queues_in_inbox.set(false);
         for delivery in deliveries.drain(..) {
             self.on_delivery(state, delivery);
         }
         state.deliveries = deliveries;
 
         let now = self.node.clock.now();
+        self.begin_batch(state, now.time);
         let due = state.shard.wake_at() <= now.time;
         if due {
             state.inputs.push_back(Input::Wake);

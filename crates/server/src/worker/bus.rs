@@ -13,6 +13,8 @@ use consort_replication::contract::Input;
 use consort_replication::contract::wire::Message;
 
 use super::Worker;
+use super::watchdog::Pulse;
+use crate::base::polled::PolledSet;
 use crate::peer::Sink;
 use crate::peer::link::Peers;
 use crate::state::Shared;
@@ -33,6 +35,7 @@ pub struct Bus {
     pub peers: Peers,
     /// Per worker: whether its shard has transferred all its leaderships during shutdown.
     pub handed_over: Vec<AtomicBool>,
+    pub(super) pulses: Vec<Pulse>,
 }
 
 impl Bus {
@@ -41,6 +44,7 @@ impl Bus {
             inboxes: (0..node.workers()).map(|_| Arc::default()).collect(),
             peers: Peers::new(&node),
             handed_over: (0..node.workers()).map(|_| AtomicBool::new(false)).collect(),
+            pulses: (0..node.workers()).map(|_| Pulse::default()).collect(),
             node,
         }
     }
@@ -123,6 +127,10 @@ impl Sink for Worker {
         &self.bus.peers
     }
 
+    fn polled(&self) -> &PolledSet {
+        &self.polled_peers
+    }
+
     fn on_message(&self, from: NodeId, incarnation: u64, message: Message) {
         let (node, inboxes) = (&self.node, &self.bus.inboxes);
         let send_to = |owner: usize, message: Message| {
@@ -148,7 +156,7 @@ impl Sink for Worker {
                     }
                 }
             }
-            Message::Usage(_) | Message::NodeHeartbeat { .. } | Message::Memory(_) => {
+            Message::Usage(_) | Message::NodeHeartbeat { .. } | Message::Memory(_) | Message::Busy { .. } => {
                 (0..inboxes.len()).for_each(|owner| send_to(owner, message.clone()))
             }
             Message::Forwarded { sequence, .. } => {

@@ -92,6 +92,10 @@ impl Inbox {
         std::mem::swap(&mut *self.queue.lock(), into);
     }
 
+    pub fn take_matching(&self, matches: impl Fn(&Delivery) -> bool) -> Vec<Delivery> {
+        self.queue.lock().extract_if(.., |delivery| matches(delivery)).collect()
+    }
+
     pub fn wake(&self) {
         self.notify.notify_one();
     }

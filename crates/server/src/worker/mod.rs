@@ -13,6 +13,7 @@ mod memory;
 pub mod partial;
 pub mod replies;
 mod script_host;
+pub mod watchdog;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -28,6 +29,7 @@ use consort_replication::{Placement, Shard};
 use tokio::sync::oneshot;
 
 use crate::base::planted;
+use crate::base::polled::PolledSet;
 use crate::base::slab::Slab;
 use crate::peer::link::Outbox;
 use crate::state::Shared;
@@ -169,6 +171,13 @@ pub struct Worker {
     state: RefCell<State>,
     scheduled: Cell<bool>,
     draining: Cell<bool>,
+    /// The sockets that a long script reads.
+    pub polled_clients: PolledSet,
+    polled_peers: PolledSet,
+    busy_error: Cell<Option<&'static str>>,
+    /// Set by a long script, during which `state` is in use. It lasts until the next batch, so that inputs
+    /// keep their order.
+    queues_in_inbox: Cell<bool>,
     connections: RefCell<BTreeMap<u64, SharedPipeline>>,
 }
 
@@ -216,6 +225,10 @@ impl Worker {
             state: RefCell::new(state),
             scheduled: Cell::new(false),
             draining: Cell::new(false),
+            polled_clients: PolledSet::default(),
+            polled_peers: PolledSet::default(),
+            busy_error: Cell::new(None),
+            queues_in_inbox: Cell::new(false),
             connections: RefCell::default(),
         })
     }
@@ -356,6 +369,9 @@ impl Worker {
 
     /// Queues an input for this worker's shard, from a task on this thread.
     pub fn input(&self, input: Input) {
+        if self.queues_in_inbox.get() {
+            return self.inbox.push(Delivery::Input(input));
+        }
         self.state.borrow_mut().inputs.push_back(input);
         self.schedule();
     }

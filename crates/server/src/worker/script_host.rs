@@ -1,24 +1,90 @@
 //! Supervises the scripts that a worker runs.
+//!
+//! A script runs on the worker's thread, so no task runs meanwhile. A long script therefore stops at times
+//! to read the worker's sockets itself: first those of peers, which may kill it, and after
+//! `timing.busy_reply_threshold` also those of clients, which then get `BUSY`.
 
-use std::rc::Rc;
+use std::cell::Cell;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use consort_data::script::{Abort, Host, RunningScript, set_host};
+use consort_replication::Version;
+use consort_replication::contract::Input;
+use consort_replication::contract::wire::Message;
+use consort_replication::model::request::Reply;
+use consort_replication::shard::refuse_forward;
 use consort_resp::Escaped;
 
 use super::Worker;
+use super::inbox::{Accepted, Delivery};
 use crate::base::clock::monotonic;
+use crate::state::long_scripts::ScriptKind;
+
+/// A script can be killed after this long, or after the threshold if that is shorter.
+const LONG_SCRIPT: Duration = Duration::from_millis(100);
+/// The script runs this many times as long as it took to poll the sockets, before they are polled again.
+const RUN_PER_POLL: u32 = 10;
 
 #[derive(Debug)]
 struct ScriptHost {
-    time_limit: Duration,
+    worker: Weak<Worker>,
+    /// When the sockets are next polled; `None` unless a long script runs.
+    next_poll: Cell<Option<Duration>>,
+    has_warned: Cell<bool>,
 }
 
 impl Worker {
     /// Must be called on the worker's thread.
-    pub fn supervise_scripts(&self) {
-        // A worker sends no heartbeats while it runs a script.
-        set_host(Rc::new(ScriptHost { time_limit: self.node.context.config.timing.election_timeout / 2 }));
+    pub fn supervise_scripts(self: &Rc<Self>) {
+        set_host(Rc::new(ScriptHost {
+            worker: Rc::downgrade(self),
+            next_poll: Cell::new(None),
+            has_warned: Cell::new(false),
+        }));
+    }
+
+    /// The error for commands that arrive while a script runs. Such commands must not use the shard.
+    pub fn busy_error(&self) -> Option<&'static str> {
+        self.busy_error.get()
+    }
+
+    fn script_time_limit(&self) -> Duration {
+        let timing = &self.node.context.config.timing;
+        match self.placement.borrow().version >= Version::V2 {
+            true => timing.busy_timeout,
+            // Peers cannot be told that this node is busy.
+            false => timing.election_timeout / 2,
+        }
+    }
+
+    /// Answers the clients of this worker, and the requests that reach it from other workers and nodes.
+    fn answer_busy(self: &Rc<Self>, error: &'static str) {
+        let must_answer = |delivery: &Delivery| match delivery {
+            Delivery::Input(Input::Message { message: Message::Forward { .. }, .. }) => true,
+            other => matches!(other, Delivery::Requests(_) | Delivery::Connection(Accepted::Client(..))),
+        };
+        for delivery in self.inbox.take_matching(must_answer) {
+            match delivery {
+                Delivery::Input(Input::Message { from, incarnation, message: Message::Forward { sequence, receiver_incarnation, .. } })
+                    // An earlier process may have run any other.
+                    if receiver_incarnation == self.node.context.incarnation =>
+                {
+                    self.bus.peers.send_message_now(Some(from), &refuse_forward(incarnation, sequence, error));
+                }
+                Delivery::Requests(requests) => {
+                    for remote in requests {
+                        let reply = (remote.request.id.0, Reply::Refused(error.into()), None);
+                        self.bus.inboxes[remote.worker].push(Delivery::Replies(vec![reply]));
+                    }
+                }
+                Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
+                _ => {}
+            }
+        }
+        self.busy_error.set(Some(error));
+        self.polled_clients.poll_all();
+        self.busy_error.set(None);
     }
 }
 
@@ -28,7 +94,43 @@ impl Host for ScriptHost {
     }
 
     fn poll(&self, script: RunningScript<'_>) -> Result<(), Abort> {
-        if script.elapsed > self.time_limit { Err(Abort::TooLong) } else { Ok(()) }
+        let Some(worker) = self.worker.upgrade() else { return Err(Abort::Killed) };
+        if script.elapsed > worker.script_time_limit() {
+            return Err(Abort::TooLong);
+        }
+        let (context, began) = (&worker.node.context, monotonic());
+        let threshold = Duration::from_millis(context.settings.busy_reply_threshold_ms.get());
+        let is_overdue = !threshold.is_zero() && script.elapsed >= threshold;
+        if (script.elapsed < LONG_SCRIPT && !is_overdue)
+            || self.next_poll.get().is_some_and(|next| began < next)
+        {
+            return Ok(());
+        }
+        let is_killed = || context.long_scripts.update(worker.index, &script);
+        if !is_killed() {
+            worker.queues_in_inbox.set(true);
+            worker.polled_peers.poll_all();
+        }
+        if is_overdue && !is_killed() {
+            if !self.has_warned.replace(true) {
+                let elapsed_ms = script.elapsed.as_millis() as u64;
+                tracing::warn!(
+                    elapsed_ms,
+                    "a script is still running; clients get BUSY until it ends or is killed"
+                );
+            }
+            worker.answer_busy(ScriptKind::of(&script).busy_error());
+        }
+        let now = monotonic();
+        self.next_poll.set(Some(now + (now - began) * RUN_PER_POLL));
+        if is_killed() { Err(Abort::Killed) } else { Ok(()) }
+    }
+
+    fn on_end(&self) {
+        self.has_warned.set(false);
+        if let (Some(_), Some(worker)) = (self.next_poll.take(), self.worker.upgrade()) {
+            worker.node.context.long_scripts.remove(worker.index);
+        }
     }
 
     fn log(&self, level: u8, message: &[u8]) {

@@ -8,6 +8,7 @@ mod acl;
 mod backup_stream;
 mod basics;
 mod broadcast;
+mod busy;
 mod clocks;
 mod collections;
 mod consistency;

@@ -3,7 +3,7 @@
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::bulk;
+use crate::support::client::{bulk, is_error};
 use crate::support::{Client, Cluster, eventually};
 
 fn call(client: &mut Client, words: &[&str]) -> Value {
@@ -98,17 +98,35 @@ fn script_publishes_after_it_is_done() {
     assert_eq!(listener.read().expect("a message"), Value::Array(message.to_vec()));
 }
 
-/// The time limit bounds how long other clients wait, and no leader is lost.
+/// In cluster version 1 peers cannot be told that a node is busy, so the limit is short.
 #[test]
 fn endless_script_is_aborted() {
-    let cluster = Cluster::start(3, "");
-    let mut client = cluster.client(0);
-    client.call_until_ok("SET k before");
-    for _ in 0..5 {
+    for cluster in
+        [Cluster::start(3, "[timing]\nbusy_timeout = \"200ms\""), Cluster::start_unfinalized(3, "")]
+    {
+        let mut client = cluster.client(0);
+        client.call_until_ok("SET k before");
         let reply =
             eval(&mut client, "EVAL", "redis.call('SET', KEYS[1], 'x') while true do end", &["k"], &[]);
         assert!(matches!(&reply, Value::Error(text) if text.contains("takes too long")), "{reply:?}");
         assert_eq!(client.call("GET k"), bulk("before"));
+    }
+}
+
+#[test]
+fn script_runs_with_its_users_permissions_through_any_node() {
+    let cluster = Cluster::start(3, "");
+    cluster.client(0).call_until_ok("ACL SETUSER ann on nopass ~{a}* +eval +get +set");
+    for node in 0..3 {
+        let mut client = cluster.client(node);
+        client.call_until_ok("AUTH ann any");
+        let mut run = |script: &str| eval(&mut client, "EVAL", script, &[], &[]);
+        assert_eq!(run("return redis.call('SET', '{a}1', 'x')"), Value::OK);
+        let checked = "return redis.call('GET', redis.acl_check_cmd('DEL', '{a}1') and 'other' or '{a}1')";
+        assert_eq!(run(checked), bulk("x"));
+        for denied in ["return redis.call('DEL', '{a}1')", "return redis.call('GET', 'b{a}')"] {
+            assert!(is_error(&run(denied), "ERR ACL failure in script"), "{denied}");
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use consort_core::{Batch, CATALOGUE, NodeId, Now, PartitionId, Time, Write};
 use consort_raft::HardState;
 use consort_replication::Placement;
 use consort_replication::contract::options::Options;
+use consort_replication::contract::watchdog::{BusyPeriod, Watchdog};
 use consort_replication::contract::{Input, Output};
 use consort_replication::shard::Shard;
 use consort_storage::MemoryDisk;
@@ -66,6 +67,7 @@ pub struct Process {
     pub placement: Arc<Placement>,
     inbox: Vec<Input>,
     pub step_scheduled: bool,
+    pub long_batch: Option<LongBatch>,
     pub wake_at: TrueTime,
     /// Numbers the scheduled wake-ups; only the latest is valid.
     pub wake_number: u64,
@@ -80,6 +82,18 @@ pub struct Process {
     pub reported_full: bool,
     /// The last entry written for each partition.
     pub last_written: BTreeMap<PartitionId, u64>,
+}
+
+/// A batch that takes seconds. It runs at its end, but with the clock reading and the inputs of its start.
+#[derive(Debug)]
+pub struct LongBatch {
+    pub began: Now,
+    pub inputs: usize,
+    pub ends_at: TrueTime,
+    pub is_computing: bool,
+    pub watchdog: Watchdog,
+    /// Set once the watchdog has sent a notice.
+    pub period: Option<BusyPeriod>,
 }
 
 pub struct StartOptions {
@@ -137,6 +151,7 @@ impl Node {
             placement,
             inbox: Vec::new(),
             step_scheduled: false,
+            long_batch: None,
             wake_at: TrueTime::MAX,
             wake_number: 0,
             immediate_wakes: 0,
@@ -166,8 +181,26 @@ impl Process {
 
     pub fn step(&mut self, now: Now, at: TrueTime) -> Vec<Output> {
         self.wall_error_ms = now.wall_ms as i64 - true_wall_ms(at) as i64;
+        self.run_batch(now, self.waiting_inputs())
+    }
+
+    /// The size of the next batch.
+    pub fn waiting_inputs(&self) -> usize {
+        self.inbox.len().min(MAX_BATCH_INPUTS)
+    }
+
+    pub fn end_long_batch(&mut self, now: Now, at: TrueTime) -> Vec<Output> {
+        let Some(batch) = self.long_batch.take() else { return self.step(now, at) };
+        let outputs = self.run_batch(batch.began, batch.inputs);
+        if let Some(period) = batch.period {
+            self.inbox.iter_mut().for_each(|input| period.postpone(input, now.time));
+            self.inbox.insert(0, Input::Busy(period));
+        }
+        outputs
+    }
+
+    fn run_batch(&mut self, now: Now, count: usize) -> Vec<Output> {
         let mut outputs = Vec::new();
-        let count = self.inbox.len().min(MAX_BATCH_INPUTS);
         for input in self.inbox.drain(..count) {
             self.shard.step(now, input, &mut outputs);
         }

@@ -201,6 +201,8 @@ consort_core::enum_with_all! {
         Growth,
         /// Hash fields expire, in any strategy and among its usual faults.
         Fields,
+        /// Workers are busy or stuck for seconds, alone or among the usual faults of any strategy.
+        Busy,
     }
 }
 
@@ -257,6 +259,7 @@ impl Scenario {
                 scenario.snapshot_log_bytes = scenario.snapshot_log_bytes.min(1 << 20);
             }
             Focus::Growth => scenario = Scenario::draw_with_growth(random),
+            Focus::Busy => scenario = Scenario::draw_with_busy_workers(random),
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
             Focus::Fields => {
                 use Focus::{Backups, Clocks, Leaderless, Merged, Moves, Pauses, Primary, Sloppy, Splits};

@@ -5,6 +5,7 @@
 //! operations, derive from its `chance` seed. Each node, link, client and fault has its own random stream, so
 //! removing one fault does not disturb the others' draws.
 
+mod busy;
 mod cache;
 mod clocks;
 mod draw;
@@ -13,6 +14,7 @@ mod memory;
 mod recovery;
 mod text;
 
+pub(crate) use busy::{BUSY_LIMIT, FAILOVER_TIME};
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::replica_set::Leaderless;
 pub use draw::Focus;
@@ -102,6 +104,10 @@ pub enum Fault {
     Join,
     /// A program sends a request that needs keys of different slots in one partition.
     CrossSlot,
+    /// A worker, preferably a leader's, runs a long command while its watchdog continues.
+    Busy,
+    /// The same, but the worker is blocked.
+    Stuck,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

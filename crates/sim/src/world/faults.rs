@@ -22,6 +22,7 @@ pub enum FaultEnd {
     /// Cut the power of a machine whose disk ignores syncs.
     PowerCut(usize),
     RestartCorrupted(usize),
+    CheckLeadership(super::busy::Expectation),
 }
 
 impl World {
@@ -64,6 +65,10 @@ impl World {
                 self.log(|| format!("node {id} is paused for {} ms", lasts / MILLISECOND));
                 self.nodes[node].paused_until = self.nodes[node].paused_until.max(self.at + lasts);
                 self.counters.add("fault.pause");
+            }
+            Fault::Busy | Fault::Stuck => {
+                let node = if self.random.chance(800) { self.pick_leader() } else { self.pick_node() };
+                self.begin_long_batch(number, node, lasts, fault == Fault::Busy);
             }
             Fault::DiskSlow => {
                 let node = self.pick_node();
@@ -167,6 +172,7 @@ impl World {
                     self.nodes[node].disk.limit_space(None);
                 }
             }
+            FaultEnd::CheckLeadership(expected) => self.check_leadership(&expected)?,
             FaultEnd::FreeMemory(node) => self.free_memory(node),
             FaultEnd::CorrectWallClock(node) => self.nodes[node].clock.set_wall_offset(0),
             FaultEnd::PowerCut(node) => {
@@ -208,12 +214,16 @@ impl World {
         }
         self.rest_until = 0;
         (self.crash_next_leader, self.crash_next_sender) = (None, None);
+        self.fault_ends.retain(|_, end| !matches!(end, FaultEnd::CheckLeadership(_)));
         let numbers: Vec<u64> = self.fault_ends.keys().copied().collect();
         for number in numbers {
             self.queue.push(self.at, Event::EndFault { number });
         }
         for node in &mut self.nodes {
             node.paused_until = node.paused_until.min(self.at + MILLISECOND);
+            if let Some(batch) = node.process.as_mut().and_then(|process| process.long_batch.as_mut()) {
+                batch.ends_at = self.at;
+            }
             // A node whose sync is still due to fail restarts soon afterwards.
             node.sync_fails = node.sync_fails.map(|lasts| lasts.min(SECOND));
         }

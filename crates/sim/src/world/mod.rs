@@ -7,6 +7,7 @@
 //! violation ends the run.
 
 mod backup;
+mod busy;
 mod cache;
 mod clients;
 mod clocks;
@@ -88,6 +89,11 @@ enum Event {
         node: usize,
         generation: u64,
         number: u64,
+    },
+    /// The watchdog checks a worker that is in a long batch.
+    Watchdog {
+        node: usize,
+        generation: u64,
     },
     ToNode {
         node: usize,
@@ -397,6 +403,7 @@ impl World {
                 self.on_crash_elected(node, generation, lasts);
                 Ok(())
             }
+            Event::Watchdog { node, generation } => self.on_watchdog(node, generation),
             Event::Fault { index } => self.on_fault(index),
             Event::EndFault { number } => self.on_fault_end(number),
             Event::ExportTurn => self.on_export_turn(),

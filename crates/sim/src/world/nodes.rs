@@ -185,8 +185,23 @@ impl World {
             self.queue.push(paused_until, Event::Step { node, generation });
             return Ok(());
         }
-        process.step_scheduled = false;
+        if process.long_batch.is_some() {
+            return Ok(());
+        }
         let outputs = process.step(now, at);
+        self.end_step(node, generation, outputs)
+    }
+
+    pub(super) fn end_long_batch(&mut self, node: usize, generation: u64) -> Result<(), Violation> {
+        let (now, at) = (self.nodes[node].now(self.at), self.at);
+        let Some(process) = self.process(node, generation) else { return Ok(()) };
+        let outputs = process.end_long_batch(now, at);
+        self.end_step(node, generation, outputs)
+    }
+
+    fn end_step(&mut self, node: usize, generation: u64, outputs: Vec<Output>) -> Result<(), Violation> {
+        let Some(process) = self.process(node, generation) else { return Ok(()) };
+        process.step_scheduled = false;
         let more = !process.is_idle();
         if process.shard.delays_writes() {
             self.counters.add("client.anticipated");
@@ -318,7 +333,7 @@ impl World {
         self.compare_digests(node, &touched)
     }
 
-    fn send(&mut self, node: usize, to: NodeId, message: &wire::Message) {
+    pub(super) fn send(&mut self, node: usize, to: NodeId, message: &wire::Message) {
         let from = self.nodes[node].id;
         let Some(&target) = self.index_of.get(&to) else { return };
         let Some(process) = &self.nodes[node].process else { return };

@@ -150,3 +150,17 @@ fn caches_evict_only_their_own_keys_under_faults() {
         assert!(counters.get(name) > 0, "{name} never happened");
     }
 }
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn busy_workers_keep_their_leaderships_and_stuck_ones_lose_them() {
+    let mut counters = Counters::default();
+    for seed in 1..=30 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Busy), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    for name in ["fault.stuck", "busy.notices", "busy.leadership_kept", "busy.failed_over"] {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}

@@ -93,6 +93,10 @@ pub enum Message {
     },
     /// The sender's memory: repeated while it is near its limit, and sent once more when that ends.
     Memory(MemoryUsage),
+    /// A worker of the sender is [busy](super::watchdog), for `elapsed_ms` since its last notice.
+    Busy {
+        elapsed_ms: u32,
+    },
 }
 
 /// Part of a snapshot for a replica that is too far behind to catch up from the log.
@@ -142,6 +146,7 @@ mod tag {
     pub const KEYS_READ: u8 = 25;
     pub const MEMORY: u8 = 20;
     pub const CROSS_SLOT_USES: u8 = 31;
+    pub const BUSY: u8 = 26;
 }
 
 /// The transport adds the length prefix.
@@ -221,6 +226,10 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
             out.put_u8(tag::MEMORY);
             put_number(out, usage.used_bytes);
             put_number(out, usage.limit_bytes);
+        }
+        Message::Busy { elapsed_ms } => {
+            out.put_u8(tag::BUSY);
+            put_number(out, u64::from(*elapsed_ms));
         }
         Message::Members(report) => {
             out.put_u8(tag::MEMBERS);
@@ -334,6 +343,7 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
         tag::MEMORY => {
             Message::Memory(MemoryUsage { used_bytes: reader.number()?, limit_bytes: reader.number()? })
         }
+        tag::BUSY => Message::Busy { elapsed_ms: reader.number_u32()? },
         tag::MEMBERS => Message::Members(crate::catalogue::Report {
             partition: reader.partition()?,
             index: reader.number()?,

@@ -19,7 +19,7 @@ impl Message {
             }
             Message::Causal { message, .. } => causal_since(message),
             Message::Reconfigure(request) => reconfiguration_since(&request.reconfiguration),
-            Message::Memory(_) | Message::CrossSlotUses(_) => Version::V2,
+            Message::Memory(_) | Message::CrossSlotUses(_) | Message::Busy { .. } => Version::V2,
             Message::Usage(_) | Message::KeysRead { .. } => Version::V2,
             Message::NodeHeartbeat { .. }
             | Message::Forward { .. }

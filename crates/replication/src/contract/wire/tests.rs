@@ -428,6 +428,7 @@ fn fixtures() -> Vec<(Message, &'static str)> {
             "011801010203010163040506070a080900010b00000000000000",
         ),
         (Message::NodeHeartbeat { stalled_ms: 300, wall_ms: 5 }, "0103ac0205"),
+        (Message::Busy { elapsed_ms: 300 }, "011aac02"),
         (
             Message::Memory(crate::model::memory::MemoryUsage { used_bytes: 300, limit_bytes: 5 }),
             "0114ac0205",

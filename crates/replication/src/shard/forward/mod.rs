@@ -381,6 +381,13 @@ impl Forwards {
         });
     }
 
+    /// Extends the deadlines of the requests in flight to one node, or to any.
+    pub fn postpone_deadlines(&mut self, to: Option<NodeId>, by: Duration) {
+        for sent in self.sent.values_mut().filter(|sent| to.is_none_or(|to| to == sent.to)) {
+            sent.work.deadline = sent.work.deadline + by;
+        }
+    }
+
     /// Answers requests past their deadline. `why` describes a partition's state.
     pub fn sweep(&mut self, now: Time, why: &dyn Fn(PartitionId) -> String, outbox: &mut Outbox) {
         for (&partition, stream) in &mut self.streams {
@@ -669,6 +676,12 @@ pub(super) fn answer(
         node,
         Message::Forwarded { sequence, sender_incarnation: incarnation, outcome, value, position },
     );
+}
+
+/// The reply that refuses a forward on behalf of its shard. No copy of the forward may ever reach the shard.
+pub fn refuse_forward(sender_incarnation: u64, sequence: u64, reason: &'static str) -> Message {
+    let (value, position) = (Bytes::from_static(reason.as_bytes()), Bytes::new());
+    Message::Forwarded { sequence, sender_incarnation, outcome: REFUSED, value, position }
 }
 
 pub(super) fn answer_not_leader(

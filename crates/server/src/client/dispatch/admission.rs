@@ -170,7 +170,7 @@ pub(super) async fn while_admitted(client: &Client, reply: impl Future<Output = 
 }
 
 /// Whether the command changes how later commands of its connection run or are answered.
-fn changes_state(command: &Command, arguments: &[Bytes]) -> bool {
+pub(super) fn changes_state(command: &Command, arguments: &[Bytes]) -> bool {
     const CLIENT_SUBCOMMANDS: [&str; 7] =
         ["ack", "caching", "consistency", "quorum", "reply", "session", "tracking"];
     matches!(command.name, "multi" | "watch" | "select" | "readonly" | "readwrite")
@@ -178,7 +178,7 @@ fn changes_state(command: &Command, arguments: &[Bytes]) -> bool {
         || is_client_subcommand(command, arguments, &CLIENT_SUBCOMMANDS)
 }
 
-fn subscribes(command: &Command) -> bool {
+pub(super) fn subscribes(command: &Command) -> bool {
     matches!(command.name, "subscribe" | "psubscribe" | "ssubscribe" | "monitor")
 }
 

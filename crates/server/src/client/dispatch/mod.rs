@@ -7,6 +7,7 @@
 
 mod actions;
 mod admission;
+mod busy;
 mod databases;
 mod last_write;
 mod migrate;
@@ -79,7 +80,7 @@ enum Deferred {
     /// Start a long-running action. A catalogue change affects the routing of later commands and can hide the
     /// keys of earlier ones.
     Begin(Action),
-    /// Run a command that was paused, or whose scripts were being fetched from other nodes.
+    /// Run a command that waited for a pause, for scripts from other nodes, or for the end of a script.
     Run(Vec<Bytes>),
     /// Run the server commands of a transaction, by reply index, if its other commands have run.
     FinishTransaction(Vec<(usize, &'static Command, Vec<Bytes>)>),
@@ -200,6 +201,9 @@ impl Dispatch {
     pub fn accepts_more(&mut self) -> bool {
         if self.closing {
             return false;
+        }
+        if self.worker.busy_error().is_some() {
+            return self.accepts_during_script();
         }
         let mut in_flight = self.pipeline.borrow().in_flight();
         let partition_count = self.worker.partition_count();
@@ -339,6 +343,11 @@ impl Dispatch {
         self.pipeline.borrow_mut().invocation = Some(invocation);
         if let Err(error) = self.admit(command, &arguments) {
             return self.refuse(command, &arguments, error);
+        }
+        if let Some(error) = self.worker.busy_error()
+            && !busy::runs_during_script(command, &arguments)
+        {
+            return self.refuse_during_script(command, arguments, error);
         }
         if self.context().channels.has_monitors() {
             self.notify_monitors(command, &arguments);

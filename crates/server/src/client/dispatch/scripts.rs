@@ -42,7 +42,11 @@ pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Valu
 }
 
 pub(super) async fn broadcast(worker: Rc<Worker>, update: Request, reply: Value) -> Reply {
-    script_exchange::broadcast(&*worker, update).await;
+    match update {
+        Request::Kill(kind) if script_exchange::kill(&*worker, kind).await => return Reply::Done(Value::OK),
+        Request::Kill(_) => {}
+        update => script_exchange::broadcast(&*worker, update).await,
+    }
     Reply::Done(reply)
 }
 
@@ -67,6 +71,7 @@ impl Dispatch {
         let context = self.context();
         let must_fetch = digests.iter().any(|digest| context.scripts.lacks(digest))
             && self.session.authenticated
+            && self.worker.busy_error().is_none()
             && script_exchange::is_enabled(context);
         if !must_fetch {
             return self.run(arguments, has_more_input);

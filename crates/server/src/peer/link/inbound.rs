@@ -4,8 +4,11 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
 use std::net::TcpStream as StdStream;
+use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -16,10 +19,13 @@ use tokio::net::TcpStream;
 
 use super::outbound::connect;
 use super::{HANDSHAKE_TIMEOUT, configure_socket};
+use crate::base::planted;
+use crate::base::polled::{Polled, read_now};
 use crate::base::preauth::PreAuthPermit;
 use crate::peer::frame::{PUBLISH_TAG, next_frame};
 use crate::peer::handshake::{Hello, Incoming, JoinRequest, Rejection};
 use crate::peer::{Sink, handshake, script_exchange};
+use crate::state::link_faults::LinkFault;
 use crate::state::pubsub::Publication;
 
 const READ_BYTES: usize = 256 << 10;
@@ -67,7 +73,7 @@ pub async fn receive<S: Sink>(
     };
     drop(permit);
     sink.peers().record_address(&hello);
-    let reason = match read_frames(sink, &mut stream, &hello).await {
+    let reason = match read_frames(sink, stream, &hello).await {
         Ok(()) => "closed by the peer".to_string(),
         Err(error) => error.to_string(),
     };
@@ -90,29 +96,77 @@ async fn refresh_members(sink: &impl Sink) {
     sink.peers().refreshing_members.store(false, Ordering::Release);
 }
 
-async fn read_frames(sink: &Rc<impl Sink>, stream: &mut TcpStream, hello: &Rc<Hello>) -> io::Result<()> {
-    let fault = sink.node().context.link_faults.for_peer(hello.identity.node());
-    let delayed = Rc::new(DelayQueue::default());
-    let mut buffer = BytesMut::with_capacity(READ_BYTES);
-    let mut peers_version = sink.peers().version.load(Ordering::Acquire);
-    loop {
-        // The buffer grows only while a long frame is incomplete; otherwise its memory is reused.
-        if buffer.capacity() - buffer.len() < READ_BYTES / 4 {
-            buffer.reserve(READ_BYTES);
+async fn read_frames<S: Sink>(sink: &Rc<S>, stream: TcpStream, hello: &Rc<Hello>) -> io::Result<()> {
+    let inbound = Rc::new(RefCell::new(Inbound {
+        sink: sink.clone(),
+        hello: hello.clone(),
+        stream,
+        buffer: BytesMut::with_capacity(READ_BYTES),
+        fault: sink.node().context.link_faults.for_peer(hello.identity.node()),
+        delayed: Rc::default(),
+        peers_version: sink.peers().version.load(Ordering::Acquire),
+        last_forwards: Box::new([0; 256]),
+        error: None,
+    }));
+    sink.polled().insert(Rc::<RefCell<Inbound<S>>>::downgrade(&inbound));
+    std::future::poll_fn(|cx| inbound.borrow_mut().poll(cx)).await
+}
+
+/// The connection on which a peer sends.
+struct Inbound<S> {
+    sink: Rc<S>,
+    hello: Rc<Hello>,
+    stream: TcpStream,
+    buffer: BytesMut,
+    fault: Arc<LinkFault>,
+    delayed: Rc<DelayQueue>,
+    peers_version: u64,
+    /// The highest sequence forwarded by each shard of the peer. A busy worker refuses forwards without its
+    /// shard, which is safe only if it never gets one twice.
+    last_forwards: Box<[u64; 256]>,
+    /// An error found while a script ran.
+    error: Option<io::Error>,
+}
+
+impl<S: Sink> Polled for RefCell<Inbound<S>> {
+    fn poll_now(&self) {
+        let Some(mut inbound) = self.try_borrow_mut().ok().filter(|inbound| inbound.error.is_none()) else {
+            return;
+        };
+        let Inbound { stream, buffer, .. } = &mut *inbound;
+        let count = read_now(stream, &mut [0; READ_BYTES / 4], buffer);
+        if count > 0 {
+            inbound.error = inbound.on_read(count).err();
         }
-        let count = stream.read_buf(&mut buffer).await?;
-        if count == 0 {
-            return Ok(());
+    }
+}
+
+impl<S: Sink> Inbound<S> {
+    /// Ready when the connection ends.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.error.take().map_or(Ok(()), Err)?;
+        loop {
+            // The buffer grows only while a long frame is incomplete; otherwise its memory is reused.
+            if self.buffer.capacity() - self.buffer.len() < READ_BYTES / 4 {
+                self.buffer.reserve(READ_BYTES);
+            }
+            let count = ready!(pin!(self.stream.read_buf(&mut self.buffer)).poll(cx))?;
+            if count == 0 {
+                return Poll::Ready(Ok(()));
+            }
+            self.on_read(count)?;
         }
+    }
+
+    fn on_read(&mut self, count: usize) -> io::Result<()> {
+        let Inbound { sink, hello, buffer, fault, delayed, peers_version, last_forwards, .. } = self;
         let version = sink.peers().version.load(Ordering::Acquire);
-        if std::mem::replace(&mut peers_version, version) != version
-            && !sink.peers().has(hello.identity.node())
-        {
+        if std::mem::replace(peers_version, version) != version && !sink.peers().has(hello.identity.node()) {
             return Err(io::Error::other("the peer is no longer a member"));
         }
         sink.node().version.admits(&hello.identity.name, hello.newest).map_err(io::Error::other)?;
         sink.node().context.stats.peer_bytes_in.add(count as u64);
-        while let Some(frame) = next_frame(&mut buffer)? {
+        while let Some(frame) = next_frame(buffer)? {
             if frame.first() == Some(&PUBLISH_TAG) {
                 if let Some(published) =
                     Publication::decode(frame.slice(1..)).filter(|_| !fault.drops_incoming())
@@ -129,6 +183,14 @@ async fn read_frames(sink: &Rc<impl Sink>, stream: &mut TcpStream, hello: &Rc<He
             }
             let message = wire::decode(frame)
                 .map_err(|wire::Malformed(reason)| io::Error::new(io::ErrorKind::InvalidData, reason))?;
+            if let Message::Forward { sequence, .. } = message {
+                // The low byte is the sending shard's `Options::shard_index`.
+                let last = &mut last_forwards[(sequence & 0xff) as usize];
+                if sequence <= *last && planted::bug() != Some(consort_raft::Bug::DuplicateApply) {
+                    continue;
+                }
+                *last = sequence;
+            }
             match (fault.drops_incoming(), fault.delay_ms()) {
                 (true, _) => {}
                 (false, 0) if delayed.is_empty() => {
@@ -137,6 +199,7 @@ async fn read_frames(sink: &Rc<impl Sink>, stream: &mut TcpStream, hello: &Rc<He
                 (false, delay_ms) => delayed.put(sink, hello, message, delay_ms),
             }
         }
+        Ok(())
     }
 }
 

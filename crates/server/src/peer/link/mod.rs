@@ -18,13 +18,14 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
 use consort_core::NodeId;
-use consort_replication::contract::wire::Message;
+use consort_replication::contract::wire::{self, Message};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
 pub use self::inbound::receive;
 pub use self::outbound::{probe_version, run_links};
+use crate::base::polled::write_now;
 use crate::base::stats::Stats;
 use crate::base::sync::{Mutex, RwLock};
 use crate::config::Address;
@@ -130,6 +131,20 @@ impl Link {
         recycle(frames);
         self.notify.notify_one();
         true
+    }
+
+    /// Queues a frame and writes as much of the queue as the socket takes, without the link's task.
+    fn push_now(&self, frame: &[u8]) {
+        let mut queue = self.queue.lock();
+        let Queue { frames, idle, .. } = &mut *queue;
+        if frames.len() + frame.len() <= QUEUE_BYTES {
+            frames.extend_from_slice(frame);
+        }
+        let sent = idle.as_ref().and_then(|idle| write_now(idle.as_ref(), frames).ok());
+        frames.advance(sent.unwrap_or(0));
+        if !frames.is_empty() {
+            self.notify.notify_one();
+        }
     }
 
     /// Returns false if the queue was full.
@@ -278,6 +293,22 @@ impl Peers {
                 link.append_low_priority(&frame, max_queued_bytes);
             }
         }
+    }
+
+    /// Sends a frame to one peer or to all, also while worker 0 is busy.
+    pub fn send_now(&self, to: Option<NodeId>, body: &[u8]) {
+        let (frame, links) = ([&header(body)[..], body].concat(), self.links.read());
+        for (_, link) in links.iter().filter(|(id, _)| to.is_none_or(|to| to == *id)) {
+            if link.connected.load(Ordering::Acquire) && !link.fault.drops_outgoing() {
+                link.push_now(&frame);
+            }
+        }
+    }
+
+    pub fn send_message_now(&self, to: Option<NodeId>, message: &Message) {
+        let mut body = BytesMut::new();
+        wire::encode(message, &mut body);
+        self.send_now(to, &body);
     }
 
     /// Queues a frame for these peers behind replication traffic. It is dropped for a peer that is not

@@ -176,7 +176,7 @@ impl Edit {
         let mut answer = Value::OK;
         match self {
             Edit::Load { text, replaces } => {
-                let name = add(&mut texts, text, *replaces, functions)?;
+                let name = add(&mut texts, text, *replaces, "'", functions)?;
                 answer = Value::Bulk(name);
             }
             Edit::Delete(name) => {
@@ -190,7 +190,7 @@ impl Edit {
                     texts.clear();
                 }
                 for text in restored {
-                    add(&mut texts, text, *policy == RestorePolicy::Replace, functions)?;
+                    add(&mut texts, text, *policy == RestorePolicy::Replace, "", functions)?;
                 }
             }
         }
@@ -207,10 +207,12 @@ impl Edit {
     }
 }
 
+/// Redis puts the name of an existing library in quotes for `LOAD`, but not for `RESTORE`.
 fn add(
     texts: &mut BTreeMap<Bytes, Bytes>,
     text: &Bytes,
     replaces: bool,
+    quote: &str,
     functions: &Functions,
 ) -> Result<Bytes, String> {
     let library = load_library(text, true).map_err(|error| match error {
@@ -220,7 +222,7 @@ fn add(
     let name = Bytes::from(library.name);
     let is_repeat = |present| present == text && functions.changed_elsewhere.was_loaded(text);
     if !replaces && texts.get(&name).is_some_and(|present| !is_repeat(present)) {
-        return Err(format!("ERR Library '{}' already exists", consort_resp::Escaped(&name)));
+        return Err(format!("ERR Library {quote}{}{quote} already exists", consort_resp::Escaped(&name)));
     }
     // Copy the source so that it does not pin the whole read buffer.
     texts.insert(name.clone(), Bytes::copy_from_slice(text));
@@ -282,7 +284,7 @@ mod tests {
         let dumped = functions.registry().dump();
         let restore = |policy| Edit::restore(&dumped, policy).expect("valid dump");
         let refused = apply_edit(&mut catalogue, &restore(RestorePolicy::Append));
-        assert_eq!(refused, Err("ERR Library 'one' already exists".into()));
+        assert_eq!(refused, Err("ERR Library one already exists".into()));
         let before = std::mem::take(&mut catalogue.libraries);
         for policy in [RestorePolicy::Append, RestorePolicy::Replace, RestorePolicy::Flush] {
             assert_eq!(apply_edit(&mut catalogue, &restore(policy)), Ok(Value::OK));

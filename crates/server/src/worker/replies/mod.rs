@@ -34,6 +34,7 @@ use tokio::net::tcp::OwnedWriteHalf;
 
 pub use self::recorder::{Invocation, Recorder, ReportedScripts};
 pub use self::scan::ScanProgress;
+use crate::base::polled::write_now;
 use crate::base::stats::Stats;
 use crate::state::publish::{DeferredPublish, Publisher, TransactionPublishes};
 use crate::worker::partial::join;
@@ -481,6 +482,14 @@ impl Pipeline {
             self.awaits_input = false;
             self.wake();
         }
+    }
+
+    /// Sends the output while a script runs, and leaves the rest to the connection.
+    pub fn send_now(&mut self, stats: &Stats) {
+        let _ = self.send_with(stats, |client, output| match write_now(client.as_ref(), output) {
+            Ok(count) => Poll::Ready(Ok(count)),
+            Err(_) => Poll::Pending,
+        });
     }
 
     fn send_with(

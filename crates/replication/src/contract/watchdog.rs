@@ -1,0 +1,111 @@
+//! Decides when a node tells its peers that a worker is busy rather than dead.
+//!
+//! A worker that runs a long command neither sends nor receives. Another thread therefore checks it at short
+//! intervals, and sends [`Message::Busy`] while it is overdue but still computing. A worker that is blocked,
+//! or busy beyond a limit, gets no notices and so loses its leaderships like a dead one.
+
+use std::time::Duration;
+
+use consort_core::{Time, planted};
+use consort_raft::{Bug, Options};
+
+use super::Input;
+use super::wire::Message;
+use crate::model::version::Version;
+
+/// A period in which a worker was busy. Its shard must get it as [`Input::Busy`] before any other input.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BusyPeriod {
+    pub since: Time,
+    /// Until this time the notices were frequent enough that no peer suspected the node.
+    pub covered_until: Time,
+}
+
+impl BusyPeriod {
+    /// Extends the deadline of a request that waited for the worker. Its shard does so for the others.
+    pub fn postpone(self, input: &mut Input, now: Time) {
+        if let Input::Request(request) = input {
+            request.deadline = request.deadline + now.since(self.since);
+        }
+    }
+}
+
+/// The state of a worker at one check.
+#[derive(Clone, Copy, Debug)]
+pub struct WorkerProgress {
+    /// When its current batch began, or when its next one is due.
+    pub due_at: Time,
+    /// Whether it has used the processor since the previous check.
+    pub is_computing: bool,
+    pub version: Version,
+}
+
+/// Watches one worker.
+#[derive(Debug)]
+pub struct Watchdog {
+    options: Options,
+    limit: Duration,
+    period: BusyPeriod,
+    notified_at: Time,
+}
+
+impl Watchdog {
+    pub fn new(options: Options, limit: Duration) -> Watchdog {
+        Watchdog { options, limit, period: BusyPeriod::default(), notified_at: Time(0) }
+    }
+
+    /// The time between checks. The first notice is thus sent before a follower's election timeout.
+    pub fn interval(&self) -> Duration {
+        self.options.heartbeat_interval / 2
+    }
+
+    /// Returns the notice for all peers, if one is due.
+    pub fn check(&mut self, worker: WorkerProgress, now: Time) -> Option<(Message, BusyPeriod)> {
+        let late = now.since(worker.due_at);
+        let is_working = worker.is_computing || planted!(self.options, Bug::StuckCountsAsBusy);
+        let is_in_time = late <= self.limit || planted!(self.options, Bug::BusyWithoutLimit);
+        if late < self.options.heartbeat_interval
+            || !is_working
+            || !is_in_time
+            || worker.version < Version::V2
+        {
+            return None;
+        }
+        if self.period.since != worker.due_at {
+            self.period = BusyPeriod { since: worker.due_at, covered_until: worker.due_at };
+        }
+        if now.since(self.period.covered_until) < self.options.election_timeout {
+            self.period.covered_until = now;
+        }
+        let elapsed = now.since(std::mem::replace(&mut self.notified_at, now).max(worker.due_at));
+        Some((Message::Busy { elapsed_ms: elapsed.as_millis() as u32 }, self.period))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(milliseconds: u64) -> Time {
+        Time(0) + Duration::from_millis(milliseconds)
+    }
+
+    #[test]
+    fn notices_are_sent_only_for_a_computing_worker_within_the_limit() {
+        let mut watchdog = Watchdog::new(Options::default(), Duration::from_secs(2));
+        let busy = WorkerProgress { due_at: at(1000), is_computing: true, version: Version::V2 };
+        let notice = |elapsed_ms, covered_ms| {
+            Some((
+                Message::Busy { elapsed_ms },
+                BusyPeriod { since: at(1000), covered_until: at(covered_ms) },
+            ))
+        };
+        assert_eq!(watchdog.check(busy, at(1030)), None, "an ordinary batch");
+        assert_eq!(watchdog.check(busy, at(1070)), notice(70, 1070));
+        assert_eq!(watchdog.check(busy, at(1100)), notice(30, 1100));
+        assert_eq!(watchdog.check(WorkerProgress { is_computing: false, ..busy }, at(1130)), None);
+        assert_eq!(watchdog.check(WorkerProgress { version: Version::V1, ..busy }, at(1160)), None);
+        assert_eq!(watchdog.check(busy, at(2000)), notice(900, 1100), "peers may have suspected the node");
+        assert_eq!(watchdog.check(busy, at(3001)), None);
+    }
+}

@@ -1,0 +1,31 @@
+//! The effects of [busy workers](crate::contract::watchdog) on a shard. The time that a node spends on a long
+//! command counts neither as silence nor against the deadlines of the requests that wait for it.
+
+use std::time::Duration;
+
+use consort_core::{NodeId, Now};
+
+use super::Shard;
+use crate::contract::watchdog::BusyPeriod;
+
+impl Shard {
+    pub(super) fn on_peer_busy(&mut self, node: NodeId, elapsed: Duration, now: Now) {
+        self.forwards.postpone_deadlines(Some(node), elapsed);
+        for (partition, replica) in self.replicas.all_ordered_mut() {
+            if replica.on_peer_busy(node, now) {
+                self.touched.insert(partition);
+            }
+        }
+    }
+
+    /// A shard whose own worker is free gets one period many times.
+    pub(super) fn on_own_pause(&mut self, period: BusyPeriod, now: Now) {
+        let since = std::mem::replace(&mut self.paused_until, now.time).max(period.since);
+        let pause = now.time.since(since);
+        self.peers.on_own_pause(pause, period.covered_until, now.time);
+        self.forwards.postpone_deadlines(None, pause);
+        self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.on_own_pause(pause, now));
+        self.replicas.all_merged_mut().for_each(|(_, replica)| replica.postpone_deadlines(pause));
+        self.touch_ordered();
+    }
+}

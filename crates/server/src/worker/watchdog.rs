@@ -1,0 +1,89 @@
+//! Runs the [watchdog](consort_replication::contract::watchdog) of every worker, on another thread.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use consort_core::Time;
+use consort_replication::contract::Input;
+use consort_replication::contract::watchdog::{BusyPeriod, Watchdog, WorkerProgress};
+
+use super::bus::Bus;
+use super::{State, Worker};
+use crate::base::clock::ThreadClock;
+use crate::base::sync::Mutex;
+use crate::state::Shared;
+
+/// The state that a worker shares with its watchdog.
+#[derive(Debug)]
+pub struct Pulse {
+    /// See [`WorkerProgress::due_at`].
+    due_at: AtomicU64,
+    has_period: AtomicBool,
+    /// The latest period in which the worker could not receive messages.
+    period: Mutex<BusyPeriod>,
+}
+
+impl Default for Pulse {
+    fn default() -> Pulse {
+        Pulse {
+            due_at: AtomicU64::new(Time::NEVER.0),
+            has_period: AtomicBool::new(false),
+            period: Mutex::default(),
+        }
+    }
+}
+
+impl Pulse {
+    pub(super) fn set_due_at(&self, time: Time) {
+        self.due_at.store(time.0, Ordering::Relaxed);
+    }
+}
+
+impl Worker {
+    /// Starts a batch. If the worker was busy, its shard learns of that before any timer fires.
+    pub(super) fn begin_batch(&self, state: &mut State, now: Time) {
+        let pulse = &self.bus.pulses[self.index];
+        pulse.set_due_at(now);
+        if pulse.has_period.load(Ordering::Relaxed) && pulse.has_period.swap(false, Ordering::AcqRel) {
+            let period = *pulse.period.lock();
+            state.inputs.iter_mut().for_each(|input| period.postpone(input, now));
+            state.inputs.push_front(Input::Busy(period));
+        }
+    }
+}
+
+/// Runs until it is cancelled. `clocks` measure the processor time of the workers.
+pub async fn watch(
+    node: Arc<Shared>,
+    bus: Arc<Bus>,
+    options: consort_raft::Options,
+    clocks: Vec<ThreadClock>,
+) {
+    let limit = node.context.config.timing.busy_timeout;
+    let mut watched: Vec<_> = clocks
+        .into_iter()
+        .map(|clock| (clock, Duration::ZERO, Watchdog::new(options.clone(), limit)))
+        .collect();
+    loop {
+        tokio::time::sleep(watched[0].2.interval()).await;
+        let version = node.context.cluster.state().placement.version;
+        let mut notice = None;
+        for (index, (clock, used, watchdog)) in watched.iter_mut().enumerate() {
+            let is_computing = clock.read().is_none_or(|now| now > std::mem::replace(used, now));
+            let due_at = Time(bus.pulses[index].due_at.load(Ordering::Relaxed));
+            let progress = WorkerProgress { due_at, is_computing, version };
+            let Some((message, period)) = watchdog.check(progress, node.clock.now().time) else { continue };
+            notice.get_or_insert(message);
+            // Worker 0 receives the messages of all workers.
+            for paused in (0..bus.pulses.len()).filter(|other| index == 0 || *other == index) {
+                *bus.pulses[paused].period.lock() = period;
+                bus.pulses[paused].has_period.store(true, Ordering::Release);
+                bus.inboxes[paused].wake();
+            }
+        }
+        if let Some(notice) = notice {
+            bus.peers.send_message_now(None, &notice);
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Nodes that are busy with a long script or command: `BUSY`, `SCRIPT KILL` and their leaderships.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use consort_resp::Value;
+
+use crate::support::client::{bulk, elements, error_of, field, is_error};
+use crate::support::{Client, Cluster, eventually, request_of};
+
+/// The election timeout is long enough that a loaded machine causes no elections.
+const SETTINGS: &str =
+    "partitions = 1\n[timing]\nelection_timeout = \"700ms\"\nbusy_reply_threshold = \"50ms\"";
+/// Longer than a silent leader lasts with those settings.
+const FAILOVER_TIME: Duration = Duration::from_millis(2200);
+const ENDLESS: &str = "redis.call('SET', KEYS[1], 'x') while true do end";
+
+fn send(client: &mut Client, words: &[&str]) {
+    let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
+    client.send(&request_of(&words)).expect("the node accepts the command");
+}
+
+fn reply(client: &mut Client) -> Value {
+    client.read().expect("a reply")
+}
+
+fn terms(cluster: &Cluster, node: usize) -> Vec<Value> {
+    cluster.roles_and_terms(node).into_iter().map(|[_, term]| term).collect()
+}
+
+fn start_with_keyspaces(settings: &str, keyspaces: &[&str]) -> Cluster {
+    let cluster = Cluster::start(3, settings);
+    for keyspace in keyspaces {
+        assert_eq!(cluster.client(0).call(&format!("KEYSPACE CREATE {keyspace}")), Value::OK);
+    }
+    for node in 0..3 {
+        for prefix in keyspaces.iter().map(|keyspace| &keyspace[..2]).chain([""]) {
+            cluster.client(node).call_until_ok(&format!("SET {prefix}k before"));
+        }
+    }
+    cluster
+}
+
+/// Waits for the node that answers `BUSY` itself. Each attempt is a new connection.
+fn busy_node(cluster: &Cluster) -> usize {
+    let is_busy = |node: &usize| is_error(&cluster.client(*node).call("PING"), "BUSY");
+    eventually("a busy node", || (0..cluster.nodes.len()).find(is_busy))
+}
+
+#[test]
+fn leader_of_an_endless_script_stays_until_it_is_killed() {
+    let mut cluster = start_with_keyspaces(SETTINGS, &["p: STRATEGY primary-replica ACK sync GROUPS 1"]);
+    for key in ["k", "p:k"] {
+        let (before, mut caller) = (terms(&cluster, 0), cluster.client(1));
+        send(&mut caller, &["EVAL", ENDLESS, "1", key]);
+        let other = (busy_node(&cluster) + 1) % 3;
+        sleep(FAILOVER_TIME);
+        for node in 0..3 {
+            assert!(is_error(&cluster.client(node).call(&format!("SET {key} refused")), "BUSY"), "{key}");
+        }
+        assert_eq!(cluster.client(other).call("SCRIPT KILL"), Value::OK);
+        assert!(error_of(&reply(&mut caller)).contains("killed by user"));
+        assert_eq!(cluster.client(other).call_until_success(&format!("GET {key}")), bulk("before"));
+        assert!(is_error(&cluster.client(other).call("SCRIPT KILL"), "NOTBUSY"));
+        assert_eq!(terms(&cluster, other), before, "{key}");
+    }
+    send(&mut cluster.client(0), &["EVAL", ENDLESS, "1", "k"]);
+    let busy = busy_node(&cluster);
+    cluster.nodes[busy].kill();
+    for key in ["k", "p:k"] {
+        assert_eq!(cluster.client((busy + 1) % 3).call_until_success(&format!("GET {key}")), bulk("before"));
+    }
+}
+
+#[test]
+fn script_may_outlast_the_request_timeout_in_every_strategy() {
+    let keyspaces = [
+        "p: STRATEGY primary-replica ACK async GROUPS 1",
+        "m: STRATEGY multi-primary",
+        "l: STRATEGY leaderless",
+    ];
+    let cluster = start_with_keyspaces(SETTINGS, &keyspaces);
+    for node in 0..3 {
+        assert_eq!(cluster.client(node).call("CONFIG SET request-timeout 1000 lua-time-limit 0"), Value::OK);
+    }
+    let slow =
+        "local ends = os.clock() + 1.2 while os.clock() < ends do end return redis.call('SET', KEYS[1], 'x')";
+    // At least one of the two clients of an ordered keyspace is forwarded, and one waits for the other.
+    for (key, nodes) in [("k", 2), ("p:k", 2), ("m:k", 1), ("l:k", 1)] {
+        let mut clients: Vec<Client> = (0..nodes).map(|node| cluster.client(node)).collect();
+        clients.iter_mut().for_each(|client| send(client, &["EVAL", slow, "1", key]));
+        clients.iter_mut().for_each(|client| assert_eq!(reply(client), Value::OK, "{key}"));
+    }
+}
+
+#[test]
+fn leader_of_an_endless_command_is_replaced_at_the_limit() {
+    let cluster = Cluster::start(3, &format!("{SETTINGS}\nbusy_timeout = \"4s\""));
+    cluster.client(0).call_until_ok(&format!("SET k {}", "ab".repeat(5000)));
+    let is_follower = |node: &usize| cluster.roles_and_terms(*node)[0][0] == bulk("follower");
+    let follower = (0..3).find(is_follower).expect("a follower");
+    let before = terms(&cluster, follower);
+    let mut caller = cluster.client(follower);
+    send(&mut caller, &["MULTI"]);
+    (0..3000).for_each(|_| send(&mut caller, &["LCS", "k", "k", "LEN"]));
+    send(&mut caller, &["SET", "k", "late"]);
+    send(&mut caller, &["EXEC"]);
+    (0..3002).for_each(|_| assert!(!reply(&mut caller).is_error()));
+    sleep(FAILOVER_TIME);
+    assert_eq!(terms(&cluster, follower), before);
+    eventually("an election", || (terms(&cluster, follower) != before).then_some(()));
+    cluster.client(follower).call_until_ok("SET k after");
+}
+
+#[test]
+fn busy_node_serves_the_commands_that_redis_allows() {
+    let mut cluster = Cluster::start(1, "replication_factor = 1\npartitions = 1");
+    let (mut caller, mut other) = (cluster.client(0), cluster.client(0));
+    assert_eq!(other.call("CONFIG SET busy-reply-threshold 10"), Value::OK);
+    let library =
+        "#!lua name=lib\nredis.register_function('spin', function() while true do pcall(error) end end)";
+    send(&mut caller, &["FUNCTION", "LOAD", library]);
+    assert_eq!(reply(&mut caller), bulk("lib"));
+    // Without keys, the function is in its dry run, inside its connection's task.
+    for call in [&["FCALL", "spin", "0"][..], &["FCALL", "spin", "1", "k"]] {
+        send(&mut caller, call);
+        send(&mut caller, &["PING"]);
+        busy_node(&cluster);
+        let stats = other.call("FUNCTION STATS");
+        let command = elements(field(field(&stats, "running_script"), "command"));
+        assert_eq!(command, call.iter().map(|word| bulk(word)).collect::<Vec<_>>());
+        let replies = other.pipeline(&["MULTI", "INCR k", "EXEC", "SCRIPT KILL"].map(String::from));
+        assert_eq!(replies[0], Value::OK);
+        for (reply, prefix) in replies[1..].iter().zip(["BUSY", "EXECABORT", "BUSY"]) {
+            assert!(is_error(reply, prefix), "{reply:?}");
+        }
+        let mut waiting = cluster.client(0);
+        send(&mut waiting, &["CLIENT", "CONSISTENCY", "eventual"]);
+        assert!(!waiting.has_more(), "a change of state is never refused");
+        assert_eq!(other.call("FUNCTION KILL"), Value::OK);
+        assert!(error_of(&reply(&mut caller)).contains("killed by user with FUNCTION KILL"));
+        assert_eq!(reply(&mut caller), Value::Simple("PONG".into()));
+        assert_eq!(reply(&mut waiting), Value::OK);
+        assert_eq!(other.call("EXISTS k"), Value::Integer(0));
+    }
+    send(&mut caller, &["EVAL", ENDLESS, "1", "k"]);
+    busy_node(&cluster);
+    send(&mut other, &["SHUTDOWN", "NOSAVE"]);
+    assert!(error_of(&reply(&mut caller)).contains("killed"));
+    assert!(cluster.nodes[0].wait().success());
+}
+
+#[test]
+fn requests_from_other_workers_get_busy() {
+    let cluster =
+        Cluster::start(1, "replication_factor = 1\nworkers = 2\n[timing]\nbusy_reply_threshold = \"10ms\"");
+    let mut clients = [0, 0, 0].map(|node| cluster.client(node));
+    send(&mut clients[0], &["EVAL", ENDLESS, "1", "k"]);
+    busy_node(&cluster);
+    for client in &mut clients[1..] {
+        assert!(is_error(&client.call("GET k"), "BUSY"));
+    }
+    assert_eq!(clients[1].call("SCRIPT KILL"), Value::OK);
+    assert!(error_of(&reply(&mut clients[0])).contains("killed by user"));
+}
