@@ -10,6 +10,7 @@ use crate::contract::watchdog::BusyPeriod;
 
 impl Shard {
     pub(super) fn on_peer_busy(&mut self, node: NodeId, elapsed: Duration, now: Now) {
+        self.peers.record_busy(node, now.time);
         self.forwards.postpone_deadlines(Some(node), elapsed);
         for (partition, replica) in self.replicas.all_ordered_mut() {
             if replica.on_peer_busy(node, now) {

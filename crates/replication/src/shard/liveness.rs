@@ -69,6 +69,8 @@ struct Peer {
     /// Its wall clock in its latest heartbeat, and when that arrived.
     clock: Option<Now>,
     suspected: bool,
+    /// Until this time its latest notice of being busy counts.
+    busy_until: Time,
     /// Whether it shares a partition with this node, or both vote on the catalogue.
     near: bool,
     /// Whether it has left the cluster. No heartbeats are sent or expected unless it is heard from again. Its
@@ -184,6 +186,17 @@ impl Peers {
 
     pub fn is_alive(&self, node: NodeId, now: Time) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.incarnation.is_some() && !self.is_silent(peer, now))
+    }
+
+    /// Whether a node is alive and not busy, so that it can take over a leadership.
+    pub fn is_responsive(&self, node: NodeId, now: Time) -> bool {
+        self.is_alive(node, now) && self.peers.get(&node).is_some_and(|peer| now >= peer.busy_until)
+    }
+
+    pub fn record_busy(&mut self, node: NodeId, now: Time) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.busy_until = now + self.heartbeat_interval;
+        }
     }
 
     fn is_silent(&self, peer: &Peer, now: Time) -> bool {

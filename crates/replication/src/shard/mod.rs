@@ -390,7 +390,7 @@ impl Shard {
         while let Some(partition) = self.timers.pop_due(now.time) {
             if let Some(replica) = self.replicas.get_mut(partition) {
                 self.touched.insert(partition);
-                replica.wake(now, &|node| self.peers.is_alive(node, now.time), &mut self.outbox);
+                replica.wake(now, &|node| self.peers.is_responsive(node, now.time), &mut self.outbox);
             }
         }
         if self.forwards.next_sweep <= now.time {
@@ -441,7 +441,7 @@ impl Shard {
         let peers = &self.peers;
         for (partition, replica) in self.replicas.all_ordered_mut() {
             self.touched.insert(partition);
-            replica.hand_over(now, &|node| peers.is_alive(node, now.time));
+            replica.hand_over(now, &|node| peers.is_responsive(node, now.time));
         }
     }
 

@@ -118,7 +118,7 @@ fn a_function_command_succeeds_once_on_every_node() {
         assert_eq!(broadcast(&delete), all(Value::error("ERR Library not found")));
         let restore: [&[u8]; 3] = [b"FUNCTION", b"RESTORE", &dump];
         assert_eq!(broadcast(&restore), all(Value::OK));
-        assert_eq!(broadcast(&restore), exists());
+        assert_eq!(broadcast(&restore), all(Value::error("ERR Library lib already exists")));
         assert_eq!(broadcast(&[b"FUNCTION", b"FLUSH"]), all(Value::OK));
     }
     // A different text under the same name is not a repeat.

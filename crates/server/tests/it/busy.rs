@@ -38,6 +38,13 @@ fn start_with_keyspaces(settings: &str, keyspaces: &[&str]) -> Cluster {
             cluster.client(node).call_until_ok(&format!("SET {prefix}k before"));
         }
     }
+    // Another leader would hand over to the preferred one in the middle of a test.
+    let first_partition =
+        |command: &str| elements(field(&cluster.client(0).call(command), "partitions"))[0].clone();
+    let preferred = elements(field(&first_partition("CONSORT CATALOGUE"), "replicas"))[0].clone();
+    eventually("the preferred leader", || {
+        (*field(&first_partition("CONSORT STATUS"), "leader") == preferred).then_some(())
+    });
     cluster
 }
 
@@ -95,7 +102,7 @@ fn script_may_outlast_the_request_timeout_in_every_strategy() {
 
 #[test]
 fn leader_of_an_endless_command_is_replaced_at_the_limit() {
-    let cluster = Cluster::start(3, &format!("{SETTINGS}\nbusy_timeout = \"4s\""));
+    let cluster = start_with_keyspaces(&format!("{SETTINGS}\nbusy_timeout = \"4s\""), &[]);
     cluster.client(0).call_until_ok(&format!("SET k {}", "ab".repeat(5000)));
     let is_follower = |node: &usize| cluster.roles_and_terms(*node)[0][0] == bulk("follower");
     let follower = (0..3).find(is_follower).expect("a follower");
@@ -122,7 +129,7 @@ fn busy_node_serves_the_commands_that_redis_allows() {
     send(&mut caller, &["FUNCTION", "LOAD", library]);
     assert_eq!(reply(&mut caller), bulk("lib"));
     // Without keys, the function is in its dry run, inside its connection's task.
-    for call in [&["FCALL", "spin", "0"][..], &["FCALL", "spin", "1", "k"]] {
+    for call in [&["fcall", "spin", "0"][..], &["fcall", "spin", "1", "k"]] {
         send(&mut caller, call);
         send(&mut caller, &["PING"]);
         busy_node(&cluster);
