@@ -71,7 +71,7 @@ const fn busy_reply_threshold(name: &'static str) -> Parameter {
         setter: Setter::Number {
             setting: |settings| &settings.busy_reply_threshold_ms,
             low: 0,
-            high: i64::MAX as u64,
+            high: i64::MAX,
             scale: 1,
         },
     }

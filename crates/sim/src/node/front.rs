@@ -293,6 +293,11 @@ impl Frontend {
         self.take_commands(pending.connection, now, placement, effects)
     }
 
+    /// Gives the pending requests more time before they count as overdue.
+    pub fn excuse_delay(&mut self, delay: Duration) {
+        self.pending.values_mut().for_each(|pending| pending.deadline = pending.deadline + delay);
+    }
+
     pub fn check_overdue(&self, now: Now) -> Result<(), Violation> {
         match self.pending.iter().find(|(_, pending)| pending.deadline + OVERDUE < now.time) {
             None => Ok(()),

@@ -65,8 +65,10 @@ impl World {
         let Some(process) = self.process(node, generation) else { return Ok(()) };
         let version = process.placement.version;
         let Some(batch) = &mut process.long_batch else { return Ok(()) };
-        let next_at = at + batch.watchdog.interval().as_nanos() as u64;
+        let (interval, elapsed) = (batch.watchdog.interval(), now.since(batch.began.time));
         if at >= batch.ends_at && !is_paused {
+            // A request that has only just arrived gets the whole pause too.
+            self.excuse_delay(elapsed);
             return self.end_long_batch(node, generation);
         }
         let progress = WorkerProgress { due_at: batch.began.time, is_computing: batch.is_computing, version };
@@ -78,8 +80,15 @@ impl World {
                 self.send(node, self.nodes[other].id, &notice);
             }
         }
-        self.queue.push(next_at, Event::Watchdog { node, generation });
+        self.excuse_delay(interval);
+        self.queue.push(at + interval.as_nanos() as u64, Event::Watchdog { node, generation });
         Ok(())
+    }
+
+    /// Any request may be waiting for the busy node.
+    fn excuse_delay(&mut self, delay: Duration) {
+        let processes = self.nodes.iter_mut().filter_map(|node| node.process.as_mut());
+        processes.for_each(|process| process.frontend.excuse_delay(delay));
     }
 
     pub(super) fn check_leadership(&mut self, expected: &Expectation) -> Result<(), Violation> {
