@@ -215,10 +215,7 @@ impl<'c, 'v> Caller<'c, 'v> {
     fn holds_all_with(&self, prefix: &[u8]) -> bool {
         let prefix = database::stored_slice(self.selection.database, prefix);
         let location = self.transaction.location_of_prefix(&prefix);
-        // From two such keys the locator learns whether the script relies on slots being together.
-        let is_here =
-            |last: &u8| location == Some(self.transaction.location_of(&[&prefix[..], &[*last]].concat()));
-        location == self.environment.location && b"01".iter().all(is_here)
+        location.is_some() && location == self.environment.location
     }
 
     /// A script can reach only the location of its declared keys.
