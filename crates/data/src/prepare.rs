@@ -12,6 +12,7 @@ use consort_resp::Value;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::collection::CollectionRef;
+use crate::commands::listing;
 use crate::commands::scan::splitmix64;
 use crate::context::{Context, Handler, MAX_BYTES, UNMEASURED_BYTES, bytes_in, delete_all, memory_of};
 use crate::crdt::{Dot, MergedTable};
@@ -104,8 +105,8 @@ pub fn prepare(command: &Command, arguments: &[Bytes], view: &View<'_>, stamp: &
 /// Prepares `MULTI ... EXEC`. Every command, including reads, sees the effects of the previous ones, and the
 /// mutation is atomic. If a watched key changed, the reply is `NullArray` and there is no mutation.
 ///
-/// A failing command contributes its error to the reply and the others continue. Commands that do not address
-/// keys of one partition (`DBSIZE`, `SCAN`, server commands) fail in this way. If the combined replies or
+/// A failing command contributes its error to the reply and the others continue. Server commands, and
+/// commands such as `DBSIZE` if their keys span groups, fail in this way. If the combined replies or
 /// changes are too large, nothing is done.
 pub fn prepare_transaction(
     commands: &[(&'static Command, Vec<Bytes>)],
@@ -244,6 +245,13 @@ impl<'a> Transaction<'a> {
 
     /// A command's own errors are replies; `Err` means that the combined replies or changes are too large.
     pub fn run(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Value, Value> {
+        if matches!(command.spread, Spread::Everywhere(_) | Spread::Cursor)
+            && command.check_arity(arguments).is_ok()
+            && let Some((handler, prefix)) = listing::handler_of(command.name, arguments)
+            && self.location_of_prefix(prefix).is_some()
+        {
+            return self.run_with(handler, command, arguments);
+        }
         if let Err(error) = check_allowed_in_transaction(command, arguments) {
             return Ok(error);
         }

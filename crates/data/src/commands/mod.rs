@@ -44,6 +44,7 @@ pub(crate) mod inspect;
 pub(crate) mod keyspace;
 pub(crate) mod lcs;
 pub(crate) mod list;
+pub(crate) mod listing;
 pub(crate) mod migrate;
 pub(crate) mod multi_key;
 mod random;

@@ -9,7 +9,8 @@ use mlua::{Lua, Variadic};
 
 use super::envelope::ScriptEnvelope;
 use super::meter::Meter;
-use super::{MAX_MEMORY_BYTES, convert, listing};
+use super::{MAX_MEMORY_BYTES, convert};
+use crate::commands::listing;
 use crate::database::{self, Selection};
 use crate::prepare::Transaction;
 use crate::registry::Kind;
@@ -172,7 +173,7 @@ impl<'c, 'v> Caller<'c, 'v> {
             if !self.holds_all_with(prefix) {
                 let name = row.name.to_uppercase();
                 return refused(&format!(
-                    "a script can call {name} only if one group holds all the keys that it may list"
+                    "a script can call {name} only if one group holds all the keys that it concerns"
                 ));
             }
             self.selection.qualify(command, &mut arguments);

@@ -21,7 +21,6 @@ pub mod functions;
 mod host;
 mod json;
 mod library;
-mod listing;
 mod meter;
 mod msgpack;
 mod packed;

@@ -311,6 +311,11 @@ fn single_location(
     arguments: &[Bytes],
     locator: &dyn KeyLocator,
 ) -> Result<Option<KeyLocation>, Value> {
+    if let Some(prefix) = consort_data::listed_prefix(command.name, arguments)
+        && let Some(location) = locator.location_of_prefix(prefix)
+    {
+        return Ok(Some(location));
+    }
     if matches!(command.name, "scan" | "backup") {
         return Err(Value::error("ERR Command not allowed inside a transaction"));
     }

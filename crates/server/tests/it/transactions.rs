@@ -205,3 +205,23 @@ fn server_commands_take_effect_only_if_the_transaction_runs() {
         client.pipeline(&["MULTI", "CONFIG SET maxmemory-policy allkeys-lru", "EXEC"].map(String::from));
     assert!(is_error(&replies[2], "EXECABORT"), "a cluster-wide change cannot be atomic with the others");
 }
+
+#[test]
+fn one_group_runs_commands_on_all_keys_in_a_transaction() {
+    let mut cluster = Cluster::start(3, "partitions = 1");
+    let mut client = cluster.client(1);
+    assert_eq!(client.call("SET other 0"), Value::OK);
+    assert_eq!(client.pipeline(&["SELECT 1", "SET old 0"].map(String::from)), [Value::OK, Value::OK]);
+    let commands = ["MULTI", "SET a 1", "DBSIZE", "FLUSHDB", "SET b 2", "KEYS *", "RANDOMKEY", "EXEC"];
+    let replies =
+        [Value::OK, Value::Integer(2), Value::OK, Value::OK, Value::Array(vec![bulk("b")]), bulk("b")];
+    assert_eq!(client.pipeline(&commands.map(String::from))[7], Value::Array(replies.into()));
+
+    cluster.nodes[1].kill();
+    let mut client = cluster.client(2);
+    assert_eq!(client.call_until_success("KEYS *"), Value::Array(vec![bulk("other")]));
+    assert_eq!(client.call("SELECT 1"), Value::OK);
+    assert_eq!(client.call_until_success("KEYS *"), Value::Array(vec![bulk("b")]));
+    let script = b"redis.call('flushall') redis.call('set', 'c', 3) return redis.call('dbsize')";
+    assert_eq!(client.call_args(&[b"EVAL", script, b"0"]), Value::Integer(1));
+}

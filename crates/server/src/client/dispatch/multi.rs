@@ -5,6 +5,7 @@ use bytes::Bytes;
 use consort_data::database::unqualified;
 use consort_data::registry::{Kind, returns_values};
 use consort_data::{Command, Eviction};
+use consort_replication::Version;
 use consort_replication::model::request::Call;
 use consort_resp::Value;
 
@@ -40,6 +41,11 @@ impl Dispatch {
             && let Ok(database) = self.context().config.selection(0).resolve(&arguments[1])
         {
             self.transaction.database = Some(database);
+        }
+        if consort_data::listed_prefix(command.name, &arguments).is_some()
+            && self.worker.placement().version < Version::V2
+        {
+            return self.fail(Value::error("ERR Command not allowed inside a transaction"));
         }
         if command.may_grow(&arguments) && self.is_out_of_memory() {
             return self.fail(Value::error(OUT_OF_MEMORY));

@@ -1,5 +1,5 @@
-//! `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` in scripts. Their usual handlers read only the applied table, but
-//! a script must also see pending writes and its own.
+//! Commands on all keys, such as `KEYS` and `FLUSHDB`, within transactions and scripts. The usual handlers of
+//! the reads see only the applied table, but these must also see pending writes and their own.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::database::{self, Selection};
 use crate::glob::Pattern;
 
 /// The handler of such a command, and the prefix of all the keys that it can list.
-pub(super) fn handler_of<'a>(name: &str, arguments: &'a [Bytes]) -> Option<(Handler, &'a [u8])> {
+pub(crate) fn handler_of<'a>(name: &str, arguments: &'a [Bytes]) -> Option<(Handler, &'a [u8])> {
     let (handler, pattern): (Handler, _) = match name {
         "keys" => (keys, Some(&arguments[1])),
         "scan" => (scan, option(arguments, "MATCH")),
@@ -20,10 +20,17 @@ pub(super) fn handler_of<'a>(name: &str, arguments: &'a [Bytes]) -> Option<(Hand
             (|context, arguments| Ok(Value::Integer(all(context, arguments, None).len() as i64)), None)
         }
         "randomkey" => (random_key, None),
+        "flushdb" => (super::keyspace::flushdb, None),
+        "flushall" => (super::keyspace::flushall, None),
         _ => return None,
     };
     let literal = pattern.and_then(|pattern| pattern.split(|byte| b"*?[\\".contains(byte)).next());
     Some((handler, literal.unwrap_or_default()))
+}
+
+/// For a command on all keys that a transaction may hold: the prefix of the keys that it concerns.
+pub fn listed_prefix<'a>(name: &str, arguments: &'a [Bytes]) -> Option<&'a [u8]> {
+    handler_of(name, arguments).map(|(_, prefix)| prefix)
 }
 
 /// An option of `SCAN`; the last one counts.
