@@ -274,7 +274,7 @@ fn subcommand_errors_match_redis() {
     assert_eq!(fixture.error("CLIENT NOPE"), "ERR unknown subcommand 'NOPE'. Try CLIENT HELP.");
     assert_eq!(fixture.error("CLIENT SETNAME"), "ERR wrong number of arguments for 'client|setname' command");
     assert_eq!(fixture.error("CLIENT ID x"), "ERR wrong number of arguments for 'client|id' command");
-    assert!(fixture.error("CLIENT PAUSE 1").starts_with("ERR CLIENT PAUSE is not supported: "));
+    assert!(fixture.error("CONFIG REWRITE").starts_with("ERR CONFIG REWRITE is not supported: "));
     for container in ["CLIENT", "CLUSTER", "CONFIG", "MEMORY", "SLOWLOG", "LATENCY", "CONSORT"] {
         let Value::Array(lines) = fixture.reply(&format!("{container} help")) else {
             panic!("HELP is a list")
@@ -461,7 +461,7 @@ fn info_returns_the_requested_sections() {
     assert_eq!(fixture.text("INFO nothing"), "");
     assert_eq!(
         fixture.text("INFO everything").matches("# ").count(),
-        fixture.text("INFO").matches("# ").count()
+        fixture.text("INFO default commandstats latencystats").matches("# ").count()
     );
 }
 
