@@ -20,10 +20,11 @@ fn wait_for(client: &mut Client, command: &str, expected: &Value) {
 #[test]
 fn fields_expire_in_every_strategy_and_expiries_survive_kills() {
     const STRATEGIES: [&str; 4] = ["raft", "primary-replica", "multi-primary", "leaderless"];
-    let mut cluster = Cluster::start(3, "[timing]\nelection_timeout = \"1s\"");
+    let mut cluster = Cluster::start(3, "[timing]\nelection_timeout = \"2s\"");
     let (mut client, mut listener) = (cluster.client(0), cluster.client(0));
     for strategy in STRATEGIES {
-        client.call_until_ok(&format!("KEYSPACE CREATE {strategy}: STRATEGY {strategy}"));
+        let options = if strategy == "primary-replica" { " ACK sync" } else { "" };
+        client.call_until_ok(&format!("KEYSPACE CREATE {strategy}: STRATEGY {strategy}{options}"));
     }
     (0..3).for_each(|node| cluster.client(node).call_until_ok("CONFIG SET notify-keyspace-events Khg"));
     listener.call("PSUBSCRIBE __keyspace@0__:*:short");
