@@ -8,7 +8,7 @@ use crate::redis_differential::agree::agree;
 use crate::redis_differential::generator::{Random, generate};
 use crate::redis_differential::ours::{Ours, command};
 use crate::redis_differential::redis::Redis;
-use crate::redis_differential::{resync, show};
+use crate::redis_differential::{is_refused_since_7_2, resync, show};
 
 const COMMANDS: usize = 20_000;
 
@@ -29,8 +29,10 @@ fn is_intended_difference(
         "set" => without(ours, "del").is_empty() && !ours.is_empty(),
         // An entry that is trimmed immediately is never added.
         "xadd" => ours == without(theirs, "xtrim"),
-        // Only `XGROUP` reports a new consumer.
-        "xreadgroup" | "xclaim" | "xautoclaim" => ours == without(theirs, "xgroup-createconsumer"),
+        // As in Redis 7.2, a consumer is created by its first request. Redis 7.0 waits for its first entry.
+        "xreadgroup" | "xclaim" | "xautoclaim" => {
+            without(ours, "xgroup-createconsumer") == without(theirs, "xgroup-createconsumer")
+        }
         _ => false,
     }
 }
@@ -56,6 +58,18 @@ pub fn read_events(listener: &mut Redis) -> Vec<(Bytes, Bytes)> {
 }
 
 #[test]
+fn first_request_of_a_consumer_is_reported() {
+    let mut ours = Ours::new(false);
+    ours.event_filter = NotificationFilter::parse("Et").expect("letters");
+    let read = "XREADGROUP GROUP g ann STREAMS s >";
+    for line in ["XGROUP CREATE s g 0 MKSTREAM", read, read, "XAUTOCLAIM s g bob 0 0"] {
+        ours.run(&line.split(' ').map(Bytes::from).collect::<Vec<_>>());
+    }
+    let names: Vec<_> = ours.events.iter().map(|event| event.name).collect();
+    assert_eq!(names, ["xgroup-create", "xgroup-createconsumer", "xgroup-createconsumer"]);
+}
+
+#[test]
 fn notifications_match_redis() {
     let Some(mut redis) = Redis::start() else { return };
     let mut listener = redis.connect();
@@ -70,7 +84,11 @@ fn notifications_match_redis() {
             continue;
         }
         let position = ours.position;
-        let replies = (ours.run(&arguments), redis.request(&arguments));
+        let reply = ours.run(&arguments);
+        if is_refused_since_7_2(&reply) {
+            continue;
+        }
+        let replies = (reply, redis.request(&arguments));
         assert!(agree(&arguments, &replies.0, &replies.1), "{}: {replies:?}", show(&arguments));
         redis.request_line("PUBLISH end x");
         let theirs = read_events(&mut listener);

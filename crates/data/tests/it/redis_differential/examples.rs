@@ -111,6 +111,10 @@ fn every_redis_key_command_is_covered() {
     compared.extend(generator::names().chain(WHOLE_STATE));
     // The server turns these into EVAL.
     compared.extend(["evalsha", "evalsha_ro", "fcall", "fcall_ro"]);
+    // These need a connection's database, so the server's tests cover them.
+    compared.extend(["move", "swapdb"]);
+    // An alias of RESTORE.
+    compared.insert("restore-asking");
     let on_keys = Command::all().iter().filter(|command| command.kind != Kind::Server);
     let missing: Vec<_> = on_keys
         .map(|command| command.name)

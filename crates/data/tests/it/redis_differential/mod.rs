@@ -65,6 +65,11 @@ fn resync(redis: &mut Redis, arguments: &[Bytes], ours: &Value, theirs: &Value) 
     }
 }
 
+/// Redis 7.0 lets `XSETID` go below a deleted entry, so such a command must not reach it.
+fn is_refused_since_7_2(reply: &Value) -> bool {
+    matches!(reply, Value::Error(text) if text.ends_with("current max_deleted_entry_id"))
+}
+
 /// CRDT tables cannot add infinities.
 fn generate_for(ours: &Ours, random: &mut Random) -> Vec<Bytes> {
     let mut arguments = generate(random);
@@ -79,7 +84,11 @@ fn generate_for(ours: &Ours, random: &mut Random) -> Vec<Bytes> {
 
 fn compare_one(ours: &mut Ours, redis: &mut Redis, random: &mut Random, errors: &mut usize) {
     let arguments = generate_for(ours, random);
-    let (actual, theirs) = (ours.run(&arguments), redis.request(&arguments));
+    let actual = ours.run(&arguments);
+    if is_refused_since_7_2(&actual) {
+        return;
+    }
+    let theirs = redis.request(&arguments);
     assert!(
         agree(&arguments, &actual, &theirs),
         "{}\n  ours:  {actual:?}\n  Redis: {theirs:?}",
@@ -99,6 +108,7 @@ fn compare_transaction(ours: &mut Ours, redis: &mut Redis, random: &mut Random) 
             && consort_data::route::common_slot(spec, &arguments).is_ok();
         if queued
             && !matches!(spec.name, "incrbyfloat" | "hincrbyfloat" | "scan" | "flushall" | "xgroup" | "xinfo")
+            && spec.name != "xsetid"
         {
             commands.push((spec, arguments));
         }
@@ -268,7 +278,10 @@ fn compare_spec(redis: &mut Redis, command: &Command) -> bool {
     assert_eq!(row[1], Value::Integer(command.arity.into()), "arity of {name}");
     let mut flags: Vec<_> = command.flag_names().map(str::to_owned).collect();
     flags.sort();
-    assert_eq!(flags, words(&row[2]), "flags of {name}");
+    let mut expected = words(&row[2]);
+    // Scripts may call blocking commands since Redis 7.2.
+    expected.retain(|flag| flag != "noscript" || !command.has_flag("blocking"));
+    assert_eq!(flags, expected, "flags of {name}");
     let keys = [i64::from(command.keys.first), i64::from(command.keys.last), i64::from(command.keys.step)];
     assert_eq!(keys.map(Value::Integer), row[3..6], "keys of {name}");
     assert_eq!(command.category_names(), words(&row[6]), "categories of {name}");
