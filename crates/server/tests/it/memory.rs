@@ -54,9 +54,10 @@ fn one_full_replica_stops_growth_until_it_has_room_or_dies() {
             let commands = ["MULTI", commands[0], commands[1], "EXEC"].map(|text| text.replace("@", &key));
             client.pipeline(&commands).remove(3)
         };
+        let aborted = transaction(&mut client, ["DEL @", "RPUSH @ x"]);
+        assert!(is_error(&aborted, "EXECABORT Transaction discarded because of: OOM"), "{key}: {aborted:?}");
         for reply in [
             client.call(&format!("APPEND {key} x")),
-            transaction(&mut client, ["DEL @", "RPUSH @ x"]),
             eval(&mut client, "redis.call('DEL', KEYS[1]) return redis.pcall('SET', KEYS[1], 'x')"),
             client.call(&format!("FCALL set 1 {key}")),
         ] {
