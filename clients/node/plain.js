@@ -22,7 +22,7 @@ async function connection() {
   holds((await first.client('INFO')).includes('lib-name=ioredis'), 'ioredis introduces itself');
   holds((await first.info('server')).includes('redis_version'), 'INFO');
   await same(first.select(0), 'OK');
-  await fails(first.select(1), 'ERR');
+  await fails(first.select(16), 'ERR');
   await same(first.wait(0, 100).then((count) => count >= 0), true);
   holds((await first.command('COUNT')) > 50, 'COMMAND COUNT');
 }

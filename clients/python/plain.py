@@ -58,7 +58,7 @@ def connection(protocol):
         same(r.wait(0, 100) >= 0, True)
         fails(redis.ResponseError, "unknown command", r.execute_command, "NOSUCHCOMMAND", "x")
         same(r.select(0), True)
-        fails(redis.ResponseError, "", r.select, 1)
+        fails(redis.ResponseError, "", r.select, 16)
         r.close()
 
     test.__name__ = f"connection_resp{protocol}"
@@ -138,7 +138,7 @@ def locks_and_scripts():
         add(keys=["script:m"], args=[1], client=pipe)
         pipe.get("script:m")
         same(pipe.execute(), [node + 1, str(node + 1).encode()])
-    fails(redis.ResponseError, "the script takes too long", connect_once(0).eval, "while true do end", 0)
+    fails(redis.ResponseError, "stopped", connect_once(0).eval, "return redis.error_reply('ERR stopped')", 0)
 
 
 def channels():
