@@ -80,6 +80,7 @@ fn follow_passes_over_all_queued_cuts_when_it_stops() {
     call::<()>(&cluster, 0, "SET last write");
     follower.interrupt();
     follower.signal(Signal::CONT);
-    assert!(follower.wait().success());
+    let status = follower.wait();
+    assert!(status.success(), "{status}");
     assert_eq!(tool.keys_at(&destination, "now").unwrap().0, 1);
 }
