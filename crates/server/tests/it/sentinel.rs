@@ -1,5 +1,5 @@
-//! What Sentinel clients and programs written for one Redis see: the master through failovers and network
-//! partitions, the Sentinel port, standalone mode, and disconnections in place of errors.
+//! The view of Sentinel clients and programs written for one Redis: the master through failovers and
+//! network partitions, the Sentinel port, standalone mode, and disconnections in place of errors.
 
 use std::io::ErrorKind;
 use std::net::TcpListener;

@@ -12,7 +12,7 @@ use crate::node::LongBatch;
 use crate::oracle::Violation;
 use crate::scenario::{BUSY_LIMIT, FAILOVER_TIME};
 
-/// What must have become of a leadership some time after its node was busy.
+/// The expected state of a leadership some time after its node was busy.
 #[derive(Clone, Debug)]
 pub struct Expectation {
     node: NodeId,
