@@ -246,8 +246,11 @@ mod survival {
         replicas[1..].iter().for_each(|node| cluster.kill(*node));
         until_ok(&cluster, replicas[0], &format!("SET {HINTED_KEY} again"));
         let mut survivors = Vec::from_iter((0..5).filter(|node| !replicas.contains(node)));
-        survivors.sort_by_cached_key(|node| !holds_hints(&cluster, *node));
-        assert!(holds_hints(&cluster, survivors[0]));
+        // `INFO` shows the hints of another worker only after its next status update.
+        eventually("a hint", || {
+            survivors.sort_by_cached_key(|node| !holds_hints(&cluster, *node));
+            holds_hints(&cluster, survivors[0]).then_some(()).ok_or(String::new())
+        });
         if keeps_replica {
             survivors[1] = replicas[1];
         }
