@@ -1,0 +1,1 @@
+//! TLS for nodes and tools: certificates, acceptors and connectors.
