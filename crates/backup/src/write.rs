@@ -85,8 +85,10 @@ async fn upload(folder: &Store, id: &str, mut chunks: mpsc::Receiver<Chunk>) -> 
     let put = |(sequence, chunk): (usize, Chunk)| async move {
         let (id, sequence) = (id.to_owned(), sequence as u64);
         let object = blocking(move || {
-            // A node may share this machine. On Linux the priority is that of this thread alone.
-            let _ = rustix::process::setpriority_process(None, COMPRESSION_NICENESS);
+            // A node may share this machine. Only on Linux is the priority that of this thread alone.
+            if cfg!(target_os = "linux") {
+                let _ = rustix::process::setpriority_process(None, COMPRESSION_NICENESS);
+            }
             object::encode(&id, sequence, &chunk)
         })
         .await?;

@@ -11,12 +11,13 @@ mod check;
 mod ctl;
 mod dev;
 mod ignored_signals;
+mod reference;
 mod serve;
 mod terminal;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use consort_server::CountingAllocator;
 
 const PEER_FRAMING: consort_verify::PeerFraming = consort_verify::PeerFraming {
@@ -24,12 +25,15 @@ const PEER_FRAMING: consort_verify::PeerFraming = consort_verify::PeerFraming {
     dialer: consort_server::dialer_name,
 };
 
+/// The build script finds the commit.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM"), ")");
+
 #[global_allocator]
 static ALLOCATOR: CountingAllocator<mimalloc::MiMalloc> = CountingAllocator(mimalloc::MiMalloc);
 
 /// A replicated key-value database that speaks the Redis protocol
 #[derive(Parser, Debug)]
-#[command(name = "consort", version, max_term_width = 110)]
+#[command(name = "consort", version = VERSION, max_term_width = 110)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -51,6 +55,10 @@ enum Command {
     Verify(consort_verify::Options),
     /// Check recorded histories
     Check(check::Options),
+    /// Print the completion script for a shell
+    Completions(reference::CompletionOptions),
+    /// Write the man pages into a folder
+    Man(reference::ManOptions),
 }
 
 fn main() -> ExitCode {
@@ -63,6 +71,8 @@ fn main() -> ExitCode {
         Command::Backup(options) => in_runtime(consort_backup::cli::run(options)),
         Command::Verify(options) => in_runtime(consort_verify::run(options, PEER_FRAMING)),
         Command::Check(options) => check::run(&options),
+        Command::Completions(options) => reference::completions(&options, Arguments::command()),
+        Command::Man(options) => reference::man_pages(&options, Arguments::command()),
     };
     result.unwrap_or_else(|failure| {
         terminal::error(failure);

@@ -11,6 +11,7 @@
 //! Start with `journal` (the interface for workers), then `log` and `snapshot` (the two file types and their
 //! guarantees), `disk` and `memory`.
 
+#[cfg(target_os = "linux")]
 mod direct;
 mod disk;
 mod error;
@@ -18,14 +19,19 @@ pub mod journal;
 pub mod log;
 mod lost;
 pub mod memory;
+#[cfg(not(target_os = "linux"))]
+mod no_direct;
 mod real;
 pub mod snapshot;
 
+#[cfg(target_os = "linux")]
 pub use direct::DirectWriter;
 pub use disk::{Disk, File};
 pub use error::{AppendError, Damage, Failure, OpenError, ReadError};
 pub use journal::Journal;
 pub use log::{Log, PreparedWrite, Record};
 pub use memory::MemoryDisk;
+#[cfg(not(target_os = "linux"))]
+pub use no_direct::DirectWriter;
 pub use real::{FolderLock, RealDisk, RealFile};
 pub use snapshot::{SnapshotError, Snapshots};

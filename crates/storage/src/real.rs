@@ -5,7 +5,7 @@
 
 use std::ops::Deref;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, SyncSender};
 use std::sync::{Arc, OnceLock};
@@ -188,6 +188,7 @@ impl File for RealFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        // On macOS this is `F_FULLFSYNC`, which also flushes the drive's cache.
         self.0.sync_data()
     }
 
@@ -208,6 +209,7 @@ impl File for RealFile {
         self.0.set_len(length).map_err(limits_as_storage_full)
     }
 
+    #[cfg(target_os = "linux")]
     fn prefetch(&self, offset: u64, length: u64) {
         // SAFETY: `posix_fadvise` takes no pointers, and the descriptor is open for the whole call. The
         // result can be ignored because the call is only a hint.
@@ -222,7 +224,10 @@ impl File for RealFile {
         };
     }
 
+    #[cfg(target_os = "linux")]
     fn open_direct(&self) -> io::Result<fs::File> {
+        use std::os::unix::fs::OpenOptionsExt;
+
         if !supports_async_writes(&self.0)? {
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -236,6 +241,7 @@ impl File for RealFile {
 }
 
 /// Other file systems accept an asynchronous direct write but block the caller.
+#[cfg(target_os = "linux")]
 fn supports_async_writes(file: &fs::File) -> io::Result<bool> {
     // SAFETY: `statfs` contains only integers, so all zeros is a valid value. The kernel fills it in.
     #[allow(unsafe_code)]
@@ -244,7 +250,8 @@ fn supports_async_writes(file: &fs::File) -> io::Result<bool> {
         (libc::fstatfs(file.as_raw_fd(), &raw mut stats), stats)
     };
     if result == 0 {
-        Ok([libc::EXT4_SUPER_MAGIC, libc::XFS_SUPER_MAGIC].contains(&stats.f_type))
+        // The types of these numbers differ between C libraries.
+        Ok([libc::EXT4_SUPER_MAGIC as u32, libc::XFS_SUPER_MAGIC as u32].contains(&(stats.f_type as u32)))
     } else {
         Err(io::Error::last_os_error())
     }

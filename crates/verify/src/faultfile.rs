@@ -9,7 +9,14 @@ use std::process::Command;
 const SOURCE: &str = include_str!("preload.c");
 
 /// If this fails, the run skips the faults that need the library.
-pub fn compile(folder: &Path) -> Result<PathBuf, String> {
+pub fn compile(folder: &Path, nodes_run_this_binary: bool) -> Result<PathBuf, String> {
+    // In both cases `LD_PRELOAD` would be ignored, and the report would list faults that never happened.
+    if !cfg!(target_os = "linux") {
+        return Err("they need Linux".into());
+    }
+    if nodes_run_this_binary && cfg!(target_feature = "crt-static") {
+        return Err("they need a dynamically linked binary (--binary)".into());
+    }
     let (source, library) = (folder.join("preload.c"), folder.join("preload.so"));
     fs::write(&source, SOURCE).map_err(|error| format!("cannot write {}: {error}", source.display()))?;
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());

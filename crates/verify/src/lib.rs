@@ -218,7 +218,7 @@ async fn start_local(
     screen: &Screen,
 ) -> Result<Cluster, String> {
     let folder = std::fs::canonicalize(folder).map_err(|error| format!("cannot read the folder: {error}"))?;
-    let preload = match faultfile::compile(&folder) {
+    let preload = match faultfile::compile(&folder, options.binary.is_none()) {
         Ok(library) => Some(library),
         Err(reason) => {
             left_out.push(format!("disk and clock faults: {reason}"));

@@ -5,5 +5,6 @@ mod clients;
 mod local_cluster;
 mod lost_quorum;
 mod memory;
+mod reference;
 mod releases;
 mod verify;

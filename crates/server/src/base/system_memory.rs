@@ -19,10 +19,19 @@ pub fn available_bytes() -> Option<u64> {
 }
 
 /// The machine's memory; 0 without `/proc`.
+#[cfg(target_os = "linux")]
 pub fn total_bytes() -> u64 {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")).unwrap_or_default();
     line.split_whitespace().next().and_then(|number| number.parse::<u64>().ok()).unwrap_or(0) << 10
+}
+
+#[cfg(not(target_os = "linux"))]
+pub fn total_bytes() -> u64 {
+    // SAFETY: `sysconf` takes no pointers.
+    #[allow(unsafe_code)]
+    let read = |name| u64::try_from(unsafe { libc::sysconf(name) }).unwrap_or(0);
+    read(libc::_SC_PHYS_PAGES) * read(libc::_SC_PAGESIZE)
 }
 
 /// The resident memory that no file backs, and that the kernel therefore cannot drop; 0 without `/proc`.

@@ -2,7 +2,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod escaping;
-mod harness;
+pub mod harness;
 mod manual;
 mod signals;
 mod verify;
