@@ -3,9 +3,8 @@
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A closed terminal, log rotation and resource limits send these. The Rust runtime ignores `SIGPIPE`.
-const IGNORED: [(Signal, &str); 7] = [
-    (Signal::HUP, "SIGHUP"),
+/// Log rotation and resource limits send these. The Rust runtime ignores `SIGPIPE`.
+const IGNORED: [(Signal, &str); 6] = [
     (Signal::USR1, "SIGUSR1"),
     (Signal::USR2, "SIGUSR2"),
     (Signal::ALARM, "SIGALRM"),

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use consort_server::StartMode;
 use consort_server::config::{Address, Config, Sources, load};
-use tokio::signal::unix::{SignalKind, signal};
+use consort_server::{Node, StartMode};
+use sd_notify::NotifyState;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::terminal;
 
@@ -112,6 +113,9 @@ pub fn show(options: &ShowOptions) -> Result<ExitCode, String> {
 
 pub async fn run(options: Options) -> Result<ExitCode, String> {
     crate::ignored_signals::install()?;
+    // A SIGHUP during startup takes effect once the node is ready.
+    let hangups =
+        signal(SignalKind::hangup()).map_err(|error| format!("cannot listen for SIGHUP: {error}"))?;
     let mut config = configuration(&options.from)?;
     terminal::start_log(&config.log)?;
     consort_server::cap_max_clients(&mut config.limits.max_clients);
@@ -124,8 +128,36 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     let start = if options.force_new_cluster { StartMode::ForceNewCluster(Box::new(start)) } else { start };
     let stop = stop_signal(options.stop_with_stdin)?;
     tokio::spawn(release_memory());
-    consort_server::run(config, start, WRITE_BACKUP, stop).await.map_err(|failure| failure.to_string())?;
-    Ok(ExitCode::SUCCESS)
+    notify_systemd(&[NotifyState::Status("opening the data folder, or waiting for the other nodes")]);
+    let on_ready = |node| {
+        notify_systemd(&[NotifyState::Ready, NotifyState::Status("running")]);
+        tokio::spawn(reload_on_hangup(hangups, node, options.from));
+    };
+    let outcome = consort_server::run(config, start, WRITE_BACKUP, on_ready, stop).await;
+    outcome.map(|()| ExitCode::SUCCESS).map_err(|failure| failure.to_string())
+}
+
+async fn reload_on_hangup(mut hangups: Signal, node: Node, sources: ConfigArgs) {
+    while hangups.recv().await.is_some() {
+        tracing::info!(signal = "SIGHUP", "reloading");
+        let reloaded =
+            configuration(&sources).and_then(|config| node.reload(&config).map_err(|error| error.0));
+        let status = match reloaded {
+            Ok(()) => "running",
+            Err(error) => {
+                tracing::error!(%error, "reload failed; the affected settings are unchanged");
+                "running; the last reload failed"
+            }
+        };
+        notify_systemd(&[NotifyState::Status(status)]);
+    }
+}
+
+/// Does nothing unless systemd has set `NOTIFY_SOCKET`.
+fn notify_systemd(states: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(states) {
+        tracing::warn!(%error, "cannot notify systemd");
+    }
 }
 
 const WRITE_BACKUP: consort_server::BackupWriter = |config, batches| {
@@ -169,6 +201,7 @@ fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, String> {
             } => "end of standard input",
         };
         tracing::info!(reason, "stopping: transferring leadership");
+        notify_systemd(&[NotifyState::Stopping, NotifyState::Status("transferring leadership")]);
         tokio::spawn(async move {
             tokio::select! {
                 _ = interrupt.recv() => {}

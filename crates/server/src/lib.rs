@@ -35,7 +35,7 @@ pub use base::fd_limit::cap_max_clients;
 pub use base::stderr::Stderr;
 pub use consort_storage::FolderLock;
 pub use datadir::identity::StartMode;
-pub use node::{Failure, run};
+pub use node::{Failure, Node, run};
 pub use peer::frame::HEADER_BYTES as PEER_HEADER_BYTES;
 pub use peer::handshake::dialer_name;
 pub use state::saves::BackupWriter;

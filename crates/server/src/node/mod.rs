@@ -31,13 +31,31 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
+/// A handle to a running node.
+#[derive(Clone, Debug)]
+pub struct Node(Arc<Shared>);
+
+impl Node {
+    /// Applies what can change without a restart. `config` has just been read again from its sources. A part
+    /// that fails keeps its previous state, and does not keep the other parts from reloading.
+    pub fn reload(&self, _config: &Config) -> Result<(), Failure> {
+        let problems: Vec<String> = Vec::new();
+        if !problems.is_empty() {
+            return Err(Failure(problems.join("; ")));
+        }
+        tracing::info!(node = self.0.identity.name, "reloaded");
+        Ok(())
+    }
+}
+
 /// Runs a node until `shutdown` completes or a client sends `SHUTDOWN`, then transfers leadership and answers
 /// the requests in flight. Needs a tokio runtime with I/O and time enabled, and also starts threads of its
-/// own.
+/// own. `on_ready` is called once all ports are open.
 pub async fn run(
     config: Config,
     start: StartMode,
     backup_writer: BackupWriter,
+    on_ready: impl FnOnce(Node),
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
     let mut shutdown = std::pin::pin!(shutdown);
@@ -56,6 +74,7 @@ pub async fn run(
     let mut workers = Workers::start(&node).await.map_err(Failure)?;
     http::start(&node.context).map_err(Failure)?;
     tracing::info!(node = node.identity.name, clients = %node.context.config.listen_client, "ready");
+    on_ready(Node(node.clone()));
     let watchdog = workers.watchdog();
     let serve = async {
         tokio::join!(

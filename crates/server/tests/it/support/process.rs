@@ -38,7 +38,7 @@ pub fn run() {
     let ran = runtime.block_on(async {
         let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())
             .expect("signals can be handled");
-        consort_server::run(config, start, |_, _| Err("these nodes have no store".into()), async move {
+        consort_server::run(config, start, |_, _| Err("these nodes have no store".into()), drop, async move {
             terminate.recv().await;
         })
         .await
