@@ -20,6 +20,8 @@ pub(crate) mod field;
 mod load;
 mod max_memory;
 mod nodes;
+mod parse;
+mod print;
 pub(crate) mod profile;
 pub(crate) mod redact;
 pub(crate) mod runtime;
@@ -323,7 +325,7 @@ impl Config {
     /// Prints the configuration as TOML that [`load()`] reads back unchanged. `explained` adds a comment
     /// before each field. Secrets are omitted unless `secrets` is set.
     pub fn to_toml(&self, explained: bool, secrets: bool) -> String {
-        field::print(self, explained, secrets)
+        print::print(self, explained, secrets)
     }
 }
 

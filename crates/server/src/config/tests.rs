@@ -276,7 +276,7 @@ fn every_field_is_documented_and_printable() {
 fn the_reference_in_the_docs_is_up_to_date() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
     let defaults = load(Sources::default()).expect("valid").config;
-    let reference = crate::config::field::reference(&defaults);
+    let reference = crate::config::print::reference(&defaults);
     if std::env::var_os("CONSORT_WRITE_DOCS").is_some() {
         std::fs::write(path, &reference).expect("write the reference");
     }

@@ -1,0 +1,65 @@
+//! Parsers for the values of configuration fields.
+
+use std::collections::BTreeMap;
+
+use super::profile::Profile;
+use super::units::{parse_bytes, parse_duration};
+
+pub(super) fn secret(text: &str) -> Option<Option<String>> {
+    Some((!text.is_empty()).then(|| text.to_string()))
+}
+
+/// Accepts letters, digits, `.`, `_` and `-`, which are safe in file names, log lines and `CLUSTER NODES`
+/// rows.
+pub(super) fn name(text: &str) -> Option<String> {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    ((1..=64).contains(&text.len()) && text.bytes().all(allowed)).then(|| text.to_string())
+}
+
+pub(super) fn yes_or_no(text: &str) -> Option<bool> {
+    ["no", "yes"].iter().position(|word| *word == text).map(|index| index == 1)
+}
+
+pub(super) fn between<T: PartialOrd>(value: T, low: T, high: T) -> Option<T> {
+    (value >= low && value <= high).then_some(value)
+}
+
+pub(super) fn size(text: &str, low: u64, high: u64) -> Option<u64> {
+    between(parse_bytes(text)?, low, high)
+}
+
+pub(super) fn duration(text: &str, low_ms: u64, high_ms: u64) -> Option<std::time::Duration> {
+    let duration = parse_duration(text)?;
+    between(duration.as_millis() as u64, low_ms, high_ms)?;
+    Some(duration)
+}
+
+pub(super) fn parse_log_filter(text: &str) -> Option<String> {
+    const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+    let level = |text: &str| LEVELS.contains(&text.to_ascii_lowercase().as_str());
+    let directive = |part: &str| match part.trim().rsplit_once('=') {
+        Some((target, value)) => !target.is_empty() && level(value),
+        None => level(part.trim()),
+    };
+    text.split(',').all(directive).then(|| text.to_string())
+}
+
+pub(super) fn select_profiles(text: &str) -> Option<BTreeMap<u32, Profile>> {
+    if text == "none" {
+        return Some(BTreeMap::new());
+    }
+    let mut profiles = BTreeMap::new();
+    for entry in text.split(',') {
+        let mut words = entry.split_whitespace();
+        let number = words.next()?.parse().ok().filter(|number| (1..=1000).contains(number))?;
+        let mut profile = Profile::default();
+        for word in words {
+            profile.set(word.as_bytes()).ok()?;
+        }
+        // An empty profile is probably a mistake.
+        if profile == Profile::default() || profiles.insert(number, profile).is_some() {
+            return None;
+        }
+    }
+    Some(profiles)
+}
