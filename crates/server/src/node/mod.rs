@@ -5,6 +5,7 @@
 
 mod acceptor;
 mod http;
+mod metrics;
 mod rebuild;
 mod startup;
 mod tasks;

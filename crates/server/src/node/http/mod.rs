@@ -7,24 +7,21 @@
 
 mod listener;
 
-use std::fmt::Write as _;
 use std::net::TcpListener;
 
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use consort_core::histogram::Histogram;
-use consort_data::table::Usage;
-use consort_replication::catalogue::{Answer, Answers, Catalogue, Fault, Side};
-use consort_replication::model::memory_limit::MemoryLimit;
+use consort_replication::catalogue::{Answer, Answers, Catalogue, Fault};
 use serde_json::{Value, json};
 
 use self::listener::LimitedListener;
 use crate::base::clock::{monotonic_ms, wall_clock_ms};
-use crate::command::info::section;
-use crate::state::availability::{current_fault, explain, local_availability};
+use crate::node::metrics;
+use crate::state::availability::{current_fault, explain};
 use crate::state::cluster_view::ClusterState;
 use crate::state::{Context, copies};
 
@@ -59,7 +56,7 @@ fn router(context: Context) -> Router {
     Router::new()
         .route("/", get(async || Html(PAGE)))
         .route("/api/state", get(async |State(context): State<Context>| Json(state(&context))))
-        .route("/metrics", get(async |State(context): State<Context>| metrics(&context)))
+        .route("/metrics", metrics::route(&context))
         .route("/health/live", get(async || "alive\n"))
         .route("/health/ready", get(async |State(context): State<Context>| health_ready(&context)))
         .route("/health/serving", get(async |State(context): State<Context>| health_serving(&context)))
@@ -101,121 +98,9 @@ fn health_serving(context: &Context) -> Response {
     }
 }
 
-fn metrics(context: &Context) -> Response {
-    let state = context.cluster.state();
-    let mut out = String::new();
-    for name in ["clients", "memory", "stats", "consort"] {
-        let text = section(name, context, &state);
-        for (name, value) in text.lines().filter_map(|line| line.split_once(':')) {
-            let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-            if is_name && value.trim().parse::<f64>().is_ok_and(f64::is_finite) {
-                let _ = writeln!(out, "# TYPE consort_{name} untyped\nconsort_{name} {}", value.trim());
-            }
-        }
-    }
-    let mut latency_rows = Vec::new();
-    let mut labelled = |name: &str, rows: Vec<(String, f64)>| {
-        let _ = writeln!(out, "# TYPE consort_{name} gauge");
-        for (labels, value) in rows {
-            let _ = writeln!(out, "consort_{name}{{{labels}}} {value}");
-        }
-    };
-    for (kind, is_write) in [("read", false), ("write", true)] {
-        let histogram = context.stats.recent_latencies(is_write);
-        for (quantile, fraction) in QUANTILES.into_iter().filter(|_| histogram.count() > 0) {
-            let seconds = histogram.quantile(fraction).as_secs_f64();
-            latency_rows.push((format!("kind=\"{kind}\",quantile=\"{quantile}\""), seconds));
-        }
-    }
-    labelled("command_seconds", latency_rows);
-    let statuses = || state.partitions.iter().flatten().chain(state.groups.values());
-    type Number = fn(&consort_replication::contract::status::PartitionStatus) -> f64;
-    let numbers: [(&str, Number); 6] = [
-        ("group_keys", |status| status.keys as f64),
-        ("group_bytes", |status| status.bytes as f64),
-        ("group_applied", |status| status.applied as f64),
-        ("group_lag_entries", |status| lag_entries(status) as f64),
-        ("group_conflicts", |status| status.merged().map_or(0, |merged| merged.conflicts) as f64),
-        ("group_leads", |status| f64::from(status.role == consort_core::Role::Leader)),
-    ];
-    for (name, number) in numbers {
-        let row = |status: &consort_replication::contract::status::PartitionStatus| {
-            let partition = status.partition;
-            let (keyspace, group) = (partition.keyspace(), partition.0 & 0xffff);
-            (format!("keyspace=\"{keyspace}\",group=\"{group}\""), number(status))
-        };
-        labelled(name, statuses().map(row).collect());
-    }
-    if let Some(catalogue) = &state.catalogue {
-        let rows = |kind: &str| -> Vec<(String, f64)> {
-            let keyspaces = availability(catalogue, &state);
-            let row = |(prefix, strategy, writes, reads): (String, &str, Answer, Answer)| {
-                let answer = if kind == "writes" { writes } else { reads };
-                (format!("prefix=\"{prefix}\",strategy=\"{strategy}\""), f64::from(answer as u8))
-            };
-            keyspaces.into_iter().map(row).collect()
-        };
-        let mut staleness = Vec::new();
-        for (prefix, keyspace) in &catalogue.keyspaces {
-            let measured = state.staleness(keyspace.policy.number());
-            let prefix = label(prefix);
-            for (quantile, fraction) in QUANTILES.into_iter().filter(|_| measured.count() > 0) {
-                let labels = format!("prefix=\"{prefix}\",quantile=\"{quantile}\"");
-                staleness.push((labels, measured.quantile(fraction).as_secs_f64()));
-            }
-        }
-        type Figure = fn(Usage, MemoryLimit) -> u64;
-        let figures: [(&str, Figure); 3] = [
-            ("keyspace_used_bytes", |usage, _| usage.bytes),
-            ("keyspace_keys", |usage, _| usage.keys),
-            ("keyspace_maxmemory_bytes", |_, limit| limit.max_bytes),
-        ];
-        for (name, figure) in figures {
-            let rows = state.keyspace_usage.iter().map(|(prefix, usage)| {
-                (
-                    format!("prefix=\"{}\"", label(prefix)),
-                    figure(*usage, catalogue.memory_limit(prefix)) as f64,
-                )
-            });
-            labelled(name, rows.collect());
-        }
-        labelled("keyspace_staleness_seconds", staleness);
-        // 0 accepted, 1 after a failover, 2 possibly stale, 3 refused.
-        labelled("keyspace_writes", rows("writes"));
-        labelled("keyspace_reads", rows("reads"));
-    }
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], out).into_response()
-}
-
 /// The lag of the slowest replica, in entries.
 fn lag_entries(status: &consort_replication::contract::status::PartitionStatus) -> u64 {
     status.replica_lag.iter().map(|(_, entries)| *entries).max().unwrap_or(0)
-}
-
-const QUANTILES: [(&str, f64); 3] = [("0.5", 0.5), ("0.99", 0.99), ("1", 1.0)];
-
-/// Formats a prefix as a label value. The format has its own escapes for line feeds and backslashes. Prefixes
-/// with other special bytes are escaped first, as are those that look escaped, because duplicate labels would
-/// fail the scrape.
-fn label(prefix: &[u8]) -> String {
-    let escaped = consort_resp::Escaped(prefix).to_string();
-    let is_plain = !["\\x", "\\u", "\\r", "\\t"].iter().any(|escape| escaped.contains(escape));
-    let text = if is_plain { String::from_utf8_lossy(prefix).into_owned() } else { escaped };
-    text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
-}
-
-/// For each keyspace: its prefix label, its strategy, and the worst outcome of writes and of reads on this
-/// side of any network partition.
-fn availability<'a>(
-    catalogue: &'a Catalogue,
-    state: &ClusterState,
-) -> Vec<(String, &'a str, Answer, Answer)> {
-    let row = |(prefix, side): (&bytes::Bytes, Side)| {
-        let strategy = catalogue.keyspaces[prefix].policy.strategy().name();
-        let prefix = label(prefix);
-        Some((prefix, strategy, side.writes.worst()?, side.reads.worst()?))
-    };
-    local_availability(catalogue, state).filter_map(row).collect()
 }
 
 fn state(context: &Context) -> Value {
@@ -337,16 +222,10 @@ fn keyspace_json(
 mod tests {
     use std::io::{Read, Write};
     use std::net::TcpStream;
-    use std::sync::Arc;
-
-    use consort_core::NodeId;
-    use consort_replication::Placement;
-    use consort_replication::catalogue::{Member, MemberState, Settings};
 
     use super::*;
     use crate::config::Address;
-    use crate::state::cluster_view::ClusterView;
-    use crate::testing::three_nodes;
+    use crate::testing::{context_without_catalogue, load_catalogue, three_nodes};
 
     fn http_get(address: &Address, path: &str) -> (u16, String) {
         let mut stream = TcpStream::connect((address.host.as_str(), address.port)).expect("connect");
@@ -361,34 +240,10 @@ mod tests {
 
     /// The context of n1 in a three-node cluster, before it has loaded the catalogue.
     fn context(address: &Address) -> Context {
-        let config = crate::config::Config { listen_admin: Some(address.clone()), ..three_nodes() };
-        let placement = Arc::new(Placement::with_equal_ranges(2));
-        let view = ClusterView::new(NodeId(1), Vec::new(), placement);
-        Context::new(Arc::new(config), Arc::new(view), 7)
-    }
-
-    fn load_catalogue(context: &Context) {
-        let member = |number: u64| Member {
-            name: format!("n{number}"),
-            client: String::new(),
-            peer: String::new(),
-            zone: String::new(),
-            weight: 1,
-            state: MemberState::Active,
-            format: number,
-        };
-        let members = (1..=3).map(|number| (NodeId(number), member(number))).collect();
-        let settings = Settings {
-            replication_factor: 3,
-            replace_after_ms: 0,
-            moves_at_once: 1,
-            move_bytes_per_second: 0,
-        };
-        let catalogue = Arc::new(Catalogue::genesis(members, 2, settings));
-        let placement = Arc::new(catalogue.placement());
-        context.cluster.set_catalogue(catalogue, placement, Vec::new());
-        let silent = [2, 3].map(|number| (NodeId(number), std::time::Duration::from_millis(1234)));
-        context.cluster.set_silent(0, silent.into());
+        context_without_catalogue(crate::config::Config {
+            listen_admin: Some(address.clone()),
+            ..three_nodes()
+        })
     }
 
     fn free_address() -> Address {
@@ -427,7 +282,6 @@ mod tests {
         assert_eq!(http_get(&address, "/nothing").0, 404);
 
         load_catalogue(&context);
-        context.stats.record_latency(true, std::time::Duration::from_micros(2100));
         assert_eq!(http_get(&address, "/health/ready"), (200, "ready\n".into()));
         let (_, state) = http_get(&address, "/api/state");
         let state: Value = serde_json::from_str(state.trim()).expect("valid JSON");
@@ -435,38 +289,6 @@ mod tests {
         assert_eq!(state["keyspaces"][0]["writes"], "refused");
         let (status, metrics) = http_get(&address, "/metrics");
         assert_eq!(status, 200);
-        for line in [
-            "consort_command_seconds{kind=\"write\",quantile=\"0.99\"} 0.003071",
-            "consort_write_p99_us 3071",
-            "consort_unreachable_nodes 2",
-            "consort_read_copies 0",
-            "consort_read_replicas 0",
-            "consort_keyspace_writes{prefix=\"\",strategy=\"raft\"} 3",
-        ] {
-            assert!(metrics.contains(line), "{line} in {metrics}");
-        }
-        // Every metric on the Grafana dashboard must exist.
-        let dashboard: Value =
-            serde_json::from_str(include_str!("../../../../../deploy/grafana/consort.json"))
-                .expect("valid JSON");
-        let panels = dashboard["panels"].as_array().expect("panels");
-        let targets = panels.iter().flat_map(|panel| panel["targets"].as_array().expect("targets"));
-        for target in targets {
-            let expression = target["expr"].as_str().expect("an expression");
-            let from = &expression[expression.find("consort_").expect("the expression names a metric")..];
-            let name: String =
-                from.chars().take_while(|letter| letter.is_ascii_alphanumeric() || *letter == '_').collect();
-            assert!(metrics.contains(&format!("# TYPE {name} ")), "{expression}: no metric {name}");
-        }
-        let manual = include_str!("../../../../../docs/metrics.md");
-        for line in metrics.lines().filter_map(|line| line.strip_prefix("# TYPE consort_")) {
-            let name = line.split(' ').next().unwrap_or_default();
-            assert!(manual.contains(&format!("`{name}`")), "docs/metrics.md lacks {name}");
-        }
-        let is_metric = |line: &str| {
-            line.starts_with("consort_")
-                && line.rsplit(' ').next().is_some_and(|value| value.parse::<f64>().is_ok())
-        };
-        assert!(metrics.lines().all(|line| line.starts_with("# TYPE ") || is_metric(line)), "{metrics}");
+        assert!(metrics.contains("consort_unreachable_nodes 2"), "{metrics}");
     }
 }
