@@ -2,6 +2,7 @@
 
 pub(crate) mod aliases;
 pub mod allocator;
+pub mod buckets;
 pub mod clock;
 pub mod fd_limit;
 pub mod planted;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use consort_core::histogram::{BUCKETS, Histogram, bucket_of};
 
+use crate::base::buckets::DurationBuckets;
 use crate::base::sync::Mutex;
 
 #[derive(Debug, Default)]
@@ -52,6 +53,7 @@ pub struct Stats {
     /// Commands refused by the cluster (no leader, deadline, full disk).
     pub replies_refused: Counter,
     pub fsyncs: Counter,
+    pub fsync_durations: DurationBuckets,
     /// Batches made durable by `fsyncs`.
     pub batches: Counter,
     pub log_bytes: Counter,
@@ -121,7 +123,7 @@ const SAMPLES: usize = 16;
 const ERROR_PREFIXES: usize = 128;
 
 impl Stats {
-    /// Records a sampled command's latency, from arrival to reply.
+    /// Records a command's latency, from arrival to reply.
     pub fn record_latency(&self, is_write: bool, time: Duration) {
         self.latencies[usize::from(is_write)].0[bucket_of(time)].add(1);
     }

@@ -26,7 +26,7 @@ mod latency;
 mod memory_limit;
 mod node;
 pub mod prefix;
-mod process;
+pub(crate) mod process;
 mod pubsub;
 mod save;
 mod script;

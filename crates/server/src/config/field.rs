@@ -262,6 +262,15 @@ pub const FIELDS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "metrics.legacy",
+        about: "Whether /metrics also serves the legacy series, which have no base units or counter types. \
+                Turn it off once no dashboard or alert uses them.",
+        accepts: "no or yes",
+        set: |draft, text| put(&mut draft.config.legacy_metrics, yes_or_no(text)?),
+        get: |config| quoted(if config.legacy_metrics { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
         path: "sentinel.name",
         about: "The service name under which Sentinel clients find the cluster. If empty, the node reports \
                 no service and does not publish +switch-master. Use the same value on all nodes.",

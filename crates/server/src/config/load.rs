@@ -80,6 +80,7 @@ fn defaults() -> Config {
         listen_client: Address::loopback(7000),
         listen_peer: Address::loopback(17000),
         listen_admin: None,
+        legacy_metrics: true,
         partitions: None,
         replication_factor: 3,
         workers: 1,

@@ -130,6 +130,8 @@ pub struct Config {
     pub listen_peer: Address,
     /// The HTTP address for the status page, metrics and health checks; `None` disables them.
     pub listen_admin: Option<Address>,
+    /// Whether `/metrics` includes the series of the first release.
+    pub legacy_metrics: bool,
     /// The initial number of partitions; `None` leaves it to [`Config::founding_partitions`].
     pub partitions: Option<u32>,
     /// The initial number of replicas of each partition.

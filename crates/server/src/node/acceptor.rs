@@ -121,6 +121,7 @@ pub async fn run_housekeeping(node: &Shared) {
         let now_ms = monotonic_ms();
         node.context.stats.sample(now_ms);
         node.context.memory.sample(now_ms);
+        node.context.lag.sample(node.context.cluster.state().statuses(), now_ms);
         if count % SAMPLES_PER_AVAILABILITY_CHECK == 0 {
             node.context.availability.sample(&node.context.cluster.state(), monotonic_ms());
         }

@@ -19,6 +19,7 @@ use crate::state::cluster_view::ClusterView;
 use crate::state::diagnostics::Diagnostics;
 use crate::state::functions::Functions;
 use crate::state::imports::Imports;
+use crate::state::lag_history::LagHistory;
 use crate::state::link_faults::LinkFaults;
 use crate::state::long_scripts::LongScripts;
 use crate::state::memory::Memory;
@@ -29,6 +30,7 @@ use crate::state::saves::Saves;
 use crate::state::scripts::Scripts;
 use crate::state::sentinel::Announcer;
 use crate::state::tracking::Tracking;
+use crate::state::traffic::Traffic;
 
 #[derive(Clone, Debug)]
 pub struct Context {
@@ -37,6 +39,8 @@ pub struct Context {
     pub clients: Arc<Clients>,
     pub stats: Arc<Stats>,
     pub diagnostics: Arc<Diagnostics>,
+    pub traffic: Arc<Traffic>,
+    pub lag: Arc<LagHistory>,
     pub pause: Arc<Pause>,
     pub memory: Arc<Memory>,
     pub cluster: Arc<ClusterView>,
@@ -67,6 +71,8 @@ impl Context {
         Context {
             tracking: Arc::new(Tracking::new(notification_filter.clone(), clients.clone(), settings.clone())),
             memory: Arc::new(Memory::new(settings.clone(), config.workers)),
+            traffic: Arc::new(Traffic::new(config.workers)),
+            lag: Arc::default(),
             settings,
             users: Arc::new(Users::new(config.password.as_deref())),
             config,

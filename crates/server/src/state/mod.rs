@@ -9,6 +9,7 @@ pub mod copies;
 pub mod diagnostics;
 pub mod functions;
 pub mod imports;
+pub mod lag_history;
 pub mod link_faults;
 pub mod long_scripts;
 pub mod memory;
@@ -24,6 +25,7 @@ pub mod sentinel;
 pub mod session;
 mod shared;
 pub mod tracking;
+pub mod traffic;
 
 pub use context::{ClusterReplies, Context};
 pub use shared::{Shared, or_fail};

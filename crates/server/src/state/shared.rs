@@ -120,6 +120,7 @@ impl Shared {
             alive: false,
         };
         self.context.follow_users(catalogue);
+        self.context.traffic.follow(catalogue.keyspaces.keys());
         self.context.functions.follow(&catalogue.libraries);
         self.context
             .notification_filter

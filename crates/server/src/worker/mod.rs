@@ -33,6 +33,7 @@ use crate::base::polled::PolledSet;
 use crate::base::slab::Slab;
 use crate::peer::link::Outbox;
 use crate::state::Shared;
+use crate::state::traffic::Rows;
 use crate::worker::bus::Bus;
 use crate::worker::inbox::{Accepted, Delivery, Inbox, KeysInSlot, RemoteReply, RemoteRequest};
 use crate::worker::log_writer::{Job, LogHandle};
@@ -165,6 +166,8 @@ pub struct Worker {
     start_connection: StartConnection,
     /// Maps slots to partitions. The shard tracks which nodes hold them.
     placement: RefCell<Arc<Placement>>,
+    /// A copy of the node's rows, as new as `placement`.
+    pub traffic_rows: RefCell<Arc<Rows>>,
     /// The read buffer shared by the worker's connections.
     pub scratch: RefCell<Box<[u8]>>,
     inbox: Arc<Inbox>,
@@ -217,6 +220,7 @@ impl Worker {
         Rc::new(Worker {
             index,
             placement: RefCell::new(node.first_placement.clone()),
+            traffic_rows: RefCell::new(node.context.traffic.rows()),
             scratch: RefCell::new(vec![0; READ_BYTES].into_boxed_slice()),
             inbox: bus.inboxes[index].clone(),
             node,
@@ -256,6 +260,7 @@ impl Worker {
         // The initial placement has no nodes and no epoch.
         if placement.epoch >= current.epoch {
             *current = placement.clone();
+            self.traffic_rows.replace(self.node.context.traffic.rows());
         }
     }
 

@@ -48,6 +48,7 @@ use crate::state::Context;
 use crate::state::diagnostics::CommandId;
 use crate::state::pubsub::{ChannelKind, Subscriber, Subscriptions};
 use crate::state::session::Session;
+use crate::state::traffic::{Class, Row};
 use crate::worker::Worker;
 use crate::worker::replies::{ENCODE_BYTES, Invocation, Recorder, ReplyStyle, SharedPipeline};
 
@@ -130,7 +131,7 @@ impl Dispatch {
         session.client.worker.store(worker.index, std::sync::atomic::Ordering::Relaxed);
         let subscriber = Subscriber { worker: worker.index, client: session.client.clone() };
         let subscriptions = Subscriptions::new(worker.node.context.channels.clone(), subscriber);
-        pipeline.borrow_mut().recorder = Some(Recorder::new(worker.bus.clone(), session.client.clone()));
+        pipeline.borrow_mut().recorder = Some(Recorder::new(&worker, session.client.clone()));
         Dispatch {
             worker,
             session,
@@ -414,6 +415,13 @@ impl Dispatch {
         ReplyStyle { protocol: self.session.protocol, silent: !self.session.sends_reply() }
     }
 
+    /// Sets the latency histogram that counts the command being dispatched.
+    fn classify(&self, class: Class, row: Row) {
+        if let Some(invocation) = &mut self.pipeline.borrow_mut().invocation {
+            (invocation.class, invocation.row) = (class, row);
+        }
+    }
+
     fn record_answer(&mut self, reply: &Value, has_run: bool) {
         if let Some(now) = self.pipeline.borrow_mut().record_answer(reply, has_run) {
             self.command_started = now;
@@ -435,6 +443,14 @@ impl Dispatch {
         self.record_answer(&error, false);
         self.reply(error);
     }
+}
+
+fn first_key<'a>(command: &Command, arguments: &'a [Bytes]) -> Option<&'a [u8]> {
+    let index = match command.keys.first {
+        0 => *consort_data::route::keys_of(command, arguments).ok()?.first()?,
+        first => first as usize,
+    };
+    arguments.get(index).map(|key| &key[..])
 }
 
 fn command_bytes(arguments: &[Bytes]) -> usize {

@@ -9,11 +9,12 @@ use consort_replication::Version;
 use consort_replication::model::request::Call;
 use consort_resp::Value;
 
-use super::{Deferred, Dispatch, command_bytes, scripts, subscribe};
+use super::{Deferred, Dispatch, command_bytes, first_key, scripts, subscribe};
 use crate::client::transaction::has_effects;
 use crate::command::{self, Action};
 use crate::state::diagnostics::CommandId;
 use crate::state::publish::TransactionPublishes;
+use crate::state::traffic::Class;
 use crate::worker::replies::Finisher;
 
 const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
@@ -142,6 +143,8 @@ impl Dispatch {
             execution.commands.iter().any(|(command, arguments)| returns_values(command, arguments));
         let bytes = bytes + self.expected_reply_bytes(has_large_reply);
         let is_write = execution.commands.iter().any(|(command, _)| command.kind == Kind::Write);
+        let key = || execution.commands.iter().find_map(|(command, arguments)| first_key(command, arguments));
+        self.classify(Class::Transaction, self.worker.traffic_rows.borrow().of(key));
         let call = Call::Transaction { commands: execution.commands, watches: execution.watches };
         let partition = self.worker.placement().group_at(location);
         let finish =

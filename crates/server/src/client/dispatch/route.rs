@@ -8,10 +8,11 @@ use consort_replication::model::request::Call;
 use consort_resp::Value;
 use sha2::{Digest, Sha256};
 
-use super::{Deferred, Dispatch, command_bytes, subscribe, unknown_command};
+use super::{Deferred, Dispatch, command_bytes, first_key, subscribe, unknown_command};
 use crate::client::blocking::{self, BlockedCommand};
 use crate::config::Redirect;
 use crate::state::acl;
+use crate::state::traffic::{Class, Row};
 use crate::worker::replies::{Finisher, ReplyStyle};
 
 const MAX_TOKEN_BYTES: usize = 64;
@@ -39,6 +40,7 @@ impl Dispatch {
         if let Some(moved) = self.redirection(command, &arguments, &route) {
             return self.reply(moved);
         }
+        self.classify_routed(command, &arguments);
         let bytes =
             command_bytes(&arguments) + self.expected_reply_bytes(returns_values(command, &arguments));
         match route {
@@ -84,6 +86,19 @@ impl Dispatch {
                 self.submit_many(command, calls, Finisher::Gather(gather), is_write, bytes);
             }
         }
+    }
+
+    fn classify_routed(&self, command: &Command, arguments: &[Bytes]) {
+        let class = match command.kind {
+            _ if command.numkeys > 0 && consort_data::script::is_script_command(command) => Class::Script,
+            Kind::Write => Class::Write,
+            Kind::Read | Kind::Server => Class::Read,
+        };
+        let row = match command.has_keys() || command.resolve(arguments).has_keys() {
+            true => self.worker.traffic_rows.borrow().of(|| first_key(command, arguments)),
+            false => Row::default(),
+        };
+        self.classify(class, row);
     }
 
     /// Returns `MOVED` if this client should be redirected instead of forwarded. Transactions and commands

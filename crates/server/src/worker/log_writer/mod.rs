@@ -334,7 +334,9 @@ impl<D: Disk> Writer<D> {
     fn count_sync(&self, start: Option<Instant>) {
         let stats = &self.node.context.stats;
         stats.fsyncs.add(1);
-        let took_us = start.map_or(0, |start| start.elapsed().as_micros() as u64);
+        let took = start.map(|start| start.elapsed()).unwrap_or_default();
+        stats.fsync_durations.add(took);
+        let took_us = took.as_micros() as u64;
         if took_us > stats.fsync_max_us.get() {
             stats.fsync_max_us.set(took_us);
         }

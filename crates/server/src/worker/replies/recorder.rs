@@ -1,6 +1,7 @@
 //! Follows a connection's commands from arrival to reply, and adds them to the node's
 //! [diagnostics](crate::state::diagnostics) before the replies are sent.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,18 +14,31 @@ use crate::base::clock::wall_clock_ms;
 use crate::state::clients::Client;
 use crate::state::diagnostics::{CommandId, Completion, LatencyEvents, SlowLog};
 use crate::state::tracking::{self, ChangeMark};
+use crate::state::traffic::{Class, Row};
 use crate::state::{Context, monitor};
+use crate::worker::Worker;
 use crate::worker::bus::Bus;
+
+/// The limits on a thread's spare argument lists, and on the capacity of each.
+const MAX_SPARE_LISTS: usize = 1024;
+const MAX_SPARE_ARGUMENTS: usize = 8;
+
+thread_local! {
+    /// Empty argument lists of recorded commands, so that most commands allocate none.
+    static SPARE_LISTS: RefCell<Vec<Vec<Bytes>>> = const { RefCell::new(Vec::new()) };
+}
 
 /// One command of a client.
 #[derive(Debug)]
 pub struct Invocation {
     command: CommandId,
+    pub class: Class,
+    pub row: Row,
     /// `None` for a blocking command, whose wait does not count.
     started: Option<Instant>,
     /// The first arguments, for the slow log.
-    arguments: Box<[Bytes]>,
-    argument_count: usize,
+    arguments: Vec<Bytes>,
+    argument_count: u32,
     /// For `EXEC`: the commands of the transaction.
     pub queued: Box<[CommandId]>,
     pub scripts: Option<Box<ReportedScripts>>,
@@ -43,11 +57,15 @@ pub struct ReportedScripts {
 impl Invocation {
     pub fn new(command: CommandId, arguments: &[Bytes], started: Instant, context: &Context) -> Invocation {
         let retained = if slow_threshold(context).is_some() { SlowLog::MAX_ARGUMENTS } else { 0 };
+        let mut first = SPARE_LISTS.with_borrow_mut(Vec::pop).unwrap_or_default();
+        first.extend_from_slice(&arguments[..arguments.len().min(retained)]);
         Invocation {
             command,
+            class: Class::default(),
+            row: Row::default(),
             started: Some(started),
-            arguments: arguments[..arguments.len().min(retained)].into(),
-            argument_count: arguments.len(),
+            arguments: first,
+            argument_count: arguments.len() as u32,
             queued: Box::default(),
             scripts: None,
         }
@@ -66,14 +84,15 @@ fn slow_threshold(context: &Context) -> Option<Duration> {
 #[derive(Debug)]
 pub struct Recorder {
     bus: Arc<Bus>,
+    worker: usize,
     client: Arc<Client>,
     /// With each command that partitions answered, whether it is a write.
     answered: Vec<(Invocation, Completion, Option<bool>)>,
 }
 
 impl Recorder {
-    pub fn new(bus: Arc<Bus>, client: Arc<Client>) -> Recorder {
-        Recorder { bus, client, answered: Vec::new() }
+    pub fn new(worker: &Worker, client: Arc<Client>) -> Recorder {
+        Recorder { bus: worker.bus.clone(), worker: worker.index, client, answered: Vec::new() }
     }
 
     /// `is_write` is `None` if the node answered the command itself.
@@ -149,17 +168,25 @@ impl Recorder {
         let (settings, diagnostics) = (&context.settings, &context.diagnostics);
         let (slow, spike_ms) = (slow_threshold(context), settings.latency_threshold_ms.get());
         let mut commands = diagnostics.commands.lock();
-        for (invocation, completion, is_write) in self.answered.drain(..) {
-            let duration = invocation.started.map_or(Duration::ZERO, |started| now - started);
+        // The commands of a pipeline start together.
+        let (mut started, mut duration) = (None, Duration::ZERO);
+        for &(ref invocation, completion, is_write) in &self.answered {
+            if started != invocation.started {
+                started = invocation.started;
+                duration = started.map_or(Duration::ZERO, |started| now - started);
+            }
             commands.record(invocation.command, completion, duration);
-            if let (Some(is_write), Some(_)) = (is_write, invocation.started) {
-                context.stats.record_latency(is_write, duration);
+            if started.is_some() {
+                context.traffic.record(self.worker, invocation.row, invocation.class, duration);
+                if let Some(is_write) = is_write {
+                    context.stats.record_latency(is_write, duration);
+                }
             }
             if completion == Completion::Rejected {
                 continue;
             }
             if slow.is_some_and(|slow| duration >= slow) && !invocation.arguments.is_empty() {
-                let arguments = (&invocation.arguments[..], invocation.argument_count);
+                let arguments = (&invocation.arguments[..], invocation.argument_count as usize);
                 let (command, limit) =
                     (invocation.command.command(), settings.slow_log_entries.get() as usize);
                 diagnostics.slow_log.lock().add(command, arguments, duration, &self.client, limit);
@@ -169,6 +196,15 @@ impl Recorder {
                 diagnostics.events.lock().add(if is_fast { "fast-command" } else { "command" }, duration);
             }
         }
+        drop(commands);
+        SPARE_LISTS.with_borrow_mut(|spare| {
+            for (Invocation { mut arguments, .. }, ..) in self.answered.drain(..) {
+                if spare.len() < MAX_SPARE_LISTS && arguments.capacity() <= MAX_SPARE_ARGUMENTS {
+                    arguments.clear();
+                    spare.push(arguments);
+                }
+            }
+        });
         Some(now)
     }
 }
