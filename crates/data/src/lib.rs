@@ -14,6 +14,7 @@
 pub mod collection;
 pub(crate) mod commands;
 mod context;
+mod counts;
 pub mod crdt;
 pub mod database;
 mod entry;
@@ -45,6 +46,7 @@ pub use commands::migrate::MigrateOptions;
 pub use commands::sort::key_prefixes;
 pub use commands::stream::{last_ids_query, ready_waiters};
 pub use consort_core::Watch;
+pub use counts::Counts;
 pub use entry::ValueRef;
 pub use eviction::Eviction;
 pub use item::{Item, ItemValue};

@@ -14,7 +14,9 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::collection::CollectionRef;
 use crate::commands::listing;
 use crate::commands::scan::splitmix64;
-use crate::context::{Context, Handler, MAX_BYTES, UNMEASURED_BYTES, bytes_in, delete_all, memory_of};
+use crate::context::{
+    Context, Handler, MAX_BYTES, Outcome, UNMEASURED_BYTES, bytes_in, delete_all, memory_of,
+};
 use crate::crdt::{Dot, MergedTable};
 use crate::entry::{Entry, ValueRef};
 use crate::events::{self, KeyspaceEvent, NotificationFilter};
@@ -22,7 +24,7 @@ use crate::mutation::MutationBuilder;
 use crate::registry::Spread;
 use crate::route::{self, KeyLocation, KeyLocator, Route};
 use crate::view::{Found, Pending};
-use crate::{Command, Mutation, Stamp, Table, View, crdt, errors, script};
+use crate::{Command, Counts, Mutation, Stamp, Table, View, crdt, errors, script};
 
 /// No log accepts a larger mutation, so stop before building one: a short command can copy a collection, and
 /// a transaction can hold a million such commands.
@@ -42,11 +44,12 @@ pub struct Prepared {
     /// Whether a command that [may grow data](Command::may_grow) contributed to the mutation, other than from
     /// a script with the flag `allow-oom`. Also set by a script whose flags declare that it may write.
     pub grows: bool,
+    pub counts: Counts,
 }
 
 impl Prepared {
     pub fn reply_only(reply: Value) -> Prepared {
-        Prepared { reply, mutation: None, events: Vec::new(), grows: false }
+        Prepared { reply, mutation: None, events: Vec::new(), grows: false, counts: Counts::default() }
     }
 
     /// A committed mutation that cannot be decoded would crash the leader and each of its successors.
@@ -65,26 +68,30 @@ pub struct Answer {
     /// Keys in the table that have expired or have expired fields. The reply is valid only once their removal
     /// is committed, so that all replicas agree on when they disappeared. [`remove_expired`] prepares it.
     pub expired: Vec<Bytes>,
+    /// Only the lookups.
+    pub counts: Counts,
 }
 
-/// Deletes the expired ones of `keys` and some expired fields of the others. Also returns the events.
+/// Deletes the expired ones of `keys` and some expired fields of the others. The reply is null.
 pub fn remove_expired(
     keys: &[Bytes],
     table: &Table,
     now_ms: u64,
     notify: NotificationFilter,
-) -> Option<(Mutation, Vec<KeyspaceEvent>)> {
+) -> Option<Prepared> {
     let view = View::new(table, None, now_ms);
     let find_all: Handler =
         |context, keys| Ok(Value::Integer(keys.iter().filter_map(|key| context.find(key)).count() as i64));
     let is_expired = |key: &Bytes| view.find(None, key).is_some_and(|found| found.is_expired(now_ms));
     let (expired, hashes): (Vec<_>, Vec<_>) = keys.iter().cloned().partition(is_expired);
-    let (_, fields, _) = Context::new(&view, None, now_ms, 0, "").run(find_all, &hashes);
+    let Outcome { mutation: fields, counts, .. } =
+        Context::new(&view, None, now_ms, 0, "").run(find_all, &hashes);
     let mut removals = delete_all(&expired);
     fields.iter().for_each(|fields| removals.append(fields));
     let mutation = removals.finish()?;
     let events = events::for_expiry(&mutation, &view, notify);
-    Some((mutation, events))
+    let counts = Counts { hits: 0, misses: 0, expired_keys: expired.len() as u32, ..counts };
+    Some(Prepared { mutation: Some(mutation), events, counts, ..Prepared::reply_only(Value::Null) })
 }
 
 /// Prepares a write command. `arguments[0]` is the command name, and the caller has checked the arity
@@ -96,10 +103,11 @@ pub fn prepare(command: &Command, arguments: &[Bytes], view: &View<'_>, stamp: &
         return Transaction::new(view, stamp).finish(|transaction| transaction.run(command, arguments));
     };
     let context = Context::new(view, None, stamp.time_ms, stamp.seed, command.name);
-    let (reply, mutation, _) = context.run(handler, arguments);
+    let Outcome { reply, mutation, counts, .. } = context.run(handler, arguments);
+    let counts = counts.for_command(command, mutation.is_some());
     let emitted = events::for_command((command, arguments), mutation.as_ref(), (view, None), stamp);
     let grows = mutation.is_some() && command.may_grow(arguments);
-    Prepared { reply, mutation, events: emitted, grows }.checked()
+    Prepared { reply, mutation, events: emitted, grows, counts }.checked()
 }
 
 /// Prepares `MULTI ... EXEC`. Every command, including reads, sees the effects of the previous ones, and the
@@ -164,6 +172,7 @@ pub(crate) struct Transaction<'a> {
     max_changed_bytes: usize,
     count: u64,
     scripts: u64,
+    counts: Counts,
     grows: bool,
     /// Whether the running script has the flag `allow-oom`.
     allows_oom: bool,
@@ -186,6 +195,7 @@ impl<'a> Transaction<'a> {
             max_changed_bytes: MAX_MUTATION_BYTES,
             count: 0,
             scripts: 0,
+            counts: Counts::default(),
             grows: false,
             allows_oom: false,
             report: None,
@@ -200,8 +210,8 @@ impl<'a> Transaction<'a> {
             Ok(reply) => {
                 let mut combined = MutationBuilder::new();
                 self.changes.iter().for_each(|change| combined.append(change));
-                Prepared { reply, mutation: combined.finish(), events: self.events, grows: self.grows }
-                    .checked()
+                let Transaction { events, grows, counts, .. } = self;
+                Prepared { reply, mutation: combined.finish(), events, grows, counts }.checked()
             }
         }
     }
@@ -268,7 +278,8 @@ impl<'a> Transaction<'a> {
         // Each command gets its own seed but the same time.
         let seed = self.stamp.seed.wrapping_add(self.count);
         let context = Context::new(self.view, Some(&self.pending), self.stamp.time_ms, seed, command.name);
-        let (reply, mutation, _) = context.run(handler, arguments);
+        let Outcome { reply, mutation, counts, .. } = context.run(handler, arguments);
+        self.counts += counts.for_command(command, mutation.is_some());
         let reply_bytes = self.reply_bytes + bytes_in(&reply);
         if reply_bytes > MAX_BYTES || reply == errors::REPLY_TOO_LARGE {
             return Err(errors::REPLY_TOO_LARGE);
@@ -306,6 +317,7 @@ impl<'a> Transaction<'a> {
         self.scripts += 1;
         let (before, event_count, grew) = (self.changes.len(), self.events.len(), self.grows);
         self.max_changed_bytes = self.changed_bytes.saturating_add(MAX_BYTES).min(MAX_MUTATION_BYTES);
+        let earlier_counts = std::mem::take(&mut self.counts);
         self.is_in_script = true;
         let reply = script::run(self, command, arguments);
         self.is_in_script = false;
@@ -313,13 +325,14 @@ impl<'a> Transaction<'a> {
         if reply.is_err() && self.changes.len() > before {
             self.changes.truncate(before);
             self.events.truncate(event_count);
-            self.grows = grew;
+            (self.grows, self.counts) = (grew, self.counts.lookups());
             self.pending = Pending::default();
             for (at, change) in self.changes.iter().enumerate() {
                 self.pending.record(at as u64, change);
             }
             self.changed_bytes = self.changes.iter().map(|change| change.0.len()).sum();
         }
+        self.counts += earlier_counts;
         let reply = reply.unwrap_or_else(|error| error);
         Ok(match self.report.take() {
             Some(report) => report.attach_to(reply),
@@ -356,8 +369,8 @@ pub fn prepare_merged_transaction(
 
 pub fn answer(command: &Command, arguments: &[Bytes], view: &View<'_>, seed: u64) -> Answer {
     let context = Context::new(view, None, view.now_ms, seed, command.name);
-    let (reply, _, expired) = context.run(handler_of(command), arguments);
-    Answer { reply, expired }
+    let Outcome { reply, expired, counts, .. } = context.run(handler_of(command), arguments);
+    Answer { reply, expired, counts: counts.lookups() }
 }
 
 /// For `WATCH`; 0 if the key is absent or expired.

@@ -31,21 +31,23 @@ impl ExpiredFields<'_> {
 
     /// Adds the removals that must precede `changes` to `removals`, and their keys to `keys`. A merged
     /// keyspace removes only the fields that are written again, since a peer may have extended the others.
+    /// Returns the number of removals.
     pub fn remove(
         &self,
         changes: Option<&Mutation>,
         merges: bool,
         removals: &mut MutationBuilder,
         keys: &mut Vec<Bytes>,
-    ) {
-        let Some(hashes) = &self.0 else { return };
+    ) -> u32 {
+        let Some(hashes) = &self.0 else { return 0 };
         let operations = || changes.iter().flat_map(|changes| changes.operations().flatten());
         let is_hidden =
             |(key, name): &(&[u8], &[u8])| hashes.get(*key).is_some_and(|hash| hash.is_hidden(name));
         let rewritten: BTreeSet<_> = operations().filter_map(written_field).filter(is_hidden).collect();
         rewritten.iter().for_each(|(key, name)| removals.push(&removal(key, name)));
+        let mut count = rewritten.len() as u32;
         if merges {
-            return;
+            return count;
         }
         let (max_bytes, max_if_busy) =
             (removals.len() + REMOVAL_BYTES, BUSY_REMOVALS + 2 * operations().count());
@@ -58,8 +60,10 @@ impl ExpiredFields<'_> {
                     break;
                 }
                 removals.push(&removal(key, name));
+                count += 1;
             }
         }
+        count
     }
 }
 

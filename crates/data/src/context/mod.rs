@@ -17,7 +17,7 @@ use crate::mutation::{MAX_STRING_BYTES, Mutation, MutationBuilder, Operation};
 use crate::number::Decimal;
 use crate::table::Position;
 use crate::view::{Found, FoundCollection, FoundString, Pending, View};
-use crate::{crdt, database, errors};
+use crate::{Counts, crdt, database, errors};
 
 /// An `Err` is the error reply and discards the changes.
 pub(crate) type Handler = fn(&mut Context<'_>, &[Bytes]) -> Result<Value, Value>;
@@ -56,6 +56,16 @@ pub(crate) struct Increment<'a> {
     pub is_new: bool,
 }
 
+/// The result of a command.
+pub(crate) struct Outcome {
+    pub reply: Value,
+    /// It first deletes the expired keys and fields.
+    pub mutation: Option<Mutation>,
+    /// The keys that have expired in whole or in part.
+    pub expired: Vec<Bytes>,
+    pub counts: Counts,
+}
+
 /// A running command's view of the data and its changes so far.
 ///
 /// A command does not see its own changes, so it must read before it writes. Expired keys and fields appear
@@ -78,6 +88,7 @@ pub(crate) struct Context<'a> {
     /// The mutation's dot, in a merged keyspace.
     dot: Option<Dot>,
     reply_bytes: Cell<usize>,
+    counts: Counts,
 }
 
 impl<'a> Context<'a> {
@@ -104,6 +115,7 @@ impl<'a> Context<'a> {
             expired_fields: ExpiredFields::default(),
             dot,
             reply_bytes,
+            counts: Counts::default(),
         }
     }
 
@@ -125,6 +137,14 @@ impl<'a> Context<'a> {
     }
 
     pub fn find(&mut self, key: &Bytes) -> Option<Found<'a>> {
+        let found = self.find_live(key);
+        self.counts.hits += u32::from(found.is_some());
+        self.counts.misses += u32::from(found.is_none());
+        found
+    }
+
+    #[inline]
+    fn find_live(&mut self, key: &Bytes) -> Option<Found<'a>> {
         let found = self.view.find(self.transaction, key)?;
         if found.expire_at_ms().is_some_and(|at_ms| self.has_passed(at_ms)) {
             self.expired.push(key.clone());
@@ -406,9 +426,17 @@ impl<'a> Context<'a> {
         self.change(&Operation::FlushDatabase { database });
     }
 
-    /// Returns the reply, the mutation (which first deletes the expired keys and fields) and the keys that
-    /// have expired in whole or in part.
-    pub fn run(mut self, handler: Handler, arguments: &[Bytes]) -> (Value, Option<Mutation>, Vec<Bytes>) {
+    /// A merged keyspace deletes an expired key only when it is recreated, and counts it then.
+    fn count_expired(&mut self) {
+        if self.expired.is_empty() || self.merges() {
+            return;
+        }
+        for found in self.expired.iter().filter_map(|key| self.view.find(self.transaction, key)) {
+            self.counts += found.expiry_counts(self.now_ms);
+        }
+    }
+
+    pub fn run(mut self, handler: Handler, arguments: &[Bytes]) -> Outcome {
         let mut result = handler(&mut self, arguments);
         if result.as_ref().is_ok_and(|reply| !self.has_room(0) || bytes_in(reply) > MAX_BYTES) {
             result = Err(errors::REPLY_TOO_LARGE);
@@ -418,13 +446,14 @@ impl<'a> Context<'a> {
         }
         self.expired.sort_unstable();
         self.expired.dedup();
+        self.count_expired();
         let mut combined = delete_all(&self.expired);
         let (reply, changes) = match result {
             Ok(reply) => (reply, self.changes.finish()),
             Err(error) => (error, None),
         };
         if !self.expired_fields.is_empty() {
-            self.expired_fields.remove(
+            self.counts.expired_fields += self.expired_fields.remove(
                 changes.as_ref(),
                 self.dot.is_some(),
                 &mut combined,
@@ -432,10 +461,10 @@ impl<'a> Context<'a> {
             );
         }
         if combined.is_empty() {
-            return (reply, changes, self.expired);
+            return Outcome { reply, mutation: changes, expired: self.expired, counts: self.counts };
         }
         changes.iter().for_each(|changes| combined.append(changes));
-        (reply, combined.finish(), self.expired)
+        Outcome { reply, mutation: combined.finish(), expired: self.expired, counts: self.counts }
     }
 }
 

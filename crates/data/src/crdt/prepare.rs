@@ -19,7 +19,7 @@ use crate::collection::{Field, Kind, block};
 use crate::context::REMOVAL_BYTES;
 use crate::events::{self, KeyspaceEvent, NotificationFilter};
 use crate::mutation::{FieldChange, Operation};
-use crate::{View, errors};
+use crate::{Counts, View, errors};
 
 /// Copying this much takes about half a second.
 const MAX_COPIED_BYTES: usize = 1 << 30;
@@ -30,12 +30,13 @@ pub struct Prepared {
     /// Empty if nothing changes.
     pub changes: Vec<Change>,
     pub events: Vec<KeyspaceEvent>,
+    pub counts: Counts,
 }
 
 impl Prepared {
     /// `prepared` must come from a [view of this table](crate::View::from_merged).
     pub fn new(prepared: crate::Prepared, table: &MergedTable, dot: Dot, now_ms: u64) -> Prepared {
-        let mut draft = Draft { now_ms, ..Draft::new(table, dot) };
+        let mut draft = Draft { now_ms, counts: prepared.counts, ..Draft::new(table, dot) };
         let mut operations = prepared.mutation.iter().flat_map(|mutation| mutation.operations()).peekable();
         while let Some(operation) = operations.next() {
             draft.is_last = operations.peek().is_none();
@@ -45,9 +46,14 @@ impl Prepared {
             }
         }
         if let Some(reply) = draft.refusal {
-            return Prepared { reply, changes: Vec::new(), events: Vec::new() };
+            return Prepared { reply, changes: Vec::new(), events: Vec::new(), counts: Counts::default() };
         }
-        Prepared { reply: prepared.reply, changes: draft.changes, events: prepared.events }
+        Prepared {
+            reply: prepared.reply,
+            changes: draft.changes,
+            events: prepared.events,
+            counts: draft.counts,
+        }
     }
 }
 
@@ -73,16 +79,17 @@ pub fn purge_changes(keys: &[Bytes], table: &MergedTable, dot: Dot) -> Vec<Chang
 }
 
 /// Removes some of the fields of these hashes that expired by the given times, and expiries that do not
-/// apply. Also returns the events.
+/// apply. The reply is null.
 pub fn purge_field_changes(
     hashes: &[(Bytes, u64)],
     table: &MergedTable,
     dot: Dot,
     filter: NotificationFilter,
-) -> (Vec<Change>, Vec<KeyspaceEvent>) {
+) -> Prepared {
     let (mut draft, mut purged, mut bytes) = (Draft::new(table, dot), Vec::new(), 0);
     for &(ref key, until_ms) in hashes {
         if draft.are_all_fields_expired(key, until_ms) && !table.holds_several_types(key) {
+            draft.count_expired(key, until_ms);
             draft.clear(key);
             purged.push((key, true));
             continue;
@@ -96,6 +103,7 @@ pub fn purge_field_changes(
             match table.field_deadline(key, name) {
                 Some(at_ms) if at_ms <= until_ms => {
                     draft.remove_element(key, Kind::Hash, name);
+                    draft.counts.expired_fields += 1;
                     has_removed = true;
                 }
                 Some(at_ms) => draft.put_field_expiry(key, name, Some(at_ms)),
@@ -104,7 +112,8 @@ pub fn purge_field_changes(
         }
         purged.extend(has_removed.then_some((key, false)));
     }
-    (draft.changes, events::expired_fields(&purged, filter))
+    let events = events::expired_fields(&purged, filter);
+    Prepared { reply: Value::Null, changes: draft.changes, events, counts: draft.counts }
 }
 
 /// Key, kind and name.
@@ -125,6 +134,7 @@ struct Draft<'a> {
     copied_bytes: usize,
     /// Whether this mutation has set the expiry of a field.
     sets_field_expiry: bool,
+    counts: Counts,
     changes: Vec<Change>,
 }
 
@@ -140,6 +150,7 @@ impl Draft<'_> {
             refusal: None,
             copied_bytes: 0,
             sets_field_expiry: false,
+            counts: Counts::default(),
             changes: Vec::new(),
         }
     }
@@ -149,6 +160,9 @@ impl Draft<'_> {
         let is_deletion = matches!(operation, Operation::Delete { .. });
         let recreated = operation.key().filter(|key| !is_deletion && self.expired.remove(*key));
         let is_whole = matches!(operation, Operation::Set { .. } | Operation::SetCollection { .. });
+        if let Some(key) = recreated {
+            self.count_expired(key, self.now_ms);
+        }
         // Operations that replace the whole key clear it themselves.
         if let Some(key) = recreated.filter(|_| !is_whole) {
             self.clear(key);
@@ -240,6 +254,11 @@ impl Draft<'_> {
                 keys.iter().for_each(|key| self.clear(key));
             }
         }
+    }
+
+    fn count_expired(&mut self, key: &[u8], now_ms: u64) {
+        let view = View::from_merged(self.table, self.dot, now_ms);
+        self.counts += view.find(None, key).map(|found| found.expiry_counts(now_ms)).unwrap_or_default();
     }
 
     /// Whether the key has expired and this mutation has not changed it yet.

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::Counts;
 use crate::entry::{Entry, ValueRef};
 use crate::view::collection::FoundCollection;
 use crate::view::overlay::Patch;
@@ -51,6 +52,16 @@ impl<'a> Found<'a> {
     /// The value at `now_ms`, without expired fields. `None` if the key or all its fields have expired.
     pub fn at(mut self, now_ms: u64) -> Option<Self> {
         (!self.is_expired(now_ms) && self.hide_expired_fields(now_ms)).then_some(self)
+    }
+
+    /// The counts for deleting this key because it has expired, or else because all its fields have.
+    pub(crate) fn expiry_counts(&self, now_ms: u64) -> Counts {
+        match self {
+            Found::Collection(hash) if !self.is_expired(now_ms) => {
+                Counts { expired_fields: hash.len() as u32, ..Counts::default() }
+            }
+            _ => Counts { expired_keys: 1, ..Counts::default() },
+        }
     }
 
     /// Ignores the expiry of fields.

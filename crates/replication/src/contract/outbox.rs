@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use consort_core::{Batch, Lost, NodeId, PartitionId, Time, Urgency, Write};
-use consort_data::Command;
+use consort_core::{Batch, CATALOGUE, Lost, NodeId, PartitionId, Time, Urgency, Write};
+use consort_data::{Command, Counts};
 use consort_raft as raft;
 use consort_raft::group::ReconfigurationRequest;
 
@@ -122,6 +122,8 @@ pub(crate) struct Outbox {
     /// The nodes that are short of memory, which replicas consult before they write.
     pub memory: MemoryPressure,
     pub headroom: Headroom,
+    /// The statistics since the worker last took them.
+    counts: Counts,
     pub answers: Vec<(Requester, Reply)>,
     /// The connections whose writes were proposed ([`Work::connection`]).
     pub writers: Vec<u64>,
@@ -162,6 +164,17 @@ struct DeferredMessage {
 }
 
 impl Outbox {
+    #[inline]
+    pub fn count(&mut self, partition: PartitionId, counts: Counts) {
+        if partition != CATALOGUE {
+            self.counts += counts;
+        }
+    }
+
+    pub fn take_counts(&mut self) -> Counts {
+        std::mem::take(&mut self.counts)
+    }
+
     pub fn new(locations: Arc<Placement>) -> Outbox {
         Outbox { locations, ..Outbox::default() }
     }

@@ -18,10 +18,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_core::{NodeId, Now, Time};
 use consort_data::crdt::{Change, VersionVector, purge_changes, purge_field_changes};
-use consort_data::events;
 use consort_data::table::ExpiryCursor;
+use consort_data::{Counts, events};
 
 use super::Replica;
+use crate::contract::outbox::Outbox;
 
 const EXPIRY_BATCH: usize = 512;
 /// The delay, per rank, before this replica deletes a key that another replica should have deleted.
@@ -91,7 +92,7 @@ impl Replica {
         (now.time + Duration::from_millis(wait_ms.clamp(5, 60_000))).max(self.expiry.scan_at)
     }
 
-    pub(super) fn expire_due(&mut self, now: Now) {
+    pub(super) fn expire_due(&mut self, now: Now, outbox: &mut Outbox) {
         let now_ms = self.now_ms(now).saturating_sub(MARGIN_MS);
         if self.expiry.is_ahead_of(now_ms) {
             // The clock was wrong and has gone back.
@@ -160,10 +161,11 @@ impl Replica {
             Change::Clear { key, .. } => Some(&key[..]),
             _ => None,
         });
+        let expired_keys = gone.clone().count() as u32;
         let mut notifications = events::expired(gone, filter);
-        let (field_changes, field_events) = purge_field_changes(&hashes, table, dot, filter);
-        changes.extend(field_changes);
-        notifications.extend(field_events);
+        let fields = purge_field_changes(&hashes, table, dot, filter);
+        changes.extend(fields.changes);
+        notifications.extend(fields.events);
         if !open.is_empty() {
             match &mut self.expiry.round {
                 Some(round) => {
@@ -186,6 +188,7 @@ impl Replica {
         }
         // A deletion is no larger than the data it deletes, so it needs no size limit.
         if let Ok(index) = causal.write(changes, usize::MAX, now) {
+            outbox.count(self.partition, Counts { expired_keys, ..fields.counts });
             self.replies.queue_notifications(index, notifications);
         }
     }

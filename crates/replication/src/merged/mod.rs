@@ -548,7 +548,7 @@ impl Replica {
         if self.tap.is_some() {
             self.finish_tap(now, outbox);
         }
-        self.expire_due(now);
+        self.expire_due(now, outbox);
         self.resume_parked(now, outbox);
         self.emit_effects(now, outbox);
         if self.resume_parked(now, outbox) {

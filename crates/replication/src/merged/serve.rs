@@ -342,7 +342,8 @@ impl Replica {
         let view = view.with_slots(self.replica_set.slots);
         let reply = match &work.call {
             Call::Command { command, arguments, .. } => {
-                let Answer { reply, .. } = consort_data::answer(command, arguments, &view, seed);
+                let Answer { reply, counts, .. } = consort_data::answer(command, arguments, &view, seed);
+                outbox.count(self.partition, counts);
                 if self.options.notification_filter.filter().has(NotificationFilter::MISSED) {
                     let missed = events::missed(command, arguments, &view);
                     outbox
@@ -467,6 +468,7 @@ impl Replica {
         let dot = causal.next_dot();
         let prepared = crdt::Prepared::new(prepared, causal.table(), dot, time_ms);
         if prepared.changes.is_empty() {
+            outbox.count(self.partition, prepared.counts.lookups());
             let minimum = self.barrier_for(&work.call);
             self.answer_at(minimum, prepared.reply, work, None, now, outbox);
             return None;
@@ -527,6 +529,7 @@ impl Replica {
         let dot = causal.next_dot();
         match causal.write(last, self.options.max_payload_bytes, now) {
             Ok(index) => {
+                outbox.count(self.partition, prepared.counts);
                 self.replies.queue_notifications(index, prepared.events);
                 self.answer_at(index, prepared.reply, work, Some(dot), now, outbox);
             }

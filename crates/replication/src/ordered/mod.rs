@@ -360,7 +360,7 @@ impl Replica {
 
     /// Ends a batch: collects Raft's effects, applies committed entries and answers requests.
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
-        self.expire_due(now);
+        self.expire_due(now, outbox);
         self.resume_cross_slot(now, outbox);
         // Applying may cause new proposals (parked requests, expired keys), hence the loop.
         loop {

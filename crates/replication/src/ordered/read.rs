@@ -28,7 +28,7 @@ use bytes::Bytes;
 use consort_core::histogram::{Histogram, RecentHistogram};
 use consort_core::{Now, PartitionId, Time, planted};
 use consort_data::events::NotificationFilter;
-use consort_data::{Answer, Prepared, View, events};
+use consort_data::{Answer, Counts, Prepared, View, events};
 use consort_raft::Raft;
 use consort_resp::Value;
 
@@ -483,6 +483,7 @@ impl Replica {
         if !answer.expired.is_empty() && level != Consistency::Eventual {
             return self.read(work.into_strong(), now, outbox);
         }
+        outbox.count(self.partition, answer.counts);
         outbox.answers.push((work.requester, Reply::Done(answer.reply)));
     }
 
@@ -646,6 +647,7 @@ impl Replica {
         let answer = self.answer(&work.call, self.clock_ms(now), now);
         if answer.expired.is_empty() {
             self.notify_key_misses(&work.call, self.clock_ms(now), outbox);
+            outbox.count(self.partition, answer.counts);
             return outbox.answers.push((work.requester, Reply::Done(answer.reply)));
         }
         // Only the leader may decide that a key has expired.
@@ -668,11 +670,13 @@ impl Replica {
         self.notify_key_misses(&work.call, clock_ms, outbox);
         let answer = self.answer(&work.call, clock_ms, now);
         if answer.expired.is_empty() {
+            outbox.count(self.partition, answer.counts);
             return self.confirm(work, answer.reply, 0, now, outbox);
         }
         if !self.may_delete() {
             let before = self.time_before_expiry(answer.expired.iter().map(|key| &key[..]));
             let answer = self.answer(&work.call, before, now);
+            outbox.count(self.partition, answer.counts);
             return self.confirm(work, answer.reply, 0, now, outbox);
         }
         if !self.is_serving() {
@@ -688,12 +692,10 @@ impl Replica {
         }
         // Writes that came after this read already treat the key as expired. Expired keys that none of them
         // covers are deleted now, after all of them.
+        outbox.count(self.partition, answer.counts);
         let reply = answer.reply;
         match self.remove_expired(&due, clock_ms) {
-            Some((mutation, events)) => {
-                let prepared = Prepared { reply, mutation: Some(mutation), events, grows: false };
-                self.propose(work, prepared, None, clock_ms, now, outbox);
-            }
+            Some(removal) => self.propose(work, Prepared { reply, ..removal }, None, clock_ms, now, outbox),
             None => self.confirm(work, reply, pending.unwrap_or(0), now, outbox),
         }
     }
@@ -723,7 +725,7 @@ impl Replica {
                 let fingerprints = fingerprints
                     .map(|fingerprint| Value::Bulk(Bytes::copy_from_slice(&fingerprint)))
                     .collect();
-                Answer { reply: Value::Array(fingerprints), expired: Vec::new() }
+                Answer { reply: Value::Array(fingerprints), expired: Vec::new(), counts: Counts::default() }
             }
             Call::Transaction { .. } | Call::Admin(_) => {
                 unreachable!("not a read")

@@ -170,6 +170,7 @@ impl Replica {
         if prepared.mutation.is_none() && token.is_none() {
             // Nothing changes, so nothing is logged, but the reply must be confirmed like a read.
             let min_index = if self.proposals.pending().is_empty() { 0 } else { self.raft.last_index() };
+            outbox.count(self.partition, prepared.counts);
             self.wake_blocked(&work, None, now, outbox);
             return self.confirm(work, prepared.reply, min_index, now, outbox);
         }
@@ -236,7 +237,7 @@ impl Replica {
     pub(super) fn propose(
         &mut self,
         work: Work,
-        Prepared { reply, mutation, events, .. }: Prepared,
+        Prepared { reply, mutation, events, counts, .. }: Prepared,
         token: Option<Bytes>,
         time_ms: u64,
         now: Now,
@@ -257,6 +258,7 @@ impl Replica {
         match self.raft.propose(bytes, now.time) {
             Ok(index) => {
                 outbox.writers.push(work.connection);
+                outbox.count(self.partition, counts);
                 if let Some(mutation) = &mutation {
                     self.record_proposed(index, mutation);
                 }
@@ -334,11 +336,7 @@ impl Replica {
     }
 
     /// Prepares the removal of expired keys and hash fields. `keys` must have no pending writes.
-    pub(super) fn remove_expired(
-        &self,
-        keys: &[Bytes],
-        clock_ms: u64,
-    ) -> Option<(Mutation, Vec<KeyspaceEvent>)> {
+    pub(super) fn remove_expired(&self, keys: &[Bytes], clock_ms: u64) -> Option<Prepared> {
         consort_data::remove_expired(
             keys,
             self.state.table(),
@@ -372,12 +370,14 @@ impl Replica {
     }
 
     /// Deletes expired keys and fields through the log, so that all replicas agree on when they disappear.
-    pub(super) fn expire_due(&mut self, now: Now) {
+    pub(super) fn expire_due(&mut self, now: Now, outbox: &mut Outbox) {
         const MAX_EXPIRY_BATCH: usize = 512;
         let clock_ms = self.clock_ms(now);
         if planted!(self.options.raft, Bug::ExpiryByFollower) && !self.raft.is_leader() {
             let expired = self.state.table().expired(now.wall_ms, MAX_EXPIRY_BATCH);
-            if let Some((mutation, _)) = self.remove_expired(&expired, now.wall_ms) {
+            if let Some(Prepared { mutation: Some(mutation), .. }) =
+                self.remove_expired(&expired, now.wall_ms)
+            {
                 self.state.apply(&mutation, None).expect("a locally built mutation is well formed");
             }
         }
@@ -388,8 +388,11 @@ impl Replica {
         }
         let mut expired = self.state.table().expired(clock_ms, MAX_EXPIRY_BATCH);
         expired.retain(|key| self.proposals.pending().position_of(key).is_none());
-        if let Some((mutation, events)) = self.remove_expired(&expired, clock_ms) {
-            self.propose_own(mutation, events, now);
+        if let Some(Prepared { mutation: Some(mutation), events, counts, .. }) =
+            self.remove_expired(&expired, clock_ms)
+            && self.propose_own(mutation, events, now).is_some()
+        {
+            outbox.count(self.partition, counts);
         }
     }
 }

@@ -1,13 +1,18 @@
-//! Read-only views of a shard, for status commands, metrics and the simulator's oracles.
+//! Views of a shard, for status commands, metrics and the simulator's oracles.
 
 use consort_core::{Lost, NodeId, PartitionId};
-use consort_data::Table;
+use consort_data::{Counts, Table};
 
 use super::Shard;
 use crate::merged::leaderless::hints::HintsStatus;
 use crate::ordered;
 
 impl Shard {
+    /// The statistics of the commands that the local replicas have run since the last call.
+    pub fn take_counts(&mut self) -> Counts {
+        self.outbox.take_counts()
+    }
+
     pub fn delays_writes(&self) -> bool {
         self.group_commit.delays_writes()
     }

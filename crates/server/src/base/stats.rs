@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use consort_core::histogram::{BUCKETS, Histogram, bucket_of};
+use consort_data::Counts;
 
 use crate::base::buckets::DurationBuckets;
 use crate::base::sync::Mutex;
@@ -74,6 +75,14 @@ pub struct Stats {
     pub splits: Counter,
     /// Keys that this node evicted as their leader.
     pub evicted_keys: Counter,
+    /// Lookups by the reads that this node's replicas answered.
+    pub keyspace_hits: Counter,
+    pub keyspace_misses: Counter,
+    /// Expired keys and hash fields whose deletion this node began.
+    pub expired_keys: Counter,
+    pub expired_subkeys: Counter,
+    /// Write commands that this node ran since the cluster's last backup (a gauge).
+    pub unsaved_writes: Counter,
     /// Writes that this node held as primary and its successor lacks.
     pub lost_writes: Counter,
     /// Full synchronizations started for Redis replicas (`PSYNC`).
@@ -141,6 +150,20 @@ impl Stats {
         std::array::from_fn(|bucket| self.latencies[usize::from(is_write)].0[bucket].get())
     }
 
+    pub fn add_counts(&self, counts: Counts) {
+        for (counter, count) in [
+            (&self.keyspace_hits, counts.hits),
+            (&self.keyspace_misses, counts.misses),
+            (&self.expired_keys, counts.expired_keys),
+            (&self.expired_subkeys, counts.expired_fields),
+            (&self.unsaved_writes, counts.writes),
+        ] {
+            if count > 0 {
+                counter.add(count.into());
+            }
+        }
+    }
+
     /// Counts an error reply by its prefix (`ERR`, `WRONGTYPE`, ...).
     pub fn error(&self, text: &str) {
         let prefix = text.split(' ').next().unwrap_or_default();
@@ -201,6 +224,10 @@ impl Stats {
             &self.output_buffer_disconnections,
             &self.protocol_errors,
             &self.evicted_keys,
+            &self.keyspace_hits,
+            &self.keyspace_misses,
+            &self.expired_keys,
+            &self.expired_subkeys,
             &self.commands,
             &self.client_bytes_in,
             &self.client_bytes_out,

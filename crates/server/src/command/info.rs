@@ -194,7 +194,7 @@ fn persistence(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let full = context.stats.full_logs.get() != 0;
     lines.add("loading", 0);
     lines.add("async_loading", 0);
-    lines.add("rdb_changes_since_last_save", 0);
+    lines.add("rdb_changes_since_last_save", context.stats.unsaved_writes.get());
     lines.add("rdb_bgsave_in_progress", u8::from(save.running_since.is_some()));
     lines.add("rdb_last_save_time", last.time_ms / 1000);
     lines.add("rdb_last_bgsave_status", if last.has_failed { "err" } else { "ok" });
@@ -226,7 +226,11 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("rejected_connections", stats.connections_rejected.get());
     lines.add("client_output_buffer_limit_disconnections", stats.output_buffer_disconnections.get());
     lines.add("total_error_replies", stats.errors().values().sum::<u64>());
+    lines.add("expired_keys", stats.expired_keys.get());
+    lines.add("expired_subkeys", stats.expired_subkeys.get());
     lines.add("evicted_keys", stats.evicted_keys.get());
+    lines.add("keyspace_hits", stats.keyspace_hits.get());
+    lines.add("keyspace_misses", stats.keyspace_misses.get());
     lines.add("pubsub_channels", context.channels.names(ChannelKind::Channels).len());
     lines.add("pubsub_patterns", context.channels.names(ChannelKind::Patterns).len());
     lines.add("oom_refusals", stats.errors().get("OOM").copied().unwrap_or(0));

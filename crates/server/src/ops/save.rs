@@ -69,5 +69,6 @@ async fn record(worker: &Worker, saved_ms: Option<u64>) {
         tracing::warn!(reason, "cannot record the backup's outcome; only this node reports it");
     }
     let context = &worker.node.context;
+    context.saves.on_backup(saved_ms.unwrap_or(0), &context.stats);
     context.saves.end(saved_ms, &context.cluster.state());
 }

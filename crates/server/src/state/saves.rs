@@ -8,6 +8,7 @@ use consort_replication::catalogue::LastBackup;
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::base::stats::Stats;
 use crate::base::sync::Mutex;
 use crate::config::Config;
 use crate::state::cluster_view::ClusterState;
@@ -45,6 +46,8 @@ pub struct Local {
     saved_ms: u64,
     /// The time of the cluster's last backup when a save failed. A later backup supersedes the failure.
     failed_after_ms: Option<u64>,
+    /// The time of the latest backup that [`Saves::on_backup`] has seen.
+    seen_ms: u64,
 }
 
 impl Saves {
@@ -67,6 +70,15 @@ impl Saves {
         local.last_duration = local.running_since.take().map(|since| since.elapsed());
         local.saved_ms = saved_ms.unwrap_or(local.saved_ms);
         local.failed_after_ms = saved_ms.is_none().then_some(last_ms);
+    }
+
+    /// Restarts the count of unsaved writes if the backup of this time is new.
+    pub fn on_backup(&self, time_ms: u64, stats: &Stats) {
+        let mut local = self.local.lock();
+        if time_ms > local.seen_ms {
+            local.seen_ms = time_ms;
+            stats.unsaved_writes.set(0);
+        }
     }
 
     pub fn local(&self) -> Local {

@@ -121,6 +121,7 @@ impl Shared {
         };
         self.context.follow_users(catalogue);
         self.context.traffic.follow(catalogue.keyspaces.keys());
+        self.context.saves.on_backup(catalogue.last_backup.time_ms, &self.context.stats);
         self.context.functions.follow(&catalogue.libraries);
         self.context
             .notification_filter

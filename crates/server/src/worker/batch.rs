@@ -126,6 +126,7 @@ impl Worker {
                 }
             }
             state.shard.finish(now, &mut state.outputs);
+            self.node.context.stats.add_counts(state.shard.take_counts());
             state.dirty = true;
             self.dispatch_outputs(state);
             state.inputs.extend(state.written.take().map(|number| Input::Written { number }));

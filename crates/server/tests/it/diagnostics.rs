@@ -1,9 +1,9 @@
-//! `INFO commandstats`, `SLOWLOG` and `LATENCY`.
+//! `INFO commandstats`, `INFO stats`, `SLOWLOG` and `LATENCY`.
 
 use consort_resp::Value;
 
 use crate::support::client::{bulk, elements, field, is_error, text_of};
-use crate::support::{Client, Cluster};
+use crate::support::{Client, Cluster, eventually};
 
 /// The calls, rejected calls and failed calls of a command.
 fn counts(client: &mut Client, command: &str) -> Vec<u64> {
@@ -11,6 +11,63 @@ fn counts(client: &mut Client, command: &str) -> Vec<u64> {
     let row = info.lines().find_map(|line| line.strip_prefix(&name)).unwrap_or_default();
     let fields = row.split(',').filter_map(|field| field.split_once('='));
     fields.filter(|(name, _)| name.ends_with("calls")).map(|(_, count)| count.parse().unwrap()).collect()
+}
+
+/// The sums of these `INFO` fields over all nodes.
+fn totals<const N: usize>(cluster: &Cluster, names: [&str; N]) -> [u64; N] {
+    let infos: Vec<String> =
+        (0..cluster.nodes.len()).map(|node| text_of(&cluster.client(node).call("INFO"))).collect();
+    let value = |info: &String, name: &str| -> u64 {
+        let text = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        text.expect(name).parse().unwrap()
+    };
+    names.map(|name| infos.iter().map(|info| value(info, name)).sum())
+}
+
+#[test]
+fn lookups_and_expiries_count_once_in_every_strategy() {
+    const NAMES: [&str; 4] = ["keyspace_hits", "keyspace_misses", "expired_keys", "expired_subkeys"];
+    let cluster = Cluster::start(3, "partitions = 1");
+    let mut client = cluster.client(0);
+    let strategies = ["raft", "primary-replica", "multi-primary", "leaderless"];
+    for strategy in strategies {
+        let options = if strategy == "primary-replica" { " ACK sync" } else { "" };
+        client.call_until_ok(&format!("KEYSPACE CREATE {strategy}: STRATEGY {strategy}{options}"));
+        client.call_until_ok(&format!("SET {strategy}:{{a}} 1"));
+    }
+    let reset = || (0..3).for_each(|node| cluster.client(node).call_until_ok("CONFIG RESETSTAT"));
+    reset();
+    let [unsaved] = totals(&cluster, ["rdb_changes_since_last_save"]);
+    for strategy in strategies {
+        let commands = [
+            "GET @",
+            "MGET @ @none @nothing",
+            "INCR @",
+            "DEL @none",
+            "MULTI",
+            "EXISTS @",
+            "EXEC",
+            "EVAL return(redis.call('get',KEYS[1])) 1 @none",
+            "SET @brief v PX 50",
+            "HSETEX @part PX 50 FIELDS 2 f v g v",
+            "HSET @part kept v",
+            "HSETEX @whole PX 50 FIELDS 3 f v g v h v",
+        ];
+        for command in commands.map(|command| command.replace('@', &format!("{strategy}:{{a}}"))) {
+            let reply = client.call(&command);
+            assert!(!reply.is_error(), "{command}: {reply:?}");
+        }
+    }
+    eventually("the expiries", || (totals(&cluster, NAMES) == [12, 12, 4, 20]).then_some(()));
+    assert_eq!(totals(&cluster, ["rdb_changes_since_last_save"]), [unsaved + 20]);
+    reset();
+    assert_eq!(totals(&cluster, NAMES), [0; 4]);
+
+    // A merged keyspace still holds the expired key when it is written again.
+    client.call_until_ok("SET multi-primary:k v PX 1");
+    eventually("the expiry", || (client.call("GET multi-primary:k") == Value::Null).then_some(()));
+    client.call_until_ok("SET multi-primary:k v EX 1000");
+    assert_eq!(totals(&cluster, ["expired_keys"]), [1]);
 }
 
 #[test]
@@ -91,5 +148,72 @@ fn commands_of_scripts_reach_the_clients_node() {
         client.call_args(&[b"EVAL", b"redis.call('publish', 'c', 'm') return redis.call('incr', 'a')", b"0"]);
         assert_eq!(elements(&client.call("EXEC"))[1..], [Value::OK, Value::Integer(2)]);
         assert_eq!([counts(&mut client, "set"), counts(&mut client, "incr")], [[2, 0, 0], [2, 0, 1]]);
+    }
+}
+
+mod operations {
+    use std::io::{Read, Write};
+    use std::net::TcpStream;
+    use std::process::{Child, Command, Stdio};
+
+    use crate::support::process::free_ports;
+    use crate::support::{Cluster, eventually};
+
+    struct Exporter(Child);
+
+    impl Drop for Exporter {
+        fn drop(&mut self) {
+            let _ = self.0.kill();
+            let _ = self.0.wait();
+        }
+    }
+
+    fn scrape(port: u16) -> Option<String> {
+        let (mut stream, mut page) = (TcpStream::connect(("127.0.0.1", port)).ok()?, String::new());
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").ok()?;
+        stream.read_to_string(&mut page).ok()?;
+        Some(page)
+    }
+
+    #[test]
+    #[ignore = "long: ./test operations"]
+    fn redis_exporter_shows_commands_and_lookups() {
+        let (cluster, port) = (Cluster::start(1, "partitions = 1"), free_ports(1)[0]);
+        let mut client = cluster.client(0);
+        client.call_until_ok("CONFIG SET slowlog-log-slower-than 0");
+        for command in ["CONFIG RESETSTAT", "SET a 1", "GET a", "GET a", "GET b", "LPUSH a x"] {
+            client.call(command);
+        }
+        let spawned = Command::new("prometheus-redis-exporter")
+            .args(["-redis.addr", &format!("redis://127.0.0.1:{}", cluster.nodes[0].port)])
+            .args(["-web.listen-address", &format!("127.0.0.1:{port}")])
+            .stderr(Stdio::null())
+            .spawn();
+        let _exporter = match spawned {
+            Ok(process) => Exporter(process),
+            Err(error) => {
+                let is_required =
+                    std::env::var_os("CONSORT_REQUIRE_CLIENTS").is_some_and(|value| !value.is_empty());
+                assert!(!is_required, "prometheus-redis-exporter: {error}");
+                return eprintln!("skipped: prometheus-redis-exporter: {error}");
+            }
+        };
+        let page = eventually("the exporter", || scrape(port));
+        for expected in [
+            "redis_up 1",
+            r#"redis_commands_total{cmd="get"} 3"#,
+            r#"redis_commands_total{cmd="set"} 1"#,
+            r#"redis_commands_failed_calls_total{cmd="lpush"} 1"#,
+            r#"redis_latency_percentiles_usec_count{cmd="get"} 3"#,
+            r#"redis_errors_total{err="WRONGTYPE"} 1"#,
+            "redis_keyspace_hits_total 2",
+            "redis_keyspace_misses_total 1",
+            "redis_expired_keys_total 0",
+            "redis_evicted_keys_total 0",
+        ] {
+            assert!(page.lines().any(|line| line == expected), "{expected} is missing from\n{page}");
+        }
+        let slow = page.lines().find_map(|line| line.strip_prefix("redis_slowlog_length "));
+        assert!(slow.is_some_and(|length| length != "0"), "{page}");
     }
 }

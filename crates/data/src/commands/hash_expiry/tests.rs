@@ -128,7 +128,7 @@ impl Store {
         if let Some(table) = &self.merged {
             let due: Vec<_> =
                 table.expired_after(None, self.now_ms).map(|(_, key)| (key, self.now_ms)).collect();
-            let (changes, events) = purge_field_changes(&due, table, self.dot(), notify);
+            let crdt::Prepared { changes, events, .. } = purge_field_changes(&due, table, self.dot(), notify);
             assert_eq!(changes.is_empty(), due.is_empty());
             self.events.extend(events);
             self.merge(changes);
@@ -137,9 +137,9 @@ impl Store {
         let due = self.table.expired(self.now_ms, 512);
         let removal = remove_expired(&due, &self.table, self.now_ms, notify);
         assert_eq!(removal.is_none(), due.is_empty());
-        let Some((mutation, events)) = removal else { return false };
+        let Some(crate::Prepared { mutation, events, .. }) = removal else { return false };
         self.events.extend(events);
-        self.propose(Some(mutation));
+        self.propose(mutation);
         self.apply_all_but(0);
         true
     }

@@ -591,7 +591,10 @@ fn read_reports_expired_keys() {
     assert_eq!(answered.expired, ["a"]);
     let removal =
         crate::remove_expired(&answered.expired, &store.table, store.view().now_ms, Default::default());
-    store.table.apply(&removal.expect("a mutation").0).expect("well formed");
+    store
+        .table
+        .apply(&removal.and_then(|removal| removal.mutation).expect("a mutation"))
+        .expect("well formed");
     assert_eq!(store.table.len(), 2);
     assert!(answer(command_spec(&arguments), &arguments, &store.view(), 0).expired.is_empty());
 }
