@@ -1,5 +1,6 @@
 //! A small RESP client: one connection, one request at a time, each with a timeout.
 
+use std::ffi::OsString;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -19,10 +20,15 @@ pub struct Login {
     /// The password, if the cluster requires one
     #[arg(long, global = true, env = "CONSORT_PASSWORD", hide_env_values = true, value_name = "PASSWORD")]
     pub password: Option<String>,
+    /// A file that holds the password
+    #[arg(long, global = true, env = "CONSORT_PASSWORD_FILE", value_name = "FILE")]
+    pub password_file: Option<OsString>,
 }
 
 /// Connects to the node that `--addr` names, or to a default one. Also returns its address.
 pub async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, Connection), String> {
+    // A problem with the password file is not a problem of each address.
+    crate::password::candidates(login)?;
     let addresses: Vec<&str> = requested.map_or(DEFAULT_ADDRESSES.to_vec(), |address| vec![address]);
     let mut failures = Vec::new();
     for address in addresses {
@@ -51,6 +57,7 @@ impl Connection {
                 redact::value(address)
             ));
         }
+        let passwords = crate::password::candidates(login)?;
         let connecting = tokio::time::timeout(timeout, TcpStream::connect(address));
         let stream = match connecting.await {
             Ok(Ok(stream)) => stream,
@@ -61,15 +68,19 @@ impl Connection {
         let (decoder, buffer) = (ValueDecoder::new(Limits::default()), BytesMut::new());
         let mut connection = Connection { stream, decoder, buffer };
         let user = login.user.as_deref();
-        let password = login.password.as_deref().filter(|password| user.is_some() || !password.is_empty());
-        let hello: Vec<&str> = match (user, password) {
-            (None, None) => vec!["HELLO", "3"],
-            _ => vec!["HELLO", "3", "AUTH", user.unwrap_or("default"), password.unwrap_or_default()],
-        };
-        match connection.request(&hello, timeout).await? {
-            Value::Error(text) => Err(format!("{address} replied: {text}")),
-            _ => Ok(connection),
+        let mut refusal = String::new();
+        // During a rotation, a node may know only one of the file's two passwords.
+        for password in &passwords {
+            let hello: Vec<&str> = match (user, password.as_str()) {
+                (None, "") => vec!["HELLO", "3"],
+                _ => vec!["HELLO", "3", "AUTH", user.unwrap_or("default"), password],
+            };
+            match connection.request(&hello, timeout).await? {
+                Value::Error(text) => refusal = format!("{address} replied: {text}"),
+                _ => return Ok(connection),
+            }
         }
+        Err(refusal)
     }
 
     /// An error reply is `Ok`. After an `Err` the connection must not be used again.

@@ -3,5 +3,6 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 pub mod connection;
+mod password;
 pub mod status;
 pub mod terminal;

@@ -30,6 +30,8 @@ pub struct Status {
     /// catalogue.
     pub moves: Option<Vec<Move>>,
     pub counters: BTreeMap<String, u64>,
+    /// Weaknesses of the node's setup, such as a port without authentication.
+    pub warnings: Vec<String>,
 }
 
 /// Statistics of a keyspace, over the groups that one node leads.
@@ -149,6 +151,7 @@ impl Status {
                 Some(0) => None,
                 _ => Some(field(reply, "moves").map_or(Some(Vec::new()), |moves| list(moves, Move::parse))?),
             },
+            warnings: field(reply, "warnings").map_or(Some(Vec::new()), |warnings| list(warnings, text))?,
             counters: counters
                 .iter()
                 .filter_map(|(name, value)| Some((text(name)?, number(value)?)))

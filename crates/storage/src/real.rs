@@ -5,7 +5,7 @@
 
 use std::ops::Deref;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, SyncSender};
 use std::sync::{Arc, OnceLock};
@@ -72,9 +72,10 @@ pub struct FolderLock {
 }
 
 impl FolderLock {
-    /// Creates the folder if necessary. Fails with `ErrorKind::WouldBlock` if another process holds the lock.
+    /// Creates the folder, with mode 0700, if necessary. Fails with `ErrorKind::WouldBlock` if another
+    /// process holds the lock.
     pub fn acquire(folder: &Path) -> io::Result<FolderLock> {
-        create_folder(folder)?;
+        create_folder(folder, 0o700)?;
         let path = folder.join(LOCK);
         let lock = fs::OpenOptions::new().create(true).truncate(false).write(true).open(&path)?;
         lock_exclusively(&lock).map_err(|error| {
@@ -98,7 +99,7 @@ impl RealDisk {
 }
 
 /// Creates a folder durably, by syncing the parent of each new level.
-fn create_folder(folder: &Path) -> io::Result<()> {
+fn create_folder(folder: &Path, mode: u32) -> io::Result<()> {
     if folder.is_dir() {
         return Ok(());
     }
@@ -106,8 +107,8 @@ fn create_folder(folder: &Path) -> io::Result<()> {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     };
-    create_folder(parent)?;
-    match fs::create_dir(folder) {
+    create_folder(parent, 0o777)?;
+    match fs::DirBuilder::new().mode(mode).create(folder) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }

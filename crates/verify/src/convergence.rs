@@ -174,6 +174,7 @@ mod tests {
                 replica: Some(replica),
             };
             Status {
+                warnings: Vec::new(),
                 version: String::new(),
                 cluster: String::new(),
                 node: format!("n{node}"),

@@ -76,6 +76,7 @@ mod tests {
             alive: true,
         };
         Status {
+            warnings: Vec::new(),
             version: String::new(),
             cluster: String::new(),
             node: format!("n{id}"),

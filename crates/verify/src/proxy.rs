@@ -36,14 +36,15 @@ pub struct LinkFault {
     pub mix_one_of: u64,
 }
 
+/// Follows the length of a handshake frame in every release. These frames pass through unchanged.
+const HANDSHAKE_MAGIC: &[u8; 8] = b"consort\0";
+
 /// Reassembles the messages of one direction of a connection from chunks.
 #[derive(Debug, Default)]
 struct MessageMixer {
     header_bytes: usize,
     /// The bytes of an incomplete frame.
     rest: Vec<u8>,
-    /// The number of handshake frames still expected. They pass through unchanged.
-    handshake_frames: u8,
     /// A message held back until the next one has passed.
     late: Option<Vec<u8>>,
 }
@@ -55,15 +56,16 @@ impl MessageMixer {
         self.rest.extend_from_slice(chunk);
         let mut out = Vec::with_capacity(chunk.len());
         loop {
-            let header = if self.handshake_frames > 0 { 4 } else { self.header_bytes };
-            let Some(length) = self.rest.first_chunk::<4>() else { return out };
+            let Some((length, rest)) = self.rest.split_first_chunk::<4>() else { return out };
+            let Some(magic) = rest.first_chunk::<8>() else { return out };
+            let is_handshake = magic == HANDSHAKE_MAGIC;
+            let header = if is_handshake { 4 } else { self.header_bytes };
             let length = header + u32::from_le_bytes(*length) as usize;
             if self.rest.len() < length {
                 return out;
             }
             let message: Vec<u8> = self.rest.drain(..length).collect();
-            if self.handshake_frames > 0 {
-                self.handshake_frames -= 1;
+            if is_handshake {
                 out.extend(message);
                 continue;
             }
@@ -256,12 +258,9 @@ async fn serve(shared: Arc<Shared>, backend: Backend, mut stream: TcpStream) {
     let mut drops = shared.drops.subscribe();
     let (from_dialer, to_dialer) = stream.into_split();
     let (from_node, to_node) = other.into_split();
-    // Only the dialer sends messages, after its two handshake frames.
-    let messages = (pair.0 != "?").then(|| MessageMixer {
-        header_bytes: shared.framing.header_bytes,
-        handshake_frames: 2,
-        ..MessageMixer::default()
-    });
+    // Only the dialer sends messages.
+    let messages = (pair.0 != "?")
+        .then(|| MessageMixer { header_bytes: shared.framing.header_bytes, ..MessageMixer::default() });
     let forward = relay(shared.clone(), pair.clone(), from_dialer, to_node, first, messages);
     let backward = relay(shared.clone(), back, from_node, to_dialer, Vec::new(), None);
     let dropped = async {
@@ -381,7 +380,7 @@ mod tests {
     #[test]
     fn message_faults_skip_the_handshake() {
         let header = 12;
-        let mut sent = [frame(4, b"hello"), frame(4, b"")].concat();
+        let mut sent = [frame(4, b"consort\0hello"), frame(4, HANDSHAKE_MAGIC)].concat();
         let messages: Vec<Vec<u8>> =
             [&b"a"[..], b"", b"ccc", b"d", b"e"].map(|body| frame(header, body)).to_vec();
         sent.extend(messages.concat());
@@ -394,16 +393,16 @@ mod tests {
                 None,
             ]
             .into_iter();
-            let mut mixer =
-                MessageMixer { header_bytes: header, handshake_frames: 2, ..MessageMixer::default() };
+            let mut mixer = MessageMixer { header_bytes: header, ..MessageMixer::default() };
             let out: Vec<u8> = sent
                 .chunks(step)
                 .flat_map(|chunk| mixer.process(chunk, || faults.next().flatten()))
                 .collect();
             let [a, late, twice, _, last] = messages.as_slice() else { panic!("five") };
-            let expected = [&frame(4, b"hello"), &frame(4, b""), a, twice, twice, late, last]
-                .map(Vec::as_slice)
-                .concat();
+            let expected =
+                [&frame(4, b"consort\0hello"), &frame(4, HANDSHAKE_MAGIC), a, twice, twice, late, last]
+                    .map(Vec::as_slice)
+                    .concat();
             assert_eq!(out, expected, "in chunks of {step}");
         }
     }

@@ -130,6 +130,8 @@ struct Report {
     /// Set while a cluster that was founded small has one partition.
     growth: Option<Growth>,
     alarms: Vec<String>,
+    /// Unlike alarms, these do not change the exit code.
+    warnings: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -258,7 +260,12 @@ impl Report {
             }
         }
         alarms.extend(clocks::alarms(nodes.values().filter_map(|node| node.status.as_ref())));
+        let warnings = nodes.iter().flat_map(|(name, node)| {
+            let warnings = node.status.iter().flat_map(|status| &status.warnings);
+            warnings.map(move |warning| format!("node {name}: {warning}"))
+        });
         Report {
+            warnings: warnings.collect(),
             cluster: seed.cluster.clone(),
             asked: asked.to_string(),
             nodes,
@@ -302,6 +309,7 @@ impl Report {
         }) {
             lines.push("an upgrade is not finalized; see NODE UPGRADE STATUS".into());
         }
+        lines.extend(self.warnings.iter().map(|warning| format!("WARNING: {warning}")));
         match self.alarms.as_slice() {
             [] => lines.push("no alarms".into()),
             alarms => lines.extend(alarms.iter().map(|alarm| format!("ALARM: {alarm}"))),

@@ -29,6 +29,7 @@ fn status(number: u64, leader: Option<u64>, replica: Replica) -> Status {
         alive: true,
     };
     Status {
+        warnings: Vec::new(),
         version: "1".into(),
         cluster: "c".into(),
         node: format!("n{number}"),

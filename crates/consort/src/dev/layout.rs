@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use consort_client::connection::Login;
 use consort_server::FolderLock;
-use consort_server::config::{Sources, load};
+use consort_server::config::{Secret, Sources, load};
 use serde::Serialize;
 
 use super::watch::Watch;
@@ -42,7 +42,7 @@ pub struct Layout {
     pub program: PathBuf,
     pub control_port: u16,
     /// The password that clients need, including `consort dev` itself.
-    pub password: Option<String>,
+    pub password: Secret,
     folder: PathBuf,
     _lock: FolderLock,
 }
@@ -103,7 +103,7 @@ impl Layout {
             (1..=count).map(|number| node(number, base_port, &folder, &program)).collect();
         let control_port = base_port + 2000;
         check_ports(&nodes, control_port)?;
-        let mut password = None;
+        let mut password = Secret::default();
         for node in &nodes {
             let text = configuration(node, &nodes, control_port, settings)?;
             // Report an invalid --set once here, instead of in every node's log.
@@ -120,7 +120,9 @@ impl Layout {
     }
 
     pub fn login(&self) -> Login {
-        Login { user: None, password: self.password.clone() }
+        let password_file = self.password.file().map(Into::into);
+        let password = self.password.current().filter(|_| password_file.is_none());
+        Login { password, password_file, ..Login::default() }
     }
 
     pub fn introduction(&self) -> Vec<String> {

@@ -16,7 +16,6 @@ use crate::base::aliases::map;
 use crate::base::clock::monotonic_ms;
 use crate::command::{self, Action, REDIS_VERSION};
 use crate::state::Context;
-use crate::state::acl::hash_password;
 use crate::state::diagnostics::CommandId;
 use crate::state::pubsub::{ChannelKind, Channels, Subscriber, Subscriptions};
 use crate::state::sentinel;
@@ -41,7 +40,7 @@ pub async fn serve(context: Context, mut stream: TcpStream, session: Session) {
     let (client, channels) = (session.client.clone(), Arc::<Channels>::default());
     let mut switches = context.announcer.subscribe();
     let mut connection = Connection {
-        is_authenticated: context.config.sentinel.password.is_none(),
+        is_authenticated: !context.config.sentinel.password.is_set(),
         is_closing: false,
         subscriptions: Subscriptions::new(channels.clone(), Subscriber { worker: 0, client: client.clone() }),
         channels,
@@ -152,8 +151,8 @@ impl Connection {
 
     /// An open port accepts any password, because some libraries send it the master's.
     fn authenticate(&mut self, password: &[u8]) -> Result<(), Value> {
-        let expected = self.context.config.sentinel.password.as_ref();
-        if expected.is_some_and(|expected| hash_password(expected.as_bytes()) != hash_password(password)) {
+        let expected = &self.context.config.sentinel.password;
+        if expected.is_set() && !expected.matches(password) {
             return Err(Value::error("WRONGPASS invalid username-password pair or user is disabled."));
         }
         self.is_authenticated = true;

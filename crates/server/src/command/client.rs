@@ -218,10 +218,7 @@ fn session(call: &mut Call<'_>) -> Action {
     match words {
         [word] if word.eq_ignore_ascii_case(b"token") => Action::SessionToken,
         [word, token] if word.eq_ignore_ascii_case(b"resume") => {
-            let Some(token) = crate::ops::session_token::parse(
-                token,
-                &crate::ops::session_token::key(&call.context.config),
-            ) else {
+            let Some(token) = crate::ops::session_token::verify(token, &call.context.config) else {
                 return error("ERR not a CLIENT SESSION TOKEN of this cluster").into();
             };
             // Accepted even if this node lags: commands on keys are then refused until it has caught up.

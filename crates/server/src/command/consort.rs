@@ -255,6 +255,7 @@ fn ids(ids: &[NodeId]) -> Value {
 fn status(call: &mut Call<'_>) -> Action {
     let (context, state) = (call.context, call.context.cluster.state());
     let partitions = (0..state.placement.partitions.len() as u32).map(PartitionId);
+    let warnings = crate::state::security::warnings(context, context.users.is_open());
     map([
         ("version", bulk(env!("CARGO_PKG_VERSION"))),
         ("cluster", bulk(context.config.cluster.as_str())),
@@ -273,6 +274,7 @@ fn status(call: &mut Call<'_>) -> Action {
             Value::Array(crate::state::replication_lag::reports(&state).iter().map(keyspace_entry).collect()),
         ),
         ("counters", counters(context, &state)),
+        ("warnings", Value::Array(warnings.into_iter().map(bulk).collect())),
     ])
     .into()
 }

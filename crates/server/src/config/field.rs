@@ -144,9 +144,18 @@ pub const FIELDS: &[Field] = &[
              node accepts the passwords of the other members, and is open only if the cluster has none. \
              Removing the setting does not open the cluster.",
         accepts: "a string, empty for none",
-        set: |draft, text| put(&mut draft.config.password, secret(text)?),
-        get: |config| quoted(config.password.as_deref().unwrap_or_default()),
+        set: |draft, text| put(&mut draft.config.password.text, secret(text)?),
+        get: |config| quoted(config.password.text.as_deref().unwrap_or_default()),
         secret: true,
+    },
+    Field {
+        path: "password_file",
+        about: "A file that holds `password`. A second line is also accepted, for a rotation. The node applies \
+             changes of the file within a second.",
+        accepts: "a path, empty for none",
+        set: |draft, text| put(&mut draft.config.password.file, secret(text)?.map(PathBuf::from)),
+        get: |config| quoted(&config.password.file().map(|path| path.to_string_lossy()).unwrap_or_default()),
+        secret: false,
     },
     Field {
         path: "redirect",
@@ -217,9 +226,38 @@ pub const FIELDS: &[Field] = &[
         about: "The shared secret with which nodes authenticate each other. It must be the same on all nodes. \
              If empty, any connection to the peer port is trusted.",
         accepts: "a string, empty for none",
-        set: |draft, text| put(&mut draft.config.peer_secret, secret(text)?),
-        get: |config| quoted(config.peer_secret.as_deref().unwrap_or_default()),
+        set: |draft, text| put(&mut draft.config.peer_secret.text, secret(text)?),
+        get: |config| quoted(config.peer_secret.text.as_deref().unwrap_or_default()),
         secret: true,
+    },
+    Field {
+        path: "peer_secret_file",
+        about: "A file that holds `peer_secret`, read like `password_file`.",
+        accepts: "a path, empty for none",
+        set: |draft, text| put(&mut draft.config.peer_secret.file, secret(text)?.map(PathBuf::from)),
+        get: |config| {
+            quoted(&config.peer_secret.file().map(|path| path.to_string_lossy()).unwrap_or_default())
+        },
+        secret: false,
+    },
+    Field {
+        path: "admin_password",
+        about: "The password of the HTTP port at `admin.listen`, sent by Basic authentication with any user \
+             name or as a bearer token. The probes under /health/ need none.",
+        accepts: "a string, empty for none",
+        set: |draft, text| put(&mut draft.config.admin_password.text, secret(text)?),
+        get: |config| quoted(config.admin_password.text.as_deref().unwrap_or_default()),
+        secret: true,
+    },
+    Field {
+        path: "admin_password_file",
+        about: "A file that holds `admin_password`, read like `password_file`.",
+        accepts: "a path, empty for none",
+        set: |draft, text| put(&mut draft.config.admin_password.file, secret(text)?.map(PathBuf::from)),
+        get: |config| {
+            quoted(&config.admin_password.file().map(|path| path.to_string_lossy()).unwrap_or_default())
+        },
+        secret: false,
     },
     Field {
         path: "log",
@@ -251,8 +289,7 @@ pub const FIELDS: &[Field] = &[
     Field {
         path: "admin.listen",
         about: "The HTTP address for the status page, /metrics for Prometheus, /health/live and \
-             /health/ready. It is read-only but has no authentication, so make it reachable only by \
-             operators.",
+             /health/ready. It is read-only, and open to anyone who reaches it unless `admin_password` is set.",
         accepts: "off, or host:port",
         set: |draft, text| {
             let address = if text == "off" { None } else { Some(Address::parse(text)?) };
@@ -296,9 +333,19 @@ pub const FIELDS: &[Field] = &[
         about: "The password of the Sentinel port, with any user name. If empty, anyone who can reach that \
                 port can read the nodes' addresses and see which are up.",
         accepts: "a string, empty for none",
-        set: |draft, text| put(&mut draft.config.sentinel.password, secret(text)?),
-        get: |config| quoted(config.sentinel.password.as_deref().unwrap_or_default()),
+        set: |draft, text| put(&mut draft.config.sentinel.password.text, secret(text)?),
+        get: |config| quoted(config.sentinel.password.text.as_deref().unwrap_or_default()),
         secret: true,
+    },
+    Field {
+        path: "sentinel.password_file",
+        about: "A file that holds `sentinel.password`, read like `password_file`.",
+        accepts: "a path, empty for none",
+        set: |draft, text| put(&mut draft.config.sentinel.password.file, secret(text)?.map(PathBuf::from)),
+        get: |config| {
+            quoted(&config.sentinel.password.file().map(|path| path.to_string_lossy()).unwrap_or_default())
+        },
+        secret: false,
     },
     Field {
         path: "sentinel.replica_role",

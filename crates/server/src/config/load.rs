@@ -67,6 +67,7 @@ pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigError> {
         return Err(ConfigError(problems));
     }
     let config = apply_derived_defaults(draft);
+    super::secret::read_files(&config, &mut problems);
     validate::validate(&config, &mut problems, &mut warnings);
     if problems.is_empty() { Ok(Loaded { config, warnings }) } else { Err(ConfigError(problems)) }
 }
@@ -85,7 +86,7 @@ fn defaults() -> Config {
         replication_factor: 3,
         workers: 1,
         maxmemory: super::MaxMemory::Percent(super::MaxMemory::DEFAULT_PERCENT),
-        password: None,
+        password: super::Secret::default(),
         redirect: super::Redirect::Aware,
         scan_scope: super::ScanScope::Cluster,
         is_standalone: false,
@@ -96,7 +97,8 @@ fn defaults() -> Config {
         select_profiles: BTreeMap::new(),
         hot_reads: 20_000,
         lease_reads: true,
-        peer_secret: None,
+        peer_secret: super::Secret::default(),
+        admin_password: super::Secret::default(),
         limits: Limits {
             max_clients: 10_000,
             bulk_bytes: 16 << 20,

@@ -25,6 +25,7 @@ mod print;
 pub(crate) mod profile;
 pub(crate) mod redact;
 pub(crate) mod runtime;
+mod secret;
 pub(crate) mod tuning;
 pub(crate) mod units;
 mod validate;
@@ -32,6 +33,7 @@ mod validate;
 pub use load::{ConfigError, Loaded, Sources, load};
 pub use max_memory::MaxMemory;
 pub(crate) use nodes::MAX_WEIGHT;
+pub use secret::Secret;
 
 /// The idle time after which a client is probed, as with Redis's `tcp-keepalive`. Otherwise a blocked client
 /// whose machine has vanished would wait forever, and be handed elements.
@@ -47,6 +49,12 @@ pub struct Address {
 impl Address {
     pub fn loopback(port: u16) -> Address {
         Address { host: "127.0.0.1".into(), port }
+    }
+
+    /// Host names other than `localhost` are not resolved, and count as reachable from other machines.
+    pub fn is_loopback(&self) -> bool {
+        let is_loopback = |ip: std::net::IpAddr| ip.to_canonical().is_loopback();
+        self.host.eq_ignore_ascii_case("localhost") || self.host.parse().is_ok_and(is_loopback)
     }
 
     /// Parses `host:port`, `1.2.3.4:port` or `[::1]:port`.
@@ -102,7 +110,7 @@ pub struct Sentinel {
     /// The distance from the client port to the Sentinel port; 0 means that there is none.
     pub port_offset: u16,
     /// The password of the Sentinel port.
-    pub password: Option<String>,
+    pub password: Secret,
     /// Whether nodes other than the master report themselves as replicas.
     pub replica_role: bool,
 }
@@ -138,7 +146,7 @@ pub struct Config {
     pub replication_factor: usize,
     pub workers: usize,
     pub maxmemory: MaxMemory,
-    pub password: Option<String>,
+    pub password: Secret,
     pub redirect: Redirect,
     pub scan_scope: ScanScope,
     /// Whether the node presents itself as a single Redis instead of a Redis Cluster node.
@@ -156,7 +164,8 @@ pub struct Config {
     pub hot_reads: u32,
     /// Whether reads may rely on this node's monotonic clock.
     pub lease_reads: bool,
-    pub peer_secret: Option<String>,
+    pub peer_secret: Secret,
+    pub admin_password: Secret,
     pub limits: Limits,
     pub timing: Timing,
     pub storage: Storage,
@@ -173,6 +182,11 @@ impl Config {
     /// The mode in `INFO` and `HELLO`.
     pub fn redis_mode(&self) -> &'static str {
         if self.is_standalone { "standalone" } else { "cluster" }
+    }
+
+    /// Whether a host must prove that it belongs to the cluster before the peer port admits it.
+    pub fn authenticates_peers(&self) -> bool {
+        self.peer_secret.is_set()
     }
 
     pub fn listen_sentinel(&self) -> Option<Address> {

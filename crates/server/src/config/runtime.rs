@@ -50,7 +50,7 @@ impl Settings {
         settings.tracked_keys.set(1_000_000);
         settings.set_redirect(config.redirect);
         settings.set_scan_scope(config.scan_scope);
-        settings.set_password(config.password.clone());
+        settings.set_password(config.password.current());
         settings
     }
 

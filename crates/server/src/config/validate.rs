@@ -29,7 +29,7 @@ fn check_compatibility(config: &Config, problems: &mut Vec<String>) {
     if offset > 0 && config.sentinel.name.is_none() {
         problems.push("sentinel.port_offset is set, but sentinel.name is empty; set both or neither".into());
     }
-    if offset == 0 && config.sentinel.password.is_some() {
+    if offset == 0 && config.sentinel.password.is_set() {
         problems.push(
             "sentinel.password is set, but sentinel.port_offset is 0; the password applies only to the \
              Sentinel port"

@@ -4,6 +4,7 @@ pub mod catalogue_checkpoint;
 pub mod format;
 pub mod identity;
 pub mod imports;
+pub mod permissions;
 pub mod rebuild;
 pub mod recovery;
 pub mod roster;

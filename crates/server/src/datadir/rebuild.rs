@@ -5,6 +5,7 @@
 //! - An admitted rebuild moves the old files to `before-rebuild-<new id>`, which is itself a data folder. It
 //!   is deleted when the new copies are complete, or when the disk has no room for both.
 
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -66,7 +67,7 @@ fn move_files(data: &Path, folder: &Path, free_bytes: u64) -> io::Result<()> {
             let text = format!("the new copies need about {needed} bytes, and {free_bytes} are free");
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
-        fs::create_dir(folder)?;
+        fs::DirBuilder::new().mode(0o700).create(folder)?;
     }
     let beside = |path: &Path| folder.join(path.file_name().unwrap_or_default());
     // Copied, not moved: an interrupted rebuild reads them again. `asked.toml` is the new node's.

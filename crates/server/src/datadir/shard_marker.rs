@@ -5,6 +5,7 @@
 //! losing its votes and acknowledged entries. Markers are therefore durable before `node.toml` is, and the
 //! node refuses to start unless it finds every marker with a log beside it.
 
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -29,7 +30,10 @@ const NAMES: [&str; 2] = ["shard.toml", "shard.new"];
 pub fn write(config: &Config, identity: &Identity) -> Result<(), String> {
     for shard in 0..identity.workers {
         let folder = shard_folder(&config.data, shard as usize);
-        fs::create_dir_all(&folder)
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&folder)
             .map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
         let marker = Marker { format: identity.format, shard };
         let text = toml::to_string(&marker).map_err(|error| format!("cannot encode a marker: {error}"))?;

@@ -7,6 +7,7 @@ mod acceptor;
 mod http;
 mod metrics;
 mod rebuild;
+mod secrets;
 mod startup;
 mod tasks;
 mod workers;
@@ -39,8 +40,9 @@ pub struct Node(Arc<Shared>);
 impl Node {
     /// Applies what can change without a restart. `config` has just been read again from its sources. A part
     /// that fails keeps its previous state, and does not keep the other parts from reloading.
-    pub fn reload(&self, _config: &Config) -> Result<(), Failure> {
-        let problems: Vec<String> = Vec::new();
+    pub fn reload(&self, config: &Config) -> Result<(), Failure> {
+        let mut problems: Vec<String> = Vec::new();
+        problems.extend(secrets::reload(&self.0.context, config));
         if !problems.is_empty() {
             return Err(Failure(problems.join("; ")));
         }
@@ -60,6 +62,7 @@ pub async fn run(
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
     let mut shutdown = std::pin::pin!(shutdown);
+    crate::datadir::permissions::restrict_if_empty(&config.data);
     let opened = tokio::select! {
         opened = startup::open(&config, start) => opened.map_err(Failure)?,
         () = &mut shutdown => return Ok(()),
@@ -83,6 +86,7 @@ pub async fn run(
             acceptor::accept(&node, &mut workers, &clients, &peers),
             acceptor::accept_sentinel_clients(&node, sentinel),
             acceptor::run_housekeeping(&node),
+            secrets::watch(&node),
             rebuild::watch(&node)
         )
     };

@@ -32,8 +32,16 @@ const MAC_BYTES: usize = 8;
 
 /// The MAC key: the cluster's name and its peer secret, if any. Without a secret, anyone who knows the name
 /// can forge tokens.
-pub fn key(config: &Config) -> Vec<u8> {
-    [config.cluster.as_bytes(), b"\0", config.peer_secret.as_deref().unwrap_or_default().as_bytes()].concat()
+fn key(config: &Config, secret: Option<String>) -> Vec<u8> {
+    [config.cluster.as_bytes(), b"\0", secret.unwrap_or_default().as_bytes()].concat()
+}
+
+/// Returns `None` unless this cluster made the token, with either secret of a rotation.
+pub fn verify(token: &[u8], config: &Config) -> Option<Token> {
+    match config.peer_secret.accepted() {
+        secrets if secrets.is_empty() => parse(token, &key(config, None)),
+        secrets => secrets.into_iter().find_map(|secret| parse(token, &key(config, Some(secret)))),
+    }
 }
 
 fn mac(key: &[u8], bytes: &[u8]) -> Hmac<Sha256> {
@@ -55,7 +63,7 @@ pub struct Token {
 }
 
 /// Returns `None` if the token is malformed or was not made with `key`.
-pub fn parse(token: &[u8], key: &[u8]) -> Option<Token> {
+fn parse(token: &[u8], key: &[u8]) -> Option<Token> {
     let mut positions = BTreeMap::new();
     if token.is_empty() {
         return Some(Token::default());
@@ -143,7 +151,8 @@ pub async fn token(worker: &Worker, mut history: SessionHistory) -> Reply {
     let (partition_count, keyspaces) = (worker.partition_count(), worker.placement().keyspaces_numbered);
     let generation = generation(worker.placement().epoch);
     let token = Token { generation, partition_count, keyspaces, positions: history.positions };
-    Reply::Done(Value::bulk(encode(&token, &key(&worker.node.context.config))))
+    let config = &worker.node.context.config;
+    Reply::Done(Value::bulk(encode(&token, &key(config, config.peer_secret.current()))))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use consort_replication::catalogue::RETIRED_ID;
 
 use crate::base::clock::wall_clock_ms;
 use crate::base::random;
-use crate::config::{Address, Config};
+use crate::config::{Address, Config, Secret};
 use crate::datadir::format::{finish_format, has_data};
 use crate::datadir::identity::Identity;
 use crate::datadir::rebuild;
@@ -111,7 +111,7 @@ async fn request_admission(
     loop {
         let mut reasons = Vec::new();
         for seed in seeds {
-            match request_join(seed, request.clone(), config.peer_secret.as_deref()).await {
+            match request_join(seed, request.clone(), &config.peer_secret).await {
                 Ok(joined) => return Ok(joined),
                 Err(Rejection::TheyRefused(reason)) if !is_temporary(&reason) => {
                     return Err(format!("the member at {seed} refused to admit this node: {reason}"));
@@ -130,11 +130,7 @@ fn is_temporary(reason: &str) -> bool {
         .any(|prefix| reason.starts_with(prefix))
 }
 
-async fn request_join(
-    address: &Address,
-    request: JoinRequest,
-    secret: Option<&str>,
-) -> Result<Joined, Rejection> {
+async fn request_join(address: &Address, request: JoinRequest, secret: &Secret) -> Result<Joined, Rejection> {
     let attempt = async {
         let mut stream = link::open(address).await?;
         handshake::join(&mut stream, request, secret).await

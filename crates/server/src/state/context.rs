@@ -28,6 +28,7 @@ use crate::state::pubsub::{ChannelKind, Channels, Topic};
 use crate::state::rewrite::Rewrite;
 use crate::state::saves::Saves;
 use crate::state::scripts::Scripts;
+use crate::state::security::Security;
 use crate::state::sentinel::Announcer;
 use crate::state::tracking::Tracking;
 use crate::state::traffic::Traffic;
@@ -45,6 +46,7 @@ pub struct Context {
     pub memory: Arc<Memory>,
     pub cluster: Arc<ClusterView>,
     pub users: Arc<Users>,
+    pub security: Arc<Security>,
     pub link_faults: Arc<LinkFaults>,
     pub availability: Arc<AvailabilityLog>,
     pub imports: Arc<Imports>,
@@ -68,13 +70,18 @@ impl Context {
     pub fn new(config: Arc<Config>, cluster: Arc<ClusterView>, incarnation: u64) -> Context {
         let (notification_filter, clients) = <(Arc<SharedNotificationFilter>, Arc<Clients>)>::default();
         let settings = Arc::new(Settings::new(&config));
+        let users = Users::new(None);
+        if config.password.is_set() {
+            users.set_passwords(&config.password.accepted());
+        }
         Context {
             tracking: Arc::new(Tracking::new(notification_filter.clone(), clients.clone(), settings.clone())),
             memory: Arc::new(Memory::new(settings.clone(), config.workers)),
             traffic: Arc::new(Traffic::new(config.workers)),
             lag: Arc::default(),
             settings,
-            users: Arc::new(Users::new(config.password.as_deref())),
+            users: Arc::new(users),
+            security: Arc::default(),
             config,
             clients,
             link_faults: Arc::default(),

@@ -21,6 +21,7 @@ pub mod replication_lag;
 pub mod rewrite;
 pub mod saves;
 pub mod scripts;
+pub mod security;
 pub mod sentinel;
 pub mod session;
 mod shared;

@@ -44,6 +44,7 @@ mod rebuild;
 mod refusals;
 mod scan;
 mod scripts;
+mod secrets;
 mod sentinel;
 mod splits;
 mod start;

@@ -125,7 +125,12 @@ async fn take(
 /// Runs `consort backup` and returns its standard error.
 async fn run(binary: &Path, arguments: &[&str], folder: &Path) -> Result<String, String> {
     let mut command = Command::new(binary);
-    command.arg("backup").args(arguments).arg(folder).env_remove("CONSORT_PASSWORD");
+    command
+        .arg("backup")
+        .args(arguments)
+        .arg(folder)
+        .env_remove("CONSORT_PASSWORD")
+        .env_remove("CONSORT_PASSWORD_FILE");
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
     let output = output.map_err(|error| format!("cannot run {}: {error}", binary.display()))?;
     let errors = String::from_utf8_lossy(&output.stderr).trim().to_owned();

@@ -4,6 +4,7 @@
 mod escaping;
 pub mod harness;
 mod manual;
+mod secrets;
 mod signals;
 mod verify;
 

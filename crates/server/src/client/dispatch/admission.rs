@@ -66,7 +66,7 @@ impl Dispatch {
             || is_client_subcommand(command, arguments, &["getname", "id", "setinfo", "setname"])
             || (changes_state(command, arguments) && !subscribes(command) && command.name != "watch");
         // A fence stops the other nodes too, and those may have passwords that this founder has not seen.
-        let lacks_password = self.context().config.password.is_none() && self.worker.node.is_founding();
+        let lacks_password = !self.context().config.password.is_set() && self.worker.node.is_founding();
         if lacks_password && command.resolve(arguments).name == "consort|recover" {
             return false;
         }

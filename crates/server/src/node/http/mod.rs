@@ -5,6 +5,7 @@
 //! It is read-only. It runs on its own thread and reads the same state as `INFO`, so frequent polling does
 //! not slow the workers.
 
+mod auth;
 mod listener;
 
 use std::net::TcpListener;
@@ -60,6 +61,7 @@ fn router(context: Context) -> Router {
         .route("/health/live", get(async || "alive\n"))
         .route("/health/ready", get(async |State(context): State<Context>| health_ready(&context)))
         .route("/health/serving", get(async |State(context): State<Context>| health_serving(&context)))
+        .layer(axum::middleware::from_fn_with_state(context.config.admin_password.clone(), auth::require))
         .with_state(context)
 }
 

@@ -45,7 +45,7 @@ pub async fn announce(worker: &Worker) -> Result<(), String> {
 /// Keeps the catalogue in step with this node's password, also after `NODE UPGRADE FINALIZE`.
 pub async fn keep_published(worker: Rc<Worker>) {
     let (node, config) = (&worker.node, &worker.node.context.config);
-    if config.password.is_some() && config.peer_secret.is_none() {
+    if config.password.is_set() && !config.authenticates_peers() {
         tracing::warn!("password is set without peer_secret: anyone who can reach the peer port can join");
     }
     loop {

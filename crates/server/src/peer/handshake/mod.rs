@@ -3,7 +3,9 @@
 //!
 //! ```text
 //! dialer                                   acceptor
-//!   Hello(identity, nonce)       ->          checks
+//!   Hello(identity, nonce)       ->
+//!                                <-        Challenge(nonce)
+//!   Proofs(over hello and nonce) ->          checks
 //!          checks                <-        Welcome(identity, nonce, proof over both hellos)
 //!   Proof(over both hellos)      ->          checks
 //!                                <-        Accepted(members, if the dialer's list is older)
@@ -11,28 +13,32 @@
 //!
 //! `Accepted` lets a node that was cut off learn of new members. One of them may now lead the catalogue, so
 //! there may be no other way to learn of it. Either side may instead send `Refused` with a reason, so that
-//! both can log it. A joining node sends `Join` instead of `Hello`, proves that it has the secret, and
-//! receives the members once it is admitted.
+//! both can log it. A joining node sends `Join` instead of `Hello`. After its `Proofs` it requires the
+//! member's `Proof`, and receives the members once it is admitted.
 //!
-//! Proofs are HMAC-SHA256 keyed with `peer_secret`, and empty without a secret. A refusal that reports the
-//! other side's disk as wiped ends that process, so it carries its own proof. Without a secret, only a dialer
-//! trusts it, having dialed the configured address.
+//! The challenge keeps a stranger from collecting a [proof] to guess the secret against. It is left out
+//! without a secret, and for a binary of cluster version 1 until version 2 is active.
+//!
+//! A refusal that reports the other side's disk as wiped ends that process, so it carries its own proof.
+//! Without a secret, only a dialer trusts it, having dialed the configured address.
 //!
 //! The frame header (length, magic, versions) is the same in all protocol versions. A trailing CRC-32 of
 //! everything but the length keeps corruption from being taken for the peer's message.
+
+mod proof;
 
 use std::{fmt, io};
 
 use bytes::{BufMut, BytesMut};
 use consort_replication::Version;
 use consort_replication::catalogue::generation;
-use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
-use sha2::Sha256;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use self::proof::{ProofPurpose, check_proof, make_proof, make_proofs, shared_secret};
 use crate::base::random;
+use crate::config::Secret;
 use crate::datadir::identity::{FoundingParams, Identity};
 use crate::datadir::recovery::fenced_out;
 use crate::datadir::roster::{IdentityMismatch, MemberList};
@@ -122,6 +128,9 @@ enum Frame {
     },
     Challenge {
         nonce: [u8; 32],
+        /// The newest cluster version that the sender supports; it travels in the frame header.
+        #[serde(skip)]
+        newest: Version,
     },
     Joined(Box<Joined>),
     /// `wiped` is set if the other side's disk was wiped, and holds the sender's proof.
@@ -129,6 +138,8 @@ enum Frame {
         wiped: Option<Vec<u8>>,
         reason: String,
     },
+    /// The answer to a challenge from a binary of cluster version 2 or later.
+    Proofs(Vec<Vec<u8>>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -181,15 +192,20 @@ pub async fn dial(
 ) -> Result<Hello, Rejection> {
     let ours = Hello { members_only, ..hello(node) };
     write(stream, &Frame::Hello(ours.clone())).await?;
-    let (theirs, proof) = match read(stream).await? {
-        Frame::Welcome(theirs, proof) => (theirs, proof),
-        other => return Err(unexpected(other)),
-    };
-    let secret = node.context.config.peer_secret.as_deref();
+    let secrets = node.context.config.peer_secret.accepted();
+    let mut reply = read(stream).await?;
+    if let Frame::Challenge { nonce, .. } = reply {
+        let proofs = make_proofs(&secrets, ProofPurpose::Challenged, &challenge_transcript(&ours, &nonce));
+        write(stream, &Frame::Proofs(proofs)).await?;
+        reply = read(stream).await?;
+    }
+    let Frame::Welcome(theirs, proof) = reply else { return Err(unexpected(reply)) };
     let transcript = transcript(&ours, &theirs);
-    let checked = check_proof(secret, ProofPurpose::Acceptor, &transcript, &proof)
-        .and_then(|()| check_name(&theirs, expected))
-        .and_then(|()| check_peer(node, &theirs));
+    let secret = match shared_secret(&secrets, ProofPurpose::Acceptor, &transcript, &[proof]) {
+        Ok(secret) => secret,
+        Err(refusal) => return Err(refuse(stream, refusal, Vec::new()).await),
+    };
+    let checked = check_name(&theirs, expected).and_then(|()| check_peer(node, &theirs));
     if let Err(refusal) = checked {
         let proof = make_proof(secret, ProofPurpose::DialerRefuses, &transcript);
         return Err(refuse(stream, refusal, proof).await);
@@ -214,11 +230,15 @@ pub async fn dial(
 }
 
 pub async fn accept(stream: &mut TcpStream, node: &Shared) -> Result<Incoming, Rejection> {
-    let secret = node.context.config.peer_secret.as_deref();
+    let secrets = node.context.config.peer_secret.accepted();
     let theirs = match read(stream).await? {
         Frame::Hello(theirs) => theirs,
-        Frame::Join { request, nonce } => return accept_join(stream, node, secret, request, nonce).await,
+        Frame::Join { request, nonce } => return accept_join(stream, node, &secrets, request, nonce).await,
         other => return Err(unexpected(other)),
+    };
+    let secret = match challenge_dialer(stream, node, &secrets, &theirs).await? {
+        Ok(secret) => secret,
+        Err(refusal) => return Err(refuse(stream, refusal, Vec::new()).await),
     };
     let ours = hello(node);
     let transcript = transcript(&theirs, &ours);
@@ -247,21 +267,63 @@ pub async fn accept(stream: &mut TcpStream, node: &Shared) -> Result<Incoming, R
     Ok(if theirs.members_only { Incoming::MembersOnly } else { Incoming::Peer(Box::new(theirs)) })
 }
 
+/// Returns the secret for the rest of the handshake.
+async fn challenge_dialer<'a>(
+    stream: &mut TcpStream,
+    node: &Shared,
+    secrets: &'a [String],
+    theirs: &Hello,
+) -> Result<Result<Option<&'a str>, Refusal>, Rejection> {
+    let Some(current) = secrets.first() else { return Ok(Ok(None)) };
+    if theirs.newest < Version::V2 {
+        // Anyone can claim to be an old binary, so the claim must be refused before a proof is sent.
+        let admitted = node.version.admits(&theirs.identity.name, theirs.newest);
+        return Ok(admitted.map(|()| Some(current.as_str())).map_err(Refusal::from));
+    }
+    let transcript = challenge_transcript(theirs, &send_challenge(stream).await?);
+    match read(stream).await? {
+        Frame::Proofs(proofs) => Ok(shared_secret(secrets, ProofPurpose::Challenged, &transcript, &proofs)),
+        other => Err(unexpected(other)),
+    }
+}
+
+async fn send_challenge(stream: &mut TcpStream) -> Result<[u8; 32], Rejection> {
+    let mut nonce = [0; 32];
+    random::fill(&mut nonce);
+    write(stream, &Frame::Challenge { nonce, newest: Version::NEWEST }).await?;
+    Ok(nonce)
+}
+
 pub async fn join(
     stream: &mut TcpStream,
     request: JoinRequest,
-    secret: Option<&str>,
+    secret: &Secret,
 ) -> Result<Joined, Rejection> {
     let mut nonce = [0; 32];
     random::fill(&mut nonce);
     let encoded_request = postcard::to_allocvec(&request).unwrap_or_default();
     write(stream, &Frame::Join { request: Box::new(request), nonce }).await?;
-    let challenge = match read(stream).await? {
-        Frame::Challenge { nonce } => nonce,
+    let (challenge, newest) = match read(stream).await? {
+        Frame::Challenge { nonce, newest } => (nonce, newest),
         other => return Err(unexpected(other)),
     };
-    let transcript = [&nonce[..], &challenge, &encoded_request].concat();
-    write(stream, &Frame::Proof(make_proof(secret, ProofPurpose::Dialer, &transcript))).await?;
+    let (transcript, secrets) = ([&nonce[..], &challenge, &encoded_request].concat(), secret.accepted());
+    if secrets.is_empty() {
+        write(stream, &Frame::Proof(Vec::new())).await?;
+    } else if newest < Version::V2 {
+        // A new node cannot know the cluster's version, so an exception would be open to any impostor.
+        let reason =
+            "this member's release cannot prove that it has `peer_secret`; join through an upgraded one";
+        return Err(Rejection::WeRefused(reason.into()));
+    } else {
+        write(stream, &Frame::Proofs(make_proofs(&secrets, ProofPurpose::Joiner, &transcript))).await?;
+        let proof = match read(stream).await? {
+            Frame::Proof(proof) => proof,
+            other => return Err(unexpected(other)),
+        };
+        shared_secret(&secrets, ProofPurpose::Member, &transcript, &[proof])
+            .map_err(|refusal| Rejection::WeRefused(refusal.reason))?;
+    }
     match read_up_to(MAX_MEMBERS_FRAME_BYTES, stream).await? {
         Frame::Joined(joined) => Ok(*joined),
         other => Err(unexpected(other)),
@@ -271,27 +333,31 @@ pub async fn join(
 async fn accept_join(
     stream: &mut TcpStream,
     node: &Shared,
-    secret: Option<&str>,
+    secrets: &[String],
     request: Box<JoinRequest>,
     nonce: [u8; 32],
 ) -> Result<Incoming, Rejection> {
-    let mut challenge = [0; 32];
-    random::fill(&mut challenge);
-    write(stream, &Frame::Challenge { nonce: challenge }).await?;
-    let proof = match read(stream).await? {
-        Frame::Proof(proof) => proof,
-        other => return Err(unexpected(other)),
-    };
+    let challenge = send_challenge(stream).await?;
     let encoded_request = postcard::to_allocvec(&*request).unwrap_or_default();
     let transcript = [&nonce[..], &challenge, &encoded_request].concat();
-    let checked = check_proof(secret, ProofPurpose::Dialer, &transcript, &proof).and_then(|()| {
-        match request.cluster == node.identity.cluster {
-            true => Ok(()),
-            false => Err(Refusal::from(format!(
-                "this is the cluster '{}', not '{}'",
-                node.identity.cluster, request.cluster
-            ))),
+    let secret = match read(stream).await? {
+        // From a node without a secret or of cluster version 1, which expects no proof in return.
+        Frame::Proof(proof) => shared_secret(secrets, ProofPurpose::Dialer, &transcript, &[proof]),
+        Frame::Proofs(proofs) => {
+            let secret = shared_secret(secrets, ProofPurpose::Joiner, &transcript, &proofs);
+            if let Ok(secret) = secret {
+                write(stream, &Frame::Proof(make_proof(secret, ProofPurpose::Member, &transcript))).await?;
+            }
+            secret
         }
+        other => return Err(unexpected(other)),
+    };
+    let checked = secret.and_then(|_| match request.cluster == node.identity.cluster {
+        true => Ok(()),
+        false => Err(Refusal::from(format!(
+            "this is the cluster '{}', not '{}'",
+            node.identity.cluster, request.cluster
+        ))),
     });
     match checked {
         Ok(()) => Ok(Incoming::Join(request)),
@@ -388,44 +454,12 @@ fn is_fenced_out(node: &Shared, theirs: &Hello) -> bool {
         || (!is_member && generation(theirs.members_epoch) < generation(members.epoch))
 }
 
-/// The purpose of a proof, which is part of the HMAC so that it cannot be reused for another.
-#[derive(Clone, Copy)]
-enum ProofPurpose {
-    Dialer = 1,
-    Acceptor = 2,
-    DialerRefuses = 3,
-    AcceptorRefuses = 4,
-}
-
 fn transcript(dialer: &Hello, acceptor: &Hello) -> Vec<u8> {
     postcard::to_allocvec(&(dialer, acceptor)).unwrap_or_default()
 }
 
-fn mac_for(secret: &str, purpose: ProofPurpose, transcript: &[u8]) -> Option<Hmac<Sha256>> {
-    let mut mac = Hmac::<Sha256>::new_from_slice(secret.as_bytes()).ok()?;
-    mac.update(&[purpose as u8]);
-    mac.update(transcript);
-    Some(mac)
-}
-
-fn make_proof(secret: Option<&str>, purpose: ProofPurpose, transcript: &[u8]) -> Vec<u8> {
-    let mac = secret.and_then(|secret| mac_for(secret, purpose, transcript));
-    mac.map(|mac| mac.finalize().into_bytes().to_vec()).unwrap_or_default()
-}
-
-fn check_proof(
-    secret: Option<&str>,
-    purpose: ProofPurpose,
-    transcript: &[u8],
-    proof: &[u8],
-) -> Result<(), Refusal> {
-    let is_valid = match secret {
-        None => proof.is_empty(),
-        Some(secret) => {
-            mac_for(secret, purpose, transcript).is_some_and(|mac| mac.verify_slice(proof).is_ok())
-        }
-    };
-    if is_valid { Ok(()) } else { Err("`peer_secret` differs".to_string().into()) }
+fn challenge_transcript(dialer: &Hello, challenge: &[u8; 32]) -> Vec<u8> {
+    postcard::to_allocvec(&(dialer, challenge)).unwrap_or_default()
 }
 
 async fn write(stream: &mut TcpStream, frame: &Frame) -> Result<(), Rejection> {
@@ -478,6 +512,7 @@ fn decode(bytes: &[u8]) -> Result<Frame, String> {
     match &mut frame {
         Frame::Hello(hello) | Frame::Welcome(hello, _) => hello.newest = newest,
         Frame::Join { request, .. } => request.newest = newest,
+        Frame::Challenge { newest: theirs, .. } => *theirs = newest,
         _ => {}
     }
     Ok(frame)

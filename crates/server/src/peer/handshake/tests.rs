@@ -46,7 +46,7 @@ fn damaged_frames_are_errors() {
         other[bit / 8] ^= 1 << (bit % 8);
         assert!(decode(&other).is_err(), "bit {bit}");
     }
-    for kind in 8..=255 {
+    for kind in 9..=255 {
         let mut other = whole[..whole.len() - 4].to_vec();
         other[12] = kind;
         let sum = crc32fast::hash(&other).to_le_bytes();
@@ -85,7 +85,7 @@ fn node(folder: &Folder, name: &str, secret: Option<&str>) -> Shared {
     let mut config: Config = crate::testing::three_nodes();
     config.node = name.into();
     config.data = folder.path().to_path_buf();
-    config.peer_secret = secret.map(str::to_string);
+    config.peer_secret = Secret::new(secret);
     founder(config)
 }
 
@@ -140,10 +140,9 @@ async fn unauthenticated_peer_cannot_stop_a_node() {
                 let mut proof = Vec::new();
                 if introduced {
                     write(&mut stranger, &Frame::Hello(hello(&node))).await.unwrap();
-                    let Frame::Welcome(_, theirs) = read(&mut stranger).await.unwrap() else {
-                        panic!("no welcome")
-                    };
-                    proof = theirs;
+                    if let Frame::Welcome(_, theirs) = read(&mut stranger).await.unwrap() {
+                        proof = theirs;
+                    }
                 }
                 write(&mut stranger, &wiped(proof)).await.unwrap();
             };
@@ -206,13 +205,10 @@ async fn node_learns_of_an_unknown_member_from_another_peer() {
     assert!(dialed.is_ok() && matches!(accepted, Ok(Incoming::Peer(_))), "{dialed:?}, {accepted:?}");
 }
 
-#[tokio::test]
-async fn joining_requires_the_secret_and_the_cluster_name() {
-    let folder = Folder::new();
-    let node = node(&folder, "n1", Some("secret"));
-    let request = JoinRequest {
+fn join_request() -> JoinRequest {
+    JoinRequest {
         newest: Version::NEWEST,
-        cluster: node.identity.cluster.clone(),
+        cluster: "consort".into(),
         name: "n4".into(),
         node: 4,
         format: 5,
@@ -221,7 +217,14 @@ async fn joining_requires_the_secret_and_the_cluster_name() {
         zone: String::new(),
         weight: 1,
         rebuilds: Rebuilds::No,
-    };
+    }
+}
+
+#[tokio::test]
+async fn joining_requires_the_secret_and_the_cluster_name() {
+    let folder = Folder::new();
+    let node = node(&folder, "n1", Some("secret"));
+    let request = join_request();
     let other = JoinRequest { cluster: "other".into(), ..request.clone() };
     for (secret, request, refusal) in [
         (Some("wrong"), &request, "`peer_secret` differs"),
@@ -229,7 +232,8 @@ async fn joining_requires_the_secret_and_the_cluster_name() {
         (Some("secret"), &other, "this is the cluster 'consort', not 'other'"),
     ] {
         let (mut dialer, mut acceptor) = connection().await;
-        let joining = join(&mut dialer, request.clone(), secret);
+        let secret = Secret::new(secret);
+        let joining = join(&mut dialer, request.clone(), &secret);
         let (asked, accepted) = tokio::join!(joining, accept(&mut acceptor, &node));
         assert_eq!(asked.unwrap_err(), Rejection::TheyRefused(refusal.into()));
         assert_eq!(accepted.unwrap_err(), Rejection::WeRefused(refusal.into()));
@@ -245,6 +249,120 @@ async fn joining_requires_the_secret_and_the_cluster_name() {
         answer_join(&mut acceptor, Ok(joined.clone())).await.unwrap();
         joined
     };
-    let (asked, sent) = tokio::join!(join(&mut dialer, request.clone(), Some("secret")), answering);
+    let (asked, sent) =
+        tokio::join!(join(&mut dialer, request.clone(), &node.context.config.peer_secret), answering);
     assert_eq!(asked.unwrap(), sent);
+}
+
+/// Sends a frame as a binary of cluster version 1 does.
+async fn write_v1(stream: &mut TcpStream, frame: &Frame) {
+    let frame = bytes(MAGIC, (VERSIONS.0, VERSIONS.0), frame);
+    stream.write_all(&[&(frame.len() as u32).to_le_bytes()[..], &frame].concat()).await.unwrap();
+}
+
+#[tokio::test]
+async fn dialer_gets_no_proof_before_it_gives_one() {
+    let folders = [Folder::new(), Folder::new()];
+    let (member, other) = (node(&folders[0], "n1", Some("secret")), node(&folders[1], "n2", Some("wrong")));
+    let mut replayed = Vec::new();
+    for secret in ["wrong", "secret", "replay"] {
+        let (mut dialer, mut acceptor) = connection().await;
+        let dialing = async {
+            let ours = Hello { nonce: [0; 32], ..hello(&other) };
+            write(&mut dialer, &Frame::Hello(ours.clone())).await.unwrap();
+            let Frame::Challenge { nonce, .. } = read(&mut dialer).await.unwrap() else {
+                panic!("no challenge")
+            };
+            if secret != "replay" {
+                let transcript = challenge_transcript(&ours, &nonce);
+                replayed = make_proofs(&[secret.into()], ProofPurpose::Challenged, &transcript);
+            }
+            write(&mut dialer, &Frame::Proofs(replayed.clone())).await.unwrap();
+            let reply = read(&mut dialer).await.unwrap();
+            drop(dialer);
+            reply
+        };
+        match tokio::join!(accept(&mut acceptor, &member), dialing).1 {
+            Frame::Welcome(..) => assert_eq!(secret, "secret"),
+            Frame::Refused { wiped: None, .. } => assert_ne!(secret, "secret"),
+            reply => panic!("{reply:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn old_handshake_is_accepted_only_until_version_2_is_active() {
+    let folders = [Folder::new(), Folder::new()];
+    let (member, old) = (node(&folders[0], "n1", Some("secret")), node(&folders[1], "n2", Some("secret")));
+    for active in [Version::V1, Version::V2] {
+        member.version.follow(active, folders[0].path());
+        let (mut dialer, mut acceptor) = connection().await;
+        let dialing = async {
+            let ours = hello(&old);
+            write_v1(&mut dialer, &Frame::Hello(ours.clone())).await;
+            let reply = read(&mut dialer).await.unwrap();
+            if let Frame::Welcome(theirs, _) = &reply {
+                let proof = make_proof(Some("secret"), ProofPurpose::Dialer, &transcript(&ours, theirs));
+                write_v1(&mut dialer, &Frame::Proof(proof)).await;
+            }
+            reply
+        };
+        let (accepted, reply) = tokio::join!(accept(&mut acceptor, &member), dialing);
+        assert_eq!(accepted.is_ok(), active == Version::V1, "{accepted:?}");
+        assert_eq!(matches!(reply, Frame::Refused { wiped: None, .. }), active == Version::V2, "{reply:?}");
+    }
+}
+
+#[tokio::test]
+async fn joining_node_refuses_a_member_that_proves_nothing() {
+    let folder = Folder::new();
+    let (other, secret) = (node(&folder, "n1", None), Secret::new(Some("secret")));
+    let joined = Joined { layout: other.identity.founding_params(), members: other.roster.content() };
+    let challenge = Frame::Challenge { nonce: [1; 32], newest: Version::NEWEST };
+    for (behaviour, expected) in
+        [("old", "join through an upgraded one"), ("silent", "unexpected"), ("echo", "`peer_secret` differs")]
+    {
+        let (mut dialer, mut member) = connection().await;
+        let answering = async {
+            read(&mut member).await.unwrap();
+            if behaviour == "old" {
+                write_v1(&mut member, &challenge).await;
+            } else {
+                write(&mut member, &challenge).await.unwrap();
+                let Frame::Proofs(proofs) = read(&mut member).await.unwrap() else { panic!("no proofs") };
+                if behaviour == "echo" {
+                    write(&mut member, &Frame::Proof(proofs[0].clone())).await.unwrap();
+                }
+            }
+            answer_join(&mut member, Ok(joined.clone())).await.unwrap();
+        };
+        let (asked, ()) = tokio::join!(join(&mut dialer, join_request(), &secret), answering);
+        assert!(
+            matches!(&asked, Err(Rejection::WeRefused(reason)) if reason.contains(expected)),
+            "{asked:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn nodes_connect_if_they_share_any_secret() {
+    let with_file = |folder: &Folder, name: &str, lines: &str| {
+        let path = folder.path().join("secret");
+        std::fs::write(&path, lines).unwrap();
+        let flags = [("peer_secret_file".to_string(), path.display().to_string())];
+        let loaded = crate::config::load(crate::config::Sources { flags: &flags, ..Default::default() });
+        let (peer_secret, data) = (loaded.unwrap().config.peer_secret, folder.path().to_path_buf());
+        founder(Config { node: name.into(), data, peer_secret, ..crate::testing::three_nodes() })
+    };
+    let peers = Peers::default();
+    for (ours, theirs, connects) in
+        [("a", "b\na", true), ("b\na", "a", true), ("a\nb", "b\na", true), ("a\nb", "c\nd", false)]
+    {
+        let folders = [Folder::new(), Folder::new()];
+        let (one, other) = (with_file(&folders[0], "n1", ours), with_file(&folders[1], "n2", theirs));
+        let (mut dialer, mut acceptor) = connection().await;
+        let (dialed, accepted) =
+            tokio::join!(dial(&mut dialer, &one, &peers, "n2", false), accept(&mut acceptor, &other));
+        assert_eq!([dialed.is_ok(), accepted.is_ok()], [connects; 2], "{ours:?} dials {theirs:?}");
+    }
 }

@@ -195,9 +195,15 @@ impl Users {
 
     /// Changes the password of this node. Removing it also withdraws it from the cluster.
     pub fn set_password(&self, password: Option<&str>) {
+        self.set_passwords(password.as_slice());
+    }
+
+    /// Like [`Users::set_password`], with the second password of a rotation if there is one.
+    pub fn set_passwords(&self, accepted: &[impl AsRef<str>]) {
+        let hash = |index: usize| accepted.get(index).map(|text| hash_password(text.as_ref().as_bytes()));
         self.change_passwords(|passwords| {
-            passwords.own = password.map(|own| hash_password(own.as_bytes()));
-            passwords.is_withdrawn = password.is_none();
+            (passwords.own, passwords.second) = (hash(0), hash(1));
+            passwords.is_withdrawn = accepted.is_empty();
         });
     }
 

@@ -20,6 +20,8 @@ type Hash = [u8; 32];
 pub struct Passwords {
     /// From the configuration or `CONFIG SET requirepass`.
     pub own: Option<Hash>,
+    /// The second line of `password_file`, which only this node accepts.
+    pub second: Option<Hash>,
     /// The hashes in the catalogue.
     pub published: BTreeSet<Hash>,
     /// An operator has removed this node's password, and the catalogue may not show that yet.
@@ -39,7 +41,7 @@ impl Passwords {
 
     pub fn default_user(&self) -> User {
         User::unlimited(match self.own {
-            Some(own) => Some(BTreeSet::from([own])),
+            Some(own) => Some([own].into_iter().chain(self.second).collect()),
             None => (self.is_locked || !self.published.is_empty()).then(|| self.published.clone()),
         })
     }

@@ -1,0 +1,52 @@
+//! The admin port's password, sent by Basic authentication with any user name or as a bearer token.
+
+use axum::extract::{Request, State};
+use axum::http::{StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use crate::config::Secret;
+
+const CHALLENGE: &str = "Basic realm=\"Consort\", charset=\"UTF-8\"";
+const REFUSAL: &str = "this port requires admin_password, by Basic authentication or as a bearer token\n";
+
+/// Health probes stay open, because load balancers and Kubernetes cannot read a password from a secret.
+pub async fn require(State(password): State<Secret>, request: Request, next: Next) -> Response {
+    let given = request.headers().get(header::AUTHORIZATION).and_then(|value| password_in(value.as_bytes()));
+    let is_open = !password.is_set() || request.uri().path().starts_with("/health/");
+    if is_open || given.is_some_and(|given| password.matches(&given)) {
+        return next.run(request).await;
+    }
+    (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, CHALLENGE)], REFUSAL).into_response()
+}
+
+fn password_in(authorization: &[u8]) -> Option<Vec<u8>> {
+    let (scheme, rest) = authorization.split_at(authorization.iter().position(|byte| *byte == b' ')?);
+    match &scheme.to_ascii_lowercase()[..] {
+        b"bearer" => Some(rest.trim_ascii().to_vec()),
+        b"basic" => {
+            let login = STANDARD.decode(rest.trim_ascii()).ok()?;
+            login.splitn(2, |byte| *byte == b':').nth(1).map(<[u8]>::to_vec)
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_basic_and_bearer_credentials() {
+        for login in ["admin:ä:b", ":ä:b"] {
+            let header = format!("basic {}", STANDARD.encode(login));
+            assert_eq!(password_in(header.as_bytes()), Some("ä:b".into()));
+        }
+        assert_eq!(password_in("Bearer  ä:b".as_bytes()), Some("ä:b".into()));
+        for header in ["", "Basic", "Basic !", "Basic YQ==", "Digest a"] {
+            assert_eq!(password_in(header.as_bytes()), None, "{header}");
+        }
+    }
+}

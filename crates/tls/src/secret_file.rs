@@ -1,0 +1,88 @@
+//! Reads a file that holds a password or another secret, for nodes and tools alike.
+//!
+//! The first line is the current secret. During a rotation a second line holds another one that is also
+//! accepted. Errors never quote the contents.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+const MAX_BYTES: usize = 16 << 10;
+
+/// Returns one or two secrets. The error does not name the file.
+pub fn read(path: &Path) -> Result<Vec<String>, String> {
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
+        .map_err(|error| format!("cannot be read: {error}"))?;
+    parse(&bytes)
+}
+
+fn parse(bytes: &[u8]) -> Result<Vec<String>, String> {
+    if bytes.len() > MAX_BYTES {
+        return Err(format!("is larger than {} KiB", MAX_BYTES >> 10));
+    }
+    let is_text = |text: &String| text.chars().all(|letter| !letter.is_control() || letter.is_whitespace());
+    let text = decode(bytes).filter(is_text);
+    let text = text.ok_or("is not UTF-8 text; create a secret with: openssl rand -hex 32")?;
+    // Joining two files leaves a byte order mark on the second line.
+    let is_padding = |letter: char| letter.is_whitespace() || letter == '\u{feff}';
+    let lines = text.split(['\n', '\r']).map(|line| line.trim_matches(is_padding));
+    let mut lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
+    lines.dedup();
+    match lines[..] {
+        [] => Err("is empty".into()),
+        // Anyone could guess a comment, and it would be accepted as a secret.
+        [_, _] if lines.iter().any(|line| line.starts_with("# ")) => {
+            Err("has a line that looks like a comment; every line is a secret, so remove it".into())
+        }
+        [_] | [_, _] => Ok(lines.into_iter().map(str::to_owned).collect()),
+        _ => Err(format!("has {} lines; accepted: one secret, or two during a rotation", lines.len())),
+    }
+}
+
+/// Windows PowerShell writes UTF-16 with a byte order mark.
+fn decode(bytes: &[u8]) -> Option<String> {
+    let unit = match bytes {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return String::from_utf8(bytes.to_vec()).ok(),
+    };
+    let units: Option<Vec<u16>> = bytes.chunks(2).map(|pair| pair.try_into().ok().map(unit)).collect();
+    String::from_utf16(&units?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn line_endings_padding_and_byte_order_marks_are_not_part_of_the_secret() {
+        let utf16 = |unit: fn(u16) -> [u8; 2]| "\u{feff}pä ss#\r\n".encode_utf16().flat_map(unit).collect();
+        let texts =
+            ["pä ss#", "pä ss#\n", "pä ss#\r\n", "\u{feff}pä ss#\r", "\n \tpä ss# \n\n", "pä ss#\npä ss#"];
+        let files = texts.map(|text| text.as_bytes().to_vec());
+        for bytes in files.into_iter().chain([utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]) {
+            assert_eq!(parse(&bytes), Ok(vec!["pä ss#".into()]), "{}", bytes.escape_ascii());
+        }
+        assert_eq!(parse("a\r\n\u{feff}#b\r\n".as_bytes()), Ok(vec!["a".into(), "#b".into()]));
+    }
+
+    #[test]
+    fn unusable_files_are_refused_without_quoting_them() {
+        for (bytes, expected) in [
+            (&b""[..], "is empty"),
+            (b"\xef\xbb\xbf \r\n", "is empty"),
+            (b"hunter2\xe4", "is not UTF-8 text"),
+            (b"h\0u\0n\0", "is not UTF-8 text"),
+            (b"\xff\xfeh\0u", "is not UTF-8 text"),
+            (b"# production\nhunter2", "has a line that looks like a comment"),
+            (b"hunter2\nb\nc", "has 3 lines"),
+            (&[b'x'; MAX_BYTES + 1], "is larger than 16 KiB"),
+        ] {
+            let error = parse(bytes).unwrap_err();
+            assert!(error.starts_with(expected) && !error.contains("hunter"), "{error}");
+        }
+        assert!(read(Path::new("no such file")).unwrap_err().starts_with("cannot be read: "));
+    }
+}
