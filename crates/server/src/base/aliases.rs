@@ -7,7 +7,7 @@ use consort_resp::Value;
 /// Pairs of a released name and its standard name.
 pub struct Aliases(&'static [(&'static str, &'static str)]);
 
-/// Top-level `INFO` fields, which are also metrics.
+/// Top-level `INFO` fields.
 pub const INFO_FIELDS: Aliases = Aliases(&[
     ("goes_by_last_known", "serving_from_checkpoint"),
     ("read_copies", "read_replicas"),

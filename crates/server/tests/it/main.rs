@@ -27,6 +27,7 @@ mod leaderless;
 mod limits;
 mod membership;
 mod memory;
+mod metrics;
 mod migrate;
 mod multi_primary;
 mod notifications;

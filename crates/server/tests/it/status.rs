@@ -1,40 +1,16 @@
 //! Metrics, `INFO`, the dashboard and `CLUSTER PARTITIONS` while a node is down.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-
 use consort_resp::Value;
 use consort_server::StartMode;
 
+use crate::support::admin::{get, samples, start_with_admin_ports};
 use crate::support::client::{bulk, elements, field, text_of};
-use crate::support::process::free_ports;
-use crate::support::{Cluster, eventually};
-
-fn get(port: u16, path: &str) -> String {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("the admin port is open");
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").expect("send");
-    let mut text = String::new();
-    stream.read_to_string(&mut text).expect("a response");
-    text
-}
-
-/// The values of all samples whose name and labels begin with `prefix`, on the nodes with these admin ports.
-fn samples(ports: &[u16], prefix: &str) -> Vec<f64> {
-    let metrics: String = ports.iter().map(|port| get(*port, "/metrics")).collect();
-    let lines = metrics.lines().filter(|line| line.starts_with(prefix));
-    lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).collect()
-}
+use crate::support::eventually;
 
 #[test]
 fn after_a_failover_writes_are_accepted_and_the_dead_replica_lags() {
     const WRITES: usize = 20;
-    let mut cluster = Cluster::prepare(3, "partitions = 3\n[admin]\nlisten = \"ADMIN\"");
-    let ports = free_ports(3);
-    for (node, port) in cluster.nodes.iter_mut().zip(&ports) {
-        node.reconfigure("ADMIN", &format!("127.0.0.1:{port}"));
-        node.start(StartMode::Bootstrap);
-    }
-    (0..3).for_each(|node| cluster.wait_until_serving(node));
+    let (mut cluster, ports) = start_with_admin_ports(3, "partitions = 3");
     let mut client = cluster.client(0);
     let mut call = |command: &str| client.call_until_success(command);
     let keyspaces = [("p:", "primary-replica ACK async"), ("m:", "multi-primary"), ("l:", "leaderless")];
@@ -68,11 +44,23 @@ fn after_a_failover_writes_are_accepted_and_the_dead_replica_lags() {
         let lags = || samples(survivors, &metric).into_iter().any(|lag| lag >= WRITES as f64);
         eventually(&metric, || lags().then_some(()));
     }
+    for keyspace in ["(raft)", "p:", "m:", "l:"] {
+        let largest = |unit: &str, peer: &str| {
+            let metric = format!("consort_replication_lag_{unit}{{keyspace=\"{keyspace}\",peer=\"{peer}\"}}");
+            samples(survivors, &metric).into_iter().reduce(f64::max)
+        };
+        let lags = || largest("entries", "n2") >= Some(WRITES as f64) && largest("seconds", "n2") > Some(0.0);
+        eventually(&format!("the lag of n2 in {keyspace}"), || lags().then_some(()));
+        let is_current = || largest("seconds", "n0").or(largest("seconds", "n1")) == Some(0.0);
+        eventually(&format!("no lag among the survivors in {keyspace}"), || is_current().then_some(()));
+    }
+    assert_eq!(samples(survivors, "consort_peer_reachable{peer=\"n2\"}"), [0.0; 2]);
     let info = text_of(&call("INFO consort"));
     let peer = info.lines().find(|line| line.starts_with("peer_n2:")).expect("a row for the peer");
     assert!(peer.contains("lag_entries=") && !peer.ends_with("lag_entries=0"), "{peer}");
 
     cluster.nodes[2].start(StartMode::Normal);
-    let has_caught_up = || samples(survivors, "consort_group_lag_entries{").iter().all(|lag| *lag == 0.0);
-    eventually("no lag", || has_caught_up().then_some(()));
+    for metric in ["consort_group_lag_entries{", "consort_replication_lag_"] {
+        eventually("no lag", || samples(survivors, metric).iter().all(|lag| *lag == 0.0).then_some(()));
+    }
 }

@@ -1,5 +1,6 @@
 //! Clusters of child processes, and a simple client.
 
+pub mod admin;
 pub mod client;
 pub mod process;
 pub mod redis;

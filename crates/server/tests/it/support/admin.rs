@@ -1,0 +1,41 @@
+//! Clusters with admin ports, and requests to them.
+
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+
+use consort_server::StartMode;
+
+use super::Cluster;
+use super::process::free_ports;
+
+/// Like [`Cluster::start`], and also returns each node's admin port.
+pub fn start_with_admin_ports(count: usize, extra: &str) -> (Cluster, Vec<u16>) {
+    let mut cluster = Cluster::prepare(count, &format!("{extra}\n[admin]\nlisten = \"ADMIN\""));
+    let ports = free_ports(count);
+    for (node, port) in cluster.nodes.iter_mut().zip(&ports) {
+        node.reconfigure("ADMIN", &format!("127.0.0.1:{port}"));
+        node.start(StartMode::Bootstrap);
+    }
+    (0..count).for_each(|node| cluster.wait_until_serving(node));
+    (cluster, ports)
+}
+
+/// Returns the response's body.
+pub fn try_get(port: u16, path: &str) -> io::Result<String> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
+    let mut text = String::new();
+    stream.read_to_string(&mut text)?;
+    Ok(text.split_once("\r\n\r\n").map_or("", |(_, body)| body).to_owned())
+}
+
+pub fn get(port: u16, path: &str) -> String {
+    try_get(port, path).expect("the admin port answers")
+}
+
+/// The values of all samples whose name and labels begin with `prefix`, on the nodes with these admin ports.
+pub fn samples(ports: &[u16], prefix: &str) -> Vec<f64> {
+    let metrics: String = ports.iter().map(|port| get(*port, "/metrics")).collect();
+    let lines = metrics.lines().filter(|line| line.starts_with(prefix));
+    lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).collect()
+}
