@@ -44,27 +44,31 @@ struct Sent {
     fingerprint: Option<u128>,
 }
 
+/// The effects of a migration so far.
+#[derive(Default)]
+struct Progress {
+    moved: usize,
+    /// Whether the target has, or may have, changed.
+    has_reached_target: bool,
+}
+
 impl Migration {
     pub async fn run(self, worker: Rc<Worker>) -> Reply {
-        let mut moved = 0;
-        match self.transfer(&worker, &mut moved).await {
-            Ok(()) if moved == 0 => Reply::Done(Value::Simple("NOKEY".into())),
+        let mut progress = Progress::default();
+        match self.transfer(&worker, &mut progress).await {
+            Ok(()) if progress.moved == 0 => Reply::Done(Value::Simple("NOKEY".into())),
             Ok(()) => Reply::Done(Value::OK),
-            Err(Reply::Done(Value::Error(text))) if moved > 0 => {
-                Reply::Done(Value::error(format!("{text} (other keys were migrated: {moved})")))
-            }
+            Err(reply) if progress.has_reached_target => partial(reply, progress.moved),
             Err(reply) => reply,
         }
     }
 
-    /// Counts the completed keys in `moved`. As in Redis, a key that the target refuses stops no other.
-    async fn transfer(self, worker: &Rc<Worker>, moved: &mut usize) -> Result<(), Reply> {
+    /// As in Redis, a key that the target refuses stops no other.
+    async fn transfer(self, worker: &Rc<Worker>, progress: &mut Progress) -> Result<(), Reply> {
         let (options, mut queue) = (self.options, VecDeque::from(self.keys));
         let (mut link, mut failure) = (None, None);
         while !queue.is_empty() {
-            let batch = read_batch(worker, &options, &mut queue).await;
-            let (commands, batch) =
-                batch.map_err(|reply| if link.is_some() { partial(reply) } else { reply })?;
+            let (commands, batch) = read_batch(worker, &options, &mut queue).await?;
             if batch.is_empty() {
                 continue;
             }
@@ -73,11 +77,13 @@ impl Migration {
                 None => link.insert(Link::open(&options).await?),
             };
             let mut deletions = Vec::new();
-            let refusals = link.exchange(&commands, batch.len()).await?;
-            for (sent, refusal) in batch.into_iter().zip(refusals) {
+            let refusals = link.exchange(&commands, batch.len()).await;
+            let is_refused = |refusal: &Option<Reply>| matches!(refusal, Some(Reply::Done(_)));
+            progress.has_reached_target |= !refusals.as_ref().is_ok_and(|all| all.iter().all(is_refused));
+            for (sent, refusal) in batch.into_iter().zip(refusals?) {
                 match (refusal, sent.fingerprint) {
                     (Some(refusal), _) => drop(failure.get_or_insert(refusal)),
-                    (None, None) => *moved += 1,
+                    (None, None) => progress.moved += 1,
                     (None, Some(fingerprint)) => {
                         let deletion = sent.key.clone().delete_if_unchanged(worker.clone(), fingerprint);
                         deletions.push((sent.key, tokio::task::spawn_local(deletion)));
@@ -87,7 +93,7 @@ impl Migration {
             for (key, deletion) in deletions {
                 let stopped = |_| Err(Reply::Unknown("the node stopped during MIGRATE".into()));
                 match deletion.await.unwrap_or_else(stopped) {
-                    Ok(true) => *moved += 1,
+                    Ok(true) => progress.moved += 1,
                     Ok(false) if key.copies + 1 < MAX_ATTEMPTS => {
                         queue.push_front(Key { copies: key.copies + 1, ..key });
                     }
@@ -96,7 +102,7 @@ impl Migration {
                                     has an older value";
                         failure = Some(Reply::Unknown(text.into()));
                     }
-                    Err(reply) => failure = Some(partial(reply)),
+                    Err(reply) => failure = Some(reply),
                 }
             }
         }
@@ -134,13 +140,15 @@ async fn read_batch(
 }
 
 /// A failure after the target may have changed is not a refusal.
-fn partial(reply: Reply) -> Reply {
+fn partial(reply: Reply, moved: usize) -> Reply {
     let reason = match reply {
         Reply::Refused(reason) | Reply::Unknown(reason) => reason,
         Reply::Done(Value::Error(reason)) => reason.into_owned(),
         Reply::Done(other) => format!("{other:?}"),
     };
-    Reply::Unknown(format!("MIGRATE did not finish, and keys may be on both servers: {reason}"))
+    Reply::Unknown(format!(
+        "MIGRATE did not finish (keys migrated: {moved}), and other keys may be on both servers: {reason}"
+    ))
 }
 
 impl Key {
@@ -238,7 +246,7 @@ impl Link {
                 Some(b"+OK" | b":0" | b":1") => None,
                 // The target is a Consort, and may have restored the key.
                 Some(text) if text.starts_with(b"-UNKNOWN ") => {
-                    Some(partial(Reply::Refused(String::from_utf8_lossy(&text[1..]).into_owned())))
+                    Some(Reply::Unknown(String::from_utf8_lossy(&text[1..]).into_owned()))
                 }
                 Some([b'-', text @ ..]) => Some(Reply::Done(Value::error(format!(
                     "ERR Target instance replied with error: {}",

@@ -44,7 +44,12 @@ fn keys_move_to_redis_and_back() {
     assert_eq!(theirs.call("DBSIZE"), Value::Integer(1));
 
     let refusal = error_of(&ours.call(&migrate("5 30000 AUTH secret")));
-    assert!(refusal.contains("BUSYKEY") && refusal.ends_with("migrated: 6)"), "{refusal}");
+    assert!(
+        refusal.starts_with("UNKNOWN") && refusal.contains("BUSYKEY") && refusal.contains("migrated: 6)"),
+        "{refusal}"
+    );
+    let refusal = error_of(&ours.call(&migrate("5 30000 AUTH secret")));
+    assert!(refusal.starts_with("ERR") && refusal.contains("BUSYKEY"), "nothing moved: {refusal}");
     assert_eq!(ours.call("KEYS *"), Value::Array(vec![bulk("list")]));
     assert_eq!(ours.call(&migrate("5 30000 COPY REPLACE AUTH2 default secret")), Value::OK);
     assert_eq!(content(&mut theirs, ""), before);
@@ -140,7 +145,8 @@ fn a_key_that_changes_meanwhile_is_sent_again() {
     target.receive();
     target.accept();
     drop(target);
-    assert!(is_error(&client.read().unwrap(), "IOERR"));
+    let error = error_of(&client.read().unwrap());
+    assert!(error.starts_with("UNKNOWN") && error.contains("IOERR"), "the key was sent: {error}");
     assert_eq!(other.call("GET k"), bulk("kept"));
 
     // A write at a new leader is noticed too.
