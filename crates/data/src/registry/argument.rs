@@ -38,13 +38,23 @@ pub struct Argument {
     pub token: Option<&'static str>,
     pub optional: bool,
     pub multiple: bool,
+    /// Whether the token is repeated with the argument.
+    pub multiple_token: bool,
     /// The nested arguments of a [`ArgumentKind::OneOf`] or [`ArgumentKind::Block`].
     pub inner: &'static [Argument],
 }
 
 impl Argument {
     pub(super) const fn new(name: &'static str, kind: ArgumentKind) -> Argument {
-        Argument { name, kind, token: None, optional: false, multiple: false, inner: &[] }
+        Argument {
+            name,
+            kind,
+            token: None,
+            optional: false,
+            multiple: false,
+            multiple_token: false,
+            inner: &[],
+        }
     }
 
     pub(super) const fn word(name: &'static str, token: &'static str) -> Argument {
@@ -69,6 +79,10 @@ impl Argument {
 
     pub(super) const fn multiple(self) -> Argument {
         Argument { multiple: true, ..self }
+    }
+
+    pub(super) const fn multiple_with_token(self) -> Argument {
+        Argument { multiple: true, multiple_token: true, ..self }
     }
 }
 

@@ -197,7 +197,11 @@ fn document_argument(argument: &Argument) -> Value {
     if let Some(token) = argument.token {
         fields.push((bulk("token"), bulk(token)));
     }
-    let flags = [(argument.optional, "optional"), (argument.multiple, "multiple")];
+    let flags = [
+        (argument.optional, "optional"),
+        (argument.multiple, "multiple"),
+        (argument.multiple_token, "multiple_token"),
+    ];
     let flags: Vec<Value> = flags.iter().filter(|(set, _)| *set).map(|(_, name)| simple(*name)).collect();
     if !flags.is_empty() {
         fields.push((bulk("flags"), Value::Array(flags)));

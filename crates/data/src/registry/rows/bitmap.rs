@@ -51,7 +51,7 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly fast", "bitmap")
         .key()
         .docs("6.0.0", "O(1) for each integer", "Reads integers of any width in a string.")
-        .arguments(&[KEY, GET_FIELD.optional().multiple()]),
+        .arguments(&[KEY, GET_FIELD.optional().multiple_with_token()]),
     Command::write("bitop", -4, bitop::bitop)
         .flags("write denyoom", "bitmap")
         .keys(2, -1, 1)

@@ -17,7 +17,7 @@ const SORT: &[A] = &[
     A::block("limit", &[A::new("offset", ArgumentKind::Integer), A::new("count", ArgumentKind::Integer)])
         .token("LIMIT")
         .optional(),
-    PATTERN.token("GET").optional().multiple(),
+    PATTERN.token("GET").optional().multiple_with_token(),
     A::one_of("order", &[A::word("asc", "ASC"), A::word("desc", "DESC")]).optional(),
     A::word("sorting", "ALPHA").optional(),
     A::new("destination", ArgumentKind::Key).token("STORE").optional(),
