@@ -83,7 +83,8 @@ impl Memory {
         self.peak_bytes.set(self.peak_bytes());
         let resident_bytes = system_memory::anonymous_bytes();
         let is_near_cap = self.is_near_cap(resident_bytes, system_memory::available_bytes);
-        self.surcharge_bytes.set(surcharge(self.log_bytes(), limit_bytes, used_bytes, is_near_cap));
+        let logs = unloadable_log_bytes(self.log_bytes(), limit_bytes, self.available_bytes.get());
+        self.surcharge_bytes.set(surcharge(logs, limit_bytes, used_bytes, is_near_cap));
         let (is_full, logged_at_ms) = (self.usage().is_full(), self.logged_at_ms.get());
         if (logged_at_ms > 0 && now_ms < logged_at_ms + LOG_INTERVAL_MS)
             || self.was_full.swap(is_full, Ordering::Relaxed) == is_full
@@ -109,12 +110,17 @@ fn log_excess(used: u64, logs: u64, limit: u64) -> u64 {
     if limit == 0 { 0 } else { logs.saturating_sub(allowed) }
 }
 
-/// Logs count from 0.6 times the limit, which they reach only if snapshots cannot keep up with the writes.
+/// The part of the logs that a restart has no room for. There is room for 0.6 times the limit, or times the
+/// default limit if that is higher. Logs reach this only if snapshots cannot keep up with the writes.
+fn unloadable_log_bytes(logs: u64, limit: u64, available: u64) -> u64 {
+    logs.saturating_sub(limit.max(available / 2) / 10 * 6)
+}
+
 fn surcharge(logs: u64, limit: u64, used: u64, is_near_cap: bool) -> u64 {
     match (limit, is_near_cap) {
         (0, _) => 0,
         (_, true) => (limit + limit / 10).saturating_sub(used),
-        (_, false) => logs.saturating_sub(limit / 10 * 6),
+        (_, false) => logs,
     }
 }
 
@@ -139,7 +145,9 @@ mod tests {
 
     #[test]
     fn long_logs_and_a_large_resident_set_count() {
-        assert_eq!([600, 900].map(|logs| surcharge(logs, 1000, 500, false)), [0, 300]);
+        assert_eq!([600, 900].map(|logs| unloadable_log_bytes(logs, 1000, 2000)), [0, 300]);
+        assert_eq!([0, 3000].map(|available| unloadable_log_bytes(900, 100, available)), [840, 0]);
+        assert_eq!(surcharge(300, 1000, 500, false), 300);
         assert!(500 + surcharge(0, 1000, 500, true) > 1000);
         assert_eq!(surcharge(900, 0, 500, true), 0);
     }
