@@ -49,7 +49,7 @@ pub async fn run(
     mut waiting: BlockedCommand,
 ) {
     let reply = match waiting.resolve_ids(&worker).await {
-        Ok(()) => wait(&worker, &client, &pipeline, &waiting).await,
+        Ok(()) => wait(&worker, &client, (&pipeline, slot), &waiting).await,
         Err(reply) => reply,
     };
     client.mark_active();
@@ -70,13 +70,14 @@ pub async fn run(
 async fn wait(
     worker: &Worker,
     client: &Client,
-    pipeline: &SharedPipeline,
+    (pipeline, slot): (&SharedPipeline, ReplySlot),
     waiting: &BlockedCommand,
 ) -> Reply {
     let BlockedCommand { command, arguments, options, blocking, .. } = waiting;
     let started_ms = monotonic_ms();
     let (mut previous, mut retries) = (None, 0);
     loop {
+        pipeline.borrow_mut().set_waiting(slot, false);
         let call = Call::Command { command, arguments: arguments.clone(), token: None };
         let null_reply = match (waiting.send(worker, call, options.clone()).await, previous.take()) {
             (Reply::Done(null_reply @ (Value::Null | Value::NullArray)), _) => null_reply,
@@ -95,6 +96,7 @@ async fn wait(
             (reply, _) => return reply,
         };
         retries = 0;
+        pipeline.borrow_mut().set_waiting(slot, true);
         if !client.is_blocked() {
             client.set_awaited_keys(blocking.keys.clone(), command.name == "xreadgroup");
             client.set_blocked(true);

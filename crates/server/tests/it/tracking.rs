@@ -208,3 +208,41 @@ fn script_tracks_the_keys_that_it_reads() {
         assert_invalidated(&mut client, &format!("read{node}"));
     }
 }
+
+#[test]
+fn flush_without_keys_invalidates() {
+    let cluster = Cluster::start(1, "");
+    let mut client = tracking_client(&cluster, 0, "");
+    for flush in ["FLUSHALL", "FLUSHDB"] {
+        assert_eq!(call_with_cache(&mut client, &mut [], "GET absent"), Value::Null);
+        assert_eq!(cluster.client(0).call(flush), Value::OK);
+        assert_eq!(next_invalidation(&mut client), None);
+    }
+}
+
+#[test]
+fn invalidations_reach_a_blocked_client_but_follow_its_own_reply() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let (mut client, mut other) = (tracking_client(&cluster, 0, ""), cluster.client(0));
+    call_with_cache(&mut client, &mut [], "EXISTS unrelated target");
+    client.send(b"BLMOVE source target LEFT LEFT 0\r\n").unwrap();
+    assert_eq!(other.call("SET unrelated 1"), Value::OK);
+    assert_invalidated(&mut client, "unrelated");
+    other.call("RPUSH source element");
+    assert_eq!(client.read().unwrap(), bulk("element"));
+    assert_invalidated(&mut client, "target");
+}
+
+#[test]
+fn caching_outlasts_other_client_commands() {
+    let cluster = Cluster::start(1, "");
+    let mut client = tracking_client(&cluster, 0, " OPTIN");
+    assert_eq!(client.call("CLIENT CACHING YES"), Value::OK);
+    let is_caching =
+        |client: &mut Client| format!("{:?}", client.call("CLIENT TRACKINGINFO")).contains("caching-yes");
+    assert!(is_caching(&mut client));
+    client.call("GET k");
+    assert!(!is_caching(&mut client));
+    assert_eq!(cluster.client(0).call("SET k 1"), Value::OK);
+    assert_invalidated(&mut client, "k");
+}

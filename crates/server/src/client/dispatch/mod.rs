@@ -74,6 +74,8 @@ enum Deferred {
     CheckSwap(Swap),
     Swap(Swap),
     Migrate(Vec<Bytes>),
+    /// Invalidate all cached keys after a flush, unless that has happened since this count.
+    AfterFlush(u64),
     /// Continue a `SCAN` in the next partition, if its reply has room.
     Scan(&'static Command, Vec<Bytes>),
     /// Return to this database and profile if `EXEC` was aborted, so that its `SELECT` has no effect.
@@ -262,6 +264,9 @@ impl Dispatch {
             Some(Deferred::CheckSwap(swap)) => self.check_swap(swap),
             Some(Deferred::Swap(swap)) => self.swap(swap),
             Some(Deferred::Submit(submission)) => self.submit_deferred(submission),
+            Some(Deferred::AfterFlush(before)) => {
+                self.worker.bus.send_to_subscribers(self.context().tracking.invalidate_all_once(before));
+            }
             Some(Deferred::Migrate(arguments)) => self.begin_migrate(&arguments),
             Some(Deferred::Scan(command, arguments)) => self.continue_scan(command, arguments),
             Some(Deferred::Begin(action)) => self.begin_action(action),
@@ -335,7 +340,8 @@ impl Dispatch {
         {
             return self.wait_for_pause(arguments);
         }
-        if let Some(tracking) = &mut self.session.tracking {
+        // As in Redis, `CLIENT CACHING` outlasts other `CLIENT` commands.
+        if let Some(tracking) = self.session.tracking.as_mut().filter(|_| command.name != "client") {
             tracking.begin_command(self.transaction.is_open());
         }
         let id = CommandId::of(command, &arguments);

@@ -84,6 +84,12 @@ impl Dispatch {
                     return self.reply(Value::Array(Vec::new()));
                 }
                 self.submit_many(command, calls, Finisher::Gather(gather), is_write, bytes);
+                // A flush that finds no keys is not logged, but Redis' clients expect its invalidation.
+                if matches!(command.name, "flushall" | "flushdb")
+                    && let Some(before) = self.context().tracking.full_invalidations()
+                {
+                    self.defer(Deferred::AfterFlush(before));
+                }
             }
         }
     }

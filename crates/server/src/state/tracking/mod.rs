@@ -118,6 +118,8 @@ struct TrackingTable {
     /// The same, for keys whose changes this node cannot observe.
     unobserved: Readers,
     recent: RecentChanges,
+    /// How often all keys were invalidated.
+    full_invalidations: u64,
 }
 
 #[derive(Debug, Default)]
@@ -292,8 +294,20 @@ impl Tracking {
         self.invalidate_table(&mut self.table.lock())
     }
 
+    /// `None` if no connection tracks keys.
+    pub fn full_invalidations(&self) -> Option<u64> {
+        self.notifications.reports_changes().then(|| self.table.lock().full_invalidations)
+    }
+
+    /// Does nothing if [`Tracking::full_invalidations`] is no longer `before`.
+    pub fn invalidate_all_once(&self, before: u64) -> Vec<Push> {
+        let mut table = self.table.lock();
+        if table.full_invalidations == before { self.invalidate_table(&mut table) } else { Vec::new() }
+    }
+
     fn invalidate_table(&self, table: &mut TrackingTable) -> Vec<Push> {
         (table.read, table.unobserved) = Default::default();
+        table.full_invalidations += 1;
         table.recent.forget();
         let table = &*table;
         table.trackers.keys().filter_map(|client| self.invalidation(table, *client, None)).collect()

@@ -118,8 +118,8 @@ struct Entry {
     invocation: Option<Invocation>,
     /// Messages to publish when the reply reaches the front.
     deferred: Option<Box<DeferredPublish>>,
-    /// Set for a blocking command, which is alone in flight.
-    is_blocking: bool,
+    /// Set while a blocking command, which is alone in flight, waits between its attempts.
+    is_waiting: bool,
     state: State,
 }
 
@@ -205,7 +205,7 @@ impl Pipeline {
                 reply_bytes,
                 invocation: None,
                 deferred: None,
-                is_blocking: false,
+                is_waiting: false,
                 state,
             });
         }
@@ -244,9 +244,9 @@ impl Pipeline {
         has_room: bool,
     ) -> bool {
         // A blocking command may wait forever, and RESP3 clients can tell pushes from replies, so a push may
-        // overtake. An invalidation may concern a pending reply, so it only overtakes a blocking command.
+        // overtake. An invalidation may concern a pending reply, so it only overtakes a waiting command.
         let is_push = protocol == Protocol::Resp3 && matches!(message, Value::Push(_));
-        let overtakes = !is_invalidation || self.entries.front().is_none_or(|entry| entry.is_blocking);
+        let overtakes = !is_invalidation || self.entries.front().is_none_or(|entry| entry.is_waiting);
         if is_push && overtakes && self.in_flight == self.entries.len() {
             consort_resp::encode(&message, protocol, &mut self.output);
         } else {
@@ -290,7 +290,7 @@ impl Pipeline {
             reply_bytes: 0,
             invocation: self.invocation.take(),
             deferred: None,
-            is_blocking: false,
+            is_waiting: false,
             state,
         });
         slot
@@ -299,8 +299,25 @@ impl Pipeline {
     /// Marks the last command as blocking. It is alone in flight, and its latency is meaningless.
     pub fn mark_blocking(&mut self) {
         if let Some(entry) = self.entries.back_mut() {
-            entry.is_blocking = true;
+            entry.is_waiting = true;
             entry.invocation.iter_mut().for_each(Invocation::exclude_wait);
+        }
+    }
+
+    /// Records whether the blocking command in `slot` waits for data. Pushes that arrive during an attempt
+    /// follow its reply, or are sent now because it found nothing.
+    pub fn set_waiting(&mut self, slot: ReplySlot, is_waiting: bool) {
+        let Some(entry) = self.entries.front_mut().filter(|_| slot == self.first) else { return };
+        entry.is_waiting = is_waiting;
+        while is_waiting
+            && let Some(Entry { state: State::Ready(push @ Value::Push(_)), style, reply_bytes, .. }) =
+                self.entries.get(1)
+            && style.protocol == Protocol::Resp3
+        {
+            consort_resp::encode(push, Protocol::Resp3, &mut self.output);
+            self.ready_bytes -= reply_bytes;
+            self.entries.remove(1);
+            self.wake();
         }
     }
 
