@@ -270,3 +270,7 @@ fn sanitized(bytes: &[u8]) -> String {
     let cut = cut.split(|&byte| byte == 0).next().unwrap_or_default();
     String::from_utf8_lossy(cut).replace(['\r', '\n'], " ")
 }
+
+/// Redis' exact text, because scripts compare it.
+pub const OUT_OF_MEMORY: Value =
+    Value::Error(std::borrow::Cow::Borrowed("OOM command not allowed when used memory > 'maxmemory'."));

@@ -44,12 +44,21 @@ pub struct Prepared {
     /// Whether a command that [may grow data](Command::may_grow) contributed to the mutation, other than from
     /// a script with the flag `allow-oom`. Also set by a script whose flags declare that it may write.
     pub grows: bool,
+    /// Whether `grows` is set by such flags.
+    pub declares_growth: bool,
     pub counts: Counts,
 }
 
 impl Prepared {
     pub fn reply_only(reply: Value) -> Prepared {
-        Prepared { reply, mutation: None, events: Vec::new(), grows: false, counts: Counts::default() }
+        Prepared {
+            reply,
+            mutation: None,
+            events: Vec::new(),
+            grows: false,
+            declares_growth: false,
+            counts: Counts::default(),
+        }
     }
 
     /// A committed mutation that cannot be decoded would crash the leader and each of its successors.
@@ -107,7 +116,7 @@ pub fn prepare(command: &Command, arguments: &[Bytes], view: &View<'_>, stamp: &
     let counts = counts.for_command(command, mutation.is_some());
     let emitted = events::for_command((command, arguments), mutation.as_ref(), (view, None), stamp);
     let grows = mutation.is_some() && command.may_grow(arguments);
-    Prepared { reply, mutation, events: emitted, grows, counts }.checked()
+    Prepared { reply, mutation, events: emitted, grows, declares_growth: false, counts }.checked()
 }
 
 /// Prepares `MULTI ... EXEC`. Every command, including reads, sees the effects of the previous ones, and the
@@ -174,6 +183,7 @@ pub(crate) struct Transaction<'a> {
     scripts: u64,
     counts: Counts,
     grows: bool,
+    declares_growth: bool,
     /// Whether the running script has the flag `allow-oom`.
     allows_oom: bool,
     /// The report of the running script, if one was requested.
@@ -197,6 +207,7 @@ impl<'a> Transaction<'a> {
             scripts: 0,
             counts: Counts::default(),
             grows: false,
+            declares_growth: false,
             allows_oom: false,
             report: None,
             is_in_script: false,
@@ -210,8 +221,9 @@ impl<'a> Transaction<'a> {
             Ok(reply) => {
                 let mut combined = MutationBuilder::new();
                 self.changes.iter().for_each(|change| combined.append(change));
-                let Transaction { events, grows, counts, .. } = self;
-                Prepared { reply, mutation: combined.finish(), events, grows, counts }.checked()
+                let Transaction { events, grows, declares_growth, counts, .. } = self;
+                Prepared { reply, mutation: combined.finish(), events, grows, declares_growth, counts }
+                    .checked()
             }
         }
     }
@@ -223,7 +235,12 @@ impl<'a> Transaction<'a> {
 
     /// Sets [`Prepared::grows`] whatever the running script does.
     pub fn deny_oom(&mut self) {
-        self.grows = true;
+        (self.grows, self.declares_growth) = (true, true);
+    }
+
+    /// Whether the running script may not begin to grow data.
+    pub fn is_out_of_memory(&self) -> bool {
+        self.view.is_out_of_memory && !self.allows_oom
     }
 
     pub fn location_of_prefix(&self, prefix: &[u8]) -> Option<KeyLocation> {

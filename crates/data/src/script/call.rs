@@ -9,7 +9,7 @@ use mlua::{Lua, Variadic};
 
 use super::envelope::ScriptEnvelope;
 use super::meter::Meter;
-use super::{MAX_MEMORY_BYTES, convert};
+use super::{MAX_MEMORY_BYTES, convert, host};
 use crate::commands::listing;
 use crate::database::{self, Selection};
 use crate::prepare::Transaction;
@@ -44,6 +44,14 @@ pub struct ScriptEnvironment<'c> {
     pub is_dry_run: bool,
 }
 
+/// Why a call did not produce a reply of its command.
+enum Stop {
+    /// The command did not run. The script gets this error and may catch it.
+    Rejected(Value),
+    /// The script ends with this error.
+    Fatal(Value),
+}
+
 pub struct Caller<'c, 'v> {
     transaction: &'c mut Transaction<'v>,
     environment: &'c ScriptEnvironment<'c>,
@@ -52,6 +60,8 @@ pub struct Caller<'c, 'v> {
     /// The messages to publish once the script has succeeded.
     messages: Vec<Value>,
     message_bytes: usize,
+    /// Whether the script has called a write command. As in Redis, it then gets no `OOM` errors.
+    has_written: bool,
     /// An error that ends the script even if it catches errors.
     fatal: Rc<RefCell<Option<Value>>>,
 }
@@ -69,6 +79,7 @@ impl<'c, 'v> Caller<'c, 'v> {
             selection: environment.selection.clone(),
             messages: Vec::new(),
             message_bytes: 0,
+            has_written: false,
             fatal: Rc::default(),
         }
     }
@@ -99,7 +110,7 @@ impl<'c, 'v> Caller<'c, 'v> {
             let is_permitted = arguments.and_then(|arguments| self.is_permitted(&arguments));
             return is_permitted.map(mlua::Value::Boolean).map_err(mlua::Error::runtime);
         }
-        let reply = match arguments.map_or_else(refused, |arguments| self.run_and_report(arguments)) {
+        let reply = match self.run_and_report(arguments) {
             Ok(reply) => reply,
             Err(reason) => {
                 self.fatal.replace(Some(reason));
@@ -112,11 +123,16 @@ impl<'c, 'v> Caller<'c, 'v> {
         convert::to_lua(lua, &reply, self.meter)
     }
 
-    fn run_and_report(&mut self, arguments: Vec<Bytes>) -> Result<Value, Value> {
-        let name = self.transaction.report.as_mut().and_then(|report| report.record(&arguments));
-        let reply = self.run(arguments)?;
-        if let (Some(report), Some(name)) = (&mut self.transaction.report, name) {
-            report.count(name, reply.is_error());
+    fn run_and_report(&mut self, arguments: Result<Vec<Bytes>, &str>) -> Result<Value, Value> {
+        let report = self.transaction.report.as_mut().zip(arguments.as_ref().ok());
+        let name = report.and_then(|(report, arguments)| report.record(arguments));
+        let (reply, has_run) = match arguments.map_or_else(refused, |arguments| self.run(arguments)) {
+            Ok(reply) => (reply, true),
+            Err(Stop::Rejected(error)) => (error, false),
+            Err(Stop::Fatal(error)) => return Err(error),
+        };
+        if let Some(report) = &mut self.transaction.report {
+            report.count(name, &reply, has_run);
         }
         Ok(reply)
     }
@@ -129,19 +145,26 @@ impl<'c, 'v> Caller<'c, 'v> {
         Ok(self.environment.envelope.check_permission(command, arguments).is_ok())
     }
 
-    fn run(&mut self, mut arguments: Vec<Bytes>) -> Result<Value, Value> {
+    fn run(&mut self, mut arguments: Vec<Bytes>) -> Result<Value, Stop> {
         let Some(command) = Command::lookup(&arguments[0]) else {
             return refused("Unknown Redis command called from script");
         };
         if command.check_arity(&arguments).is_err() {
             return refused("Wrong number of args calling Redis command from script");
         }
-        if let Err(reason) = self.environment.envelope.check_permission(command, &arguments) {
+        if let Err(denial) = self.environment.envelope.check_permission(command, &arguments) {
+            let reason = self.environment.envelope.reason_for(&denial);
+            if let Some(report) = &mut self.transaction.report {
+                report.record_denial(denial);
+            }
             return refused(&format!("ACL failure in script: {reason}"));
         }
         let row = command.resolve(&arguments);
         if row.kind == Kind::Server && LOCAL_COMMANDS.contains(&row.name) {
             return Ok(self.run_local(row.name, &arguments));
+        }
+        if let ("info", Some(host)) = (row.name, host::current()) {
+            return Ok(host.info(&arguments[1..]));
         }
         if row.name == "select" {
             return Ok(self.select(&arguments[1]));
@@ -149,7 +172,8 @@ impl<'c, 'v> Caller<'c, 'v> {
         if let ("publish" | "spublish", true) = (row.name, self.environment.may_publish) {
             self.message_bytes += arguments[1].len() + arguments[2].len() + MESSAGE_BYTES;
             if self.message_bytes > MAX_MEMORY_BYTES {
-                return Err(Value::error("ERR the script publishes more than 64 MB, nothing was done"));
+                let text = "ERR the script publishes more than 64 MB, nothing was done";
+                return Err(Stop::Fatal(Value::error(text)));
             }
             let [channel, text] = [1, 2].map(|at| Value::Bulk(arguments[at].clone()));
             self.messages.push(Value::Array(vec![
@@ -166,9 +190,13 @@ impl<'c, 'v> Caller<'c, 'v> {
         if self.environment.read_only && row.kind == Kind::Write {
             return refused("Write commands are not allowed from read-only scripts.");
         }
+        if !self.has_written && self.transaction.is_out_of_memory() && command.may_grow(&arguments) {
+            return Err(Stop::Rejected(errors::OUT_OF_MEMORY));
+        }
+        self.has_written |= row.kind == Kind::Write;
         if let Some((handler, prefix)) = listing::handler_of(row.name, &arguments) {
             if self.environment.is_dry_run {
-                return Err(Value::Bulk(Bytes::copy_from_slice(prefix)));
+                return Err(Stop::Fatal(Value::Bulk(Bytes::copy_from_slice(prefix))));
             }
             if !self.holds_all_with(prefix) {
                 let name = row.name.to_uppercase();
@@ -177,7 +205,7 @@ impl<'c, 'v> Caller<'c, 'v> {
                 ));
             }
             self.selection.qualify(command, &mut arguments);
-            return self.transaction.run_with(handler, command, &arguments);
+            return self.transaction.run_with(handler, command, &arguments).map_err(Stop::Fatal);
         }
         let indexes = match route::keys_of(command, &arguments) {
             Ok(indexes) => indexes,
@@ -186,7 +214,7 @@ impl<'c, 'v> Caller<'c, 'v> {
         for index in indexes {
             let key = route::key_at(command, &arguments, index);
             if self.environment.is_dry_run {
-                return Err(Value::Bulk(Bytes::copy_from_slice(key)));
+                return Err(Stop::Fatal(Value::Bulk(Bytes::copy_from_slice(key))));
             }
             if let Some(reason) = self.location_error(&database::stored_slice(self.selection.database, key)) {
                 let key: String = String::from_utf8_lossy(key).chars().take(100).collect();
@@ -198,7 +226,7 @@ impl<'c, 'v> Caller<'c, 'v> {
         }
         self.selection.qualify(command, &mut arguments);
         // A blocking command makes one attempt, as in a transaction.
-        self.transaction.run(command, &arguments)
+        self.transaction.run(command, &arguments).map_err(Stop::Fatal)
     }
 
     /// As in Redis, the selection ends with the script.
@@ -254,8 +282,8 @@ impl<'c, 'v> Caller<'c, 'v> {
     }
 }
 
-fn refused(text: &str) -> Result<Value, Value> {
-    Ok(Value::error(format!("ERR {text}")))
+fn refused(text: &str) -> Result<Value, Stop> {
+    Err(Stop::Rejected(Value::error(format!("ERR {text}"))))
 }
 
 /// The inner error is the reason why the words are no command.

@@ -2,8 +2,9 @@
 //! optional header carries the user's permissions and the function to call.
 
 use bytes::Bytes;
+use consort_resp::Escaped;
 
-use super::permissions::{KEY_DENIED, KeyRule, Selector, UserPermissions, permits_keys};
+use super::permissions::{Denial, KeyRule, Selector, UserPermissions, check_keys};
 use super::report::ReportRequest;
 use crate::Command;
 use crate::varint::{self, Reader};
@@ -91,12 +92,23 @@ impl ScriptEnvelope {
         Bytes::from(out)
     }
 
-    /// The error is the reason why the user may not run the command.
-    pub(super) fn check_permission(&self, command: &Command, arguments: &[Bytes]) -> Result<(), String> {
-        if self.rules.as_ref().is_some_and(|rules| !permits_keys(rules, command, arguments)) {
-            return Err(KEY_DENIED.into());
-        }
+    pub(super) fn check_permission(&self, command: &Command, arguments: &[Bytes]) -> Result<(), Denial> {
+        self.rules.as_ref().map_or(Ok(()), |rules| check_keys(rules, command, arguments))?;
         self.user.as_ref().map_or(Ok(()), |user| user.check(command, arguments))
+    }
+
+    /// Uses Redis' wording.
+    pub(super) fn reason_for(&self, denial: &Denial) -> String {
+        match (denial, &self.user) {
+            (Denial::Command(name), Some(user)) => {
+                format!(
+                    "User {} has no permissions to run the '{}' command",
+                    Escaped(&user.name),
+                    Escaped(name)
+                )
+            }
+            _ => "No permissions to access a key".into(),
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_resp::Value;
 
 thread_local! {
     static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
@@ -21,6 +22,11 @@ pub trait Host: fmt::Debug {
 
     /// A script that was [polled](Host::poll) has ended.
     fn on_end(&self) {}
+
+    /// The reply to `INFO` with these arguments.
+    fn info(&self, _sections: &[Bytes]) -> Value {
+        Value::error("ERR This Redis command is not allowed from script")
+    }
 
     /// `redis.log`, with a level from 0 (debug) to 3 (warning).
     fn log(&self, _level: u8, _message: &[u8]) {}

@@ -44,9 +44,9 @@ pub use library::sha1_hex;
 use meter::Meter;
 use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Table, VmState};
-pub use permissions::{KeyRule, Selector, UserPermissions};
+pub use permissions::{Denial, KeyRule, Selector, UserPermissions};
 pub(crate) use report::ReportBuilder;
-pub use report::{ReportRequest, ScriptReport};
+pub use report::{CallCounts, ReportRequest, ScriptReport};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::database::{self, Selection};

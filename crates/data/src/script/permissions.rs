@@ -2,7 +2,6 @@
 //! know the caller.
 
 use bytes::Bytes;
-use consort_resp::Escaped;
 
 use crate::glob::matches;
 use crate::registry::{Access, access};
@@ -30,15 +29,25 @@ impl KeyRule {
     }
 }
 
-/// Whether `rules` allow all the keys of a command, including those that it builds from patterns.
-pub(super) fn permits_keys(rules: &[KeyRule], command: &Command, arguments: &[Bytes]) -> bool {
-    let permits = |(nth, index)| {
+/// The part of a script's call that its user may not use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Denial {
+    /// The command's full name.
+    Command(Bytes),
+    Key(Bytes),
+}
+
+/// Checks all the keys of a command, including those that it builds from patterns.
+pub(super) fn check_keys(rules: &[KeyRule], command: &Command, arguments: &[Bytes]) -> Result<(), Denial> {
+    for (nth, index) in route::keys_of(command, arguments).unwrap_or_default().into_iter().enumerate() {
         let (key, access) = (route::key_at(command, arguments, index), access(command, arguments, nth));
-        rules.iter().any(|rule| rule.permits(key, access))
-    };
-    let can_read = |prefix: &Bytes| rules.iter().any(|rule| rule.can_read_prefix(prefix));
-    route::keys_of(command, arguments).unwrap_or_default().into_iter().enumerate().all(permits)
-        && crate::key_prefixes(command.name, arguments).iter().all(can_read)
+        if !rules.iter().any(|rule| rule.permits(key, access)) {
+            return Err(Denial::Key(Bytes::copy_from_slice(key)));
+        }
+    }
+    let is_denied = |prefix: &&Bytes| !rules.iter().any(|rule| rule.can_read_prefix(prefix));
+    let prefixes = crate::key_prefixes(command.name, arguments);
+    prefixes.iter().find(is_denied).map_or(Ok(()), |prefix| Err(Denial::Key(prefix.clone())))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,26 +66,17 @@ pub struct Selector {
     pub keys: Vec<KeyRule>,
 }
 
-pub(super) const KEY_DENIED: &str = "No permissions to access a key";
-
 impl UserPermissions {
-    /// The error is the reason, in Redis' wording.
-    pub(super) fn check(&self, command: &Command, arguments: &[Bytes]) -> Result<(), String> {
+    pub(super) fn check(&self, command: &Command, arguments: &[Bytes]) -> Result<(), Denial> {
         let name = command.resolve(arguments).name;
         let allows_command = |selector: &&Selector| {
             let mut listed = selector.commands.split(|byte| *byte == b' ');
             listed.any(|listed| listed == name.as_bytes()) == selector.lists_allowed
         };
-        let mut allowing = self.selectors.iter().filter(allows_command).peekable();
-        if allowing.peek().is_none() {
-            return Err(format!(
-                "User {} has no permissions to run the '{name}' command",
-                Escaped(&self.name)
-            ));
+        let mut result = Err(Denial::Command(Bytes::from_static(name.as_bytes())));
+        for selector in self.selectors.iter().filter(allows_command) {
+            result = result.or_else(|_| check_keys(&selector.keys, command, arguments));
         }
-        match allowing.any(|selector| permits_keys(&selector.keys, command, arguments)) {
-            true => Ok(()),
-            false => Err(KEY_DENIED.into()),
-        }
+        result
     }
 }

@@ -1,5 +1,5 @@
 //! A script's report of the commands that it called. The node of the script's client needs it for its
-//! statistics, for `MONITOR` and for client-side caching, but the script runs at the leader of its keys.
+//! statistics, `MONITOR`, `ACL LOG` and client-side caching, but the script runs at the leader of its keys.
 //!
 //! A requested report travels with the script's reply, from cluster version 2 on.
 
@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consort_resp::Value;
 
+use super::Denial;
 use crate::{Command, route};
 
 /// The limit on the keys, and separately on the commands, in a report.
@@ -15,6 +16,9 @@ const MAX_BYTES: usize = 256 << 10;
 /// The assumed overhead of each key or argument.
 const OVERHEAD_BYTES: usize = 32;
 const MAX_ARGUMENT_BYTES: usize = 16 << 10;
+const MAX_DENIALS: usize = 32;
+/// `ACL LOG` shows no more of a key.
+const MAX_DENIED_KEY_BYTES: usize = 128;
 
 /// The parts that a report has besides the counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,10 +27,23 @@ pub struct ReportRequest {
     pub commands: bool,
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CallCounts {
+    pub succeeded: u64,
+    /// The command ran and replied with an error.
+    pub failed: u64,
+    /// The command did not run.
+    pub rejected: u64,
+}
+
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ScriptReport {
-    /// The calls and, among them, the failed calls, by the command's full name.
-    pub counts: BTreeMap<Bytes, (u64, u64)>,
+    /// By the command's full name.
+    pub counts: BTreeMap<Bytes, CallCounts>,
+    /// The errors of the calls by prefix, except one that became the script's reply.
+    pub errors: BTreeMap<Bytes, u64>,
+    /// The first calls that the user's permissions denied.
+    pub denials: Vec<Denial>,
     /// The keys that read commands named. `None` if they were not requested or are too many.
     pub keys: Option<BTreeSet<Bytes>>,
     /// The first commands, with long arguments truncated.
@@ -35,6 +52,7 @@ pub struct ScriptReport {
 
 pub(crate) struct ReportBuilder {
     report: ScriptReport,
+    last_error: Option<String>,
     key_bytes: usize,
     /// The room left for commands.
     command_bytes: usize,
@@ -44,6 +62,7 @@ impl ReportBuilder {
     pub fn new(request: ReportRequest) -> ReportBuilder {
         ReportBuilder {
             report: ScriptReport { keys: request.keys.then(BTreeSet::new), ..ScriptReport::default() },
+            last_error: None,
             key_bytes: 0,
             command_bytes: if request.commands { MAX_BYTES } else { 0 },
         }
@@ -51,8 +70,10 @@ impl ReportBuilder {
 
     /// Returns the name under which to [count](Self::count) the call, if the command exists.
     pub fn record(&mut self, arguments: &[Bytes]) -> Option<&'static str> {
-        let command =
-            Command::lookup(&arguments[0]).filter(|command| command.check_arity(arguments).is_ok())?;
+        let command = Command::lookup(&arguments[0])?;
+        if command.check_arity(arguments).is_err() {
+            return Some(command.resolve(arguments).name);
+        }
         if let Some(keys) = self.report.keys.as_mut().filter(|_| command.is_read()) {
             for index in route::keys_of(command, arguments).unwrap_or_default() {
                 let key = &arguments[index];
@@ -75,26 +96,64 @@ impl ReportBuilder {
         Some(command.resolve(arguments).name)
     }
 
-    pub fn count(&mut self, name: &'static str, has_failed: bool) {
-        let (calls, failed) = self.report.counts.entry(Bytes::from_static(name.as_bytes())).or_default();
-        *calls += 1;
-        *failed += u64::from(has_failed);
+    pub fn count(&mut self, name: Option<&'static str>, reply: &Value, has_run: bool) {
+        if let Some(name) = name {
+            let counts = self.report.counts.entry(Bytes::from_static(name.as_bytes())).or_default();
+            match (has_run, reply.is_error()) {
+                (false, _) => counts.rejected += 1,
+                (true, true) => counts.failed += 1,
+                (true, false) => counts.succeeded += 1,
+            }
+        }
+        if let Value::Error(text) = reply {
+            *self.report.errors.entry(prefix_of(text)).or_default() += 1;
+            self.last_error = Some(text.to_string());
+        }
+    }
+
+    pub fn record_denial(&mut self, denial: Denial) {
+        if self.report.denials.len() < MAX_DENIALS {
+            self.report.denials.push(match denial {
+                Denial::Key(key) => {
+                    Denial::Key(Bytes::copy_from_slice(&key[..key.len().min(MAX_DENIED_KEY_BYTES)]))
+                }
+                command => command,
+            });
+        }
     }
 
     /// Packs the report and the script's reply into a map with one null key.
     pub fn attach_to(self, reply: Value) -> Value {
-        let ScriptReport { counts, keys, commands } = self.report;
-        let count = |(name, (calls, failed)): (Bytes, (u64, u64))| {
-            [Value::Bulk(name), Value::Integer(calls as i64), Value::Integer(failed as i64)]
+        let ScriptReport { counts, mut errors, denials, keys, commands } = self.report;
+        // The client's node counts the script's reply itself.
+        if let (Value::Error(text), Some(last)) = (&reply, &self.last_error)
+            && text.starts_with(last.as_str())
+        {
+            errors.entry(prefix_of(last)).and_modify(|count| *count -= 1);
+        }
+        let integer = |count: u64| Value::Integer(count as i64);
+        let count = |(name, CallCounts { succeeded, failed, rejected })| {
+            [Value::Bulk(name), integer(succeeded), integer(failed), integer(rejected)]
+        };
+        let errors = errors.into_iter().filter(|(_, count)| *count > 0);
+        let denial = |denial| match denial {
+            Denial::Command(name) => [integer(0), Value::Bulk(name)],
+            Denial::Key(key) => [integer(1), Value::Bulk(key)],
         };
         let parts = vec![
             reply,
             Value::Array(counts.into_iter().flat_map(count).collect()),
+            Value::Array(errors.flat_map(|(prefix, count)| [Value::Bulk(prefix), integer(count)]).collect()),
+            Value::Array(denials.into_iter().flat_map(denial).collect()),
             keys.map_or(Value::Null, strings),
             Value::Array(commands.into_iter().map(strings).collect()),
         ];
         Value::Map(vec![(Value::Null, Value::Array(parts))])
     }
+}
+
+fn prefix_of(error: &str) -> Bytes {
+    Bytes::copy_from_slice(error.split(' ').next().unwrap_or_default().as_bytes())
 }
 
 fn strings(strings: impl IntoIterator<Item = Bytes>) -> Value {
@@ -115,15 +174,42 @@ impl ScriptReport {
     pub fn detach(result: &mut Value) -> Option<ScriptReport> {
         let Value::Map(pairs) = result else { return None };
         let [(Value::Null, Value::Array(parts))] = &mut pairs[..] else { return None };
-        let [reply, Value::Array(counts), keys, Value::Array(commands)] = &mut parts[..] else { return None };
-        let counts = counts.chunks(3).filter_map(|count| match count {
-            [Value::Bulk(name), Value::Integer(calls), Value::Integer(failed)] => {
-                Some((name.clone(), (*calls as u64, *failed as u64)))
+        let [
+            reply,
+            Value::Array(counts),
+            Value::Array(errors),
+            Value::Array(denials),
+            keys,
+            Value::Array(commands),
+        ] = &mut parts[..]
+        else {
+            return None;
+        };
+        let counts = counts.chunks(4).filter_map(|count| match count {
+            [
+                Value::Bulk(name),
+                Value::Integer(succeeded),
+                Value::Integer(failed),
+                Value::Integer(rejected),
+            ] => {
+                let [succeeded, failed, rejected] = [succeeded, failed, rejected].map(|count| *count as u64);
+                Some((name.clone(), CallCounts { succeeded, failed, rejected }))
             }
+            _ => None,
+        });
+        let errors = errors.chunks(2).filter_map(|error| match error {
+            [Value::Bulk(prefix), Value::Integer(count)] => Some((prefix.clone(), *count as u64)),
+            _ => None,
+        });
+        let denials = denials.chunks(2).filter_map(|denial| match denial {
+            [Value::Integer(0), Value::Bulk(name)] => Some(Denial::Command(name.clone())),
+            [Value::Integer(1), Value::Bulk(key)] => Some(Denial::Key(key.clone())),
             _ => None,
         });
         let report = ScriptReport {
             counts: counts.collect(),
+            errors: errors.collect(),
+            denials: denials.collect(),
             keys: strings_in(keys).map(Iterator::collect),
             commands: commands.iter().filter_map(strings_in).map(Iterator::collect).collect(),
         };

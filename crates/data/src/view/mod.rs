@@ -47,6 +47,8 @@ pub struct View<'a> {
     pub trim_step: usize,
     /// Whether the cluster version allows the formats of version 2 in mutations.
     pub is_version_2: bool,
+    /// Whether a script's commands that may grow data fail with `OOM`, until the script has written.
+    pub is_out_of_memory: bool,
     /// A script may construct key names, but can access only keys located with its declared keys.
     pub locator: &'a dyn KeyLocator,
     /// For CRDT tables: the dot of the mutation being prepared, the table, and space for rendered values.
@@ -66,6 +68,7 @@ impl<'a> View<'a> {
             keeps_expired: false,
             trim_step: 0,
             is_version_2: true,
+            is_out_of_memory: false,
             locator: ONE_KEYSPACE,
             crdt,
             slots,
@@ -85,6 +88,7 @@ impl<'a> View<'a> {
             keeps_expired: false,
             trim_step: 0,
             is_version_2: true,
+            is_out_of_memory: false,
             locator: ONE_KEYSPACE,
             crdt,
             slots,

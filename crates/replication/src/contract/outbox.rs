@@ -122,6 +122,8 @@ pub(crate) struct Outbox {
     /// The nodes that are short of memory, which replicas consult before they write.
     pub memory: MemoryPressure,
     pub headroom: Headroom,
+    /// Whether `CLIENT PAUSE` is in force, during which expired keys are not deleted.
+    pub is_paused: bool,
     /// The statistics since the worker last took them.
     counts: Counts,
     pub answers: Vec<(Requester, Reply)>,

@@ -98,7 +98,7 @@ impl Replica {
             // The clock was wrong and has gone back.
             self.expiry = ExpiryState::default();
         }
-        if self.disk_full || !self.is_serving() || now.time < self.expiry.scan_at {
+        if self.disk_full || outbox.is_paused || !self.is_serving() || now.time < self.expiry.scan_at {
             return;
         }
         // Fast path: this runs on every batch, and usually nothing has expired.

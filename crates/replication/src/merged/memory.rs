@@ -5,7 +5,7 @@
 //! for which it gives up its old table.
 
 use bytes::Bytes;
-use consort_core::{Now, planted};
+use consort_core::{NodeId, Now, planted};
 use consort_data::Operation;
 use consort_data::crdt::purge_changes;
 use consort_raft::Bug;
@@ -13,7 +13,7 @@ use consort_raft::Bug;
 use super::Replica;
 use crate::causal::Causal;
 use crate::contract::outbox::Outbox;
-use crate::model::memory::oom_refusal;
+use crate::model::memory::{MemoryUsage, oom_refusal};
 
 const RETAINS_TOO_MUCH: &str = "OOM command not allowed when used memory > 'maxmemory'. A quarter of it holds \
     writes that another replica lacks; nothing was written";
@@ -46,6 +46,16 @@ impl Replica {
         if outbox.memory.retains_too_much {
             return Some(RETAINS_TOO_MUCH.into());
         }
+        oom_refusal(self.memory_pressure(outbox))
+    }
+
+    /// The usage of the fullest replica, if scripts should get `OOM` errors from their commands.
+    pub(super) fn usage_for_scripts(&self, outbox: &Outbox) -> Option<MemoryUsage> {
+        let (_, usage) = self.memory_pressure(outbox)?;
+        (usage.is_full() && !outbox.memory.retains_too_much).then_some(usage)
+    }
+
+    fn memory_pressure(&self, outbox: &Outbox) -> Option<(NodeId, MemoryUsage)> {
         if outbox.memory.is_empty() {
             return None;
         }
@@ -53,7 +63,7 @@ impl Replica {
         let holds = |node| {
             node == self.options.node || (!ignores_peers && self.replica_set.members.contains_key(&node))
         };
-        oom_refusal(outbox.memory.highest(holds))
+        outbox.memory.highest(holds)
     }
 
     /// Stops serving if the incoming full state does not fit beside the table, and drops the table once the

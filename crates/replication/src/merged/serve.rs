@@ -26,7 +26,7 @@ use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::consistency::{Consistency, SessionPosition};
-use crate::model::memory::padding_bytes;
+use crate::model::memory::{must_refuse, padding_bytes};
 use crate::model::replica_set::Level;
 use crate::model::request::{Admin, Call, Reply, RequestOptions};
 use crate::model::version::Version;
@@ -421,6 +421,7 @@ impl Replica {
         {
             return refuse(work, refusal, outbox);
         }
+        let reported = oom.as_ref().and_then(|_| self.usage_for_scripts(outbox));
         let (time_ms, seed) = (self.now_ms(now), self.next_seed());
         let causal = self.causal.as_mut()?;
         // A write that finds a key expired must not be stamped before that expiry, even if the local clock is
@@ -432,6 +433,7 @@ impl Replica {
             Stamp { time_ms, logical: 0, origin: dot.origin, sequence: dot.counter, seed, notify: filter };
         let mut view = View::from_merged(causal.table(), dot, time_ms);
         (view.locator, view.is_version_2) = (&*outbox.locations, outbox.locations.version >= Version::V2);
+        view.is_out_of_memory = reported.is_some();
         let prepared = match &work.call {
             Call::Command { command, arguments, .. } => {
                 consort_data::prepare(command, arguments, &view, &stamp)
@@ -441,7 +443,7 @@ impl Replica {
             }
             _ => unreachable!("not a write"),
         };
-        if let Some(refusal) = oom.filter(|_| prepared.grows) {
+        if let Some(refusal) = oom.filter(|_| must_refuse(&prepared, reported)) {
             return refuse(work, refusal, outbox);
         }
         // A merged string is rewritten whole, and at once.

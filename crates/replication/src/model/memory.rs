@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use consort_core::{NodeId, Time};
 use consort_data::{Operation, Prepared};
+use consort_resp::Value;
 
 use crate::model::request::Call;
 
@@ -24,6 +25,10 @@ pub const EVICTION_WAIT: Duration = Duration::from_secs(2);
 const MIN_PADDING_BYTES: u64 = 64 << 10;
 /// How long proposed padding counts as used. By then it is usually applied, and part of the measurement.
 const RESERVATION: Duration = Duration::from_secs(1);
+
+/// Scripts that have begun to write may take a node this far above its limit, or by an eighth if that is
+/// more.
+const MIN_SCRIPT_MARGIN_BYTES: u64 = 32 << 20;
 
 /// The memory of a whole node: tables, buffers, retained logs, hints and snapshots in transit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -132,6 +137,18 @@ pub(crate) fn oom_refusal(highest: Option<(NodeId, MemoryUsage)>) -> Option<Stri
          and has reached its limit of {} bytes; nothing was written",
         node.0, usage.limit_bytes
     ))
+}
+
+/// Whether a write that was prepared while a replica is full must be refused as a whole. `reported` is the
+/// fullest node's usage if its scripts were [given `OOM` errors](consort_data::View::is_out_of_memory). They
+/// then grew data only after another write, which Redis allows without any bound.
+pub(crate) fn must_refuse(prepared: &Prepared, reported: Option<MemoryUsage>) -> bool {
+    let Some(MemoryUsage { used_bytes, limit_bytes }) = reported else { return prepared.grows };
+    let has_margin = used_bytes.saturating_sub(limit_bytes) <= (limit_bytes / 8).max(MIN_SCRIPT_MARGIN_BYTES);
+    // The refusal names the node. A reply that carries a script's report is no error here, and is kept.
+    let has_failed = prepared.mutation.is_none()
+        && matches!(&prepared.reply, Value::Error(text) if text.starts_with("OOM "));
+    has_failed || prepared.declares_growth || (prepared.grows && !has_margin)
 }
 
 /// The memory that a write allocates beyond the ends of strings, if that is a lot. A few bytes of `SETRANGE`

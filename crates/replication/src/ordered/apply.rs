@@ -99,6 +99,9 @@ impl Replica {
         outbox: &mut Outbox,
     ) {
         self.state.observe(payload.time_ms, now.time);
+        if outbox.is_paused && payload.mutation.is_none() {
+            self.hidden_until_ms = payload.time_ms;
+        }
         let author = payload.author.filter(|_| !self.changes_expired_key(&payload));
         if let Some(mutation) = &payload.mutation
             && let Err(malformed) = self.state.apply(mutation, hint)

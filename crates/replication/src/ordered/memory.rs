@@ -63,6 +63,13 @@ impl Replica {
         Ok(())
     }
 
+    /// The usage of the fullest replica, if a call's scripts should get `OOM` errors from their commands.
+    /// They must not if the call will wait for eviction, or if its reply would be stored for retries.
+    pub(super) fn usage_for_scripts(&self, call: &Call, now: Time, outbox: &Outbox) -> Option<MemoryUsage> {
+        let (_, usage) = self.memory_pressure(outbox)?;
+        (usage.is_full() && call.token().is_none() && !self.awaits_eviction(now, outbox)).then_some(usage)
+    }
+
     /// The error for writes that grow data, if a replica of this group is full.
     #[inline]
     pub(super) fn oom_refusal(&self, outbox: &Outbox) -> Option<String> {

@@ -106,6 +106,9 @@ pub(crate) struct Replica {
     next_sweep: Time,
     /// Whether cluster time is known. Until then a leader could expire keys by a wrong clock.
     clock_usable: bool,
+    /// The time of the last entry that a read logged during a pause. Keys that had expired by then were
+    /// reported absent without being deleted, and must stay absent.
+    hidden_until_ms: u64,
     disk_full: bool,
     seed: u64,
     announced_lease: Time,
@@ -170,6 +173,7 @@ impl Replica {
             parked: Vec::new(),
             next_sweep: Time::NEVER,
             clock_usable: true,
+            hidden_until_ms: 0,
             disk_full: false,
             seed,
             announced_lease: Time::default(),

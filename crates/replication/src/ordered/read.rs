@@ -20,6 +20,7 @@
 //!
 //! An expired key counts as absent only once its deletion is committed. A read that finds one on the leader
 //! proposes the deletion and is answered when it commits; a follower reroutes the read to the leader.
+//! During a pause the leader logs only its time instead, which no later leader's time undercuts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -694,6 +695,16 @@ impl Replica {
         // covers are deleted now, after all of them.
         outbox.count(self.partition, answer.counts);
         let reply = answer.reply;
+        if outbox.is_paused {
+            let expiry_of = |key: &Bytes| self.state.table().get(key)?.expire_at_ms;
+            return match due
+                .iter()
+                .all(|key| expiry_of(key).is_some_and(|at_ms| at_ms <= self.hidden_until_ms))
+            {
+                true => self.confirm(work, reply, pending.unwrap_or(0), now, outbox),
+                false => self.propose(work, Prepared::reply_only(reply), None, clock_ms, now, outbox),
+            };
+        }
         match self.remove_expired(&due, clock_ms) {
             Some(removal) => self.propose(work, Prepared { reply, ..removal }, None, clock_ms, now, outbox),
             None => self.confirm(work, reply, pending.unwrap_or(0), now, outbox),
@@ -705,7 +716,7 @@ impl Replica {
     pub(super) fn time_before_expiry<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> u64 {
         let entries = keys.filter_map(|key| self.state.table().get(key));
         let expiries = entries.flat_map(|entry| [entry.expire_at_ms, entry.field_expiry_ms()]).flatten();
-        expiries.min().unwrap_or_default().saturating_sub(1)
+        expiries.min().unwrap_or_default().saturating_sub(1).max(self.hidden_until_ms)
     }
 
     fn answer(&mut self, call: &Call, clock_ms: u64, now: Now) -> Answer {

@@ -17,6 +17,7 @@ use super::{Replica, TOKEN_BYTES};
 use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
 use crate::contract::wire::call::{decode_value, encode_value};
 use crate::model::consistency::SessionPosition;
+use crate::model::memory::must_refuse;
 use crate::model::payload::Payload;
 use crate::model::placement::Placement;
 use crate::model::request::{Call, Reply, TOKEN_EVICTED};
@@ -140,7 +141,7 @@ impl Replica {
         {
             if planted!(self.options.raft, Bug::OomAfterProposing) {
                 let stamp = self.stamp(now);
-                let prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
+                let prepared = self.prepare(&work.call, &stamp, &outbox.locations, false, now);
                 let work = Work { requester: Requester::Internal, ..work.clone() };
                 self.propose(work, prepared, None, stamp.time_ms, now, outbox);
             }
@@ -148,8 +149,9 @@ impl Replica {
         }
         let mut stamp = self.stamp(now);
         self.observe_script_keys(&work, outbox);
-        let mut prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
-        if let Some(refusal) = oom.filter(|_| prepared.grows) {
+        let reported = oom.as_ref().and_then(|_| self.usage_for_scripts(&work.call, now.time, outbox));
+        let mut prepared = self.prepare(&work.call, &stamp, &outbox.locations, reported.is_some(), now);
+        if let Some(refusal) = oom.filter(|_| must_refuse(&prepared, reported)) {
             return self.delay_or_refuse(work, refusal, now.time, outbox);
         }
         if let Err(refusal) = self.reserve_padding(&work.call, &prepared, now.time, outbox) {
@@ -159,7 +161,7 @@ impl Replica {
             // As in `evaluate_at`.
             let keys = deleted.operations().filter_map(Result::ok).filter_map(|operation| operation.key());
             stamp.time_ms = self.time_before_expiry(keys);
-            prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
+            prepared = self.prepare(&work.call, &stamp, &outbox.locations, reported.is_some(), now);
         }
         let Some(work) = self.check_script_keys(work, now, outbox) else { return };
         let token = work.call.token().cloned();
@@ -184,12 +186,19 @@ impl Replica {
         }
     }
 
-    fn prepare(&self, call: &Call, stamp: &Stamp, placement: &Placement, now: Now) -> Prepared {
+    fn prepare(
+        &self,
+        call: &Call,
+        stamp: &Stamp,
+        placement: &Placement,
+        is_full: bool,
+        now: Now,
+    ) -> Prepared {
         let locations = self.conservative_locations(placement);
         let mut view = View::new(self.state.table(), Some(self.proposals.pending()), stamp.time_ms);
         (view.ahead_ms, view.locator) = (self.state.clock().ahead_ms(now), &locations);
         view.trim_step = self.options.trim_step.load(std::sync::atomic::Ordering::Relaxed);
-        view.is_version_2 = placement.version >= Version::V2;
+        (view.is_version_2, view.is_out_of_memory) = (placement.version >= Version::V2, is_full);
         match call {
             Call::Command { command, arguments, .. } => {
                 consort_data::prepare(command, arguments, &view, stamp)
@@ -383,7 +392,7 @@ impl Replica {
         }
         let is_due =
             self.may_delete() && self.state.table().next_expiry_ms().is_some_and(|at| at <= clock_ms);
-        if !is_due || !self.is_serving() || self.must_delay_writes(now) {
+        if !is_due || outbox.is_paused || !self.is_serving() || self.must_delay_writes(now) {
             return;
         }
         let mut expired = self.state.table().expired(clock_ms, MAX_EXPIRY_BATCH);

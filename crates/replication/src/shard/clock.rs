@@ -10,6 +10,11 @@ use crate::model::cluster_clock::{ClockStatus, TOLERANCE_MS};
 use crate::ordered;
 
 impl Shard {
+    /// Suspends or resumes the deletion of expired keys, for `CLIENT PAUSE`. Reads still find them absent.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        self.outbox.is_paused = is_paused;
+    }
+
     /// Replaces the local wall clock with cluster time. Replicas see no other.
     pub(super) fn cluster_time(&mut self, local: Now) -> Now {
         let now = self.clock.read(local);

@@ -57,3 +57,33 @@ fn key_outlives_its_deadline_while_the_primary_refuses_writes() {
     cluster.run_for(Duration::from_secs(1));
     assert_eq!(cluster.execute(primary, &["GET", "key"]), Reply::Done(Value::Null));
 }
+
+#[test]
+fn key_that_expired_during_a_pause_stays_absent() {
+    let mut cluster = Cluster::new(3);
+    let (leader, absent) = (cluster.leader(), Reply::Done(Value::Null));
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value", "PX", "60000"]), ok());
+    cluster.set_paused(true);
+    cluster.advance_wall(60_000);
+    let logged = cluster.shard(leader).status()[0].last_index;
+    for id in cluster.ids() {
+        assert_eq!(cluster.execute(id, &["GET", "key"]), absent);
+    }
+    cluster.converge();
+    let status = &cluster.shard(leader).status()[0];
+    assert_eq!((status.keys, status.last_index), (1, logged + 1), "one entry, with only the time");
+
+    // The next leader's clock is before the expiry, and it cannot write.
+    cluster.kill(leader);
+    cluster.advance_wall(-30_000);
+    let leader = cluster.leader();
+    assert_eq!(cluster.execute(leader, &["GET", "key"]), absent);
+    cluster.set_disk_full(leader, true);
+    cluster.run_for(Duration::from_millis(1));
+    assert_eq!(cluster.execute(leader, &["GET", "key"]), absent);
+    cluster.set_disk_full(leader, false);
+
+    cluster.set_paused(false);
+    cluster.run_for(Duration::from_secs(2));
+    assert_eq!(cluster.shard(leader).status()[0].keys, 0);
+}

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use consort_core::NodeId;
 use consort_data::Eviction;
+use consort_replication::Reply;
 use consort_replication::model::memory::MemoryUsage;
 use consort_replication::model::memory_limit::MemoryLimit;
 
@@ -73,4 +74,18 @@ fn keys_of_a_snapshot_that_is_read_back_count_towards_their_keyspace() {
     cluster.converge();
     let table = cluster.shard(absent).table(cluster.shard(absent).status()[0].partition).expect("a table");
     assert_eq!(Vec::from_iter(table.usage().map(|(_, usage)| usage.keys)), [40]);
+}
+
+#[test]
+fn script_that_has_written_may_exceed_the_limit_only_by_a_margin() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.leader();
+    let script = "redis.call('DEL', KEYS[1]) return redis.call('SET', KEYS[1], 'v')";
+    for (used_mib, is_accepted) in [(1100, true), (1200, false)] {
+        cluster.report_memory(leader, MemoryUsage { used_bytes: used_mib << 20, limit_bytes: 1000 << 20 });
+        match cluster.execute(leader, &["EVAL", script, "1", "key"]) {
+            Reply::Refused(text) => assert!(!is_accepted && text.starts_with("OOM "), "{text}"),
+            reply => assert!(is_accepted && reply == ok(), "{reply:?}"),
+        }
+    }
 }

@@ -290,6 +290,13 @@ impl Cluster {
         self.run_for(self.options.raft.heartbeat_interval * 3);
     }
 
+    pub fn set_paused(&mut self, is_paused: bool) {
+        self.nodes
+            .values_mut()
+            .filter_map(|node| node.shard.as_mut())
+            .for_each(|shard| shard.set_paused(is_paused));
+    }
+
     pub fn set_wall_error(&mut self, id: NodeId, error_ms: i64) {
         self.node(id).wall_error_ms = error_ms;
     }

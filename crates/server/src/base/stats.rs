@@ -166,12 +166,15 @@ impl Stats {
 
     /// Counts an error reply by its prefix (`ERR`, `WRONGTYPE`, ...).
     pub fn error(&self, text: &str) {
-        let prefix = text.split(' ').next().unwrap_or_default();
+        self.add_errors(text.split(' ').next().unwrap_or_default(), 1);
+    }
+
+    pub fn add_errors(&self, prefix: &str, added: u64) {
         let mut errors = self.errors.lock();
         if let Some(count) = errors.get_mut(prefix) {
-            *count += 1;
+            *count += added;
         } else if errors.len() < ERROR_PREFIXES {
-            errors.insert(prefix.to_string(), 1);
+            errors.insert(prefix.to_string(), added);
         }
     }
 

@@ -9,7 +9,7 @@ use consort_resp::Value;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map, parse_integer, simple, wrong_arity};
-use crate::base::clock::{monotonic_ms, wall_clock_ms};
+use crate::base::clock::wall_clock_ms;
 use crate::state::acl;
 use crate::state::acl::{DEFAULT, Denied, LogEntry, User, Users};
 use crate::state::session::Session;
@@ -156,28 +156,6 @@ fn redact_password(rule: &Bytes) -> Bytes {
     }
 }
 
-pub(super) fn log_denial(
-    context: &Context,
-    session: &Session,
-    reason: &'static str,
-    log_context: &'static str,
-    object: Bytes,
-    user: Bytes,
-) {
-    let now_ms = wall_clock_ms();
-    context.users.log_denial(LogEntry {
-        id: 0,
-        count: 1,
-        reason,
-        context: log_context,
-        object: object.slice(..object.len().min(128)),
-        user: user.slice(..user.len().min(128)),
-        client: session.client.row(monotonic_ms()),
-        created_ms: now_ms,
-        updated_ms: now_ms,
-    });
-}
-
 /// A denial is also recorded for `ACL LOG`.
 pub fn check_permission(
     command: &'static Command,
@@ -194,7 +172,7 @@ pub fn check_permission(
         Denied::Key(key) => ("key", key.clone()),
         Denied::Channel(channel) => ("channel", channel.clone()),
     };
-    log_denial(context, session, reason, log_context, object, user.clone());
+    context.log_denial(&session.client, reason, log_context, object, user.clone());
     Err(error(denial_message(&denied, &user)))
 }
 

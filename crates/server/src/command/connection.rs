@@ -96,7 +96,7 @@ fn authenticate(call: &mut Call<'_>, name: &Bytes, password: &[u8]) -> Result<Ar
         return Err(super::NO_CATALOGUE);
     }
     authenticated.ok_or_else(|| {
-        super::acl::log_denial(call.context, call.session, "auth", "toplevel", name.clone(), name.clone());
+        call.context.log_denial(&call.session.client, "auth", "toplevel", name.clone(), name.clone());
         call.session.fail_login();
         let is_locked = name == DEFAULT && call.context.users.passwords().locks_out();
         error(if is_locked { NO_PASSWORD_YET } else { WRONG_PASSWORD })

@@ -3,9 +3,11 @@
 
 use std::fmt::{Display, Write as _};
 
+use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_replication::contract::status::{MergedStatus, PartitionStatus};
 use consort_replication::merged::leaderless::hints::HintsStatus;
+use consort_resp::Value;
 
 use super::cluster_replies::hex_id;
 use super::connection::uptime_ms;
@@ -81,30 +83,34 @@ fn human_bytes(bytes: u64) -> String {
 }
 
 pub(super) fn info(call: &mut Call<'_>) -> Action {
-    let requested: Vec<String> =
-        (1..call.arguments.len()).map(|index| call.text(index).to_ascii_lowercase()).collect();
-    let wanted = |name: &str| {
-        let is_default = !matches!(name, "commandstats" | "latencystats");
-        let selects = |word: &String| match word.as_str() {
-            "all" | "everything" => true,
-            "default" => is_default,
-            word => word == name,
-        };
-        (requested.is_empty() && is_default) || requested.iter().any(selects)
-    };
-    let state = call.context.cluster.state();
-    if wanted("replication") {
-        sentinel::note_role_query(call.context, &state, &call.session.client);
+    let requested = &call.arguments[1..];
+    if is_requested("replication", requested) {
+        sentinel::note_role_query(call.context, &call.context.cluster.state(), &call.session.client);
     }
-    let mut lines = Lines(String::new());
-    for (_, title, write) in SECTIONS.iter().filter(|(name, _, _)| wanted(name)) {
+    reply(call.context, requested).into()
+}
+
+fn is_requested(name: &str, requested: &[Bytes]) -> bool {
+    let is_default = !matches!(name, "commandstats" | "latencystats");
+    let selects = |word: &Bytes| match &word.to_ascii_lowercase()[..] {
+        b"all" | b"everything" => true,
+        b"default" => is_default,
+        word => word == name.as_bytes(),
+    };
+    (requested.is_empty() && is_default) || requested.iter().any(selects)
+}
+
+/// The reply to `INFO` with these arguments.
+pub(crate) fn reply(context: &Context, requested: &[Bytes]) -> Value {
+    let (state, mut lines) = (context.cluster.state(), Lines(String::new()));
+    for (_, title, write) in SECTIONS.iter().filter(|(name, _, _)| is_requested(name, requested)) {
         if !lines.0.is_empty() {
             lines.0.push_str("\r\n");
         }
         let _ = write!(lines.0, "# {title}\r\n");
-        write(&mut lines, call.context, &state);
+        write(&mut lines, context, &state);
     }
-    text(lines.0).into()
+    text(lines.0)
 }
 
 /// The lines of one section, without its title.

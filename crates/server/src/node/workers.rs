@@ -169,7 +169,7 @@ fn run_worker(
     }
     let local = LocalSet::new();
     let worker = Worker::new(index, node.clone(), bus, shard, log.clone(), start_connection);
-    worker.supervise_scripts();
+    worker.supervise_scripts(crate::command::info::reply);
     local.spawn_local(or_fail(node.clone(), worker.clone().watch_log(log)));
     if index == 0 {
         super::tasks::spawn(&worker, &local);

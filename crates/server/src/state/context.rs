@@ -8,13 +8,14 @@ use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::event::SharedNotificationFilter;
 use consort_resp::Value;
 
+use crate::base::clock::{monotonic_ms, wall_clock_ms};
 use crate::base::stats::Stats;
 use crate::base::sync::Mutex;
 use crate::config::Config;
 use crate::config::runtime::Settings;
-use crate::state::acl::{Denied, Users, passwords};
+use crate::state::acl::{Denied, LogEntry, Users, passwords};
 use crate::state::availability::AvailabilityLog;
-use crate::state::clients::Clients;
+use crate::state::clients::{Client, Clients};
 use crate::state::cluster_view::ClusterView;
 use crate::state::diagnostics::Diagnostics;
 use crate::state::functions::Functions;
@@ -123,6 +124,29 @@ impl Context {
         if self.users.version() != before {
             self.recheck_clients();
         }
+    }
+
+    /// Adds an entry to `ACL LOG`.
+    pub fn log_denial(
+        &self,
+        client: &Client,
+        reason: &'static str,
+        log_context: &'static str,
+        object: Bytes,
+        user: Bytes,
+    ) {
+        let now_ms = wall_clock_ms();
+        self.users.log_denial(LogEntry {
+            id: 0,
+            count: 1,
+            reason,
+            context: log_context,
+            object: object.slice(..object.len().min(128)),
+            user: user.slice(..user.len().min(128)),
+            client: client.row(monotonic_ms()),
+            created_ms: now_ms,
+            updated_ms: now_ms,
+        });
     }
 
     /// Closes the connections that the current ACL no longer allows.

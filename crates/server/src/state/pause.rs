@@ -37,6 +37,11 @@ impl Pause {
         self.ended.notify_waiters();
     }
 
+    /// Reads the clock only if there has been a pause.
+    pub fn is_active(&self) -> bool {
+        self.state.load(Ordering::Acquire) != 0 && self.current(monotonic_ms()).is_some()
+    }
+
     pub fn current(&self, now_ms: u64) -> Option<Paused> {
         let state = self.state.load(Ordering::Acquire);
         (state / 2 > now_ms).then_some(if state % 2 == 1 { Paused::All } else { Paused::Writes })

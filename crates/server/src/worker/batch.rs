@@ -115,6 +115,7 @@ impl Worker {
             state.inputs.push_back(Input::Wake);
         }
         self.check_logs(state, now.time);
+        state.shard.set_paused(self.node.context.pause.is_active());
         let began = Instant::now();
         let is_late = || began.elapsed() > MAX_BATCH_TIME;
         while !state.inputs.is_empty() && !is_late() {

@@ -8,17 +8,19 @@ use std::cell::Cell;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use consort_data::script::{Abort, Host, RunningScript, set_host};
 use consort_replication::Version;
 use consort_replication::contract::Input;
 use consort_replication::contract::wire::Message;
 use consort_replication::model::request::Reply;
 use consort_replication::shard::refuse_forward;
-use consort_resp::Escaped;
+use consort_resp::{Escaped, Value};
 
 use super::Worker;
 use super::inbox::{Accepted, Delivery};
 use crate::base::clock::monotonic;
+use crate::state::Context;
 use crate::state::long_scripts::ScriptKind;
 
 /// A script can be killed after this long, or after the threshold if that is shorter.
@@ -26,9 +28,13 @@ const LONG_SCRIPT: Duration = Duration::from_millis(100);
 /// The script runs this many times as long as it took to poll the sockets, before they are polled again.
 const RUN_PER_POLL: u32 = 10;
 
+/// Answers `INFO`, which belongs to a higher layer.
+type Info = fn(&Context, &[Bytes]) -> Value;
+
 #[derive(Debug)]
 struct ScriptHost {
     worker: Weak<Worker>,
+    info: Info,
     /// When the sockets are next polled; `None` unless a long script runs.
     next_poll: Cell<Option<Duration>>,
     has_warned: Cell<bool>,
@@ -36,9 +42,10 @@ struct ScriptHost {
 
 impl Worker {
     /// Must be called on the worker's thread.
-    pub fn supervise_scripts(self: &Rc<Self>) {
+    pub fn supervise_scripts(self: &Rc<Self>, info: Info) {
         set_host(Rc::new(ScriptHost {
             worker: Rc::downgrade(self),
+            info,
             next_poll: Cell::new(None),
             has_warned: Cell::new(false),
         }));
@@ -131,6 +138,10 @@ impl Host for ScriptHost {
         if let (Some(_), Some(worker)) = (self.next_poll.take(), self.worker.upgrade()) {
             worker.node.context.long_scripts.remove(worker.index);
         }
+    }
+
+    fn info(&self, sections: &[Bytes]) -> Value {
+        self.worker.upgrade().map_or(Value::Null, |worker| (self.info)(&worker.node.context, sections))
     }
 
     fn log(&self, level: u8, message: &[u8]) {

@@ -151,6 +151,53 @@ fn commands_of_scripts_reach_the_clients_node() {
     }
 }
 
+#[test]
+fn errors_in_scripts_count_once() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.call_until_ok("SET text x");
+    client.call_until_ok("CONFIG SET maxmemory 1");
+    for (script, command, expected, eval_failures, prefix) in [
+        ("redis.call('set', 'a', 1)", "set", [0, 1, 0], 1, "OOM"),
+        ("redis.pcall('set', 'a', 1)", "set", [0, 1, 0], 0, "OOM"),
+        ("return redis.pcall('set', 'a', 1)", "set", [0, 1, 0], 1, "OOM"),
+        ("redis.pcall('get')", "get", [0, 1, 0], 0, "ERR"),
+        ("redis.call('llen', 'text')", "llen", [1, 0, 1], 1, "WRONGTYPE"),
+        ("redis.pcall('llen', 'text')", "llen", [1, 0, 1], 0, "WRONGTYPE"),
+        ("redis.call('get', 'text') return {err = 'MINE x'}", "get", [1, 0, 0], 1, "MINE"),
+    ] {
+        client.call_until_ok("CONFIG RESETSTAT");
+        client.call_args(&[b"EVAL", script.as_bytes(), b"0"]);
+        assert_eq!(counts(&mut client, command), expected, "{script}");
+        assert_eq!(counts(&mut client, "eval"), [1, 0, eval_failures], "{script}");
+        let errors = text_of(&client.call("INFO errorstats"));
+        assert_eq!(errors, format!("# Errorstats\r\nerrorstat_{prefix}:count=1\r\n"), "{script}");
+    }
+}
+
+#[test]
+fn scripts_read_info_and_their_denials_are_logged() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let (mut client, mut limited) = (cluster.client(0), cluster.client(0));
+    let info = text_of(&client.call_args(&[b"EVAL", b"return redis.call('info', 'Server')", b"0"]));
+    assert!(info.contains("redis_version:") && !info.contains("used_memory"), "{info}");
+
+    client.call_until_ok("ACL SETUSER app on nopass +eval +get ~mine");
+    limited.call_until_ok("AUTH app any");
+    for (call, reason, object) in [
+        ("'info'", "command", "info"),
+        ("'incr', 'mine'", "command", "incr"),
+        ("'get', 'other'", "key", "other"),
+    ] {
+        let reply = limited.call_args(&[b"EVAL", format!("redis.call({call})").as_bytes(), b"0"]);
+        assert!(is_error(&reply, "ERR ACL failure in script"), "{reply:?}");
+        let log = client.call("ACL LOG 1");
+        let found =
+            ["context", "reason", "object", "username"].map(|name| text_of(field(&elements(&log)[0], name)));
+        assert_eq!(found, ["lua", reason, object, "app"]);
+    }
+}
+
 mod operations {
     use std::io::{Read, Write};
     use std::net::TcpStream;

@@ -58,12 +58,17 @@ fn one_full_replica_stops_growth_until_it_has_room_or_dies() {
         assert!(is_error(&aborted, "EXECABORT Transaction discarded because of: OOM"), "{key}: {aborted:?}");
         for reply in [
             client.call(&format!("APPEND {key} x")),
-            eval(&mut client, "redis.call('DEL', KEYS[1]) return redis.pcall('SET', KEYS[1], 'x')"),
+            eval(&mut client, "redis.call('GET', KEYS[1]) redis.call('SET', KEYS[1], 'x')"),
+            eval(&mut client, "#!lua\nreturn 1"),
             client.call(&format!("FCALL set 1 {key}")),
         ] {
             assert!(is_error(&reply, "OOM"), "{key}: {reply:?}");
         }
         assert_eq!(eval(&mut client, "return redis.call('GET', KEYS[1])"), bulk("v"), "nothing changed");
+        let caught = eval(&mut client, "return redis.pcall('SET', KEYS[1], 'x').err");
+        assert_eq!(caught, bulk("OOM command not allowed when used memory > 'maxmemory'."));
+        let has_written = "redis.call('DEL', KEYS[1]) return redis.call('SET', KEYS[1], 'x')";
+        assert_eq!(eval(&mut client, has_written), Value::OK);
         assert_eq!(client.call(&format!("FCALL force 1 {key}")), Value::OK);
         let forced = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], 's')";
         assert_eq!(eval(&mut client, forced), Value::OK);

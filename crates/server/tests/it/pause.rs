@@ -51,3 +51,15 @@ fn pause_of_all_commands_ends_by_itself_or_on_request() {
     assert_eq!(operator.call("CLIENT UNPAUSE"), Value::OK);
     assert_eq!(client.read().unwrap(), bulk("1"));
 }
+
+#[test]
+fn expired_keys_are_absent_but_stay_until_the_pause_ends() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.pipeline(&["MULTI", "SET k v PX 1000", "CLIENT PAUSE 600000 WRITE", "EXEC"].map(String::from));
+    eventually("the expiry", || (client.call("GET k") == Value::Null).then_some(()));
+    let mut has_deleted = || text_of(&client.call("INFO stats")).contains("expired_keys:1");
+    assert!(!has_deleted());
+    assert_eq!(cluster.client(0).call("CLIENT UNPAUSE"), Value::OK);
+    eventually("the deletion", || has_deleted().then_some(()));
+}

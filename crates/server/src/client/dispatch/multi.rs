@@ -17,8 +17,6 @@ use crate::state::publish::TransactionPublishes;
 use crate::state::traffic::Class;
 use crate::worker::replies::Finisher;
 
-const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
-
 impl Dispatch {
     pub(super) fn on_multi(&mut self) {
         let reply = self.transaction.open();
@@ -49,7 +47,7 @@ impl Dispatch {
             return self.fail(Value::error("ERR Command not allowed inside a transaction"));
         }
         if command.may_grow(&arguments) && self.is_out_of_memory() {
-            return self.fail(Value::error(OUT_OF_MEMORY));
+            return self.fail(consort_data::errors::OUT_OF_MEMORY);
         }
         let reply = {
             let (limit, placement) =

@@ -102,7 +102,7 @@ pub struct LogEntry {
     pub count: u64,
     /// `command`, `key`, `channel` or `auth`.
     pub reason: &'static str,
-    /// `toplevel` or `multi`.
+    /// `toplevel`, `multi` or `lua`.
     pub context: &'static str,
     /// The denied command or key, or the user name of a failed login.
     pub object: Bytes,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use consort_data::script::ScriptReport;
+use consort_data::script::{CallCounts, Denial, ScriptReport};
 use consort_data::{Command, KeyLocator};
 use consort_resp::Value;
 
@@ -133,11 +133,22 @@ impl Recorder {
 
     fn on_report(&self, scripts: &ReportedScripts, report: ScriptReport) {
         let context = self.bus.context();
-        for (name, (calls, failed)) in report.counts {
+        for (name, CallCounts { succeeded, failed, rejected }) in report.counts {
             let Some(command) = CommandId::named(&name) else { continue };
             let mut commands = context.diagnostics.commands.lock();
-            commands.count(command, Completion::Succeeded, calls.saturating_sub(failed));
+            commands.count(command, Completion::Succeeded, succeeded);
             commands.count(command, Completion::Failed, failed);
+            commands.count(command, Completion::Rejected, rejected);
+        }
+        for (prefix, count) in report.errors {
+            context.stats.add_errors(&String::from_utf8_lossy(&prefix), count);
+        }
+        for denial in report.denials {
+            let (reason, object) = match denial {
+                Denial::Command(name) => ("command", name),
+                Denial::Key(key) => ("key", key),
+            };
+            context.log_denial(&self.client, reason, "lua", object, self.client.names().user);
         }
         for arguments in report.commands {
             let command = arguments.first().and_then(|name| Command::lookup(name));
