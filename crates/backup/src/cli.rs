@@ -4,7 +4,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use consort_client::connection::{self, Connection, Login};
+use consort_client::connection::{Connection, Login};
+use consort_client::target::Target;
 
 use crate::redis::Choices;
 use crate::store::{Access, Store};
@@ -34,9 +35,8 @@ enum Command {
 /// The cluster to connect to.
 #[derive(Args, Clone, Debug)]
 pub struct Cluster {
-    /// Any node of the cluster (default: 127.0.0.1:7001, the first node of consort dev, then 127.0.0.1:7000)
-    #[arg(long, env = "CONSORT_ADDR", value_name = "HOST:PORT")]
-    pub addr: Option<String>,
+    #[command(flatten)]
+    pub target: Target,
     #[command(flatten)]
     pub login: Login,
 }
@@ -44,7 +44,7 @@ pub struct Cluster {
 impl Cluster {
     /// Also returns the address that answered.
     pub async fn connect(&self) -> Result<(String, Connection), String> {
-        connection::connect(self.addr.as_deref(), &self.login).await
+        self.target.connect(&self.login).await
     }
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct Create {
     #[command(flatten)]
     pub cluster: Cluster,
     /// The format to write
-    #[arg(long, value_enum, default_value_t = Format::Consort)]
+    #[arg(long, value_enum, ignore_case = true, default_value_t = Format::Consort)]
     pub format: Format,
     #[command(flatten)]
     pub access: Access,

@@ -5,14 +5,7 @@ use std::time::Duration;
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, Utc};
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
-const UNITS: [(&[&str], u64); 6] = [
-    (&["w", "week", "weeks"], 7 * DAY_MS),
-    (&["d", "day", "days"], DAY_MS),
-    (&["h", "hour", "hours"], 3_600_000),
-    (&["m", "min", "mins", "minute", "minutes"], 60_000),
-    (&["s", "sec", "secs", "second", "seconds"], 1_000),
-    (&["ms"], 1),
-];
+const UNITS: [(&str, u64); 4] = [("d", DAY_MS), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
 
 pub fn now_ms() -> u64 {
     Utc::now().timestamp_millis().max(0) as u64
@@ -31,9 +24,9 @@ pub fn format_time(time_ms: u64) -> String {
 /// The two largest units, such as `3h 20m`.
 pub fn format_duration(mut ms: u64) -> String {
     let mut parts = Vec::new();
-    for (names, unit_ms) in &UNITS[1..5] {
-        if ms >= *unit_ms || !parts.is_empty() {
-            parts.push(format!("{}{}", ms / unit_ms, names[0]));
+    for (name, unit_ms) in UNITS {
+        if ms >= unit_ms || !parts.is_empty() {
+            parts.push(format!("{}{name}", ms / unit_ms));
             ms %= unit_ms;
         }
     }
@@ -43,22 +36,10 @@ pub fn format_duration(mut ms: u64) -> String {
 
 /// Parses a positive duration, such as `500ms`, `1h30m` or `7 days`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let ms = duration_ms(&text.to_ascii_lowercase()).filter(|ms| (1..36_500 * DAY_MS).contains(ms));
-    ms.map(Duration::from_millis).ok_or_else(|| "accepted: a duration such as 5s, 10m, 6h or 7d".into())
-}
-
-fn duration_ms(text: &str) -> Option<u64> {
-    let (mut rest, mut total) = (text.trim(), 0u64);
-    loop {
-        let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
-        let (unit, tail) = tail.split_at(tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len()));
-        let (_, unit_ms) = UNITS.iter().find(|(names, _)| names.contains(&unit.trim()))?;
-        total = total.checked_add(number.parse::<u64>().ok()?.checked_mul(*unit_ms)?)?;
-        if tail.is_empty() {
-            return Some(total);
-        }
-        rest = tail;
-    }
+    let accepted = "accepted: a duration from 1ms to 100 years, such as 5s, 10m, 6h or 7d";
+    let duration = consort_parse::duration(text).map_err(|reason| format!("{accepted} ({reason})"))?;
+    let range = Duration::from_millis(1)..Duration::from_millis(36_500 * DAY_MS);
+    range.contains(&duration).then_some(duration).ok_or_else(|| accepted.into())
 }
 
 /// Parses the argument of `--to`. A time without an offset is UTC.
@@ -71,7 +52,7 @@ fn parse_time_at(text: &str, now_ms: u64) -> Result<u64, String> {
     let time_ms = if text == "now" {
         Some(now_ms)
     } else if let Some(age) = text.strip_suffix("ago").or(text.strip_prefix('-')) {
-        duration_ms(age).and_then(|age_ms| now_ms.checked_sub(age_ms))
+        consort_parse::duration(age).ok().and_then(|age| now_ms.checked_sub(age.as_millis() as u64))
     } else if let Ok(number) = text.trim_start_matches('@').parse::<u64>() {
         // Other lengths are more likely a mistyped date than a Unix time.
         [(9, 1000), (12, 1)]
@@ -159,7 +140,7 @@ mod tests {
     fn parses_and_formats_durations() {
         assert_eq!(parse_duration("7 days"), Ok(Duration::from_secs(7 * 86_400)));
         assert_eq!(parse_duration("1m 500ms"), Ok(Duration::from_millis(60_500)));
-        for text in ["", "5", "0s", "1.5h", "h", "18446744073709551615w"] {
+        for text in ["", "5", "0s", "0.5ms", "h", "18446744073709551615w"] {
             assert!(parse_duration(text).is_err(), "{text}");
         }
         assert_eq!([12, 61_000, DAY_MS + 5].map(format_duration), ["12ms", "1m 1s", "1d 0h"]);

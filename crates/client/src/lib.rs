@@ -5,4 +5,5 @@
 pub mod connection;
 mod password;
 pub mod status;
+pub mod target;
 pub mod terminal;

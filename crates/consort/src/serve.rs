@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use consort_server::config::{Address, Config, Sources, load};
+use consort_server::config::{Address, Config, Sources, decode, load};
 use consort_server::{Node, StartMode};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -77,8 +77,9 @@ fn pair(text: &str) -> Result<(String, String), String> {
 }
 
 fn address(text: &str) -> Result<Address, String> {
-    Address::parse(text)
-        .ok_or_else(|| "accepted: the peer address of a member, such as 10.0.0.1:17000".into())
+    Address::to_dial(text).map_err(|reason| {
+        format!("accepted: the peer address of a member, such as 10.0.0.1:17000 ({reason})")
+    })
 }
 
 fn configuration(sources: &ConfigArgs) -> Result<Config, String> {
@@ -92,7 +93,8 @@ fn configuration(sources: &ConfigArgs) -> Result<Config, String> {
         Some(path) => {
             let name = path.display().to_string();
             let text =
-                std::fs::read_to_string(path).map_err(|error| format!("cannot read {name}: {error}"))?;
+                std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| decode(&bytes));
+            let text = text.map_err(|reason| format!("cannot read {name}: {reason}"))?;
             Some((name, text))
         }
         None => None,

@@ -61,7 +61,7 @@ pub struct Options {
     local: bool,
     /// Test an existing cluster, given its nodes' client addresses (missing nodes are discovered). In each
     /// keyspace, only keys that begin with verify-<seed>: are written, and they are deleted at the end
-    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',')]
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = consort_client::target::address)]
     cluster: Vec<String>,
     #[command(flatten)]
     login: Login,
@@ -81,8 +81,8 @@ pub struct Options {
     /// Set an environment variable for every local node
     #[arg(long = "env", value_name = "NAME=VALUE")]
     environment: Vec<String>,
-    /// Duration of the workload, in minutes
-    #[arg(long, default_value_t = 1.0, value_name = "M")]
+    /// Duration of the workload: a number of minutes, or a duration such as 90s or 1h30m
+    #[arg(long, visible_alias = "duration", default_value_t = 1.0, value_name = "M", value_parser = minutes)]
     minutes: f64,
     /// Seed for faults and workload (default: a new one for each run)
     #[arg(long)]
@@ -120,6 +120,18 @@ pub struct Options {
     /// The port from which the local cluster searches for free ports
     #[arg(long, value_name = "P", default_value_t = 21_000)]
     base_port: u16,
+}
+
+fn minutes(text: &str) -> Result<f64, String> {
+    let accepted = "accepted: up to a year, as a number of minutes or a duration such as 90s";
+    let minutes = match text.trim().parse::<f64>() {
+        Ok(minutes) => minutes,
+        Err(_) => {
+            let length = consort_parse::duration(text).map_err(|reason| format!("{accepted} ({reason})"))?;
+            length.as_secs_f64() / 60.0
+        }
+    };
+    (0.0..=525_600.0).contains(&minutes).then_some(minutes).ok_or_else(|| accepted.into())
 }
 
 const TICK: Duration = Duration::from_millis(50);
@@ -238,7 +250,7 @@ async fn start_local(
             .to_vec();
     // Two workers exercise the case where one has newer state than the other.
     settings.push(format!("workers={}", 1 + seed % 2));
-    let field = |setting: &str| setting.split('=').next().unwrap_or_default().trim().to_owned();
+    let field = |setting: &str| consort_parse::word(setting.split('=').next().unwrap_or_default());
     settings.retain(|default| options.set.iter().all(|custom| field(custom) != field(default)));
     settings.extend(options.set.iter().cloned());
     let pairs = options.environment.iter().map(|pair| {

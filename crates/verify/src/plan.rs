@@ -499,12 +499,15 @@ pub fn generate(
     user: &[Fault],
     only: &[String],
 ) -> Result<Vec<Planned>, String> {
-    if only == ["none"] {
+    if matches!(only, [name] if consort_parse::word(name) == "none") {
         return Ok(Vec::new());
     }
     let released = |name: &String| {
-        let alias = KIND_ALIASES.iter().find(|(_, standard)| standard == name);
-        alias.map_or_else(|| name.clone(), |(released, _)| (*released).to_owned())
+        // The name of a custom fault is matched as it was given.
+        let is_custom = user.iter().any(|fault| fault.kind() == name);
+        let name = if is_custom { name.clone() } else { consort_parse::word(name).replace('-', " ") };
+        let alias = KIND_ALIASES.iter().find(|(_, standard)| *standard == name);
+        alias.map_or(name, |(released, _)| (*released).to_owned())
     };
     let only: Vec<String> = only.iter().map(released).collect();
     let mut probe = Random::new(1);

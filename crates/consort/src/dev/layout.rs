@@ -242,10 +242,9 @@ fn configuration(
     let _ = writeln!(text, "admin.listen = \"127.0.0.1:{}\"", node.admin_port);
     let _ =
         writeln!(text, "development.faults = \"yes\"\ndevelopment.control = \"127.0.0.1:{control_port}\"");
-    if !settings
-        .iter()
-        .any(|setting| setting.split('=').next().is_some_and(|field| field.trim() == "maxmemory"))
-    {
+    if !settings.iter().any(|setting| {
+        setting.split('=').next().is_some_and(|field| consort_parse::word(field) == "maxmemory")
+    }) {
         // The nodes share one machine.
         let percent = (usize::from(consort_server::config::MaxMemory::DEFAULT_PERCENT) / nodes.len()).max(1);
         let _ = writeln!(text, "maxmemory = \"{percent}%\"");

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use consort_replication::Version;
 use consort_replication::client::session::SessionHistory;
 use consort_replication::model::consistency::{Consistency, MAX_BOUND_MS};
-use consort_replication::model::replica_set::{Level, Quorum};
+use consort_replication::model::replica_set::Quorum;
 use consort_resp::Value;
 
 use super::subcommand::{Container, row};
@@ -14,7 +14,7 @@ use super::{
     Action, Call, bulk, error, integer, lossy, not_an_integer, parse_integer, syntax_error, text, tracking,
 };
 use crate::base::clock::monotonic_ms;
-use crate::config::profile::parse_ack_level;
+use crate::config::profile::{parse_ack_level, parse_consistency, parse_quorum};
 use crate::peer::script_exchange::{self, Request};
 use crate::state::clients::{Client, Unblock};
 use crate::state::session::ReplyMode;
@@ -167,7 +167,7 @@ fn quorum(call: &mut Call<'_>) -> Action {
     let mut quorum = call.session.overrides.quorum;
     let (pairs, rest) = words.as_chunks::<2>();
     for [name, word] in pairs {
-        let Some(level) = Level::parse(word) else {
+        let Some(level) = parse_quorum(word) else {
             return error(format!(
                 "ERR '{}' is not a number of replicas: expected a positive number, ONE, QUORUM, ALL or \
                  LOCAL-QUORUM",
@@ -196,7 +196,7 @@ fn consistency(call: &mut Call<'_>) -> Action {
             return bulk(level).into();
         }
         [word] if word.eq_ignore_ascii_case(b"default") => call.session.overrides.consistency = None,
-        _ => match Consistency::parse(words) {
+        _ => match parse_consistency(words) {
             Some((level, consumed)) if consumed == words.len() => {
                 call.session.overrides.consistency = Some(level)
             }

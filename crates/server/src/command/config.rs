@@ -5,10 +5,12 @@
 //! lead a key.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use consort_data::Eviction;
 use consort_data::events::NotificationFilter;
 use consort_data::glob::Pattern;
+use consort_parse::Invalid;
 use consort_replication::{Version, catalogue};
 use consort_resp::Value;
 
@@ -17,9 +19,8 @@ use super::{Action, Call, Context, bulk, error, lossy, wrong_arity};
 use crate::base::fd_limit;
 use crate::base::stats::Counter;
 use crate::config::runtime::Settings;
-use crate::config::tuning::{self, Tuning, integer_between};
-use crate::config::units::parse_bytes;
-use crate::config::{MaxMemory, Redirect, ScanScope};
+use crate::config::tuning::{self, Tuning, integer_between, memory_value};
+use crate::config::{MaxMemory, Redirect, ScanScope, is_field, redis_advice};
 use crate::state::diagnostics::CommandStats;
 
 struct Parameter {
@@ -31,12 +32,13 @@ struct Parameter {
 enum Setter {
     /// Immutable, for the given reason. Setting the current value is allowed, because scripts do that.
     Never(&'static str),
-    /// A number in `low..=high`, multiplied by `scale` to convert it to the setting's unit.
+    /// A number in `low..=high`. With a `unit` it may also be written as a duration, and seconds are stored
+    /// as milliseconds.
     Number {
         setting: fn(&Settings) -> &Counter,
         low: i64,
         high: i64,
-        scale: u64,
+        unit: Option<Duration>,
     },
     /// A number of clients, limited by the available file descriptors.
     Clients,
@@ -58,6 +60,10 @@ enum Setter {
     Eviction,
 }
 
+const MICROSECOND: Duration = Duration::from_micros(1);
+const MILLISECOND: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+
 const SET_IN_FILE: &str = "it is set in the configuration file";
 const ALWAYS_DURABLE: &str = "every acknowledged write is stored on disk; this cannot be turned off";
 const SET_BY_KEYSPACE: &str = "a keyspace's strategy decides how many replicas a write needs";
@@ -72,7 +78,7 @@ const fn busy_reply_threshold(name: &'static str) -> Parameter {
             setting: |settings| &settings.busy_reply_threshold_ms,
             low: 0,
             high: i64::MAX,
-            scale: 1,
+            unit: Some(MILLISECOND),
         },
     }
 }
@@ -129,7 +135,7 @@ const PARAMETERS: &[Parameter] = &[
             setting: |settings| &settings.latency_threshold_ms,
             low: 0,
             high: i64::MAX,
-            scale: 1,
+            unit: Some(MILLISECOND),
         },
     },
     fixed("latency-tracking", |_| "yes".into(), NOT_APPLICABLE),
@@ -181,7 +187,7 @@ const PARAMETERS: &[Parameter] = &[
             setting: |settings| &settings.request_timeout_ms,
             low: 10,
             high: 600_000,
-            scale: 1,
+            unit: Some(MILLISECOND),
         },
     },
     Parameter {
@@ -197,7 +203,7 @@ const PARAMETERS: &[Parameter] = &[
             setting: |settings| &settings.slow_log_micros,
             low: -1,
             high: i64::MAX,
-            scale: 1,
+            unit: Some(MICROSECOND),
         },
     },
     Parameter {
@@ -207,7 +213,7 @@ const PARAMETERS: &[Parameter] = &[
             setting: |settings| &settings.slow_log_entries,
             low: 0,
             high: 100_000,
-            scale: 1,
+            unit: None,
         },
     },
     Parameter {
@@ -217,7 +223,7 @@ const PARAMETERS: &[Parameter] = &[
             setting: |settings| &settings.tracked_keys,
             low: 0,
             high: i64::MAX,
-            scale: 1,
+            unit: None,
         },
     },
     fixed("tcp-keepalive", |_| crate::config::KEEPALIVE.as_secs().to_string(), NOT_APPLICABLE),
@@ -228,7 +234,7 @@ const PARAMETERS: &[Parameter] = &[
             setting: |settings| &settings.idle_timeout_ms,
             low: 0,
             high: 1 << 31,
-            scale: 1000,
+            unit: Some(SECOND),
         },
     },
 ];
@@ -265,7 +271,7 @@ pub(super) fn config(call: &mut Call<'_>) -> Action {
     CONFIG.run(call)
 }
 
-fn ms(duration: std::time::Duration) -> String {
+fn ms(duration: Duration) -> String {
     duration.as_millis().to_string()
 }
 
@@ -354,7 +360,10 @@ fn set_checked(call: &Call<'_>) -> Result<Action, Value> {
 fn find(name: &[u8]) -> Result<&'static Parameter, Value> {
     let found = PARAMETERS.iter().find(|parameter| name.eq_ignore_ascii_case(parameter.name.as_bytes()));
     found.ok_or_else(|| {
-        error(format!("ERR Unknown option or number of arguments for CONFIG SET - '{}'", lossy(name)))
+        let name = lossy(name);
+        let advice = if is_field(&name) { Some(SET_IN_FILE.to_owned()) } else { redis_advice(&name) };
+        let advice = advice.map(|advice| format!("; {advice}")).unwrap_or_default();
+        error(format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'{advice}"))
     })
 }
 
@@ -381,10 +390,19 @@ impl Parameter {
                 .ok_or_else(|| format!("argument must be between {low} and {high} inclusive"))
         };
         match &self.setter {
-            Setter::Never(_) if value == (self.get)(context) => Ok(Checked::Same),
+            Setter::Never(_) if is_same(value, &(self.get)(context)) => Ok(Checked::Same),
+            Setter::Never(SET_IN_FILE) => {
+                let advice = redis_advice(self.name).map(|advice| format!("; {advice}")).unwrap_or_default();
+                Err(format!("can't set immutable config: {SET_IN_FILE}{advice}"))
+            }
             Setter::Never(reason) => Err(format!("can't set immutable config: {reason}")),
-            Setter::Number { low, high, scale, .. } => {
-                Ok(Checked::Number(integer_between(value, *low, *high)? as u64 * scale))
+            Setter::Number { low, high, unit, .. } => {
+                let number = match unit {
+                    Some(unit) => count_of(value, *unit)?,
+                    None => value.to_owned(),
+                };
+                let scale = if *unit == Some(SECOND) { 1000 } else { 1 };
+                Ok(Checked::Number(integer_between(&number, *low, *high)? as u64 * scale))
             }
             Setter::Clients => {
                 let number = integer_between(value, 1, 1_000_000)? as u64;
@@ -396,11 +414,13 @@ impl Parameter {
                 }
             }
             Setter::Bytes { low, high, .. } => {
-                let bytes = parse_bytes(value).ok_or("argument must be a memory value")?;
+                let bytes = memory_value(value)?;
                 Ok(Checked::Number(between(bytes, *low, *high)?))
             }
             Setter::MaxMemory => {
-                Ok(Checked::Number(MaxMemory::parse(value).ok_or("argument must be a memory value")?.bytes()))
+                let invalid =
+                    || memory_value(value).err().unwrap_or("argument must be a memory value".into());
+                Ok(Checked::Number(MaxMemory::parse(value).ok_or_else(invalid)?.bytes()))
             }
             Setter::ClientMemory => check_client_memory(value),
             Setter::OutputBuffer => parse_output_buffer_limit(value),
@@ -408,7 +428,7 @@ impl Parameter {
                 NotificationFilter::parse(value)
                     .ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?,
             )),
-            Setter::Eviction => match Eviction::parse(value.as_bytes()) {
+            Setter::Eviction => match Eviction::parse(consort_parse::word(value).as_bytes()) {
                 None => Err(format!("argument(s) must be one of the following: {}", Eviction::names())),
                 Some(Eviction::Never) => Ok(Checked::Eviction(Eviction::Never)),
                 Some(eviction) => {
@@ -451,11 +471,31 @@ impl Parameter {
     }
 }
 
+/// Whether `value` is a spelling of the current value of an immutable parameter.
+fn is_same(value: &str, current: &str) -> bool {
+    match current {
+        "yes" | "no" => consort_parse::boolean(value) == Some(current == "yes"),
+        "always" => consort_parse::word(value) == current,
+        _ => value == current,
+    }
+}
+
+/// Converts a duration to a number of `unit`. Other text is left to the integer parser, which has Redis'
+/// errors.
+fn count_of(value: &str, unit: Duration) -> Result<String, String> {
+    match consort_parse::duration_in(value, unit) {
+        Ok(count) => Ok(count.to_string()),
+        Err(Invalid::Number) => Ok(value.to_owned()),
+        Err(Invalid::Negative) if value.parse::<i64>().is_ok() => Ok(value.to_owned()),
+        Err(reason) => Err(format!("argument couldn't be parsed into an integer ({reason})")),
+    }
+}
+
 fn check_client_memory(value: &str) -> Result<Checked, String> {
     let limit = match value.strip_suffix('%').map(str::parse::<u64>) {
         Some(Ok(101..)) => return Err("percentage argument must be less or equal to 100".into()),
         Some(percentage) => percentage.ok(),
-        None => parse_bytes(value),
+        None => consort_parse::size(value).ok(),
     };
     match limit {
         Some(0) => Ok(Checked::Same),
@@ -477,8 +517,11 @@ fn parse_output_buffer_limit(value: &str) -> Result<Checked, String> {
         if !["normal", "slave", "replica", "pubsub"].contains(&group[0].to_ascii_lowercase().as_str()) {
             return Err("Invalid client class specified in buffer limit configuration.".into());
         }
-        let hard = parse_bytes(group[1])
-            .filter(|_| parse_bytes(group[2]).is_some() && group[3].parse::<u64>().is_ok())
+        let hard = consort_parse::size(group[1])
+            .ok()
+            .filter(|_| {
+                consort_parse::size(group[2]).and(consort_parse::duration_in(group[3], SECOND)).is_ok()
+            })
             .ok_or("Error in hard, soft or soft_seconds setting in buffer limit configuration.")?;
         if group[0].eq_ignore_ascii_case("normal") {
             // Zero means unlimited in Redis. Buffers are always bounded here, so use a huge limit.

@@ -114,11 +114,11 @@ fn fault(call: &mut Call<'_>) -> Action {
             Ok(nodes)
         }
         () if call.is(2, "delay") && end > 4 => {
-            let delay = call.text(3).parse().ok().filter(|milliseconds| *milliseconds <= 60_000);
+            let delay = consort_parse::milliseconds(&call.text(3)).ok().filter(|ms| *ms <= 60_000);
             let delay =
                 delay.ok_or_else(|| error("ERR the delay must be a number of milliseconds up to 60000"))?;
             let nodes = others(4, end)?;
-            nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).delay(delay));
+            nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).delay(delay as u32));
             Ok(nodes)
         }
         () if call.is(2, "heal") => {

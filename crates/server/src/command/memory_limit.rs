@@ -6,8 +6,8 @@ use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::memory_limit::MemoryLimit;
 use consort_resp::Value;
 
-use super::{bulk, error, integer, lossy};
-use crate::config::units::parse_bytes;
+use super::{bulk, error, integer};
+use crate::config::profile::keyword;
 use crate::state::cluster_view::ClusterState;
 
 /// Splits `MAXMEMORY <size>` and `EVICT <policy>` from the other options. The limit is `None` if both are
@@ -19,11 +19,12 @@ pub(super) fn parse(
     let (mut rest, mut limit, mut words) = (Vec::new(), None, options.iter());
     while let Some(word) = words.next() {
         if word.eq_ignore_ascii_case(b"maxmemory") {
-            let bytes = words.next().and_then(|size| parse_bytes(&lossy(size)));
-            limit.get_or_insert(current).max_bytes = bytes
-                .ok_or_else(|| error("ERR MAXMEMORY must be a size such as 100mb, or 0 for no limit"))?;
+            let text = words.next().map(|size| String::from_utf8_lossy(size)).unwrap_or_default();
+            limit.get_or_insert(current).max_bytes = consort_parse::size(&text).map_err(|reason| {
+                error(format!("ERR MAXMEMORY must be a size such as 100mb, or 0 for no limit ({reason})"))
+            })?;
         } else if word.eq_ignore_ascii_case(b"evict") {
-            let eviction = words.next().and_then(|name| Eviction::parse(name));
+            let eviction = words.next().and_then(|name| Eviction::parse(keyword(name).as_bytes()));
             limit.get_or_insert(current).eviction =
                 eviction.ok_or_else(|| error(format!("ERR EVICT must be one of {}", Eviction::names())))?;
         } else {

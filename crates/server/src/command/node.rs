@@ -13,7 +13,8 @@ use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, ChangeBuilder, bulk, error, integer, lossy, map, parse_integer};
 use crate::base::aliases::NODE_SETTINGS;
 use crate::config::MAX_WEIGHT;
-use crate::config::units::{parse_bytes, parse_duration};
+use crate::config::profile::keyword;
+use crate::config::units::with_reason;
 use crate::ops::upgrade::Upgrade;
 use crate::state::cluster_view::ClusterState;
 use crate::state::copies;
@@ -144,16 +145,12 @@ struct Setting {
     set: fn(&mut Settings, u64) -> Option<()>,
 }
 
-fn whole_number(text: &str) -> Option<u64> {
-    parse_integer(text.as_bytes()).and_then(|value| u64::try_from(value).ok())
-}
-
 const SETTINGS: &[Setting] = &[
     Setting {
         name: "move-bytes-per-second",
         get: |settings| settings.move_bytes_per_second,
-        accepts: "bytes (1048576, 4mb), 0 for no limit",
-        parse: parse_bytes,
+        accepts: "a size (1048576, 4mb), 0 for no limit",
+        parse: |text| consort_parse::size(text).ok(),
         set: |settings, value| {
             settings.move_bytes_per_second = value;
             Some(())
@@ -163,7 +160,7 @@ const SETTINGS: &[Setting] = &[
         name: "moves-at-once",
         get: |settings| u64::from(settings.moves_at_once),
         accepts: "a number from 1 to 1000",
-        parse: whole_number,
+        parse: consort_parse::number,
         set: |settings, value| {
             settings.moves_at_once = u32::try_from(value).ok().filter(|value| (1..=1000).contains(value))?;
             Some(())
@@ -173,7 +170,7 @@ const SETTINGS: &[Setting] = &[
         name: "replace-after",
         get: |settings| settings.replace_after_ms,
         accepts: "milliseconds, or a duration such as 5min, of at least 3s; 0 for never",
-        parse: |text| whole_number(text).or_else(|| Some(parse_duration(text)?.as_millis() as u64)),
+        parse: |text| consort_parse::milliseconds(text).ok(),
         set: |settings, value| {
             let is_long_enough = value == 0 || Duration::from_millis(value) >= LIVENESS_WINDOW;
             settings.replace_after_ms = is_long_enough.then_some(value)?;
@@ -184,7 +181,7 @@ const SETTINGS: &[Setting] = &[
         name: "replication-factor",
         get: |settings| u64::from(settings.replication_factor),
         accepts: "a number from 1 to 9",
-        parse: whole_number,
+        parse: consort_parse::number,
         set: |settings, value| {
             settings.replication_factor =
                 u32::try_from(value).ok().filter(|value| (1..=9).contains(value))?;
@@ -208,11 +205,11 @@ fn setting(call: &mut Call<'_>) -> Action {
 }
 
 fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
-    let name = lossy(&arguments[2]).to_ascii_lowercase();
+    let name = keyword(&arguments[2]);
     let value = arguments.get(3).filter(|_| arguments.len() == 4);
+    let value = value.map(|value| String::from_utf8_lossy(value)).unwrap_or_default();
     if name == PARTITIONS {
-        let value = value.and_then(|value| parse_integer(value));
-        return match value.and_then(|value| u32::try_from(value).ok()) {
+        return match consort_parse::number(&value) {
             Some(wanted) => Ok(Change::Partitions(wanted)),
             None => {
                 Err(error("ERR partitions takes one value: a number, at least the current partition count"))
@@ -227,10 +224,9 @@ fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
         return Err(error(text));
     };
     let mut settings = catalogue.settings.clone();
-    let value = value.and_then(|value| (setting.parse)(std::str::from_utf8(value).ok()?));
-    match value.and_then(|value| (setting.set)(&mut settings, value)) {
+    match (setting.parse)(&value).and_then(|value| (setting.set)(&mut settings, value)) {
         Some(()) => Ok(Change::Settings(settings)),
-        None => Err(error(format!("ERR {name} takes one value: {}", setting.accepts))),
+        None => Err(error(format!("ERR {name} takes one value: {}", with_reason(setting.accepts, &value)))),
     }
 }
 

@@ -2,9 +2,12 @@
 
 use std::path::PathBuf;
 
+use consort_parse::{number, word};
 use consort_replication::catalogue::LIVENESS_WINDOW;
 
-use super::parse::{between, duration, name, parse_log_filter, secret, select_profiles, size, yes_or_no};
+use super::parse::{
+    between, duration, listener, name, parse_log_filter, secret, select_profiles, size, yes_or_no,
+};
 use super::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 use super::{Address, Config, MaxMemory, Redirect, ScanScope};
 use crate::base::aliases::CONFIG_FIELDS;
@@ -91,9 +94,9 @@ pub const FIELDS: &[Field] = &[
              commands have combined keys of different slots. Used only when the cluster is founded; `NODE \
              SETTING partitions` can raise it later, but never lower it.",
         accepts: "auto, or a number from 1 to 16384",
-        set: |draft, text| match text {
+        set: |draft, text| match word(text).as_str() {
             "auto" => put(&mut draft.config.partitions, None),
-            _ => put(&mut draft.config.partitions, Some(between(text.parse().ok()?, 1, 16384)?)),
+            _ => put(&mut draft.config.partitions, Some(between(number(text)?, 1, 16384)?)),
         },
         get: |config| config.partitions.map_or(quoted("auto"), |count| count.to_string()),
         secret: false,
@@ -105,7 +108,7 @@ pub const FIELDS: &[Field] = &[
              without tolerating more failures. Default: 3, or the number of nodes if that is less. Used \
              only when the cluster is founded; `NODE SETTING replication-factor` changes it later.",
         accepts: "a number from 1 to 9",
-        set: |draft, text| put(&mut draft.replication_factor, Some(between(text.parse().ok()?, 1, 9)?)),
+        set: |draft, text| put(&mut draft.replication_factor, Some(between(number(text)?, 1, 9)?)),
         get: |config| config.replication_factor.to_string(),
         secret: false,
     },
@@ -114,7 +117,7 @@ pub const FIELDS: &[Field] = &[
         about: "The number of threads that serve clients and partitions. Each owns a share of the partitions, \
              so more workers than partitions or processors gain nothing.",
         accepts: "a number from 1 to 256",
-        set: |draft, text| put(&mut draft.config.workers, between(text.parse().ok()?, 1, 256)?),
+        set: |draft, text| put(&mut draft.config.workers, between(number(text)?, 1, 256)?),
         get: |config| config.workers.to_string(),
         secret: false,
     },
@@ -123,7 +126,7 @@ pub const FIELDS: &[Field] = &[
         about: "The number of databases: SELECT accepts the numbers from 0 to one less than this. Use the same \
              value on every node. Lowering it hides the keys of the higher databases, but does not delete them.",
         accepts: "a number from 1 to 65535",
-        set: |draft, text| put(&mut draft.config.databases, between(text.parse().ok()?, 1, u16::MAX)?),
+        set: |draft, text| put(&mut draft.config.databases, between(number(text)?, 1, u16::MAX)?),
         get: |config| config.databases.to_string(),
         secret: false,
     },
@@ -189,7 +192,7 @@ pub const FIELDS: &[Field] = &[
                 connect. Use the same value on all nodes.",
         accepts: "cluster or standalone",
         set: |draft, text| {
-            let index = ["cluster", "standalone"].iter().position(|word| *word == text)?;
+            let index = ["cluster", "standalone"].iter().position(|mode| *mode == word(text))?;
             put(&mut draft.config.is_standalone, index == 1)
         },
         get: |config| quoted(config.redis_mode()),
@@ -216,7 +219,7 @@ pub const FIELDS: &[Field] = &[
         accepts: "noeviction, allkeys-lru, allkeys-lfu, allkeys-lrm, allkeys-random, volatile-lru, \
                   volatile-lfu, volatile-lrm, volatile-random or volatile-ttl",
         set: |draft, text| {
-            put(&mut draft.config.maxmemory_policy, consort_data::Eviction::parse(text.as_bytes())?)
+            put(&mut draft.config.maxmemory_policy, consort_data::Eviction::parse(word(text).as_bytes())?)
         },
         get: |config| quoted(config.maxmemory_policy.name()),
         secret: false,
@@ -274,7 +277,7 @@ pub const FIELDS: &[Field] = &[
              0.0.0.0 or a container's own address). The one under [[nodes]] is still advertised to \
              clients.",
         accepts: ADDRESS,
-        set: |draft, text| put(&mut draft.listen_client, Some(Address::parse(text)?)),
+        set: |draft, text| put(&mut draft.listen_client, Some(Address::to_listen(text).ok()?)),
         get: |config| quoted(&config.listen_client.to_string()),
         secret: false,
     },
@@ -282,7 +285,7 @@ pub const FIELDS: &[Field] = &[
         path: "listen.peer",
         about: "The address to listen on for peers, if it differs from the one under [[nodes]].",
         accepts: ADDRESS,
-        set: |draft, text| put(&mut draft.listen_peer, Some(Address::parse(text)?)),
+        set: |draft, text| put(&mut draft.listen_peer, Some(Address::to_listen(text).ok()?)),
         get: |config| quoted(&config.listen_peer.to_string()),
         secret: false,
     },
@@ -291,10 +294,7 @@ pub const FIELDS: &[Field] = &[
         about: "The HTTP address for the status page, /metrics for Prometheus, /health/live and \
              /health/ready. It is read-only, and open to anyone who reaches it unless `admin_password` is set.",
         accepts: "off, or host:port",
-        set: |draft, text| {
-            let address = if text == "off" { None } else { Some(Address::parse(text)?) };
-            put(&mut draft.config.listen_admin, address)
-        },
+        set: |draft, text| put(&mut draft.config.listen_admin, listener(text)?),
         get: |config| quoted(&config.listen_admin.as_ref().map_or("off".to_owned(), Address::to_string)),
         secret: false,
     },
@@ -324,7 +324,7 @@ pub const FIELDS: &[Field] = &[
                 node is only a Sentinel, and asks for sentinel.password instead of the cluster's passwords. \
                 Sentinel queries also work on the client port. Use the same value on all nodes.",
         accepts: "a number from 1 to 65534, 0 for no Sentinel port",
-        set: |draft, text| put(&mut draft.config.sentinel.port_offset, text.parse().ok()?),
+        set: |draft, text| put(&mut draft.config.sentinel.port_offset, number(text)?),
         get: |config| config.sentinel.port_offset.to_string(),
         secret: false,
     },
@@ -389,12 +389,7 @@ pub const FIELDS: &[Field] = &[
         about: "Enables CONSORT FAULT, which lets any client that may run it cut or delay this node's peer \
              links. For test clusters only; consort dev enables it.",
         accepts: "no or yes",
-        set: |draft, text| {
-            put(
-                &mut draft.config.development.faults,
-                ["no", "yes"].iter().position(|word| *word == text)? == 1,
-            )
-        },
+        set: |draft, text| put(&mut draft.config.development.faults, yes_or_no(text)?),
         get: |config| quoted(if config.development.faults { "yes" } else { "no" }),
         secret: false,
     },
@@ -404,7 +399,8 @@ pub const FIELDS: &[Field] = &[
              status page shows buttons for its controls. Set by consort dev.",
         accepts: "off, or host:port",
         set: |draft, text| {
-            let address = if text == "off" { None } else { Some(Address::parse(text)?) };
+            let address =
+                if yes_or_no(text) == Some(false) { None } else { Some(Address::to_dial(text).ok()?) };
             put(&mut draft.config.development.control, address)
         },
         get: |config| {
@@ -438,19 +434,15 @@ pub const FIELDS: &[Field] = &[
              that several replicas may serve count: bounded, session and eventual reads in keyspaces with \
              leaders. 0 disables read replicas.",
         accepts: "a number from 0 to 1000000000",
-        set: |draft, text| put(&mut draft.config.hot_reads, between(text.parse().ok()?, 0, 1_000_000_000)?),
+        set: |draft, text| put(&mut draft.config.hot_reads, between(number(text)?, 0, 1_000_000_000)?),
         get: |config| config.hot_reads.to_string(),
         secret: false,
     },
     Field {
         path: "reads.leases",
         about: "Whether this node may answer strong reads under a leader lease, and bounded reads by the age of its copy. Both rely on its monotonic clock, which counts suspend but may stop in a paused or migrating virtual machine. With no, these reads first ask the other replicas, which costs a round trip per batch of reads.",
-        accepts: "yes or no (also true or false)",
-        set: |draft, text| match text {
-            "yes" | "true" => put(&mut draft.config.lease_reads, true),
-            "no" | "false" => put(&mut draft.config.lease_reads, false),
-            _ => None,
-        },
+        accepts: "yes or no",
+        set: |draft, text| put(&mut draft.config.lease_reads, yes_or_no(text)?),
         get: |config| quoted(if config.lease_reads { "yes" } else { "no" }),
         secret: false,
     },
@@ -460,9 +452,7 @@ pub const FIELDS: &[Field] = &[
              a file descriptor, and the process needs about 350 more, plus one for each log segment. If the \
              system allows fewer (ulimit -Hn), the limit is lowered.",
         accepts: "a number from 1 to 1000000",
-        set: |draft, text| {
-            put(&mut draft.config.limits.max_clients, between(text.parse().ok()?, 1, 1_000_000)?)
-        },
+        set: |draft, text| put(&mut draft.config.limits.max_clients, between(number(text)?, 1, 1_000_000)?),
         get: |config| config.limits.max_clients.to_string(),
         secret: false,
     },
@@ -508,9 +498,7 @@ pub const FIELDS: &[Field] = &[
              connection gets an equal share, so that many pipelines cannot keep the node busy for longer \
              than an election timeout.",
         accepts: "a number from 1 to 1000000",
-        set: |draft, text| {
-            put(&mut draft.config.limits.in_flight, between(text.parse().ok()?, 1, 1_000_000)?)
-        },
+        set: |draft, text| put(&mut draft.config.limits.in_flight, between(number(text)?, 1, 1_000_000)?),
         get: |config| config.limits.in_flight.to_string(),
         secret: false,
     },
@@ -633,7 +621,7 @@ pub const FIELDS: &[Field] = &[
         about: "The maximum number of tokens per partition; beyond it the oldest are evicted early. limit / \
              retention is the write rate that is covered: 100000 in 10m is 166 per second and partition.",
         accepts: "a number from 1 to 100000000",
-        set: |draft, text| put(&mut draft.config.tokens.limit, between(text.parse().ok()?, 1, 100_000_000)?),
+        set: |draft, text| put(&mut draft.config.tokens.limit, between(number(text)?, 1, 100_000_000)?),
         get: |config| config.tokens.limit.to_string(),
         secret: false,
     },
@@ -676,9 +664,7 @@ pub const FIELDS: &[Field] = &[
              but slow clients down more. Used only when the cluster is founded; `NODE SETTING` changes it \
              later.",
         accepts: "a number from 1 to 1000",
-        set: |draft, text| {
-            put(&mut draft.config.membership.moves_at_once, between(text.parse().ok()?, 1, 1000)?)
-        },
+        set: |draft, text| put(&mut draft.config.membership.moves_at_once, between(number(text)?, 1, 1000)?),
         get: |config| config.membership.moves_at_once.to_string(),
         secret: false,
     },

@@ -6,8 +6,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::field::{Draft, FIELDS, Field, env_name};
+use super::units::with_reason;
 use super::{
-    Address, Config, Hints, Limits, Membership, NodeConfig, Storage, Timing, Tokens, nodes, redact, validate,
+    Address, Config, Hints, Limits, Membership, NodeConfig, Storage, Timing, Tokens, file, nodes, redact,
+    redis_names, validate,
 };
 use crate::base::aliases::CONFIG_FIELDS;
 
@@ -153,16 +155,20 @@ fn apply_derived_defaults(draft: Draft) -> Config {
 }
 
 fn read_file(text: &str, draft: &mut Draft, problems: &mut Vec<String>) {
-    match text.parse::<toml::Table>() {
+    match file::parse(text) {
         Ok(table) => read_table("", &table, draft, problems),
-        Err(error) => problems.push(format!("not TOML: {}", redact::syntax_error(&error, text))),
+        Err(found) => problems.extend(found),
     }
 }
 
 fn read_table(prefix: &str, table: &toml::Table, draft: &mut Draft, problems: &mut Vec<String>) {
-    let path_of = |key: &String| if prefix.is_empty() { key.clone() } else { format!("{prefix}.{key}") };
+    let typed = |key: &String| if prefix.is_empty() { key.clone() } else { format!("{prefix}.{key}") };
+    let path_of = |key: &String| canonical(&typed(key));
     for (key, value) in table {
         let path = path_of(key);
+        if table.keys().any(|other| other < key && path_of(other) == path) {
+            problems.push(format!("{} is set twice, in different spellings", redact::name(&path)));
+        }
         if let Some(standard) = CONFIG_FIELDS.standard(&path)
             && table.keys().any(|other| path_of(other) == standard)
         {
@@ -172,7 +178,8 @@ fn read_table(prefix: &str, table: &toml::Table, draft: &mut Draft, problems: &m
             FIELDS.iter().any(|field| field.path.split_once('.').is_some_and(|(s, _)| s == path));
         let is_secret = find(&path).is_some_and(|field| field.secret);
         let found = if is_secret { redact::HIDDEN.into() } else { redact::toml_value(value) };
-        let shown = redact::name(&path);
+        let typed = typed(key);
+        let shown = redact::name(&typed);
         match value {
             _ if path == "nodes" => draft.config.nodes = nodes::parse_table(value, problems),
             toml::Value::Table(inner) if is_section => read_table(&path, inner, draft, problems),
@@ -206,15 +213,19 @@ fn read_environment(
             // Not an error, because container platforms set their own variables with this prefix
             // (CONSORT_SERVICE_HOST).
             let names: Vec<String> = FIELDS.iter().map(|field| env_name(field.name())).collect();
-            let near = nearest(name, names.iter().map(String::as_str)).unwrap_or("CONSORT_NAME");
-            warnings.push(format!(
-                "environment variable {name} is not a field and was ignored; the nearest is {near}"
-            ));
+            let advice = match redis_names::advice(&name["CONSORT_".len()..]) {
+                Some(advice) => Some(format!("; it is named like a Redis setting: {advice}")),
+                None => similar(name, names.iter().map(String::as_str))
+                    .map(|near| format!("; the nearest is {near}")),
+            };
+            let advice = advice.unwrap_or_default();
+            warnings.push(format!("environment variable {name} is not a field and was ignored{advice}"));
         }
     }
 }
 
 fn set_named(path: &str, value: &str, shown: &str, draft: &mut Draft, problems: &mut Vec<String>) {
+    let path = &canonical(path);
     if path == "nodes" {
         match nodes::parse_line(value) {
             Some(nodes) => draft.config.nodes = nodes,
@@ -233,9 +244,11 @@ fn set_named(path: &str, value: &str, shown: &str, draft: &mut Draft, problems: 
 }
 
 fn set(field: &Field, value: &str, shown: &str, draft: &mut Draft, problems: &mut Vec<String>) {
-    if (field.set)(draft, value).is_none() {
+    // Spaces are kept wherever they are valid, as in a password.
+    if (field.set)(draft, value).or_else(|| (field.set)(draft, value.trim())).is_none() {
+        let accepts = with_reason(field.accepts, value);
         let value = if field.secret { redact::HIDDEN.into() } else { redact::value(value) };
-        problems.push(format!("{shown} is \"{value}\"; accepted: {}", field.accepts));
+        problems.push(format!("{shown} is \"{value}\"; accepted: {accepts}"));
     }
 }
 
@@ -243,21 +256,50 @@ fn find(path: &str) -> Option<&'static Field> {
     FIELDS.iter().find(|field| field.path == CONFIG_FIELDS.released(path))
 }
 
+/// Names may be typed in any letter case, and with `-` for `_`.
+pub(super) fn canonical(name: &str) -> String {
+    consort_parse::word(name).replace('-', "_")
+}
+
+pub(crate) fn is_field(name: &str) -> bool {
+    find(&canonical(name)).is_some()
+}
+
 fn unknown_field(path: &str, shown: &str) -> String {
     let paths = FIELDS.iter().map(Field::name).chain(["nodes"]);
-    match nearest(path, paths) {
-        Some(near) => format!("unknown field {shown}; did you mean {near}?"),
-        None => format!("unknown field {shown}"),
+    format!("unknown field {shown}; {}", advice(path, paths))
+}
+
+/// What to write instead of the unknown `path`, where `candidates` are valid.
+pub(super) fn advice<'a>(path: &str, candidates: impl Iterator<Item = &'a str>) -> String {
+    let key = path.rsplit('.').next().unwrap_or_default();
+    let is_misplaced = key != path && is_field(key);
+    match (similar(path, candidates), redis_names::advice(key)) {
+        _ if is_misplaced => format!("did you mean {key}? In a file it belongs above the first section"),
+        // In a section, a near name is likelier than a Redis setting.
+        (Some(near), _) if key != path => format!("did you mean {near}?"),
+        (_, Some(advice)) => format!("it is a Redis setting: {advice}"),
+        (Some(near), None) => format!("did you mean {near}?"),
+        (None, None) => "consort config --explain lists the fields".into(),
     }
 }
 
-/// The candidate with the smallest edit distance to `text`, ignoring sections if that gives a closer match.
+/// The candidate with the smallest [`distance`] to `text`.
 pub(super) fn nearest<'a>(text: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    candidates.min_by_key(|candidate| distance(text, candidate))
+}
+
+/// The nearest candidate, if it is near enough for a typing error.
+fn similar<'a>(text: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let key = text.trim_start_matches("CONSORT_").rsplit('.').next().unwrap_or_default();
+    nearest(text, candidates).filter(|near| distance(text, near) <= 1 + key.len() / 4)
+}
+
+/// The edit distance, ignoring sections if that gives a closer match.
+fn distance(text: &str, candidate: &str) -> usize {
     let last = |path: &str| path.rsplit('.').next().unwrap_or_default().to_ascii_lowercase();
-    candidates.min_by_key(|candidate| {
-        let whole = edit_distance(&text.to_ascii_lowercase(), &candidate.to_ascii_lowercase());
-        whole.min(1 + edit_distance(&last(text), &last(candidate)))
-    })
+    let whole = edit_distance(&text.to_ascii_lowercase(), &candidate.to_ascii_lowercase());
+    whole.min(1 + edit_distance(&last(text), &last(candidate)))
 }
 
 /// Levenshtein distance in bytes.

@@ -17,19 +17,11 @@ impl MaxMemory {
     pub const DEFAULT_PERCENT: u8 = 50;
 
     pub fn parse(text: &str) -> Option<MaxMemory> {
-        let text = text.trim().to_ascii_lowercase();
-        if let Some(percent) = text.strip_suffix('%') {
-            return percent
-                .parse()
-                .ok()
-                .filter(|percent| (1..=100).contains(percent))
-                .map(MaxMemory::Percent);
+        if let Some(percent) = text.trim().strip_suffix('%') {
+            let percent = consort_parse::number(percent).filter(|percent| (1..=100).contains(percent));
+            return percent.map(MaxMemory::Percent);
         }
-        // As in Redis, a unit without `b` is decimal.
-        let decimal =
-            |(unit, scale): (char, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(scale);
-        let units = [('k', 1_000), ('m', 1_000_000), ('g', 1_000_000_000)];
-        let bytes = parse_bytes(&text).or_else(|| units.into_iter().find_map(decimal))?;
+        let bytes = parse_bytes(text)?;
         (bytes <= 1 << 60).then_some(MaxMemory::Bytes(bytes))
     }
 
@@ -63,12 +55,13 @@ mod tests {
             ("0", MaxMemory::Bytes(0)),
             ("100mb", MaxMemory::Bytes(100 << 20)),
             ("100M", MaxMemory::Bytes(100_000_000)),
+            ("1.5gb", MaxMemory::Bytes(3 << 29)),
             ("25%", MaxMemory::Percent(25)),
         ] {
             assert_eq!(MaxMemory::parse(text), Some(expected));
             assert_eq!(MaxMemory::parse(&expected.to_string()), Some(expected));
         }
-        for wrong in ["", "%", "0%", "101%", "-1", "1.5gb", "m", "18446744073709551615"] {
+        for wrong in ["", "%", "0%", "101%", "-1", "0.5", "m", "18446744073709551615"] {
             assert_eq!(MaxMemory::parse(wrong), None, "{wrong}");
         }
     }

@@ -8,7 +8,6 @@
 
 use consort_data::database::Selection;
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use consort_replication::catalogue::DEFAULT_PARTITIONS;
 use crate::config::profile::Profile;
 
 pub(crate) mod field;
+mod file;
 mod load;
 mod max_memory;
 mod nodes;
@@ -24,64 +24,24 @@ mod parse;
 mod print;
 pub(crate) mod profile;
 pub(crate) mod redact;
+mod redis_names;
 pub(crate) mod runtime;
 mod secret;
 pub(crate) mod tuning;
 pub(crate) mod units;
 mod validate;
 
+pub use consort_parse::Address;
+pub use file::decode;
+pub(crate) use load::is_field;
 pub use load::{ConfigError, Loaded, Sources, load};
 pub use max_memory::MaxMemory;
 pub(crate) use nodes::MAX_WEIGHT;
-pub use secret::Secret;
+pub use redis_names::advice as redis_advice;
 
 /// The idle time after which a client is probed, as with Redis's `tcp-keepalive`. Otherwise a blocked client
 /// whose machine has vanished would wait forever, and be handed elements.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(300);
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Address {
-    /// An IPv6 address has no brackets.
-    pub host: String,
-    pub port: u16,
-}
-
-impl Address {
-    pub fn loopback(port: u16) -> Address {
-        Address { host: "127.0.0.1".into(), port }
-    }
-
-    /// Host names other than `localhost` are not resolved, and count as reachable from other machines.
-    pub fn is_loopback(&self) -> bool {
-        let is_loopback = |ip: std::net::IpAddr| ip.to_canonical().is_loopback();
-        self.host.eq_ignore_ascii_case("localhost") || self.host.parse().is_ok_and(is_loopback)
-    }
-
-    /// Parses `host:port`, `1.2.3.4:port` or `[::1]:port`.
-    pub fn parse(text: &str) -> Option<Address> {
-        let (host, port) = text.trim().rsplit_once(':')?;
-        let host = match host.strip_prefix('[') {
-            Some(inner) => inner.strip_suffix(']')?,
-            None if host.contains(':') => return None,
-            None => host,
-        };
-        let well_formed = !host.is_empty()
-            && host.len() <= 253
-            && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:%".contains(&byte));
-        let port = port.parse().ok().filter(|port| *port != 0)?;
-        well_formed.then(|| Address { host: host.to_string(), port })
-    }
-}
-
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.contains(':') {
-            write!(f, "[{}]:{}", self.host, self.port)
-        } else {
-            write!(f, "{}:{}", self.host, self.port)
-        }
-    }
-}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
@@ -209,7 +169,10 @@ impl Redirect {
         [("never", Redirect::Never), ("aware", Redirect::Aware), ("always", Redirect::Always)];
 
     pub fn parse(name: &str) -> Option<Redirect> {
-        Redirect::NAMES.iter().find(|(candidate, _)| *candidate == name).map(|(_, redirect)| *redirect)
+        Redirect::NAMES
+            .iter()
+            .find(|(candidate, _)| *candidate == consort_parse::word(name))
+            .map(|(_, redirect)| *redirect)
     }
 
     pub fn name(self) -> &'static str {
@@ -228,7 +191,9 @@ pub enum ScanScope {
 
 impl ScanScope {
     pub fn parse(name: &str) -> Option<ScanScope> {
-        [ScanScope::Cluster, ScanScope::Node].into_iter().find(|scope| scope.name() == name)
+        [ScanScope::Cluster, ScanScope::Node]
+            .into_iter()
+            .find(|scope| scope.name() == consort_parse::word(name))
     }
 
     pub fn name(self) -> &'static str {

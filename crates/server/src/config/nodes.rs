@@ -1,7 +1,7 @@
 //! Parses the list of nodes: `[[nodes]]` in the file, or one line in the environment and flags
 //! (`n1=10.0.0.1:7000/10.0.0.1:17000, n2=...`: name, client address, peer address).
 
-use super::{Address, NodeConfig, redact};
+use super::{Address, NodeConfig, load, redact};
 
 /// Describes the one-line form in error messages.
 pub const ACCEPTS: &str = "name=client-address/peer-address for each node, separated by commas, such as \
@@ -47,10 +47,15 @@ fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -
         ));
         return None;
     };
+    let count = table.len();
+    let table: toml::Table = table.iter().map(|(key, value)| (load::canonical(key), value.clone())).collect();
+    if table.len() < count {
+        problems.push(format!("entry {number} of nodes has a field twice, in different spellings"));
+    }
     for key in table.keys().filter(|key| !KEYS.contains(&key.as_str())) {
-        let nearest = super::load::nearest(key, KEYS.into_iter()).unwrap_or("name");
+        let advice = load::advice(&format!("nodes.{key}"), KEYS.into_iter());
         let key = redact::name(key);
-        problems.push(format!("entry {number} of nodes has an unknown field {key}; did you mean {nearest}?"));
+        problems.push(format!("entry {number} of nodes has an unknown field {key}; {advice}"));
     }
     let mut text = |key: &str, accepts: &str| match table.get(key) {
         Some(toml::Value::String(text)) => Some(text.clone()),
@@ -72,7 +77,9 @@ fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -
         let parsed = Address::parse(&text);
         if parsed.is_none() {
             let text = redact::value(&text);
-            problems.push(format!("{key} of entry {number} of nodes is \"{text}\"; accepted: {address}"));
+            let reason = if text.starts_with(':') { " (it is advertised, so it needs a host)" } else { "" };
+            problems
+                .push(format!("{key} of entry {number} of nodes is \"{text}\"; accepted: {address}{reason}"));
         }
         parsed
     };
@@ -86,10 +93,12 @@ fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -
             return None;
         }
     };
-    let weight = match table.get("weight") {
+    let number_of =
+        |value: &toml::Value| value.as_integer().or_else(|| consort_parse::number(value.as_str()?));
+    let weight = match table.get("weight").map(|value| (number_of(value), value)) {
         None => 1,
-        Some(toml::Value::Integer(weight)) if (0..=MAX_WEIGHT).contains(weight) => *weight as u32,
-        Some(other) => {
+        Some((Some(weight @ 0..=MAX_WEIGHT), _)) => weight as u32,
+        Some((_, other)) => {
             let other = redact::toml_value(other);
             problems.push(format!(
                 "weight of entry {number} of nodes is {other}; accepted: a number from 0 to {MAX_WEIGHT}"

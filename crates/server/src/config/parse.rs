@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::Address;
 use super::profile::Profile;
 use super::units::{parse_bytes, parse_duration};
 
@@ -17,7 +18,17 @@ pub(super) fn name(text: &str) -> Option<String> {
 }
 
 pub(super) fn yes_or_no(text: &str) -> Option<bool> {
-    ["no", "yes"].iter().position(|word| *word == text).map(|index| index == 1)
+    consort_parse::boolean(text)
+}
+
+/// An address to listen on, or none for `off`.
+pub(super) fn listener(text: &str) -> Option<Option<Address>> {
+    match yes_or_no(text) {
+        Some(false) => Some(None),
+        // `1` is meant as a switch, not as a port.
+        Some(true) => None,
+        None => Address::to_listen(text).ok().map(Some),
+    }
 }
 
 pub(super) fn between<T: PartialOrd>(value: T, low: T, high: T) -> Option<T> {
@@ -45,7 +56,7 @@ pub(super) fn parse_log_filter(text: &str) -> Option<String> {
 }
 
 pub(super) fn select_profiles(text: &str) -> Option<BTreeMap<u32, Profile>> {
-    if text == "none" {
+    if consort_parse::word(text) == "none" {
         return Some(BTreeMap::new());
     }
     let mut profiles = BTreeMap::new();

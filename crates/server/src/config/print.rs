@@ -81,10 +81,28 @@ flags (`--set FIELD=VALUE`, `--name`, `--data`), which override both. `consort c
 prints the resulting configuration; `consort config --explain` adds the meaning of each field.
 
 An invalid value prevents the start, with a message that names the field, the value and what is accepted.
-All problems are reported at once. An unknown field is also an error, and the nearest name is suggested. An
+All problems are reported at once. An unknown field is also an error, and a similar name is suggested. An
 unknown `CONSORT_` variable is only a warning, because container platforms set such variables themselves.
 
-Durations are written `300ms`, `5s`, `10m`, `1h`; sizes `4KiB`, `64MiB`, `1GiB` or in bytes.
+For a Redis name such as `requirepass`, the message names Consort's equivalent or says why there is none.
+`consort config --config redis.conf` does this for a whole Redis configuration.
+
+## Values
+
+These spellings work in the file, the environment, flags, `CONFIG SET` and the options of Consort's own commands.
+Redis' other commands keep Redis' syntax.
+
+| Kind | Examples | Rules |
+|---|---|---|
+| Switch | `yes`, `true`, `on`, `1`; `no`, `false`, `off`, `0` | |
+| Word, field name | `allkeys-lru`, `ALLKEYS_LRU` | Any letter case; `-` and `_` are the same |
+| Number | `10000`, `10_000` | No commas |
+| Size | `4096`, `64MiB`, `64mb`, `64Mi`, `1.5GiB`, `64M` | `KiB`, `kb` and `Ki` are 1024 bytes and `k` is 1000, as in Redis; likewise `M`, `G` and `T` |
+| Duration | `300ms`, `0.5s`, `10m`, `1h30m`, `7d` | Whole milliseconds. Fields need a unit, except for `0`. In a command, a plain number has the option's documented unit |
+| Address to listen on | `192.0.2.1:9001`, `[::1]:9001`, `:9001`, `9001` | `:9001` is all IPv4 interfaces, and `9001` is loopback |
+| Address to connect to | `db1:7000`, `:7000`, `7000` | Without a host, loopback. Addresses under `[[nodes]]` need a host |
+
+In the file, everything except numbers, `true` and `false` is in quotes. The file may be UTF-8 or UTF-16.
 
 ## Nodes
 

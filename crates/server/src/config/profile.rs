@@ -43,14 +43,14 @@ impl Profile {
         let rules: Vec<Bytes> =
             value.split(':').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
         let is_default = value.eq_ignore_ascii_case("default");
-        let count = || match Level::parse(value.as_bytes()) {
+        let count = || match parse_quorum(value.as_bytes()) {
             _ if is_default => Ok(None),
             Some(level) => Ok(Some(level)),
             None => Err("r= and w= take a number of replicas, one, quorum, all, local-quorum or default"),
         };
         match &name.to_ascii_lowercase()[..] {
             "consistency" if is_default => self.consistency = None,
-            "consistency" => match Consistency::parse(&rules) {
+            "consistency" => match parse_consistency(&rules) {
                 Some((level, consumed)) if consumed == rules.len() => self.consistency = Some(level),
                 _ => {
                     return Err(
@@ -85,20 +85,33 @@ impl Profile {
     }
 }
 
+/// The canonical spelling of an argument that is a keyword.
+pub fn keyword(argument: &[u8]) -> String {
+    consort_parse::word(&String::from_utf8_lossy(argument))
+}
+
+pub fn parse_quorum(word: &[u8]) -> Option<Level> {
+    Level::parse(keyword(word).as_bytes())
+}
+
+/// Like [`Consistency::parse`], but the bound may also be a duration.
+pub fn parse_consistency(words: &[Bytes]) -> Option<(Consistency, usize)> {
+    let mut canonical = vec![Bytes::from(keyword(words.first()?))];
+    let bound = words.get(1).and_then(|bound| consort_parse::milliseconds(str::from_utf8(bound).ok()?).ok());
+    canonical.extend(bound.map(|ms| Bytes::from(ms.to_string())));
+    Consistency::parse(&canonical)
+}
+
 /// Parses `async`, `semi-sync <n>` or `sync`, and returns the number of words consumed.
 pub fn parse_ack_level(words: &[Bytes]) -> Result<(Acknowledgement, usize), &'static str> {
     let invalid = "ERR ACK must be one of async, semi-sync <replicas>, sync";
-    let word = words.first().ok_or(invalid)?;
-    if word.eq_ignore_ascii_case(b"async") {
-        return Ok((Acknowledgement::Async, 1));
+    match keyword(words.first().ok_or(invalid)?).as_str() {
+        "async" => return Ok((Acknowledgement::Async, 1)),
+        "sync" => return Ok((Acknowledgement::Sync, 1)),
+        "semi-sync" => {}
+        _ => return Err(invalid),
     }
-    if word.eq_ignore_ascii_case(b"sync") {
-        return Ok((Acknowledgement::Sync, 1));
-    }
-    if !word.eq_ignore_ascii_case(b"semi-sync") {
-        return Err(invalid);
-    }
-    let copies = words.get(1).and_then(|bytes| std::str::from_utf8(bytes).ok()?.parse::<u32>().ok());
+    let copies = words.get(1).and_then(|bytes| consort_parse::number::<u32>(str::from_utf8(bytes).ok()?));
     let copies = copies
         .filter(|copies| *copies > 0)
         .ok_or("ERR ACK semi-sync takes the number of replicas besides the primary: at least 1")?;

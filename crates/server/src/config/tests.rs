@@ -114,7 +114,8 @@ fn error_names_field_value_and_accepted_values() {
     let error = load(Sources { file: Some(("f", THREE_NODES)), environment: &environment, flags: &[] });
     assert_eq!(
         error.expect_err("the unit is missing").to_string(),
-        "CONSORT_TIMING_HEARTBEAT is \"60\"; accepted: a duration from 5ms to 20s"
+        "CONSORT_TIMING_HEARTBEAT is \"60\"; accepted: a duration from 5ms to 20s (a duration needs a unit such \
+         as ms, s, m, h or d)"
     );
     let flags = pairs(&[("limits.bulk_bytes", "1TB")]);
     let error = load(Sources { file: Some(("f", THREE_NODES)), environment: &[], flags: &flags });
@@ -285,4 +286,110 @@ fn the_reference_in_the_docs_is_up_to_date() {
         written == reference,
         "regenerate it with CONSORT_WRITE_DOCS=1 cargo test -p consort-server reference"
     );
+}
+
+#[test]
+fn values_and_names_may_be_spelled_as_people_type_them() {
+    let expected = load_with(
+        "maxmemory = '1536MiB'\nredis_mode = 'standalone'\nredirect = 'never'\ndisconnect_on_failover = 'yes'\n\
+         maxmemory_policy = 'allkeys-lru'\nadmin.listen = '0.0.0.0:9001'\nreads.leases = 'no'\n\
+         limits.max_clients = 20000\nlimits.request_bytes = 64000000\ntiming.election_timeout = '500ms'\n\
+         tokens.retention = '90m'",
+    );
+    let expected = expected.expect("valid").config;
+    let typed = pairs(&[
+        ("MaxMemory", "1.5GiB"),
+        ("redis-mode", "Standalone"),
+        ("redirect", "NEVER"),
+        ("disconnect_on_failover", "true"),
+        ("maxmemory-policy", "ALLKEYS_LRU"),
+        ("admin.listen", ":9001"),
+        ("reads.leases", "Off\n"),
+        ("limits.max_clients", "20_000"),
+        ("limits.request_bytes", "64M"),
+        ("Timing.election-timeout", "0.5s"),
+        ("tokens.retention", "1h30m"),
+    ]);
+    let lines: Vec<String> = typed.iter().map(|(name, value)| format!("{name} = {value:?}")).collect();
+    let variable = |name: &str| super::field::env_name(&name.replace('-', "_"));
+    let environment: Vec<_> = typed.iter().map(|(name, value)| (variable(name), value.clone())).collect();
+    let base = Sources { file: Some(("f", THREE_NODES)), ..Sources::default() };
+    for loaded in [
+        load_with(&lines.join("\n").replace("\"true\"", "true")),
+        load(Sources { flags: &typed, ..base }),
+        load(Sources { environment: &environment, ..base }),
+    ] {
+        assert_eq!(loaded.expect("valid").config, expected);
+    }
+    assert_eq!(load_with("admin.listen = false").expect("valid").config.listen_admin, None);
+    assert_eq!(load_with("password = ' a '").expect("valid").config.password.as_deref(), Some(" a "));
+    assert!(problem("workers = 1\nWORKERS = 2").contains("workers is set twice"));
+}
+
+/// Covers fields that are added later, too.
+#[test]
+fn every_word_ignores_case_and_every_switch_takes_a_boolean() {
+    let defaults = load(Sources::default()).expect("valid").config;
+    for field in FIELDS {
+        let default = (field.get)(&defaults).trim_matches('"').to_owned();
+        let is_word = field.accepts.split([' ', ',']).any(|word| word == default && !word.is_empty());
+        let boolean = [("yes", "TRUE"), ("no", "False")].into_iter().find(|(word, _)| *word == default);
+        for value in boolean
+            .map(|(_, value)| value.to_owned())
+            .into_iter()
+            .chain(is_word.then(|| default.to_uppercase()))
+        {
+            let flags = pairs(&[(field.path, &value)]);
+            let config = load(Sources { flags: &flags, ..Sources::default() }).expect(field.path).config;
+            assert!((field.get)(&config).trim_matches('"').eq_ignore_ascii_case(&default), "{}", field.path);
+        }
+    }
+}
+
+#[test]
+fn malformed_quantities_get_their_reason() {
+    for (line, reason) in [
+        ("maxmemory = -1", "cannot be negative"),
+        ("maxmemory = 0.5", "whole number of bytes"),
+        ("maxmemory = '1,5GiB'", "comma is ambiguous"),
+        ("hints.bytes = '99999999999TiB'", "too large"),
+        ("timing.commit_delay = '500us'", "whole number of milliseconds"),
+        ("limits.idle_timeout = 300", "needs a unit"),
+        ("admin.listen = 'localhost'", "a port from 1 to 65535"),
+    ] {
+        assert!(problem(line).contains(reason), "{}", problem(line));
+    }
+}
+
+#[test]
+fn unknown_names_get_only_plausible_advice() {
+    for (line, advice) in [
+        ("requirepass = 'x'", "unknown field requirepass; it is a Redis setting: use password"),
+        ("port = 6379", "use listen.client"),
+        ("appendonly = true", "there is no equivalent: writes are synced"),
+        ("hz = 10", "Redis' internals"),
+        ("[timing]\nworkers = 1", "did you mean workers? In a file it belongs above the first section"),
+        ("colour = 1", "unknown field colour; consort config --explain lists the fields"),
+    ] {
+        assert!(problem(line).contains(advice), "{}", problem(line));
+    }
+    let environment = pairs(&[("CONSORT_REQUIREPASS", "x")]);
+    let loaded = load(Sources { environment: &environment, ..Sources::default() }).expect("valid");
+    assert!(loaded.warnings[0].ends_with("use password"), "{:?}", loaded.warnings);
+}
+
+#[test]
+fn a_redis_conf_is_explained_without_its_values() {
+    let text =
+        "# Redis\nbind 0.0.0.0\nPORT 6379\nrequirepass hunter2=\nsave 60 1\nsave 9 9\nhunter2\nmaxmemory 1gb";
+    let ConfigError(lines) =
+        load(Sources { file: Some(("f", text)), ..Sources::default() }).expect_err("not TOML");
+    assert!(lines[0].starts_with("f: this is a Redis configuration"), "{lines:?}");
+    let starts =
+        ["bind, port: use listen.client", "requirepass: use password", "save: there is no", "maxmemory: use"];
+    for (line, start) in lines[1..].iter().zip(starts) {
+        assert!(line.starts_with(&format!("f: {start}")), "{line}");
+    }
+    assert_eq!(lines[5..], ["f: no equivalent is known for the settings on lines 7"]);
+    assert!(!lines.concat().contains("hunter2"));
 }

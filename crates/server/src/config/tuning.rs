@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::base::sync::Mutex;
-use crate::config::units::parse_bytes;
 
 #[derive(Debug)]
 pub struct Tuning {
@@ -23,13 +22,14 @@ pub struct Tuning {
 enum Accepted {
     Between(i64, i64),
     Bytes,
+    Switch,
     OneOf(&'static [&'static str]),
 }
 
 const COUNT: Accepted = Accepted::Between(0, i64::MAX);
 const PERCENT: Accepted = Accepted::Between(0, 100);
 const SIGNED: Accepted = Accepted::Between(i32::MIN as i64, i32::MAX as i64);
-const SWITCH: Accepted = Accepted::OneOf(&["yes", "no"]);
+const SWITCH: Accepted = Accepted::Switch;
 const BYTES: Accepted = Accepted::Bytes;
 
 const fn row(names: &'static [&'static str], accepted: Accepted, default: &'static str) -> Tuning {
@@ -101,10 +101,13 @@ impl Tuning {
     pub fn check(&self, value: &str) -> Result<String, String> {
         match self.accepted {
             Accepted::Between(low, high) => Ok(integer_between(value, low, high)?.to_string()),
-            Accepted::Bytes => Ok(parse_bytes(value).ok_or("argument must be a memory value")?.to_string()),
-            Accepted::OneOf(words) => match words.iter().find(|word| word.eq_ignore_ascii_case(value)) {
+            Accepted::Bytes => Ok(memory_value(value)?.to_string()),
+            Accepted::Switch => {
+                let is_on = consort_parse::boolean(value).ok_or("argument must be 'yes' or 'no'")?;
+                Ok(if is_on { "yes" } else { "no" }.into())
+            }
+            Accepted::OneOf(words) => match words.iter().find(|word| **word == consort_parse::word(value)) {
                 Some(word) => Ok((*word).to_owned()),
-                None if words == ["yes", "no"] => Err("argument must be 'yes' or 'no'".into()),
                 None => Err(format!("argument(s) must be one of the following: {}", words.join(", "))),
             },
         }
@@ -113,11 +116,16 @@ impl Tuning {
 
 /// Parses a value of `CONFIG SET`, with Redis' errors.
 pub fn integer_between(value: &str, low: i64, high: i64) -> Result<i64, String> {
-    match value.parse() {
-        Ok(number) if (low..=high).contains(&number) => Ok(number),
-        Ok(_) => Err(format!("argument must be between {low} and {high} inclusive")),
-        Err(_) => Err("argument couldn't be parsed into an integer".into()),
+    match consort_parse::number(value).or(value.parse().ok()) {
+        Some(number) if (low..=high).contains(&number) => Ok(number),
+        Some(_) => Err(format!("argument must be between {low} and {high} inclusive")),
+        None => Err("argument couldn't be parsed into an integer".into()),
     }
+}
+
+/// Parses a size of `CONFIG SET`. The error begins with Redis' text.
+pub fn memory_value(value: &str) -> Result<u64, String> {
+    consort_parse::size(value).map_err(|reason| format!("argument must be a memory value ({reason})"))
 }
 
 /// The values that `CONFIG SET` has changed.

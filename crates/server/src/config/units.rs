@@ -1,33 +1,34 @@
-//! Human-readable durations and sizes, such as `300ms` and `64MiB`.
+//! Durations and sizes in the configuration and its messages. [`consort_parse`] has the syntax.
 
 use std::time::Duration;
 
-const DURATIONS: [(&str, u64); 5] =
-    [("ms", 1), ("s", 1_000), ("min", 60_000), ("m", 60_000), ("h", 3_600_000)];
+use consort_parse::{Address, Invalid};
 
-/// All units are binary, including `kb`, `mb` and `gb`, as in Redis.
-const SIZES: [(&str, u64); 8] = [
-    ("", 1),
-    ("b", 1),
-    ("kib", 1 << 10),
-    ("kb", 1 << 10),
-    ("mib", 1 << 20),
-    ("mb", 1 << 20),
-    ("gib", 1 << 30),
-    ("gb", 1 << 30),
-];
-
-/// Parses `300ms`, `5s`, `10m` (or `10min`), `1h` or `0`.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    if text.trim() == "0" {
-        return Some(Duration::ZERO);
-    }
-    parse(text, &DURATIONS).map(Duration::from_millis)
+    consort_parse::duration(text).ok()
 }
 
-/// Parses `1048576`, `64MiB`, `512mb` or `1gb`. Units are binary and case-insensitive.
 pub fn parse_bytes(text: &str) -> Option<u64> {
-    parse(text, &SIZES)
+    consort_parse::size(text).ok()
+}
+
+/// The description of a setting's accepted values, followed by the reason if `value` is not even of the kind
+/// that the description names.
+pub fn with_reason(accepts: &str, value: &str) -> String {
+    let reason = match () {
+        () if accepts.starts_with("milliseconds") => consort_parse::milliseconds(value).err(),
+        () if accepts.contains("a duration") => consort_parse::duration(value).err(),
+        () if accepts.contains("a size") || accepts.contains("KiB") => consort_parse::size(value).err(),
+        () if accepts.contains("an address") || accepts.contains("host:port") => {
+            Address::to_listen(value).err()
+        }
+        () => None,
+    };
+    match reason {
+        Some(Invalid::SizeUnit) if value.ends_with('%') => accepts.to_owned(),
+        Some(reason) => format!("{accepts} ({reason})"),
+        None => accepts.to_owned(),
+    }
 }
 
 /// The inverse of [`parse_duration`], truncating to whole milliseconds.
@@ -51,40 +52,9 @@ pub fn format_bytes(bytes: u64) -> String {
     }
 }
 
-fn parse(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let text = text.trim().to_ascii_lowercase();
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let number: u64 = text[..digits].parse().ok()?;
-    let unit = text[digits..].trim_start();
-    let (_, scale) = units.iter().find(|(name, _)| *name == unit)?;
-    number.checked_mul(*scale)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations() {
-        assert_eq!(parse_duration("300ms"), Some(Duration::from_millis(300)));
-        assert_eq!(parse_duration(" 10 min "), Some(Duration::from_secs(600)));
-        assert_eq!(parse_duration("0"), Some(Duration::ZERO));
-        for wrong in
-            ["", "5", "ms", "-1s", "1.5s", "5 parsecs", "99999999999999999999s", "18446744073709551615h"]
-        {
-            assert_eq!(parse_duration(wrong), None, "{wrong}");
-        }
-    }
-
-    #[test]
-    fn sizes() {
-        assert_eq!(parse_bytes("64MiB"), Some(64 << 20));
-        assert_eq!(parse_bytes("512mb"), Some(512 << 20));
-        assert_eq!(parse_bytes("1234"), Some(1234));
-        for wrong in ["", "MiB", "1.5GiB", "-1", "64Mi"] {
-            assert_eq!(parse_bytes(wrong), None, "{wrong}");
-        }
-    }
 
     #[test]
     fn formatted_values_round_trip() {

@@ -113,7 +113,7 @@ impl WorkloadKind {
 
     pub fn parse(name: &str) -> Result<WorkloadKind, String> {
         let names = WorkloadKind::ALL.map(WorkloadKind::name).join(", ");
-        let found = WorkloadKind::ALL.into_iter().find(|kind| kind.name() == name);
+        let found = WorkloadKind::ALL.into_iter().find(|kind| kind.name() == consort_parse::word(name));
         found.ok_or_else(|| format!("accepted: {names}"))
     }
 

@@ -23,6 +23,7 @@ use crate::state::session::{ReplyMode, Session};
 mod aliases;
 mod cluster;
 mod sentinel;
+mod spellings;
 mod table;
 
 /// One node of a three-node cluster, with one connection.

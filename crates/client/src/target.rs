@@ -1,0 +1,142 @@
+//! The node that a tool connects to: the one that `--addr` names, or one of a running `consort dev`.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use consort_parse::Address;
+use rustix::process::{Pid, test_kill_process};
+use serde::Deserialize;
+
+use crate::connection::{self, Connection, Login};
+
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct Target {
+    /// Any node of the cluster (default: a consort dev that runs in this directory or above it, then
+    /// 127.0.0.1:7001, then 127.0.0.1:7000)
+    #[arg(long, global = true, env = "CONSORT_ADDR", value_name = "HOST:PORT")]
+    pub addr: Option<String>,
+    /// Use the consort dev that runs with this --data folder. Takes precedence over --addr
+    #[arg(long, global = true, visible_alias = "data", value_name = "DIR")]
+    pub dev: Option<PathBuf>,
+}
+
+/// An entry of the `nodes.json` that `consort dev` writes.
+#[derive(Deserialize)]
+struct DevNode {
+    client: String,
+    pid: Option<i32>,
+}
+
+impl Target {
+    /// Also returns the address that answered.
+    pub async fn connect(&self, login: &Login) -> Result<(String, Connection), String> {
+        let nodes = match (&self.dev, &self.addr) {
+            (Some(folder), _) => running_nodes(folder).ok_or_else(|| {
+                format!("no consort dev is running in {}, or it is not ready yet", folder.display())
+            })?,
+            (None, Some(text)) => {
+                let shown = consort_resp::redact::value(text);
+                let address = address(text).map_err(|reason| format!("--addr is \"{shown}\"; {reason}"))?;
+                return connection::connect(Some(&address), login).await;
+            }
+            (None, None) => match discover(&std::env::current_dir().unwrap_or_default())? {
+                Some(nodes) => nodes,
+                None => return connection::connect(None, login).await,
+            },
+        };
+        let mut failures = Vec::new();
+        for node in nodes {
+            match connection::connect(Some(&node.client), login).await {
+                Ok(connected) => return Ok(connected),
+                Err(failure) => failures.push(failure),
+            }
+        }
+        Err(failures.join("\n"))
+    }
+}
+
+/// Parses the client address of a node into `host:port`.
+pub fn address(text: &str) -> Result<String, String> {
+    let (scheme, rest) = text.trim().split_once("://").unwrap_or(("redis", text));
+    if rest.contains('@') {
+        return Err("accepted: host:port; pass credentials with --user and --password".into());
+    }
+    if !scheme.eq_ignore_ascii_case("redis") {
+        return Err("accepted: host:port; for TLS, add --tls".into());
+    }
+    let address = Address::to_dial(rest.trim_end_matches('/'));
+    address.map(|address| address.to_string()).map_err(|reason| format!("accepted: host:port ({reason})"))
+}
+
+/// The nodes in `folder/nodes.json` that run on this machine for this user. A killed `consort dev` leaves the
+/// file behind, and another user's file must not attract this user's password.
+fn running_nodes(folder: &Path) -> Option<Vec<DevNode>> {
+    let path = folder.join("nodes.json");
+    let (metadata, user) = (path.metadata().ok()?, rustix::process::geteuid());
+    if !metadata.is_file() || metadata.len() > 1 << 20 || metadata.uid() != user.as_raw() {
+        return None;
+    }
+    let mut nodes: Vec<DevNode> = serde_json::from_slice(&std::fs::read(path).ok()?).ok()?;
+    nodes.retain(|node| {
+        let pid = node.pid.filter(|pid| *pid > 0).and_then(Pid::from_raw);
+        Address::parse(&node.client).is_some_and(|address| address == Address::loopback(address.port))
+            && pid.is_some_and(|pid| test_kill_process(pid).is_ok())
+    });
+    (!nodes.is_empty()).then_some(nodes)
+}
+
+/// Looks in `start` and its default dev folder, then in its other subfolders, then above it.
+fn discover(start: &Path) -> Result<Option<Vec<DevNode>>, String> {
+    let at = |folder: &Path| running_nodes(folder).or_else(|| running_nodes(&folder.join("consort-dev")));
+    if let Some(nodes) = at(start) {
+        return Ok(Some(nodes));
+    }
+    let subfolders = start.read_dir().into_iter().flatten().flatten();
+    let mut found: Vec<_> =
+        subfolders.filter_map(|entry| Some((running_nodes(&entry.path())?, entry.file_name()))).collect();
+    if found.len() > 1 {
+        let mut names: Vec<_> = found.iter().map(|(_, name)| name.to_string_lossy()).collect();
+        names.sort();
+        return Err(format!("consort dev is running in {}; choose one with --dev DIR", names.join(" and ")));
+    }
+    Ok(found.pop().map(|(nodes, _)| nodes).or_else(|| start.ancestors().skip(1).find_map(at)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_completed() {
+        for text in ["127.0.0.1:7002", ":7002", "7002", "redis://127.0.0.1:7002/"] {
+            assert_eq!(address(text).as_deref(), Ok("127.0.0.1:7002"), "{text}");
+        }
+        for (text, fix) in [("db", "port"), ("rediss://db:1", "--tls"), ("redis://:x@db:1", "--password")] {
+            assert!(address(text).unwrap_err().contains(fix), "{text}");
+        }
+    }
+
+    #[test]
+    fn finds_only_running_local_clusters() {
+        let top = std::env::temp_dir().join(format!("consort-discovery-{}", std::process::id()));
+        let write = |folder: &str, client: &str, pid: u32| {
+            std::fs::create_dir_all(top.join(folder)).unwrap();
+            let text = format!(r#"[{{"client": "{client}", "pid": {pid}}}]"#);
+            std::fs::write(top.join(folder).join("nodes.json"), text).unwrap();
+        };
+        let found = |from: &str| discover(&top.join(from)).map(|nodes| nodes.unwrap()[0].client.clone());
+        let (alive, dead) = (std::process::id(), i32::MAX as u32);
+        write("consort-dev", "127.0.0.1:1", dead);
+        write("remote", "192.0.2.1:2", alive);
+        write("a", "127.0.0.1:3", alive);
+        assert_eq!(found("").as_deref(), Ok("127.0.0.1:3"));
+        write("b", "127.0.0.1:4", alive);
+        assert!(found("").unwrap_err().contains("in a and b; choose one with --dev"));
+        write("consort-dev", "127.0.0.1:1", alive);
+        assert_eq!(
+            ["", "remote", "b"].map(|from| found(from).unwrap()),
+            ["1", "1", "4"].map(|port| format!("127.0.0.1:{port}"))
+        );
+        std::fs::remove_dir_all(top).unwrap();
+    }
+}

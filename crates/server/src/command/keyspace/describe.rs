@@ -1,0 +1,231 @@
+//! `KEYSPACE INFO`, `LIST` and `OF`: a keyspace's options, state and promise.
+
+use bytes::Bytes;
+use consort_core::PartitionId;
+use consort_core::histogram::Histogram;
+use consort_raft::group::{Acknowledgement, PrimaryReplica};
+use consort_replication::catalogue::Catalogue;
+use consort_replication::model::consistency::Consistency;
+use consort_replication::model::policy::{Keyspace, Policy};
+use consort_replication::model::replica_set::{Counters, Leaderless, Replicas};
+use consort_resp::Value;
+
+use super::no_such_keyspace;
+use crate::command::node::from_catalogue;
+use crate::command::{Action, Call, bulk, integer, map, memory_limit};
+use crate::state::cluster_view::ClusterState;
+
+const MULTI_PRIMARY_PROMISE: &str = "causal: every replica accepts reads and writes, even during a network partition; effects are never \
+     seen before their causes; replicas with the same writes converge; nothing acknowledged is lost while a \
+     replica that has it survives";
+
+pub(super) fn info(call: &mut Call<'_>) -> Action {
+    let requested = call.arguments[2].clone();
+    from_catalogue(call, |state, catalogue| match catalogue.keyspaces.get(&requested) {
+        Some(keyspace) => {
+            let mut reply = entry(&requested, keyspace, catalogue, state);
+            if let Value::Map(fields) = &mut reply {
+                fields.extend(staleness(&state.staleness(keyspace.policy.number())));
+            }
+            reply
+        }
+        None => no_such_keyspace(&requested),
+    })
+}
+
+fn staleness(measured: &Histogram) -> Vec<(Value, Value)> {
+    let ms = |fraction: f64| bulk(format!("{:.3}", measured.quantile(fraction).as_secs_f64() * 1000.0));
+    let rows = [
+        ("staleness_samples", integer(measured.count())),
+        ("staleness_p50_ms", ms(0.5)),
+        ("staleness_p99_ms", ms(0.99)),
+        ("staleness_max_ms", ms(1.0)),
+    ];
+    rows.into_iter().map(|(name, value)| (bulk(name), value)).collect()
+}
+
+pub(super) fn of(call: &mut Call<'_>) -> Action {
+    let key = call.arguments[2].clone();
+    from_catalogue(call, |state, catalogue| match catalogue.keyspace_of(&key) {
+        Some((prefix, keyspace)) => entry(prefix, keyspace, catalogue, state),
+        None => no_such_keyspace(b""),
+    })
+}
+
+pub(super) fn list(call: &mut Call<'_>) -> Action {
+    from_catalogue(call, |state, catalogue| keyspaces(catalogue, state))
+}
+
+pub(crate) fn keyspaces(catalogue: &Catalogue, state: &ClusterState) -> Value {
+    Value::Array(
+        catalogue
+            .keyspaces
+            .iter()
+            .map(|(prefix, keyspace)| entry(prefix, keyspace, catalogue, state))
+            .collect(),
+    )
+}
+
+fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue, state: &ClusterState) -> Value {
+    let copies = catalogue.settings.replication_factor;
+    let mut fields =
+        vec![("prefix", Value::Bulk(prefix.clone())), ("strategy", bulk(keyspace.policy.strategy().name()))];
+    match &keyspace.policy {
+        Policy::Raft => fields.extend([
+            ("replicas", integer(copies)),
+            (
+                "promise",
+                bulk("linearizable, per key and per transaction in one slot; nothing acknowledged is lost"),
+            ),
+        ]),
+        Policy::MultiPrimary { .. } => {}
+        Policy::Leaderless { number, options } => {
+            let groups = || catalogue.replica_sets_of(*number).map(|(_, group)| group);
+            let copies = options.copies(copies);
+            let excluded =
+                groups().flat_map(|group| group.members.values()).filter(|member| member.excluded).count();
+            let strict =
+                options.is_strict(copies).map_or("by-zone", |strict| if strict { "yes" } else { "no" });
+            let is_settled = groups().all(|group| group.former_quorums.is_empty());
+            let promise = match groups().any(|group| group.awaits_hints()) {
+                true => format!(
+                    "eventual until quorums_settled is yes, because fallback nodes still hold acknowledged \
+                     writes; then {}",
+                    quorum_promise(options, copies)
+                ),
+                false => quorum_promise(options, copies),
+            };
+            fields.extend([
+                ("replicas", integer(copies as u64)),
+                ("r", bulk(options.read.name())),
+                ("w", bulk(options.write.name())),
+                ("r_plus_w_above_n", bulk(strict)),
+                ("sloppy", bulk(if options.sloppy { "yes" } else { "no" })),
+                ("conflict", bulk(options.conflict.name())),
+                ("groups", integer(groups().count() as u64)),
+                (
+                    "take_part_at_least",
+                    integer(groups().map(|group| group.counted().count()).min().unwrap_or(0) as u64),
+                ),
+                ("away", integer(excluded as u64)),
+                // Larger quorums are used until all replicas are known to apply R and W and to hold earlier
+                // acknowledged writes.
+                ("quorums_settled", bulk(if is_settled { "yes" } else { "no" })),
+                ("promise", bulk(promise)),
+            ]);
+        }
+        Policy::PrimaryReplica { number, options } => {
+            let copies = if options.replicas == 0 { copies } else { options.replicas };
+            let in_sync = catalogue.groups_of(*number).map(|(_, group)| group.in_sync.len()).min();
+            fields.extend([
+                ("replicas", integer(copies)),
+                ("ack", bulk(options.acknowledgement.name())),
+                ("durability", bulk(if options.relaxed { "relaxed" } else { "durable" })),
+                ("min_in_sync", integer(options.min_in_sync)),
+                ("max_lag_bytes", integer(options.max_lag_bytes)),
+                ("max_lag_ms", integer(options.max_lag_ms)),
+                ("groups", integer(catalogue.groups_of(*number).count() as u64)),
+                ("in_sync_at_least", integer(in_sync.unwrap_or(0) as u64)),
+                ("promise", bulk(promise(options))),
+            ]);
+        }
+    }
+    if let Policy::MultiPrimary { number, options } = &keyspace.policy {
+        let replica_set = catalogue.replica_sets.get(&PartitionId::of_keyspace(*number, 0));
+        let member_count = replica_set.map_or(0, |replica_set| replica_set.origins().count());
+        let excluded = replica_set
+            .map_or(0, |replica_set| replica_set.members.values().filter(|member| member.excluded).count());
+        let bound = match options.counters {
+            Counters::Sum => "",
+            Counters::Bounded => "; no counter is ever below 0, on any replica",
+        };
+        let replicas = match options.replicas {
+            Replicas::Count(0) => copies.to_string(),
+            Replicas::Count(count) => count.to_string(),
+            Replicas::AllZones => "all-zones".into(),
+        };
+        fields.extend([
+            ("replicas", bulk(replicas)),
+            ("conflict", bulk(options.conflict.name())),
+            ("counters", bulk(options.counters.name())),
+            ("take_part", integer(member_count as u64)),
+            ("away", integer(excluded as u64)),
+            ("promise", bulk(MULTI_PRIMARY_PROMISE.to_owned() + bound)),
+        ]);
+    }
+    let level = catalogue.reads.get(prefix).copied().or_else(|| default_read_level(&keyspace.policy));
+    let level = level.map_or_else(|| "quorum".to_owned(), Consistency::name);
+    fields.push(("read", bulk(level)));
+    fields.push(("since_epoch", integer(keyspace.created_epoch)));
+    fields.extend(memory_limit::fields(prefix, catalogue, state));
+    map(fields)
+}
+
+/// `None` means a quorum read of R replicas.
+fn default_read_level(policy: &Policy) -> Option<Consistency> {
+    match policy {
+        Policy::Raft | Policy::PrimaryReplica { .. } => Some(Consistency::Strong),
+        Policy::MultiPrimary { .. } => Some(Consistency::Session),
+        Policy::Leaderless { .. } => None,
+    }
+}
+
+fn promise(options: &PrimaryReplica) -> String {
+    let promise = ack_promise(options.acknowledgement);
+    match options.relaxed {
+        false => promise,
+        true => format!(
+            "{promise}; a power failure loses a machine's last second of writes, so those are lost if all \
+             machines that hold them lose power"
+        ),
+    }
+}
+
+fn ack_promise(level: Acknowledgement) -> String {
+    match level {
+        Acknowledgement::Sync => {
+            "linearizable; nothing acknowledged is lost while one in-sync replica survives".into()
+        }
+        Acknowledgement::SemiSync(copies) => format!(
+            "linearizable, and nothing acknowledged is lost, until a failover loses the primary and the {copies} replicas that acknowledged a write"
+        ),
+        Acknowledgement::Async => {
+            "linearizable until a failover, which may lose writes that the replicas had not received; lost \
+             writes are retained and listed"
+                .into()
+        }
+    }
+}
+
+fn quorum_promise(options: &Leaderless, copies: usize) -> String {
+    let (read, write) = (options.read.required(copies), options.write.required(copies));
+    let or_hints = if options.sloppy { ", or their fallback nodes," } else { "" };
+    let survives = format!(
+        "nothing acknowledged is lost while fewer than {write} of the {copies} replicas of its key{or_hints} lose their disks"
+    );
+    if options.sloppy && options.is_strict(copies) != Some(false) {
+        return format!(
+            "eventual: fallback nodes replace unreachable replicas, so a read may miss writes acknowledged \
+             elsewhere meanwhile (at other times R {} and W {} of {copies} hold as without SLOPPY); causes \
+             are seen before their effects, and replicas with the same writes converge; {survives}",
+            options.read.name(),
+            options.write.name()
+        );
+    }
+    match options.is_strict(copies) {
+        Some(true) => format!(
+            "regular: R + W > N ({read} + {write} > {copies}), so a read sees the last write that was \
+             acknowledged before it began, or a later one; not linearizable: of two reads during a write, \
+             the second may see the older value; {survives}"
+        ),
+        Some(false) => format!(
+            "eventual: R + W <= N ({read} + {write} <= {copies}), so a read may miss writes acknowledged \
+             before it began; causes are seen before their effects, and replicas with the same writes \
+             converge; {survives}"
+        ),
+        None => format!(
+            "regular in each zone for writes made there with LOCAL-QUORUM; eventual between zones; \
+             {survives}"
+        ),
+    }
+}
