@@ -30,6 +30,7 @@ mod state;
 mod testing;
 mod worker;
 
+pub use base::aliases::standard_name;
 pub use base::allocator::CountingAllocator;
 pub use base::fd_limit::cap_max_clients;
 pub use base::stderr::Stderr;

@@ -3,7 +3,12 @@
 pub(crate) mod catalogue;
 mod clocks;
 mod growth;
+mod keyspace;
+mod moves;
+mod node;
+mod output;
 mod recover;
+mod request;
 mod shortage;
 pub(crate) mod table;
 
@@ -12,22 +17,30 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use consort_client::connection::{Connection, Login, connect};
+use consort_client::connection::{Connection, Login};
 use consort_client::status::{Keyspace, Partition, Replica, Status, field, list, query};
+use consort_client::target::Target;
 use consort_resp::Value;
 use serde::Serialize;
 
 use crate::ctl::catalogue::Catalogue;
 use crate::ctl::growth::Growth;
+use crate::ctl::output::{Failure, Output};
 use crate::terminal;
 
+const EXIT_CODES: &str = "Exit codes: 0 done, 1 refused, unreachable or an alarm, 2 wrong command line, 3 the \
+     outcome of a change is unknown, 4 --timeout has passed";
+
 #[derive(Args, Debug)]
+#[command(after_help = EXIT_CODES)]
 pub struct Options {
-    /// Any node of the cluster (default: 127.0.0.1:7001, the first node of consort dev, then 127.0.0.1:7000)
-    #[arg(long, global = true, env = "CONSORT_ADDR", value_name = "HOST:PORT")]
-    addr: Option<String>,
+    #[command(flatten)]
+    target: Target,
     #[command(flatten)]
     login: Login,
+    /// Print one JSON document, also for an error
+    #[arg(long, global = true)]
+    json: bool,
     #[command(subcommand)]
     order: CtlCommand,
 }
@@ -35,10 +48,18 @@ pub struct Options {
 #[derive(Subcommand, Debug)]
 enum CtlCommand {
     /// Show nodes, partitions, leaders, terms, log positions and digests. Exits with 1 if there is an alarm
-    Status {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
+    Status,
+    /// List, drain, remove and upgrade members, and change cluster-wide settings
+    #[command(alias = "nodes")]
+    Node {
+        #[command(subcommand)]
+        command: Option<node::Command>,
+    },
+    /// List, create, alter, explain and drop keyspaces
+    #[command(alias = "keyspaces")]
+    Keyspace {
+        #[command(subcommand)]
+        command: Option<keyspace::Command>,
     },
     /// Transfer the leadership of a partition to a node
     Transfer {
@@ -50,73 +71,49 @@ enum CtlCommand {
     /// Show members, keyspaces and partition placement, as seen by the contacted node
     Catalogue,
     /// List replicas that are incomplete or moving to other nodes
-    Moves {
-        /// Wait until no moves are in progress
-        #[arg(long)]
-        wait: bool,
-    },
+    Moves(moves::Wait),
     /// Continue without nodes that are lost for good, after they have taken a majority with them
     #[command(subcommand)]
     Recover(recover::Command),
 }
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// `moves --wait` ends after `IDLE_POLLS` consecutive idle polls. The controller schedules the next move
-/// within 250 ms.
-const POLL_INTERVAL: Duration = Duration::from_millis(300);
-const IDLE_POLLS: u32 = 5;
 /// Admin commands wait for the partition's leader, which has its own timeout (4 s by default).
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn run(options: Options) -> Result<ExitCode, String> {
+    let output = Output { is_json: options.json };
+    Ok(execute(options, output).await.unwrap_or_else(|failure| output.failure(failure)))
+}
+
+async fn execute(options: Options, output: Output) -> Result<ExitCode, Failure> {
     let login = &options.login;
-    let (address, mut connection) = connect(options.addr.as_deref(), login).await?;
+    let (address, mut connection) = options.target.connect(login).await?;
     match options.order {
-        CtlCommand::Status { json } => {
+        CtlCommand::Status => {
             let report = Report::collect(&address, connection, login).await?;
-            match json {
-                true => {
-                    terminal::lines(serde_json::to_string_pretty(&report).map_err(|error| error.to_string())?)
-                }
-                false => report.lines().iter().for_each(terminal::line),
-            }
+            report.lines().iter().for_each(|line| output.text(line));
+            output.json(&report);
             Ok(if report.alarms.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
-        CtlCommand::Transfer { partition, node } => transfer(&mut connection, partition, &node).await,
+        CtlCommand::Node { command } => {
+            node::run(command.unwrap_or_default(), connection, login, output).await
+        }
+        CtlCommand::Keyspace { command } => {
+            keyspace::run(command.unwrap_or_default(), &mut connection, output).await
+        }
+        CtlCommand::Transfer { partition, node } => {
+            Ok(transfer(&mut connection, partition, &node, output).await?)
+        }
+        CtlCommand::Catalogue if output.is_json => {
+            Ok(output.reply(&request::ask(&mut connection, &["CONSORT", "CATALOGUE"]).await?))
+        }
         CtlCommand::Catalogue => {
             Catalogue::fetch(&mut connection, REQUEST_TIMEOUT).await?.lines().iter().for_each(terminal::line);
             Ok(ExitCode::SUCCESS)
         }
-        CtlCommand::Moves { wait } => moves(&mut connection, wait).await,
-        CtlCommand::Recover(command) => recover::run(command, &address, connection, login).await,
-    }
-}
-
-/// One idle poll is not enough to end the wait: there is a gap between consecutive moves.
-async fn moves(connection: &mut Connection, wait: bool) -> Result<ExitCode, String> {
-    let mut printed = Vec::new();
-    let mut idle_polls = 0;
-    loop {
-        let status = Status::fetch(connection, REQUEST_TIMEOUT).await?;
-        let (mut lines, mut epoch) = (status.pending(), 0);
-        // With --wait, wait for a node that has not loaded the catalogue yet. Without it, report the node's
-        // refusal.
-        if status.moves.is_some() || !wait {
-            let catalogue = Catalogue::fetch(connection, REQUEST_TIMEOUT).await?;
-            (lines, epoch) = ([catalogue.moves(), lines].concat(), catalogue.epoch);
-        }
-        if lines != printed {
-            lines.iter().for_each(terminal::line);
-        }
-        idle_polls = if lines.is_empty() { idle_polls + 1 } else { 0 };
-        if idle_polls >= IDLE_POLLS || !wait {
-            if lines.is_empty() {
-                terminal::line(format_args!("no moves in progress (epoch {epoch})"));
-            }
-            return Ok(ExitCode::SUCCESS);
-        }
-        printed = lines;
-        tokio::time::sleep(POLL_INTERVAL).await;
+        CtlCommand::Moves(wait) => moves::run(&mut connection, wait, output).await,
+        CtlCommand::Recover(command) => Ok(recover::run(command, &address, connection, login, output).await?),
     }
 }
 
@@ -477,19 +474,23 @@ impl Digests {
     }
 }
 
-async fn transfer(connection: &mut Connection, partition: u64, node: &str) -> Result<ExitCode, String> {
+async fn transfer(
+    connection: &mut Connection,
+    partition: u64,
+    node: &str,
+    output: Output,
+) -> Result<ExitCode, String> {
     let number = partition.to_string();
     match connection.request(&["CONSORT", "TRANSFER", &number, node], ADMIN_TIMEOUT).await? {
         Value::Error(text) => return Err(text.into_owned()),
-        _ => terminal::line(format_args!("partition {partition}: asked the leader to hand over to {node}")),
+        _ => output.text(format_args!("partition {partition}: asked the leader to hand over to {node}")),
     }
     let started = Instant::now();
     while started.elapsed() < REQUEST_TIMEOUT {
         let status = Status::fetch(connection, REQUEST_TIMEOUT).await?;
         let leader = status.partitions.get(partition as usize).and_then(|partition| partition.leader.clone());
         if leader.is_some_and(|leader| leader == node || status.name_of(&leader) == node) {
-            terminal::line(format_args!("partition {partition}: {node} leads"));
-            return Ok(ExitCode::SUCCESS);
+            return Ok(output.done(format_args!("partition {partition}: {node} leads")));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -11,9 +11,10 @@ use consort_client::status::Status;
 use consort_core::NodeId;
 use consort_replication::recovery::{self, Order, Plan, Recovery, Step, Survey};
 use consort_resp::Value;
+use serde_json::json;
 
+use super::output::Output;
 use super::{ADMIN_TIMEOUT, REQUEST_TIMEOUT, table};
-use crate::terminal;
 
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
 /// `apply` gives up when nothing has changed for this long.
@@ -120,10 +121,27 @@ impl Members {
         Ok(surveys)
     }
 
-    fn print(&self, plan: &Plan) {
-        terminal::line(format_args!("survivors: {}", self.sorted_names(self.survivors.keys()).join(" ")));
+    fn document(&self, plan: &Plan, apply: &str) -> serde_json::Value {
+        let dead =
+            self.dead.iter().map(|(node, reason)| json!({ "name": self.name(*node), "reason": reason }));
+        let groups = plan.groups.iter().map(|group| {
+            json!({ "group": group.name, "continues_from": self.sorted_names(&group.kept), "may_lose": group.loss })
+        });
+        json!({
+            "needed": true,
+            "plan": format!("{:016x}", plan.id),
+            "survivors": self.sorted_names(self.survivors.keys()),
+            "dead": Vec::from_iter(dead),
+            "groups": Vec::from_iter(groups),
+            "notes": plan.notes,
+            "command": apply,
+        })
+    }
+
+    fn print(&self, plan: &Plan, output: Output) {
+        output.text(format_args!("survivors: {}", self.sorted_names(self.survivors.keys()).join(" ")));
         for (node, reason) in &self.dead {
-            terminal::line(format_args!("dead: {} ({reason})", self.name(*node)));
+            output.text(format_args!("dead: {} ({reason})", self.name(*node)));
         }
         let row = |group: &recovery::LostGroup| {
             let kept =
@@ -131,10 +149,12 @@ impl Members {
             vec![group.name.clone(), kept, group.loss.clone()]
         };
         let rows: Vec<_> = plan.groups.iter().map(row).collect();
-        terminal::line("");
-        table::table(&["GROUP", "CONTINUES FROM", "MAY LOSE"], &rows).iter().for_each(terminal::line);
-        terminal::line("");
-        plan.notes.iter().for_each(|note| terminal::line(format_args!("note: {note}")));
+        output.text("");
+        table::table(&["GROUP", "CONTINUES FROM", "MAY LOSE"], &rows)
+            .iter()
+            .for_each(|line| output.text(line));
+        output.text("");
+        plan.notes.iter().for_each(|note| output.text(format_args!("note: {note}")));
     }
 }
 
@@ -143,6 +163,7 @@ pub async fn run(
     address: &str,
     first: Connection,
     login: &Login,
+    output: Output,
 ) -> Result<ExitCode, String> {
     let mut members = Members::find(first, login).await?;
     let mut surveys = members.survey().await?;
@@ -159,22 +180,22 @@ pub async fn run(
     let dead: BTreeSet<NodeId> = members.dead.keys().copied().collect();
     let plan = Plan::new(&surveys, &dead);
     if !plan.is_needed {
-        terminal::line("nothing to recover: every group has its majority");
+        output.text("nothing to recover: every group has its majority");
+        output.json(&json!({ "needed": false }));
         return Ok(ExitCode::SUCCESS);
     }
     let dead_names = members.sorted_names(&dead);
     let Command::Apply { dead: declared, plan: id } = command else {
-        members.print(&plan);
+        members.print(&plan, output);
         if let Err(obstacle) = Recovery::new(dead).next(&surveys) {
             return Err(obstacle.describe(&|node| members.name(node)));
         }
         let dead =
             if dead_names.is_empty() { String::new() } else { format!(" --dead {}", dead_names.join(",")) };
-        terminal::line("Make sure that the dead nodes are stopped and stay stopped. Then run:");
-        terminal::line(format_args!(
-            "consort ctl recover apply --addr {address}{dead} --plan {:016x}",
-            plan.id
-        ));
+        output.text("Make sure that the dead nodes are stopped and stay stopped. Then run:");
+        let apply = format!("consort ctl recover apply --addr {address}{dead} --plan {:016x}", plan.id);
+        output.text(&apply);
+        output.json(&members.document(&plan, &apply));
         return Ok(ExitCode::SUCCESS);
     };
     let survivor_names = members.sorted_names(members.survivors.keys());
@@ -189,9 +210,10 @@ pub async fn run(
     if BTreeSet::from_iter(&declared) != BTreeSet::from_iter(&dead_names) || !(plan.id == id || has_begun) {
         return Err("the plan is out of date, nothing was done: run consort ctl recover plan again".into());
     }
-    apply(&mut members, Recovery::new(dead), id, surveys).await?;
-    plan.notes.iter().for_each(|note| terminal::line(format_args!("note: {note}")));
-    terminal::line("recovered. Start the lost nodes with --rebuild, or new ones with --join");
+    apply(&mut members, Recovery::new(dead), id, surveys, output).await?;
+    plan.notes.iter().for_each(|note| output.text(format_args!("note: {note}")));
+    output.text("recovered. Start the lost nodes with --rebuild, or new ones with --join");
+    output.json(&json!({ "needed": true, "recovered": true, "notes": plan.notes }));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -200,6 +222,7 @@ async fn apply(
     mut recovery: Recovery,
     id: u64,
     mut surveys: Vec<Survey>,
+    output: Output,
 ) -> Result<(), String> {
     let interrupted = |reason| format!("{reason}\nthe recovery is not finished: repeat this command");
     let (mut last, mut changed_at) = (Step::Done, Instant::now());
@@ -208,7 +231,7 @@ async fn apply(
             recovery.next(&surveys).map_err(|obstacle| obstacle.describe(&|node| members.name(node)))?;
         let Step::Continue(stage, orders) = &step else { return Ok(()) };
         if !matches!(last, Step::Continue(before, _) if before == *stage) {
-            terminal::line(stage);
+            output.text(stage);
         }
         if step != last {
             changed_at = Instant::now();

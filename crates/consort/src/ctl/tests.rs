@@ -213,10 +213,11 @@ fn moves_wait_outlasts_gaps_between_moves() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let ended = runtime.block_on(async {
         let mut connection = Connection::open(&address, &Login::default(), REQUEST_TIMEOUT).await?;
-        moves(&mut connection, true).await
+        let wait = moves::Wait { wait: true, timeout: None };
+        moves::run(&mut connection, wait, Output { is_json: false }).await.map_err(|failure| failure.message)
     });
     ended.expect("the moves end");
-    assert_eq!(node.join().expect("no panic"), 2 * (6 + IDLE_POLLS));
+    assert_eq!(node.join().expect("no panic"), 2 * (6 + moves::IDLE_POLLS));
 }
 
 #[test]

@@ -77,6 +77,11 @@ impl Aliases {
     }
 }
 
+/// The standard name of a reply's field or of a cluster-wide setting, if `name` is its older alias.
+pub fn standard_name(name: &str) -> Option<&'static str> {
+    REPLY_FIELDS.standard(name).or(NODE_SETTINGS.standard(name))
+}
+
 /// Builds a map reply with text keys, and adds the standard names.
 pub fn map(fields: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
     REPLY_FIELDS.map(fields)

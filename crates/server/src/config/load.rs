@@ -261,7 +261,7 @@ pub(super) fn canonical(name: &str) -> String {
     consort_parse::word(name).replace('-', "_")
 }
 
-pub(crate) fn is_field(name: &str) -> bool {
+pub fn is_field(name: &str) -> bool {
     find(&canonical(name)).is_some()
 }
 

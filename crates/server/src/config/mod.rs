@@ -33,8 +33,7 @@ mod validate;
 
 pub use consort_parse::Address;
 pub use file::decode;
-pub(crate) use load::is_field;
-pub use load::{ConfigError, Loaded, Sources, load};
+pub use load::{ConfigError, Loaded, Sources, is_field, load};
 pub use max_memory::MaxMemory;
 pub(crate) use nodes::MAX_WEIGHT;
 pub use redis_names::advice as redis_advice;

@@ -1,6 +1,7 @@
 //! End-to-end tests of `consort dev`, with real processes, real sockets and `kill -9`.
 #![allow(clippy::disallowed_methods)]
 
+mod ctl;
 mod escaping;
 pub mod harness;
 mod manual;

@@ -1,0 +1,356 @@
+//! `consort ctl keyspace`: the subcommands of `KEYSPACE`. The node checks the values of the options.
+
+use std::process::ExitCode;
+
+use clap::{ArgGroup, Args, Subcommand};
+use consort_client::connection::Connection;
+use consort_client::status::{field, number, text};
+use consort_resp::Value;
+
+use super::output::{Failure, Output};
+use super::request::{ask, change};
+
+#[derive(Subcommand, Debug, Default)]
+pub enum Command {
+    /// List the keyspaces (the default)
+    #[default]
+    #[command(alias = "ls")]
+    List,
+    /// Show a keyspace's options, state and promise
+    #[command(alias = "show")]
+    Info {
+        /// The key prefix; '' is the default keyspace
+        prefix: String,
+    },
+    /// Show the keyspace that a key belongs to
+    Of {
+        /// The key
+        key: String,
+    },
+    /// Create a keyspace for all keys with a prefix
+    Create {
+        /// The key prefix, such as cart:
+        prefix: String,
+        /// raft, primary-replica, multi-primary or leaderless
+        #[arg(long, required_unless_present = "words")]
+        strategy: Option<String>,
+        /// Allow a prefix that looks like a pattern
+        #[arg(long)]
+        literal: bool,
+        #[command(flatten)]
+        policy: Box<Policy>,
+    },
+    /// Change a keyspace's options
+    Alter {
+        /// The key prefix; '' is the default keyspace
+        prefix: String,
+        #[command(flatten)]
+        policy: Box<Policy>,
+    },
+    /// Drop a keyspace and delete its keys
+    Drop {
+        /// The key prefix
+        prefix: String,
+        /// Confirm that its keys are deleted
+        #[arg(long, required = true)]
+        yes: bool,
+    },
+    /// Predict what a fault does to a keyspace, or describe its current state
+    #[command(group = ArgGroup::new("fault"))]
+    Explain {
+        /// The key prefix; '' is the default keyspace
+        prefix: String,
+        /// If these nodes fail
+        #[arg(long, group = "fault", value_name = "NODE,...")]
+        node_fails: Option<String>,
+        /// If these zones fail
+        #[arg(long, group = "fault", value_name = "ZONE,...")]
+        zone_fails: Option<String>,
+        /// If the network separates two sides, each a list of nodes or zones: n1 n2,n3
+        #[arg(long, group = "fault", num_args = 2, value_name = "SIDE", action = clap::ArgAction::Set)]
+        partitioned: Vec<String>,
+    },
+    /// Switch a primary-replica keyspace to other primaries
+    Failover {
+        /// The key prefix
+        prefix: String,
+        /// The new primary (default: another in-sync replica of each group)
+        #[arg(long, value_name = "NODE")]
+        to: Option<String>,
+        /// Where no in-sync member is alive, promote the node even if it lacks acknowledged writes
+        #[arg(long, requires = "to")]
+        force: bool,
+        /// Return to the primaries that the placement prefers
+        #[arg(long, conflicts_with_all = ["to", "force"])]
+        back: bool,
+    },
+    /// List, replay or discard the writes that failovers lost. Exits with 1 if a node is unreachable or a
+    /// replay fails
+    Lost {
+        /// The key prefix
+        prefix: String,
+        /// Only the writes to this key
+        #[arg(long)]
+        key: Option<String>,
+        /// Apply the writes whose keys have not changed since
+        #[arg(long)]
+        replay: bool,
+        /// Remove the writes from the list
+        #[arg(long, conflicts_with = "replay")]
+        discard: bool,
+    },
+    /// Start, stop or show an import from Redis, always on the same node. Exits with 1 if it has failed
+    Import {
+        /// The key prefix; '' is all keys
+        prefix: String,
+        /// Start an import from this source, such as redis://old-host:6379
+        #[arg(long, value_name = "URL")]
+        from: Option<String>,
+        /// Delete existing keys with the prefix that the source lacks
+        #[arg(long, requires = "from")]
+        replace: bool,
+        /// Skip keys of types that Consort lacks
+        #[arg(long, requires = "from")]
+        skip_other_types: bool,
+        /// End the import once it has caught up
+        #[arg(long, conflicts_with_all = ["from", "replace", "skip_other_types"])]
+        stop: bool,
+        /// End it without catching up
+        #[arg(long, requires = "stop", conflicts_with = "from")]
+        now: bool,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct Policy {
+    /// Options in the syntax of the KEYSPACE command, such as ACK semi-sync 1
+    #[arg(value_name = "OPTION")]
+    words: Vec<String>,
+    /// The default consistency level: strong, bounded DURATION, session, eventual or default
+    #[arg(long, value_name = "LEVEL", num_args = 1..=2)]
+    read: Vec<String>,
+    /// The limit on one copy of the keyspace, such as 2GiB; 0 means none
+    #[arg(long, value_name = "SIZE")]
+    maxmemory: Option<String>,
+    /// The keys to delete at that limit, such as allkeys-lru
+    #[arg(long, value_name = "POLICY")]
+    evict: Option<String>,
+    /// The number of copies, or all-zones for multi-primary. Does not apply to raft
+    #[arg(long, value_name = "N")]
+    replicas: Option<String>,
+    /// primary-replica: async, semi-sync N or sync. Required at creation
+    #[arg(long, value_name = "LEVEL", num_args = 1..=2)]
+    ack: Vec<String>,
+    /// primary-replica: durable, or relaxed to acknowledge before the fsync
+    #[arg(long, value_name = "LEVEL")]
+    durability: Option<String>,
+    /// primary-replica: refuse writes with fewer in-sync members
+    #[arg(long, value_name = "N")]
+    min_in_sync: Option<String>,
+    /// primary-replica: a replica that lags by more leaves the in-sync set
+    #[arg(long, value_name = "SIZE")]
+    max_lag_bytes: Option<String>,
+    /// primary-replica: a replica that lags for longer leaves the in-sync set
+    #[arg(long, value_name = "DURATION")]
+    max_lag_ms: Option<String>,
+    /// primary-replica: the number of groups; 1 allows any multi-key command
+    #[arg(long, value_name = "N")]
+    groups: Option<String>,
+    /// multi-primary and leaderless: lww or siblings
+    #[arg(long, value_name = "RULE")]
+    conflict: Option<String>,
+    /// multi-primary: sum, or bounded for counters that never fall below zero
+    #[arg(long, value_name = "KIND")]
+    counters: Option<String>,
+    /// leaderless: the replicas that a read waits for: a number, one, quorum, all or local-quorum
+    #[arg(long, short, value_name = "QUORUM")]
+    r: Option<String>,
+    /// leaderless: the replicas that a write waits for
+    #[arg(long, short, value_name = "QUORUM")]
+    w: Option<String>,
+    /// leaderless: whether fallback nodes count towards a quorum
+    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes")]
+    sloppy: Option<String>,
+}
+
+impl Policy {
+    fn arguments(&self) -> Vec<&str> {
+        let options = [
+            ("READ", self.read.as_slice()),
+            ("MAXMEMORY", self.maxmemory.as_slice()),
+            ("EVICT", self.evict.as_slice()),
+            ("REPLICAS", self.replicas.as_slice()),
+            ("ACK", self.ack.as_slice()),
+            ("DURABILITY", self.durability.as_slice()),
+            ("MIN-IN-SYNC", self.min_in_sync.as_slice()),
+            ("MAX-LAG-BYTES", self.max_lag_bytes.as_slice()),
+            ("MAX-LAG-MS", self.max_lag_ms.as_slice()),
+            ("GROUPS", self.groups.as_slice()),
+            ("CONFLICT", self.conflict.as_slice()),
+            ("COUNTERS", self.counters.as_slice()),
+            ("R", self.r.as_slice()),
+            ("W", self.w.as_slice()),
+            ("SLOPPY", self.sloppy.as_slice()),
+        ];
+        let mut arguments: Vec<&str> = self.words.iter().map(String::as_str).collect();
+        for (name, values) in options.into_iter().filter(|(_, values)| !values.is_empty()) {
+            arguments.push(name);
+            // A level with a number may also come as one value: `semi-sync:1` or 'bounded 100'.
+            let parts = if ["READ", "ACK"].contains(&name) { 2 } else { 1 };
+            arguments.extend(values.iter().flat_map(|value| value.splitn(parts, [' ', ':'])));
+        }
+        arguments
+    }
+}
+
+const COLUMNS: [&str; 11] = [
+    "prefix",
+    "strategy",
+    "replicas",
+    "read",
+    "ack",
+    "r",
+    "w",
+    "counters",
+    "used_memory",
+    "maxmemory",
+    "evict",
+];
+
+pub async fn run(command: Command, connection: &mut Connection, output: Output) -> Result<ExitCode, Failure> {
+    let words = command.arguments()?;
+    let confirmation = match &command {
+        Command::Create { .. } => Some("created"),
+        Command::Alter { .. } => Some("altered"),
+        Command::Drop { .. } => Some("dropped"),
+        Command::Failover { .. } => Some("the switchover has begun"),
+        Command::Import { from: Some(_), .. } => Some("the import has begun"),
+        Command::Import { stop: true, .. } => Some("the import is ending"),
+        _ => None,
+    };
+    if let Some(done) = confirmation {
+        change(connection, &words).await?;
+        return Ok(output.done(format_args!("keyspace '{}': {done}", words[2])));
+    }
+    let reply = match command {
+        Command::Lost { replay, discard, .. } if replay || discard => change(connection, &words).await?,
+        _ => ask(connection, &words).await?,
+    };
+    match (&command, &reply) {
+        (Command::List, _) => return Ok(output.rows(&reply, &COLUMNS)),
+        (Command::Lost { .. }, Value::Array(writes)) if writes.is_empty() => output.text("no lost writes"),
+        (Command::Lost { .. }, Value::Integer(_)) => {
+            output.reply(&Value::Map(vec![(Value::bulk("discarded"), reply)]));
+            return Ok(ExitCode::SUCCESS);
+        }
+        _ => {}
+    }
+    output.reply(&reply);
+    Ok(if reports_failure(&reply) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Whether a reply of `LOST` is incomplete, or an import has failed.
+fn reports_failure(reply: &Value) -> bool {
+    matches!(reply, Value::Array(rows) if rows.iter().any(|row| field(row, "unreachable").is_some()))
+        || matches!(field(reply, "failed"), Some(Value::Array(errors)) if !errors.is_empty())
+        || field(reply, "unreachable_nodes").and_then(number).is_some_and(|count| count > 0)
+        || field(reply, "phase").and_then(text).is_some_and(|phase| phase == "failed")
+}
+
+impl Command {
+    fn arguments(&self) -> Result<Vec<&str>, String> {
+        fn named<'a>(name: &'a str, value: Option<&'a String>) -> impl Iterator<Item = &'a str> {
+            value.into_iter().flat_map(move |value| [name, value.as_str()])
+        }
+        let mut words: Vec<&str> = vec!["KEYSPACE"];
+        match self {
+            Command::List => words.push("LIST"),
+            Command::Info { prefix } => words.extend(["INFO", prefix]),
+            Command::Of { key } => words.extend(["OF", key]),
+            Command::Create { prefix, strategy, literal, policy } => {
+                words.extend(["CREATE", prefix]);
+                words.extend(named("STRATEGY", strategy.as_ref()).chain(policy.arguments()));
+                words.extend(literal.then_some("LITERAL"));
+            }
+            Command::Alter { prefix, policy } => {
+                words.extend(["ALTER", prefix].into_iter().chain(policy.arguments()));
+                if words.len() == 3 {
+                    return Err("no option to change; consort ctl keyspace alter --help lists them".into());
+                }
+            }
+            Command::Drop { prefix, .. } => words.extend(["DROP", prefix, prefix]),
+            Command::Explain { prefix, node_fails, zone_fails, partitioned } => {
+                words.extend(["EXPLAIN", prefix]);
+                match (node_fails, zone_fails, &partitioned[..]) {
+                    (Some(nodes), ..) => words.extend(["IF", "NODE", nodes, "FAILS"]),
+                    (_, Some(zones), _) => words.extend(["IF", "ZONE", zones, "FAILS"]),
+                    (.., [one, other]) => words.extend(["IF", one, "|", other, "PARTITIONED"]),
+                    _ => {}
+                }
+            }
+            Command::Failover { prefix, to, force, back } => {
+                words.extend(["FAILOVER", prefix].into_iter().chain(named("TO", to.as_ref())));
+                words.extend(force.then_some("FORCE").into_iter().chain(back.then_some("BACK")));
+            }
+            Command::Lost { prefix, key, replay, discard } => {
+                let verb = replay.then_some("REPLAY").or(discard.then_some("DISCARD"));
+                // The node would take such a key for the verb.
+                let is_verb = |key: &String| ["replay", "discard"].contains(&key.to_lowercase().as_str());
+                if verb.is_none() && key.as_ref().is_some_and(is_verb) {
+                    return Err("a key named REPLAY or DISCARD cannot be listed alone; omit --key".into());
+                }
+                words.extend(["LOST", prefix].into_iter().chain(key.as_deref()).chain(verb));
+            }
+            Command::Import { prefix, from, replace, skip_other_types, stop, now } => {
+                words.extend(["IMPORT", prefix].into_iter().chain(named("FROM", from.as_ref())));
+                let flags = [
+                    (replace, "REPLACE"),
+                    (skip_other_types, "SKIP-OTHER-TYPES"),
+                    (stop, "STOP"),
+                    (now, "NOW"),
+                ];
+                words.extend(flags.into_iter().filter(|(is_set, _)| **is_set).map(|(_, word)| word));
+            }
+        }
+        Ok(words)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(subcommand)]
+        command: Command,
+    }
+
+    fn sent(line: &str) -> Option<String> {
+        let Line { command } = Line::try_parse_from(["keyspace"].into_iter().chain(line.split(' '))).ok()?;
+        Some(command.arguments().ok()?[1..].join(" "))
+    }
+
+    #[test]
+    fn flags_become_the_command() {
+        for (line, command) in [
+            ("create a: --ack semi-sync 1 --strategy x", "CREATE a: STRATEGY x ACK semi-sync 1"),
+            ("create a* STRATEGY x --literal -r 2 --sloppy", "CREATE a* STRATEGY x R 2 SLOPPY yes LITERAL"),
+            ("alter a: --read bounded:1s --max-lag-bytes 1mb", "ALTER a: READ bounded 1s MAX-LAG-BYTES 1mb"),
+            ("drop a: --yes", "DROP a: a:"),
+            ("explain a: --zone-fails z", "EXPLAIN a: IF ZONE z FAILS"),
+            ("explain a: --partitioned n1 n2,n3", "EXPLAIN a: IF n1 | n2,n3 PARTITIONED"),
+            ("failover a: --to n2 --force", "FAILOVER a: TO n2 FORCE"),
+            ("lost a: --key a:1 --replay", "LOST a: a:1 REPLAY"),
+            ("import a: --from redis://h --replace", "IMPORT a: FROM redis://h REPLACE"),
+            ("import a: --stop --now", "IMPORT a: STOP NOW"),
+        ] {
+            assert_eq!(sent(line).as_deref(), Some(command));
+        }
+        for line in ["create a:", "alter a:", "drop a:", "failover a: --force", "lost a: --key discard"] {
+            assert_eq!(sent(line), None, "{line}");
+        }
+    }
+}
