@@ -25,6 +25,7 @@ pub enum Command {
     /// Show the keyspace that a key belongs to
     Of {
         /// The key
+        #[arg(id = "key_name", value_name = "KEY")]
         key: String,
     },
     /// Create a keyspace for all keys with a prefix
@@ -90,7 +91,7 @@ pub enum Command {
         /// The key prefix
         prefix: String,
         /// Only the writes to this key
-        #[arg(long)]
+        #[arg(id = "key_name", value_name = "KEY")]
         key: Option<String>,
         /// Apply the writes whose keys have not changed since
         #[arg(long)]
@@ -297,7 +298,7 @@ impl Command {
                 // The node would take such a key for the verb.
                 let is_verb = |key: &String| ["replay", "discard"].contains(&key.to_lowercase().as_str());
                 if verb.is_none() && key.as_ref().is_some_and(is_verb) {
-                    return Err("a key named REPLAY or DISCARD cannot be listed alone; omit --key".into());
+                    return Err("a key named REPLAY or DISCARD cannot be listed alone; omit the key".into());
                 }
                 words.extend(["LOST", prefix].into_iter().chain(key.as_deref()).chain(verb));
             }
@@ -343,13 +344,13 @@ mod tests {
             ("explain a: --zone-fails z", "EXPLAIN a: IF ZONE z FAILS"),
             ("explain a: --partitioned n1 n2,n3", "EXPLAIN a: IF n1 | n2,n3 PARTITIONED"),
             ("failover a: --to n2 --force", "FAILOVER a: TO n2 FORCE"),
-            ("lost a: --key a:1 --replay", "LOST a: a:1 REPLAY"),
+            ("lost a: a:1 --replay", "LOST a: a:1 REPLAY"),
             ("import a: --from redis://h --replace", "IMPORT a: FROM redis://h REPLACE"),
             ("import a: --stop --now", "IMPORT a: STOP NOW"),
         ] {
             assert_eq!(sent(line).as_deref(), Some(command));
         }
-        for line in ["create a:", "alter a:", "drop a:", "failover a: --force", "lost a: --key discard"] {
+        for line in ["create a:", "alter a:", "drop a:", "failover a: --force", "lost a: discard"] {
             assert_eq!(sent(line), None, "{line}");
         }
     }

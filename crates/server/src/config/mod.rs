@@ -37,6 +37,7 @@ pub use load::{ConfigError, Loaded, Sources, is_field, load};
 pub use max_memory::MaxMemory;
 pub(crate) use nodes::MAX_WEIGHT;
 pub use redis_names::advice as redis_advice;
+pub use secret::Secret;
 
 /// The idle time after which a client is probed, as with Redis's `tcp-keepalive`. Otherwise a blocked client
 /// whose machine has vanished would wait forever, and be handed elements.
