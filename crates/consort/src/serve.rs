@@ -24,6 +24,10 @@ pub struct ConfigArgs {
     /// The data folder
     #[arg(long, value_name = "DIR")]
     data: Option<String>,
+    /// Found the cluster, restart, join it or replace this node's former self, whichever is safe, and wait
+    /// until one is. The same command serves for the node's whole life
+    #[arg(long)]
+    auto: bool,
     /// Override a setting, such as timing.heartbeat=50ms; takes precedence over the file and the environment
     #[arg(long = "set", value_name = "FIELD=VALUE", value_parser = pair)]
     set: Vec<(String, String)>,
@@ -35,7 +39,7 @@ pub struct Options {
     from: ConfigArgs,
     /// Allow formatting an empty data folder, for the first start of a new cluster. A formatted folder is
     /// used unchanged
-    #[arg(long, conflicts_with = "rebuild")]
+    #[arg(long, conflicts_with_all = ["rebuild", "auto"])]
     bootstrap: bool,
     /// Join the cluster through the node with this peer address. A formatted data folder is used unchanged,
     /// unless --rebuild is also given
@@ -83,7 +87,8 @@ fn address(text: &str) -> Result<Address, String> {
 }
 
 fn configuration(sources: &ConfigArgs) -> Result<Config, String> {
-    let named = [("name", &sources.name), ("data", &sources.data)];
+    let auto = sources.auto.then(|| "yes".to_string());
+    let named = [("name", &sources.name), ("data", &sources.data), ("auto", &auto)];
     let named = named.into_iter().filter_map(|(field, value)| Some((field.to_string(), value.clone()?)));
     let flags: Vec<(String, String)> = sources.set.iter().cloned().chain(named).collect();
     let environment: Vec<(String, String)> = std::env::vars_os()

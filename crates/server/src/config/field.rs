@@ -85,6 +85,17 @@ pub const FIELDS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "auto",
+        about: "Whether the node decides by itself what to do with an empty data folder, as with --auto: it \
+             founds the cluster once all founders are reachable and empty, joins if it is new, and replaces \
+             its former self if it lost its disk. Until one of these is safe, it waits and logs the reason. \
+             `name` may then be one that [[nodes]] does not list.",
+        accepts: "no or yes",
+        set: |draft, text| put(&mut draft.config.auto, yes_or_no(text)?),
+        get: |config| quoted(if config.auto { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
         path: "partitions",
         about: "The number of partitions that the 16384 slots are divided into. Each elects its own leader. \
              More partitions spread load more evenly and fail over independently, but each costs some \

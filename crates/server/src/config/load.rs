@@ -79,6 +79,8 @@ fn defaults() -> Config {
         cluster: "consort".into(),
         node: String::new(),
         nodes: Vec::new(),
+        unlisted: None,
+        auto: false,
         data: PathBuf::from("consort-data"),
         listen_client: Address::loopback(7000),
         listen_peer: Address::loopback(17000),
@@ -147,7 +149,11 @@ fn apply_derived_defaults(draft: Draft) -> Config {
         None => String::new(),
     };
     config.replication_factor = draft.replication_factor.unwrap_or(config.nodes.len().min(3));
-    if let Some(myself) = config.nodes.iter().find(|node| node.name == config.node) {
+    if config.auto && config.nodes.iter().all(|node| node.name != config.node) {
+        let listen = [draft.listen_client.as_ref(), draft.listen_peer.as_ref()];
+        config.unlisted = nodes::unlisted(&config.node, &config.nodes, listen);
+    }
+    if let Some(myself) = config.nodes.iter().chain(&config.unlisted).find(|node| node.name == config.node) {
         config.listen_client = draft.listen_client.unwrap_or_else(|| myself.client.clone());
         config.listen_peer = draft.listen_peer.unwrap_or_else(|| myself.peer.clone());
     }

@@ -88,11 +88,15 @@ pub struct Development {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     pub cluster: String,
-    /// The name of this node, which is one of `nodes`.
+    /// The name of this node, which is one of `nodes` or `unlisted`.
     pub node: String,
     /// The founders, including this node, or only this node if it joined later. Sorted by name, because the
     /// initial placement depends on the order and must not vary between files.
     pub nodes: Vec<NodeConfig>,
+    /// This node, if `auto` is on and `nodes` does not list it.
+    pub unlisted: Option<NodeConfig>,
+    /// Whether the node decides by itself what to do with an empty data folder.
+    pub auto: bool,
     pub data: PathBuf,
     pub listen_client: Address,
     pub listen_peer: Address,
@@ -287,6 +291,9 @@ impl Config {
 
     /// Checks that there are enough nodes to found a cluster. Does not apply to nodes that join or restart.
     pub fn check_founding(&self) -> Result<(), String> {
+        if self.unlisted.is_some() {
+            return Err(format!("'{}' is not listed under [[nodes]], so it is not a founder", self.node));
+        }
         let (factor, nodes) = (self.replication_factor, self.nodes.len());
         match factor > nodes {
             true => Err(format!(
@@ -299,8 +306,13 @@ impl Config {
     pub fn myself(&self) -> &NodeConfig {
         self.nodes
             .iter()
+            .chain(&self.unlisted)
             .find(|node| node.name == self.node)
             .expect("a validated configuration lists this node")
+    }
+
+    pub fn other_founders(&self) -> impl Iterator<Item = &NodeConfig> {
+        self.nodes.iter().filter(|node| node.name != self.node)
     }
 
     /// Prints the configuration as TOML that [`load()`] reads back unchanged. `explained` adds a comment

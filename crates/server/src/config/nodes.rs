@@ -1,6 +1,8 @@
 //! Parses the list of nodes: `[[nodes]]` in the file, or one line in the environment and flags
 //! (`n1=10.0.0.1:7000/10.0.0.1:17000, n2=...`: name, client address, peer address).
 
+use std::net::IpAddr;
+
 use super::{Address, NodeConfig, load, redact};
 
 /// Describes the one-line form in error messages.
@@ -107,6 +109,27 @@ fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -
         }
     };
     Some(NodeConfig { name: name?, client: client?, peer: peer?, zone, weight })
+}
+
+/// The entry of a node that is not a founder. If each founder's host begins with its name, as in a
+/// StatefulSet, the node's addresses follow the same pattern. Otherwise they are its client and peer `listen`
+/// addresses, which must then name one host.
+pub fn unlisted(name: &str, founders: &[NodeConfig], listen: [Option<&Address>; 2]) -> Option<NodeConfig> {
+    let derive = |of: fn(&NodeConfig) -> &Address, listen: Option<&Address>| {
+        let renamed = |founder: &NodeConfig| {
+            let rest = of(founder).host.strip_prefix(&founder.name)?;
+            let host = format!("{name}{rest}");
+            (rest.is_empty() || rest.starts_with('.')).then(|| Address { host, port: of(founder).port })
+        };
+        let is_shared =
+            |first: &Address| founders.iter().all(|founder| renamed(founder).as_ref() == Some(first));
+        let is_wildcard =
+            |address: &Address| address.host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+        let pattern = founders.first().and_then(renamed).filter(is_shared);
+        pattern.or_else(|| listen.filter(|address| !is_wildcard(address)).cloned())
+    };
+    let (client, peer) = (derive(|node| &node.client, listen[0])?, derive(|node| &node.peer, listen[1])?);
+    Some(NodeConfig { name: name.into(), client, peer, zone: String::new(), weight: 1 })
 }
 
 pub const MAX_WEIGHT: i64 = 1000;

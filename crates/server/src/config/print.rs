@@ -106,7 +106,8 @@ In the file, everything except numbers, `true` and `false` is in quotes. The fil
 
 ## Nodes
 
-Each founder's file lists all founders of the cluster. A node that joins later lists only itself.
+Each founder's file lists all founders of the cluster. A node that joins later has the same list with `auto`, or
+lists only itself and is started with `--join`.
 
     [[nodes]]
     name = \"a\"

@@ -45,6 +45,27 @@ fn defaults_are_valid_and_listen_on_advertised_addresses() {
 }
 
 #[test]
+fn unlisted_node_takes_its_addresses_from_the_founders_pattern_or_its_listeners() {
+    let load_as = |nodes: &str, listen: &str, auto: &str| {
+        let (client, peer) = (format!("{listen}:1"), format!("{listen}:2"));
+        let flags = [("nodes", nodes), ("name", "db-7"), ("listen.client", &client), ("listen.peer", &peer)];
+        let (flags, environment) = (pairs(&flags), pairs(&[("CONSORT_AUTO", auto)]));
+        load(Sources { flags: &flags, environment: &environment, file: None }).map(|loaded| loaded.config)
+    };
+    let named = "db-0=db-0.db:6379/db-0.db:7379,db-1=db-1.db:6379/db-1.db:7379";
+    let config = load_as(named, "0.0.0.0", "yes").expect("valid");
+    assert_eq!((config.myself().peer.to_string().as_str(), config.nodes.len()), ("db-7.db:7379", 2));
+    assert!(config.check_founding().unwrap_err().contains("not a founder"));
+    let printed = config.to_toml(false, true);
+    assert_eq!(load(Sources { file: Some(("f", &printed)), ..Sources::default() }).unwrap().config, config);
+    assert!(load_as(named, "0.0.0.0", "no").is_err());
+
+    let numbered = "db-0=192.0.2.1:6379/192.0.2.1:7379";
+    assert_eq!(load_as(numbered, "192.0.2.7", "yes").unwrap().myself().client.to_string(), "192.0.2.7:1");
+    assert!(load_as(numbered, "[::]", "yes").unwrap_err().to_string().contains("others can reach"));
+}
+
+#[test]
 fn default_is_a_single_node_cluster() {
     let config = load(Sources::default()).expect("valid").config;
     assert_eq!(config.nodes.len(), 1);

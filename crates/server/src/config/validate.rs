@@ -57,10 +57,14 @@ fn check_nodes(config: &Config, problems: &mut Vec<String>) {
             "name is not set; accepted: one of the names under [[nodes]]: {}",
             names.join(", ")
         ));
-    } else if !names.contains(&config.node.as_str()) {
+    } else if !names.contains(&config.node.as_str()) && config.unlisted.is_none() {
         let near = load::nearest(&config.node, names.iter().copied()).unwrap_or_default();
+        let new = match config.auto {
+            true => ", or a new name if listen.client and listen.peer are addresses that others can reach",
+            false => "",
+        };
         problems.push(format!(
-            "name is \"{}\"; accepted: one of the names under [[nodes]]: {} (the nearest is {near})",
+            "name is \"{}\"; accepted: one of the names under [[nodes]]: {} (the nearest is {near}){new}",
             config.node,
             names.join(", ")
         ));
@@ -71,7 +75,7 @@ fn check_nodes(config: &Config, problems: &mut Vec<String>) {
         }
     }
     let mut addresses = Vec::new();
-    for node in &config.nodes {
+    for node in config.nodes.iter().chain(&config.unlisted) {
         for (kind, address) in [("client", &node.client), ("peer", &node.peer)] {
             if let Some((other, _)) = addresses.iter().find(|(_, seen)| *seen == address) {
                 problems.push(format!(

@@ -21,6 +21,7 @@ use consort_storage::journal::{Journal, Options};
 
 use crate::base::clock::wall_clock_ms;
 use crate::config::Config;
+use crate::datadir::first_start::Formats;
 use crate::datadir::identity::{Identity, derived_id, replace_file};
 use crate::datadir::roster::{MemberList, Roster};
 use crate::datadir::{catalogue_checkpoint, shard_folder, shard_marker, unclean_shutdown};
@@ -60,12 +61,11 @@ pub fn read_founding(config: &Config) -> Result<Placement, String> {
     read.map(Placement::indexed).map_err(|error| format!("{} is damaged: {error}", path.display()))
 }
 
-/// Formats the folder of a founder.
-pub fn bootstrap(config: &Config, roster: &Roster, found: Option<Identity>) -> Result<Identity, String> {
-    config.check_founding()?;
+/// Checks that a folder without a `node.toml` holds no data either.
+pub fn check_unused(config: &Config) -> Result<(), String> {
     for index in 0.. {
         let shard = shard_folder(&config.data, index);
-        if found.is_none() && !shard_marker::is_unused(&shard)? {
+        if !shard_marker::is_unused(&shard)? {
             return Err(format!(
                 "{} is in use, but there is no node.toml beside it: this is not an empty data folder. Use \
                  another one, or start with --rebuild to discard it and fetch everything from the other \
@@ -77,14 +77,25 @@ pub fn bootstrap(config: &Config, roster: &Roster, found: Option<Identity>) -> R
             break;
         }
     }
+    Ok(())
+}
+
+/// Formats the folder of a founder. `formats` has the format ids on which the founders have agreed, if any.
+pub fn bootstrap(config: &Config, roster: &Roster, formats: &Formats) -> Result<Identity, String> {
+    config.check_founding()?;
     let id = derived_id(&config.cluster, &config.node);
     let mut identity = Identity::new(config, id, wall_clock_ms()).with_cluster_version(Version::NEWEST);
+    identity.format = formats.get(&config.node).copied().unwrap_or(identity.format);
+    let mut founders = MemberList::founders(config);
+    for (name, record) in &mut founders.nodes {
+        record.format = formats.get(name).copied().unwrap_or(0);
+    }
     let founding = founding_catalogue(config, identity.partitions).placement();
     let text = toml::to_string(&founding).map_err(|error| format!("cannot encode the placement: {error}"))?;
     identity.rebuilding = true;
     identity.save(&config.data)?;
     replace_file(&founding_path(config), text.as_bytes())?;
-    roster.replace(MemberList::founders(config))?;
+    roster.replace(founders)?;
     let held = (0..).map(PartitionId).zip(&founding.partitions);
     let held = held.filter(|(_, placed)| placed.includes(id)).map(|(partition, _)| partition);
     let held = held.chain([CATALOGUE]).map(|partition| (partition, HardState::default())).collect();

@@ -1,7 +1,7 @@
 //! The node's identity, stored as `node.toml` in its data folder.
 //!
 //! The identity is created when the folder is formatted, and only its version changes afterwards. Formatting
-//! needs an explicit flag, because a node that returned empty under its old identity could break that
+//! needs a flag or `auto`, because a node that returned empty under its old identity could break that
 //! identity's promises (votes, acknowledged writes). `--bootstrap` founds a cluster. A node that lost its
 //! disk returns with `--rebuild` under a *new* identity and is admitted as a new member. Each formatting
 //! draws a random *format id*. Peers store it with the node id (see [`crate::datadir::roster`]) and reject a
@@ -27,7 +27,7 @@ use crate::config::{Address, Config, NodeConfig};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum StartMode {
-    /// The data folder must already be formatted.
+    /// The data folder must already be formatted, unless the setting `auto` is on.
     #[default]
     Normal,
     /// Formats an empty data folder for a new cluster. A formatted one is used as it is, so the flag may stay

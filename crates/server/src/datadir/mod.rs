@@ -1,12 +1,14 @@
 //! The node's data folder: its identity and the small files beside the logs.
 
 pub mod catalogue_checkpoint;
+pub mod first_start;
 pub mod format;
 pub mod identity;
 pub mod imports;
 pub mod permissions;
 pub mod rebuild;
 pub mod recovery;
+pub mod removal;
 pub mod roster;
 pub mod shard_marker;
 pub mod unclean_shutdown;

@@ -19,7 +19,7 @@ use crate::base::sync::Mutex;
 use crate::datadir::identity::{hexadecimal, replace_file};
 
 pub const MANUAL: &str = "docs/how-to/lost-quorum.md";
-const FENCED_OUT: &str = "was declared dead in a forced recovery";
+pub const FENCED_OUT: &str = "was declared dead in a forced recovery";
 
 /// The state of `--force-new-cluster`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,12 +4,14 @@
 //! thread for its shard and clients, a log thread and a snapshot thread. Worker 0 owns the peer sockets.
 
 mod acceptor;
+mod auto;
 mod http;
 mod metrics;
 mod rebuild;
 mod secrets;
 mod startup;
 mod tasks;
+mod waiting;
 mod workers;
 
 use std::fmt;
@@ -17,7 +19,10 @@ use std::sync::Arc;
 
 use crate::config::Config;
 use crate::datadir::identity::StartMode;
+use crate::datadir::removal;
+use crate::node::waiting::Waiting;
 use crate::node::workers::Workers;
+use crate::peer::probe;
 use crate::state::Shared;
 use crate::state::saves::BackupWriter;
 
@@ -63,8 +68,13 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let mut shutdown = std::pin::pin!(shutdown);
     crate::datadir::permissions::restrict_if_empty(&config.data);
-    let opened = tokio::select! {
-        opened = startup::open(&config, start) => opened.map_err(Failure)?,
+    let open = async {
+        let waiting = Waiting::default();
+        let admin = if config.auto { waiting.begin(&config).await? } else { None };
+        Ok((startup::open(&config, start, &waiting).await?, admin))
+    };
+    let (opened, early_admin) = tokio::select! {
+        opened = open => opened.map_err(Failure)?,
         () = &mut shutdown => return Ok(()),
     };
     let clients = acceptor::listen(&config.listen_client, "listen.client").await.map_err(Failure)?;
@@ -76,6 +86,7 @@ pub async fn run(
     let node = Arc::new(Shared::new(config, opened));
     node.context.saves.writer.get_or_init(|| backup_writer);
     let mut workers = Workers::start(&node).await.map_err(Failure)?;
+    early_admin.into_iter().for_each(http::AdminServer::stop);
     http::start(&node.context).map_err(Failure)?;
     tracing::info!(node = node.identity.name, clients = %node.context.config.listen_client, "ready");
     on_ready(Node(node.clone()));
@@ -87,6 +98,7 @@ pub async fn run(
             acceptor::accept_sentinel_clients(&node, sentinel),
             acceptor::run_housekeeping(&node),
             secrets::watch(&node),
+            probe::announce(&node),
             rebuild::watch(&node)
         )
     };
@@ -94,7 +106,10 @@ pub async fn run(
         _ = serve => {}
         () = &mut shutdown => {}
         () = node.stop_requested() => {}
-        reason = node.failure() => return Err(Failure(reason)),
+        reason = node.failure() => {
+            removal::record(&node.context.config.data, node.identity.node(), &reason);
+            return Err(Failure(reason));
+        }
     }
     drop((clients, peers));
     workers.stop().await.map_err(Failure)

@@ -7,17 +7,21 @@ use consort_storage::FolderLock;
 
 use crate::config::Config;
 use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
+use crate::datadir::first_start::Formats;
 use crate::datadir::identity::{Identity, StartMode};
-use crate::datadir::recovery::RecoveryFile;
+use crate::datadir::recovery::{FENCED_OUT, RecoveryFile};
 use crate::datadir::roster::Roster;
-use crate::datadir::{DataFolder, format, rebuild, shard_marker, unclean_shutdown};
-use crate::peer::join;
+use crate::datadir::{DataFolder, format, rebuild, removal, shard_marker, unclean_shutdown};
+use crate::node::auto;
+use crate::node::waiting::Waiting;
+use crate::peer::{join, probe};
 
-pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, String> {
+pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Result<DataFolder, String> {
     let (start, has_force_flag) = match start {
         StartMode::ForceNewCluster(start) => (*start, true),
         start => (start, false),
     };
+    let is_auto = config.auto && matches!(start, StartMode::Normal | StartMode::Join(_));
     let folder = &config.data;
     let lock = FolderLock::acquire(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     rebuild::mark_untracked(folder)?;
@@ -41,21 +45,43 @@ pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, Strin
             shard_marker::check(config, &found)?;
             found
         }
+        (found, StartMode::Normal) if is_auto => {
+            auto::format_folder(config, &roster, found, None, waiting).await?
+        }
+        (found, StartMode::Join(seed)) if is_auto => {
+            auto::format_folder(config, &roster, found, Some(seed), waiting).await?
+        }
         (found, StartMode::Join(seed)) => {
             join::join_cluster(config, &roster, found, Some(seed), false).await?
         }
-        (found, StartMode::Bootstrap) => format::bootstrap(config, &roster, found)?,
+        (found, StartMode::Bootstrap) => {
+            if found.is_none() {
+                format::check_unused(config)?;
+            }
+            probe::check_bootstrap(config).await?;
+            format::bootstrap(config, &roster, &Formats::new())?
+        }
         (Some(_), _) => {
             return Err(format!(
                 "formatting {} was begun and not finished: start this node again with the same flag \
-                 (--bootstrap, --join or --rebuild)",
+                 (--auto, --bootstrap, --join or --rebuild)",
                 folder.display()
             ));
         }
         (None, _) => return Err(unformatted_error(folder)),
     };
     let pending_rebuild = pending_rebuild(folder, &identity)?;
-    let recovery = RecoveryFile::open(folder, identity.node(), has_force_flag, is_new)?;
+    if is_auto && !has_force_flag && removal::is_recorded(folder, identity.node()) {
+        let reason = "for an operator: this node was removed from the cluster. To add it again, stop it and \
+                      empty its data folder";
+        return waiting.hold(reason).await;
+    }
+    let recovery = match RecoveryFile::open(folder, identity.node(), has_force_flag, is_new) {
+        Err(reason) if is_auto && reason.contains(FENCED_OUT) => {
+            return waiting.hold(&format!("for an operator: {reason}")).await;
+        }
+        recovery => recovery?,
+    };
     let founding = if identity.joined { None } else { Some(format::read_founding(config)?) };
     let losses = unclean_shutdown::record_start(folder)?;
     let checkpoint = CatalogueCheckpoint::open(folder)?;
@@ -78,10 +104,9 @@ fn pending_rebuild(folder: &Path, identity: &Identity) -> Result<Option<NodeId>,
 
 fn unformatted_error(folder: &Path) -> String {
     format!(
-        "{} holds no node. To found a new cluster, start each of its nodes with --bootstrap. To join a \
-         cluster, start this node with --join and the peer address of any member. If it was in a cluster \
-         and lost its disk, start it with --rebuild: it returns under a new identity and fetches its data \
-         from the other nodes",
+        "{} holds no node. Start it with --auto, which founds the cluster, joins it or replaces the node's \
+         former self, whichever is safe. To choose yourself: --bootstrap on each node of a new cluster, \
+         --join with the peer address of any member, or --rebuild for a member that lost its disk",
         folder.display()
     )
 }
@@ -104,7 +129,13 @@ mod tests {
     fn config(folder: &Path) -> Config {
         let mut config = crate::testing::three_nodes();
         config.data = folder.to_path_buf();
+        // Nothing can listen on this port.
+        config.nodes.iter_mut().for_each(|node| node.peer.port = 0);
         config
+    }
+
+    async fn open(config: &Config, start: StartMode) -> Result<DataFolder, String> {
+        super::open(config, start, &Waiting::default()).await
     }
 
     #[tokio::test]

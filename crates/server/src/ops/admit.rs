@@ -36,18 +36,30 @@ pub async fn admit(worker: &Worker, stream: &mut TcpStream, request: JoinRequest
         // A forced recovery has already removed the nodes that it declared dead.
         let was_lost =
             generation(catalogue.epoch) > 0 && catalogue.removed.values().any(|name| *name == request.name);
-        if rebuilds && former.is_none() && !was_lost {
+        let is_automatic = request.rebuilds == Rebuilds::IfMember;
+        if rebuilds && former.is_none() && !was_lost && !is_automatic {
             return Err(format!(
                 "ERR there is no node '{}' in the cluster for this one to replace; start it with --join",
                 request.name
             ));
         }
         let replaces = former.filter(|former| rebuilds && *former != id);
-        // An empty folder loses nothing, unless the former node still runs somewhere else.
-        let kept = replaces.filter(|former| request.rebuilds == Rebuilds::Kept || is_alive(*former));
+        if is_automatic && replaces.is_some_and(is_alive) {
+            return Err(format!("TRYAGAIN another node named '{}' is running", request.name));
+        }
+        // An empty folder loses nothing, unless the former node still runs somewhere else. But only an
+        // operator may accept that data is lost.
+        let kept = replaces.filter(|former| request.rebuilds != Rebuilds::Lost || is_alive(*former));
         let voting = node.context.cluster.state().catalogue_members.clone().unwrap_or_default();
         if let Some(needed) = kept.and_then(|former| catalogue.blocks_rebuild_of(former, &voting, &is_alive))
         {
+            if is_automatic {
+                return Err(format!(
+                    "TRYAGAIN without '{}' too few nodes hold {needed}: other copies are unreachable or \
+                     incomplete (NODE MOVES). Bring them back, or accept the loss with --rebuild",
+                    request.name
+                ));
+            }
             return Err(format!(
                 "TRYAGAIN without '{}' too few nodes hold {needed}: other copies are unreachable or \
                  incomplete (NODE MOVES), and may need this one to become complete. The node keeps its \
@@ -62,7 +74,10 @@ pub async fn admit(worker: &Worker, stream: &mut TcpStream, request: JoinRequest
         layout: node.identity.founding_params(),
         members: MemberList::from_catalogue(&catalogue),
     });
-    tracing::info!(node = request.name, id = %format!("{:016x}", id.0), refused = joined.as_ref().err(), "handled a join request");
+    // A waiting node repeats its request for as long as it is refused, and logs the reason itself.
+    if joined.is_ok() || request.rebuilds != Rebuilds::IfMember {
+        tracing::info!(node = request.name, id = %format!("{:016x}", id.0), refused = joined.as_ref().err(), "handled a join request");
+    }
     if let Err(rejection) = handshake::answer_join(stream, joined).await {
         tracing::warn!(%rejection, "cannot reply to a join request");
     }

@@ -9,7 +9,7 @@ use consort_replication::catalogue::RETIRED_ID;
 
 use crate::base::clock::wall_clock_ms;
 use crate::base::random;
-use crate::config::{Address, Config, Secret};
+use crate::config::{Address, Config};
 use crate::datadir::format::{finish_format, has_data};
 use crate::datadir::identity::Identity;
 use crate::datadir::rebuild;
@@ -29,7 +29,7 @@ pub async fn join_cluster(
     seed: Option<Address>,
     rebuilds: bool,
 ) -> Result<Identity, String> {
-    let others = || config.nodes.iter().filter(|node| node.name != config.node).map(|node| node.peer.clone());
+    let others = || config.other_founders().map(|node| node.peer.clone());
     let peer = roster.content().nodes.into_iter().filter(|(name, _)| *name != config.node);
     let peer: Vec<Address> = peer.filter_map(|(_, peer)| Address::parse(&peer.peer)).collect();
     let seeds: Vec<Address> = seed.into_iter().chain(peer).chain(others()).collect();
@@ -54,34 +54,18 @@ pub async fn join_cluster(
         },
     };
     let mut is_resumed = pending.is_some();
-    let new_identity = || {
-        let created_ms = wall_clock_ms().max(found.as_ref().map_or(0, |found| found.created_ms + 1));
-        let id = NodeId(random::number().max(1));
-        Identity { joined: true, rebuilding: true, ..Identity::new(config, id, created_ms) }
-    };
+    let new_identity = || new_identity(config, found.as_ref().map_or(0, |found| found.created_ms));
     let mut identity = pending.unwrap_or_else(new_identity);
-    let myself = config.myself();
-    let request = |identity: &Identity| JoinRequest {
-        cluster: config.cluster.clone(),
-        name: config.node.clone(),
-        node: identity.node,
-        format: identity.format,
-        client: myself.client.to_string(),
-        peer: myself.peer.to_string(),
-        zone: myself.zone.clone(),
-        weight: myself.weight,
-        newest: Version::NEWEST,
-        rebuilds: match rebuilds {
-            false => Rebuilds::No,
-            true if has_data(config) => Rebuilds::Kept,
-            true => Rebuilds::Lost,
-        },
+    let kind = match rebuilds {
+        false => Rebuilds::No,
+        true if has_data(config) => Rebuilds::Kept,
+        true => Rebuilds::Lost,
     };
-    let Joined { layout, members } = loop {
+    let joined = loop {
         identity.save_pending(&config.data)?;
-        match request_admission(config, &seeds, &request(&identity)).await {
+        match request_admission(config, &seeds, &request(config, &identity, kind)).await {
             // The node stopped after withdrawing this request, but before deleting its file.
-            Err(reason) if rebuilds && is_resumed && reason.contains(RETIRED_ID) => {
+            Err(reason) if rebuilds && is_resumed && is_retired(&reason) => {
                 tracing::info!("the earlier request was withdrawn; asking again under a new id");
                 (identity, is_resumed) = (new_identity(), false);
             }
@@ -91,6 +75,43 @@ pub async fn join_cluster(
     if has_old_files {
         rebuild::set_aside(&config.data, identity.node);
     }
+    finish(config, roster, identity, joined)
+}
+
+/// An unfinished identity with a random id, created later than `after_ms`.
+pub fn new_identity(config: &Config, after_ms: u64) -> Identity {
+    let (id, created_ms) = (NodeId(random::number().max(1)), wall_clock_ms().max(after_ms + 1));
+    Identity { joined: true, rebuilding: true, ..Identity::new(config, id, created_ms) }
+}
+
+pub fn request(config: &Config, identity: &Identity, rebuilds: Rebuilds) -> JoinRequest {
+    let myself = config.myself();
+    JoinRequest {
+        cluster: config.cluster.clone(),
+        name: config.node.clone(),
+        node: identity.node,
+        format: identity.format,
+        client: myself.client.to_string(),
+        peer: myself.peer.to_string(),
+        zone: myself.zone.clone(),
+        weight: myself.weight,
+        newest: Version::NEWEST,
+        rebuilds,
+    }
+}
+
+/// Whether a refusal says that the requested id can never be admitted.
+pub fn is_retired(reason: &str) -> bool {
+    reason.contains(RETIRED_ID)
+}
+
+/// Formats the folder of an admitted node.
+pub fn finish(
+    config: &Config,
+    roster: &Roster,
+    mut identity: Identity,
+    Joined { layout, members }: Joined,
+) -> Result<Identity, String> {
     identity.partitions = layout.partitions;
     identity.replication_factor = layout.replication_factor;
     identity.nodes = layout.nodes;
@@ -98,7 +119,7 @@ pub async fn join_cluster(
     Identity::remove_pending(&config.data);
     roster.replace(members)?;
     let id = format!("{:016x}", identity.node);
-    tracing::info!(node = config.node, id, rebuilds, "joined the cluster");
+    tracing::info!(node = config.node, id, "joined the cluster");
     finish_format(config, identity, vec![(CATALOGUE, HardState::default().after_drop())])
 }
 
@@ -111,7 +132,7 @@ async fn request_admission(
     loop {
         let mut reasons = Vec::new();
         for seed in seeds {
-            match request_join(seed, request.clone(), &config.peer_secret).await {
+            match request_join(config, seed, request.clone()).await {
                 Ok(joined) => return Ok(joined),
                 Err(Rejection::TheyRefused(reason)) if !is_temporary(&reason) => {
                     return Err(format!("the member at {seed} refused to admit this node: {reason}"));
@@ -130,10 +151,14 @@ fn is_temporary(reason: &str) -> bool {
         .any(|prefix| reason.starts_with(prefix))
 }
 
-async fn request_join(address: &Address, request: JoinRequest, secret: &Secret) -> Result<Joined, Rejection> {
+pub async fn request_join(
+    config: &Config,
+    address: &Address,
+    request: JoinRequest,
+) -> Result<Joined, Rejection> {
     let attempt = async {
         let mut stream = link::open(address).await?;
-        handshake::join(&mut stream, request, secret).await
+        handshake::join(&mut stream, request, &config.peer_secret).await
     };
     match tokio::time::timeout(JOIN_TIMEOUT, attempt).await {
         Ok(result) => result,

@@ -4,6 +4,7 @@ pub mod frame;
 pub mod handshake;
 pub mod join;
 pub mod link;
+pub mod probe;
 pub mod script_exchange;
 
 use std::sync::Arc;

@@ -9,6 +9,7 @@ mod auth;
 mod listener;
 
 use std::net::TcpListener;
+use std::thread::JoinHandle;
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -18,9 +19,11 @@ use axum::{Json, Router};
 use consort_core::histogram::Histogram;
 use consort_replication::catalogue::{Answer, Answers, Catalogue, Fault};
 use serde_json::{Value, json};
+use tokio::sync::oneshot;
 
 use self::listener::LimitedListener;
 use crate::base::clock::{monotonic_ms, wall_clock_ms};
+use crate::config::Config;
 use crate::node::metrics;
 use crate::state::availability::{current_fault, explain};
 use crate::state::cluster_view::ClusterState;
@@ -31,16 +34,43 @@ const PAGE: &str = include_str!("page.html");
 
 /// Starts the admin thread if `admin.listen` is set. It runs until the process exits.
 pub fn start(context: &Context) -> Result<(), String> {
-    let Some(address) = context.config.listen_admin.clone() else { return Ok(()) };
+    if serve(&context.config, router(context.clone()))?.is_some()
+        && let Some(address) = &context.config.listen_admin
+    {
+        tracing::info!(%address, "admin page");
+    }
+    Ok(())
+}
+
+/// The admin thread. Dropping this leaves it running.
+pub struct AdminServer {
+    stop: oneshot::Sender<()>,
+    thread: JoinHandle<()>,
+}
+
+impl AdminServer {
+    /// Closes the port and its connections.
+    pub fn stop(self) {
+        let _ = self.stop.send(());
+        let _ = self.thread.join();
+    }
+}
+
+/// Serves `router` at `admin.listen`, if that is set.
+pub fn serve(config: &Config, router: Router) -> Result<Option<AdminServer>, String> {
+    let Some(address) = config.listen_admin.clone() else { return Ok(None) };
     let fail = |error: std::io::Error| format!("admin.listen: cannot listen on {address}: {error}");
     let listener = TcpListener::bind((address.host.as_str(), address.port)).map_err(fail)?;
     listener.set_nonblocking(true).map_err(fail)?;
-    let context = context.clone();
+    let (stop, stopped) = oneshot::channel();
     let serve = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            axum::serve(LimitedListener::new(listener), router(context)).await
+            tokio::select! {
+                served = axum::serve(LimitedListener::new(listener), router).into_future() => served,
+                Ok(()) = stopped => Ok(()),
+            }
         })
     };
     let run = move || {
@@ -48,9 +78,8 @@ pub fn start(context: &Context) -> Result<(), String> {
             tracing::error!(%error, "the admin server failed");
         }
     };
-    std::thread::Builder::new().name("admin".into()).spawn(run).map_err(fail)?;
-    tracing::info!(address = %address, "admin page");
-    Ok(())
+    let thread = std::thread::Builder::new().name("admin".into()).spawn(run).map_err(fail)?;
+    Ok(Some(AdminServer { stop, thread }))
 }
 
 fn router(context: Context) -> Router {

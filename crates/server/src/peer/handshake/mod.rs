@@ -38,8 +38,9 @@ use tokio::net::TcpStream;
 
 use self::proof::{ProofPurpose, check_proof, make_proof, make_proofs, shared_secret};
 use crate::base::random;
-use crate::config::Secret;
-use crate::datadir::identity::{FoundingParams, Identity};
+use crate::config::{Address, Config, Secret};
+use crate::datadir::first_start::{Stage, Status};
+use crate::datadir::identity::{FoundingParams, Identity, derived_id};
 use crate::datadir::recovery::fenced_out;
 use crate::datadir::roster::{IdentityMismatch, MemberList};
 use crate::peer::link::Peers;
@@ -99,6 +100,9 @@ pub enum Rebuilds {
     Lost,
     /// The former member's data still exists, and is discarded once the node is admitted.
     Kept,
+    /// The node is empty, and replaces the member of its name if there is one whose data has enough other
+    /// copies. Sent only to a member that has answered a probe.
+    IfMember,
 }
 
 /// The reply to an admitted node.
@@ -111,6 +115,7 @@ pub struct Joined {
 #[derive(Debug)]
 pub enum Incoming {
     Peer(Box<Hello>),
+    /// The dialer wanted only the member list, or this node's status.
     MembersOnly,
     /// An authenticated node asks to join. Reply with [`answer_join`].
     Join(Box<JoinRequest>),
@@ -140,6 +145,8 @@ enum Frame {
     },
     /// The answer to a challenge from a binary of cluster version 2 or later.
     Proofs(Vec<Vec<u8>>),
+    /// The answer to a [probe](crate::peer::probe).
+    Status(Box<Status>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -233,7 +240,14 @@ pub async fn accept(stream: &mut TcpStream, node: &Shared) -> Result<Incoming, R
     let secrets = node.context.config.peer_secret.accepted();
     let theirs = match read(stream).await? {
         Frame::Hello(theirs) => theirs,
-        Frame::Join { request, nonce } => return accept_join(stream, node, &secrets, request, nonce).await,
+        Frame::Join { request, nonce } => {
+            accept_join(stream, &node.context.config, &request, nonce).await?;
+            if request.cluster == node.identity.cluster {
+                return Ok(Incoming::Join(request));
+            }
+            write(stream, &Frame::Status(Box::new(member_status(node)))).await?;
+            return Ok(Incoming::MembersOnly);
+        }
         other => return Err(unexpected(other)),
     };
     let secret = match challenge_dialer(stream, node, &secrets, &theirs).await? {
@@ -299,6 +313,29 @@ pub async fn join(
     request: JoinRequest,
     secret: &Secret,
 ) -> Result<Joined, Rejection> {
+    match send_request(stream, request, secret).await? {
+        Frame::Joined(joined) => Ok(*joined),
+        other => Err(unexpected(other)),
+    }
+}
+
+pub async fn probe(
+    stream: &mut TcpStream,
+    request: JoinRequest,
+    secret: &Secret,
+) -> Result<Status, Rejection> {
+    match send_request(stream, request, secret).await? {
+        Frame::Status(status) => Ok(*status),
+        other => Err(unexpected(other)),
+    }
+}
+
+/// Sends a join request or a probe, and returns the reply.
+async fn send_request(
+    stream: &mut TcpStream,
+    request: JoinRequest,
+    secret: &Secret,
+) -> Result<Frame, Rejection> {
     let mut nonce = [0; 32];
     random::fill(&mut nonce);
     let encoded_request = postcard::to_allocvec(&request).unwrap_or_default();
@@ -324,21 +361,66 @@ pub async fn join(
         shared_secret(&secrets, ProofPurpose::Member, &transcript, &[proof])
             .map_err(|refusal| Rejection::WeRefused(refusal.reason))?;
     }
-    match read_up_to(MAX_MEMBERS_FRAME_BYTES, stream).await? {
-        Frame::Joined(joined) => Ok(*joined),
-        other => Err(unexpected(other)),
+    read_up_to(MAX_MEMBERS_FRAME_BYTES, stream).await
+}
+
+/// A node that knows the cluster and has dialed an empty one.
+#[derive(Debug)]
+pub struct Caller {
+    pub name: String,
+    /// `None` unless the caller is authenticated, so that a stranger cannot make this node dial anywhere.
+    pub peer: Option<Address>,
+}
+
+/// The accepting side for a node without an identity. It answers only probes.
+pub async fn accept_while_empty(
+    stream: &mut TcpStream,
+    config: &Config,
+    status: impl Fn() -> Status,
+) -> Result<Option<Caller>, Rejection> {
+    match read(stream).await? {
+        // No reply: `--force-new-cluster` takes even a refusal for a sign of life.
+        Frame::Hello(Hello { identity, .. }) if identity.cluster == config.cluster => {
+            Ok(Some(Caller { name: identity.name, peer: None }))
+        }
+        Frame::Join { request, nonce } if request.cluster != config.cluster => {
+            accept_join(stream, config, &request, nonce).await?;
+            write(stream, &Frame::Status(Box::new(status()))).await?;
+            let caller = Caller { peer: Address::parse(&request.peer), name: request.name };
+            Ok((request.node != 0).then_some(caller))
+        }
+        _ => Ok(None),
     }
 }
 
+fn member_status(node: &Shared) -> Status {
+    let identity = &node.identity;
+    let members = node.roster.content().nodes.into_iter();
+    let founders = members.filter(|(name, record)| record.node == derived_id(&identity.cluster, name).0);
+    let stage = Stage::Member { founders: founders.map(|(name, record)| (name, record.format)).collect() };
+    Status { name: identity.name.clone(), params: identity.founding_params(), stage }
+}
+
+/// The cluster that a probe names in place of `cluster`.
+pub fn probed_cluster(cluster: &str) -> String {
+    format!("?{cluster}")
+}
+
+/// The refusal of a request for another cluster. Probes recognize older releases by this exact text.
+pub fn other_cluster(ours: &str, requested: &str) -> String {
+    format!("this is the cluster '{ours}', not '{requested}'")
+}
+
+/// Authenticates a join request or a probe.
 async fn accept_join(
     stream: &mut TcpStream,
-    node: &Shared,
-    secrets: &[String],
-    request: Box<JoinRequest>,
+    config: &Config,
+    request: &JoinRequest,
     nonce: [u8; 32],
-) -> Result<Incoming, Rejection> {
+) -> Result<(), Rejection> {
+    let secrets = &config.peer_secret.accepted();
     let challenge = send_challenge(stream).await?;
-    let encoded_request = postcard::to_allocvec(&*request).unwrap_or_default();
+    let encoded_request = postcard::to_allocvec(request).unwrap_or_default();
     let transcript = [&nonce[..], &challenge, &encoded_request].concat();
     let secret = match read(stream).await? {
         // From a node without a secret or of cluster version 1, which expects no proof in return.
@@ -352,15 +434,13 @@ async fn accept_join(
         }
         other => return Err(unexpected(other)),
     };
-    let checked = secret.and_then(|_| match request.cluster == node.identity.cluster {
+    let is_ours = request.cluster == config.cluster || request.cluster == probed_cluster(&config.cluster);
+    let checked = secret.and_then(|_| match is_ours {
         true => Ok(()),
-        false => Err(Refusal::from(format!(
-            "this is the cluster '{}', not '{}'",
-            node.identity.cluster, request.cluster
-        ))),
+        false => Err(Refusal::from(other_cluster(&config.cluster, &request.cluster))),
     });
     match checked {
-        Ok(()) => Ok(Incoming::Join(request)),
+        Ok(()) => Ok(()),
         Err(refusal) => Err(refuse(stream, refusal, Vec::new()).await),
     }
 }

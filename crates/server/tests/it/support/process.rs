@@ -70,6 +70,8 @@ pub struct Node {
     config: PathBuf,
     child: Option<Child>,
     pub environment: Vec<(&'static str, PathBuf)>,
+    /// A command that executes the node's command line, which is appended to it.
+    pub launcher: Vec<String>,
 }
 
 impl Node {
@@ -77,7 +79,10 @@ impl Node {
         assert!(self.child.is_none(), "the node is already running");
         let start = mode_name(start);
         let log = fs::OpenOptions::new().create(true).append(true).open(self.log_path()).expect("a log file");
-        let child = Command::new(std::env::current_exe().expect("this program has a path"))
+        let mut words: Vec<PathBuf> = self.launcher.iter().map(PathBuf::from).collect();
+        words.push(std::env::current_exe().expect("this program has a path"));
+        let child = Command::new(&words[0])
+            .args(&words[1..])
             .args(["--exact", "node_process", "--ignored", "--nocapture", "--test-threads", "1"])
             .env(CONFIG, &self.config)
             .env(START, start)
@@ -199,6 +204,7 @@ impl Cluster {
                 config,
                 child: None,
                 environment: Vec::new(),
+                launcher: Vec::new(),
             }
         });
         Cluster { nodes: nodes.collect(), folder }
@@ -227,6 +233,7 @@ impl Cluster {
             config,
             child: None,
             environment: Vec::new(),
+            launcher: Vec::new(),
         });
         index
     }
