@@ -226,7 +226,8 @@ impl Plan {
                 |key: &&Bytes| present.of(key).is_some_and(|(owner, _)| owner.len() < prefix.len());
             let mut cursor = Bytes::from_static(b"0");
             loop {
-                let reply = link.call(&[b"SCAN", &cursor[..], b"MATCH", &pattern, b"COUNT", b"5000"]).await?;
+                let reply =
+                    link.call(&[&b"SCAN"[..], &cursor[..], b"MATCH", &pattern, b"COUNT", b"5000"]).await?;
                 let (next, keys) = scan_page(&reply).ok_or("cannot parse the reply to SCAN")?;
                 if let Some(key) = keys.iter().find(is_hidden) {
                     findings.problems.push(format!(

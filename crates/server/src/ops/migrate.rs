@@ -131,7 +131,7 @@ async fn read_batch(
                 encode_request(&words[..4 + usize::from(replaces)], &mut commands);
             }
             // The key was deleted after it was sent, and must not live on at the target.
-            None if key.copies > 0 => encode_request(&[b"DEL", name], &mut commands),
+            None if key.copies > 0 => encode_request(&[&b"DEL"[..], name], &mut commands),
             None => continue,
         }
         batch.push(Sent { key, fingerprint });

@@ -47,6 +47,7 @@ const MAX_RETAINED_BYTES: usize = 1 << 20;
 /// The timeout for connecting and completing the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection is considered broken if sent data stays unacknowledged for this long.
+#[cfg(target_os = "linux")]
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -396,6 +397,8 @@ pub(super) async fn open(address: &Address) -> io::Result<TcpStream> {
 fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = socket2::SockRef::from(stream);
+    // Elsewhere, unacknowledged data ends a link only after the system's retransmission timeout.
+    #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(SEND_TIMEOUT))?;
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(Duration::from_secs(2))
