@@ -73,6 +73,7 @@ pub async fn admit(worker: &Worker, stream: &mut TcpStream, request: JoinRequest
     let joined = change_catalogue(worker, &change).await.map(|catalogue| Joined {
         layout: node.identity.founding_params(),
         members: MemberList::from_catalogue(&catalogue),
+        version: catalogue.version,
     });
     // A waiting node repeats its request for as long as it is refused, and logs the reason itself.
     if joined.is_ok() || request.rebuilds != Rebuilds::IfMember {

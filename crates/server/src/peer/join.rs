@@ -110,8 +110,9 @@ pub fn finish(
     config: &Config,
     roster: &Roster,
     mut identity: Identity,
-    Joined { layout, members }: Joined,
+    Joined { layout, members, version }: Joined,
 ) -> Result<Identity, String> {
+    identity = identity.with_cluster_version(version);
     identity.partitions = layout.partitions;
     identity.replication_factor = layout.replication_factor;
     identity.nodes = layout.nodes;

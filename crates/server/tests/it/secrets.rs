@@ -155,6 +155,9 @@ fn rotation_under_load_fails_no_write_and_causes_no_election() {
     let mut client = login(&cluster, joiner, NEW);
     assert_eq!(client.call_until_success("GET count"), bulk(&writes.into_inner().to_string()));
 
+    let log = cluster.nodes[joiner].log();
+    assert!(!log.contains("older binaries are refused"), "the node began at version 1: {log}");
+
     volume.swap(&[]);
     eventually("a warning", || {
         warnings(&mut client).iter().any(|text| text.contains("is empty")).then_some(())

@@ -110,6 +110,10 @@ pub enum Rebuilds {
 pub struct Joined {
     pub layout: FoundingParams,
     pub members: MemberList,
+    /// The active cluster version, so that the node refuses the old handshake from its first moment. It
+    /// travels in the frame header, as the oldest version that the sender speaks.
+    #[serde(skip)]
+    pub version: Version,
 }
 
 #[derive(Debug)]
@@ -547,7 +551,10 @@ async fn write(stream: &mut TcpStream, frame: &Frame) -> Result<(), Rejection> {
     let mut bytes = BytesMut::with_capacity(body.len() + 20);
     bytes.put_u32_le((body.len() + 16) as u32);
     bytes.put_slice(MAGIC);
-    bytes.put_u16_le(VERSIONS.0);
+    bytes.put_u16_le(match frame {
+        Frame::Joined(joined) => joined.version.0 + PROTOCOL_OFFSET,
+        _ => VERSIONS.0,
+    });
     bytes.put_u16_le(VERSIONS.1);
     bytes.put_slice(&body);
     let sum = crc32fast::hash(&bytes[4..]);
@@ -592,6 +599,7 @@ fn decode(bytes: &[u8]) -> Result<Frame, String> {
     match &mut frame {
         Frame::Hello(hello) | Frame::Welcome(hello, _) => hello.newest = newest,
         Frame::Join { request, .. } => request.newest = newest,
+        Frame::Joined(joined) => joined.version = Version(low.max(VERSIONS.0) - PROTOCOL_OFFSET),
         Frame::Challenge { newest: theirs, .. } => *theirs = newest,
         _ => {}
     }

@@ -245,7 +245,7 @@ async fn joining_requires_the_secret_and_the_cluster_name() {
         };
         assert_eq!(*asked, request);
         let members = node.roster.content();
-        let joined = Joined { layout: node.identity.founding_params(), members };
+        let joined = Joined { layout: node.identity.founding_params(), members, version: Version::V2 };
         answer_join(&mut acceptor, Ok(joined.clone())).await.unwrap();
         joined
     };
@@ -317,7 +317,11 @@ async fn old_handshake_is_accepted_only_until_version_2_is_active() {
 async fn joining_node_refuses_a_member_that_proves_nothing() {
     let folder = Folder::new();
     let (other, secret) = (node(&folder, "n1", None), Secret::new(Some("secret")));
-    let joined = Joined { layout: other.identity.founding_params(), members: other.roster.content() };
+    let joined = Joined {
+        layout: other.identity.founding_params(),
+        members: other.roster.content(),
+        version: Version::V1,
+    };
     let challenge = Frame::Challenge { nonce: [1; 32], newest: Version::NEWEST };
     for (behaviour, expected) in
         [("old", "join through an upgraded one"), ("silent", "unexpected"), ("echo", "`peer_secret` differs")]
