@@ -386,8 +386,16 @@ tests:
     input_series:
       - series: 'consort_tls_certificate_expiry_timestamp_seconds{job="consort",instance="n1"}'
         values: 1123200x60
+      - series: 'consort_tls_ca_expiry_timestamp_seconds{job="consort",instance="n1"}'
+        values: 1296000x60
       - series: 'consort_tls_certificate_expiry_timestamp_seconds{job="consort-ok",instance="n1"}'
         values: 1296000x60
+      - series: 'consort_tls_ca_expiry_timestamp_seconds{job="consort-ok",instance="n1"}'
+        values: 1296000x60
+      - series: 'consort_tls_certificate_expiry_timestamp_seconds{job="consort",instance="n2"}'
+        values: 1296000x60
+      - series: 'consort_tls_ca_expiry_timestamp_seconds{job="consort",instance="n2"}'
+        values: 1123200x60
     alert_rule_test:
       - eval_time: 30s
         alertname: ConsortCertificateExpiring
@@ -396,5 +404,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: consort, instance: n1}
             exp_annotations:
-              summary: "A certificate of n1 expires in less than 14 days."
+              summary: "The certificate of n1, or its CA, expires in less than 14 days."
+              runbook: docs/runbook.md#consortcertificateexpiring
+          - exp_labels: {severity: warning, job: consort, instance: n2}
+            exp_annotations:
+              summary: "The certificate of n2, or its CA, expires in less than 14 days."
               runbook: docs/runbook.md#consortcertificateexpiring

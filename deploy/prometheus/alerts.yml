@@ -179,10 +179,12 @@ groups:
           runbook: docs/runbook.md#consortbackupold
 
       - alert: ConsortCertificateExpiring
-        expr: consort_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: |
+          consort_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+            or consort_tls_ca_expiry_timestamp_seconds - time() < 14 * 86400
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "A certificate of {{ $labels.instance }} expires in less than 14 days."
+          summary: "The certificate of {{ $labels.instance }}, or its CA, expires in less than 14 days."
           runbook: docs/runbook.md#consortcertificateexpiring

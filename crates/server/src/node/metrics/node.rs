@@ -83,6 +83,10 @@ fn commands(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {
         ("protocol_errors", "Requests that were not valid RESP or exceeded a limit.", &stats.protocol_errors),
         ("hedged_reads", "Slow reads that were also sent to a second replica.", &stats.hedged_reads),
         ("reads_rerouted", "Times that stuck reads were moved to another replica.", &stats.reads_rerouted),
+        ("keyspace_hits", "Keys that reads found in the local replicas.", &stats.keyspace_hits),
+        ("keyspace_misses", "Keys that reads did not find in the local replicas.", &stats.keyspace_misses),
+        ("expired_keys", "Expired keys that this node deleted.", &stats.expired_keys),
+        ("expired_fields", "Expired hash fields that this node deleted.", &stats.expired_subkeys),
         ("evicted_keys", "Keys that this node evicted as their leader.", &stats.evicted_keys),
     ] {
         out.counter(name, help, counter.get());

@@ -78,6 +78,7 @@ fn commands_are_counted_by_keyspace_and_class() {
     let expected = expected
         .map(|(keyspace, class, count)| (format!("{{keyspace=\"{keyspace}\",class=\"{class}\"}}"), count));
     assert_eq!(added.filter(|(_, count)| *count > 0).collect::<BTreeMap<_, _>>(), expected.into());
+    assert!(samples(&ports, "consort_keyspace_misses_total")[0] >= ODD_PREFIXES.len() as f64);
     assert!(samples(&ports, "consort_fsync_duration_seconds_sum")[0] > 0.0);
 
     client.call_until_success("KEYSPACE DROP m: m:");
