@@ -343,7 +343,10 @@ fn values_and_names_may_be_spelled_as_people_type_them() {
         assert_eq!(loaded.expect("valid").config, expected);
     }
     assert_eq!(load_with("admin.listen = false").expect("valid").config.listen_admin, None);
-    assert_eq!(load_with("password = ' a '").expect("valid").config.password.as_deref(), Some(" a "));
+    assert_eq!(
+        load_with("password = ' a '").expect("valid").config.password.current().as_deref(),
+        Some(" a ")
+    );
     assert!(problem("workers = 1\nWORKERS = 2").contains("workers is set twice"));
 }
 
