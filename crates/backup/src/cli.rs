@@ -42,9 +42,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Also returns the address that answered.
-    pub async fn connect(&self) -> Result<(String, Connection), String> {
-        self.target.connect(&self.login).await
+    /// Also returns the address that answered, and the login for the other nodes.
+    pub async fn connect(&self) -> Result<(String, Connection, Login), String> {
+        let mut login = self.login.clone();
+        let (address, connection) = self.target.connect(&mut login).await?;
+        Ok((address, connection, login))
     }
 }
 

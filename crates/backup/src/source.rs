@@ -67,9 +67,9 @@ pub struct Nodes {
 
 impl Nodes {
     pub async fn connect(options: &Cluster) -> Result<Nodes, String> {
-        let (given, mut connection) = options.connect().await?;
+        let (given, mut connection, login) = options.connect().await?;
         let status = Status::fetch(&mut connection, REQUEST_TIMEOUT).await?;
-        let (cluster, login) = (status.cluster.clone(), options.login.clone());
+        let cluster = status.cluster.clone();
         let nodes = Nodes { cluster, login, given, addresses: RefCell::default() };
         nodes.learn(&nodes.given, status);
         Ok(nodes)

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use consort_resp::{Limits, Value, ValueDecoder, encode_request, redact};
+use consort_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -23,12 +24,15 @@ pub struct Login {
     /// A file that holds the password
     #[arg(long, global = true, env = "CONSORT_PASSWORD_FILE", value_name = "FILE")]
     pub password_file: Option<OsString>,
+    #[command(flatten)]
+    pub tls: consort_tls::Flags,
 }
 
 /// Connects to the node that `--addr` names, or to a default one. Also returns its address.
 pub async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, Connection), String> {
-    // A problem with the password file is not a problem of each address.
+    // A problem with a file is not a problem of each address.
     crate::password::candidates(login)?;
+    login.tls.connector()?;
     let addresses: Vec<&str> = requested.map_or(DEFAULT_ADDRESSES.to_vec(), |address| vec![address]);
     let mut failures = Vec::new();
     for address in addresses {
@@ -41,10 +45,26 @@ pub async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, 
     Err(failures.join("\n") + hint)
 }
 
+async fn start_tls(
+    socket: TcpStream,
+    address: &str,
+    login: &Login,
+    timeout: Duration,
+) -> Result<Stream, String> {
+    let Some(connector) = login.tls.connector()? else { return Ok(socket.into()) };
+    let host = login.tls.sni.as_deref().unwrap_or(address.rsplit_once(':').map_or(address, |(host, _)| host));
+    match tokio::time::timeout(timeout, connector.connect(socket, host, &[])).await {
+        Ok(Ok(stream)) => Ok(stream),
+        Ok(Err(error)) if login.tls.cacert.is_none() => Err(format!("{error} (--cacert is not given)")),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err(format!("no TLS handshake within {timeout:?}; does the port use TLS?")),
+    }
+}
+
 /// A RESP3 connection.
 #[derive(Debug)]
 pub struct Connection {
-    stream: TcpStream,
+    stream: Stream,
     decoder: ValueDecoder,
     buffer: BytesMut,
 }
@@ -65,6 +85,9 @@ impl Connection {
             Err(_) => return Err(format!("cannot connect to {address}: timed out after {timeout:?}")),
         };
         let _ = stream.set_nodelay(true);
+        let stream = start_tls(stream, address, login, timeout)
+            .await
+            .map_err(|reason| format!("cannot connect to {address}: {reason}"))?;
         let (decoder, buffer) = (ValueDecoder::new(Limits::default()), BytesMut::new());
         let mut connection = Connection { stream, decoder, buffer };
         let user = login.user.as_deref();
@@ -76,6 +99,9 @@ impl Connection {
                 _ => vec!["HELLO", "3", "AUTH", user.unwrap_or("default"), password],
             };
             match connection.request(&hello, timeout).await? {
+                Value::Error(text) if text.ends_with("requires TLS") => {
+                    return Err(format!("{address} requires TLS; add --tls --cacert FILE"));
+                }
                 Value::Error(text) => refusal = format!("{address} replied: {text}"),
                 _ => return Ok(connection),
             }

@@ -25,11 +25,25 @@ pub struct Target {
 struct DevNode {
     client: String,
     pid: Option<i32>,
+    cacert: Option<PathBuf>,
+}
+
+impl DevNode {
+    fn trust(&self, login: &mut Login) {
+        login.tls.cacert = login.tls.cacert.take().or_else(|| self.cacert.clone());
+    }
+}
+
+/// If `address` belongs to a `consort dev --tls` nearby, adds its CA to a login that names none.
+pub fn trust_dev_cluster(address: &str, login: &mut Login) {
+    let nodes = discover(&std::env::current_dir().unwrap_or_default()).ok().flatten().unwrap_or_default();
+    let address = address.replace("localhost:", "127.0.0.1:");
+    nodes.iter().filter(|node| node.client == address).for_each(|node| node.trust(login));
 }
 
 impl Target {
-    /// Also returns the address that answered.
-    pub async fn connect(&self, login: &Login) -> Result<(String, Connection), String> {
+    /// Also returns the address that answered. Adds the CA of a `consort dev --tls` to `login`.
+    pub async fn connect(&self, login: &mut Login) -> Result<(String, Connection), String> {
         let nodes = match (&self.dev, &self.addr) {
             (Some(folder), _) => running_nodes(folder).ok_or_else(|| {
                 format!("no consort dev is running in {}, or it is not ready yet", folder.display())
@@ -37,6 +51,7 @@ impl Target {
             (None, Some(text)) => {
                 let shown = consort_resp::redact::value(text);
                 let address = address(text).map_err(|reason| format!("--addr is \"{shown}\"; {reason}"))?;
+                trust_dev_cluster(&address, login);
                 return connection::connect(Some(&address), login).await;
             }
             (None, None) => match discover(&std::env::current_dir().unwrap_or_default())? {
@@ -46,6 +61,7 @@ impl Target {
         };
         let mut failures = Vec::new();
         for node in nodes {
+            node.trust(login);
             match connection::connect(Some(&node.client), login).await {
                 Ok(connected) => return Ok(connected),
                 Err(failure) => failures.push(failure),

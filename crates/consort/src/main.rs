@@ -7,6 +7,7 @@
 #[cfg(all(feature = "planted-bugs", not(debug_assertions)))]
 compile_error!("planted bugs must not be enabled in release builds");
 
+mod cert;
 mod check;
 mod ctl;
 mod dev;
@@ -48,6 +49,8 @@ enum Command {
     Server(serve::Options),
     /// Print a node's effective configuration, merged from file, environment and flags
     Config(serve::ShowOptions),
+    /// Create a CA and certificates for TLS
+    Cert(cert::Options),
     /// Inspect or administer a running cluster
     Ctl(ctl::Options),
     /// Back up a running cluster, and restore backups and Redis' files
@@ -69,6 +72,7 @@ fn main() -> ExitCode {
         Command::Dev(options) => in_runtime(dev::run(options)),
         Command::Server(options) => in_runtime(serve::run(options)),
         Command::Config(options) => serve::show(&options),
+        Command::Cert(options) => cert::run(&options),
         Command::Ctl(options) => in_runtime(ctl::run(options)),
         Command::Backup(options) => in_runtime(consort_backup::cli::run(options)),
         Command::Verify(options) => in_runtime(consort_verify::run(options, PEER_FRAMING)),

@@ -42,7 +42,7 @@ fn parse(bytes: &[u8]) -> Result<Vec<String>, String> {
 }
 
 /// Windows PowerShell writes UTF-16 with a byte order mark.
-fn decode(bytes: &[u8]) -> Option<String> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<String> {
     let unit = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,

@@ -140,7 +140,12 @@ const UPGRADE_MARGIN: Duration = Duration::from_secs(10);
 const LIST_LOST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A violated guarantee is not an `Err`; it gives exit code 1.
-pub async fn run(options: Options, framing: PeerFraming) -> Result<ExitCode, String> {
+pub async fn run(mut options: Options, framing: PeerFraming) -> Result<ExitCode, String> {
+    if let Some(address) = options.cluster.first() {
+        consort_client::target::trust_dev_cluster(address, &mut options.login);
+    } else if options.login.tls.is_on() {
+        return Err("TLS needs --cluster: the local cluster's network faults must read the traffic".into());
+    }
     let seed = options.seed.unwrap_or_else(new_seed);
     let screen = Screen { is_terminal: std::io::stderr().is_terminal() };
     std::fs::create_dir_all(&options.out)

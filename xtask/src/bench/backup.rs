@@ -58,7 +58,7 @@ pub fn measure(folder: &Path, program: &Path, keyspaces: &[Keyspace], keys: u32)
 /// The seconds that Redis takes to save the keys, and to start and load them.
 fn redis(folder: &Path, keys: u32) -> Result<(f64, f64), String> {
     let supervisor = Supervisor::new(folder)?;
-    let system = System::peer(&supervisor, Peer::Redis, Route::Leader, keys)?;
+    let system = System::peer(&supervisor, Peer::Redis, Route::Leader, keys, None)?;
     super::fill(&system, TIMEOUT)?;
     let address = system.addresses()[0];
     let started = Instant::now();

@@ -11,11 +11,12 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use consort_core::Random;
+use consort_tls::Connector;
 use hdrhistogram::Histogram;
-use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 
 use super::keys::{self, Key};
+use super::tls::Transport;
 use super::wire::{OpResult, Wire};
 
 /// How long to wait for replies after the last request.
@@ -24,6 +25,7 @@ const READ_BYTES: usize = 256 << 10;
 
 pub struct Plan<'a> {
     pub address: SocketAddr,
+    pub tls: Option<Connector>,
     pub wire: Box<dyn Wire>,
     /// The keys to choose from. Must not be empty.
     pub keys: &'a [Key],
@@ -62,7 +64,7 @@ pub fn new_histogram() -> Result<Histogram<u64>, String> {
 }
 
 struct Connection<'a> {
-    stream: TcpStream,
+    stream: Transport,
     plan: Plan<'a>,
     input: BytesMut,
     out: Vec<u8>,
@@ -88,7 +90,7 @@ pub fn run(
     for (index, plan) in plans.into_iter().enumerate() {
         let mut connection = Connection::open(plan)?;
         let interest = Interest::READABLE | Interest::WRITABLE;
-        poll.registry().register(&mut connection.stream, Token(index), interest).map_err(io_error)?;
+        poll.registry().register(&mut connection.stream.socket, Token(index), interest).map_err(io_error)?;
         connections.push(connection);
     }
     let mut generator = Generator {
@@ -213,13 +215,11 @@ impl Generator {
 impl<'a> Connection<'a> {
     fn open(mut plan: Plan<'a>) -> Result<Self, String> {
         let io_error = |error: io::Error| format!("{}: {error}", plan.address);
-        let stream = std::net::TcpStream::connect(plan.address).map_err(io_error)?;
-        stream.set_nodelay(true).map_err(io_error)?;
-        stream.set_nonblocking(true).map_err(io_error)?;
+        let stream = Transport::open(plan.address, plan.tls.as_ref()).map_err(io_error)?;
         let mut out = Vec::new();
         plan.wire.open(&mut out);
         Ok(Connection {
-            stream: TcpStream::from_std(stream),
+            stream,
             plan,
             input: BytesMut::new(),
             out,
@@ -241,6 +241,11 @@ impl<'a> Connection<'a> {
         }
         self.out.clear();
         self.written = 0;
-        Ok(())
+        match self.stream.flush() {
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
+                Err(format!("{}: {error}", self.plan.address))
+            }
+            _ => Ok(()),
+        }
     }
 }

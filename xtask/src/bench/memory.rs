@@ -35,7 +35,7 @@ pub fn measure(
     }
     if peers.contains(&Peer::Redis) {
         let supervisor = Supervisor::new(folder)?;
-        let system = System::peer(&supervisor, Peer::Redis, Route::Leader, KEYS)?;
+        let system = System::peer(&supervisor, Peer::Redis, Route::Leader, KEYS, None)?;
         report.footprints.push(footprint(&supervisor, system, true)?);
     }
     Ok(())

@@ -21,6 +21,7 @@ mod rejoin;
 mod report;
 mod share;
 mod systems;
+mod tls;
 mod train;
 mod wire;
 
@@ -70,6 +71,9 @@ pub struct Arguments {
     /// Which nodes of a cluster the clients connect to
     #[arg(long, value_enum, default_value = "leader")]
     route: Route,
+    /// Also measure each Consort and Redis with TLS for clients and replication, under the name NAME-tls
+    #[arg(long)]
+    tls: bool,
     /// Run each measurement as a single one-second round
     #[arg(long)]
     quick: bool,
@@ -222,7 +226,21 @@ fn start(
         systems.push(consort(format!("baseline-{number}").leak(), program, keyspace)?);
     }
     for peer in &arguments.peers {
-        systems.push(System::peer(supervisor, *peer, arguments.route, KEYS)?);
+        systems.push(System::peer(supervisor, *peer, arguments.route, KEYS, None)?);
+    }
+    if arguments.tls {
+        let tls = tls::Certificates::create(&supervisor.folder("tls")?)?;
+        let settings = format!("{settings}{}", tls.consort_settings());
+        for (&keyspace, program) in arguments.keyspaces.iter().zip(program.into_iter().cycle()) {
+            let name = format!("{}-tls", keyspace.describe().0).leak();
+            let mut system =
+                System::consort(supervisor, name, program, arguments.route, KEYS, keyspace, &settings)?;
+            system.tls = Some(tls.connector.clone());
+            systems.push(system);
+        }
+        for peer in arguments.peers.iter().filter(|peer| !matches!(peer, Peer::Etcd | Peer::Limit)) {
+            systems.push(System::peer(supervisor, *peer, arguments.route, KEYS, Some(&tls))?);
+        }
     }
     for system in &systems {
         println!("{:15} {}", system.name, system.guarantee);

@@ -45,12 +45,12 @@ pub struct Target {
 
 impl Target {
     pub async fn connect(cluster: &Cluster, retry_for: Duration) -> Result<Target, String> {
-        let (address, mut connection) = cluster.connect().await?;
+        let (address, mut connection, login) = cluster.connect().await?;
         let status = Status::fetch(&mut connection, REQUEST_TIMEOUT).await?;
         let others = status.nodes.iter().filter(|node| node.id != status.id);
         let mut nodes = vec![address];
         nodes.extend(others.map(|node| node.client.clone()));
-        Ok(Target { status, nodes, login: cluster.login.clone(), retry_for })
+        Ok(Target { status, nodes, login, retry_for })
     }
 
     /// Node ids follow from names, so they alone do not tell clusters apart.

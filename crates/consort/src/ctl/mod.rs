@@ -86,8 +86,8 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     Ok(execute(options, output).await.unwrap_or_else(|failure| output.failure(failure)))
 }
 
-async fn execute(options: Options, output: Output) -> Result<ExitCode, Failure> {
-    let login = &options.login;
+async fn execute(mut options: Options, output: Output) -> Result<ExitCode, Failure> {
+    let login = &mut options.login;
     let (address, mut connection) = options.target.connect(login).await?;
     match options.order {
         CtlCommand::Status => {

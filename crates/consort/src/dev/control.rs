@@ -41,6 +41,7 @@ pub struct Control {
     clients: Arc<Vec<String>>,
     dashboard_ports: Arc<Vec<u16>>,
     port: u16,
+    dashboard_scheme: &'static str,
     login: Login,
     commands: mpsc::Sender<ProcessCommand>,
     view: Arc<Mutex<ClusterView>>,
@@ -72,6 +73,7 @@ impl Control {
             clients: Arc::new(layout.nodes.iter().map(super::layout::NodeLayout::client).collect()),
             dashboard_ports: Arc::new(layout.nodes.iter().map(|node| node.admin_port).collect()),
             port,
+            dashboard_scheme: layout.dashboard_scheme,
             login: layout.login(),
             commands,
             view: Arc::default(),
@@ -170,7 +172,7 @@ async fn guard(Shared(control): Shared<Control>, request: Request, next: Next) -
         return (StatusCode::FORBIDDEN, "only requests to localhost are allowed\n").into_response();
     }
     let Some(origin) = text(request.headers(), header::ORIGIN) else { return next.run(request).await };
-    let page = origin.strip_prefix("http://").unwrap_or_default();
+    let page = origin.strip_prefix("http://").or(origin.strip_prefix("https://")).unwrap_or_default();
     if !control.dashboard_ports.iter().any(|port| is_local(page, *port)) {
         return (StatusCode::FORBIDDEN, "only this cluster's dashboards are allowed\n").into_response();
     }
@@ -191,7 +193,7 @@ async fn state(Shared(control): Shared<Control>) -> Json<serde_json::Value> {
     let view = control.lock();
     let node = |(index, name): (usize, &String)| {
         let state = view.nodes.get(index).map_or("starting", |(state, _)| state.as_str());
-        json!({ "name": name, "page": format!("http://127.0.0.1:{}/", control.dashboard_ports[index]), "state": state })
+        json!({ "name": name, "page": format!("{}://127.0.0.1:{}/", control.dashboard_scheme, control.dashboard_ports[index]), "state": state })
     };
     let nodes: Vec<_> = control.names.iter().enumerate().map(node).collect();
     let cut: Vec<_> =

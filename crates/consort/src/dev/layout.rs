@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/lock                locked while a consort dev runs there
 //! DIR/nodes.json          written once the cluster is ready, for scripts; absent while it is not running
+//! DIR/tls/                with --tls: the CA, which is kept, and the nodes' certificates
 //! DIR/n1/consort.toml     written anew at each start
 //! DIR/n1/log              standard output and error of the node, appended
 //! DIR/n1/data/            the node's data folder
@@ -16,10 +17,14 @@ use std::path::{Path, PathBuf};
 
 use consort_client::connection::Login;
 use consort_server::FolderLock;
+use consort_server::config::tls::{Mode, Port, Tls};
 use consort_server::config::{Secret, Sources, load};
+use consort_tls::Flags;
+use consort_tls::issue::Request;
 use serde::Serialize;
 
 use super::watch::Watch;
+use crate::cert;
 
 #[derive(Clone, Debug)]
 pub struct NodeLayout {
@@ -43,6 +48,8 @@ pub struct Layout {
     pub control_port: u16,
     /// The password that clients need, including `consort dev` itself.
     pub password: Secret,
+    pub dashboard_scheme: &'static str,
+    tls: Flags,
     folder: PathBuf,
     _lock: FolderLock,
 }
@@ -54,6 +61,8 @@ struct Entry<'a> {
     client: String,
     pid: Option<u64>,
     restart: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cacert: Option<&'a Path>,
 }
 
 impl NodeLayout {
@@ -72,7 +81,13 @@ impl NodeLayout {
 
 impl Layout {
     /// Creates the folders and configuration files, unless another cluster uses the folder or the ports.
-    pub fn prepare(data: &Path, count: u16, base_port: u16, settings: &[String]) -> Result<Layout, String> {
+    pub fn prepare(
+        data: &Path,
+        count: u16,
+        base_port: u16,
+        settings: &[String],
+        with_tls: bool,
+    ) -> Result<Layout, String> {
         if base_port > u16::MAX - 2000 - count {
             return Err(format!(
                 "--base-port is {base_port}; accepted: 1 to {}, since HTTP uses ports up to P + 2000 + \
@@ -103,18 +118,28 @@ impl Layout {
             (1..=count).map(|number| node(number, base_port, &folder, &program)).collect();
         let control_port = base_port + 2000;
         check_ports(&nodes, control_port)?;
-        let mut password = Secret::default();
+        let (mut password, mut tls) = (Secret::default(), Tls::default());
         for node in &nodes {
-            let text = configuration(node, &nodes, control_port, settings)?;
+            let files = if with_tls { certify(&node.name, &folder.join("tls"))? } else { Vec::new() };
+            let text = configuration(node, &nodes, control_port, &[&files, settings].concat())?;
             // Report an invalid --set once here, instead of in every node's log.
             let loaded = load(Sources { file: Some(("--set", &text)), ..Sources::default() });
             let config = loaded.map_err(|error| format!("invalid configuration\n{error}"))?.config;
             config.check_founding()?;
-            password = config.password;
+            (password, tls) = (config.password, config.tls);
             fs::create_dir_all(&node.folder).map_err(|error| write_error(&node.folder, error))?;
             fs::write(node.config(), text).map_err(|error| write_error(&node.config(), error))?;
         }
-        let layout = Layout { nodes, program, control_port, password, folder, _lock: lock };
+        let dashboard_scheme = if tls.mode(Port::Admin) == Mode::Off { "http" } else { "https" };
+        let tls = match tls.mode(Port::Client) {
+            Mode::Off => Flags::default(),
+            _ if tls.authenticates_clients() => {
+                Flags { cacert: tls.ca_file, cert: tls.cert_file, cert_key: tls.key_file, ..Flags::default() }
+            }
+            _ => Flags { cacert: tls.ca_file, ..Flags::default() },
+        };
+        let layout =
+            Layout { nodes, program, control_port, password, dashboard_scheme, tls, folder, _lock: lock };
         layout.remove_nodes_json();
         Ok(layout)
     }
@@ -122,24 +147,26 @@ impl Layout {
     pub fn login(&self) -> Login {
         let password_file = self.password.file().map(Into::into);
         let password = self.password.current().filter(|_| password_file.is_none());
-        Login { password, password_file, ..Login::default() }
+        Login { password, password_file, tls: self.tls.clone(), ..Login::default() }
     }
 
     pub fn introduction(&self) -> Vec<String> {
         let ports: Vec<String> = self.nodes.iter().map(|node| node.client_port.to_string()).collect();
         let first = &self.nodes[0];
+        let cacert = self.tls.cacert.as_ref().map(|path| shell_quote(&path.to_string_lossy()));
+        let tls = cacert.map(|path| format!(" --tls --cacert {path}")).unwrap_or_default();
         let mut lines = vec![
             format!("{} local nodes, client ports {}", ports.len(), ports.join(", ")),
             format!("data in {}", self.folder.display()),
             String::new(),
-            format!("  redis-cli -p {}           any node accepts any command", first.client_port),
-            format!("  redis-cli -c -p {}        a cluster client", first.client_port),
+            format!("  redis-cli -p {}{tls}           any node accepts any command", first.client_port),
+            format!("  redis-cli -c -p {}{tls}        a cluster client", first.client_port),
             format!(
-                "  http://127.0.0.1:{}      dashboard: watch the cluster, cut links, kill nodes",
-                first.admin_port
+                "  {}://127.0.0.1:{}      dashboard: watch the cluster, cut links, kill nodes",
+                self.dashboard_scheme, first.admin_port
             ),
             format!(
-                "  {} ctl status --addr {}",
+                "  {} ctl status --addr {}{tls}",
                 shell_quote(&self.program.to_string_lossy()),
                 first.client()
             ),
@@ -161,6 +188,7 @@ impl Layout {
                 client: node.client(),
                 pid: view.pid,
                 restart: &node.restart,
+                cacert: self.tls.cacert.as_deref(),
             })
             .collect();
         serde_json::to_string_pretty(&entries).unwrap_or_default() + "\n"
@@ -178,6 +206,18 @@ impl Layout {
     pub fn remove_nodes_json(&self) {
         let _ = fs::remove_file(self.folder.join("nodes.json"));
     }
+}
+
+/// Issues a fresh certificate for a node, and returns the settings that use it.
+fn certify(node: &str, folder: &Path) -> Result<Vec<String>, String> {
+    let ca = folder.join("ca.pem");
+    if !ca.exists() {
+        Request { folder, days: cert::CA_DAYS, replace: true }.ca()?;
+    }
+    let hosts = cert::LOOPBACK.map(String::from);
+    let issued = Request { folder, days: cert::DAYS, replace: true }.node(node, &hosts)?;
+    let files = [("cert", issued.certificate), ("key", issued.key), ("ca", ca)];
+    Ok(files.map(|(kind, path)| format!("tls.{kind}_file={}", path.display())).into())
 }
 
 fn check_ports(nodes: &[NodeLayout], control_port: u16) -> Result<(), String> {
@@ -329,17 +369,17 @@ mod tests {
     fn running_cluster_keeps_its_files() {
         let data = std::env::temp_dir().join(format!("consort-dev-layout-{}", std::process::id()));
         let _ = fs::remove_dir_all(&data);
-        let running = Layout::prepare(&data, 1, 28_100, &[]).expect("the folder is empty");
+        let running = Layout::prepare(&data, 1, 28_100, &[], false).expect("the folder is empty");
         running.write_nodes_json("[]").expect("a file");
         let files = || ["n1/consort.toml", "nodes.json"].map(|name| fs::read_to_string(data.join(name)).ok());
         let before = files();
-        let refused = Layout::prepare(&data, 1, 28_200, &[]).expect_err("the folder is locked");
+        let refused = Layout::prepare(&data, 1, 28_200, &[], false).expect_err("the folder is locked");
         assert!(refused.contains("choose another --data"), "{refused}");
         assert_eq!(files(), before);
         drop(running);
         // Nodes may outlive `consort dev`.
         let _node = TcpListener::bind(("127.0.0.1", 28_101)).expect("the port is free");
-        let refused = Layout::prepare(&data, 1, 28_100, &[]).expect_err("a port is taken");
+        let refused = Layout::prepare(&data, 1, 28_100, &[], false).expect_err("a port is taken");
         assert!(refused.contains("ports are taken: 28101 (clients of n1)"), "{refused}");
         assert_eq!(files(), before);
         let _ = fs::remove_dir_all(&data);
@@ -347,7 +387,7 @@ mod tests {
 
     #[test]
     fn base_port_must_be_in_range() {
-        let error = Layout::prepare(Path::new("/nonexistent"), 3, 65_000, &[]).expect_err("too high");
+        let error = Layout::prepare(Path::new("/nonexistent"), 3, 65_000, &[], false).expect_err("too high");
         assert!(error.starts_with("--base-port is 65000; accepted: 1 to 63532"), "{error}");
     }
 }

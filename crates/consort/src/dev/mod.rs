@@ -41,6 +41,9 @@ pub struct Options {
     /// Override a setting on every node, such as partitions=24
     #[arg(long = "set", value_name = "FIELD=VALUE")]
     set: Vec<String>,
+    /// Use TLS on all ports of the nodes, with a CA at DIR/tls/ca.pem
+    #[arg(long)]
+    tls: bool,
 }
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
@@ -50,7 +53,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     let failed = |error: std::io::Error| format!("cannot listen for signals: {error}");
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let layout = Layout::prepare(&options.data, options.nodes, options.base_port, &options.set)?;
+    let layout = Layout::prepare(&options.data, options.nodes, options.base_port, &options.set, options.tls)?;
     let mut children = Children::start(&layout)?;
     let (control, mut commands) = Control::start(&layout).await?;
     let mut watch = Watch::new(&layout);

@@ -12,20 +12,20 @@
 
 use std::cell::RefCell;
 use std::future::Future;
-use std::net::TcpStream;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use consort_resp::{Limits, RequestDecoder, Value};
+use consort_tls::{Detached, ReadHalf, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
-use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::base::polled::{Polled, read_now};
+use crate::base::polled::Polled;
 use crate::client::dispatch::{Dispatch, REPLY_BYTES};
 use crate::ops::catalogue::wait_for_catalogue;
 use crate::ops::export;
@@ -64,7 +64,7 @@ enum CloseReason {
 }
 
 struct Connection {
-    socket: OwnedReadHalf,
+    socket: ReadHalf,
     decoder: RequestDecoder,
     input: BytesMut,
     pipeline: SharedPipeline,
@@ -92,13 +92,17 @@ impl Drop for ConnectionGuard {
 }
 
 /// Spawns the connection's task. A long script can answer the connection before that task first runs.
-pub fn start(worker: Rc<Worker>, stream: TcpStream, session: Session, pipeline: SharedPipeline) {
+pub fn start(worker: Rc<Worker>, stream: Detached, mut session: Session, pipeline: SharedPipeline) {
     let client = session.client.clone();
     let guard = ConnectionGuard { worker, client: client.id, pipeline };
-    let stream = match tokio::net::TcpStream::from_std(stream) {
+    let stream = match stream.attach() {
         Ok(stream) => stream,
         Err(error) => return tracing::warn!(client = client.id, %error, "cannot serve a connection"),
     };
+    client.is_plain.store(!stream.is_tls(), Ordering::Relaxed);
+    if let Some(name) = stream.certificate().and_then(|certificate| certificate.common_name.clone()) {
+        session.present_certificate(name.into(), &guard.worker.node.context.users);
+    }
     let connection = Rc::new(RefCell::new(open(&guard.worker, stream, session, &guard.pipeline)));
     guard.worker.polled_clients.insert(Rc::<RefCell<Connection>>::downgrade(&connection));
     tokio::task::spawn_local(async move {
@@ -107,12 +111,7 @@ pub fn start(worker: Rc<Worker>, stream: TcpStream, session: Session, pipeline: 
     });
 }
 
-fn open(
-    worker: &Rc<Worker>,
-    stream: tokio::net::TcpStream,
-    session: Session,
-    pipeline: &SharedPipeline,
-) -> Connection {
+fn open(worker: &Rc<Worker>, stream: Stream, session: Session, pipeline: &SharedPipeline) -> Connection {
     let context = &worker.node.context;
     let limits = Limits {
         bulk_bytes: context.settings.bulk_bytes.get() as usize,
@@ -169,7 +168,7 @@ async fn run(
 
 /// Drains the input so that the client can read its error. Closing with unread input would reset the
 /// connection and discard the reply.
-async fn linger(socket: &mut OwnedReadHalf) {
+async fn linger(socket: &mut ReadHalf) {
     let mut scratch = [0; 4096];
     let mut remaining = LINGER_BYTES;
     while let Ok(count @ 1..) = socket.read(&mut scratch).await {
@@ -188,7 +187,7 @@ impl Polled for RefCell<Connection> {
             return;
         }
         let Connection { socket, dispatch, input, .. } = &mut *connection;
-        let count = read_now(socket.as_ref(), &mut dispatch.scratch(), input);
+        let count = socket.read_now(&mut dispatch.scratch(), input);
         dispatch.context().stats.client_bytes_in.add(count as u64);
         if !input.is_empty() {
             connection.run_commands();

@@ -4,13 +4,14 @@
 //! keys, no users and no published messages.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::{Bytes, BytesMut};
 use consort_data::Command;
 use consort_data::glob::Pattern;
 use consort_resp::{Limits, Protocol, RequestDecoder, Value};
+use consort_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::base::aliases::map;
 use crate::base::clock::monotonic_ms;
@@ -36,8 +37,9 @@ struct Connection {
     output: BytesMut,
 }
 
-pub async fn serve(context: Context, mut stream: TcpStream, session: Session) {
+pub async fn serve(context: Context, mut stream: Stream, session: Session) {
     let (client, channels) = (session.client.clone(), Arc::<Channels>::default());
+    client.is_plain.store(!stream.is_tls(), Ordering::Relaxed);
     let mut switches = context.announcer.subscribe();
     let mut connection = Connection {
         is_authenticated: !context.config.sentinel.password.is_set(),

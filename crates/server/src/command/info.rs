@@ -2,6 +2,7 @@
 //! `consort` section.
 
 use std::fmt::{Display, Write as _};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use consort_core::PartitionId;
@@ -15,6 +16,7 @@ use super::process::{operating_system, process};
 use super::{Action, Call, Context, REDIS_VERSION, text};
 use crate::base::aliases::{INFO_FIELDS, ROW_FIELDS};
 use crate::base::{allocator, system_memory};
+use crate::config::tls::{Mode, Port};
 use crate::state::clients::ExportProgress;
 use crate::state::cluster_view::ClusterState;
 use crate::state::diagnostics::CommandTotals;
@@ -32,6 +34,7 @@ const SECTIONS: &[Section] = &[
     ("persistence", "Persistence", persistence),
     ("stats", "Stats", stats),
     ("replication", "Replication", replication),
+    ("tls", "TLS", tls),
     ("cpu", "CPU", cpu),
     ("modules", "Modules", |_, _, _| {}),
     ("commandstats", "Commandstats", commandstats),
@@ -144,6 +147,30 @@ fn server(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("config_file", "");
     lines.add("io_threads_active", 0);
     lines.add("consort_version", env!("CARGO_PKG_VERSION"));
+}
+
+fn tls(lines: &mut Lines, context: &Context, _: &ClusterState) {
+    let (tls, error) = (&context.config.tls, context.config.tls.reload_error());
+    let ports = || Port::ALL.into_iter().filter(|port| context.config.has_port(*port));
+    lines.add("tls_enabled", u8::from(ports().any(|port| tls.mode(port) != Mode::Off)));
+    lines.add("tls_reload_failed", u8::from(error.is_some()));
+    error.into_iter().for_each(|error| lines.add("tls_reload_error", error));
+    let Some(own) = &tls.loaded().own else { return };
+    lines.add("tls_certificate_serial", &own.identity.certificate.serial);
+    lines.add("tls_certificate_expiry_time", own.identity.expiry);
+    lines.add("tls_ca_certificates", own.authorities.count());
+    lines.add("tls_ca_expiry_time", own.authorities.expiry);
+    lines.add("tls_client_certificates", tls.client_certificates());
+    let clients = context.clients.all();
+    lines.add(
+        "tls_plain_clients",
+        clients.iter().filter(|client| client.is_plain.load(Ordering::Relaxed)).count(),
+    );
+    for port in ports() {
+        let (mode, stats) = (tls.mode(port).name(), tls.stats(port));
+        let row = format!("mode={mode},tls={},plain={},failed={}", stats.tls, stats.plain, stats.failed);
+        lines.add(&format!("tls_port_{}", port.name()), row);
+    }
 }
 
 fn clients(lines: &mut Lines, context: &Context, state: &ClusterState) {

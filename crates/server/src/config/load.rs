@@ -44,7 +44,7 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 /// Variables that the binary reads itself and that are not fields.
-const OTHER_VARIABLES: [&str; 1] = ["CONSORT_CONFIG"];
+const OTHER_VARIABLES: [&str; 4] = ["CONSORT_CONFIG", "CONSORT_CACERT", "CONSORT_CERT", "CONSORT_KEY"];
 
 /// Reads and validates a configuration, reporting all problems at once.
 pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigError> {
@@ -70,6 +70,7 @@ pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigError> {
     }
     let config = apply_derived_defaults(draft);
     super::secret::read_files(&config, &mut problems);
+    problems.extend(config.tls.open(&config.node).err());
     validate::validate(&config, &mut problems, &mut warnings);
     if problems.is_empty() { Ok(Loaded { config, warnings }) } else { Err(ConfigError(problems)) }
 }
@@ -103,6 +104,7 @@ fn defaults() -> Config {
         lease_reads: true,
         peer_secret: super::Secret::default(),
         admin_password: super::Secret::default(),
+        tls: super::tls::Tls::default(),
         limits: Limits {
             max_clients: 10_000,
             bulk_bytes: 16 << 20,

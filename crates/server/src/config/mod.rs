@@ -27,6 +27,7 @@ pub(crate) mod redact;
 mod redis_names;
 pub(crate) mod runtime;
 mod secret;
+pub mod tls;
 pub(crate) mod tuning;
 pub(crate) mod units;
 mod validate;
@@ -130,6 +131,7 @@ pub struct Config {
     pub lease_reads: bool,
     pub peer_secret: Secret,
     pub admin_password: Secret,
+    pub tls: tls::Tls,
     pub limits: Limits,
     pub timing: Timing,
     pub storage: Storage,
@@ -150,7 +152,15 @@ impl Config {
 
     /// Whether a host must prove that it belongs to the cluster before the peer port admits it.
     pub fn authenticates_peers(&self) -> bool {
-        self.peer_secret.is_set()
+        self.peer_secret.is_set() || self.tls.mode(tls::Port::Peer) == tls::Mode::Required
+    }
+
+    pub fn has_port(&self, port: tls::Port) -> bool {
+        match port {
+            tls::Port::Client | tls::Port::Peer => true,
+            tls::Port::Sentinel => self.sentinel.port_offset > 0,
+            tls::Port::Admin => self.listen_admin.is_some(),
+        }
     }
 
     pub fn listen_sentinel(&self) -> Option<Address> {

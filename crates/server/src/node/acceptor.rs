@@ -1,16 +1,22 @@
 //! Accepts connections and distributes them evenly over the workers.
+//!
+//! Clients' TLS handshakes run here, so that a burst of them does not delay the workers.
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use consort_tls::Detached;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::base::clock::monotonic_ms;
 use crate::base::preauth::PreAuthLimiter;
 use crate::client::sentinel_port;
-use crate::config::{Address, KEEPALIVE};
+use crate::config::tls::{Mode, Port};
+use crate::config::{Address, Config, KEEPALIVE};
 use crate::node::workers::Workers;
 use crate::state::session::Session;
 use crate::state::{Context, Shared};
@@ -21,6 +27,9 @@ const BACKLOG: u32 = 1024;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 const SAMPLES_PER_SWEEP: u32 = 10;
+const TLS_REQUIRED: &[u8] = b"-ERR this port requires TLS\r\n";
+const TOO_MANY_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `setting` names the address in error messages.
 pub async fn listen(address: &Address, setting: &str) -> Result<TcpListener, String> {
@@ -45,10 +54,24 @@ fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
 
 pub async fn accept(node: &Shared, workers: &mut Workers, clients: &TcpListener, peers: &TcpListener) {
     let mut preauth = PreAuthLimiter::default();
+    let mut handshakes = JoinSet::new();
     let mut was_failing = false;
     loop {
         let accepted = tokio::select! {
-            accepted = clients.accept() => accepted.map(|(stream, peer)| accept_client(node, workers, stream, peer)),
+            accepted = clients.accept() => accepted.map(|(socket, peer)| {
+                let Some((socket, session)) = register(&node.context, Port::Client, socket, peer) else { return };
+                if node.context.config.tls.mode(Port::Client) != Mode::Off {
+                    handshakes.spawn(handshake(node.context.config.clone(), Port::Client, socket, session));
+                } else if let Ok(stream) = Detached::plain(socket) {
+                    workers.assign(Accepted::Client(stream, Box::new(session)));
+                }
+            }),
+            Some(finished) = handshakes.join_next() => {
+                if let Ok(Some((stream, session))) = finished {
+                    workers.assign(Accepted::Client(stream, Box::new(session)));
+                }
+                continue;
+            }
             accepted = peers.accept() => accepted.map(|(stream, _)| {
                 let Some(permit) = preauth.admit() else { return };
                 match stream.into_std() {
@@ -67,11 +90,17 @@ pub async fn accept(node: &Shared, workers: &mut Workers, clients: &TcpListener,
     }
 }
 
-fn accept_client(node: &Shared, workers: &mut Workers, stream: TcpStream, peer: SocketAddr) {
-    let Some(session) = register(&node.context, &stream, peer) else { return };
-    match stream.into_std() {
-        Ok(stream) => workers.assign(Accepted::Client(stream, Box::new(session))),
-        Err(error) => tracing::debug!(%error, "client disconnected before it was served"),
+/// The connection already counts as a client, so `limits.max_clients` bounds the pending handshakes.
+async fn handshake(
+    config: Arc<Config>,
+    port: Port,
+    socket: TcpStream,
+    session: Session,
+) -> Option<(Detached, Session)> {
+    let client = session.client.clone();
+    tokio::select! {
+        stream = config.tls.accept(port, socket, TLS_REQUIRED) => Some((stream?, session)),
+        () = client.killed() => None,
     }
 }
 
@@ -82,9 +111,14 @@ pub async fn accept_sentinel_clients(node: &Shared, listener: Option<TcpListener
     loop {
         match listener.accept().await {
             Ok((stream, peer)) => {
-                if let Some(session) = register(&node.context, &stream, peer) {
-                    connections.spawn(sentinel_port::serve(node.context.clone(), stream, session));
-                }
+                let context = node.context.clone();
+                connections.spawn(async move {
+                    let (socket, session) = register(&context, Port::Sentinel, stream, peer)?;
+                    let (stream, session) =
+                        handshake(context.config.clone(), Port::Sentinel, socket, session).await?;
+                    sentinel_port::serve(context, stream.attach().ok()?, session).await;
+                    Some(())
+                });
             }
             Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
         }
@@ -93,21 +127,43 @@ pub async fn accept_sentinel_clients(node: &Shared, listener: Option<TcpListener
 }
 
 /// Returns the new client's session, unless there are too many clients or it has disconnected.
-fn register(context: &Context, stream: &TcpStream, peer: SocketAddr) -> Option<Session> {
+fn register(
+    context: &Context,
+    port: Port,
+    stream: TcpStream,
+    peer: SocketAddr,
+) -> Option<(TcpStream, Session)> {
     context.stats.connections_received.add(1);
     if context.clients.len() as u64 >= context.settings.max_clients.get() {
         context.stats.connections_rejected.add(1);
-        let _ = stream.try_write(b"-ERR max number of clients reached\r\n");
+        reject(context.config.clone(), port, stream);
         return None;
     }
     let keepalive =
         socket2::TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3).with_retries(3);
     let local = stream
         .set_nodelay(true)
-        .and_then(|()| socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive))
+        .and_then(|()| socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive))
         .and_then(|()| stream.local_addr())
         .inspect_err(|error| tracing::debug!(%error, "client disconnected before it was served"));
-    Some(context.clients.register(peer, local.ok()?, &context.users))
+    Some((stream, context.clients.register(peer, local.ok()?, &context.users)))
+}
+
+/// Tells a client that there are too many. With TLS that holds a descriptor, so only a few are told at once.
+fn reject(config: Arc<Config>, port: Port, socket: TcpStream) {
+    static REJECTIONS: Semaphore = Semaphore::const_new(8);
+    if config.tls.mode(port) == Mode::Off {
+        let _ = consort_tls::Stream::from(socket).writer.write_now(TOO_MANY_CLIENTS);
+    } else if let Ok(permit) = REJECTIONS.try_acquire() {
+        tokio::spawn(tokio::time::timeout(REJECTION_TIMEOUT, async move {
+            let _permit = permit;
+            if let Some(Ok(stream)) =
+                config.tls.accept(port, socket, TLS_REQUIRED).await.map(Detached::attach)
+            {
+                consort_tls::refuse(stream, TOO_MANY_CLIENTS).await;
+            }
+        }));
+    }
 }
 
 const SAMPLES_PER_AVAILABILITY_CHECK: u32 = 5;

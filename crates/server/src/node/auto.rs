@@ -14,6 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::base::preauth::{PreAuthLimiter, PreAuthPermit};
+use crate::config::tls::Port;
 use crate::config::{Address, Config};
 use crate::datadir::first_start::{Answer, Decision, EmptyNode, Formats, IF_LOST, Round};
 use crate::datadir::format;
@@ -183,14 +184,17 @@ impl FirstStart<'_> {
         }
     }
 
-    async fn answer(&self, mut stream: TcpStream, mut permit: PreAuthPermit) {
+    async fn answer(&self, socket: TcpStream, mut permit: PreAuthPermit) {
         let status = || self.node.borrow().status();
-        let answering = handshake::accept_while_empty(&mut stream, self.config, status);
+        let answering = async {
+            let mut stream = self.config.tls.accept(Port::Peer, socket, &[]).await?.attach().ok()?;
+            handshake::accept_while_empty(&mut stream, self.config, status).await.ok()?
+        };
         let answered = tokio::select! {
             answered = tokio::time::timeout(probe::TIMEOUT, answering) => answered,
             () = permit.evicted() => return,
         };
-        if let Ok(Ok(Some(Caller { name, peer }))) = answered {
+        if let Ok(Some(Caller { name, peer })) = answered {
             let mut callers = self.callers.borrow_mut();
             if callers.len() < MAX_CALLERS || callers.contains_key(&name) {
                 let known = callers.remove(&name).and_then(|(address, _)| address);

@@ -1,4 +1,4 @@
-//! Follows the secret files, and logs each [security warning](crate::state::security) when it appears.
+//! Follows the secret and TLS files, and logs each new [security warning](crate::state::security).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,9 @@ pub fn reload(context: &Context, config: &Config) -> Vec<String> {
     let changed = settings.filter(|(running, wanted)| running != wanted).map(|((name, _), _)| {
         format!("a change of the settings {name} and {name}_file takes effect only after a restart")
     });
-    changed.chain(security::reload(context)).collect()
+    let tls = (context.config.tls != config.tls)
+        .then(|| "a change of the settings under [tls] takes effect only after a restart".into());
+    changed.chain(tls).chain(security::reload(context)).collect()
 }
 
 pub async fn watch(node: &Arc<Shared>) {

@@ -2,7 +2,7 @@
 
 use consort_core::NodeId;
 use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, generation};
-use tokio::net::TcpStream;
+use consort_tls::Stream;
 
 use crate::datadir::roster::MemberList;
 use crate::datadir::version::check_binary;
@@ -11,7 +11,7 @@ use crate::peer::handshake;
 use crate::peer::handshake::{JoinRequest, Joined, Rebuilds};
 use crate::worker::Worker;
 
-pub async fn admit(worker: &Worker, stream: &mut TcpStream, request: JoinRequest) {
+pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
     let node = &worker.node;
     let id = NodeId(request.node);
     let member = Member {

@@ -22,8 +22,8 @@ use consort_data::rdb::{Dumped, Snapshot};
 use consort_replication::client::export::{Export, Step};
 use consort_replication::{Placement, Reply};
 use consort_resp::{Limits, RequestDecoder, encode_request};
+use consort_tls::{ReadHalf, WriteHalf};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::task::JoinSet;
 
 use crate::base::random;
@@ -61,7 +61,7 @@ pub async fn serve(
     worker: &Rc<Worker>,
     client: &Client,
     replica: RedisReplica,
-    (mut reader, mut writer): (OwnedReadHalf, OwnedWriteHalf),
+    (mut reader, mut writer): (ReadHalf, WriteHalf),
 ) {
     client.set_waiting(true);
     let max_bytes = worker.node.context.settings.output_buffer_bytes.get() as usize;
@@ -106,7 +106,7 @@ async fn run_export(
     client: &Client,
     replica: &RedisReplica,
     mut export: Export,
-    (reader, writer): (&mut OwnedReadHalf, &mut OwnedWriteHalf),
+    (reader, writer): (&mut ReadHalf, &mut WriteHalf),
 ) -> Result<(), String> {
     let clock = &worker.node.clock;
     let confirm =

@@ -12,9 +12,11 @@ use consort_core::Watch;
 use consort_data::{Command, KeyLocator, MigrateOptions, database};
 use consort_replication::model::request::{Call, Reply, RequestOptions};
 use consort_resp::{Value, encode_request};
+use consort_tls::Stream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
+use crate::config::tls::{Port, Tls};
 use crate::worker::Worker;
 
 /// A batch of keys ends at either limit.
@@ -74,7 +76,7 @@ impl Migration {
             }
             let link = match &mut link {
                 Some(link) => link,
-                None => link.insert(Link::open(&options).await?),
+                None => link.insert(Link::open(&options, &worker.node.context.config.tls).await?),
             };
             let mut deletions = Vec::new();
             let refusals = link.exchange(&commands, batch.len()).await;
@@ -211,17 +213,24 @@ impl Key {
 
 /// A connection to the target.
 struct Link {
-    stream: BufReader<TcpStream>,
+    stream: BufReader<Stream>,
     timeout: Duration,
 }
 
 impl Link {
     /// Waits until the login and the database are accepted, so that no key lands in another database.
-    async fn open(options: &MigrateOptions) -> Result<Link, Reply> {
+    async fn open(options: &MigrateOptions, tls: &Tls) -> Result<Link, Reply> {
         let timeout = Duration::from_millis(options.timeout_ms);
         let stream =
             within(timeout, "connecting to", TcpStream::connect((&options.host[..], options.port))).await?;
         let _ = stream.set_nodelay(true);
+        let stream = match tls.dials(Port::Client) {
+            true => {
+                let handshake = async { tls.remote().await?.connect(stream, &options.host, &[]).await };
+                within(timeout, "starting TLS with", handshake).await?
+            }
+            false => stream.into(),
+        };
         let mut link = Link { stream: BufReader::new(stream), timeout };
         let mut commands = BytesMut::new();
         let logs_in = !options.credentials.is_empty();
@@ -264,7 +273,13 @@ async fn within<T>(
     activity: &str,
     step: impl Future<Output = std::io::Result<T>>,
 ) -> Result<T, Reply> {
-    tokio::time::timeout(timeout, step).await.ok().and_then(Result::ok).ok_or_else(|| io_error(activity))
+    match tokio::time::timeout(timeout, step).await {
+        Ok(Ok(done)) => Ok(done),
+        Ok(Err(error)) if consort_tls::is_tls_error(&error) => {
+            Err(Reply::Done(Value::error(format!("IOERR error {activity} target instance: {error}"))))
+        }
+        _ => Err(io_error(activity)),
+    }
 }
 
 fn io_error(activity: &str) -> Reply {

@@ -158,7 +158,7 @@ pub async fn request_join(
     request: JoinRequest,
 ) -> Result<Joined, Rejection> {
     let attempt = async {
-        let mut stream = link::open(address).await?;
+        let mut stream = link::open(address, &config.tls).await?;
         handshake::join(&mut stream, request, &config.peer_secret).await
     };
     match tokio::time::timeout(JOIN_TIMEOUT, attempt).await {

@@ -35,7 +35,7 @@ pub async fn probe(config: &Config, address: &Address, node: u64) -> Answer {
     };
     let older_member = handshake::other_cluster(&config.cluster, &request.cluster);
     let attempt = async {
-        let mut stream = link::open(address).await?;
+        let mut stream = link::open(address, &config.tls).await?;
         handshake::probe(&mut stream, request, &config.peer_secret).await
     };
     match tokio::time::timeout(TIMEOUT, attempt).await {

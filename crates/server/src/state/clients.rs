@@ -69,6 +69,8 @@ pub struct Client {
     names: Mutex<Names>,
     /// The credential used to log in, retained while this node's users may be stale.
     unconfirmed: Mutex<Option<Credential>>,
+    /// The connection is known not to use TLS.
+    pub is_plain: AtomicBool,
     killed: AtomicBool,
     kill: Notify,
     blocked: AtomicBool,
@@ -126,6 +128,7 @@ impl Client {
             paused: AtomicBool::new(false),
             names: Mutex::default(),
             unconfirmed: Mutex::default(),
+            is_plain: AtomicBool::new(false),
             killed: AtomicBool::new(false),
             kill: Notify::new(),
             blocked: AtomicBool::new(false),

@@ -1,11 +1,14 @@
-//! Reloads the secret files, and lists the weaknesses of the node's setup for the log and `CONSORT STATUS`.
+//! Reloads the secret and TLS files, and lists the setup's weaknesses for the log and `CONSORT STATUS`.
 
+use crate::base::clock::wall_clock_ms;
 use crate::base::sync::Mutex;
 use crate::config::Config;
+use crate::config::tls::{Mode, Port};
 use crate::datadir::permissions;
 use crate::state::Context;
 
 const MIN_SECRET_CHARACTERS: usize = 16;
+const EXPIRY_WARNING_DAYS: u64 = 14;
 
 #[derive(Debug, Default)]
 pub struct Security {
@@ -33,6 +36,11 @@ pub fn reload(context: &Context) -> Vec<String> {
             Err(reason) => errors.push(format!("{reason}; its previous contents stay in effect")),
         }
     }
+    match config.tls.reload(&config.node) {
+        Ok(false) => {}
+        Ok(true) => tracing::info!("reloaded the TLS files"),
+        Err(reason) => errors.push(format!("{reason}; the previous TLS files stay in effect")),
+    }
     let warnings = errors.iter().cloned().chain(permissions::warning(&config.data)).collect();
     *context.security.file_warnings.lock() = warnings;
     errors
@@ -41,6 +49,7 @@ pub fn reload(context: &Context) -> Vec<String> {
 /// `is_open` says whether clients are admitted without a password.
 pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
     let mut warnings = exposed_ports(&context.config, is_open);
+    warnings.extend(tls_warnings(&context.config, wall_clock_ms() / 1000));
     for (name, secret) in context.config.secrets() {
         let mut accepted = secret.accepted();
         if name == "password" && context.users.has_default_record() {
@@ -68,14 +77,38 @@ pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
     warnings
 }
 
+fn tls_warnings(config: &Config, now_seconds: u64) -> Vec<String> {
+    let (loaded, mut warnings) = (config.tls.loaded(), Vec::new());
+    let Some(own) = &loaded.own else { return warnings };
+    let is_mixed = |port: &Port| {
+        config.has_port(*port) && matches!(config.tls.mode(*port), Mode::Allowed | Mode::Preferred)
+    };
+    let mixed: Vec<&str> = Port::ALL.into_iter().filter(is_mixed).map(Port::name).collect();
+    if !mixed.is_empty() {
+        let ports = mixed.join(", ");
+        warnings.push(format!("these ports still accept plain connections: {ports}; finish the move to TLS"));
+    }
+    for (name, expiry) in
+        [("the node's certificate", own.identity.expiry), ("a trusted CA", own.authorities.expiry)]
+    {
+        if expiry < now_seconds {
+            warnings.push(format!("{name} has expired; replace it"));
+        } else if expiry < now_seconds + EXPIRY_WARNING_DAYS * 86_400 {
+            warnings.push(format!("{name} expires within {EXPIRY_WARNING_DAYS} days; replace it"));
+        }
+    }
+    warnings
+}
+
 fn exposed_ports(config: &Config, is_open: bool) -> Vec<String> {
+    let is_open = is_open && !config.tls.authenticates_clients();
     let ports = [
         (Some(&config.listen_client), is_open, "client", "run commands; set password_file"),
         (
             Some(&config.listen_peer),
             !config.authenticates_peers(),
             "peer",
-            "join the cluster and read or change all data; set peer_secret_file, or use TLS",
+            "join the cluster and read or change all data; set peer_secret_file, or require TLS",
         ),
         (
             config.listen_admin.as_ref(),

@@ -63,6 +63,8 @@ pub struct Session {
     /// The [version](Users::version) from which `user` was taken.
     users_version: u64,
     login: Login,
+    /// The common name of the client's certificate.
+    certified_name: Option<Bytes>,
     /// Set by `READONLY`. Change it with [`Session::set_readonly`].
     pub readonly: bool,
     /// The client has sent a command that only cluster-aware clients send.
@@ -92,6 +94,7 @@ impl Session {
             user,
             users_version,
             login,
+            certified_name: None,
             readonly: false,
             cluster_aware: false,
             reply_mode: ReplyMode::On,
@@ -107,11 +110,29 @@ impl Session {
     }
 
     pub fn become_user(&mut self, name: &Bytes, user: Arc<User>, password: &[u8]) {
+        self.log_in(name, user, Credential::new(name, Some(password)));
+    }
+
+    /// Logs a new connection in as the user that its certificate names, now or once that user is known.
+    pub fn present_certificate(&mut self, name: Bytes, users: &Users) {
+        self.certified_name = Some(name);
+        self.log_in_by_certificate(users);
+    }
+
+    fn log_in_by_certificate(&mut self, users: &Users) {
+        let Some(name) = self.certified_name.clone().filter(|_| !self.login.is_required) else { return };
+        let credential = Credential::certificate(name.clone());
+        if let Some(user) = credential.user(users) {
+            self.log_in(&name, user, credential);
+        }
+    }
+
+    fn log_in(&mut self, name: &Bytes, user: Arc<User>, credential: Credential) {
         self.authenticated = true;
         self.login = Login { is_undecided: false, is_required: false, was_deferred: false, ..self.login };
         self.user = user;
         self.client.change_names(|names| names.user = name.clone());
-        self.client.set_unconfirmed((!self.login.is_current).then(|| Credential::new(name, Some(password))));
+        self.client.set_unconfirmed((!self.login.is_current).then_some(credential));
     }
 
     /// Records a failed login. If the users may be out of date, the password may be right after all, and the
@@ -169,6 +190,7 @@ impl Session {
         if name == DEFAULT && (self.login.is_undecided || !self.authenticated) {
             self.authenticated = self.user.is_open() && !self.login.is_required;
             self.login.is_undecided = true;
+            self.log_in_by_certificate(users);
         }
     }
 
@@ -247,6 +269,7 @@ impl Session {
             names.name = String::new();
             names.user = Bytes::from_static(DEFAULT);
         });
+        self.log_in_by_certificate(users);
     }
 }
 

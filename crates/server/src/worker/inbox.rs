@@ -11,6 +11,7 @@ use consort_replication::contract::Input;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Reply, Request};
 use consort_replication::recovery::{Order, Survey};
+use consort_tls::Detached;
 use tokio::sync::{Notify, oneshot};
 
 use crate::base::preauth::PreAuthPermit;
@@ -41,7 +42,7 @@ pub struct KeysInSlot {
 
 #[derive(Debug)]
 pub enum Accepted {
-    Client(TcpStream, Box<Session>),
+    Client(Detached, Box<Session>),
     /// Worker 0 owns all peer sockets.
     Peer(TcpStream, PreAuthPermit),
 }

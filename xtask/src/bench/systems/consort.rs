@@ -64,6 +64,7 @@ pub fn start(
         peer: Some(loopback(peers[0])),
         etcd: false,
         wait_replicas: 0,
+        tls: None,
     })
 }
 

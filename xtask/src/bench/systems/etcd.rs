@@ -51,5 +51,6 @@ pub fn start(supervisor: &Supervisor, route: Route, keys: u32) -> Result<System,
         peer: None,
         etcd: true,
         wait_replicas: 0,
+        tls: None,
     })
 }

@@ -36,5 +36,6 @@ pub fn start(supervisor: &Supervisor, keys: u32) -> Result<System, String> {
         peer: None,
         etcd: false,
         wait_replicas: 0,
+        tls: None,
     })
 }

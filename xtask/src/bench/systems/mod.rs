@@ -11,11 +11,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use consort_tls::Connector;
 
 use super::children::{Server, Supervisor};
 use super::keys::Key;
 use super::load::Plan;
 use super::process;
+use super::tls::Certificates;
 use super::wire::etcd::Etcd;
 use super::wire::resp::{Client, Resp};
 use super::wire::{Operation, Wire};
@@ -63,6 +65,8 @@ pub struct System {
     etcd: bool,
     /// The number of replicas that clients `WAIT` for after each write.
     wait_replicas: usize,
+    /// Set if the load uses TLS.
+    pub tls: Option<Connector>,
 }
 
 /// The replication strategy of Consort's keys.
@@ -141,19 +145,26 @@ impl System {
         Ok(System { guarantee, ..system })
     }
 
-    pub fn peer(supervisor: &Supervisor, peer: Peer, route: Route, keys: u32) -> Result<Self, String> {
+    /// Only Redis uses `tls`.
+    pub fn peer(
+        supervisor: &Supervisor,
+        peer: Peer,
+        route: Route,
+        keys: u32,
+        tls: Option<&Certificates>,
+    ) -> Result<Self, String> {
         match peer {
             Peer::Etcd => etcd::start(supervisor, route, keys),
-            Peer::Redis => redis::start(supervisor, "redis", keys, 0, "always"),
-            Peer::RedisReplicas => redis::start(supervisor, "redis-replicas", keys, 2, "always"),
+            Peer::Redis => redis::start(supervisor, "redis", keys, 0, "always", tls),
+            Peer::RedisReplicas => redis::start(supervisor, "redis-replicas", keys, 2, "always", tls),
             Peer::RedisEverysec => {
                 let guarantee = "one copy, on disk within seconds";
-                let system = redis::start(supervisor, "redis-everysec", keys, 2, "everysec")?;
+                let system = redis::start(supervisor, "redis-everysec", keys, 2, "everysec", tls)?;
                 Ok(System { guarantee, ..system })
             }
             Peer::RedisWait => {
                 let guarantee = "one copy on disk, two replicas acknowledge before the reply";
-                let system = redis::start(supervisor, "redis-wait", keys, 2, "always")?;
+                let system = redis::start(supervisor, "redis-wait", keys, 2, "always", tls)?;
                 Ok(System { guarantee, wait_replicas: 2, ..system })
             }
             Peer::Limit => limit::start(supervisor, keys),
@@ -180,7 +191,7 @@ impl System {
             true => Box::new(Etcd::new(target.address, operation)),
             false => Box::new(Resp::new(operation, self.wait_replicas)),
         };
-        Plan { address: target.address, wire, keys }
+        Plan { address: target.address, tls: self.tls.clone(), wire, keys }
     }
 
     pub fn processes(&self) -> Vec<u32> {

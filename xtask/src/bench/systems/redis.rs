@@ -4,6 +4,7 @@ use std::process::Command;
 
 use super::super::children::{Supervisor, free_ports, wait_until};
 use super::super::keys::keys_of;
+use super::super::tls::Certificates;
 use super::super::wire::resp::Client;
 use super::{System, Target, loopback, start_all};
 
@@ -13,8 +14,12 @@ pub fn start(
     keys: u32,
     replicas: usize,
     sync: &str,
+    tls: Option<&Certificates>,
 ) -> Result<System, String> {
-    let ports = free_ports(replicas + 1)?;
+    let name: &str = if tls.is_some() { format!("{name}-tls").leak() } else { name };
+    let mut ports = free_ports(replicas + 2)?;
+    // The primary serves the load and its replicas here, and unmeasured commands on its plain port.
+    let measured = ports.pop().filter(|_| tls.is_some()).unwrap_or(ports[0]);
     let mut commands = Vec::new();
     for port in &ports {
         let folder = supervisor.folder(&format!("{name}-{port}"))?;
@@ -23,7 +28,15 @@ pub fn start(
         command.args(["--appendonly", "yes", "--appendfsync", sync, "--auto-aof-rewrite-percentage", "0"]);
         command.arg("--dir").arg(folder);
         if *port != ports[0] {
-            command.args(["--replicaof", "127.0.0.1", &ports[0].to_string()]);
+            command.args(["--replicaof", "127.0.0.1", &measured.to_string()]);
+        }
+        if let Some(tls) = tls {
+            command.arg("--tls-cert-file").arg(&tls.cert).arg("--tls-key-file").arg(&tls.key);
+            command.arg("--tls-ca-cert-file").arg(&tls.ca);
+            command.args(["--tls-replication", "yes", "--tls-auth-clients", "optional"]);
+            if *port == ports[0] {
+                command.args(["--tls-port", &measured.to_string()]);
+            }
         }
         commands.push(command);
     }
@@ -44,9 +57,10 @@ pub fn start(
         servers,
         commands,
         rebuild: None,
-        targets: vec![Target { address: primary, keys: keys_of(keys, 1, |_| true) }],
+        targets: vec![Target { address: loopback(measured), keys: keys_of(keys, 1, |_| true) }],
         peer: None,
         etcd: false,
         wait_replicas: 0,
+        tls: tls.map(|tls| tls.connector.clone()),
     })
 }

@@ -7,6 +7,7 @@ pub mod harness;
 mod manual;
 mod secrets;
 mod signals;
+mod tls;
 mod verify;
 
 use harness::{Dev, Folder, NodeEntry, eventually, free_base_port, send, signal};

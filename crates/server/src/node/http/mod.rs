@@ -63,12 +63,13 @@ pub fn serve(config: &Config, router: Router) -> Result<Option<AdminServer>, Str
     let listener = TcpListener::bind((address.host.as_str(), address.port)).map_err(fail)?;
     listener.set_nonblocking(true).map_err(fail)?;
     let (stop, stopped) = oneshot::channel();
+    let tls = config.tls.clone();
     let serve = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
             let listener = tokio::net::TcpListener::from_std(listener)?;
             tokio::select! {
-                served = axum::serve(LimitedListener::new(listener), router).into_future() => served,
+                served = axum::serve(LimitedListener::new(listener, tls), router).into_future() => served,
                 Ok(()) = stopped => Ok(()),
             }
         })

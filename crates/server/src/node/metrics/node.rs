@@ -10,6 +10,7 @@ use super::encoder::{Encoder, Labels};
 use crate::base::allocator::allocated_bytes;
 use crate::base::clock::wall_clock_ms;
 use crate::command::process::process;
+use crate::config::tls::Port;
 use crate::state::cluster_view::ClusterState;
 use crate::state::pubsub::ChannelKind;
 use crate::state::{Context, copies};
@@ -18,7 +19,7 @@ use crate::state::{Context, copies};
 const MAX_CODE_BYTES: usize = 32;
 
 pub fn encode(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
-    for section in [identity, clients, commands, memory, disk, cluster, replicas, clocks, backups] {
+    for section in [identity, clients, commands, memory, disk, cluster, replicas, clocks, backups, tls] {
         section(out, context, state);
     }
 }
@@ -47,6 +48,26 @@ fn identity(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     );
     out.gauge("cluster_version", "The format version in use.", u64::from(state.placement.version.0));
     out.gauge("binary_version", "The newest format version of this binary.", u64::from(Version::NEWEST.0));
+}
+
+fn tls(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {
+    let (tls, loaded) = (&context.config.tls, context.config.tls.loaded());
+    let (certificate, ca) =
+        loaded.own.as_ref().map(|own| (own.identity.expiry, own.authorities.expiry)).unzip();
+    out.optional_gauge(
+        "tls_certificate_expiry_timestamp_seconds",
+        "When the node's certificate chain expires.",
+        certificate,
+    );
+    out.optional_gauge("tls_ca_expiry_timestamp_seconds", "When the first trusted CA expires.", ca);
+    out.gauge(
+        "tls_reload_failed",
+        "Whether the TLS files on disk are unusable.",
+        tls.reload_error().is_some(),
+    );
+    let ports = Port::ALL.into_iter().filter(|port| loaded.own.is_some() && context.config.has_port(*port));
+    let rows = ports.map(|port| (vec![("port", port.name().to_owned())], tls.stats(port).failed));
+    out.counters("tls_handshake_failures", "Connections refused for failing or lacking TLS.", rows);
 }
 
 fn clients(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {

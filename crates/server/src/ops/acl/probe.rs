@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use consort_core::NodeId;
 use consort_replication::Version;
+use consort_tls::Stream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use crate::config::Address;
+use crate::config::tls::{Mode, Port, Tls};
 use crate::state::Shared;
 use crate::state::acl::passwords;
 
@@ -47,9 +49,9 @@ impl Prober {
             self.needs_password.retain(|id, _| state.node(*id).is_some());
             let others = state.nodes.iter().filter(|other| other.id != state.myself);
             for other in others.filter(|other| self.needs_password.get(&other.id) != Some(&false)) {
-                let (id, address) = (other.id, other.client.clone());
+                let (id, address, tls) = (other.id, other.client.clone(), context.config.tls.clone());
                 probes.spawn(async move {
-                    Some((id, tokio::time::timeout(TIMEOUT, probe_member(address)).await.ok()??))
+                    Some((id, tokio::time::timeout(TIMEOUT, probe_member(&address, &tls)).await.ok()??))
                 });
             }
         } else {
@@ -74,8 +76,17 @@ impl Prober {
 }
 
 /// Whether the node at `address` requires a password; `None` without a clear answer.
-async fn probe_member(address: Address) -> Option<bool> {
-    let mut stream = TcpStream::connect((address.host.as_str(), address.port)).await.ok()?;
+async fn probe_member(address: &Address, tls: &Tls) -> Option<bool> {
+    let connect = || TcpStream::connect((address.host.as_str(), address.port));
+    // The member may run a release without TLS. Where TLS is required, a plain answer can only lock.
+    let plain = ping(connect().await.ok()?.into()).await;
+    match (plain, tls.mode(Port::Client)) {
+        (Some(true), _) | (Some(false), Mode::Off | Mode::Allowed | Mode::Preferred) => plain,
+        _ => ping(tls.connect_to_node(connect().await.ok()?, &address.host).await.ok()?).await,
+    }
+}
+
+async fn ping(mut stream: Stream) -> Option<bool> {
     stream.write_all(b"PING\r\n").await.ok()?;
     let mut reply = String::new();
     BufReader::new(stream.take(1024)).read_line(&mut reply).await.ok()?;

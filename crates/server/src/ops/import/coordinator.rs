@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 
 use super::feed::{self, Control};
 use super::job::{Interruption, Job};
-use super::link::source_offset;
+use super::link::{Dialer, source_offset};
 use super::local::{self, Local, word};
 use super::topology::{self, Primary, Topology};
 use crate::base::random;
@@ -111,7 +111,7 @@ impl Coordinator<'_> {
         let mut offsets = Vec::new();
         for shard in shards {
             let Some(id) = id_of(shard.id) else { return Ok(false) };
-            let offset = source_offset(&shard.primary, &import.definition.source.credentials, &id).await;
+            let offset = source_offset(&shard.primary, &Dialer::new(self.job), &id).await;
             offsets.push((shard.id, id, offset.map_err(Interruption::Broken)?));
         }
         self.final_offsets = Some(offsets);

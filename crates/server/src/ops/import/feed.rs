@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::batch::{Attempt, Batch, Writer};
 use super::job::{Interruption, Job, blocking};
-use super::link::{SourceLink, with_heartbeats};
+use super::link::{Dialer, SourceLink, with_heartbeats};
 use super::translate::Translator;
 use super::{lag, local};
 use crate::datadir::imports as files;
@@ -115,10 +115,11 @@ pub async fn run(job: Job, shard: Shard, control: Rc<Control>) -> Interruption {
             tokio::time::sleep(STOP_POLL_INTERVAL).await;
         };
         let (import, id) = (feed.job.import.clone(), feed.shard.id);
+        let dialer = Dialer::new(&feed.job);
         result = tokio::select! {
             biased;
             end = feed.follow(&primary) => end,
-            never = lag::watch(&import, id, &primary) => match never {},
+            never = lag::watch(&import, &dialer, id, &primary) => match never {},
         };
         feed.control.primary.borrow_mut().take_if(|current| *current == primary);
     }
@@ -220,7 +221,7 @@ impl Feed {
 
     /// Connects, and returns the reply to `PSYNC`.
     async fn request_stream(&self, primary: &Endpoint) -> Result<(SourceLink, String), Interruption> {
-        let mut link = SourceLink::open(primary, &self.job.import.definition.source.credentials).await?;
+        let mut link = SourceLink::open(primary, &Dialer::new(&self.job)).await?;
         // Announce support for snapshots of unknown length and for replication ID changes.
         link.request(&["REPLCONF", "capa", "eof", "capa", "psync2"]).await?;
         // Valkey writes the snapshot for this version, and cannot put field expiry into older formats. Redis

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use consort_resp::{Limits, Value, ValueDecoder, encode_request};
+use consort_tls::{ReadHalf, Stream, WriteHalf};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-use super::job::Interruption;
+use super::job::{Interruption, Job};
 use super::read_timeout::TimeoutReader;
+use crate::config::tls::Tls;
 use crate::state::imports::Endpoint;
 use crate::state::imports::source::{self, Credentials};
 
@@ -19,21 +20,48 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_LINE_BYTES: u64 = 64 << 10;
 
-pub type SourceReader = BufReader<TimeoutReader<OwnedReadHalf>>;
+pub type SourceReader = BufReader<TimeoutReader<ReadHalf>>;
+
+/// The settings for connections to the source's servers.
+#[derive(Clone, Default)]
+pub struct Dialer {
+    pub credentials: Credentials,
+    tls: Option<Tls>,
+    /// The hosts in the URL. Clusters and sentinels announce IP addresses, which certificates rarely list,
+    /// so a certificate for one of these is accepted too.
+    hosts: Vec<String>,
+}
+
+impl Dialer {
+    pub fn new(job: &Job) -> Dialer {
+        let source = &job.import.definition.source;
+        Dialer {
+            credentials: source.credentials.clone(),
+            tls: source.tls.then(|| job.worker.node.context.config.tls.clone()),
+            hosts: source.endpoints.iter().map(|endpoint| endpoint.host.clone()).collect(),
+        }
+    }
+
+    async fn connect(&self, endpoint: &Endpoint) -> std::io::Result<Stream> {
+        let socket = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
+        let Some(tls) = &self.tls else { return Ok(socket.into()) };
+        let connector = tls.remote().await?;
+        tokio::time::timeout(READ_TIMEOUT, connector.connect(socket, &endpoint.host, &self.hosts)).await?
+    }
+}
 
 pub struct SourceLink {
     pub reader: SourceReader,
-    pub writer: OwnedWriteHalf,
+    pub writer: WriteHalf,
 }
 
 impl SourceLink {
     /// Connects and logs in.
-    pub async fn open(endpoint: &Endpoint, credentials: &Credentials) -> Result<SourceLink, Interruption> {
-        let stream = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
-        let (reader, writer) = stream.into_split();
+    pub async fn open(endpoint: &Endpoint, dialer: &Dialer) -> Result<SourceLink, Interruption> {
+        let (reader, writer) = dialer.connect(endpoint).await?.into_split();
         let reader = BufReader::with_capacity(256 << 10, TimeoutReader::new(reader, READ_TIMEOUT));
         let mut link = SourceLink { reader, writer };
-        if let Some(login) = credentials.login() {
+        if let Some(login) = dialer.credentials.login() {
             let answer = link.request(&login).await?;
             if !answer.starts_with('+') {
                 // A server without `AUTH` repeats the arguments of the unknown command.
@@ -154,10 +182,10 @@ pub async fn with_heartbeats<T>(
 /// connection, because a source does not reply to its replicas.
 pub async fn source_offset(
     endpoint: &Endpoint,
-    credentials: &Credentials,
+    dialer: &Dialer,
     replication_id: &str,
 ) -> Result<u64, String> {
-    let query = async { SourceLink::open(endpoint, credentials).await?.offset(replication_id).await };
+    let query = async { SourceLink::open(endpoint, dialer).await?.offset(replication_id).await };
     let reason = match tokio::time::timeout(QUERY_TIMEOUT, query).await {
         Ok(Ok(offset)) => return Ok(offset),
         Ok(Err(Interruption::Broken(reason) | Interruption::Failed(reason))) => reason,
@@ -192,7 +220,7 @@ mod tests {
     fn offset_is_reported_only_for_the_followed_replication_id() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = Endpoint::parse(&listener.local_addr().unwrap().to_string(), 0).unwrap();
-        let offset = |id| block_on(source_offset(&endpoint, &Credentials::default(), id));
+        let offset = |id| block_on(source_offset(&endpoint, &Dialer::default(), id));
         std::thread::spawn(move || {
             let info = "# Replication\r\nrole:master\r\nmaster_replid:abc\r\nmaster_replid2:000\r\n\
                         master_repl_offset:1234\r\nsecond_repl_offset:-1\r\n";

@@ -1,13 +1,17 @@
 //! A client connection to this node, for the work that covers whole databases: scans and `SWAPDB`.
 
+use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use consort_resp::{Limits, Value, ValueDecoder, encode_request};
+use consort_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::job::Job;
+use crate::config::Config;
+use crate::config::tls::Port;
 use crate::ops::prefix_scan;
 use crate::state::{Shared, acl};
 
@@ -32,7 +36,7 @@ pub fn databases(job: &Job) -> Vec<u64> {
 pub struct Local {
     node: Arc<Shared>,
     database: u64,
-    stream: Option<TcpStream>,
+    stream: Option<Stream>,
 }
 
 impl Local {
@@ -64,8 +68,7 @@ impl Local {
     async fn try_request(&mut self, commands: &[Vec<Bytes>]) -> Result<Vec<Value>, String> {
         let mut out = BytesMut::new();
         if self.stream.is_none() {
-            let address = &self.node.context.config.myself().client;
-            let stream = TcpStream::connect((address.host.as_str(), address.port)).await;
+            let stream = connect(&self.node.context.config).await;
             self.stream = Some(stream.map_err(|error| format!("this node cannot reach itself: {error}"))?);
             let login = [b"AUTH".as_slice(), acl::INTERNAL_USER, self.node.context.users.internal_password()];
             encode_request(&login, &mut out);
@@ -84,7 +87,7 @@ impl Local {
     async fn exchange(&mut self, out: BytesMut, expected: usize) -> Result<Vec<Value>, String> {
         let Some(stream) = &mut self.stream else { return Err("no connection".into()) };
         // Write and read concurrently, because the node stops reading while its replies are unread.
-        let (mut reader, mut writer) = stream.split();
+        let Stream { reader, writer } = stream;
         let broken = |error| format!("this node's connection to itself: {error}");
         let write = async { writer.write_all(&out).await.map_err(broken) };
         let read = async {
@@ -105,6 +108,25 @@ impl Local {
             Ok(replies)
         };
         Ok(tokio::try_join!(write, read)?.1)
+    }
+}
+
+async fn connect(config: &Config) -> io::Result<Stream> {
+    let (address, tls) = (&config.myself().client, &config.tls);
+    let socket = TcpStream::connect((address.host.as_str(), address.port)).await?;
+    if !tls.dials(Port::Client) {
+        return Ok(socket.into());
+    }
+    // The certificate may be renewed during the handshake.
+    let (before, stream) = (tls.loaded(), tls.connect_to_node(socket, &address.host).await?);
+    let loaded = [before, tls.loaded()];
+    match loaded
+        .iter()
+        .flat_map(|loaded| &loaded.own)
+        .any(|own| stream.certificate() == Some(&own.identity.certificate))
+    {
+        true => Ok(stream),
+        false => Err(io::Error::other(format!("{address} has another server's certificate"))),
     }
 }
 

@@ -7,8 +7,8 @@ use consort_data::slot::SLOTS;
 use consort_resp::Value;
 
 use super::job::{Interruption, Job};
-use super::link::{QUERY_TIMEOUT, SourceLink, field};
-use crate::state::imports::source::{Credentials, Sentinel};
+use super::link::{Dialer, QUERY_TIMEOUT, SourceLink, field};
+use crate::state::imports::source::Sentinel;
 use crate::state::imports::{Endpoint, Slots};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,30 +37,32 @@ impl Topology {
 
 pub async fn discover(job: &Job) -> Result<Topology, Interruption> {
     let (source, plan) = (&job.import.definition.source, job.import.plan.lock().clone());
+    let mut dialer = Dialer::new(job);
     if let Some(sentinel) = &source.sentinel {
+        dialer.credentials = sentinel.credentials.clone();
         let sentinel = sentinel.clone();
         let ask = async move |link: &mut SourceLink| ask_sentinel(link, &sentinel).await;
-        let credentials = source.sentinel.as_ref().map_or(&source.credentials, |own| &own.credentials);
-        let (answers, error) = ask_all(&source.endpoints, credentials, ask).await;
+        let (answers, error) = ask_all(&source.endpoints, &dialer, ask).await;
         // A sentinel that was cut off during a failover still names the old primary.
         let latest = answers.into_iter().map(|(_, answer)| answer).rev().max_by_key(|(_, epoch)| *epoch);
         return latest.map(|(endpoint, epoch)| Topology::single(endpoint, epoch)).ok_or(error);
     }
     if !plan.nodes.is_empty() {
         let primaries: Vec<_> = plan.shards.iter().map(|shard| shard.primary.clone()).collect();
-        return discover_cluster(&primaries, &plan.nodes, &source.credentials).await;
+        return discover_cluster(&primaries, &plan.nodes, &dialer).await;
     }
     if plan.shards.is_empty() {
         let ask = async |link: &mut SourceLink| link.text(&["INFO"]).await;
-        let (mut answers, error) = ask_all(&source.endpoints, &source.credentials, ask).await;
+        let (mut answers, error) = ask_all(&source.endpoints, &dialer, ask).await;
         let (_, info) = answers.pop().ok_or(error)?;
         if field(&info, "redis_mode").or(field(&info, "server_mode")) == Some("sentinel") {
-            let text = "the source is a sentinel: write redis+sentinel://host:port/service";
-            return Err(Interruption::Failed(text.into()));
+            let text =
+                format!("the source is a sentinel: write {}+sentinel://host:port/service", source.scheme());
+            return Err(Interruption::Failed(text));
         }
         // A Consort node also reports cluster mode, but exports all keys.
         if field(&info, "cluster_enabled") == Some("1") && field(&info, "consort_version").is_none() {
-            return discover_cluster(&source.endpoints, &[], &source.credentials).await;
+            return discover_cluster(&source.endpoints, &[], &dialer).await;
         }
     }
     Ok(Topology::single(source.endpoints[0].clone(), 0))
@@ -69,12 +71,12 @@ pub async fn discover(job: &Job) -> Result<Topology, Interruption> {
 /// Asks servers concurrently. Returns their answers, and the error to report if there are too few.
 async fn ask_all<T: 'static>(
     endpoints: &[Endpoint],
-    credentials: &Credentials,
+    dialer: &Dialer,
     ask: impl AsyncFn(&mut SourceLink) -> Result<T, Interruption> + Clone + 'static,
 ) -> (Vec<(Endpoint, T)>, Interruption) {
     let spawn = |endpoint: &Endpoint| {
-        let (endpoint, credentials, ask) = (endpoint.clone(), credentials.clone(), ask.clone());
-        let query = async move { ask(&mut SourceLink::open(&endpoint, &credentials).await?).await };
+        let (endpoint, dialer, ask) = (endpoint.clone(), dialer.clone(), ask.clone());
+        let query = async move { ask(&mut SourceLink::open(&endpoint, &dialer).await?).await };
         tokio::task::spawn_local(tokio::time::timeout(QUERY_TIMEOUT, query))
     };
     let tasks: Vec<_> = endpoints.iter().map(spawn).collect();
@@ -117,17 +119,17 @@ async fn ask_sentinel(link: &mut SourceLink, sentinel: &Sentinel) -> Result<(End
 async fn discover_cluster(
     expected: &[Endpoint],
     others: &[Endpoint],
-    credentials: &Credentials,
+    dialer: &Dialer,
 ) -> Result<Topology, Interruption> {
     let ask = async |link: &mut SourceLink| link.text(&["CLUSTER", "NODES"]).await;
     let asked = expected;
-    let (mut answers, error) = ask_all(asked, credentials, ask).await;
+    let (mut answers, error) = ask_all(asked, dialer, ask).await;
     let mut more: Vec<_> = merge(&answers).primaries.into_iter().map(|primary| primary.endpoint).collect();
     if answers.len() < asked.len() {
         more = others.to_vec();
     }
     more.retain(|endpoint| !asked.contains(endpoint));
-    answers.extend(ask_all(&more, credentials, ask).await.0);
+    answers.extend(ask_all(&more, dialer, ask).await.0);
     Some(merge(&answers)).filter(|topology| !topology.primaries.is_empty()).ok_or(error)
 }
 

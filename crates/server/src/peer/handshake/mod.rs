@@ -19,6 +19,8 @@
 //! The challenge keeps a stranger from collecting a [proof] to guess the secret against. It is left out
 //! without a secret, and for a binary of cluster version 1 until version 2 is active.
 //!
+//! With TLS, these frames follow its handshake, and each side's certificate must list its name.
+//!
 //! A refusal that reports the other side's disk as wiped ends that process, so it carries its own proof.
 //! Without a secret, only a dialer trusts it, having dialed the configured address.
 //!
@@ -32,12 +34,14 @@ use std::{fmt, io};
 use bytes::{BufMut, BytesMut};
 use consort_replication::Version;
 use consort_replication::catalogue::generation;
+use consort_tls::Stream;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use self::proof::{ProofPurpose, check_proof, make_proof, make_proofs, shared_secret};
 use crate::base::random;
+use crate::config::tls::{Mode, Port, Tls};
 use crate::config::{Address, Config, Secret};
 use crate::datadir::first_start::{Stage, Status};
 use crate::datadir::identity::{FoundingParams, Identity, derived_id};
@@ -179,7 +183,11 @@ impl fmt::Display for Rejection {
 
 impl From<io::Error> for Rejection {
     fn from(error: io::Error) -> Rejection {
-        Rejection::Network(error.to_string())
+        // A node that fails TLS is alive, which a forced recovery must know.
+        match consort_tls::is_tls_error(&error) {
+            true => Rejection::WeRefused(error.to_string()),
+            false => Rejection::Network(error.to_string()),
+        }
     }
 }
 
@@ -195,12 +203,13 @@ fn hello(node: &Shared) -> Hello {
 /// Performs the dialer's side of the handshake with the node named `expected`, and learns of any new members.
 /// With `members_only`, that is the connection's only purpose.
 pub async fn dial(
-    stream: &mut TcpStream,
+    stream: &mut Stream,
     node: &Shared,
     peers: &Peers,
     expected: &str,
     members_only: bool,
 ) -> Result<Hello, Rejection> {
+    check_certificate(stream, Some(expected)).await?;
     let ours = Hello { members_only, ..hello(node) };
     write(stream, &Frame::Hello(ours.clone())).await?;
     let secrets = node.context.config.peer_secret.accepted();
@@ -240,9 +249,45 @@ pub async fn dial(
     }
 }
 
-pub async fn accept(stream: &mut TcpStream, node: &Shared) -> Result<Incoming, Rejection> {
+/// Starts TLS if the dialer does, and tells a dialer whose mode does not fit this node's.
+pub async fn accept_transport(socket: TcpStream, tls: &Tls) -> Option<Stream> {
+    let reason = "this peer port requires TLS; set tls.peer_mode to preferred or required".into();
+    let refusal = encode(&Frame::Refused { wiped: None, reason }).ok()?;
+    if tls.mode(Port::Peer) == Mode::Off && consort_tls::begins_with_tls(&socket).await.ok()? {
+        consort_tls::refuse(socket, MAGIC).await;
+        return None;
+    }
+    tls.accept(Port::Peer, socket, &refusal).await?.attach().ok()
+}
+
+/// Checks that the other side of a TLS connection is the node `name`, or some node.
+async fn check_certificate(stream: &mut Stream, name: Option<&str>) -> Result<(), Rejection> {
+    let checked = match stream.certificate() {
+        Some(certificate) => certificate.check_node(name),
+        None if stream.is_tls() => Err("is missing".into()),
+        None => Ok(()),
+    };
+    match checked {
+        Ok(()) => Ok(()),
+        Err(defect) => Err(refuse(stream, format!("the certificate {defect}").into(), Vec::new()).await),
+    }
+}
+
+/// Reads the dialer's first frame, and checks the name in it.
+async fn read_introduction(stream: &mut Stream) -> Result<Frame, Rejection> {
+    let frame = read(stream).await?;
+    let name = match &frame {
+        Frame::Hello(hello) => &hello.identity.name,
+        Frame::Join { request, .. } => &request.name,
+        _ => return Err(unexpected(frame)),
+    };
+    check_certificate(stream, Some(name)).await?;
+    Ok(frame)
+}
+
+pub async fn accept(stream: &mut Stream, node: &Shared) -> Result<Incoming, Rejection> {
     let secrets = node.context.config.peer_secret.accepted();
-    let theirs = match read(stream).await? {
+    let theirs = match read_introduction(stream).await? {
         Frame::Hello(theirs) => theirs,
         Frame::Join { request, nonce } => {
             accept_join(stream, &node.context.config, &request, nonce).await?;
@@ -287,7 +332,7 @@ pub async fn accept(stream: &mut TcpStream, node: &Shared) -> Result<Incoming, R
 
 /// Returns the secret for the rest of the handshake.
 async fn challenge_dialer<'a>(
-    stream: &mut TcpStream,
+    stream: &mut Stream,
     node: &Shared,
     secrets: &'a [String],
     theirs: &Hello,
@@ -305,41 +350,34 @@ async fn challenge_dialer<'a>(
     }
 }
 
-async fn send_challenge(stream: &mut TcpStream) -> Result<[u8; 32], Rejection> {
+async fn send_challenge(stream: &mut Stream) -> Result<[u8; 32], Rejection> {
     let mut nonce = [0; 32];
     random::fill(&mut nonce);
     write(stream, &Frame::Challenge { nonce, newest: Version::NEWEST }).await?;
     Ok(nonce)
 }
 
-pub async fn join(
-    stream: &mut TcpStream,
-    request: JoinRequest,
-    secret: &Secret,
-) -> Result<Joined, Rejection> {
+pub async fn join(stream: &mut Stream, request: JoinRequest, secret: &Secret) -> Result<Joined, Rejection> {
     match send_request(stream, request, secret).await? {
         Frame::Joined(joined) => Ok(*joined),
         other => Err(unexpected(other)),
     }
 }
 
-pub async fn probe(
-    stream: &mut TcpStream,
-    request: JoinRequest,
-    secret: &Secret,
-) -> Result<Status, Rejection> {
+pub async fn probe(stream: &mut Stream, request: JoinRequest, secret: &Secret) -> Result<Status, Rejection> {
     match send_request(stream, request, secret).await? {
-        Frame::Status(status) => Ok(*status),
+        Frame::Status(status) => check_certificate(stream, Some(&status.name)).await.map(|()| *status),
         other => Err(unexpected(other)),
     }
 }
 
 /// Sends a join request or a probe, and returns the reply.
 async fn send_request(
-    stream: &mut TcpStream,
+    stream: &mut Stream,
     request: JoinRequest,
     secret: &Secret,
 ) -> Result<Frame, Rejection> {
+    check_certificate(stream, None).await?;
     let mut nonce = [0; 32];
     random::fill(&mut nonce);
     let encoded_request = postcard::to_allocvec(&request).unwrap_or_default();
@@ -378,11 +416,11 @@ pub struct Caller {
 
 /// The accepting side for a node without an identity. It answers only probes.
 pub async fn accept_while_empty(
-    stream: &mut TcpStream,
+    stream: &mut Stream,
     config: &Config,
     status: impl Fn() -> Status,
 ) -> Result<Option<Caller>, Rejection> {
-    match read(stream).await? {
+    match read_introduction(stream).await? {
         // No reply: `--force-new-cluster` takes even a refusal for a sign of life.
         Frame::Hello(Hello { identity, .. }) if identity.cluster == config.cluster => {
             Ok(Some(Caller { name: identity.name, peer: None }))
@@ -417,7 +455,7 @@ pub fn other_cluster(ours: &str, requested: &str) -> String {
 
 /// Authenticates a join request or a probe.
 async fn accept_join(
-    stream: &mut TcpStream,
+    stream: &mut Stream,
     config: &Config,
     request: &JoinRequest,
     nonce: [u8; 32],
@@ -449,7 +487,7 @@ async fn accept_join(
     }
 }
 
-pub async fn answer_join(stream: &mut TcpStream, answer: Result<Joined, String>) -> Result<(), Rejection> {
+pub async fn answer_join(stream: &mut Stream, answer: Result<Joined, String>) -> Result<(), Rejection> {
     match answer {
         Ok(joined) => write(stream, &Frame::Joined(Box::new(joined))).await,
         Err(reason) => {
@@ -472,7 +510,7 @@ impl From<String> for Refusal {
 }
 
 /// Sends a refusal, with `proof` if it reports the other side's disk as wiped.
-async fn refuse(stream: &mut TcpStream, refusal: Refusal, proof: Vec<u8>) -> Rejection {
+async fn refuse(stream: &mut Stream, refusal: Refusal, proof: Vec<u8>) -> Rejection {
     let frame = Frame::Refused { wiped: refusal.wiped.then_some(proof), reason: refusal.reason.clone() };
     let _ = write(stream, &frame).await;
     let _ = stream.shutdown().await;
@@ -546,7 +584,11 @@ fn challenge_transcript(dialer: &Hello, challenge: &[u8; 32]) -> Vec<u8> {
     postcard::to_allocvec(&(dialer, challenge)).unwrap_or_default()
 }
 
-async fn write(stream: &mut TcpStream, frame: &Frame) -> Result<(), Rejection> {
+async fn write(stream: &mut Stream, frame: &Frame) -> Result<(), Rejection> {
+    Ok(stream.write_all(&encode(frame)?).await?)
+}
+
+fn encode(frame: &Frame) -> Result<BytesMut, Rejection> {
     let body = postcard::to_allocvec(frame).map_err(|error| Rejection::Network(error.to_string()))?;
     let mut bytes = BytesMut::with_capacity(body.len() + 20);
     bytes.put_u32_le((body.len() + 16) as u32);
@@ -559,14 +601,14 @@ async fn write(stream: &mut TcpStream, frame: &Frame) -> Result<(), Rejection> {
     bytes.put_slice(&body);
     let sum = crc32fast::hash(&bytes[4..]);
     bytes.put_u32_le(sum);
-    Ok(stream.write_all(&bytes).await?)
+    Ok(bytes)
 }
 
-async fn read(stream: &mut TcpStream) -> Result<Frame, Rejection> {
+async fn read(stream: &mut Stream) -> Result<Frame, Rejection> {
     read_up_to(MAX_FRAME_BYTES, stream).await
 }
 
-async fn read_up_to(max_bytes: usize, stream: &mut TcpStream) -> Result<Frame, Rejection> {
+async fn read_up_to(max_bytes: usize, stream: &mut Stream) -> Result<Frame, Rejection> {
     let length = stream.read_u32_le().await? as usize;
     if !(12..=max_bytes).contains(&length) {
         return Err(Rejection::WeRefused("this is not a Consort node".into()));

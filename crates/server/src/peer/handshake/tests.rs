@@ -90,11 +90,11 @@ fn node(folder: &Folder, name: &str, secret: Option<&str>) -> Shared {
 }
 
 /// Returns the dialer's and the acceptor's end of a new connection.
-async fn connection() -> (TcpStream, TcpStream) {
+async fn connection() -> (Stream, Stream) {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     let (dialer, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
-    (dialer.unwrap(), accepted.unwrap().0)
+    (dialer.unwrap().into(), accepted.unwrap().0.into())
 }
 
 fn wiped(proof: Vec<u8>) -> Frame {
@@ -255,7 +255,7 @@ async fn joining_requires_the_secret_and_the_cluster_name() {
 }
 
 /// Sends a frame as a binary of cluster version 1 does.
-async fn write_v1(stream: &mut TcpStream, frame: &Frame) {
+async fn write_v1(stream: &mut Stream, frame: &Frame) {
     let frame = bytes(MAGIC, (VERSIONS.0, VERSIONS.0), frame);
     stream.write_all(&[&(frame.len() as u32).to_le_bytes()[..], &frame].concat()).await.unwrap();
 }
@@ -368,5 +368,61 @@ async fn nodes_connect_if_they_share_any_secret() {
         let (dialed, accepted) =
             tokio::join!(dial(&mut dialer, &one, &peers, "n2", false), accept(&mut acceptor, &other));
         assert_eq!([dialed.is_ok(), accepted.is_ok()], [connects; 2], "{ours:?} dials {theirs:?}");
+    }
+}
+
+/// A TLS connection between the holders of two certificates in `folder`.
+async fn certified(folder: &Folder, dialer: &str, acceptor: &str) -> (Stream, Stream) {
+    use consort_tls::{Acceptor, Authorities, ClientCertificates, Connector, File};
+    let file = |name: &str, kind| File::read("", &folder.path().join(name).with_extension(kind)).unwrap();
+    let identity = |name| consort_tls::Identity::parse(&file(name, "pem"), &file(name, "key")).unwrap();
+    let authorities = Authorities::parse(&file("ca", "pem")).unwrap();
+    let acceptor = Acceptor::new(&identity(acceptor), &authorities, ClientCertificates::Required);
+    let connector = Connector { authorities, identity: Some(identity(dialer)) };
+    let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+    let ours = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let theirs = listener.accept().await.unwrap().0;
+    let (ours, theirs) = tokio::join!(connector.connect_to_node(ours, "localhost"), acceptor.accept(theirs));
+    (ours.unwrap(), theirs.unwrap().attach().unwrap())
+}
+
+#[tokio::test]
+async fn links_joins_and_probes_need_a_certificate_that_names_the_node() {
+    let (folders, peers, secret) = ([(); 3].map(|()| Folder::new()), Peers::default(), Secret::default());
+    let issue = consort_tls::issue::Request { folder: folders[0].path(), days: 1, replace: false };
+    issue.ca().unwrap();
+    issue.node("shared", &["n1".into(), "n2".into()]).unwrap();
+    issue.node("n3", &[]).unwrap();
+    issue.client("n1").unwrap();
+    let (first, second) = (node(&folders[1], "n1", None), node(&folders[2], "n2", None));
+    let request = crate::peer::join::request(&first.context.config, &first.identity, Rebuilds::No);
+    for (dialer, acceptor, refusal) in [
+        ("shared", "shared", None),
+        ("n1", "shared", Some("is not a node's")),
+        ("n3", "shared", Some("does not name the node 'n1'")),
+        ("shared", "n3", Some("does not name the node 'n2'")),
+    ] {
+        let check = |rejection: Option<Rejection>| match refusal {
+            Some(expected) => assert!(rejection.expect(expected).to_string().contains(expected)),
+            None => assert_eq!(rejection, None),
+        };
+        let (mut ours, mut theirs) = certified(&folders[0], dialer, acceptor).await;
+        let (dialed, accepted) =
+            tokio::join!(dial(&mut ours, &first, &peers, "n2", false), accept(&mut theirs, &second));
+        check(dialed.err());
+        check(accepted.err());
+
+        let (mut ours, mut theirs) = certified(&folders[0], dialer, acceptor).await;
+        let question = JoinRequest { cluster: probed_cluster(&request.cluster), ..request.clone() };
+        let answering = accept_while_empty(&mut theirs, &second.context.config, || member_status(&second));
+        check(tokio::join!(probe(&mut ours, question, &secret), answering).0.err());
+
+        // Any node may admit another.
+        if acceptor == "shared" {
+            let (mut ours, mut theirs) = certified(&folders[0], dialer, acceptor).await;
+            let second = &second;
+            let accepting = async move { accept(&mut theirs, second).await };
+            check(tokio::join!(join(&mut ours, request.clone(), &secret), accepting).1.err());
+        }
     }
 }

@@ -14,13 +14,14 @@ use std::time::Duration;
 use bytes::BytesMut;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
+use consort_tls::Stream;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
 use super::outbound::connect;
 use super::{HANDSHAKE_TIMEOUT, configure_socket};
 use crate::base::planted;
-use crate::base::polled::{Polled, read_now};
+use crate::base::polled::Polled;
 use crate::base::preauth::PreAuthPermit;
 use crate::peer::frame::{PUBLISH_TAG, next_frame};
 use crate::peer::handshake::{Hello, Incoming, JoinRequest, Rejection};
@@ -38,12 +39,15 @@ pub async fn receive<S: Sink>(
     sink: &Rc<S>,
     stream: StdStream,
     mut permit: PreAuthPermit,
-) -> Option<(TcpStream, JoinRequest, PreAuthPermit)> {
+) -> Option<(Stream, JoinRequest, PreAuthPermit)> {
     let node = sink.node();
     let address = stream.peer_addr().map_or_else(|_| "?".to_string(), |address| address.to_string());
-    let mut stream = TcpStream::from_std(stream).ok()?;
+    let stream = TcpStream::from_std(stream).ok()?;
     configure_socket(&stream).ok()?;
-    let accepting = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake::accept(&mut stream, node));
+    let accepting = tokio::time::timeout(HANDSHAKE_TIMEOUT, async {
+        let mut stream = handshake::accept_transport(stream, &node.context.config.tls).await?;
+        Some((handshake::accept(&mut stream, node).await, stream))
+    });
     let introduced = tokio::select! {
         introduced = accepting => introduced,
         () = permit.evicted() => {
@@ -51,23 +55,21 @@ pub async fn receive<S: Sink>(
             return None;
         }
     };
+    let (introduced, stream) =
+        introduced.inspect_err(|_| tracing::debug!(address, "peer handshake timed out")).ok()??;
     let hello = match introduced {
-        Ok(Ok(Incoming::Peer(hello))) => Rc::<Hello>::from(hello),
-        Ok(Ok(Incoming::MembersOnly)) => return None,
-        Ok(Ok(Incoming::Join(request))) => return Some((stream, *request, permit)),
-        Ok(Err(Rejection::WeAreWiped(reason))) => {
+        Ok(Incoming::Peer(hello)) => Rc::<Hello>::from(hello),
+        Ok(Incoming::MembersOnly) => return None,
+        Ok(Incoming::Join(request)) => return Some((stream, *request, permit)),
+        Err(Rejection::WeAreWiped(reason)) => {
             node.fail_rejected(&address, &reason);
             return None;
         }
-        Ok(Err(rejection)) => {
+        Err(rejection) => {
             tracing::warn!(address, %rejection, "rejected a peer");
             if matches!(rejection, Rejection::UnknownPeer(_)) {
                 refresh_members(&**sink).await;
             }
-            return None;
-        }
-        Err(_) => {
-            tracing::debug!(address, "peer handshake timed out");
             return None;
         }
     };
@@ -96,7 +98,7 @@ async fn refresh_members(sink: &impl Sink) {
     sink.peers().refreshing_members.store(false, Ordering::Release);
 }
 
-async fn read_frames<S: Sink>(sink: &Rc<S>, stream: TcpStream, hello: &Rc<Hello>) -> io::Result<()> {
+async fn read_frames<S: Sink>(sink: &Rc<S>, stream: Stream, hello: &Rc<Hello>) -> io::Result<()> {
     let inbound = Rc::new(RefCell::new(Inbound {
         sink: sink.clone(),
         hello: hello.clone(),
@@ -116,7 +118,7 @@ async fn read_frames<S: Sink>(sink: &Rc<S>, stream: TcpStream, hello: &Rc<Hello>
 struct Inbound<S> {
     sink: Rc<S>,
     hello: Rc<Hello>,
-    stream: TcpStream,
+    stream: Stream,
     buffer: BytesMut,
     fault: Arc<LinkFault>,
     delayed: Rc<DelayQueue>,
@@ -134,7 +136,7 @@ impl<S: Sink> Polled for RefCell<Inbound<S>> {
             return;
         };
         let Inbound { stream, buffer, .. } = &mut *inbound;
-        let count = read_now(stream, &mut [0; READ_BYTES / 4], buffer);
+        let count = stream.reader.read_now(&mut [0; READ_BYTES / 4], buffer);
         if count > 0 {
             inbound.error = inbound.on_read(count).err();
         }

@@ -19,16 +19,16 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, BytesMut};
 use consort_core::NodeId;
 use consort_replication::contract::wire::{self, Message};
+use consort_tls::{Stream, WriteHalf};
 use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
 pub use self::inbound::receive;
 pub use self::outbound::{probe_version, run_links};
-use crate::base::polled::write_now;
 use crate::base::stats::Stats;
 use crate::base::sync::{Mutex, RwLock};
 use crate::config::Address;
+use crate::config::tls::{Port, Tls};
 use crate::peer::frame::{HEADER_BYTES, PUBLISH_TAG, header, put_frame};
 use crate::peer::handshake::Hello;
 use crate::peer::script_exchange;
@@ -77,7 +77,7 @@ struct Queue {
     /// sent between them, so that heartbeats are not held up.
     low_priority: VecDeque<BytesMut>,
     /// The socket, while the link's task is not writing to it.
-    idle: Option<OwnedWriteHalf>,
+    idle: Option<WriteHalf>,
 }
 
 impl Link {
@@ -141,7 +141,7 @@ impl Link {
         if frames.len() + frame.len() <= QUEUE_BYTES {
             frames.extend_from_slice(frame);
         }
-        let sent = idle.as_ref().and_then(|idle| write_now(idle.as_ref(), frames).ok());
+        let sent = idle.as_ref().and_then(|idle| idle.write_now(frames).ok());
         frames.advance(sent.unwrap_or(0));
         if !frames.is_empty() {
             self.notify.notify_one();
@@ -388,10 +388,10 @@ fn hexadecimal(id: NodeId) -> String {
     format!("{:016x}", id.0)
 }
 
-pub(super) async fn open(address: &Address) -> io::Result<TcpStream> {
+pub(super) async fn open(address: &Address, tls: &Tls) -> io::Result<Stream> {
     let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
     configure_socket(&stream)?;
-    Ok(stream)
+    if tls.dials(Port::Peer) { tls.connect_to_node(stream, &address.host).await } else { Ok(stream.into()) }
 }
 
 fn configure_socket(stream: &TcpStream) -> io::Result<()> {

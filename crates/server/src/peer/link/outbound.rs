@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use consort_replication::Version;
+use consort_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use super::{HANDSHAKE_TIMEOUT, Link, hexadecimal, open, recycle};
 use crate::base::random;
@@ -84,11 +84,11 @@ pub(super) async fn connect(
     link: &Link,
     attempt: usize,
     probe_only: bool,
-) -> Result<(TcpStream, Hello), Rejection> {
+) -> Result<(Stream, Hello), Rejection> {
     let address =
         link.address(attempt).ok_or_else(|| Rejection::Network("the peer's address is unknown".into()))?;
     let attempt = async {
-        let mut stream = open(&address).await?;
+        let mut stream = open(&address, &sink.node().context.config.tls).await?;
         let hello = handshake::dial(&mut stream, sink.node(), sink.peers(), &link.name, probe_only).await?;
         match hello.identity.node() == link.id {
             true => Ok((stream, hello)),
@@ -120,7 +120,7 @@ pub async fn probe_version(sink: &impl Sink, link: &Link) -> Result<Version, Str
 }
 
 /// Writes the link's queued frames until the connection breaks.
-pub(super) async fn send(stream: TcpStream, link: &Link, stats: &Stats) -> io::Error {
+pub(super) async fn send(stream: Stream, link: &Link, stats: &Stats) -> io::Error {
     /// Closes the connection however this task ends.
     struct ResetOnDrop<'a>(&'a Link);
     impl Drop for ResetOnDrop<'_> {

@@ -161,7 +161,7 @@ async fn direct_write_does_not_overtake_queued_frames() {
     };
     tokio::select! {
         biased;
-        error = send(stream, &link, &stats) => panic!("{error}"),
+        error = send(stream.into(), &link, &stats) => panic!("{error}"),
         () = exchange => {}
     }
     assert_eq!(peer.read(&mut [0]).await.unwrap(), 0, "the connection ends with its task");

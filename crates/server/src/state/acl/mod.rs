@@ -74,18 +74,37 @@ pub struct Users {
 #[derive(Debug)]
 pub struct Credential {
     name: Bytes,
-    hash: Option<[u8; 32]>,
+    proof: Proof,
+}
+
+#[derive(Debug)]
+enum Proof {
+    None,
+    Password([u8; 32]),
+    Certificate,
 }
 
 impl Credential {
     pub fn new(name: &[u8], password: Option<&[u8]>) -> Credential {
-        Credential { name: Bytes::copy_from_slice(name), hash: password.map(hash_password) }
+        let proof = password.map(hash_password).map_or(Proof::None, Proof::Password);
+        Credential { name: Bytes::copy_from_slice(name), proof }
+    }
+
+    pub fn certificate(name: Bytes) -> Credential {
+        Credential { name, proof: Proof::Certificate }
+    }
+
+    /// The user that this credential admits.
+    pub fn user(&self, users: &Users) -> Option<Arc<User>> {
+        users.find(&self.name).filter(|user| match &self.proof {
+            Proof::None => user.is_open(),
+            Proof::Password(hash) => user.accepts_password(hash),
+            Proof::Certificate => user.is_enabled() && self.name != INTERNAL_USER,
+        })
     }
 
     pub fn is_valid(&self, users: &Users) -> bool {
-        users
-            .find(&self.name)
-            .is_some_and(|user| self.hash.map_or(user.is_open(), |hash| user.accepts_password(&hash)))
+        self.user(users).is_some()
     }
 }
 

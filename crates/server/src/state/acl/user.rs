@@ -151,6 +151,10 @@ impl User {
         &self.profile
     }
 
+    pub fn is_enabled(&self) -> bool {
+        self.enabled
+    }
+
     /// Whether a connection can authenticate as this user without a password.
     pub fn is_open(&self) -> bool {
         self.enabled && self.no_password

@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-const SYNTAX: &str = "the source must be redis://[user:password@]host[:port][/database] or \
-                      redis+sentinel://[user:password@]host[:port][,...]/service[/database]";
+const SYNTAX: &str = "the source must be redis[s]://[user:password@]host[:port][/database] or \
+                      redis[s]+sentinel://[user:password@]host[:port][,...]/service[/database]";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Endpoint {
@@ -69,13 +69,18 @@ pub struct Source {
     pub sentinel: Option<Sentinel>,
     /// The one database to import into database 0. Without it, every database keeps its number.
     pub database: Option<u64>,
+    /// Whether all connections use TLS, also those to sentinels.
+    #[serde(default)]
+    pub tls: bool,
 }
 
 impl Source {
     pub fn parse(text: &str) -> Result<Source, String> {
-        let (is_sentinel, rest) = match text.split_once("://") {
-            Some(("redis", rest)) => (false, rest),
-            Some(("redis+sentinel", rest)) => (true, rest),
+        let (is_sentinel, tls, rest) = match text.split_once("://") {
+            Some(("redis", rest)) => (false, false, rest),
+            Some(("rediss", rest)) => (false, true, rest),
+            Some(("redis+sentinel", rest)) => (true, false, rest),
+            Some(("rediss+sentinel", rest)) => (true, true, rest),
             _ => return Err(SYNTAX.into()),
         };
         let (authority, mut path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -94,16 +99,21 @@ impl Source {
             return Err(SYNTAX.into());
         }
         let database = (!path.is_empty()).then(|| path.parse()).transpose().map_err(|_| SYNTAX)?;
-        Ok(Source { endpoints, credentials, sentinel, database })
+        Ok(Source { endpoints, credentials, sentinel, database, tls })
+    }
+
+    pub fn scheme(&self) -> &'static str {
+        if self.tls { "rediss" } else { "redis" }
     }
 
     /// The URL without its credentials.
     pub fn redacted(&self) -> String {
         let addresses = self.endpoints.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(",");
         let database = self.database.map(|number| format!("/{number}")).unwrap_or_default();
+        let scheme = self.scheme();
         match &self.sentinel {
-            Some(sentinel) => format!("redis+sentinel://{addresses}/{}{database}", sentinel.service),
-            None => format!("redis://{addresses}{database}"),
+            Some(sentinel) => format!("{scheme}+sentinel://{addresses}/{}{database}", sentinel.service),
+            None => format!("{scheme}://{addresses}{database}"),
         }
     }
 
@@ -174,7 +184,7 @@ mod tests {
         assert_eq!(source.redacted(), "redis://[::1]:7000/3");
         assert_eq!((source.target_of(3), source.target_of(0)), (Some(0), None));
         for invalid in
-            ["h", "redis://", "redis://:1", "redis://h:x", "redis://h/x", "rediss://h", "redis://a,b"]
+            ["h", "redis://", "redis://:1", "redis://h:x", "redis://h/x", "https://h", "redis://a,b"]
         {
             assert!(Source::parse(invalid).is_err(), "{invalid}");
         }

@@ -29,12 +29,11 @@ use consort_data::route::Gather;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::Reply;
 use consort_resp::{Protocol, Value};
+use consort_tls::WriteHalf;
 use tokio::io::AsyncWrite;
-use tokio::net::tcp::OwnedWriteHalf;
 
 pub use self::recorder::{Invocation, Recorder, ReportedScripts};
 pub use self::scan::ScanProgress;
-use crate::base::polled::write_now;
 use crate::base::stats::Stats;
 use crate::state::publish::{DeferredPublish, Publisher, TransactionPublishes};
 use crate::worker::partial::join;
@@ -155,7 +154,7 @@ pub struct Pipeline {
     pub session_positions: Vec<(PartitionId, SessionPosition)>,
     waker: Option<Waker>,
     /// The client's socket, while it is connected.
-    client: Option<OwnedWriteHalf>,
+    client: Option<WriteHalf>,
     awaits_input: bool,
     /// The worker will send the output at the end of its batch.
     worker_sends: bool,
@@ -176,12 +175,12 @@ impl Pipeline {
         Rc::default()
     }
 
-    pub fn attach(&mut self, client: OwnedWriteHalf) {
+    pub fn attach(&mut self, client: WriteHalf) {
         self.client = Some(client);
     }
 
     /// Dropping the returned half shuts down writing.
-    pub fn detach(&mut self) -> Option<OwnedWriteHalf> {
+    pub fn detach(&mut self) -> Option<WriteHalf> {
         self.client.take()
     }
 
@@ -503,7 +502,7 @@ impl Pipeline {
 
     /// Sends the output while a script runs, and leaves the rest to the connection.
     pub fn send_now(&mut self, stats: &Stats) {
-        let _ = self.send_with(stats, |client, output| match write_now(client.as_ref(), output) {
+        let _ = self.send_with(stats, |client, output| match client.write_now(output) {
             Ok(count) => Poll::Ready(Ok(count)),
             Err(_) => Poll::Pending,
         });
@@ -512,7 +511,7 @@ impl Pipeline {
     fn send_with(
         &mut self,
         stats: &Stats,
-        mut write: impl FnMut(&mut OwnedWriteHalf, &[u8]) -> Poll<std::io::Result<usize>>,
+        mut write: impl FnMut(&mut WriteHalf, &[u8]) -> Poll<std::io::Result<usize>>,
     ) -> Poll<std::io::Result<()>> {
         if let Some(recorder) = &mut self.recorder {
             recorder.flush();

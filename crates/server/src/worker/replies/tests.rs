@@ -230,7 +230,7 @@ async fn worker_sends_for_idle_connections_and_wakes_busy_ones() {
     let mut client = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (stream, _) = listener.accept().await.unwrap();
     stream.writable().await.unwrap();
-    let (_reader, writer) = stream.into_split();
+    let (_reader, writer) = consort_tls::Stream::from(stream).into_split();
     let (stats, woken) = (Stats::default(), std::sync::Arc::<WakeCounter>::default());
     let times_woken = || woken.0.load(std::sync::atomic::Ordering::Relaxed);
     let waker = Waker::from(woken.clone());

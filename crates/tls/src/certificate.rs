@@ -1,0 +1,70 @@
+//! The fields of a certificate that identify a node or a user.
+
+use x509_parser::extensions::GeneralName;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Certificate {
+    /// `None` unless the subject has exactly one.
+    pub common_name: Option<String>,
+    pub dns_names: Vec<String>,
+    /// In hexadecimal.
+    pub serial: String,
+    /// In Unix seconds.
+    pub expiry: u64,
+    pub(crate) public_key: Vec<u8>,
+    pub(crate) is_ca: bool,
+    pub(crate) allows_client_use: bool,
+    /// A certificate without extended key usages allows both, but may have been meant for a client.
+    lists_both_uses: bool,
+}
+
+impl Certificate {
+    pub(crate) fn parse(der: &[u8]) -> Option<Certificate> {
+        let (_, parsed) = x509_parser::parse_x509_certificate(der).ok()?;
+        let names = parsed.subject_alternative_name().ok()?;
+        let dns_names =
+            names.iter().flat_map(|names| &names.value.general_names).filter_map(|name| match name {
+                GeneralName::DNSName(name) => Some((*name).to_owned()),
+                _ => None,
+            });
+        let usage = parsed.extended_key_usage().ok()?.map(|usage| usage.value);
+        let common_name = match parsed.subject().iter_common_name().collect::<Vec<_>>()[..] {
+            [name] => name.as_str().ok().map(str::to_owned),
+            _ => None,
+        };
+        Some(Certificate {
+            common_name,
+            dns_names: dns_names.collect(),
+            serial: parsed.serial.to_bytes_be().iter().map(|byte| format!("{byte:02X}")).collect(),
+            expiry: parsed.validity().not_after.timestamp().try_into().unwrap_or(0),
+            public_key: parsed.public_key().raw.to_vec(),
+            is_ca: parsed.is_ca(),
+            allows_client_use: usage.is_none_or(|usage| usage.client_auth),
+            lists_both_uses: usage.is_some_and(|usage| usage.client_auth && usage.server_auth),
+        })
+    }
+
+    /// Checks that the holder may act as the node `name`, or as some node. Wildcards name no node. The error
+    /// completes "the certificate ...".
+    pub fn check_node(&self, name: Option<&str>) -> Result<(), String> {
+        if !self.lists_both_uses {
+            return Err("is not a node's: it needs the extended key usages serverAuth and clientAuth".into());
+        }
+        if self.dns_names.iter().any(|listed| name.is_none_or(|name| name == listed)) {
+            return Ok(());
+        }
+        let node = name.map_or("a node".into(), |name| format!("the node '{}'", name.escape_debug()));
+        let listed = self.dns_names.join(", ");
+        Err(format!(
+            "does not name {node}: its DNS subject alternative names are [{}]",
+            listed.escape_debug()
+        ))
+    }
+}
+
+pub fn date(unix_seconds: u64) -> String {
+    match time::OffsetDateTime::from_unix_timestamp(unix_seconds as i64) {
+        Ok(at) => format!("{} {:02}:{:02} UTC", at.date(), at.hour(), at.minute()),
+        Err(_) => unix_seconds.to_string(),
+    }
+}

@@ -1,0 +1,103 @@
+//! The two inputs of a handshake: our certificate with its key, and the CAs that we trust.
+
+use std::sync::{Arc, LazyLock};
+
+use rustls::RootCertStore;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+
+use crate::{Certificate, File, error};
+
+#[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds with gcc alone")]
+pub static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+    LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
+
+/// A certificate chain and its private key.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    pub certificate: Certificate,
+    /// The earliest expiry in the chain, in Unix seconds.
+    pub expiry: u64,
+    pub(crate) key: Arc<CertifiedKey>,
+}
+
+impl Identity {
+    /// The chain may be in any order.
+    pub fn parse(certificates: &File, key: &File) -> Result<Identity, String> {
+        let mut chain = certificates.certificates()?;
+        let signer = PROVIDER.key_provider.load_private_key(key.key()?).map_err(|_| {
+            format!("{key} is not a supported key; accepted: ECDSA P-256 or P-384, Ed25519, RSA of 2048 to 4096 bits")
+        })?;
+        let public_key = signer.public_key().map(|key| key.to_vec());
+        let leaf = chain.iter().position(|(_, parsed)| Some(&parsed.public_key) == public_key.as_ref());
+        let leaf = leaf.ok_or_else(|| format!("{key} is not the key of {certificates}"))?;
+        chain[..=leaf].rotate_right(1);
+        let (chain, mut parsed): (Vec<_>, Vec<_>) = chain.into_iter().unzip();
+        let expiry = parsed.iter().map(|parsed| parsed.expiry).min().unwrap_or(0);
+        Ok(Identity {
+            certificate: parsed.swap_remove(0),
+            expiry,
+            key: Arc::new(CertifiedKey::new(chain, signer)),
+        })
+    }
+
+    /// Checks that a client which trusts `authorities` accepts this server now. The error completes "the
+    /// certificate ...".
+    pub fn check_server(&self, authorities: &Authorities) -> Result<(), String> {
+        let verified = authorities.verify_server(&self.key.cert[0], &self.key.cert[1..], UnixTime::now());
+        verified.map_err(|failure| error::defect(&failure))
+    }
+
+    pub fn allows_client_use(&self) -> bool {
+        self.certificate.allows_client_use
+    }
+
+    pub(crate) fn resolver(&self) -> Arc<SingleCertAndKey> {
+        Arc::new(self.key.clone().into())
+    }
+}
+
+/// Trusted CAs.
+#[derive(Clone, Debug)]
+pub struct Authorities {
+    /// The earliest expiry, in Unix seconds.
+    pub expiry: u64,
+    pub(crate) roots: Arc<RootCertStore>,
+}
+
+impl Authorities {
+    pub fn parse(file: &File) -> Result<Authorities, String> {
+        let (mut roots, mut expiry) = (RootCertStore::empty(), u64::MAX);
+        for (der, parsed) in file.certificates()? {
+            roots
+                .add(der)
+                .map_err(|failure| format!("a certificate in {file} {}", error::defect(&failure)))?;
+            expiry = expiry.min(parsed.expiry);
+        }
+        Ok(Authorities { expiry, roots: Arc::new(roots) })
+    }
+
+    pub fn count(&self) -> usize {
+        self.roots.len()
+    }
+
+    pub fn union(&self, other: Option<&Authorities>) -> Authorities {
+        let Some(other) = other else { return self.clone() };
+        let roots = self.roots.roots.iter().chain(&other.roots.roots).cloned().collect();
+        Authorities { expiry: self.expiry.min(other.expiry), roots: Arc::new(roots) }
+    }
+
+    pub(crate) fn verify_server(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        let (leaf, algorithms) =
+            (ParsedCertificate::try_from(leaf)?, PROVIDER.signature_verification_algorithms.all);
+        verify_server_cert_signed_by_trust_anchor(&leaf, &self.roots, intermediates, now, algorithms)
+    }
+}
