@@ -78,7 +78,7 @@ pub fn address(text: &str) -> Result<String, String> {
         return Err("accepted: host:port; pass credentials with --user and --password".into());
     }
     if !scheme.eq_ignore_ascii_case("redis") {
-        return Err("accepted: host:port; for TLS, add --tls".into());
+        return Err("accepted: host:port without a scheme; for TLS, use --tls".into());
     }
     let address = Address::to_dial(rest.trim_end_matches('/'));
     address.map(|address| address.to_string()).map_err(|reason| format!("accepted: host:port ({reason})"))

@@ -40,6 +40,7 @@ pub struct Target {
     /// The address of each node, starting with the one that the user named.
     nodes: Vec<String>,
     login: Login,
+    user: String,
     retry_for: Duration,
 }
 
@@ -50,7 +51,12 @@ impl Target {
         let others = status.nodes.iter().filter(|node| node.id != status.id);
         let mut nodes = vec![address];
         nodes.extend(others.map(|node| node.client.clone()));
-        Ok(Target { status, nodes, login, retry_for })
+        // A certificate may have logged the connection in.
+        let user = match connection.request(&["ACL", "WHOAMI"], REQUEST_TIMEOUT).await? {
+            Value::Bulk(name) => String::from_utf8_lossy(&name).into_owned(),
+            _ => login.user.clone().unwrap_or_else(|| "default".into()),
+        };
+        Ok(Target { status, nodes, login, user, retry_for })
     }
 
     /// Node ids follow from names, so they alone do not tell clusters apart.
@@ -63,7 +69,7 @@ impl Target {
     }
 
     pub fn user(&self) -> &str {
-        self.login.user.as_deref().unwrap_or("default")
+        &self.user
     }
 
     pub fn link(&self) -> Link<'_> {

@@ -75,6 +75,23 @@ fn certificates_log_in_enabled_users() {
 }
 
 #[test]
+fn restore_checks_the_permissions_of_the_certificates_user() {
+    let mut site = Site::new("tls-restore", 1);
+    site.ok("consort cert client ops");
+    site.start(1, "");
+    site.wait_for(1, "SET k v", "OK");
+    site.wait_for(1, "ACL SETUSER ops on ~* +@all", "OK");
+    let ops = site.login(Some("tls/ops"));
+    site.wait_as(&ops, 1, "ACL SETUSER default off -@all", "OK");
+    let target =
+        format!("--addr {} --cacert tls/ca.pem --cert tls/ops.pem --key tls/ops.key", site.address(1));
+    site.ok(&format!("consort backup create backups {target}"));
+    site.wait_as(&ops, 1, "FLUSHALL", "OK");
+    site.ok(&format!("consort backup restore backups {target}"));
+    assert_eq!(site.call_as(&ops, 1, "GET k"), "v");
+}
+
+#[test]
 fn ca_rotates_without_a_restart_and_bad_files_change_nothing() {
     let mut site = Site::new("tls-rotation", 3);
     (1..=3).for_each(|node| site.start(node, ""));
