@@ -373,7 +373,7 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "tls.peer_mode",
-        about: "Overrides `tls.mode` for the peer port.",
+        about: "Overrides `tls.mode` for the peer port, and for the links that this node dials.",
         accepts: TLS_MODE,
         set: |draft, text| put(&mut draft.config.tls.modes[Port::Peer as usize], Mode::parse(text)?),
         get: |config| quoted(config.tls.modes[Port::Peer as usize].map_or("auto", Mode::name)),
@@ -381,7 +381,7 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "tls.admin_mode",
-        about: "Overrides `tls.mode` for the admin port.",
+        about: "Overrides `tls.mode` for the HTTP port at `admin.listen`.",
         accepts: TLS_MODE,
         set: |draft, text| put(&mut draft.config.tls.modes[Port::Admin as usize], Mode::parse(text)?),
         get: |config| quoted(config.tls.modes[Port::Admin as usize].map_or("auto", Mode::name)),
@@ -423,7 +423,7 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "tls.remote_key_file",
-        about: "The private key of `tls.remote_cert_file`.",
+        about: "The private key of `tls.remote_cert_file`, in PEM and without a passphrase.",
         accepts: "a path, empty for none",
         set: |draft, text| put(&mut draft.config.tls.remote_key_file, secret(text)?.map(PathBuf::from)),
         get: |config| quoted_path(&config.tls.remote_key_file),
