@@ -1,0 +1,87 @@
+# See docs/how-to/kubernetes.md.
+
+image:
+  # Required: where you have pushed the image that the Dockerfile builds.
+  repository: ""
+  # Default: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+replicas: 3
+
+# Settings of docs/configuration.md, such as `log: debug` or `timing: {election_timeout: 1s}`.
+config: {}
+
+auth:
+  # A Secret with the keys password, peer-secret and admin-password. Default: a generated one.
+  existingSecret: ""
+
+tls:
+  enabled: true
+  # A Secret with the keys tls.crt, tls.key and ca.crt. Default: a generated CA and certificate.
+  existingSecret: ""
+  # A cert-manager issuer that provides ca.crt, such as {name: internal-ca, kind: ClusterIssuer}.
+  issuerRef: {}
+  # More DNS names for the certificate, such as that of a load balancer.
+  extraNames: []
+  # The lifetime of a generated certificate. `helm upgrade` renews it after half of this.
+  days: 825
+
+# Kubernetes cannot change these after the installation.
+persistence:
+  size: 10Gi
+  # Default: the cluster's default class.
+  storageClass: ""
+
+# A node refuses more data at half of the memory limit. CPU throttling would trigger elections.
+resources:
+  requests: { cpu: 500m, memory: 2Gi }
+  limits: { memory: 2Gi }
+
+# `required` leaves a pod pending rather than put two on one machine, or unbalance the zones.
+spread:
+  machines: required
+  zones: preferred
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+
+disruptionBudget:
+  enabled: true
+  maxUnavailable: 1
+
+# How long a terminating pod keeps serving, so that the Service drops it first.
+shutdownDelaySeconds: 5
+
+service:
+  type: ClusterIP
+  annotations: {}
+clusterDomain: cluster.local
+# Use "[::]" if pods have IPv6 addresses.
+listenHost: 0.0.0.0
+
+# These need the Prometheus operator.
+monitoring:
+  serviceMonitor: false
+  interval: 15s
+  # The text of a rule file: --set-file monitoring.rules=deploy/prometheus/alerts.yml
+  rules: ""
+  # The labels by which your Prometheus selects monitors and rules.
+  labels: {}
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  # Otherwise every start would open the data folder to the group.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+
+serviceAccountName: ""
+podAnnotations: {}
+podLabels: {}
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
