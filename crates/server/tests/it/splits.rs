@@ -170,7 +170,7 @@ fn invalid_splits_and_settings_are_refused() {
         ("NODE SETTING partitions 3", "there are 4 partitions; the count can be raised"),
         ("NODE SETTING partitions 16385", "up to 16384"),
         ("NODE SETTING partitions", "partitions takes one value"),
-        ("NODE SETTING move-bytes-per-second fast", "move-bytes-per-second takes one value: bytes"),
+        ("NODE SETTING move-bytes-per-second fast", "move-bytes-per-second takes one value: a size"),
         ("NODE SETTING replace-after -1", "replace-after takes one value: milliseconds"),
     ] {
         let reply = client.call(command);
