@@ -144,5 +144,7 @@ consort_core::enum_with_all! {
         BusyWithoutLimit,
         /// The watchdog sends notices for a worker that is blocked.
         StuckCountsAsBusy,
+        /// A follower overlooks its forwarded write in the log, and retries it after the election.
+        LoggedReplyIgnored,
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use consort_core::{Batch, CATALOGUE, Lost, NodeId, PartitionId, Time, Urgency, Write};
 use consort_data::{Command, Counts};
 use consort_raft as raft;
@@ -115,6 +116,15 @@ pub(crate) fn has_reads(call: &Call) -> bool {
     }
 }
 
+/// An applied entry that may decide requests which this shard has forwarded.
+#[derive(Debug)]
+pub(crate) enum LogOutcome {
+    /// The entry holds this forward, with its [logged reply](crate::model::payload::LoggedReply).
+    Applied { sequence: u64, reply: Bytes, position: SessionPosition },
+    /// The entry is the first of `term`. The replica has reported on all entries after `skipped_to`.
+    NewTerm { partition: PartitionId, term: u64, skipped_to: u64 },
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     /// Key locations, needed to prepare scripts, which can compute key names.
@@ -136,6 +146,7 @@ pub(crate) struct Outbox {
     /// Requests that the local replica cannot serve and that had no effect. They are retried at the given
     /// node, or later.
     pub redirected: Vec<(PartitionId, Work, Option<NodeId>)>,
+    pub log_outcomes: Vec<LogOutcome>,
     pub reports: Vec<Report>,
     /// For the controller to record.
     pub cross_slot_uses: CrossSlotUses,

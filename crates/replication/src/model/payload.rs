@@ -2,7 +2,7 @@
 //! Alternatively, a split record.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use consort_core::PartitionId;
+use consort_core::{NodeId, PartitionId};
 use consort_data::Mutation;
 
 const VERSION: u8 = 1;
@@ -14,6 +14,7 @@ const HAS_TOKEN: u8 = 0x10;
 const HAS_MUTATION: u8 = 0x20;
 /// From cluster version 2 on.
 const HAS_AUTHOR: u8 = 0x40;
+const HAS_REPLY: u8 = 0x80;
 const BUFFER_BYTES: usize = 16 << 10;
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -24,9 +25,25 @@ pub(crate) struct Payload {
     pub token: Option<(Bytes, Bytes)>,
     /// See [`RequestOptions::author`](super::request::RequestOptions::author).
     pub author: Option<u64>,
+    pub reply: Option<LoggedReply<Bytes>>,
     pub mutation: Option<Mutation>,
     /// If set, there is no token or mutation.
     pub split_record: Option<SplitRecord>,
+}
+
+/// The reply to a forwarded write, from which the forwarding node can answer if the leader fails.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct LoggedReply<B> {
+    /// The [`process_id`] of the forwarding node.
+    pub process: u64,
+    pub sequence: u64,
+    /// The encoded reply; empty if it is too large to log.
+    pub value: B,
+}
+
+/// Identifies one run of a node.
+pub(crate) fn process_id(node: NodeId, incarnation: u64) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(&(u128::from(node.0) << 64 | u128::from(incarnation)).to_le_bytes())
 }
 
 /// A step of a split, as recorded in the parent's log.
@@ -66,7 +83,8 @@ impl Payload {
         }
         let token_bytes = self.token.as_ref().map_or(0, |(token, reply)| 5 + token.len() + reply.len());
         let mutation_bytes = self.mutation.as_ref().map_or(0, |mutation| mutation.0.len());
-        9 + self.author.map_or(0, |_| 8) + token_bytes + mutation_bytes
+        let reply_bytes = self.reply.as_ref().map_or(0, |reply| 20 + reply.value.len());
+        9 + self.author.map_or(0, |_| 8) + reply_bytes + token_bytes + mutation_bytes
     }
 
     fn put(&self, out: &mut BytesMut) {
@@ -77,10 +95,17 @@ impl Payload {
         head |= if self.token.is_some() { HAS_TOKEN } else { 0 };
         head |= if self.mutation.is_some() { HAS_MUTATION } else { 0 };
         head |= if self.author.is_some() { HAS_AUTHOR } else { 0 };
+        head |= if self.reply.is_some() { HAS_REPLY } else { 0 };
         out.put_u8(head);
         out.put_u64_le(self.time_ms);
         if let Some(author) = self.author {
             out.put_u64_le(author);
+        }
+        if let Some(reply) = &self.reply {
+            out.put_u64_le(reply.process);
+            out.put_u64_le(reply.sequence);
+            out.put_u32_le(reply.value.len() as u32);
+            out.put_slice(&reply.value);
         }
         if let Some((token, reply)) = &self.token {
             out.put_u8(token.len() as u8);
@@ -144,14 +169,19 @@ impl Payload {
             let split_record = bytes.is_empty().then_some(split_record)?;
             return Some(Payload { time_ms, split_record: Some(split_record), ..Payload::default() });
         }
-        let PayloadRef { time_ms, author, token, mutation } = PayloadRef::parse(&bytes)?;
+        let PayloadRef { time_ms, author, reply, token, mutation } = PayloadRef::parse(&bytes)?;
+        let reply = reply.map(|LoggedReply { process, sequence, value }| LoggedReply {
+            process,
+            sequence,
+            value: bytes.slice_ref(value),
+        });
         let token = token.map(|(name, reply)| (bytes.slice_ref(name), bytes.slice_ref(reply)));
         let mutation = mutation.map(<[u8]>::len).map(|length| {
             // Advance in place: slicing would update the reference count for every write.
             bytes.advance(bytes.len() - length);
             Mutation(bytes)
         });
-        Some(Payload { time_ms, author, token, mutation, split_record: None })
+        Some(Payload { time_ms, author, reply, token, mutation, split_record: None })
     }
 }
 
@@ -162,6 +192,7 @@ pub(crate) struct PayloadRef<'p> {
     pub author: Option<u64>,
     /// Token and encoded reply.
     pub token: Option<(&'p [u8], &'p [u8])>,
+    pub reply: Option<LoggedReply<&'p [u8]>>,
     pub mutation: Option<&'p [u8]>,
 }
 
@@ -171,6 +202,12 @@ impl PayloadRef<'_> {
         let head = bytes.try_get_u8().ok().filter(|head| head & 0x0f == VERSION)?;
         let time_ms = bytes.try_get_u64_le().ok()?;
         let author = if head & HAS_AUTHOR != 0 { Some(bytes.try_get_u64_le().ok()?) } else { None };
+        let mut reply = None;
+        if head & HAS_REPLY != 0 {
+            let (process, sequence) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+            let length = bytes.try_get_u32_le().ok()? as usize;
+            reply = Some(LoggedReply { process, sequence, value: bytes.split_off(..length)? });
+        }
         let mut token = None;
         if head & HAS_TOKEN != 0 {
             let token_length = usize::from(bytes.try_get_u8().ok()?);
@@ -178,7 +215,13 @@ impl PayloadRef<'_> {
             let reply_length = bytes.try_get_u32_le().ok()? as usize;
             token = Some((name, bytes.split_off(..reply_length)?));
         }
-        Some(PayloadRef { time_ms, author, token, mutation: (head & HAS_MUTATION != 0).then_some(bytes) })
+        Some(PayloadRef {
+            time_ms,
+            author,
+            reply,
+            token,
+            mutation: (head & HAS_MUTATION != 0).then_some(bytes),
+        })
     }
 }
 
@@ -215,6 +258,11 @@ mod tests {
                 let payload = Payload {
                     time_ms: 1 << 40,
                     author: token.is_none().then_some(7),
+                    reply: mutation.is_some().then(|| LoggedReply {
+                        process: 8,
+                        sequence: 9,
+                        value: ":1\r\n".into(),
+                    }),
                     token: token.clone(),
                     mutation,
                     split_record: None,

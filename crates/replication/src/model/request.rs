@@ -1,5 +1,7 @@
 //! Requests to a shard and their outcomes.
 
+use std::num::NonZeroU64;
+
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId, Time, Watch};
 use consort_data::{Command, Kind};
@@ -58,6 +60,10 @@ pub struct RequestOptions {
     /// An opaque id that an ordered group logs with the write, so that every replica can attribute the
     /// change. Needs cluster version 2.
     pub author: Option<u64>,
+    /// A forwarded write may run only in this term, and its reply is logged with it. Needs cluster version 2.
+    pub term: Option<NonZeroU64>,
+    /// The forwarding node is retrying the request after a leader failed. Not sent.
+    pub is_retry: bool,
 }
 
 impl RequestOptions {

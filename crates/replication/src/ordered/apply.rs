@@ -8,8 +8,9 @@ use consort_raft::Bug;
 use super::Replica;
 use crate::contract::event::Event;
 use crate::contract::footprint::ENTRY_OVERHEAD_BYTES;
-use crate::contract::outbox::Outbox;
-use crate::model::payload::Payload;
+use crate::contract::outbox::{LogOutcome, Outbox};
+use crate::model::consistency::SessionPosition;
+use crate::model::payload::{Payload, process_id};
 
 /// The hash by which oracles identify an entry.
 pub(super) fn hash_of(term: u64, payload: &[u8]) -> u64 {
@@ -62,6 +63,13 @@ impl Replica {
         }
         if let Some(payload) = payload {
             self.apply_payload(&entry, payload, hint, now, outbox);
+        }
+        if term != self.state.applied_term() && partition.is_raft() {
+            outbox.log_outcomes.push(LogOutcome::NewTerm {
+                partition,
+                term,
+                skipped_to: self.state.skipped_to(),
+            });
         }
         self.state.advance(index, term);
         self.apply_restores(index);
@@ -122,6 +130,17 @@ impl Replica {
             if self.options.notification_filter.reports_changes() {
                 outbox.event(Event::Changed(mutation.clone(), author));
             }
+        }
+        if let Some(reply) = payload.reply
+            && reply.process == process_id(self.options.node, self.options.incarnation)
+            && !planted!(self.options.raft, Bug::LoggedReplyIgnored)
+        {
+            let position = SessionPosition::Log { term: entry.term, index: entry.index };
+            outbox.log_outcomes.push(LogOutcome::Applied {
+                sequence: reply.sequence,
+                reply: reply.value,
+                position,
+            });
         }
         if let Some(split_record) = payload.split_record {
             self.apply_split_record(split_record, entry.index, now, outbox);

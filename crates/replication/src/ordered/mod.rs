@@ -615,6 +615,10 @@ impl Replica {
         self.raft.stable()
     }
 
+    pub fn term(&self) -> u64 {
+        self.raft.term()
+    }
+
     pub fn term_at(&self, index: u64) -> Option<u64> {
         self.raft.term_at(index)
     }

@@ -30,6 +30,8 @@ pub(super) struct StateMachine {
     table: Table,
     applied: u64,
     applied_term: u64,
+    /// The last index reached through a snapshot or replay, rather than entry by entry.
+    skipped_to: u64,
     /// The state is exact only from this index on, because the loaded snapshot was taken during writes.
     exact_at: u64,
     /// Whether the table is still being read from the installed snapshot.
@@ -64,6 +66,7 @@ impl StateMachine {
             table: empty_table(slots),
             applied: 0,
             applied_term: 0,
+            skipped_to: 0,
             exact_at: 0,
             is_loading: false,
             clock: CommandClock::after(0, now),
@@ -127,7 +130,7 @@ impl StateMachine {
             initial.entries.free(committed.start..self.applied + 1, options.raft.memory_tail_bytes);
             next = end;
         }
-        initial.applied = self.applied;
+        (initial.applied, self.skipped_to) = (self.applied, self.applied);
         log_bytes
     }
 
@@ -177,6 +180,10 @@ impl StateMachine {
 
     pub fn applied_term(&self) -> u64 {
         self.applied_term
+    }
+
+    pub fn skipped_to(&self) -> u64 {
+        self.skipped_to
     }
 
     pub fn exact_at(&self) -> u64 {
@@ -300,6 +307,7 @@ impl StateMachine {
         (self.table, self.split, self.tokens) = (table, split_state, tokens);
         self.split.narrow(&mut self.table);
         (self.applied, self.applied_term, self.exact_at) = (meta.index, meta.term, meta.exact_at);
+        self.skipped_to = meta.index;
     }
 
     pub fn encode_trailer(&self, meta: &SnapshotMeta, without: &BTreeSet<&Bytes>) -> Bytes {

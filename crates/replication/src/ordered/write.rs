@@ -18,7 +18,7 @@ use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
 use crate::contract::wire::call::{decode_value, encode_value};
 use crate::model::consistency::SessionPosition;
 use crate::model::memory::must_refuse;
-use crate::model::payload::Payload;
+use crate::model::payload::{LoggedReply, Payload, process_id};
 use crate::model::placement::Placement;
 use crate::model::request::{Call, Reply, TOKEN_EVICTED};
 use crate::model::version::Version;
@@ -29,6 +29,8 @@ const DISK_FULL: &str = "DISKFULL the disk of the partition's leader is full, no
 /// that clients get the reason.
 const LAG_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
+const MAX_LOGGED_REPLY_BYTES: usize = 256 << 10;
+
 impl Replica {
     pub(super) fn write(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         let is_deposed = matches!(&work.options.position, Some(SessionPosition::Log { term, .. }) if *term > self.raft.term());
@@ -37,13 +39,19 @@ impl Replica {
             outbox.redirected.push((self.partition, work, None));
         } else if !self.parked.is_empty() {
             self.parked.push(work);
-        } else if !self.raft.is_leader() {
+        } else if !self.raft.is_leader() || self.is_for_another_term(&work) {
             outbox.redirected.push((self.partition, work, self.raft.leader()));
         } else if !self.is_serving() || self.must_delay_writes(now) {
             self.parked.push(work);
         } else if let Some(work) = self.answer_known_token(work, now, outbox) {
             self.prepare_and_propose(work, now, outbox);
         }
+    }
+
+    /// The sender of such a request may already have retried it.
+    fn is_for_another_term(&self, work: &Work) -> bool {
+        work.options.term.is_some_and(|term| term.get() != self.raft.term())
+            && matches!(work.requester, Requester::Remote { .. })
     }
 
     /// Answers a known token with its stored reply, or waits if its write is pending. Returns the request if
@@ -254,7 +262,14 @@ impl Replica {
     ) {
         let token_and_reply = token.clone().map(|token| (token, encode_value(&reply)));
         let author = work.options.author;
-        let payload = Payload { time_ms, author, token: token_and_reply, mutation, split_record: None };
+        let payload = Payload {
+            time_ms,
+            author,
+            reply: logged_reply(&work, &reply),
+            token: token_and_reply,
+            mutation,
+            split_record: None,
+        };
         let (bytes, mutation) = self.proposals.encode(&payload);
         if bytes.len() > self.options.max_payload_bytes {
             let limit = self.options.max_payload_bytes;
@@ -404,6 +419,14 @@ impl Replica {
             outbox.count(self.partition, counts);
         }
     }
+}
+
+#[inline]
+fn logged_reply(work: &Work, reply: &Value) -> Option<LoggedReply<Bytes>> {
+    work.options.term?;
+    let Requester::Remote { node, incarnation, sequence, .. } = work.requester else { return None };
+    let value = Some(encode_value(reply)).filter(|value| value.len() <= MAX_LOGGED_REPLY_BYTES);
+    Some(LoggedReply { process: process_id(node, incarnation), sequence, value: value.unwrap_or_default() })
 }
 
 /// Reduces a transaction's replies to the reply of a [batch](Call::batch).

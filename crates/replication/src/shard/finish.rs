@@ -35,6 +35,7 @@ impl Shard {
         self.release_hints(now);
         self.send_to_controller(now);
         self.update_lost_writes();
+        self.forwards.follow_logs(now.time, &mut self.outbox);
         self.settle(now, outputs);
         self.barrier.flush(&mut self.outbox, outputs);
         self.drop_fenced(outputs);

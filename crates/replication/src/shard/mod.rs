@@ -326,8 +326,8 @@ impl Shard {
         self.clock.note_contact();
         let is_first = !self.peers.has_been_heard(from);
         let has_restarted = self.peers.on_message(from, incarnation, now.time) == SenderState::Restarted;
+        self.forwards.on_contact(from, has_restarted, now.time, &mut self.outbox);
         if has_restarted {
-            self.forwards.lost(from, now.time, &mut self.outbox);
             self.suspect(from, now);
         }
         if is_first || has_restarted {
@@ -369,7 +369,7 @@ impl Shard {
     }
 
     fn on_peer_lost(&mut self, node: NodeId, now: Now) {
-        self.forwards.lost(node, now.time, &mut self.outbox);
+        self.forwards.on_link_lost(node, now.time, &mut self.outbox);
         if self.peers.on_link_lost(node) {
             self.suspect(node, now);
         }

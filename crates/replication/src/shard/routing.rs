@@ -3,10 +3,11 @@
 //! A request goes to the local replica, if there is one. If that cannot serve it, for example because it is
 //! not the leader, the request is forwarded or waits until a node can.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{NodeId, Now, PartitionId};
+use consort_core::{CATALOGUE, NodeId, Now, PartitionId};
 
 use super::replica::Replica;
 use super::{Shard, forward};
@@ -15,6 +16,8 @@ use crate::contract::outbox::{Requester, Work, is_read};
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::placement::Family;
 use crate::model::request::{Admin, Call, Reply, Request};
+use crate::model::version::Version;
+use crate::ordered;
 
 impl Shard {
     pub(super) fn on_request(&mut self, request: Request, now: Now) {
@@ -132,11 +135,39 @@ impl Shard {
         let work = self.with_local_position(partition, work);
         match leader {
             Some(leader) if leader != self.options.node => {
-                let work = self.fenced(partition, work, leader);
-                self.forwards.forward(partition, work, leader, &self.peers, now.time, &mut self.outbox);
+                let mut work = self.fenced(partition, work, leader);
+                let replica = self.deciding_replica(partition, &work, leader);
+                work.options.term = replica.and_then(|replica| NonZeroU64::new(replica.term()));
+                let applied = replica.map_or(0, ordered::Replica::applied);
+                self.forwards.forward_after(
+                    applied,
+                    partition,
+                    work,
+                    leader,
+                    &self.peers,
+                    now.time,
+                    &mut self.outbox,
+                );
             }
             _ => self.forwards.wait(partition, work, now.time),
         }
+    }
+
+    /// The local replica, if its log will show the outcome of a request to `leader`. A write with a token is
+    /// left out, because its absence says nothing about earlier attempts.
+    fn deciding_replica(
+        &self,
+        partition: PartitionId,
+        work: &Work,
+        leader: NodeId,
+    ) -> Option<&ordered::Replica> {
+        let is_eligible = partition.is_raft()
+            && partition != CATALOGUE
+            && self.placement.version >= Version::V2
+            && !matches!(work.call, Call::Admin(_))
+            && work.call.token().is_none()
+            && work.weak_level().is_none();
+        self.replicas.ordered(partition).filter(|replica| is_eligible && replica.leader() == Some(leader))
     }
 
     /// Fences a write sent to a node that is not the known primary by attaching the required term. That node

@@ -3,6 +3,7 @@
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use consort_resp::Value;
 use consort_server::StartMode;
@@ -221,4 +222,37 @@ fn node_that_has_not_read_the_catalogue_reports_the_master_down() {
     let masters = sentinel.call("SENTINEL masters");
     assert_eq!(field(&elements(&masters)[0], "flags"), &bulk("s_down,master,disconnected"));
     assert_eq!(sentinel.call("SENTINEL sentinels mymaster"), Value::Array(Vec::new()));
+}
+
+/// Each client pushes and pops its own list, so a lost, repeated or reordered command changes a reply.
+#[test]
+fn clients_of_surviving_nodes_see_no_error_when_the_leader_dies() {
+    let mut cluster = Cluster::start(3, "partitions = 1\ntiming.request_timeout = '20s'");
+    let leader = settled_master(&cluster, |node| cluster.client(node));
+    let (started, is_dead) = (AtomicUsize::new(0), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        for list in 0..8 {
+            let mut client = cluster.client((leader + 1 + list % 2) % 3);
+            let (started, is_dead) = (&started, &is_dead);
+            scope.spawn(move || {
+                for round in 0..10_000 {
+                    let is_last = is_dead.load(Ordering::SeqCst);
+                    let pushes = ["a", "b"].map(|name| format!("RPUSH {list} {name}{round}"));
+                    assert_eq!(client.pipeline(&pushes), [1, 2].map(Value::Integer));
+                    assert_eq!(client.call(&format!("LPOP {list}")), bulk(&format!("a{round}")));
+                    assert_eq!(
+                        elements(&client.call(&format!("BLPOP {list} 0")))[1],
+                        bulk(&format!("b{round}"))
+                    );
+                    started.fetch_add(usize::from(round == 3), Ordering::SeqCst);
+                    if is_last {
+                        break;
+                    }
+                }
+            });
+        }
+        eventually("all clients are busy", || (started.load(Ordering::SeqCst) == 8).then_some(()));
+        cluster.nodes[leader].kill();
+        is_dead.store(true, Ordering::SeqCst);
+    });
 }

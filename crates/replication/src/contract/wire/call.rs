@@ -11,6 +11,7 @@ use crate::model::export::ExportRequest;
 use crate::model::replica_set::{Level, Quorum};
 use crate::model::request::{Admin, Call, RequestOptions};
 use crate::model::tap::TapRequest;
+use crate::model::version::Version;
 
 const COMMAND: u8 = 0;
 const COMMAND_WITH_TOKEN: u8 = 1;
@@ -36,6 +37,10 @@ const EXPORT: u8 = 19;
 const TAP: u8 = 20;
 /// From cluster version 2 on.
 const AUTHOR: u8 = 40;
+const TERM: u8 = 41;
+
+/// The most common reply, which needs no allocation in either direction.
+const ENCODED_OK: &[u8] = b"+OK\r\n";
 
 /// Encodes the options that are set, each behind its tag and in a fixed order, followed by the call.
 pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
@@ -208,6 +213,16 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
         out.put_u8(AUTHOR);
         out.put_u64_le(author);
     }
+    if let Some(term) = options.term {
+        out.put_u8(TERM);
+        out.put_u64_le(term.get());
+    }
+}
+
+/// The cluster version that introduced the options of an encoded call.
+pub(super) fn options_since(call: &Bytes) -> Version {
+    let options = get_options(&mut call.clone()).unwrap_or_default();
+    if options.author.is_some() || options.term.is_some() { Version::V2 } else { Version::V1 }
 }
 
 /// Leaves a repeated or misplaced option unread, so that its tag is then rejected as a call.
@@ -231,6 +246,9 @@ fn get_options(bytes: &mut Bytes) -> Option<RequestOptions> {
     }
     if take_tag(bytes, AUTHOR) {
         options.author = Some(bytes.try_get_u64_le().ok()?);
+    }
+    if take_tag(bytes, TERM) {
+        options.term = Some(bytes.try_get_u64_le().ok()?.try_into().ok()?);
     }
     Some(options)
 }
@@ -277,6 +295,9 @@ fn get_strings(bytes: &mut Bytes) -> Option<Vec<Bytes>> {
 /// as pushes: `Pairs` as its members, `Keyed` as a null followed by its members, and `NullArray` as an empty
 /// push.
 pub(crate) fn encode_value(value: &Value) -> Bytes {
+    if *value == Value::OK {
+        return Bytes::from_static(ENCODED_OK);
+    }
     let mut out = BytesMut::new();
     match escape(value) {
         Some(escaped) => consort_resp::encode(&escaped, Protocol::Resp3, &mut out),
@@ -328,6 +349,9 @@ pub(crate) fn decode_value(bytes: &[u8]) -> Option<Value> {
     if bytes.is_empty() {
         return Some(Value::NullArray);
     }
+    if bytes == ENCODED_OK {
+        return Some(Value::OK);
+    }
     let limits = Limits { bulk_bytes: usize::MAX, arguments: usize::MAX, nesting: 64, ..Limits::default() };
     let mut buffer = BytesMut::from(bytes);
     let value = ValueDecoder::new(limits).decode(&mut buffer).ok()??;
@@ -373,6 +397,8 @@ mod tests {
             wants_position: true,
             position: Some(SessionPosition::Log { term: 2, index: 3 }),
             author: Some(5),
+            term: 6.try_into().ok(),
+            is_retry: false,
         };
         let parts = [
             [&[7][..], &Acknowledgement::Sync.rank().to_le_bytes()].concat(),
@@ -380,6 +406,7 @@ mod tests {
             vec![14, 9, 0, 0, 0],
             [&[11, 17, 0, 0, 0, 0][..], &2u64.to_le_bytes(), &3u64.to_le_bytes()].concat(),
             [&[40][..], &5u64.to_le_bytes()].concat(),
+            [&[41][..], &6u64.to_le_bytes()].concat(),
             vec![12],
         ];
         let bytes = encode_call(&Call::Admin(Admin::SessionPosition), &options);

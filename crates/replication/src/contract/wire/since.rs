@@ -19,10 +19,10 @@ impl Message {
             }
             Message::Causal { message, .. } => causal_since(message),
             Message::Reconfigure(request) => reconfiguration_since(&request.reconfiguration),
+            Message::Forward { call, .. } => super::call::options_since(call),
             Message::Memory(_) | Message::CrossSlotUses(_) | Message::Busy { .. } => Version::V2,
             Message::Usage(_) | Message::KeysRead { .. } => Version::V2,
             Message::NodeHeartbeat { .. }
-            | Message::Forward { .. }
             | Message::Forwarded { .. }
             | Message::SnapshotChunk(_)
             | Message::SnapshotAck(_)

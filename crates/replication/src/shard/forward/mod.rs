@@ -1,9 +1,9 @@
 //! Forwarding: sends requests to another node at most once and in order, and relays the replies.
 //!
 //! **At most once.** A forward names its target process (the incarnation) and has an increasing sequence
-//! number, so a duplicate or delayed copy is never run later. The sender never resends it: without a reply, a
-//! write's outcome is *unknown*. A node that replies "not the leader" has not run the request, so it is
-//! retried elsewhere.
+//! number, so a duplicate or delayed copy is never run later. Without a reply, a write's outcome is *unknown*
+//! unless the log decides it (`failover`). A node that replies "not the leader" has not run the request, so
+//! it is retried elsewhere.
 //!
 //! **In order.** The requests of one connection to one partition (a [`Flow`]) run in arrival order; different
 //! connections are unordered. So all in-flight requests of a flow go to one node. Meanwhile a request for
@@ -12,10 +12,9 @@
 //! until none is in flight. A node that sent one request back must not serve the next, even if it has become
 //! leader in between. So forwards carry a generation, and once one is sent back, so is the rest of its
 //! generation.
-//!
-//! **Hedging.** A slow weak read is sent to another replica. Later replies of a flow must not show less than
-//! earlier ones. So only a lone first read goes to both replicas, and the first reply wins. For a pipeline,
-//! all unanswered reads are withdrawn and rerouted with the session's current position.
+
+mod failover;
+mod hedge;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +24,6 @@ use consort_core::{NodeId, PartitionId, Time};
 
 use super::liveness::Peers;
 use super::read_balancer::Loads;
-use crate::contract::event::Event;
 use crate::contract::options::sweep_at;
 use crate::contract::outbox::{Outbox, Requester, Work, is_read};
 use crate::contract::wire;
@@ -45,9 +43,6 @@ const NOT_LEADER: u8 = 3;
 /// The percentage of weak reads that may be hedged, and the maximum burst.
 const HEDGE_PERCENT: u32 = 5;
 const MAX_HEDGE_BURST: u32 = 10;
-/// A read that has waited this long is rerouted regardless of the budget, if another replica is expected to
-/// answer in less time.
-const STUCK_AFTER: Duration = Duration::from_millis(100);
 
 /// The retry delay for requests that found no server.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
@@ -67,6 +62,8 @@ pub(crate) struct Forwards {
     hedges: BTreeSet<(Time, u64)>,
     /// The hedging budget, in hundredths of a request.
     budget: u32,
+    /// When the link to each node broke, until the node is heard from again.
+    broken_links: BTreeMap<NodeId, Time>,
     pub next_sweep: Time,
 }
 
@@ -117,6 +114,16 @@ struct Sent {
     hedge_at: Time,
     /// The sequence number of the same read at another replica. The first reply wins.
     twin: Option<u64>,
+    /// If the request is bound to a term: the local replica's applied index when it was sent.
+    applied: u64,
+    /// Whether the target's process or link was lost, so that no reply is expected.
+    is_lost: bool,
+}
+
+impl Sent {
+    fn new(partition: PartitionId, to: NodeId, work: Work, at: Time) -> Sent {
+        Sent { partition, to, at, work, hedge_at: Time::NEVER, twin: None, applied: 0, is_lost: false }
+    }
 }
 
 impl Stream {
@@ -135,6 +142,14 @@ impl Stream {
             self.retry_at = now;
         }
         self.drop_if_done(connection);
+    }
+
+    /// Ends an in-flight request without its reply. A write may still take effect.
+    fn abandoned(&mut self, work: &Work, now: Time) {
+        if let Some(flow) = self.flows.get_mut(&work.connection).filter(|_| !is_read(&work.call)) {
+            flow.answered = flow.answered.max(work.arrival);
+        }
+        self.ended(work.connection, now);
     }
 
     fn dequeued(&mut self, connection: u64) {
@@ -161,6 +176,7 @@ impl Forwards {
             loads: Loads::default(),
             hedges: BTreeSet::new(),
             budget: 0,
+            broken_links: BTreeMap::new(),
             next_sweep: Time::NEVER,
         }
     }
@@ -229,6 +245,20 @@ impl Forwards {
         now: Time,
         outbox: &mut Outbox,
     ) {
+        self.forward_after(0, partition, work, to, peers, now, outbox);
+    }
+
+    /// Like [`Forwards::forward`], for a request that the log entries after `applied` may decide.
+    pub fn forward_after(
+        &mut self,
+        applied: u64,
+        partition: PartitionId,
+        work: Work,
+        to: NodeId,
+        peers: &Peers,
+        now: Time,
+        outbox: &mut Outbox,
+    ) {
         let must_wait = self.must_wait(partition, work.connection, Some(to));
         let Some(receiver_incarnation) = peers.reachable(to).filter(|_| !must_wait) else {
             return self.wait(partition, work, now);
@@ -251,7 +281,7 @@ impl Forwards {
             self.budget = (self.budget + HEDGE_PERCENT).min(MAX_HEDGE_BURST * 100);
             hedge_at = now + self.loads.hedge_delay();
         }
-        let sent = Sent { partition, to, at: now, work, hedge_at, twin: None };
+        let sent = Sent { hedge_at, applied, ..Sent::new(partition, to, work, now) };
         self.send(sent, (receiver_incarnation, generation), outbox);
     }
 
@@ -337,32 +367,6 @@ impl Forwards {
         outbox.answers.push((work.requester, reply));
     }
 
-    /// Handles the loss of a target process: writes are unknown, reads are refused. Neither is retried, since
-    /// later requests of the connection may have been served. The exception is a flow of only weak reads.
-    pub fn lost(&mut self, node: NodeId, now: Time, outbox: &mut Outbox) {
-        self.loads.lost(node);
-        let lost: Vec<Sent> =
-            self.sent.extract_if(.., |_, sent| sent.to == node).map(|(_, sent)| sent).collect();
-        for Sent { partition, work, twin, .. } in lost {
-            if let Some(twin) = twin.and_then(|twin| self.sent.get_mut(&twin)) {
-                twin.twin = None;
-                continue;
-            }
-            if self.may_reroute(partition, &work) {
-                self.requeue(partition, work, now);
-                continue;
-            }
-            self.stream(partition).ended(work.connection, now);
-            let reply = if is_read(&work.call) {
-                Reply::Refused("TRYAGAIN the connection to the node that led the partition broke".into())
-            } else {
-                let text = "the connection to the node that led the partition broke before it answered";
-                Reply::Unknown(text.into())
-            };
-            outbox.answers.push((work.requester, reply));
-        }
-    }
-
     /// Whether the flow has sent only weak reads and none after `work` has been answered.
     fn may_reroute(&self, partition: PartitionId, work: &Work) -> bool {
         let flow = self.streams.get(&partition).and_then(|stream| stream.flows.get(&work.connection));
@@ -408,7 +412,7 @@ impl Forwards {
                 continue;
             }
             let stream = self.stream(partition);
-            stream.ended(work.connection, now);
+            stream.abandoned(&work, now);
             // The node may be up but unreachable, so the next request searches for the leader again.
             stream.hint = stream.hint.filter(|&hint| hint != to);
             let reply = if is_read(&work.call) {
@@ -420,122 +424,6 @@ impl Forwards {
         }
         let first = self.first_deadline();
         self.next_sweep = first.map_or(Time::NEVER, |first| sweep_at(first, now));
-    }
-
-    /// Hedges reads that have waited longer than usual (Dean and Barroso, *The tail at scale*, CACM 2013),
-    /// within a budget of one read in twenty.
-    pub fn hedge(
-        &mut self,
-        now: Time,
-        other: &mut dyn FnMut(PartitionId, NodeId, &mut Loads) -> Option<(NodeId, u64)>,
-        outbox: &mut Outbox,
-    ) {
-        let mut stuck = BTreeMap::new();
-        while let Some(&(at, first)) = self.hedges.first()
-            && at <= now
-        {
-            self.hedges.pop_first();
-            let Some(sent) = self.sent.get(&first) else { continue };
-            let (partition, target, sent_at) = (sent.partition, sent.to, sent.at);
-            let Some(flow) = self
-                .streams
-                .get_mut(&partition)
-                .and_then(|stream| stream.flows.get_mut(&sent.work.connection))
-            else {
-                continue;
-            };
-            if sent.work.deadline <= now || flow.mixed {
-                continue;
-            }
-            let alone = flow.sent_count == 1;
-            let waited = now.since(sent_at.max(flow.progress_at));
-            if (self.budget < 100 || !alone) && waited < STUCK_AFTER {
-                // The target is overloaded, or down and not yet suspected. Check again before the deadline.
-                self.reschedule_hedge(first, now - waited + STUCK_AFTER);
-                continue;
-            }
-            if stuck.contains_key(&(partition, sent.work.connection)) {
-                continue;
-            }
-            let work = sent.work.clone();
-            let alternative = other(partition, target, &mut self.loads);
-            // If all replicas are overloaded, extra requests would make it worse.
-            let alternative = alternative
-                .filter(|&(to, _)| (self.budget >= 100 && alone) || self.loads.cost(to, now) < waited);
-            let Some((to, receiver_incarnation)) = alternative else {
-                // The overload may end soon, and the target may be down for good.
-                self.reschedule_hedge(first, now + waited.max(STUCK_AFTER));
-                continue;
-            };
-            if !alone {
-                // Later reads of the connection went to the same node, and may have seen an older state than
-                // a hedge would now.
-                stuck.insert((partition, work.connection), (to, receiver_incarnation));
-                continue;
-            }
-            flow.hedged = true;
-            self.budget = self.budget.saturating_sub(100);
-            outbox.event(Event::Hedged { partition });
-            let numbers = (receiver_incarnation, flow.generation);
-            let copy = Sent { partition, to, at: now, work, hedge_at: Time::NEVER, twin: Some(first) };
-            let sequence = self.send(copy, numbers, outbox);
-            if let Some(sent) = self.sent.get_mut(&first) {
-                sent.twin = Some(sequence);
-            }
-        }
-        if !stuck.is_empty() {
-            self.reroute_flows(&stuck, now, outbox);
-        }
-    }
-
-    fn reschedule_hedge(&mut self, first: u64, at: Time) {
-        self.hedges.insert((at, first));
-        self.sent.entry(first).and_modify(|sent| sent.hedge_at = at);
-    }
-
-    /// Reroutes all in-flight requests of these flows. Replies from the original targets are ignored.
-    fn reroute_flows(
-        &mut self,
-        flows: &BTreeMap<(PartitionId, u64), (NodeId, u64)>,
-        now: Time,
-        outbox: &mut Outbox,
-    ) {
-        let flow_of = |sent: &Sent| (sent.partition, sent.work.connection);
-        let in_flight = self.sent.values().filter(|sent| flows.contains_key(&flow_of(sent)));
-        // Overtaking only happens on networks that reorder messages.
-        let overtaken: BTreeSet<(PartitionId, u64)> =
-            in_flight.filter(|sent| !self.may_reroute(sent.partition, &sent.work)).map(flow_of).collect();
-        let is_stuck =
-            |sent: &Sent| flows.contains_key(&flow_of(sent)) && !overtaken.contains(&flow_of(sent));
-        let mut taken: Vec<Sent> =
-            self.sent.extract_if(.., |_, sent| is_stuck(sent)).map(|(_, sent)| sent).collect();
-        taken.sort_by_key(|sent| sent.work.arrival);
-        for Sent { partition, to: target, at, mut work, .. } in taken {
-            let (to, incarnation) = flows[&(partition, work.connection)];
-            // Record the wait as a lower bound on the latency, so that later reads prefer other nodes.
-            self.loads.answered(target, now.since(at), now);
-            let stream = self.stream(partition);
-            let current = stream.generation;
-            let Some(flow) = stream.flows.get_mut(&work.connection) else { continue };
-            let is_earlier =
-                |waiting: &Work| waiting.connection == work.connection && waiting.arrival < work.arrival;
-            if flow.waiting > 0 && stream.queue.values().any(is_earlier) {
-                // An earlier request was sent back, so they are retried together.
-                self.requeue(partition, work, now);
-                continue;
-            }
-            if flow.to != to || flow.progress_at != now {
-                outbox.event(Event::Rerouted { partition });
-                (flow.to, flow.generation, flow.progress_at) = (to, current, now);
-            }
-            work.options.position = merge_positions(work.options.position.take(), flow.position.clone());
-            let generation = flow.generation;
-            // Back off: if all replicas were equally slow, reads would otherwise move between them and never
-            // be answered.
-            let hedge_at = now + (now.since(at) * 2).max(STUCK_AFTER);
-            let sent = Sent { partition, to, at: now, work, hedge_at, twin: None };
-            self.send(sent, (incarnation, generation), outbox);
-        }
     }
 
     /// Takes the requests that are due for a retry, in order.

@@ -1,7 +1,9 @@
 //! Tests of forwarding: request order, hedged reads and rerouting.
 
+use super::hedge::STUCK_AFTER;
 use super::*;
 use crate::contract::Output;
+use crate::contract::outbox::LogOutcome;
 use crate::contract::wire::call::encode_value;
 use crate::model::consistency::Consistency;
 use crate::model::request::{Call, RequestId, RequestOptions};
@@ -354,4 +356,89 @@ fn oversized_reply_becomes_unknown() {
         };
         assert_eq!((actual, value.len() > length), (outcome, outcome == DONE));
     }
+}
+
+/// Connection 7 has `count` writes in flight to `OLD` in term 3, sent at applied index 10. Then `OLD` fails.
+fn writes_to_a_failed_leader(count: u64) -> (Forwards, Peers, Outbox) {
+    let (_, peers, mut outbox) = one_in_flight();
+    let mut forwards = Forwards::new(0);
+    for arrival in 1..=count {
+        let call = Call::Transaction { commands: Vec::new(), watches: Vec::new() };
+        let options = RequestOptions { term: 3.try_into().ok(), ..RequestOptions::default() };
+        let work = Work { call, options, ..write(7, arrival) };
+        forwards.forward_after(10, PARTITION, work, OLD, &peers, Time(0), &mut outbox);
+    }
+    forwards.on_link_lost(OLD, Time(0), &mut outbox);
+    assert!(outbox.answers.is_empty(), "the log has not decided yet");
+    (forwards, peers, outbox)
+}
+
+fn outcomes(outbox: &Outbox) -> Vec<(u64, &'static str)> {
+    let outcome = |(requester, reply): &(Requester, Reply)| {
+        let Requester::Local { id, .. } = requester else { panic!("{requester:?}") };
+        match reply {
+            Reply::Done(_) => (id.0, "done"),
+            Reply::Refused(_) => (id.0, "refused"),
+            Reply::Unknown(_) => (id.0, "unknown"),
+        }
+    };
+    outbox.answers.iter().map(outcome).collect()
+}
+
+#[test]
+fn the_log_decides_writes_to_a_failed_leader() {
+    let applied = |arrival: u64, reply: &'static str| LogOutcome::Applied {
+        sequence: arrival << 8,
+        reply: reply.into(),
+        position: SessionPosition::Log { term: 3, index: 11 },
+    };
+    let new_term = |term, skipped_to| LogOutcome::NewTerm { partition: PARTITION, term, skipped_to };
+    for (case, log, answered, retried) in [
+        ("nothing ran", vec![new_term(4, 10)], vec![], vec![1, 2, 3]),
+        ("the term goes on", vec![new_term(3, 0)], vec![], vec![]),
+        ("the first ran", vec![applied(1, ":1\r\n"), new_term(4, 0)], vec![(1, "done")], vec![2, 3]),
+        (
+            "a later one ran",
+            vec![applied(2, ":1\r\n"), new_term(4, 0)],
+            vec![(2, "done"), (1, "refused")],
+            vec![3],
+        ),
+        (
+            "a large reply",
+            vec![applied(2, ""), new_term(4, 0)],
+            vec![(2, "unknown"), (1, "refused")],
+            vec![3],
+        ),
+        ("a snapshot", vec![new_term(4, 11)], vec![(1, "unknown"), (2, "unknown"), (3, "unknown")], vec![]),
+    ] {
+        let (mut forwards, _, mut outbox) = writes_to_a_failed_leader(3);
+        outbox.log_outcomes = log;
+        forwards.follow_logs(Time(1), &mut outbox);
+        assert_eq!((outcomes(&outbox), arrivals(forwards.due(Time(1)))), (answered, retried), "{case}");
+    }
+}
+
+#[test]
+fn a_request_is_retried_after_one_failed_leader_only() {
+    let (mut forwards, peers, mut outbox) = writes_to_a_failed_leader(1);
+    for term in [4, 5] {
+        outbox.log_outcomes.push(LogOutcome::NewTerm { partition: PARTITION, term, skipped_to: 0 });
+        forwards.follow_logs(Time(1), &mut outbox);
+        for (_, mut work) in forwards.due(Time(1)) {
+            work.options.term = term.try_into().ok();
+            forwards.forward_after(11, PARTITION, work, NEW, &peers, Time(1), &mut outbox);
+        }
+        forwards.lost(NEW, Time(1), &mut outbox);
+        assert_eq!(outbox.answers.is_empty(), term == 4);
+    }
+    assert_eq!(outcomes(&outbox), [(1, "refused")]);
+}
+
+#[test]
+fn writes_do_not_wait_for_an_election_if_only_the_link_broke() {
+    let (mut forwards, _, mut outbox) = writes_to_a_failed_leader(1);
+    forwards.on_contact(OLD, false, Time(1), &mut outbox);
+    assert!(outbox.answers.is_empty(), "the message may predate a crash");
+    forwards.on_contact(OLD, false, Time(0) + Duration::from_secs(1), &mut outbox);
+    assert_eq!(outcomes(&outbox), [(1, "unknown")]);
 }
