@@ -35,9 +35,9 @@ def recorded(queue):
     return set(path.read_text(encoding="utf-8").split()) if path.exists() else set()
 
 
-def hold(queue):
+def hold(queue, name="holding"):
     """Keeps the worker busy until the test releases it."""
-    record(queue, "holding")
+    record(queue, name)
     while not (FOLDER / "release").exists():
         time.sleep(0.02)
 

@@ -1,10 +1,11 @@
-"""Programs written for one Redis, on a default cluster whose leader is killed (`kill -9`) twice.
+"""Programs written for one Redis, on a default cluster whose leader is killed (`kill -9`) three times.
 
 Celery, RQ and redis-py find the master through Sentinel. Django's cache knows no Sentinel, and uses database 1
 of a node that survives. Every job and value that was acknowledged must arrive, and the workers must not exit.
 
-Celery and RQ lose track of a job if the reply to its pop is lost, with any server. So their workers are inside
-a job at the first kill, and waiting on empty queues at the second.
+Celery and RQ lose track of a job if their own server dies before it replies to a pop. So workers at the master
+are inside a job at the first kill, and waiting on empty queues at the second. At the third, workers at a follower
+are popping jobs as fast as they can.
 """
 
 import contextlib
@@ -98,12 +99,16 @@ def await_jobs(name, expected):
     until(are_done, f"the jobs of {name}", seconds=90)
 
 
-def start_workers():
+def spawn_workers(celery_options, rq_options):
     for name, arguments in {
-        "celery": "celery --quiet --app jobs worker --pool solo --without-mingle --loglevel ERROR",
-        "rq": "rq.cli worker --config jobs --worker-class rq.SimpleWorker --quiet",
+        "celery": f"celery --quiet --app jobs {celery_options} worker --pool solo --without-mingle --loglevel ERROR",
+        "rq": f"rq.cli worker {rq_options} --worker-class rq.SimpleWorker --quiet",
     }.items():
         workers[name] = start([sys.executable, "-m", *arguments.split()], cwd=os.path.dirname(__file__))
+
+
+def start_workers():
+    spawn_workers("", "--config jobs")
     jobs.hold_task.delay("celery")
     queue.enqueue(jobs.hold, "rq")
     for name in workers:
@@ -141,21 +146,56 @@ def leader_dies_while_jobs_are_added():
     restart()
 
 
-def leader_dies_while_workers_wait():
+def await_all_nodes():
     def is_whole(node):
         with contextlib.suppress(redis.RedisError):
             client = redis.Redis(*node, retry=None)
             return client.llen("celery") == 0 and client.info()["connected_slaves"] == len(NODES) - 1
 
     until(lambda: all(map(is_whole, NODES)), "the node to return")
+
+
+def leader_dies_while_workers_wait():
+    await_all_nodes()
     until(lambda: [worker.get_state() for worker in rq.Worker.all(queue=queue)] == ["idle"], "RQ to be idle")
-    kill(leader())
+    restart = kill(leader())
     leader()
     queue.enqueue(jobs.record, "rq", "last")
     await_jobs("rq", ["last"])
     result = chord([jobs.total.s([number, 1]) for number in range(5)])(jobs.total.s())
     same(result.get(timeout=60), 15, "the result of a chord")
+    restart()
+
+
+def leader_dies_while_workers_at_a_follower_are_busy():
+    await_all_nodes()
+    for worker in workers.values():
+        worker.kill()
+        worker.wait()
+    (jobs.FOLDER / "release").unlink()
+    jobs.hold_task.delay("celery", "again")
+    queue.enqueue(jobs.hold, "rq", "again")
+    names = [f"busy{number}" for number in range(100)]
+    for name in names:
+        jobs.record_task.delay("celery", name)
+        queue.enqueue(jobs.record, "rq", name)
+    # Any other leader would soon hand over to the preferred one.
+    until(lambda: leader() == 0, "the first node to lead")
+    url = "redis://{}:{}".format(*NODES[1])
+    spawn_workers(f"--broker {url}/0 --result-backend {url}/0", f"--url {url}/2")
+    for name in workers:
+        await_jobs(name, ["again"])
+    (jobs.FOLDER / "release").touch()
+    await_jobs("rq", names[:1])
+    kill(0)
+    for name in workers:
+        await_jobs(name, names)
 
 
 with processes:
-    run(start_workers, leader_dies_while_jobs_are_added, leader_dies_while_workers_wait)
+    run(
+        start_workers,
+        leader_dies_while_jobs_are_added,
+        leader_dies_while_workers_wait,
+        leader_dies_while_workers_at_a_follower_are_busy,
+    )
