@@ -146,5 +146,7 @@ consort_core::enum_with_all! {
         StuckCountsAsBusy,
         /// A follower overlooks its forwarded write in the log, and retries it after the election.
         LoggedReplyIgnored,
+        /// A leader answers `GET`s in place although its lease has ended.
+        ShortPathWithoutLease,
     }
 }

@@ -12,11 +12,22 @@ use crate::{Bug, Membership, ProposeRefused, Raft};
 impl Raft {
     /// Appends an entry to the leader's log. The next [`Raft::finish`] sends and persists it.
     pub fn propose(&mut self, payload: Bytes, now: Time) -> Result<u64, ProposeRefused> {
+        self.propose_all([payload], now)
+    }
+
+    /// Proposes all of `payloads` or none, and returns the last index.
+    pub fn propose_all(
+        &mut self,
+        payloads: impl IntoIterator<Item = Bytes>,
+        now: Time,
+    ) -> Result<u64, ProposeRefused> {
         self.may_propose()?;
         self.may_acknowledge()?;
-        let index = self.append_own(EntryKind::Normal, payload, now);
+        for payload in payloads {
+            self.append_own(EntryKind::Normal, payload, now);
+        }
         self.wake_up(now);
-        Ok(index)
+        Ok(self.log.last_index())
     }
 
     pub(super) fn may_propose(&self) -> Result<(), ProposeRefused> {

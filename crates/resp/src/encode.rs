@@ -21,10 +21,11 @@ pub enum Protocol {
 pub fn encode(value: &Value, protocol: Protocol, out: &mut BytesMut) {
     let resp3 = protocol == Protocol::Resp3;
     match value {
+        Value::Simple(text) if text == "OK" => out.extend_from_slice(b"+OK\r\n"),
         Value::Simple(text) => line(b'+', text, out),
         Value::Error(text) => line(b'-', text, out),
         Value::Integer(number) => header(b':', *number, out),
-        Value::Bulk(bytes) => blob(b'$', &[bytes], out),
+        Value::Bulk(bytes) => encode_bulk(bytes, out),
         Value::Null if resp3 => out.put_slice(b"_\r\n"),
         Value::Null => out.put_slice(b"$-1\r\n"),
         Value::NullArray if resp3 => out.put_slice(b"_\r\n"),
@@ -46,6 +47,12 @@ pub fn encode(value: &Value, protocol: Protocol, out: &mut BytesMut) {
         Value::Verbatim(_, text) => blob(b'$', &[text], out),
         Value::Encoded(both) => out.put_slice(&both[usize::from(resp3)]),
     }
+}
+
+pub fn encode_bulk(bytes: &[u8], out: &mut BytesMut) {
+    length(b'$', bytes.len(), out);
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
 }
 
 /// Appends an array of bulk strings.

@@ -14,15 +14,17 @@ mod escape;
 mod inline;
 mod limits;
 mod line;
+mod peek;
 pub mod redact;
 mod reply;
 mod request;
 mod value;
 
 pub use double::{DOUBLE_BYTES, format_double};
-pub use encode::{Protocol, encode, encode_request};
+pub use encode::{Protocol, encode, encode_bulk, encode_request};
 pub use escape::{Escaped, Printable};
 pub use limits::{Limits, ProtocolError};
+pub use peek::peek_request;
 pub use reply::ValueDecoder;
 pub use request::{Oversized, RequestDecoder, UNAUTHENTICATED_ARGUMENTS, UNAUTHENTICATED_BULK_BYTES};
 pub use value::Value;

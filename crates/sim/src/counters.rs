@@ -12,6 +12,8 @@ pub struct Counters {
 /// The counters that must be non-zero after a reasonable number of seeds.
 pub const EXPECTED: &[&str] = &[
     "client.anticipated",
+    "client.coalesced_sets",
+    "client.leased_gets",
     "client.done",
     "client.refused",
     "client.retried",

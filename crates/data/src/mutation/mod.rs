@@ -315,7 +315,7 @@ impl<'a> Operations<'a> {
         Operations { reader, failed, done: false }
     }
 
-    pub(crate) fn rest(&self) -> &'a [u8] {
+    pub fn rest(&self) -> &'a [u8] {
         self.reader.rest()
     }
 }

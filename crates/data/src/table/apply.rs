@@ -26,10 +26,29 @@ impl Table {
         if !hint.is_some_and(|hint| self.overwrite(hint, &first)) {
             self.apply_one(&first);
         }
-        if has_more {
-            operations.map_while(Result::ok).for_each(|operation| self.apply_one(&operation));
+        match first {
+            _ if !has_more => {}
+            Operation::Set { .. } => self.apply_prefetched(operations.map_while(Result::ok)),
+            _ => operations.map_while(Result::ok).for_each(|operation| self.apply_one(&operation)),
         }
         Ok(())
+    }
+
+    /// For operations that probably each have another key.
+    fn apply_prefetched<'o>(&mut self, mut operations: impl Iterator<Item = Operation<'o>>) {
+        let mut batch = Vec::with_capacity(Table::PREFETCH_BATCH);
+        loop {
+            batch.extend(operations.by_ref().take(Table::PREFETCH_BATCH));
+            if batch.is_empty() {
+                return;
+            }
+            let hints = self.prefetch(batch.iter().map(|operation| operation.key().unwrap_or_default()));
+            for (operation, hint) in batch.drain(..).zip(hints) {
+                if !self.overwrite(hint, &operation) {
+                    self.apply_one(&operation);
+                }
+            }
+        }
     }
 
     /// Fast path for an inline string of unchanged length. Returns whether the operation was applied.

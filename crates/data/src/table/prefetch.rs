@@ -8,6 +8,7 @@
 //! Prefetching does not affect results: the table may change in between, so the user of a hint compares the
 //! key.
 
+use crate::entry::Entry;
 use crate::table::{Table, position_of};
 
 /// Maximum keys per batch: enough to overlap cache misses, few enough to avoid evicting prefetched lines.
@@ -46,6 +47,14 @@ impl Table {
         }
         prefetch_all(&entries[..count]);
         hints
+    }
+
+    /// Like [`Table::get`]. A wrong hint is harmless.
+    pub fn get_with(&self, key: &[u8], hint: Option<&Hint>) -> Option<Entry<'_>> {
+        let at = |hint: &Hint| {
+            Some(self.leaves.get(hint.leaf).filter(|leaf| hint.index < leaf.len())?.entry(hint.index))
+        };
+        hint.and_then(at).filter(|entry| entry.key == key).or_else(|| self.get(key))
     }
 
     pub const PREFETCH_BATCH: usize = PREFETCH_BATCH;

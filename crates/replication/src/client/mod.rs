@@ -2,3 +2,4 @@
 
 pub mod export;
 pub mod session;
+pub mod short_path;

@@ -34,6 +34,8 @@ pub(crate) enum Requester {
         generation: u64,
         position_group: Option<PartitionId>,
     },
+    /// One of the coalesced `SET`s of a local request, after a split has separated them.
+    Part { id: RequestId, index: usize },
     /// The shard itself, which needs no reply and observes the effect instead.
     Internal,
 }
@@ -74,6 +76,15 @@ impl Work {
         let level = self.options.consistency.filter(|_| !self.options.strict)?;
         let is_eligible = is_read(&self.call) && !matches!(self.call, Call::Fingerprint { .. });
         (level != Consistency::Strong && is_eligible).then_some(level)
+    }
+
+    /// The number of client commands that the request stands for.
+    #[inline]
+    pub fn commands(&self) -> u32 {
+        match &self.call {
+            Call::Command { arguments, .. } if self.options.is_coalesced => arguments.len() as u32 / 2,
+            _ => 1,
+        }
     }
 
     #[must_use]

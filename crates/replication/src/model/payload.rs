@@ -77,6 +77,26 @@ impl Payload {
         (bytes, mutation)
     }
 
+    /// Encodes one payload for each operation of the mutation, with nothing else but the time.
+    pub fn encode_each(&self, buffer: &mut BytesMut) -> impl Iterator<Item = Bytes> {
+        let mut rest = self.mutation.as_ref().map(|mutation| (mutation.0[0], mutation.operations()));
+        std::iter::from_fn(move || {
+            let (version, operations) = rest.as_mut()?;
+            let before = operations.rest();
+            operations.next()?.ok()?;
+            let operation = &before[..before.len() - operations.rest().len()];
+            let mut head = [VERSION | HAS_MUTATION; 10];
+            head[1..9].copy_from_slice(&self.time_ms.to_le_bytes());
+            head[9] = *version;
+            if buffer.capacity() < head.len() + operation.len() {
+                buffer.reserve(BUFFER_BYTES);
+            }
+            buffer.extend_from_slice(&head);
+            buffer.extend_from_slice(operation);
+            Some(buffer.split().freeze())
+        })
+    }
+
     fn encoded_len(&self) -> usize {
         if self.split_record.is_some() {
             return 16;

@@ -64,6 +64,8 @@ pub struct RequestOptions {
     pub term: Option<NonZeroU64>,
     /// The forwarding node is retrying the request after a leader failed. Not sent.
     pub is_retry: bool,
+    /// The call is an `MSET` that stands for consecutive `SET`s, and need not be atomic. Needs cluster version 2.
+    pub is_coalesced: bool,
 }
 
 impl RequestOptions {
@@ -215,4 +217,16 @@ pub enum Reply {
     /// The request may have happened or may still happen. The text gives the reason; on the wire it is
     /// prefixed with `UNKNOWN`.
     Unknown(String),
+}
+
+impl Reply {
+    /// The reply for a client. An error that starts with `UNKNOWN` may have taken effect; any other has not.
+    #[inline]
+    pub fn into_value(self) -> Value {
+        match self {
+            Reply::Done(value) => value,
+            Reply::Unknown(text) if !text.starts_with("UNKNOWN ") => Value::error(format!("UNKNOWN {text}")),
+            Reply::Refused(text) | Reply::Unknown(text) => Value::error(text),
+        }
+    }
 }

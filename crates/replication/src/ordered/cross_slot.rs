@@ -76,7 +76,7 @@ impl Replica {
             return None;
         }
         let is_tracked = self.partition.is_raft() && self.partition != CATALOGUE && work.partition_count > 0;
-        recorded_name(&work.call).filter(|_| is_tracked)
+        recorded_name(&work.call).filter(|_| is_tracked && !work.options.is_coalesced)
     }
 
     /// Checks the keys that the request names, and returns it if it may proceed.

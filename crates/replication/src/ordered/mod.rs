@@ -23,6 +23,7 @@ mod eviction;
 mod export;
 mod idempotency;
 mod leadership;
+mod leased_gets;
 mod memory;
 mod proposals;
 mod read;

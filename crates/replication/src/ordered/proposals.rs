@@ -24,6 +24,8 @@ pub(super) struct Proposal {
     pub ack_level: Option<Acknowledgement>,
     /// Keyspace events to emit once the write is stable.
     pub events: Vec<KeyspaceEvent>,
+    /// The write begins before `index`, and may take effect in part.
+    pub has_several_entries: bool,
 }
 
 #[derive(Debug, Default)]
@@ -49,6 +51,10 @@ impl Proposals {
 
     pub fn encode(&mut self, payload: &Payload) -> (Bytes, Option<Mutation>) {
         payload.encode_into(&mut self.buffer)
+    }
+
+    pub fn encode_each(&mut self, payload: &Payload) -> impl Iterator<Item = Bytes> {
+        payload.encode_each(&mut self.buffer)
     }
 
     /// Records a proposed mutation, and the size of the data that it removes, which a primary's undo log
@@ -100,7 +106,7 @@ impl Proposals {
             if (proposal.index, proposal.term) == (index, term) {
                 done(proposal, outbox);
             } else if let Some(requester) = proposal.requester {
-                outbox.answers.push((requester, leader_changed()));
+                outbox.answers.push((requester, leader_changed(&proposal)));
             }
         }
     }
@@ -136,7 +142,10 @@ impl Proposals {
     }
 }
 
-fn leader_changed() -> Reply {
+fn leader_changed(proposal: &Proposal) -> Reply {
+    if proposal.has_several_entries {
+        return Reply::Unknown("the primary changed before all writes of the pipeline were committed".into());
+    }
     let text = "TRYAGAIN the leader changed before the write was committed: it did not happen and never will";
     Reply::Refused(text.into())
 }

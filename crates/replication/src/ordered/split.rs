@@ -203,7 +203,7 @@ impl Splits {
 impl Replica {
     /// Returns the request if its keys belong here. If a split has moved them, reroutes or refuses it.
     pub(super) fn check_ownership(&self, work: Work, outbox: &mut Outbox) -> Option<Work> {
-        if work.partition_count >= self.state.split().partition_count && self.splits.proposed.is_none() {
+        if self.owns_all_routed(work.partition_count) {
             return Some(work);
         }
         if planted!(self.options.raft, consort_raft::Bug::ServesChildKeys) {
@@ -211,17 +211,23 @@ impl Replica {
         }
         let (first, last) = self.state.split().slots.unwrap_or((0, u16::MAX));
         let last = self.splits.proposed.map_or(last, |first_slot| last.min(first_slot - 1));
+        // Coalesced `SET`s that were just sent back may write keys that stay here.
+        let precedes = |other: &Work| {
+            other.options.is_coalesced && other.connection == work.connection && other.arrival < work.arrival
+        };
+        let must_follow = || outbox.redirected.iter().any(|(_, other, _)| precedes(other));
         match destination_of(&work.call, &|slot| u32::from((first..=last).contains(&slot))) {
-            Destination::Group(1) | Destination::Any => Some(work),
-            Destination::Group(_) => {
-                outbox.redirected.push((self.partition, work, None));
-                None
-            }
-            Destination::Multiple => {
-                refuse_after_split(work.requester, outbox);
-                None
-            }
+            Destination::Group(1) | Destination::Any if !must_follow() => return Some(work),
+            Destination::Multiple if !work.options.is_coalesced => refuse_after_split(work.requester, outbox),
+            _ => outbox.redirected.push((self.partition, work, None)),
         }
+        None
+    }
+
+    /// Whether every key that was routed here with this partition count belongs here.
+    #[inline]
+    pub(super) fn owns_all_routed(&self, partition_count: u32) -> bool {
+        partition_count >= self.state.split().partition_count && self.splits.proposed.is_none()
     }
 
     /// Whether a split has involved this partition, or has been proposed.

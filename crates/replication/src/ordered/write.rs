@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_core::{Now, Time, Watch, planted};
 use consort_data::events::KeyspaceEvent;
-use consort_data::{Mutation, Prepared, Stamp, View};
+use consort_data::{Counts, Mutation, Prepared, Stamp, View};
 use consort_raft::group::Acknowledgement;
 use consort_raft::{Bug, ProposeRefused};
 use consort_resp::Value;
@@ -279,10 +279,16 @@ impl Replica {
             );
             return outbox.answers.push((work.requester, Reply::Refused(text)));
         }
-        match self.raft.propose(bytes, now.time) {
+        // A primary's lost writes are listed and replayed by entry, so its coalesced `SET`s get one each.
+        let has_several_entries = work.options.is_coalesced && self.raft.is_appointed();
+        let proposed = match has_several_entries {
+            true => self.raft.propose_all(self.proposals.encode_each(&payload), now.time),
+            false => self.raft.propose(bytes, now.time),
+        };
+        match proposed {
             Ok(index) => {
                 outbox.writers.push(work.connection);
-                outbox.count(self.partition, counts);
+                outbox.count(self.partition, Counts { writes: counts.writes * work.commands(), ..counts });
                 if let Some(mutation) = &mutation {
                     self.record_proposed(index, mutation);
                 }
@@ -305,6 +311,7 @@ impl Replica {
                     reply,
                     ack_level,
                     events,
+                    has_several_entries,
                 });
             }
             Err(ProposeRefused::NotLeader(leader)) => outbox.redirected.push((self.partition, work, leader)),
@@ -353,6 +360,7 @@ impl Replica {
                     reply: Value::Null,
                     ack_level: None,
                     events,
+                    has_several_entries: false,
                 });
             }
         }

@@ -28,6 +28,7 @@ mod recovery;
 mod replica;
 mod replica_sets;
 mod routing;
+mod short_path;
 mod splits;
 #[cfg(test)]
 mod tests;
@@ -83,6 +84,7 @@ pub struct Shard {
     timers: Timers,
     peers: Peers,
     forwards: Forwards,
+    separated_sets: short_path::SeparatedSets,
     group_commit: GroupCommit,
     barrier: DurabilityBarrier,
     outbox: Outbox,
@@ -136,6 +138,7 @@ impl Shard {
         let peers = Peers::new(alive_interval, options.raft.election_timeout * 2, now.time);
         let mut shard = Shard {
             forwards: Forwards::new(options.shard_index),
+            separated_sets: short_path::SeparatedSets::default(),
             group_commit: GroupCommit::new(&options),
             options,
             placement: placement.clone(),
@@ -405,7 +408,7 @@ impl Shard {
         }
         self.hedge(now);
         for (partition, work) in self.forwards.due(now.time) {
-            if let Some((partition, work)) = self.reroute(partition, work) {
+            if let Some((partition, work)) = self.reroute(partition, work, now) {
                 self.dispatch(partition, work, now);
             }
         }

@@ -57,6 +57,8 @@ impl Shard {
             keyspace_count: keyspaces,
             arrival,
         };
+        // Coalesced `SET`s need a number each if they are separated.
+        self.arrivals += u64::from(work.commands()) - 1;
         self.dispatch(partition, work, now);
     }
 
@@ -238,6 +240,10 @@ impl Shard {
         for (requester, reply) in answers.drain(..) {
             match requester {
                 Requester::Internal => {}
+                Requester::Part { id, index } => {
+                    let joined = self.separated_sets.join(id, index, reply);
+                    outputs.extend(joined.map(|reply| Output::Reply { id, reply, position: None }));
+                }
                 Requester::Local { id, position_group } => {
                     let reported = self.outbox.positions.remove(&id);
                     let position =

@@ -35,11 +35,11 @@ impl DurationBuckets {
 
     /// Like [`Self::add`] without atomic increments, for buckets that only one thread adds to.
     #[inline]
-    pub fn add_as_only_writer(&self, duration: Duration) {
+    pub fn add_as_only_writer(&self, duration: Duration, times: u64) {
         let micros = micros_of(duration);
         let count = &self.counts[bucket_of(micros)];
-        count.set(count.get() + 1);
-        self.sum_micros.set(self.sum_micros.get().wrapping_add(micros));
+        count.set(count.get() + times);
+        self.sum_micros.set(self.sum_micros.get().wrapping_add(micros.wrapping_mul(times)));
     }
 
     pub fn clear(&self) {
@@ -78,8 +78,8 @@ mod tests {
     fn bounds_are_inclusive() {
         let buckets = DurationBuckets::default();
         [0, 100, 101].into_iter().for_each(|micros| buckets.add(Duration::from_micros(micros)));
-        buckets.add_as_only_writer(Duration::from_secs(5));
-        buckets.add_as_only_writer(Duration::from_secs(6));
+        buckets.add_as_only_writer(Duration::from_secs(5), 1);
+        buckets.add_as_only_writer(Duration::from_secs(6), 1);
         let counts = [2, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1];
         assert_eq!(buckets.snapshot(), Distribution { counts, sum_micros: 11_000_201 });
     }

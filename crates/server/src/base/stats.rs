@@ -133,8 +133,8 @@ const ERROR_PREFIXES: usize = 128;
 
 impl Stats {
     /// Records a command's latency, from arrival to reply.
-    pub fn record_latency(&self, is_write: bool, time: Duration) {
-        self.latencies[usize::from(is_write)].0[bucket_of(time)].add(1);
+    pub fn record_latency(&self, is_write: bool, time: Duration, calls: u64) {
+        self.latencies[usize::from(is_write)].0[bucket_of(time)].add(calls);
     }
 
     pub fn recent_latencies(&self, is_write: bool) -> Histogram {

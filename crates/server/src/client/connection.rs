@@ -308,6 +308,11 @@ impl Connection {
                 stopped = true;
                 break;
             }
+            if self.decoder.is_between_requests()
+                && self.dispatch.try_short_path(&mut self.input, self.decoder.limits())
+            {
+                continue;
+            }
             self.decoder.set_authenticated(self.dispatch.is_authenticated());
             match self.decoder.decode(&mut self.input) {
                 Ok(Some(arguments)) => self.dispatch.submit(arguments, !self.input.is_empty()),

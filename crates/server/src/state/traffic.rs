@@ -107,8 +107,8 @@ impl Traffic {
 
     /// Only the thread of `worker` may call this.
     #[inline]
-    pub fn record(&self, worker: usize, row: Row, class: Class, duration: Duration) {
-        self.buckets[worker][usize::from(row.0)][class as usize].add_as_only_writer(duration);
+    pub fn record(&self, worker: usize, row: Row, class: Class, duration: Duration, calls: u64) {
+        self.buckets[worker][usize::from(row.0)][class as usize].add_as_only_writer(duration, calls);
     }
 
     /// The totals of all workers since the node started or the keyspace was created.
@@ -143,6 +143,7 @@ mod tests {
             traffic.rows().of(|| Some(key.as_bytes())),
             Class::Write,
             Duration::from_millis(1),
+            1,
         );
     }
 

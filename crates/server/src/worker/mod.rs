@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use consort_core::{PartitionId, Time};
+use consort_core::{Now, PartitionId, Time};
 use consort_replication::contract::{Input, Output};
 use consort_replication::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 use consort_replication::{Placement, Shard};
@@ -344,6 +344,14 @@ impl Worker {
             .unwrap_or_else(|_| Reply::Unknown("the node stopped before the request was answered".into()))
     }
 
+    /// Runs a read between batches. Returns `None` while a long script holds the shard.
+    pub fn read_shard<T>(&self, read: impl FnOnce((&mut Shard, Now)) -> Option<T>) -> Option<T> {
+        let shard = &mut self.state.try_borrow_mut().ok()?.shard;
+        let result = read((shard, self.node.clock.now()));
+        self.node.context.stats.add_counts(shard.take_counts());
+        result
+    }
+
     pub fn has_room(&self, requests: usize) -> bool {
         self.state.borrow().reply_targets.has_room(requests)
     }
@@ -403,12 +411,8 @@ impl Worker {
     }
 
     pub fn deadline(&self) -> Time {
-        self.deadline_after(Instant::now())
-    }
-
-    pub fn deadline_after(&self, start: Instant) -> Time {
         let timeout = Duration::from_millis(self.node.context.settings.request_timeout_ms.get());
-        self.node.clock.time_of(start) + timeout
+        self.node.clock.time() + timeout
     }
 }
 

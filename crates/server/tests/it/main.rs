@@ -48,6 +48,7 @@ mod scan;
 mod scripts;
 mod secrets;
 mod sentinel;
+mod short_path;
 mod splits;
 mod start;
 mod status;

@@ -189,3 +189,30 @@ fn invalid_splits_and_settings_are_refused() {
         assert!(settings.contains(name) && settings.contains(&format!("Integer({value})")), "{settings}");
     }
 }
+
+/// The `SET`s are coalesced, so a split must separate them and keep them ahead of the commands that follow.
+#[test]
+fn pipelined_sets_keep_their_order_through_splits() {
+    let cluster = Cluster::start(3, "partitions = 1");
+    wait_for(&cluster, 1);
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        for name in 0..6 {
+            let (mut client, stop) = (cluster.client(name % 3), &stop);
+            scope.spawn(move || {
+                for round in (0..).step_by(10).take_while(|_| !stop.load(Ordering::Relaxed)) {
+                    let sets = (0..20).map(|key| format!("SET {name}:{key} {round}"));
+                    let commands: Vec<_> =
+                        sets.chain((0..20).map(|key| format!("INCR {name}:{key}"))).collect();
+                    assert_eq!(
+                        client.pipeline(&commands),
+                        [vec![Value::OK; 20], vec![Value::Integer(round + 1); 20]].concat()
+                    );
+                }
+            });
+        }
+        cluster.client(0).call_until_ok("NODE SETTING partitions 3");
+        wait_for(&cluster, 3);
+    });
+}

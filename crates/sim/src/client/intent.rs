@@ -238,6 +238,10 @@ impl Intent {
             Intent::Delete { key } => vec![command(&["DEL", key])],
             Intent::Expire { key, ttl_ms } => vec![command(&["PEXPIRE", key, &ttl_ms.to_string()])],
             Intent::Persist { key } => vec![command(&["PERSIST", key])],
+            // Half are sent as a pipeline, which the node may coalesce.
+            Intent::MSet { pairs } if pairs[0].1 % 2 == 1 => {
+                pairs.iter().map(|(key, value)| set(key, *value, &None, &[])).collect()
+            }
             Intent::MSet { pairs } => {
                 let mut arguments = command(&["MSET"]);
                 for (key, value) in pairs {
@@ -439,6 +443,11 @@ impl Intent {
         match self {
             Intent::Pipeline { .. } => outcome_of(replies.first()),
             _ if replies.len() < expected => Outcome::Unknown,
+            Intent::MSet { .. }
+                if replies.iter().any(|reply| outcome_of(Some(reply)) != outcome_of(replies.last())) =>
+            {
+                Outcome::Unknown
+            }
             _ => outcome_of(replies.last()),
         }
     }

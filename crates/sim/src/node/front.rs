@@ -13,9 +13,10 @@ use consort_data::route::Gather;
 use consort_data::{Command, KeyLocation, KeyLocator, Route};
 use consort_raft::group::Acknowledgement;
 use consort_replication::client::session::{SessionHistory, SessionRouter, SessionSettings};
+use consort_replication::client::short_path::{ShortPath, replies_of};
 use consort_replication::model::consistency::{Consistency, SessionPosition};
 use consort_replication::model::request::{Call, RequestId};
-use consort_replication::{Placement, Reply, Request};
+use consort_replication::{Placement, Reply, Request, Shard};
 use consort_resp::{Limits, Protocol, RequestDecoder, Value};
 
 use crate::oracle::Violation;
@@ -66,6 +67,8 @@ pub struct SessionState {
 #[derive(Debug)]
 struct Slot {
     answer: Option<Value>,
+    /// More than 1 for coalesced `SET`s.
+    commands: usize,
     parts: Vec<Option<Reply>>,
     gather: Option<Gather>,
     writes: bool,
@@ -83,6 +86,8 @@ struct Pending {
 #[derive(Debug, Default)]
 pub struct Effects {
     pub requests: Vec<Request>,
+    /// The counters to increment.
+    pub counted: Vec<&'static str>,
     /// Reply bytes, by connection.
     pub answers: Vec<(u64, Bytes)>,
 }
@@ -135,17 +140,31 @@ impl Frontend {
         self.connections.keys().copied().collect()
     }
 
-    /// Fails if the decoder rejects the bytes, since simulated clients send only valid RESP.
+    /// Fails if the decoder rejects the bytes, since simulated clients send only valid RESP. `shard` is
+    /// `None` during a batch.
     pub fn on_bytes(
         &mut self,
         connection: u64,
         bytes: &[u8],
-        now: Now,
+        (shard, now): (Option<&mut Shard>, Now),
         placement: &Placement,
         effects: &mut Effects,
     ) -> Result<(), Violation> {
         let Some(open) = self.connections.get_mut(&connection) else { return Ok(()) };
         open.buffer.extend_from_slice(bytes);
+        if let Some(shard) = shard
+            && open.slots.is_empty()
+            && let Some(mut path) = open.short_path(placement)
+        {
+            let mut output = BytesMut::new();
+            if path
+                .answer_gets(&mut open.buffer, (shard, now), &mut open.router, (&mut output, Protocol::Resp2))
+                .is_some()
+            {
+                effects.answers.push((connection, output.freeze()));
+                effects.counted.push("client.leased_gets");
+            }
+        }
         self.take_commands(connection, now, placement, effects)
     }
 
@@ -175,6 +194,21 @@ impl Frontend {
             }
             if open.held.is_some() {
                 return Ok(());
+            }
+            if let Some(mut path) = open.short_path(placement)
+                && let Some((group, call, taken)) = path.coalesce_sets(&mut open.buffer, &open.router)
+            {
+                let (slot, parts) = Slot::waiting(vec![(group, call)], None, true, Vec::new());
+                self.submit(
+                    connection,
+                    Slot { commands: taken.count, ..slot },
+                    parts,
+                    placement,
+                    now,
+                    effects,
+                );
+                effects.counted.push("client.coalesced_sets");
+                continue;
             }
             let decoded = open.decoder.decode(&mut open.buffer);
             let arguments = decoded.map_err(|error| Violation::new("resp", error.to_string()))?;
@@ -207,6 +241,7 @@ impl Frontend {
         let ordered = in_flight || (!plan.is_weak && (writes || !open.buffer.is_empty()));
         open.exclusive = !ordered && !plan.is_weak;
         let number = open.first + open.slots.len() as u64;
+        let is_coalesced = slot.commands > 1;
         open.slots.push_back(slot);
         let deadline = now.time + REQUEST_TIMEOUT;
         for (index, ((partition, call), mut options)) in parts.into_iter().zip(plan.options).enumerate() {
@@ -220,6 +255,7 @@ impl Frontend {
                 _ => None,
             };
             options.ack_level = ack_level.filter(|_| writes && !partition.is_raft());
+            options.is_coalesced = is_coalesced;
             effects.requests.push(Request {
                 id,
                 connection,
@@ -315,7 +351,9 @@ impl Frontend {
         let Some(open) = self.connections.get_mut(&connection) else { return };
         let mut out = BytesMut::new();
         while let Some(answer) = open.slots.front_mut().and_then(|slot| slot.answer.take()) {
-            consort_resp::encode(&answer, Protocol::Resp2, &mut out);
+            for reply in replies_of(&answer, open.slots[0].commands) {
+                consort_resp::encode(reply, Protocol::Resp2, &mut out);
+            }
             open.slots.pop_front();
             open.first += 1;
         }
@@ -327,8 +365,14 @@ impl Frontend {
 
 impl Slot {
     fn answered(value: Value) -> (Slot, Vec<Part>) {
-        let slot =
-            Slot { answer: Some(value), parts: Vec::new(), gather: None, writes: false, watched: Vec::new() };
+        let slot = Slot {
+            answer: Some(value),
+            commands: 1,
+            parts: Vec::new(),
+            gather: None,
+            writes: false,
+            watched: Vec::new(),
+        };
         (slot, Vec::new())
     }
 
@@ -338,8 +382,14 @@ impl Slot {
         writes: bool,
         watched: Vec<Bytes>,
     ) -> (Slot, Vec<Part>) {
-        let slot =
-            Slot { answer: None, parts: parts.iter().map(|_| None).collect(), gather, writes, watched };
+        let slot = Slot {
+            answer: None,
+            commands: 1,
+            parts: parts.iter().map(|_| None).collect(),
+            gather,
+            writes,
+            watched,
+        };
         (slot, parts)
     }
 
@@ -372,6 +422,22 @@ impl Slot {
 }
 
 impl Connection {
+    fn short_path<'a>(&self, placement: &'a Placement) -> Option<ShortPath<'a, fn(&[u8]) -> bool>> {
+        let is_plain = self.decoder.is_between_requests()
+            && self.transaction.is_none()
+            && self.held.is_none()
+            && self.settings.consistency.is_none()
+            && self.partition_count == placement.partition_count();
+        let limits = *self.decoder.limits();
+        is_plain.then_some(ShortPath {
+            placement,
+            limits,
+            database: 0,
+            max_commands: usize::MAX,
+            accepts: |_| true,
+        })
+    }
+
     fn take_command(&mut self, mut arguments: Vec<Bytes>, placement: &Placement) -> (Slot, Vec<Part>) {
         let name = arguments[0].to_ascii_uppercase();
         match name.as_slice() {

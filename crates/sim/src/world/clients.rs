@@ -179,7 +179,8 @@ impl World {
         let mut effects = Default::default();
         if let Some(process) = self.process(node, generation) {
             let placement = process.placement.clone();
-            process.frontend.on_bytes(connection, &bytes, now, &placement, &mut effects)?;
+            let shard = process.long_batch.is_none().then_some(&mut process.shard);
+            process.frontend.on_bytes(connection, &bytes, (shard, now), &placement, &mut effects)?;
         }
         self.on_frontend_effects(node, generation, effects);
         Ok(())

@@ -240,6 +240,7 @@ impl World {
     }
 
     pub(super) fn on_frontend_effects(&mut self, node: usize, generation: u64, effects: Effects) {
+        effects.counted.into_iter().for_each(|name| self.counters.add(name));
         for (connection, bytes) in effects.answers {
             if let Some(&client) = self.connection_clients.get(&connection) {
                 // A connection delivers its bytes in order.

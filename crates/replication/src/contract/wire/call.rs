@@ -38,13 +38,18 @@ const TAP: u8 = 20;
 /// From cluster version 2 on.
 const AUTHOR: u8 = 40;
 const TERM: u8 = 41;
+const COALESCED: u8 = 42;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
 
 /// Encodes the options that are set, each behind its tag and in a fixed order, followed by the call.
 pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
-    let mut out = BytesMut::with_capacity(128);
+    let argument_bytes = match call {
+        Call::Command { arguments, .. } => arguments.iter().map(|argument| 4 + argument.len()).sum(),
+        _ => 96,
+    };
+    let mut out = BytesMut::with_capacity(32 + argument_bytes);
     put_options(options, &mut out);
     match call {
         Call::Command { arguments, token: None, .. } => {
@@ -217,12 +222,19 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
         out.put_u8(TERM);
         out.put_u64_le(term.get());
     }
+    if options.is_coalesced {
+        out.put_u8(COALESCED);
+    }
 }
 
 /// The cluster version that introduced the options of an encoded call.
 pub(super) fn options_since(call: &Bytes) -> Version {
     let options = get_options(&mut call.clone()).unwrap_or_default();
-    if options.author.is_some() || options.term.is_some() { Version::V2 } else { Version::V1 }
+    if options.author.is_some() || options.term.is_some() || options.is_coalesced {
+        Version::V2
+    } else {
+        Version::V1
+    }
 }
 
 /// Leaves a repeated or misplaced option unread, so that its tag is then rejected as a call.
@@ -250,6 +262,7 @@ fn get_options(bytes: &mut Bytes) -> Option<RequestOptions> {
     if take_tag(bytes, TERM) {
         options.term = Some(bytes.try_get_u64_le().ok()?.try_into().ok()?);
     }
+    options.is_coalesced = take_tag(bytes, COALESCED);
     Some(options)
 }
 
@@ -399,6 +412,7 @@ mod tests {
             author: Some(5),
             term: 6.try_into().ok(),
             is_retry: false,
+            is_coalesced: true,
         };
         let parts = [
             [&[7][..], &Acknowledgement::Sync.rank().to_le_bytes()].concat(),
@@ -407,6 +421,7 @@ mod tests {
             [&[11, 17, 0, 0, 0, 0][..], &2u64.to_le_bytes(), &3u64.to_le_bytes()].concat(),
             [&[40][..], &5u64.to_le_bytes()].concat(),
             [&[41][..], &6u64.to_le_bytes()].concat(),
+            vec![42],
             vec![12],
         ];
         let bytes = encode_call(&Call::Admin(Admin::SessionPosition), &options);

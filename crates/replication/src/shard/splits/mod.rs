@@ -141,7 +141,12 @@ impl Shard {
 
     /// Reroutes a waiting request if partitions were split since it was routed. Only waiting requests are
     /// rerouted, so that none overtakes an earlier one of its connection.
-    pub(super) fn reroute(&mut self, partition: PartitionId, mut work: Work) -> Option<(PartitionId, Work)> {
+    pub(super) fn reroute(
+        &mut self,
+        partition: PartitionId,
+        mut work: Work,
+        now: Now,
+    ) -> Option<(PartitionId, Work)> {
         let partition_count = self.placement.partition_count();
         if work.partition_count.max(1) >= partition_count
             || partition == consort_core::CATALOGUE
@@ -156,6 +161,10 @@ impl Shard {
                 Some((PartitionId(number), work))
             }
             Destination::Any => Some((partition, work)),
+            Destination::Multiple if work.options.is_coalesced => {
+                self.separate_sets(work, now);
+                None
+            }
             Destination::Multiple => {
                 refuse_after_split(work.requester, &mut self.outbox);
                 None

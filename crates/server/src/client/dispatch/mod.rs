@@ -17,6 +17,7 @@ mod route;
 mod scan;
 mod scope;
 mod scripts;
+mod short_path;
 mod submit;
 mod subscribe;
 mod wait;
@@ -100,6 +101,8 @@ pub struct Dispatch {
     /// deferred.
     deferred: VecDeque<Deferred>,
     has_more_input: bool,
+    /// Whether to try to coalesce `SET`s in this turn.
+    may_coalesce: bool,
     /// A read that any replica may serve, or a blocking command, is in flight. Later commands must not
     /// overtake it.
     exclusive: bool,
@@ -122,7 +125,7 @@ pub struct Dispatch {
     /// The start of this turn, or the end of its last command that the node answered itself.
     command_started: Instant,
     /// The deadline for the commands of this turn.
-    turn_deadline: Time,
+    turn_deadline: Option<Time>,
     commands: u64,
 }
 
@@ -142,6 +145,7 @@ impl Dispatch {
             subscriptions,
             deferred: VecDeque::new(),
             has_more_input: false,
+            may_coalesce: true,
             exclusive: false,
             max_reply_bytes: REPLY_BYTES,
             blocked: false,
@@ -155,7 +159,7 @@ impl Dispatch {
             seed: random::number(),
             turn_ms: None,
             command_started: Instant::now(),
-            turn_deadline: Time(0),
+            turn_deadline: None,
             commands: 0,
         }
     }
@@ -286,13 +290,22 @@ impl Dispatch {
         self.transaction.on_replies_received();
     }
 
+    /// Begins a turn of the connection at its first command, and returns the turn's monotonic time.
+    fn begin_turn(&mut self) -> u64 {
+        if self.turn_ms.is_none() {
+            self.session.follow(&self.worker.node.context.users);
+            (self.command_started, self.turn_deadline) = (Instant::now(), None);
+        }
+        *self.turn_ms.get_or_insert_with(monotonic_ms)
+    }
+
     /// Ends a turn of the connection, with `unread` bytes of input left unparsed.
     pub fn end_turn(&mut self, unread: usize) {
         if self.commands > 0 {
             self.context().stats.commands.add(self.commands);
             self.commands = 0;
         }
-        self.turn_ms = None;
+        (self.turn_ms, self.may_coalesce) = (None, true);
         if unread > 0 {
             self.session.client.mark_active();
         }
@@ -329,12 +342,7 @@ impl Dispatch {
             }
             return self.fail(unknown_command(&arguments));
         };
-        if self.turn_ms.is_none() {
-            self.session.follow(&self.worker.node.context.users);
-            self.command_started = Instant::now();
-            self.turn_deadline = self.worker.deadline_after(self.command_started);
-        }
-        let now_ms = *self.turn_ms.get_or_insert_with(monotonic_ms);
+        let now_ms = self.begin_turn();
         if let Some(paused) = self.context().pause.current(now_ms)
             && self.is_paused(paused, command, &arguments)
         {
@@ -409,9 +417,9 @@ impl Dispatch {
         }
     }
 
-    fn deadline(&self) -> Time {
+    fn deadline(&mut self) -> Time {
         match self.turn_ms {
-            Some(_) => self.turn_deadline,
+            Some(_) => *self.turn_deadline.get_or_insert_with(|| self.worker.deadline()),
             None => self.worker.deadline(),
         }
     }

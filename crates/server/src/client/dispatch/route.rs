@@ -107,15 +107,18 @@ impl Dispatch {
         self.classify(class, row);
     }
 
+    pub(super) fn redirects(&self) -> bool {
+        match self.context().settings.redirect() {
+            Redirect::Never => false,
+            Redirect::Aware => self.session.cluster_aware,
+            Redirect::Always => true,
+        }
+    }
+
     /// Returns `MOVED` if this client should be redirected instead of forwarded. Transactions and commands
     /// with keys in several partitions are never redirected.
     fn redirection(&self, command: &'static Command, arguments: &[Bytes], route: &Route) -> Option<Value> {
         let redirect = self.context().settings.redirect();
-        let redirects = match redirect {
-            Redirect::Never => false,
-            Redirect::Aware => self.session.cluster_aware,
-            Redirect::Always => true,
-        };
         let one_partition = match route {
             Route::Location(_) => true,
             Route::Scatter { parts, .. } => parts.len() == 1,
@@ -123,7 +126,7 @@ impl Dispatch {
         };
         // An import sends all commands to its own node.
         let is_import = || self.session.client.names().user == acl::INTERNAL_USER;
-        if !redirects || !one_partition || self.transaction.watches() > 0 || is_import() {
+        if !self.redirects() || !one_partition || self.transaction.watches() > 0 || is_import() {
             return None;
         }
         if self.context().config.is_standalone {

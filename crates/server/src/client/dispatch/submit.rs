@@ -150,10 +150,13 @@ impl Dispatch {
         if !self.worker.has_room(1) {
             return self.fail(BUSY);
         }
-        let options = match self.route_to_leader(partition, is_write && !matches!(call, Call::Admin(_))) {
+        let mut options = match self.route_to_leader(partition, is_write && !matches!(call, Call::Admin(_))) {
             Ok(options) => options,
             Err(error) => return self.fail(error),
         };
+        if matches!(finish, Finisher::Sets(_)) {
+            options.get_or_insert_default().is_coalesced = true;
+        }
         let ordered = self.is_ordered(is_write);
         let deadline = self.deadline();
         let target = self.reserve_slot(finish, 1, is_write, bytes)(0);
@@ -189,7 +192,7 @@ impl Dispatch {
 
     fn submit_requests(&mut self, submission: Submission) {
         if !self.worker.has_room(submission.calls.len()) {
-            return self.fail(BUSY);
+            return (0..submission.finish.commands()).for_each(|_| self.fail(BUSY));
         }
         self.collect_positions();
         let in_flight = self.pipeline.borrow().in_flight() > 0;
@@ -207,6 +210,7 @@ impl Dispatch {
         };
         let Submission { calls, routed, finish, bytes, .. } = submission;
         for ((partition, call), options) in calls.iter().zip(&mut plan.options) {
+            options.is_coalesced = matches!(finish, Finisher::Sets(_));
             if is_write && !matches!(call, Call::Admin(_)) {
                 match self.record_write(*partition) {
                     Ok(ack_level) => (options.ack_level, options.author) = (ack_level, self.author()),

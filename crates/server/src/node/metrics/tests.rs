@@ -87,7 +87,7 @@ fn every_alert_has_a_runbook_entry_and_a_rule_test() {
 #[test]
 fn values_are_in_base_units() {
     let context = context(true);
-    context.stats.record_latency(true, Duration::from_micros(2100));
+    context.stats.record_latency(true, Duration::from_micros(2100), 1);
     context.stats.fsync_durations.add(Duration::from_micros(2100));
     ["WRONGTYPE x", "\"a\nb", &"A".repeat(100)].into_iter().for_each(|text| context.stats.error(text));
     let state = context.cluster.state();

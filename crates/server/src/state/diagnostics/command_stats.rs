@@ -67,11 +67,11 @@ pub struct CommandTotals {
 pub struct CommandStats(Vec<Vec<CommandTotals>>);
 
 impl CommandStats {
-    pub fn record(&mut self, id: CommandId, completion: Completion, duration: Duration) {
-        let totals = self.count(id, completion, 1);
+    pub fn record(&mut self, id: CommandId, completion: Completion, duration: Duration, calls: u64) {
+        let totals = self.count(id, completion, calls);
         if completion != Completion::Rejected {
-            totals.micros += duration.as_micros() as u64;
-            totals.durations.add(duration);
+            totals.micros += duration.as_micros() as u64 * calls;
+            (0..calls).for_each(|_| totals.durations.add(duration));
         }
     }
 

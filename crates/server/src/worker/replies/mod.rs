@@ -26,6 +26,7 @@ use std::time::Instant;
 use bytes::{Buf, Bytes, BytesMut};
 use consort_core::PartitionId;
 use consort_data::route::Gather;
+use consort_replication::client::short_path::replies_of;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::Reply;
 use consort_resp::{Protocol, Value};
@@ -78,6 +79,14 @@ pub enum Finisher {
     Script(Arc<dyn Publisher>),
     /// `WATCH`: the reply is kept for the connection ([`Pipeline::take_fingerprints`]).
     Watch,
+    /// This many coalesced `SET`s, each of which gets a reply.
+    Sets(u32),
+}
+
+impl Finisher {
+    pub fn commands(&self) -> u32 {
+        if let Finisher::Sets(count) = self { *count } else { 1 }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -109,6 +118,8 @@ struct Entry {
     style: ReplyStyle,
     is_write: bool,
     parts: u32,
+    /// More than 1 for coalesced `SET`s.
+    commands: u32,
     /// Memory held by the command while it is in flight.
     bytes: usize,
     /// Memory held by the reply parts received so far.
@@ -200,6 +211,7 @@ impl Pipeline {
                 style,
                 is_write: false,
                 parts: 0,
+                commands: 1,
                 bytes: 0,
                 reply_bytes,
                 invocation: None,
@@ -215,6 +227,20 @@ impl Pipeline {
         let (invocation, recorder) = (self.invocation.take()?, self.recorder.as_mut()?);
         recorder.add(invocation, reply, has_run, None);
         recorder.flush()
+    }
+
+    /// The buffer for replies that are encoded in place. No command may be queued.
+    pub fn output(&mut self) -> &mut BytesMut {
+        assert!(self.entries.is_empty(), "replies are sent in command order");
+        &mut self.output
+    }
+
+    /// Records that the reads being dispatched were answered in place.
+    pub fn record_reads(&mut self) {
+        if let (Some(invocation), Some(recorder)) = (self.invocation.take(), &mut self.recorder) {
+            recorder.add(invocation, &Value::Null, true, Some(false));
+            recorder.flush();
+        }
     }
 
     /// Queues a known reply with messages to publish once all earlier commands are answered.
@@ -271,6 +297,7 @@ impl Pipeline {
         is_write: bool,
         bytes: usize,
     ) -> ReplySlot {
+        let commands = finisher.commands();
         let state = match finisher {
             Finisher::Gather(gather) => {
                 State::Waiting { gather, replies: vec![None; parts], missing: parts as u32 }
@@ -285,6 +312,7 @@ impl Pipeline {
             style,
             is_write,
             parts: parts as u32,
+            commands,
             bytes,
             reply_bytes: 0,
             invocation: self.invocation.take(),
@@ -419,7 +447,8 @@ impl Pipeline {
                 join(gather, replies, entry.is_write)
             }
         };
-        if let Value::Error(text) = &reply {
+        for reply in replies_of(&reply, entry.commands as usize) {
+            let Value::Error(text) = reply else { continue };
             self.errors.push(text.clone());
             self.is_disconnected |= self.disconnects_on_failover && is_failover_error(text);
         }
@@ -476,7 +505,9 @@ impl Pipeline {
                 deferred.publish(&mut reply);
             }
             if !entry.style.silent {
-                consort_resp::encode(&reply, entry.style.protocol, &mut self.output);
+                for reply in replies_of(&reply, entry.commands as usize) {
+                    consort_resp::encode(reply, entry.style.protocol, &mut self.output);
+                }
             }
         }
     }
@@ -676,15 +707,13 @@ fn value_bytes(value: &Value) -> usize {
     VALUE_BYTES + payload
 }
 
-/// Converts a shard's reply for the client. An error that starts with `UNKNOWN` may have taken effect; any
-/// other has not.
 fn reply_value(reply: Reply) -> (Value, Outcome) {
-    match reply {
-        Reply::Done(value) => (value, Outcome::Done),
-        Reply::Refused(text) => (Value::error(text), Outcome::Refused),
-        Reply::Unknown(text) if text.starts_with("UNKNOWN ") => (Value::error(text), Outcome::Unknown),
-        Reply::Unknown(text) => (Value::error(format!("UNKNOWN {text}")), Outcome::Unknown),
-    }
+    let outcome = match reply {
+        Reply::Done(_) => Outcome::Done,
+        Reply::Refused(_) => Outcome::Refused,
+        Reply::Unknown(_) => Outcome::Unknown,
+    };
+    (reply.into_value(), outcome)
 }
 
 /// Builds the client's reply to a single-part command, and the messages to publish with it.

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use consort_data::script::{CallCounts, Denial, ScriptReport};
 use consort_data::{Command, KeyLocator};
-use consort_resp::Value;
+use consort_replication::client::short_path::Taken;
+use consort_resp::{Limits, RequestDecoder, Value};
 
 use crate::base::clock::wall_clock_ms;
 use crate::state::clients::Client;
@@ -28,7 +29,7 @@ thread_local! {
     static SPARE_LISTS: RefCell<Vec<Vec<Bytes>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// One command of a client.
+/// One command of a client, or several that took the short path together.
 #[derive(Debug)]
 pub struct Invocation {
     command: CommandId,
@@ -38,7 +39,9 @@ pub struct Invocation {
     started: Option<Instant>,
     /// The first arguments, for the slow log.
     arguments: Vec<Bytes>,
+    /// 0 on the short path, where `arguments` holds only the undecoded requests.
     argument_count: u32,
+    calls: u32,
     /// For `EXEC`: the commands of the transaction.
     pub queued: Box<[CommandId]>,
     pub scripts: Option<Box<ReportedScripts>>,
@@ -57,17 +60,46 @@ pub struct ReportedScripts {
 impl Invocation {
     pub fn new(command: CommandId, arguments: &[Bytes], started: Instant, context: &Context) -> Invocation {
         let retained = if slow_threshold(context).is_some() { SlowLog::MAX_ARGUMENTS } else { 0 };
+        Invocation::retaining(command, &arguments[..arguments.len().min(retained)], arguments.len(), started)
+    }
+
+    pub fn of_many(command: CommandId, Taken { count, requests }: Taken, started: Instant) -> Invocation {
+        Invocation { calls: count as u32, ..Invocation::retaining(command, &[requests], 0, started) }
+    }
+
+    fn retaining(
+        command: CommandId,
+        retained: &[Bytes],
+        argument_count: usize,
+        started: Instant,
+    ) -> Invocation {
         let mut first = SPARE_LISTS.with_borrow_mut(Vec::pop).unwrap_or_default();
-        first.extend_from_slice(&arguments[..arguments.len().min(retained)]);
+        first.extend_from_slice(retained);
         Invocation {
             command,
             class: Class::default(),
             row: Row::default(),
             started: Some(started),
             arguments: first,
-            argument_count: arguments.len() as u32,
+            argument_count: argument_count as u32,
+            calls: 1,
             queued: Box::default(),
             scripts: None,
+        }
+    }
+
+    /// Passes each command's retained arguments and argument count to `each`.
+    fn for_each_call(&self, mut each: impl FnMut((&[Bytes], usize))) {
+        match &self.arguments[..] {
+            [] => {}
+            [requests] if self.argument_count == 0 => {
+                let (mut decoder, mut requests) =
+                    (RequestDecoder::new(Limits::default()), requests[..].into());
+                while let Ok(Some(arguments)) = decoder.decode(&mut requests) {
+                    each((&arguments, arguments.len()));
+                }
+            }
+            arguments => each((arguments, self.argument_count as usize)),
         }
     }
 
@@ -186,21 +218,23 @@ impl Recorder {
                 started = invocation.started;
                 duration = started.map_or(Duration::ZERO, |started| now - started);
             }
-            commands.record(invocation.command, completion, duration);
+            let calls = invocation.calls.into();
+            commands.record(invocation.command, completion, duration, calls);
             if started.is_some() {
-                context.traffic.record(self.worker, invocation.row, invocation.class, duration);
+                context.traffic.record(self.worker, invocation.row, invocation.class, duration, calls);
                 if let Some(is_write) = is_write {
-                    context.stats.record_latency(is_write, duration);
+                    context.stats.record_latency(is_write, duration, calls);
                 }
             }
             if completion == Completion::Rejected {
                 continue;
             }
-            if slow.is_some_and(|slow| duration >= slow) && !invocation.arguments.is_empty() {
-                let arguments = (&invocation.arguments[..], invocation.argument_count as usize);
+            if slow.is_some_and(|slow| duration >= slow) {
                 let (command, limit) =
                     (invocation.command.command(), settings.slow_log_entries.get() as usize);
-                diagnostics.slow_log.lock().add(command, arguments, duration, &self.client, limit);
+                let mut log = diagnostics.slow_log.lock();
+                invocation
+                    .for_each_call(|arguments| log.add(command, arguments, duration, &self.client, limit));
             }
             if LatencyEvents::is_spike(duration, spike_ms) {
                 let is_fast = invocation.command.command().has_flag("fast");

@@ -1,0 +1,137 @@
+//! Takes consecutive plain `GET`s or `SET`s from a connection's input as one unit.
+//!
+//! `GET`s are answered in place under the leader's lease. `SET`s for one group are coalesced into one request.
+//! Both stop at the first command that needs the general path. The caller has checked that the connection
+//! may run these commands on any key, and that its decoder is between requests.
+
+use std::borrow::Cow;
+
+use bytes::{Bytes, BytesMut};
+use consort_core::{Now, PartitionId};
+use consort_data::{Command, KeyLocator, Table, database};
+use consort_resp::{Limits, Protocol, Value, peek_request};
+
+use super::session::SessionRouter;
+use crate::model::request::Call;
+use crate::{Placement, Shard, Version};
+
+/// Coalesced `SET`s are admitted or refused together, so they must be small beside any memory or lag limit.
+const MAX_SET_BYTES: usize = 16 << 10;
+
+/// A connection's settings.
+#[derive(Debug)]
+pub struct ShortPath<'a, F> {
+    pub placement: &'a Placement,
+    pub limits: Limits,
+    pub database: u16,
+    pub max_commands: usize,
+    /// Whether the command for this key may be taken.
+    pub accepts: F,
+}
+
+/// The commands that were taken from the input.
+#[derive(Debug)]
+pub struct Taken {
+    pub count: usize,
+    /// As the client sent them.
+    pub requests: Bytes,
+}
+
+impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
+    #[inline]
+    fn locate<'k>(&mut self, name: &'k [u8]) -> Option<(PartitionId, Cow<'k, [u8]>)> {
+        let key = database::stored_slice(self.database, name);
+        (self.placement.version >= Version::V2 && (self.accepts)(&key))
+            .then(|| (self.placement.group_at(self.placement.location_of(&key)), key))
+    }
+
+    /// The connection must have nothing in flight and no consistency level. `now` must be read after the input.
+    pub fn answer_gets(
+        &mut self,
+        input: &mut BytesMut,
+        (shard, now): (&mut Shard, Now),
+        router: &mut SessionRouter,
+        (output, protocol): (&mut BytesMut, Protocol),
+    ) -> Option<Taken> {
+        const BATCH: usize = Table::PREFETCH_BATCH;
+        let (mut keys, mut groups, mut ends) =
+            (Vec::with_capacity(BATCH), [PartitionId(0); BATCH], [0; BATCH + 1]);
+        while keys.len() < BATCH
+            && let Some(([name], length)) = peek_request(&input[ends[keys.len()]..], b"GET", &self.limits)
+            && let Some((group, key)) = self.locate(name)
+        {
+            (groups[keys.len()], ends[keys.len() + 1]) = (group, ends[keys.len()] + length);
+            keys.push(key);
+        }
+        let mut count = 0;
+        for same in groups[..keys.len()].chunk_by(PartitionId::eq) {
+            if !router.is_plain(self.placement, None, same[0]) {
+                break;
+            }
+            let keys = &keys[count..count + same.len()];
+            let answered = shard.get_leased(now, same[0], self.placement, keys, |value| match value {
+                Some(value) => consort_resp::encode_bulk(value, output),
+                None => consort_resp::encode(&Value::Null, protocol, output),
+            });
+            if answered > 0 {
+                router.record_untracked(same[0]);
+            }
+            count += answered;
+            if answered < same.len() {
+                break;
+            }
+        }
+        (count > 0).then(|| Taken { count, requests: input.split_to(ends[count]).freeze() })
+    }
+
+    /// Coalesces two or more `SET`s, for a request with the option `is_coalesced`. The connection must have no
+    /// consistency level.
+    pub fn coalesce_sets(
+        &mut self,
+        input: &mut BytesMut,
+        router: &SessionRouter,
+    ) -> Option<(PartitionId, Call, Taken)> {
+        let (mut target, mut end, mut spans) = (None, 0, Vec::with_capacity(32));
+        let span_of = |part: &[u8]| (part.as_ptr() as usize - input.as_ptr() as usize, part.len());
+        while spans.len() < self.max_commands
+            && let Some(([name, value], length)) = peek_request(&input[end..], b"SET", &self.limits)
+            && end + length <= MAX_SET_BYTES
+            && let Some((group, _)) = self.locate(name)
+            && target.map_or_else(|| self.may_coalesce(group, router), |target| target == group)
+        {
+            (target, end) = (Some(group), end + length);
+            spans.push([name, value].map(span_of));
+        }
+        let (group, count) = (target.filter(|_| spans.len() > 1)?, spans.len());
+        let requests = input.split_to(end).freeze();
+        let mut arguments = Vec::with_capacity(1 + 2 * count);
+        arguments.push(Bytes::from_static(b"MSET"));
+        for pair in spans {
+            let [name, value] = pair.map(|(begin, length)| requests.slice(begin..begin + length));
+            let key = match database::stored_slice(self.database, &name) {
+                Cow::Owned(key) => key.into(),
+                Cow::Borrowed(_) => name,
+            };
+            arguments.extend([key, value]);
+        }
+        let command = Command::lookup(b"MSET").expect("known command");
+        Some((group, Call::Command { command, arguments, token: None }, Taken { count, requests }))
+    }
+
+    /// Memory limits and bounded counters judge each key, and a `leaderless` write first reads its key.
+    fn may_coalesce(&self, group: PartitionId, router: &SessionRouter) -> bool {
+        self.placement.memory_limits.is_empty()
+            && match self.placement.replica_sets.get(&group) {
+                Some(set) => set.leaderless.is_none() && !set.bounded,
+                None => router.is_plain(self.placement, None, group),
+            }
+    }
+}
+
+/// The replies to a request's `count` commands. Coalesced `SET`s get one for all, or an array of them.
+pub fn replies_of(reply: &Value, count: usize) -> impl Iterator<Item = &Value> {
+    (0..count).map(move |index| match reply {
+        Value::Array(replies) if count > 1 => replies.get(index).unwrap_or(reply),
+        _ => reply,
+    })
+}

@@ -1,0 +1,78 @@
+//! Pipelines of plain `GET`s and `SET`s, which take the short path, behave like the same commands one by one.
+
+use consort_resp::Value;
+
+use crate::support::client::{bulk, elements, is_error, text_of};
+use crate::support::{Client, Cluster};
+
+fn pipeline(client: &mut Client, commands: &str) -> Vec<Value> {
+    client.pipeline(&commands.split("; ").map(String::from).collect::<Vec<_>>())
+}
+
+#[test]
+fn replies_match_those_of_the_general_path() {
+    let cluster = Cluster::start(3, "partitions = 1");
+    let mut admin = cluster.client(0);
+    admin.call_until_ok("KEYSPACE CREATE p: STRATEGY primary-replica ACK async GROUPS 1");
+    admin.call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary");
+    // A user with any restriction never takes the short path.
+    admin.call_until_ok("ACL SETUSER slow on nopass ~* &* +@all -shutdown");
+    let script = format!(
+        "SET #a 0 EX 1000; RPUSH #list x; RPUSH #b x; SET #gone 1 PXAT 1\n\
+         SET #a 1; set #b 2; SET #a 3; SET #long {}; SET #c 4; SET #d 5; GET #a; TTL #a\n\
+         GET #a; get #b; GET #none; GET #gone; GET #c\nGET #a; GET #list; GET #b\nGET #a; GET #long; GET #d\n\
+         SELECT 3; GET #a; SET #a 6; SET #e 7\nGET #a; GET #e; SELECT 0; GET #a; GET #e\n\
+         MULTI; GET #a; SET #a 8; SET #b 9; DISCARD\nGET #a; GET #b; GET; SET #a",
+        "x".repeat(20_000)
+    );
+    for (node, prefix) in (0..3).flat_map(|node| ["", "p:", "m:"].map(|prefix| (node, prefix))) {
+        let [fast, slow] = ["default", "slow"].map(|user| {
+            let mut client = cluster.client(node);
+            client.call_until_ok(&format!("AUTH {user} x"));
+            client.call_until_ok(&format!("SET {prefix}ready 1"));
+            let script = script.replace('#', &format!("{prefix}{user}{node}"));
+            script.lines().map(|line| pipeline(&mut client, line)).collect::<Vec<_>>()
+        });
+        assert_eq!(
+            fast[2],
+            [bulk("3"), bulk("2"), Value::Null, Value::Null, bulk("4")],
+            "{prefix} at {node}"
+        );
+        assert_eq!(fast, slow, "{prefix} at {node}");
+    }
+}
+
+#[test]
+fn each_command_is_counted_logged_and_refused() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    let log_end = |client: &mut Client| {
+        let info = text_of(&client.call("INFO consort"));
+        let line = info.lines().find(|line| line.starts_with("partition0:")).expect("the partition");
+        line.split(',')
+            .find_map(|field| field.strip_prefix("applied=")?.parse::<u64>().ok())
+            .expect("an index")
+    };
+    let before = log_end(&mut client);
+    pipeline(&mut client, "CONFIG RESETSTAT; CONFIG SET slowlog-log-slower-than 0");
+    assert_eq!(pipeline(&mut client, "SET a 1; SET b 2; SET c 3"), [Value::OK; 3]);
+    assert_eq!(pipeline(&mut client, "GET a; GET b; GET none"), [bulk("1"), bulk("2"), Value::Null]);
+    let slow = client.call("SLOWLOG GET 6");
+    let words = |entry| elements(&elements(entry)[3]).iter().map(text_of).collect::<Vec<_>>().join(" ");
+    let logged: Vec<String> = elements(&slow).iter().rev().map(words).collect();
+    assert_eq!(logged.join("; "), "SET a 1; SET b 2; SET c 3; GET a; GET b; GET none");
+    assert_eq!(log_end(&mut client), before + 1, "the writes share an entry");
+
+    assert_eq!(client.call("CONFIG SET maxmemory 1"), Value::OK);
+    assert!(pipeline(&mut client, "SET a 4; SET b 5").iter().all(|reply| is_error(reply, "OOM")));
+    let info = text_of(&client.call("INFO everything"));
+    for expected in [
+        "cmdstat_set:calls=3,",
+        "cmdstat_get:calls=3,",
+        "keyspace_hits:2\r",
+        "keyspace_misses:1\r",
+        "errorstat_OOM:count=2\r",
+    ] {
+        assert!(info.contains(expected) && !info.contains("cmdstat_mset"), "{expected}: {info}");
+    }
+}
