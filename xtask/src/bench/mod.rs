@@ -51,7 +51,7 @@ pub struct Arguments {
     #[arg(long, default_value_t = 3)]
     rounds: u32,
     /// Connection counts to measure
-    #[arg(long, value_delimiter = ',', default_value = "1,50,256")]
+    #[arg(long, value_delimiter = ',', default_value = "50")]
     connections: Vec<usize>,
     /// Pipeline depths to measure
     #[arg(long, value_delimiter = ',', default_value = "1,16")]
@@ -62,14 +62,17 @@ pub struct Arguments {
     /// Consort replication strategies to measure; each gets its own cluster
     #[arg(long, value_enum, value_delimiter = ',', default_value = "raft")]
     keyspaces: Vec<Keyspace>,
-    /// Number of Consort partitions; 1 gives a single leader, like etcd and Redis [default: 12]
+    /// Number of Consort partitions [default: the server's, which is 1]
     #[arg(long)]
     partitions: Option<u16>,
+    /// Run one Consort node instead of three
+    #[arg(long)]
+    one_node: bool,
     /// Other systems to measure
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "etcd,redis,redis-replicas,limit")]
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "redis-replicas,redis-everysec,limit")]
     peers: Vec<Peer>,
     /// Which nodes of a cluster the clients connect to
-    #[arg(long, value_enum, default_value = "leader")]
+    #[arg(long, value_enum, default_value = "any")]
     route: Route,
     /// Also measure each Consort and Redis with TLS for clients and replication, under the name NAME-tls
     #[arg(long)]
@@ -212,8 +215,9 @@ fn start(
 ) -> Result<Vec<System>, String> {
     let mut systems = Vec::new();
     let settings = arguments.partitions.map_or_else(String::new, |number| format!("partitions = {number}\n"));
+    let nodes = if arguments.one_node { 1 } else { 3 };
     let consort = |name, program, keyspace| {
-        System::consort(supervisor, name, program, arguments.route, KEYS, keyspace, &settings)
+        System::consort_nodes(nodes, supervisor, name, program, arguments.route, KEYS, keyspace, &settings)
     };
     if let Some(program) = program {
         for &keyspace in &arguments.keyspaces {
@@ -233,8 +237,16 @@ fn start(
         let settings = format!("{settings}{}", tls.consort_settings());
         for (&keyspace, program) in arguments.keyspaces.iter().zip(program.into_iter().cycle()) {
             let name = format!("{}-tls", keyspace.describe().0).leak();
-            let mut system =
-                System::consort(supervisor, name, program, arguments.route, KEYS, keyspace, &settings)?;
+            let mut system = System::consort_nodes(
+                nodes,
+                supervisor,
+                name,
+                program,
+                arguments.route,
+                KEYS,
+                keyspace,
+                &settings,
+            )?;
             system.tls = Some(tls.connector.clone());
             systems.push(system);
         }

@@ -1,5 +1,4 @@
-//! Consort: three nodes with twelve partitions and otherwise default settings, started as an operator would,
-//! with a configuration file each and `--bootstrap`.
+//! Consort: nodes started as an operator would, with a configuration file each and `--bootstrap`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,9 +15,8 @@ use super::super::keys::keys_of;
 use super::super::wire::resp::Client;
 use super::{Route, System, Target, loopback, start_all};
 
-const NODES: usize = 3;
-
 pub fn start(
+    count: usize,
     supervisor: &Supervisor,
     name: &'static str,
     program: &Path,
@@ -26,9 +24,9 @@ pub fn start(
     keys: u32,
     settings: &str,
 ) -> Result<System, String> {
-    let ports = free_ports(2 * NODES)?;
-    let (clients, peers) = ports.split_at(NODES);
-    let nodes: String = (0..NODES)
+    let ports = free_ports(2 * count)?;
+    let (clients, peers) = ports.split_at(count);
+    let nodes: String = (0..count)
         .map(|index| {
             let (client, peer) = (clients[index], peers[index]);
             format!(
@@ -36,10 +34,8 @@ pub fn start(
             )
         })
         .collect();
-    let partitions = if settings.contains("partitions") { "" } else { "partitions = 12\n" };
-    let settings = format!("{partitions}{settings}");
     let (mut commands, mut rebuild) = (Vec::new(), None);
-    for index in 0..NODES {
+    for index in 0..count {
         let folder = supervisor.folder(&format!("{name}-{index}"))?;
         let file = folder.join("consort.toml");
         let data = folder.join("data");

@@ -25,7 +25,7 @@ use super::wire::{Operation, Wire};
 /// The settings that allow Consort nodes to be [isolated](System::isolate_last).
 pub const FAULT_SETTINGS: &str = "[development]\nfaults = \"yes\"\n";
 
-/// A system that Consort is compared with.
+/// A system that Consort is compared with. Valkey takes the place of Redis if it is installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Peer {
     /// Three etcd nodes: each write is on disk on a majority, and reads are linearizable.
@@ -36,6 +36,8 @@ pub enum Peer {
     RedisReplicas,
     /// Redis with two replicas, all with the default `appendfsync everysec`.
     RedisEverysec,
+    /// One Redis with `appendfsync everysec`.
+    RedisAlone,
     /// Redis with two replicas, all with `appendfsync always`, and a `WAIT` for both after each write.
     RedisWait,
     /// The hardware limit: a bare server that only makes batches durable on a majority.
@@ -127,7 +129,7 @@ struct Target {
 }
 
 impl System {
-    /// Waits until the cluster serves. `settings` is added to each node's configuration.
+    /// Three nodes with twelve partitions, for measurements that need leaders on every node.
     pub fn consort(
         supervisor: &Supervisor,
         name: &'static str,
@@ -137,8 +139,32 @@ impl System {
         keyspace: Keyspace,
         settings: &str,
     ) -> Result<Self, String> {
-        let system = consort::start(supervisor, name, program, route, keys, settings)?;
+        System::consort_nodes(
+            3,
+            supervisor,
+            name,
+            program,
+            route,
+            keys,
+            keyspace,
+            &format!("partitions = 12\n{settings}"),
+        )
+    }
+
+    /// Waits until the cluster serves. `settings` is added to each node's configuration.
+    pub fn consort_nodes(
+        count: usize,
+        supervisor: &Supervisor,
+        name: &'static str,
+        program: &Path,
+        route: Route,
+        keys: u32,
+        keyspace: Keyspace,
+        settings: &str,
+    ) -> Result<Self, String> {
+        let system = consort::start(count, supervisor, name, program, route, keys, settings)?;
         let (_, guarantee, options) = keyspace.describe();
+        let guarantee = if count == 1 { "one copy" } else { guarantee };
         if !options.is_empty() {
             consort::create_keyspace(&system.addresses(), options)?;
         }
@@ -161,6 +187,10 @@ impl System {
                 let guarantee = "one copy, on disk within seconds";
                 let system = redis::start(supervisor, "redis-everysec", keys, 2, "everysec", tls)?;
                 Ok(System { guarantee, ..system })
+            }
+            Peer::RedisAlone => {
+                let system = redis::start(supervisor, "redis-alone", keys, 0, "everysec", tls)?;
+                Ok(System { guarantee: "one copy, on disk within seconds", ..system })
             }
             Peer::RedisWait => {
                 let guarantee = "one copy on disk, two replicas acknowledge before the reply";

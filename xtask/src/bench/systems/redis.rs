@@ -20,10 +20,14 @@ pub fn start(
     let mut ports = free_ports(replicas + 2)?;
     // The primary serves the load and its replicas here, and unmeasured commands on its plain port.
     let measured = ports.pop().filter(|_| tls.is_some()).unwrap_or(ports[0]);
+    let installed = |program| Some((program, Command::new(program).arg("--version").output().ok()?.stdout));
+    let found = ["valkey-server", "redis-server"].into_iter().find_map(installed);
+    let (program, version) = found.ok_or("neither valkey-server nor redis-server is installed")?;
+    print!("{name:15} {}", String::from_utf8_lossy(&version));
     let mut commands = Vec::new();
     for port in &ports {
         let folder = supervisor.folder(&format!("{name}-{port}"))?;
-        let mut command = Command::new("redis-server");
+        let mut command = Command::new(program);
         command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""]);
         command.args(["--appendonly", "yes", "--appendfsync", sync, "--auto-aof-rewrite-percentage", "0"]);
         command.arg("--dir").arg(folder);
