@@ -55,7 +55,8 @@ fn assert_closed(reply: std::io::Result<Value>) {
 
 #[test]
 fn killed_master_is_replaced_and_blocked_clients_get_no_error() {
-    let mut cluster = Cluster::start(3, "partitions = 1\ntiming.election_timeout = \"2s\"");
+    let mut cluster =
+        Cluster::start(3, "partitions = 1\ntiming.election_timeout = '2s'\ntiming.request_timeout = '30s'");
     let old = settled_master(&cluster, |node| cluster.client(node));
     let (one, other) = ((old + 1) % 3, (old + 2) % 3);
     let mut subscribers = [one, other].map(|node| cluster.client(node));
@@ -73,8 +74,9 @@ fn killed_master_is_replaced_and_blocked_clients_get_no_error() {
         ["cmd=blpop", "cmd=xread", "cmd=incr"].iter().all(|command| clients.contains(command)).then_some(())
     });
     cluster.nodes[old].kill();
-    assert_closed(popper.read());
-    assert!(is_error(&writer.read().expect("a reply"), "UNKNOWN"));
+    assert_eq!(writer.read().expect("a reply"), Value::Integer(1));
+    writer.call_until_success("RPUSH queue job");
+    assert_eq!(elements(&popper.read().expect("the job"))[1], bulk("job"));
 
     subscribers.iter_mut().for_each(|subscriber| await_switch(&cluster, subscriber, old));
     let new = master(&cluster, &mut sentinel).expect("a master");
@@ -95,6 +97,20 @@ fn killed_master_is_replaced_and_blocked_clients_get_no_error() {
     }
     let quorum = sentinel.call("SENTINEL ckquorum mymaster");
     assert!(matches!(&quorum, Value::Simple(text) if text.starts_with("OK 2 usable")), "{quorum:?}");
+}
+
+#[test]
+fn blocking_pop_with_an_unknown_outcome_closes_its_connection() {
+    let cluster = Cluster::start(2, "partitions = 1\ntiming.election_timeout = '2s'");
+    let leads = |node: &usize| {
+        text_of(&cluster.client(*node).call("INFO consort")).contains("partition0:role=leader")
+    };
+    eventually("the preferred node leads", || Some(0).filter(leads));
+    let mut popper = cluster.client(1);
+    popper.call_until_ok("SET forwarded 1");
+    assert_eq!(popper.call("CONFIG SET request-timeout 300"), Value::OK);
+    cluster.nodes[0].pause();
+    assert_closed(popper.try_call("BLPOP queue 0"));
 }
 
 #[test]
