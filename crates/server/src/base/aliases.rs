@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn every_alias_is_documented() {
-        let page = include_str!("../../../../docs/metrics.md");
+        let page =
+            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md")).unwrap();
         for table in [INFO_FIELDS, ROW_FIELDS, REPLY_FIELDS, CONFIG_FIELDS, NODE_SETTINGS] {
             for (released, standard) in table.0 {
                 assert!(page.contains(&format!("| `{standard}` | `{released}` |")), "{standard}");

@@ -82,6 +82,17 @@ pub const FIELDS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "zone",
+        about: "The failure domain of this node, for platforms that choose it only when the node starts. It \
+             overrides the node's zone under [[nodes]], and the other founders need not know it.",
+        accepts: "up to 64 letters, digits, '.', '_' or '-', empty for the zone under [[nodes]]",
+        set: |draft, text| {
+            put(&mut draft.config.zone, super::nodes::is_valid_zone(text).then(|| text.into())?)
+        },
+        get: |config| quoted(&config.zone),
+        secret: false,
+    },
+    Field {
         path: "data",
         about: "The folder for the log, snapshots and node identity, relative to the working directory. It \
              belongs to exactly one node; a node that loses it becomes a new node.",

@@ -44,7 +44,8 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 /// Variables that the binary reads itself and that are not fields.
-const OTHER_VARIABLES: [&str; 4] = ["CONSORT_CONFIG", "CONSORT_CACERT", "CONSORT_CERT", "CONSORT_KEY"];
+const OTHER_VARIABLES: [&str; 5] =
+    ["CONSORT_CONFIG", "CONSORT_ADDR", "CONSORT_CACERT", "CONSORT_CERT", "CONSORT_KEY"];
 
 /// Reads and validates a configuration, reporting all problems at once.
 pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigError> {
@@ -79,6 +80,7 @@ fn defaults() -> Config {
     Config {
         cluster: "consort".into(),
         node: String::new(),
+        zone: String::new(),
         nodes: Vec::new(),
         unlisted: None,
         auto: false,
@@ -217,9 +219,8 @@ fn read_environment(
             FIELDS.iter().find(|field| [field.name(), field.path].map(env_name).contains(name))
         {
             set(field, value, name, draft, problems);
-        } else if !OTHER_VARIABLES.contains(&name.as_str()) {
-            // Not an error, because container platforms set their own variables with this prefix
-            // (CONSORT_SERVICE_HOST).
+        } else if !OTHER_VARIABLES.contains(&name.as_str()) && !is_service_link(name, environment) {
+            // Not an error, because other programs may use this prefix too.
             let names: Vec<String> = FIELDS.iter().map(|field| env_name(field.name())).collect();
             let advice = match redis_names::advice(&name["CONSORT_".len()..]) {
                 Some(advice) => Some(format!("; it is named like a Redis setting: {advice}")),
@@ -230,6 +231,13 @@ fn read_environment(
             warnings.push(format!("environment variable {name} is not a field and was ignored{advice}"));
         }
     }
+}
+
+/// Whether Kubernetes has set this variable, as one of a dozen for each Service with a name like ours.
+fn is_service_link(name: &str, environment: &[(String, String)]) -> bool {
+    let services = environment.iter().filter_map(|(other, _)| other.strip_suffix("_SERVICE_HOST"));
+    let mut suffixes = services.filter_map(|service| name.strip_prefix(service));
+    suffixes.any(|suffix| suffix.starts_with("_SERVICE_") || suffix.starts_with("_PORT"))
 }
 
 fn set_named(path: &str, value: &str, shown: &str, draft: &mut Draft, problems: &mut Vec<String>) {

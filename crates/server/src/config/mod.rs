@@ -91,6 +91,8 @@ pub struct Config {
     pub cluster: String,
     /// The name of this node, which is one of `nodes` or `unlisted`.
     pub node: String,
+    /// Empty unless it overrides the zone in `nodes`; see [`Config::own_zone`].
+    pub zone: String,
     /// The founders, including this node, or only this node if it joined later. Sorted by name, because the
     /// initial placement depends on the order and must not vary between files.
     pub nodes: Vec<NodeConfig>,
@@ -319,6 +321,12 @@ impl Config {
             .chain(&self.unlisted)
             .find(|node| node.name == self.node)
             .expect("a validated configuration lists this node")
+    }
+
+    /// The zone that this node registers in the catalogue. Founding uses only the zones in `nodes`, because
+    /// all founders must compute the same placement.
+    pub fn own_zone(&self) -> &str {
+        if self.zone.is_empty() { &self.myself().zone } else { &self.zone }
     }
 
     pub fn other_founders(&self) -> impl Iterator<Item = &NodeConfig> {

@@ -181,10 +181,29 @@ fn default_request_timeout_is_below_client_timeouts() {
 
 #[test]
 fn an_unknown_environment_variable_is_only_a_warning() {
-    let environment = pairs(&[("CONSORT_SERVICE_HOST", "10.0.0.1"), ("CONSORT_CONFIG", "x")]);
+    let environment = pairs(&[
+        ("CONSORT_PORT", "6379"),
+        ("CONSORT_CONFIG", "x"),
+        ("CONSORT_ADDR", "x"),
+        // Kubernetes sets these for a Service named consort-admin.
+        ("CONSORT_ADMIN_SERVICE_HOST", "10.0.0.1"),
+        ("CONSORT_ADMIN_PORT", "tcp://10.0.0.1:80"),
+        ("CONSORT_ADMIN_PORT_80_TCP_ADDR", "10.0.0.1"),
+    ]);
     let loaded = load(Sources { file: None, environment: &environment, flags: &[] }).expect("valid");
     assert_eq!(loaded.warnings.len(), 1);
-    assert!(loaded.warnings[0].contains("CONSORT_SERVICE_HOST"), "{:?}", loaded.warnings);
+    assert!(loaded.warnings[0].contains("CONSORT_PORT"), "{:?}", loaded.warnings);
+}
+
+#[test]
+fn own_zone_overrides_the_listed_one_and_leaves_the_founders_alike() {
+    let mut plain = load_with("").expect("valid").config;
+    let zoned = load_with("zone = \"b\"").expect("valid").config;
+    assert_eq!(zoned.nodes, plain.nodes);
+    plain.nodes[1].zone = "a".into();
+    assert_eq!(plain.own_zone(), "a");
+    assert_eq!(Config { nodes: plain.nodes, ..zoned }.own_zone(), "b");
+    assert!(problem("zone = \"a b\"").contains("zone is \"a b\"; accepted"));
 }
 
 #[test]

@@ -184,6 +184,7 @@ async fn introduce(worker: Rc<Worker>) {
     let node = worker.node.clone();
     let myself = node.context.config.myself().clone();
     let (client, peer) = (myself.client.to_string(), myself.peer.to_string());
+    let zone = node.context.config.own_zone();
     let (id, format) = (node.identity.node(), node.identity.format);
     let mut pause = CATALOGUE_RETRY_DELAY;
     loop {
@@ -196,11 +197,11 @@ async fn introduce(worker: Rc<Worker>) {
             pause = CATALOGUE_RETRY_DELAY;
             continue;
         };
-        let same = member.client == client && member.peer == peer && member.zone == myself.zone;
+        let same = member.client == client && member.peer == peer && member.zone == zone;
         if same && member.format == format {
             continue;
         }
-        let (client, peer, zone) = (client.clone(), peer.clone(), myself.zone.clone());
+        let (client, peer, zone) = (client.clone(), peer.clone(), zone.to_owned());
         let change = Change::Introduce { node: id, client, peer, zone, format };
         if let Err(reason) = change_catalogue(&worker, &|_| Ok(change.clone())).await {
             tracing::warn!(reason, "cannot register this node's addresses in the catalogue yet");

@@ -93,7 +93,7 @@ pub fn request(config: &Config, identity: &Identity, rebuilds: Rebuilds) -> Join
         format: identity.format,
         client: myself.client.to_string(),
         peer: myself.peer.to_string(),
-        zone: myself.zone.clone(),
+        zone: config.own_zone().into(),
         weight: myself.weight,
         newest: Version::NEWEST,
         rebuilds,
