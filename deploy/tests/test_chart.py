@@ -84,6 +84,8 @@ class Release:
         assert "tls_client_certificates:off" in self.redis(0, "INFO", "tls")
         assert get("prometheusrule")["spec"]["groups"][0]["rules"]
         assert self.pod(0).probe("livenessProbe")
+        assert "was ignored" not in self.pod(0).log()
+        until("the zones", lambda: {"a", "b", "c"} <= set(self.redis(0, "NODE", "LIST").split()))
         until("the budget", lambda: get("pdb")["status"]["disruptionsAllowed"] == 1)
         assert self.redis(0, "SET", "key", "kept") == "OK"
 

@@ -76,6 +76,7 @@ def cluster(image: Image) -> None:
     processes = {name: start(name) for name in NODES}
     wait()
     assert redis(NODES["n1"], ca, password, "GET", "key") == "kept"
+    assert "was ignored" not in Path("n1.log").read_text()
 
 
 def test() -> None:

@@ -63,6 +63,10 @@ spec:
             - name: CONSORT_NAME
               valueFrom:
                 fieldRef: { fieldPath: metadata.name }
+            # Empty unless Kubernetes copies this label from the machine.
+            - name: CONSORT_ZONE
+              valueFrom:
+                fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
             # The namespace tells two clusters apart when one gets a former address of the other.
             - { name: CONSORT_CLUSTER, value: {{ printf "%s.%s" $name .Release.Namespace | trunc 64 | quote }} }
             - { name: CONSORT_NODES, value: {{ include "consort.founders" . | quote }} }
