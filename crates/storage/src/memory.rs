@@ -58,6 +58,8 @@ struct Faults {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
+    pub reads: u64,
+    pub read_bytes: u64,
     pub writes: u64,
     pub written_bytes: u64,
     pub syncs: u64,
@@ -446,6 +448,8 @@ impl File for MemoryFile {
             let start = bytes.len().min(offset as usize);
             let length = buffer.len().min(bytes.len() - start);
             buffer[..length].copy_from_slice(&bytes[start..start + length]);
+            inner.counts.reads += 1;
+            inner.counts.read_bytes += length as u64;
             Ok(length)
         })
     }

@@ -160,6 +160,11 @@ impl Location {
         length * ALIGNMENT
     }
 
+    /// The offset of the record's end, rounded up by at most an eighth of its size.
+    pub fn max_end(self) -> u64 {
+        self.offset() + Location { length: self.length + 1, ..self }.bytes() - ALIGNMENT
+    }
+
     pub fn offset(self) -> u64 {
         u64::from(self.offset_units) * ALIGNMENT
     }
@@ -298,7 +303,7 @@ pub(super) fn encode_record(buffer: &mut Vec<u8>, header: &RecordHeader, payload
 }
 
 /// Unvalidated.
-pub(super) fn payload_bytes(bytes: &[u8]) -> usize {
+fn payload_bytes(bytes: &[u8]) -> usize {
     u32_at(bytes, 4) as usize
 }
 

@@ -459,3 +459,34 @@ fn segments_are_prezeroed_only_for_small_batches() {
     // Zeroing stops after the first few batches reveal their size.
     assert!(write_amplification(60_000, 100) < 1.5);
 }
+
+/// A member that returns after a cut fetches the missed entries of every partition.
+#[test]
+fn reading_every_partition_reads_the_log_once() {
+    const ENTRIES: u64 = 240;
+    for (partitions, adjacent) in [(1, 1), (12, 1), (12, 16), (100, 1)] {
+        let disk = MemoryDisk::new();
+        let (mut log, _) = Log::open(disk.clone(), Options::default()).unwrap();
+        let payload = |position: u64| vec![position as u8; (position * 37 % 400) as usize];
+        for first in (1..=ENTRIES).step_by(adjacent) {
+            let run =
+                |partition| (first..).take(adjacent).map(move |at| append(partition, at, 1, &payload(at)));
+            log.append(&(0..partitions).flat_map(run).collect::<Vec<_>>()).unwrap();
+        }
+        let before = disk.counts();
+        for partition in 0..partitions {
+            let mut found = Vec::new();
+            while found.len() < ENTRIES as usize {
+                found.extend(log.read(partition, found.len() as u64 + 1, ENTRIES, 16 << 10).unwrap());
+            }
+            assert!(found.into_iter().eq((1..=ENTRIES).map(|at| entry(at, 1, &payload(at)))));
+        }
+        let passes = (disk.counts().read_bytes - before.read_bytes) as f64 / before.written_bytes as f64;
+        println!("{partitions} partitions, runs of {adjacent}: {passes:.2} passes");
+        assert!(passes < 1.125);
+        if partitions == 1 || adjacent > 1 {
+            let reads = disk.counts().reads - before.reads;
+            assert!(reads < u64::from(partitions) * ENTRIES / 8, "adjacent entries took {reads} reads");
+        }
+    }
+}
