@@ -53,20 +53,10 @@ impl<D: Disk> Journal<D> {
         mut empty_state: impl FnMut(PartitionId) -> S,
     ) -> Result<(Journal<D>, Vec<Recovered<S>>), OpenError> {
         let disk = Arc::new(disk);
-        let names = disk.list().map_err(Failure::during("list", "folder"))?;
-        if names.iter().any(|name| name == DESTROYING) {
-            let reason = "an earlier rebuild was interrupted after removing some files; it must be run again";
-            return Err(Damage::new(DESTROYING, 0, reason).into());
-        }
+        check_not_destroyed(&disk)?;
         let (mut log, partitions) = Log::open(Arc::clone(&disk), options)?;
-        let mut snapshots = Snapshots::open(Arc::clone(&disk))?;
+        let snapshots = open_snapshots(&disk, &log)?;
         let forgotten: BTreeSet<u32> = std::mem::take(&mut log.forgotten).into_iter().collect();
-        for partition in &forgotten {
-            snapshots.remove(*partition)?;
-        }
-        if log.is_new && snapshots.finished().next().is_some() {
-            return Err(Damage::new("wal-00000001", 0, "there are snapshots, but the log is missing").into());
-        }
         let mut found: BTreeMap<u32, Recovered<S>> = BTreeMap::new();
         for partition in partitions {
             found.insert(partition.partition, recovered(partition)?);
@@ -361,6 +351,27 @@ impl<D: Disk> Journal<D> {
     }
 }
 
+pub(crate) fn check_not_destroyed(disk: &impl Disk) -> Result<(), OpenError> {
+    let names = disk.list().map_err(Failure::during("list", "folder"))?;
+    if names.iter().any(|name| name == DESTROYING) {
+        let reason = "an earlier rebuild was interrupted after removing some files; it must be run again";
+        return Err(Damage::new(DESTROYING, 0, reason).into());
+    }
+    Ok(())
+}
+
+/// Opens the snapshots beside a freshly opened log, and removes those of forgotten partitions.
+pub(crate) fn open_snapshots<D: Disk + Clone>(disk: &D, log: &Log<D>) -> Result<Snapshots<D>, OpenError> {
+    let mut snapshots = Snapshots::open(disk.clone())?;
+    for partition in &log.forgotten {
+        snapshots.remove(*partition)?;
+    }
+    if log.is_new && snapshots.finished().next().is_some() {
+        return Err(Damage::new("wal-00000001", 0, "there are snapshots, but the log is missing").into());
+    }
+    Ok(snapshots)
+}
+
 /// Numbers never decrease: a durable batch implies that all earlier ones are durable.
 fn number_after(last: u64, batch: &Batch) -> u64 {
     let number = batch.number;
@@ -409,7 +420,7 @@ fn kind_of<P>(partition: u32, entry: &Entry<P>) -> Result<EntryKind, Damage> {
     })
 }
 
-fn raft_entry(partition: u32, entry: Entry) -> Result<consort_core::Entry, Damage> {
+pub(crate) fn raft_entry(partition: u32, entry: Entry) -> Result<consort_core::Entry, Damage> {
     let kind = kind_of(partition, &entry)?;
     Ok(consort_core::Entry { index: entry.position, term: entry.epoch, kind, payload: entry.payload })
 }

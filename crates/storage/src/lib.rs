@@ -23,6 +23,7 @@ pub mod memory;
 mod no_direct;
 mod real;
 pub mod snapshot;
+pub mod transfer;
 
 #[cfg(target_os = "linux")]
 pub use direct::DirectWriter;

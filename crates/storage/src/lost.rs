@@ -31,6 +31,11 @@ fn partition_of(name: &str) -> Option<u32> {
     if digits.len() == 8 { u32::from_str_radix(digits, 16).ok() } else { None }
 }
 
+/// The partition of a complete file.
+pub(crate) fn finished_partition(name: &str) -> Option<u32> {
+    partition_of(name).filter(|_| !name.ends_with(TEMP_SUFFIX))
+}
+
 fn encode(entries: &[Lost]) -> Bytes {
     let mut out = BytesMut::from(&MAGIC[..]);
     for lost in entries {

@@ -367,8 +367,9 @@ fn next_removal(input: &ControllerInput<'_>) -> Option<Change> {
             _ => None,
         });
         let released: BTreeSet<(u8, u8)> = released.collect();
-        input.is_presumed_dead(node)
-            || released.first().is_some_and(|(_, shard_count)| released.len() == usize::from(*shard_count))
+        // The node may have restarted with another number of shards.
+        let is_complete = |count: u8| (0..count.max(1)).all(|shard| released.contains(&(shard, count)));
+        input.is_presumed_dead(node) || released.iter().any(|(_, count)| is_complete(*count))
     };
     let leaving = catalogue.members.iter().filter(|(_, member)| member.state == MemberState::Leaving);
     let node = leaving

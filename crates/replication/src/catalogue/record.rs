@@ -276,7 +276,7 @@ fn decode_group(record: &Record, bytes: &[u8]) -> Result<Configuration, RecordEr
     Ok(Configuration { dismissed, ..group })
 }
 
-fn decode<T: DeserializeOwned>(record: &Record, bytes: &[u8]) -> Result<T, RecordError> {
+pub(super) fn decode<T: DeserializeOwned>(record: &Record, bytes: &[u8]) -> Result<T, RecordError> {
     decode_as(VERSION, record, bytes)
 }
 

@@ -301,6 +301,11 @@ impl Placement {
     /// The index of the shard, among a node's `shard_count`, that owns a partition. Assignment is round-robin
     /// by id, and a child stays on its parent's shard, where its data is.
     pub fn shard_of(&self, partition: PartitionId, shard_count: u8) -> u8 {
+        // A cluster that may grow has `leaderless` groups at positions that are not partitions yet. They must
+        // already be where those will be, because a group cannot change shards while the node runs.
+        if self.partitions.len() == self.parents.len() + 1 && partition != consort_core::CATALOGUE {
+            return 0;
+        }
         let partition = match partition.keyspace() {
             0 => partition,
             _ => PartitionId(partition.0 & 0xffff),

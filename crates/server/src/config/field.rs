@@ -143,9 +143,11 @@ pub const FIELDS: &[Field] = &[
     Field {
         path: "workers",
         about: "The number of threads that serve clients and partitions. Each owns a share of the partitions, \
-             so more workers than partitions or processors gain nothing.",
+             and workers beyond the cluster's initial number of partitions serve connections. More workers \
+             than processors gain nothing. Nodes may differ. The first start after a change rewrites the \
+             node's logs.",
         accepts: "a number from 1 to 256",
-        set: |draft, text| put(&mut draft.config.workers, between(number(text)?, 1, 256)?),
+        set: |draft, text| put(&mut draft.config.workers, between(number(text)?, 1, super::MAX_WORKERS)?),
         get: |config| config.workers.to_string(),
         secret: false,
     },

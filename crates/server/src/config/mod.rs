@@ -282,6 +282,8 @@ pub struct Hints {
     pub window: Duration,
 }
 
+pub const MAX_WORKERS: usize = 256;
+
 impl Config {
     /// The number of partitions of a cluster founded now. More than one gain nothing while every node holds
     /// all keys and serves them on one thread.

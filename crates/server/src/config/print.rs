@@ -123,7 +123,7 @@ Without a list the node forms a single-node cluster on ports 7000 and 17000 of t
 
 `CONFIG SET` changes `maxmemory`, `maxclients`, `timeout`, `proto-max-bulk-len`, `client-output-buffer-limit`,
 `requirepass` and `request-timeout` until the node stops; a cluster that has had a password keeps requiring
-one ([security](how-to/security.md)). Everything else needs a restart. `cluster`, `name` and `workers` are fixed when
+one ([security](how-to/security.md)). Everything else needs a restart. `cluster` and `name` are fixed when
 the data folder is created, and `partitions` when the cluster is founded. `NODE SETTING` and
 `CONFIG SET notify-keyspace-events` make permanent, cluster-wide changes and can be run on any node.
 

@@ -219,7 +219,6 @@ fn cross_field_errors_show_the_arithmetic() {
         "timing.election_timeout is 100ms and timing.heartbeat is 60ms; accepted: an election timeout of at least 3 \
          heartbeats, that is 180ms or more, or a heartbeat of 33ms or less"
     );
-    assert!(problem("workers = 13").contains("accepted: workers from 1 to 12"));
     assert!(problem("[limits]\nbulk_bytes = \"200MiB\"").contains("accepted: request_bytes of at least"));
     let warnings = load_with("replication_factor = 2").expect("allowed").warnings;
     assert_eq!(

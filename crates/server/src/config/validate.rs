@@ -5,7 +5,7 @@ use super::{Config, Redirect, ScanScope, load, redact};
 
 pub fn validate(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<String>) {
     check_nodes(config, problems);
-    check_replication(config, problems, warnings);
+    check_replication(config, warnings);
     check_timing(config, problems, warnings);
     check_limits(config, problems);
     check_compatibility(config, problems);
@@ -94,7 +94,7 @@ fn check_nodes(config: &Config, problems: &mut Vec<String>) {
     }
 }
 
-fn check_replication(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<String>) {
+fn check_replication(config: &Config, warnings: &mut Vec<String>) {
     let factor = config.replication_factor;
     if factor.is_multiple_of(2) {
         warnings.push(format!(
@@ -102,14 +102,6 @@ fn check_replication(config: &Config, problems: &mut Vec<String>, warnings: &mut
             factor / 2 + 1,
             factor - (factor / 2 + 1),
             factor - 1
-        ));
-    }
-    let partitions = config.founding_partitions();
-    if config.workers > partitions as usize {
-        problems.push(format!(
-            "workers is {}, but partitions is {partitions}; accepted: workers from 1 to {partitions}, since each \
-             needs a partition to own",
-            config.workers
         ));
     }
 }

@@ -20,11 +20,11 @@ use consort_storage::RealDisk;
 use consort_storage::journal::{Journal, Options};
 
 use crate::base::clock::wall_clock_ms;
-use crate::config::Config;
+use crate::config::{Config, MAX_WORKERS};
 use crate::datadir::first_start::Formats;
 use crate::datadir::identity::{Identity, derived_id, replace_file};
 use crate::datadir::roster::{MemberList, Roster};
-use crate::datadir::{catalogue_checkpoint, shard_folder, shard_marker, unclean_shutdown};
+use crate::datadir::{catalogue_checkpoint, reshard, shard_folder, shard_marker, unclean_shutdown};
 
 /// `partitions` is the count in the founder's identity, which the configuration no longer changes.
 pub fn founding_catalogue(config: &Config, partitions: u32) -> Catalogue {
@@ -61,10 +61,14 @@ pub fn read_founding(config: &Config) -> Result<Placement, String> {
     read.map(Placement::indexed).map_err(|error| format!("{} is damaged: {error}", path.display()))
 }
 
+/// Every possible shard folder, because `workers` may have been higher when they were written.
+fn shard_folders(config: &Config) -> impl Iterator<Item = std::path::PathBuf> {
+    (0..MAX_WORKERS).map(|index| shard_folder(&config.data, index))
+}
+
 /// Checks that a folder without a `node.toml` holds no data either.
 pub fn check_unused(config: &Config) -> Result<(), String> {
-    for index in 0.. {
-        let shard = shard_folder(&config.data, index);
+    for shard in shard_folders(config).chain(reshard::staging_folders(&config.data)) {
         if !shard_marker::is_unused(&shard)? {
             return Err(format!(
                 "{} is in use, but there is no node.toml beside it: this is not an empty data folder. Use \
@@ -72,9 +76,6 @@ pub fn check_unused(config: &Config) -> Result<(), String> {
                  nodes",
                 shard.display()
             ));
-        }
-        if index >= config.workers {
-            break;
         }
     }
     Ok(())
@@ -105,7 +106,7 @@ pub fn bootstrap(config: &Config, roster: &Roster, formats: &Formats) -> Result<
 /// Whether the shard folders hold data that other nodes may need. Unreadable data counts, because it may be
 /// repairable.
 pub fn has_data(config: &Config) -> bool {
-    (0..config.workers).any(|index| shard_marker::is_unused(&shard_folder(&config.data, index)) != Ok(true))
+    shard_folders(config).any(|shard| shard_marker::is_unused(&shard) != Ok(true))
 }
 
 /// Replaces the shard folders with new ones that hold the initial states, and marks the identity as finished.
@@ -115,7 +116,9 @@ pub fn finish_format(
     states: Vec<(PartitionId, HardState)>,
 ) -> Result<Identity, String> {
     remove_data(config)?;
-    shard_marker::write(config, &identity)?;
+    // The identity may come from an interrupted attempt with another configuration.
+    identity.workers = config.workers as u32;
+    shard_marker::write(&config.data, &identity)?;
     for index in 0..config.workers {
         let is_owned = |(partition, _): &&(PartitionId, HardState)| {
             usize::from(Placement::default().shard_of(*partition, config.workers as u8)) == index
@@ -155,11 +158,9 @@ fn remove_data(config: &Config) -> Result<(), String> {
             return Err(format!("cannot remove {}: {error}", file.display()));
         }
     }
-    for index in 0.. {
-        let folder = shard_folder(&config.data, index);
+    for folder in shard_folders(config) {
         match fs::remove_dir_all(&folder) {
             Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound && index >= config.workers => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(format!("cannot remove {}: {error}", folder.display())),
         }

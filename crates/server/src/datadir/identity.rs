@@ -1,6 +1,6 @@
 //! The node's identity, stored as `node.toml` in its data folder.
 //!
-//! The identity is created when the folder is formatted, and only its version changes afterwards. Formatting
+//! Formatting the folder creates the identity; only its version and `workers` change afterwards. Formatting
 //! needs a flag or `auto`, because a node that returned empty under its old identity could break that
 //! identity's promises (votes, acknowledged writes). `--bootstrap` founds a cluster. A node that lost its
 //! disk returns with `--rebuild` under a *new* identity and is admitted as a new member. Each formatting
@@ -165,9 +165,6 @@ impl Identity {
         if self.name != config.node {
             return differs("name", &self.name, &config.node);
         }
-        if self.workers as usize != config.workers {
-            return differs("workers", &self.workers, &config.workers);
-        }
         Ok(())
     }
 
@@ -238,7 +235,7 @@ fn layout_version(version: Version) -> u32 {
     u32::from(version.0) + 1
 }
 
-fn path(folder: &Path) -> PathBuf {
+pub fn path(folder: &Path) -> PathBuf {
     folder.join("node.toml")
 }
 
@@ -322,7 +319,7 @@ mod tests {
         moved.nodes.reverse();
         assert_eq!(identity.check(&moved), Ok(()), "neither addresses nor their order matter");
         identity.workers += 1;
-        assert!(identity.check(&config).unwrap_err().contains("workers"));
+        assert_eq!(identity.check(&config), Ok(()));
         identity.cluster = "another".into();
         assert!(identity.check(&config).unwrap_err().contains("cluster = another"));
     }

@@ -9,6 +9,7 @@ pub mod permissions;
 pub mod rebuild;
 pub mod recovery;
 pub mod removal;
+pub mod reshard;
 pub mod roster;
 pub mod shard_marker;
 pub mod unclean_shutdown;

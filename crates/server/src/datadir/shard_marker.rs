@@ -27,9 +27,9 @@ struct Marker {
 const NAMES: [&str; 2] = ["shard.toml", "shard.new"];
 
 /// Durably creates every shard's folder and marker.
-pub fn write(config: &Config, identity: &Identity) -> Result<(), String> {
+pub fn write(data: &Path, identity: &Identity) -> Result<(), String> {
     for shard in 0..identity.workers {
-        let folder = shard_folder(&config.data, shard as usize);
+        let folder = shard_folder(data, shard as usize);
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -41,9 +41,9 @@ pub fn write(config: &Config, identity: &Identity) -> Result<(), String> {
     }
     // Sync the folders' directory entries. Writing `node.toml` would do so too, but not in the required
     // order.
-    fs::File::open(&config.data)
+    fs::File::open(data)
         .and_then(|data| data.sync_all())
-        .map_err(|error| format!("cannot sync {}: {error}", config.data.display()))
+        .map_err(|error| format!("cannot sync {}: {error}", data.display()))
 }
 
 /// Checks that every shard's folder belongs to `identity`.
@@ -122,7 +122,7 @@ mod tests {
         config.workers = 2;
         let identity = Identity::new(&config, NodeId(1), 5);
         assert!(check(&config, &identity).is_err());
-        write(&config, &identity).unwrap();
+        write(&config.data, &identity).unwrap();
         let second = shard_folder(folder.path(), 1);
         assert_eq!(is_unused(&second), Ok(true));
         let logs = [0, 1].map(|shard| shard_folder(folder.path(), shard).join("wal-00000001"));
@@ -149,7 +149,7 @@ mod tests {
         refusal("the folder is missing");
         assert_eq!(is_unused(&second), Ok(true));
 
-        write(&config, &Identity::new(&config, NodeId(1), 5)).unwrap();
+        write(&config.data, &Identity::new(&config, NodeId(1), 5)).unwrap();
         assert!(
             check(&config, &identity).unwrap_err().contains("of format"),
             "the marker has another format id"

@@ -1,4 +1,4 @@
-//! Accepts connections and distributes them evenly over the workers.
+//! Accepts connections and passes them to the workers.
 //!
 //! Clients' TLS handshakes run here, so that a burst of them does not delay the workers.
 

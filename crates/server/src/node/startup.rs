@@ -11,7 +11,7 @@ use crate::datadir::first_start::Formats;
 use crate::datadir::identity::{Identity, StartMode};
 use crate::datadir::recovery::{FENCED_OUT, RecoveryFile};
 use crate::datadir::roster::Roster;
-use crate::datadir::{DataFolder, format, rebuild, removal, shard_marker, unclean_shutdown};
+use crate::datadir::{DataFolder, format, rebuild, removal, reshard, shard_marker, unclean_shutdown};
 use crate::node::auto;
 use crate::node::waiting::Waiting;
 use crate::peer::{join, probe};
@@ -34,6 +34,7 @@ pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Resul
         _ => Err(reason),
     };
     let found = Identity::load(folder).or_else(|reason| ignore_if_rebuilding(reason).map(|()| None))?;
+    let found = found.map(|found| reshard::resume(folder, found)).transpose()?;
     let roster = Roster::load(folder)
         .or_else(|reason| ignore_if_rebuilding(reason).map(|()| Roster::empty(folder)))?;
     let finished = found.as_ref().is_some_and(|found| !found.rebuilding);
@@ -43,7 +44,7 @@ pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Resul
         (Some(found), _) if finished => {
             found.check(config)?;
             shard_marker::check(config, &found)?;
-            found
+            reshard::apply(config, found)?
         }
         (found, StartMode::Normal) if is_auto => {
             auto::format_folder(config, &roster, found, None, waiting).await?
@@ -145,7 +146,7 @@ mod tests {
         let mut interrupted = Identity::new(&config, NodeId(7), 1);
         interrupted.rebuilding = true;
         interrupted.save(folder.path()).unwrap();
-        shard_marker::write(&config, &interrupted).unwrap();
+        shard_marker::write(&config.data, &interrupted).unwrap();
         fs::write(shard_folder(folder.path(), 0).join("wal-00000001"), "half").unwrap();
         let refusal = open(&config, StartMode::Normal).await.unwrap_err();
         assert!(refusal.contains("was begun and not finished"), "{refusal}");

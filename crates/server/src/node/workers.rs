@@ -20,6 +20,7 @@ use crate::base::clock::ThreadClock;
 use crate::base::{planted, random};
 use crate::client::connection;
 use crate::datadir::{format, shard_folder, unclean_shutdown};
+use crate::node::assignment::Assignment;
 use crate::ops::admit::admit;
 use crate::peer::link;
 use crate::state::{Shared, or_fail};
@@ -41,7 +42,7 @@ pub struct Workers {
     threads: Vec<JoinHandle<()>>,
     logs: Vec<LogHandle>,
     clocks: Vec<ThreadClock>,
-    next: usize,
+    assignment: Assignment,
 }
 
 impl Workers {
@@ -53,7 +54,7 @@ impl Workers {
             threads: Vec::new(),
             logs: Vec::new(),
             clocks: Vec::new(),
-            next: 0,
+            assignment: Assignment::new(node.workers(), node.identity.partitions as usize),
         };
         let mut started = Vec::new();
         for index in 0..node.workers() {
@@ -84,13 +85,10 @@ impl Workers {
         watchdog::watch(self.node.clone(), self.bus.clone(), raft_options(&self.node), self.clocks.clone())
     }
 
-    /// Passes a connection to a worker: clients round-robin, peers to worker 0.
+    /// Passes a connection to a worker: clients as the [`Assignment`] says, peers to worker 0.
     pub fn assign(&mut self, accepted: Accepted) {
         let index = match accepted {
-            Accepted::Client(..) => {
-                self.next = (self.next + 1) % self.node.workers();
-                self.next
-            }
+            Accepted::Client(..) => self.assignment.next_worker(),
             Accepted::Peer(..) => 0,
         };
         self.bus.inboxes[index].push(Delivery::Connection(accepted));

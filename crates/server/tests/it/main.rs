@@ -57,6 +57,7 @@ mod support;
 mod tracking;
 mod transactions;
 mod upgrade;
+mod workers;
 
 #[global_allocator]
 static ALLOCATOR: consort_server::CountingAllocator<std::alloc::System> =

@@ -160,6 +160,22 @@ impl Walk {
 
 impl<D: Disk> Log<D> {
     pub fn open(disk: D, options: Options) -> Result<(Log<D>, Vec<PartitionLog<Payloads>>), OpenError> {
+        Log::recover(disk, options, Replay::default())
+    }
+
+    /// Like [`Log::open`], but returns no entries. They stay on disk, for [`Log::read`].
+    pub(crate) fn open_without_entries(
+        disk: D,
+        options: Options,
+    ) -> Result<(Log<D>, Vec<PartitionLog<Payloads>>), OpenError> {
+        Log::recover(disk, options, Replay::without_entries())
+    }
+
+    fn recover(
+        disk: D,
+        options: Options,
+        replay: Replay,
+    ) -> Result<(Log<D>, Vec<PartitionLog<Payloads>>), OpenError> {
         for bytes in [options.segment_bytes, options.min_segment_bytes] {
             assert!(bytes >= 4096 && bytes.is_multiple_of(4096), "segment size must be a multiple of 4096");
         }
@@ -169,7 +185,7 @@ impl<D: Disk> Log<D> {
         let (mut found, first_sequences) = open_segments(&disk, &names)?;
         let first_id = found.front().map_or(1, |segment| segment.id);
         let is_new = found.is_empty();
-        let mut walk = walk_segments(&mut found, &first_sequences)?;
+        let mut walk = walk_segments(&mut found, &first_sequences, replay)?;
         rewrite_unsynced_tail(&found, &walk)?;
         let mut index = Index::new(first_id);
         found.iter().for_each(|_| index.add_segment());
@@ -275,11 +291,12 @@ fn open_segments<D: Disk>(
 fn walk_segments<F: File>(
     found: &mut VecDeque<Segment<F>>,
     first_sequences: &[u64],
+    replay: Replay,
 ) -> Result<Walk, OpenError> {
     let sequence = first_sequences.first().copied().unwrap_or(1);
     // All groups before a segment's first were durable when it began.
     let durable = first_sequences.last().map_or(0, |first| first - 1);
-    let mut walk = Walk { replay: Replay::default(), sequence, generation: 0, durable, groups: Vec::new() };
+    let mut walk = Walk { replay, sequence, generation: 0, durable, groups: Vec::new() };
     for (index, segment) in found.iter_mut().enumerate() {
         let until = first_sequences.get(index + 1).copied();
         if walk.sequence != first_sequences[index] {

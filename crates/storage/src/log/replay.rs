@@ -108,8 +108,8 @@ impl ReplayedPartition {
         self.runs.closed = self.runs.split_off(position.saturating_add(1));
     }
 
-    fn put(&mut self, header: &RecordHeader, at: Location, buffer: &Bytes, payload: Range<usize>) {
-        let position = header.position;
+    /// Returns true if the entry is new.
+    fn locate(&mut self, position: u64, at: Location) -> bool {
         if self.locations.is_empty() {
             self.first = position;
         }
@@ -121,9 +121,7 @@ impl ReplayedPartition {
             self.locations.push_back(None);
         }
         // An entry already present was only moved: any removal or replacement would have been replayed.
-        if self.locations[(position - self.first) as usize].replace(at).is_none() {
-            self.runs.put(header, buffer, payload);
-        }
+        self.locations[(position - self.first) as usize].replace(at).is_none()
     }
 }
 
@@ -131,9 +129,15 @@ impl ReplayedPartition {
 pub(super) struct Replay {
     partitions: BTreeMap<u32, ReplayedPartition>,
     forgotten: BTreeSet<u32>,
+    skips_entries: bool,
 }
 
 impl Replay {
+    /// A replay that indexes entries, but does not keep them in memory.
+    pub fn without_entries() -> Replay {
+        Replay { skips_entries: true, ..Replay::default() }
+    }
+
     pub fn apply(&mut self, header: &RecordHeader, at: Location, buffer: &Bytes, payload: Range<usize>) {
         if header.kind == Kind::Forget {
             self.partitions.remove(&header.partition);
@@ -148,11 +152,14 @@ impl Replay {
             }
         };
         match header.kind {
-            Kind::Append => {
-                found.truncate(header.position);
-                found.put(header, at, buffer, payload);
+            Kind::Append | Kind::Rewrite => {
+                if header.kind == Kind::Append {
+                    found.truncate(header.position);
+                }
+                if found.locate(header.position, at) && !self.skips_entries {
+                    found.runs.put(header, buffer, payload);
+                }
             }
-            Kind::Rewrite => found.put(header, at, buffer, payload),
             Kind::State => found.state = Some((at, Bytes::copy_from_slice(&buffer[payload]))),
             Kind::Reset => {
                 found.truncate(0);

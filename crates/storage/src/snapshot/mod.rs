@@ -65,7 +65,7 @@ impl From<Failure> for SnapshotError {
     }
 }
 
-fn finished_name(finished: Finished) -> String {
+pub(crate) fn finished_name(finished: Finished) -> String {
     format!("{PREFIX}{:08x}-{:016x}", finished.partition, finished.order)
 }
 

@@ -50,6 +50,20 @@ fn released_data_is_intact_before_and_after_finalization() {
 }
 
 #[test]
+fn released_data_is_intact_with_other_numbers_of_workers() {
+    for (release, workers) in releases().iter().flat_map(|release| [(release, 1), (release, 3)]) {
+        let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));
+        let settings = std::fs::read_to_string(cluster.config()).unwrap();
+        std::fs::write(cluster.config(), settings.replace("workers = 2", &format!("workers = {workers}")))
+            .unwrap();
+        contents::start_and_expect_hints(&mut cluster);
+        contents::expect(&cluster, &lines(&release.join("contents.txt")));
+        contents::expect_writable(&cluster);
+        assert!(cluster.log(0).contains("changed the number of workers"));
+    }
+}
+
+#[test]
 fn released_interface_still_exists() {
     for release in releases() {
         let released: BTreeSet<String> = lines(&release.join("interface.txt")).into_iter().collect();

@@ -313,12 +313,12 @@ fn node_with_hints_is_not_removed() {
     let node = idle.expect("one of four nodes holds nothing");
     catalogue = changed(&catalogue, &Change::State { node, state: MemberState::Leaving });
     let limit = Duration::from_millis(catalogue.settings.replace_after_ms);
-    let is_removed = |silent: Duration, shards: &[u8]| {
-        let release = |shard: &u8| ReconfigurationRequest {
+    let is_removed = |silent: Duration, shards: &[(u8, u8)]| {
+        let release = |&(shard, shard_count): &(u8, u8)| ReconfigurationRequest {
             partition: CATALOGUE,
             version: 0,
             from: node,
-            reconfiguration: Reconfiguration::Release { shard: *shard, shard_count: 2 },
+            reconfiguration: Reconfiguration::Release { shard, shard_count },
         };
         let requests: Vec<ReconfigurationRequest> = shards.iter().map(release).collect();
         let silent_for = |other: NodeId| if other == node { silent } else { Duration::ZERO };
@@ -326,8 +326,10 @@ fn node_with_hints_is_not_removed() {
         next_change(&input) == Some(Change::Remove { node })
     };
     assert!(!is_removed(Duration::ZERO, &[]));
-    assert!(!is_removed(Duration::ZERO, &[0]), "the other shard has not released its hints");
-    assert!(!is_removed(Duration::ZERO, &[1, 1]));
-    assert!(is_removed(Duration::ZERO, &[1, 0]));
+    assert!(!is_removed(Duration::ZERO, &[(0, 2)]), "the other shard has not released its hints");
+    assert!(!is_removed(Duration::ZERO, &[(1, 2), (1, 2)]));
+    assert!(is_removed(Duration::ZERO, &[(1, 2), (0, 2)]));
+    assert!(!is_removed(Duration::ZERO, &[(0, 2), (1, 3)]), "neither run has released all its hints");
+    assert!(is_removed(Duration::ZERO, &[(0, 2), (0, 1)]), "it restarted with one shard");
     assert!(is_removed(limit, &[]), "it is presumed dead");
 }

@@ -78,3 +78,39 @@ fn partition_count_is_limited_to_slot_count() {
     let single = Change::Split { partition: PartitionId(0), first_slot: 0 };
     assert!(refused(&catalogue, &single).contains("a single slot"));
 }
+
+#[test]
+fn groups_of_a_growing_cluster_keep_their_shards() {
+    let before = genesis((1..=3).map(|number| member(number, number, 1)), 1, 3);
+    let after = finish_split(&changed(&before, &Change::Split { partition: PartitionId(0), first_slot: 9 }));
+    for group in [CATALOGUE, PartitionId::of_keyspace(1, 1), PartitionId::of_keyspace(1, 11)] {
+        let shard = before.placement().shard_of(group, 4);
+        assert_eq!(after.placement().shard_of(group, 4), shard);
+        assert_eq!(Lineage::new(1).shard_of(group, 4), Some(shard));
+    }
+}
+
+#[test]
+fn lineage_agrees_with_the_placement() {
+    use consort_core::{Entry, EntryKind};
+
+    use crate::model::payload::{Payload, SplitRecord};
+
+    let mut catalogue = genesis((1..=3).map(|number| member(number, number, 1)), 4, 3);
+    let mut lineage = Lineage::new(4);
+    for (parent, child, first_slot) in [(1, 4, 5000), (4, 5, 7000), (3, 6, 16000)] {
+        let (partition, child) = (PartitionId(parent), PartitionId(child));
+        catalogue = finish_split(&changed(&catalogue, &Change::Split { partition, first_slot }));
+        assert_eq!(lineage.shard_of(child, 2), None);
+        let split_record = Some(SplitRecord::Split { child, first_slot, slots: (0, 16383) });
+        let payload = Payload { split_record, ..Payload::default() }.encode();
+        lineage.read_entry(partition, &Entry { index: 1, term: 1, kind: EntryKind::Normal, payload });
+    }
+    let groups = (0..7).flat_map(|position| {
+        let group = PartitionId::of_keyspace(2, position);
+        [PartitionId(position.into()), group, group.hints_id(), CATALOGUE]
+    });
+    for (group, count) in groups.flat_map(|group| (0..9).map(move |count| (group, count))) {
+        assert_eq!(lineage.shard_of(group, count), Some(catalogue.placement().shard_of(group, count)));
+    }
+}

@@ -1,0 +1,66 @@
+//! Which partition was split from which, as the files of a stopped node show it. That decides the shard of
+//! each group ([`Placement::shard_of`](crate::Placement::shard_of)).
+//!
+//! The files do not say exactly what is committed. The two sources used here are true regardless, because
+//! both are proposed only after the catalogue has committed the split: [`Record::Parents`], and the split
+//! entry in the parent's log. [`Record::Split`] is not, so it is ignored.
+
+use std::collections::BTreeMap;
+
+use consort_core::{CATALOGUE, Entry, EntryKind, PartitionId};
+use consort_data::Table;
+
+use super::record::{Record, decode};
+use crate::model::payload::Payload;
+use crate::model::split::child_in;
+
+#[derive(Debug)]
+pub struct Lineage {
+    /// The initial number of partitions.
+    founded: u32,
+    parents: BTreeMap<PartitionId, PartitionId>,
+}
+
+impl Lineage {
+    pub fn new(founded: u32) -> Lineage {
+        Lineage { founded, parents: BTreeMap::new() }
+    }
+
+    /// Adds the splits that a table of catalogue records has completed.
+    pub fn read_catalogue(&mut self, table: &Table) {
+        let record = table.get(&Record::Parents.key());
+        let parents: Option<Vec<PartitionId>> =
+            record.and_then(|entry| decode(&Record::Parents, entry.value.as_string()?).ok());
+        self.parents.extend((self.founded..).map(PartitionId).zip(parents.unwrap_or_default()));
+    }
+
+    /// Adds the splits in an entry of the catalogue or a `raft` partition.
+    pub fn read_entry(&mut self, partition: PartitionId, entry: &Entry) {
+        if entry.kind != EntryKind::Normal {
+            return;
+        }
+        if partition != CATALOGUE {
+            if let Some(child) = child_in(entry) {
+                self.parents.entry(child).or_insert(partition);
+            }
+        } else if let Some(Payload { mutation: Some(mutation), .. }) = Payload::decode(entry.payload.clone())
+        {
+            let mut changed = Table::new();
+            if changed.apply(&mutation).is_ok() {
+                self.read_catalogue(&changed);
+            }
+        }
+    }
+
+    /// The shard of a group or of its hints. `None` if that depends on an unknown split.
+    pub fn shard_of(&self, group: PartitionId, shard_count: u8) -> Option<u8> {
+        if shard_count <= 1 || (self.founded == 1 && group != CATALOGUE) {
+            return Some(0);
+        }
+        let mut root = if group.is_raft() { group } else { PartitionId(group.0 & 0xffff) };
+        while root != CATALOGUE && root.0 >= self.founded {
+            root = self.parents.get(&root).copied().filter(|parent| *parent < root)?;
+        }
+        Some((root.0 % u32::from(shard_count)) as u8)
+    }
+}
