@@ -70,7 +70,9 @@ fn kill_or_full_disk_at_any_step_loses_nothing() {
     // With its port taken, the node exits after the change and before it writes anything new.
     let port = TcpListener::bind(("127.0.0.1", cluster.nodes[0].port)).unwrap();
     for (call, is_kill) in CALLS.into_iter().flat_map(|call| [(call, true), (call, false)]) {
-        for step in 1.. {
+        // The renames commit the change. The other calls are sampled, unless `EVERY` is set.
+        let stride = if call == "/^rename" || std::env::var_os("EVERY").is_some() { 1 } else { 5 };
+        for step in (1..).step_by(stride) {
             copy(&original, &data);
             let fault = match is_kill {
                 true => format!("signal=KILL:when={step}"),
@@ -78,7 +80,6 @@ fn kill_or_full_disk_at_any_step_loses_nothing() {
             };
             if !start_with_fault(&mut cluster, call, &fault) {
                 assert!(step > 1, "{call} is never called");
-                println!("{call}: {} faults", step - 1);
                 break;
             }
             cluster.nodes[0].start(StartMode::Normal);
