@@ -74,6 +74,27 @@ fn no_unfinished_work_markers() {
 }
 
 #[test]
+fn log_lines_use_no_debug_formatting() {
+    let mut violations = Vec::new();
+    for file in rust_files().filter(|file| file.path.starts_with("crates/")) {
+        for name in ["error!(", "warn!(", "info!(", "debug!(", "trace!(", " log!("] {
+            for (start, _) in file.text.match_indices(name) {
+                let (rest, mut depth) = (&file.text[start..], 0);
+                let end = rest.find(|letter| {
+                    depth += i32::from(letter == '(') - i32::from(letter == ')');
+                    letter == ')' && depth == 0
+                });
+                let call = &rest[..end.unwrap_or(rest.len())];
+                if ["(?", " ?", "?}"].iter().any(|mark| call.contains(mark)) {
+                    violations.push(format!("{}: {call})", file.path));
+                }
+            }
+        }
+    }
+    expect_none("operators read the log, so use names and Display", violations);
+}
+
+#[test]
 fn no_machine_specific_paths_or_hosts() {
     let paths = [["/wo", "rk/"], ["/ro", "ot/"], ["/home", "/"]];
     expect_none("machine-specific path", lines_with(&paths, |_| true));

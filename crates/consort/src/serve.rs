@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use consort_server::config::{Address, Config, Sources, decode, load};
+use consort_server::config::{Address, Config, Loaded, Sources, decode, load};
 use consort_server::{Node, StartMode};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -87,6 +87,12 @@ fn address(text: &str) -> Result<Address, String> {
 }
 
 fn configuration(sources: &ConfigArgs) -> Result<Config, String> {
+    let Loaded { config, warnings } = read_sources(sources)?;
+    warnings.iter().for_each(terminal::warning);
+    Ok(config)
+}
+
+fn read_sources(sources: &ConfigArgs) -> Result<Loaded, String> {
     let auto = sources.auto.then(|| "yes".to_string());
     let named = [("name", &sources.name), ("data", &sources.data), ("auto", &auto)];
     let named = named.into_iter().filter_map(|(field, value)| Some((field.to_string(), value.clone()?)));
@@ -105,12 +111,8 @@ fn configuration(sources: &ConfigArgs) -> Result<Config, String> {
         None => None,
     };
     let file = file.as_ref().map(|(name, text)| (name.as_str(), text.as_str()));
-    let loaded = load(Sources { file, environment: &environment, flags: &flags })
-        .map_err(|error| format!("invalid configuration\n{error}"))?;
-    for warning in &loaded.warnings {
-        terminal::error(format_args!("warning: {warning}"));
-    }
-    Ok(loaded.config)
+    load(Sources { file, environment: &environment, flags: &flags })
+        .map_err(|error| format!("invalid configuration\n{error}"))
 }
 
 pub fn show(options: &ShowOptions) -> Result<ExitCode, String> {
@@ -123,8 +125,9 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     // A SIGHUP during startup takes effect once the node is ready.
     let hangups =
         signal(SignalKind::hangup()).map_err(|error| format!("cannot listen for SIGHUP: {error}"))?;
-    let mut config = configuration(&options.from)?;
-    terminal::start_log(&config.log)?;
+    let Loaded { mut config, warnings } = read_sources(&options.from)?;
+    consort_server::log::start(&config.node, &config.log, config.log_format);
+    warnings.iter().for_each(terminal::warning);
     consort_server::cap_max_clients(&mut config.limits.max_clients);
     let start = match (options.bootstrap, options.rebuild, options.join) {
         (true, ..) => StartMode::Bootstrap,

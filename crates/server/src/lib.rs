@@ -33,7 +33,7 @@ mod worker;
 pub use base::aliases::standard_name;
 pub use base::allocator::CountingAllocator;
 pub use base::fd_limit::cap_max_clients;
-pub use base::stderr::Stderr;
+pub use base::log;
 pub use consort_storage::FolderLock;
 pub use datadir::identity::StartMode;
 pub use node::{Failure, Node, run};

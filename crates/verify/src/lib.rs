@@ -23,6 +23,7 @@ mod prediction;
 mod proxy;
 mod record;
 mod report;
+mod shown;
 mod signals;
 mod staleness;
 mod upgrade;

@@ -139,11 +139,14 @@ pub fn check(keyspace: &str, records: &[FaultRecord], samples: &[Sample]) -> Opt
                 (compared, operations) = (true, operations + total);
                 if is_wrong && violation.is_none() {
                     let kind = if writes { "writes" } else { "reads" };
+                    let predicted =
+                        if predicted == PredictedOutcome::Refused { "refused" } else { "answered" };
+                    let nodes: Vec<String> = side.nodes.iter().map(|node| format!("n{}", node + 1)).collect();
                     violation = Some(format!(
-                        "{}: {kind} at nodes {:?} were predicted as {predicted:?}, but {done} of {total} \
+                        "{}: {kind} at {} were predicted to be {predicted}, but {done} of {total} \
                          succeeded ({:.1} to {:.1} s)",
                         fault.what,
-                        side.nodes,
+                        nodes.join(", "),
                         from as f64 / 1e6,
                         fault.until as f64 / 1e6,
                     ));

@@ -287,7 +287,10 @@ fn decode_as<T: DeserializeOwned>(version: u8, record: &Record, bytes: &[u8]) ->
     };
     match value {
         Some((value, [])) => Ok(value),
-        _ => Err(RecordError(format!("catalogue record {record:?} was written by another version"))),
+        _ => Err(RecordError(format!(
+            "catalogue record '{}' was written by another version",
+            record.key().escape_ascii()
+        ))),
     }
 }
 
@@ -312,7 +315,8 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
     let mut partitions: BTreeMap<u32, PartitionPlacement> = BTreeMap::new();
     for (_, entry) in table.entries_from(0) {
         let key = entry.key_bytes();
-        let unknown = || RecordError(format!("the catalogue holds an unknown record {key:?}"));
+        let unknown =
+            || RecordError(format!("the catalogue holds an unknown record '{}'", key.escape_ascii()));
         let record = Record::from_key(&key).ok_or_else(unknown)?;
         let bytes = entry.value.as_string().ok_or_else(unknown)?;
         match &record {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use consort_core::Now;
 use consort_data::View;
+use consort_raft::ProposeRefused;
 use consort_resp::Value;
 
 use super::Replica;
@@ -38,7 +39,12 @@ impl Replica {
                 let reply = match self.raft.transfer(*to, now.time) {
                     Ok(()) => Reply::Done(Value::OK),
                     Err(error) => {
-                        Reply::Refused(format!("ERR cannot transfer leadership to that node: {error:?}"))
+                        let reason = match error {
+                            ProposeRefused::Invalid(reason) => reason,
+                            ProposeRefused::Transferring => "another transfer is in progress",
+                            _ => "the leader has changed",
+                        };
+                        Reply::Refused(format!("ERR cannot transfer leadership to that node: {reason}"))
                     }
                 };
                 outbox.answers.push((work.requester, reply));

@@ -64,6 +64,27 @@ impl Distribution {
         self.counts.iter().sum()
     }
 
+    /// The durations added after `earlier`, or all of them if the buckets were cleared meanwhile.
+    pub fn since(&self, earlier: &Distribution) -> Distribution {
+        if self.counts.iter().zip(&earlier.counts).any(|(now, before)| now < before) {
+            return *self;
+        }
+        let counts = std::array::from_fn(|bucket| self.counts[bucket] - earlier.counts[bucket]);
+        Distribution { counts, sum_micros: self.sum_micros.saturating_sub(earlier.sum_micros) }
+    }
+
+    /// Interpolates within a bucket, and is at most the last bound.
+    pub fn quantile(&self, fraction: f64) -> Option<Duration> {
+        let (mut rank, mut low) = (self.count() as f64 * fraction, 0);
+        for (count, high) in self.counts.into_iter().zip(BOUNDS_MICROS) {
+            if count > 0 && rank <= count as f64 {
+                return Some(Duration::from_micros(low + ((high - low) as f64 * rank / count as f64) as u64));
+            }
+            (rank, low) = (rank - count as f64, high);
+        }
+        (self.count() > 0).then_some(Duration::from_micros(low))
+    }
+
     pub fn merge(&mut self, other: &Distribution) {
         self.counts.iter_mut().zip(other.counts).for_each(|(count, more)| *count += more);
         self.sum_micros += other.sum_micros;

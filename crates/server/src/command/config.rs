@@ -16,8 +16,8 @@ use consort_resp::Value;
 
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Context, bulk, error, lossy, wrong_arity};
-use crate::base::fd_limit;
 use crate::base::stats::Counter;
+use crate::base::{fd_limit, log};
 use crate::config::runtime::Settings;
 use crate::config::tuning::{self, Tuning, integer_between, memory_value};
 use crate::config::{MaxMemory, Redirect, ScanScope, is_field, redis_advice};
@@ -51,6 +51,7 @@ enum Setter {
     /// used.
     OutputBuffer,
     MaxMemory,
+    LogLevel,
     /// `maxmemory-clients`, which accepts only no limit.
     ClientMemory,
     Password,
@@ -140,7 +141,11 @@ const PARAMETERS: &[Parameter] = &[
     },
     fixed("latency-tracking", |_| "yes".into(), NOT_APPLICABLE),
     fixed("latency-tracking-info-percentiles", |_| "50 99 99.9".into(), NOT_APPLICABLE),
-    fixed("loglevel", |context| context.config.log.clone(), SET_IN_FILE),
+    Parameter {
+        name: "loglevel",
+        get: |context| context.settings.log_filter().to_string(),
+        setter: Setter::LogLevel,
+    },
     busy_reply_threshold("lua-time-limit"),
     Parameter {
         name: "maxclients",
@@ -375,6 +380,7 @@ enum Checked {
     Same,
     Number(u64),
     Password(Option<String>),
+    LogLevel(log::Filter),
     Redirect(Redirect),
     ScanScope(ScanScope),
     Notifications(NotificationFilter),
@@ -422,6 +428,9 @@ impl Parameter {
                     || memory_value(value).err().unwrap_or("argument must be a memory value".into());
                 Ok(Checked::Number(MaxMemory::parse(value).ok_or_else(invalid)?.bytes()))
             }
+            Setter::LogLevel => log::Filter::parse(value).map(Checked::LogLevel).ok_or_else(|| {
+                format!("argument(s) must be one of the following: {}", log::Filter::ACCEPTED)
+            }),
             Setter::ClientMemory => check_client_memory(value),
             Setter::OutputBuffer => parse_output_buffer_limit(value),
             Setter::Notifications => Ok(Checked::Notifications(
@@ -464,6 +473,7 @@ impl Parameter {
                 context.users.set_password(password.as_deref());
                 settings.set_password(password);
             }
+            (Checked::LogLevel(filter), _) => settings.set_log_filter(filter),
             (Checked::Redirect(redirect), _) => settings.set_redirect(redirect),
             (Checked::ScanScope(scope), _) => settings.set_scan_scope(scope),
             (Checked::Same | Checked::Notifications(_) | Checked::Eviction(_), _) => {}

@@ -1,6 +1,6 @@
 //! `CONSORT`: Consort's own admin commands and queries, used by `consort ctl` and `consort dev`.
 
-use consort_core::{NodeId, PartitionId, Role};
+use consort_core::{NodeId, PartitionId};
 use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::status::PartitionStatus;
 use consort_replication::model::placement::{PartitionPlacement, ReadReplica, Split};
@@ -16,6 +16,7 @@ use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map};
 use crate::ops::recover;
 use crate::state::cluster_view::{ClusterState, NodeView};
+use crate::state::names::role_name;
 use crate::state::replication_lag::LagReport;
 
 pub(super) const CONSORT: Container = Container {
@@ -232,16 +233,6 @@ fn node(call: &Call<'_>, index: usize, state: &ClusterState) -> Result<NodeId, V
             names.join(", ")
         ))
     })
-}
-
-pub(super) fn role_name(role: Role) -> &'static str {
-    match role {
-        Role::Follower => "follower",
-        Role::PreCandidate => "pre-candidate",
-        Role::Candidate => "candidate",
-        Role::Leader => "leader",
-        Role::Learner => "learner",
-    }
 }
 
 fn id(id: NodeId) -> Value {

@@ -548,7 +548,7 @@ fn partition(lines: &mut Lines, state: &ClusterState, partition: PartitionId) {
     let row = format!(
         "role={},leader={},term={},commit={},applied={},last={},log_start={},keys={},bytes={},tokens={},\
          mismatches={},quiet={}",
-        super::consort::role_name(status.role),
+        crate::state::names::role_name(status.role),
         leader.as_deref().unwrap_or("none"),
         status.term,
         status.commit,

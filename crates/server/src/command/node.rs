@@ -18,6 +18,7 @@ use crate::config::units::with_reason;
 use crate::ops::upgrade::Upgrade;
 use crate::state::cluster_view::ClusterState;
 use crate::state::copies;
+use crate::state::names::state_name;
 
 pub(super) const NODE: Container = Container {
     name: "node",
@@ -354,15 +355,6 @@ fn entry(id: NodeId, member: &Member, state: &ClusterState, catalogue: &Catalogu
         ("client", bulk(member.client.as_str())),
         ("peer", bulk(member.peer.as_str())),
     ])
-}
-
-fn state_name(state: MemberState) -> &'static str {
-    match state {
-        MemberState::Active => "active",
-        MemberState::Draining => "draining",
-        MemberState::Leaving => "leaving",
-        MemberState::Silent => "silent",
-    }
 }
 
 fn moves(call: &mut Call<'_>) -> Action {

@@ -5,13 +5,12 @@ use std::path::PathBuf;
 use consort_parse::{number, word};
 use consort_replication::catalogue::LIVENESS_WINDOW;
 
-use super::parse::{
-    between, duration, listener, name, parse_log_filter, secret, select_profiles, size, yes_or_no,
-};
+use super::parse::{between, duration, listener, name, secret, select_profiles, size, yes_or_no};
 use super::tls::{Mode, Port, parse_client_certificates};
 use super::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 use super::{Address, Config, MaxMemory, Redirect, ScanScope};
 use crate::base::aliases::CONFIG_FIELDS;
+use crate::base::log;
 
 #[derive(Debug)]
 pub struct Field {
@@ -294,11 +293,19 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "log",
-        about: "The filter for the log on standard error: off, error, warn, info, debug or trace, or \
-             directives such as \"info,server=debug\".",
-        accepts: "off, error, warn, info, debug, trace, or directives such as info,server=debug",
-        set: |draft, text| put(&mut draft.config.log, parse_log_filter(text)?),
-        get: |config| quoted(&config.log),
+        about: "The level of the log on standard error. CONFIG SET loglevel changes it, and SIGHUP sets it to \
+                the configured value.",
+        accepts: log::Filter::ACCEPTED,
+        set: |draft, text| put(&mut draft.config.log, log::Filter::parse(text)?),
+        get: |config| quoted(&config.log.to_string()),
+        secret: false,
+    },
+    Field {
+        path: "log_format",
+        about: "The format of the log: lines of text, or one JSON object per line. SIGHUP applies a change.",
+        accepts: "text or json",
+        set: |draft, text| put(&mut draft.config.log_format, log::Format::parse(text)?),
+        get: |config| quoted(config.log_format.name()),
         secret: false,
     },
     Field {

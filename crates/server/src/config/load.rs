@@ -134,7 +134,8 @@ fn defaults() -> Config {
         },
         backup: super::Backup::default(),
         development: super::Development::default(),
-        log: "info".into(),
+        log: crate::base::log::Filter::default(),
+        log_format: crate::base::log::Format::Text,
     }
 }
 

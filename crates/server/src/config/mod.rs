@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use consort_replication::catalogue::DEFAULT_PARTITIONS;
 
+use crate::base::log;
 use crate::config::profile::Profile;
 
 pub(crate) mod field;
@@ -143,7 +144,8 @@ pub struct Config {
     pub backup: Backup,
     pub development: Development,
     /// The filter for the log on standard error: a level, or directives such as `info,server=debug`.
-    pub log: String,
+    pub log: log::Filter,
+    pub log_format: log::Format,
 }
 
 impl Config {

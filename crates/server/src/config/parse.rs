@@ -45,16 +45,6 @@ pub(super) fn duration(text: &str, low_ms: u64, high_ms: u64) -> Option<std::tim
     Some(duration)
 }
 
-pub(super) fn parse_log_filter(text: &str) -> Option<String> {
-    const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
-    let level = |text: &str| LEVELS.contains(&text.to_ascii_lowercase().as_str());
-    let directive = |part: &str| match part.trim().rsplit_once('=') {
-        Some((target, value)) => !target.is_empty() && level(value),
-        None => level(part.trim()),
-    };
-    text.split(',').all(directive).then(|| text.to_string())
-}
-
 pub(super) fn select_profiles(text: &str) -> Option<BTreeMap<u32, Profile>> {
     if consort_parse::word(text) == "none" {
         return Some(BTreeMap::new());

@@ -122,8 +122,9 @@ Without a list the node forms a single-node cluster on ports 7000 and 17000 of t
 ## Changing a running node
 
 `CONFIG SET` changes `maxmemory`, `maxclients`, `timeout`, `proto-max-bulk-len`, `client-output-buffer-limit`,
-`requirepass` and `request-timeout` until the node stops; a cluster that has had a password keeps requiring
-one ([security](how-to/security.md)). Everything else needs a restart. `cluster` and `name` are fixed when
+`loglevel`, `requirepass` and `request-timeout` until the node stops; a cluster that has had a password keeps requiring
+one ([security](how-to/security.md)). SIGHUP applies `log` and `log_format`, and rereads secret and TLS files.
+Everything else needs a restart. `cluster` and `name` are fixed when
 the data folder is created, and `partitions` when the cluster is founded. `NODE SETTING` and
 `CONFIG SET notify-keyspace-events` make permanent, cluster-wide changes and can be run on any node.
 

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
+use crate::base::log;
 use crate::base::stats::Counter;
 use crate::base::sync::RwLock;
 use crate::config::tuning::TuningValues;
@@ -29,6 +30,7 @@ pub struct Settings {
     /// 0 means no limit.
     pub tracked_keys: Counter,
     pub tuning: TuningValues,
+    log_filter: RwLock<log::Filter>,
     redirect: AtomicU8,
     scans_by_node: AtomicBool,
     password: RwLock<Option<String>>,
@@ -48,10 +50,25 @@ impl Settings {
         settings.slow_log_micros.set(10_000);
         settings.slow_log_entries.set(128);
         settings.tracked_keys.set(1_000_000);
+        *settings.log_filter.write() = config.log.clone();
         settings.set_redirect(config.redirect);
         settings.set_scan_scope(config.scan_scope);
         settings.set_password(config.password.current());
         settings
+    }
+
+    pub fn log_filter(&self) -> log::Filter {
+        self.log_filter.read().clone()
+    }
+
+    pub fn set_log_filter(&self, filter: log::Filter) {
+        let mut current = self.log_filter.write();
+        if *current != filter {
+            // Logged first, so that a log that falls silent says why.
+            tracing::warn!(from = %*current, to = %filter, "changing the log level");
+            log::set_filter(&filter);
+            *current = filter;
+        }
     }
 
     pub fn redirect(&self) -> Redirect {

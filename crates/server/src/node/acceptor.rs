@@ -181,6 +181,10 @@ pub async fn run_housekeeping(node: &Shared) {
         if count % SAMPLES_PER_AVAILABILITY_CHECK == 0 {
             node.context.availability.sample(&node.context.cluster.state(), monotonic_ms());
         }
+        if count % SAMPLES_PER_SWEEP == 0 {
+            let Context { history, traffic, lag, cluster, .. } = &node.context;
+            history.sample(traffic, lag, &cluster.state(), now_ms);
+        }
         let timeout_ms = node.context.settings.idle_timeout_ms.get();
         if timeout_ms > 0 && count % SAMPLES_PER_SWEEP == 0 {
             let all = node.context.clients.all();

@@ -47,6 +47,8 @@ impl Node {
     /// Applies what can change without a restart. `config` has just been read again from its sources. A part
     /// that fails keeps its previous state, and does not keep the other parts from reloading.
     pub fn reload(&self, config: &Config) -> Result<(), Failure> {
+        crate::base::log::set_format(&self.0.identity.name, config.log_format);
+        self.0.context.settings.set_log_filter(config.log.clone());
         let mut problems: Vec<String> = Vec::new();
         problems.extend(secrets::reload(&self.0.context, config));
         if !problems.is_empty() {

@@ -77,7 +77,7 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
     });
     // A waiting node repeats its request for as long as it is refused, and logs the reason itself.
     if joined.is_ok() || request.rebuilds != Rebuilds::IfMember {
-        tracing::info!(node = request.name, id = %format!("{:016x}", id.0), refused = joined.as_ref().err(), "handled a join request");
+        tracing::info!(peer = request.name, id = %format!("{:016x}", id.0), refused = joined.as_ref().err(), "handled a join request");
     }
     if let Err(rejection) = handshake::answer_join(stream, joined).await {
         tracing::warn!(%rejection, "cannot reply to a join request");

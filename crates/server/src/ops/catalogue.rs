@@ -53,9 +53,8 @@ pub async fn change_catalogue(
         let is_done = match worker.request(CATALOGUE, call, deadline).await {
             Reply::Done(Value::Array(_)) => true,
             Reply::Done(Value::NullArray) => false,
-            Reply::Done(other) => {
-                return Err(format!("UNKNOWN unexpected reply from the catalogue: {other:?}"));
-            }
+            Reply::Done(Value::Error(text)) => return Err(format!("UNKNOWN the catalogue replied: {text}")),
+            Reply::Done(_) => return Err("UNKNOWN unexpected reply from the catalogue".into()),
             Reply::Refused(reason) => return Err(reason),
             Reply::Unknown(reason) => return Err(format!("UNKNOWN {reason}")),
         };
@@ -99,7 +98,8 @@ pub async fn wait_until_applied(worker: &Worker, epoch: u64) {
             }
         }
         if is_late() {
-            tracing::warn!(epoch, node = node.0, "a reachable node has not applied the catalogue yet");
+            let peer = crate::state::names::node_name(&state(), node);
+            tracing::warn!(epoch, peer, "a reachable node has not applied the catalogue yet");
             return;
         }
     }

@@ -146,7 +146,7 @@ fn partial(reply: Reply, moved: usize) -> Reply {
     let reason = match reply {
         Reply::Refused(reason) | Reply::Unknown(reason) => reason,
         Reply::Done(Value::Error(reason)) => reason.into_owned(),
-        Reply::Done(other) => format!("{other:?}"),
+        Reply::Done(_) => "unexpected reply".into(),
     };
     Reply::Unknown(format!(
         "MIGRATE did not finish (keys migrated: {moved}), and other keys may be on both servers: {reason}"

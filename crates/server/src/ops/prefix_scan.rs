@@ -261,7 +261,7 @@ async fn submit(
 fn unexpected_reply(reply: &Value) -> String {
     match reply {
         Value::Error(text) => text.clone().into_owned(),
-        other => format!("ERR cannot scan the keys: {other:?}"),
+        _ => "ERR cannot scan the keys: unexpected reply".into(),
     }
 }
 

@@ -169,7 +169,10 @@ pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
                 let _ = waiter.send((from, response));
             }
         }
-        Err(error) => tracing::warn!(peer = from.0, %error, "dropped a malformed script message"),
+        Err(error) => {
+            let peer = crate::state::names::node_name(&sink.node().context.cluster.state(), from);
+            tracing::warn!(peer, %error, "dropped a malformed script message");
+        }
     }
 }
 

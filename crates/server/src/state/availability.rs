@@ -9,6 +9,7 @@ use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, Side
 
 use crate::base::sync::Mutex;
 use crate::state::cluster_view::ClusterState;
+use crate::state::names::node_name;
 
 const MAX_EVENTS: usize = 100;
 
@@ -59,12 +60,7 @@ impl AvailabilityLog {
         }
         let before = inner.last_sample.replace((unreachable.clone(), catalogue.epoch));
         let before = before.map_or(BTreeSet::new(), |(unreachable, _)| unreachable);
-        let name = |node: &NodeId| {
-            catalogue
-                .members
-                .get(node)
-                .map_or_else(|| format!("{:016x}", node.0), |member| member.name.clone())
-        };
+        let name = |node: &NodeId| node_name(state, *node);
         for node in unreachable.difference(&before) {
             inner.record(now_ms, format!("{} cannot be reached from here", name(node)));
         }

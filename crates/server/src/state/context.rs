@@ -19,11 +19,13 @@ use crate::state::clients::{Client, Clients};
 use crate::state::cluster_view::ClusterView;
 use crate::state::diagnostics::Diagnostics;
 use crate::state::functions::Functions;
+use crate::state::history::History;
 use crate::state::imports::Imports;
 use crate::state::lag_history::LagHistory;
 use crate::state::link_faults::LinkFaults;
 use crate::state::long_scripts::LongScripts;
 use crate::state::memory::Memory;
+use crate::state::names::KeyspaceNames;
 use crate::state::pause::Pause;
 use crate::state::pubsub::{ChannelKind, Channels, Topic};
 use crate::state::rewrite::Rewrite;
@@ -43,6 +45,8 @@ pub struct Context {
     pub diagnostics: Arc<Diagnostics>,
     pub traffic: Arc<Traffic>,
     pub lag: Arc<LagHistory>,
+    pub history: Arc<History>,
+    pub keyspace_names: Arc<KeyspaceNames>,
     pub pause: Arc<Pause>,
     pub memory: Arc<Memory>,
     pub cluster: Arc<ClusterView>,
@@ -80,6 +84,8 @@ impl Context {
             memory: Arc::new(Memory::new(settings.clone(), config.workers)),
             traffic: Arc::new(Traffic::new(config.workers)),
             lag: Arc::default(),
+            history: Arc::default(),
+            keyspace_names: Arc::default(),
             settings,
             users: Arc::new(users),
             security: Arc::default(),

@@ -120,6 +120,7 @@ impl Shared {
             alive: false,
         };
         self.context.follow_users(catalogue);
+        self.context.keyspace_names.follow(catalogue);
         self.context.traffic.follow(catalogue.keyspaces.keys());
         self.context.saves.on_backup(catalogue.last_backup.time_ms, &self.context.stats);
         self.context.functions.follow(&catalogue.libraries);

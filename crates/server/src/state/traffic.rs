@@ -12,6 +12,7 @@ use consort_data::route::longest_prefix;
 
 use crate::base::buckets::{Distribution, DurationBuckets};
 use crate::base::sync::Mutex;
+use crate::state::names::keyspace_name;
 
 /// The number of keyspaces with a row of their own, including the default keyspace.
 const MAX_KEYSPACES: u8 = 100;
@@ -68,6 +69,16 @@ pub enum Scope {
     Overflow,
     /// A keyspace's prefix, which is empty for the default keyspace.
     Keyspace(Bytes),
+}
+
+impl Scope {
+    pub fn name(&self) -> String {
+        match self {
+            Scope::NoKeys => "(none)".into(),
+            Scope::Overflow => "(other)".into(),
+            Scope::Keyspace(prefix) => keyspace_name(prefix),
+        }
+    }
 }
 
 /// Indexed by [`Class`].

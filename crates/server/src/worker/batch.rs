@@ -283,7 +283,8 @@ impl Worker {
                 }
                 Output::Reply { id, reply, position } => self.reply(state, id.0, reply, position),
                 Output::Event(event) => {
-                    state.roles_changed |= events::record(&event, &self.node.context.stats);
+                    let catalogue = state.shard.catalogue().map(|catalogue| &**catalogue);
+                    state.roles_changed |= events::record(&event, &self.node.context, catalogue);
                     let mut may_have_missed = tracking::may_have_missed(&event);
                     match event {
                         Event::Catalogue(catalogue, read_at) => {

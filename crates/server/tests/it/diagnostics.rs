@@ -231,6 +231,14 @@ mod operations {
         for command in ["CONFIG RESETSTAT", "SET a 1", "GET a", "GET a", "GET b", "LPUSH a x"] {
             client.call(command);
         }
+        client.call_until_ok("KEYSPACE CREATE c: STRATEGY raft MAXMEMORY 1kb EVICT volatile-lru");
+        client.call_until_ok("PSETEX expired 1 v");
+        client.call_until_ok("SETEX c:evicted 1000 v");
+        client.call_until_ok(&format!("MSET c:large {}", "x".repeat(2000)));
+        eventually("an expiry and an eviction", || {
+            let stats = super::text_of(&client.call("INFO stats"));
+            (stats.contains("expired_keys:1") && stats.contains("evicted_keys:1")).then_some(())
+        });
         let spawned = Command::new("prometheus-redis-exporter")
             .args(["-redis.addr", &format!("redis://127.0.0.1:{}", cluster.nodes[0].port)])
             .args(["-web.listen-address", &format!("127.0.0.1:{port}")])
@@ -255,8 +263,8 @@ mod operations {
             r#"redis_errors_total{err="WRONGTYPE"} 1"#,
             "redis_keyspace_hits_total 2",
             "redis_keyspace_misses_total 1",
-            "redis_expired_keys_total 0",
-            "redis_evicted_keys_total 0",
+            "redis_expired_keys_total 1",
+            "redis_evicted_keys_total 1",
         ] {
             assert!(page.lines().any(|line| line == expected), "{expected} is missing from\n{page}");
         }

@@ -65,6 +65,10 @@ pub struct Evidence<'a> {
     pub lost: &'a [LostWrite],
 }
 
+/// The names of the check on acknowledged writes, which depend on the guarantee.
+pub const NOTHING_IS_LOST: &str = "no acknowledged write is lost";
+pub const LOSSES_ARE_LISTED: &str = "lost writes are listed";
+
 const BUDGET: Budget = Budget { steps: 20_000_000, memory_bytes: 512 << 20 };
 /// Microseconds after which a write with relaxed durability must be on disk: one second, plus the time it
 /// takes to cut the power of all machines.
@@ -142,11 +146,13 @@ pub struct Exemption {
     keys: BTreeSet<String>,
     /// Time windows in which acknowledged writes may have been lost with a disk.
     windows: Vec<(u64, u64)>,
+    /// Which keys are exempt. Each phrase continues "keys".
+    pub reasons: Vec<String>,
 }
 
 impl Exemption {
     fn new(keyspace: &Keyspace, histories: &Histories, evidence: &Evidence<'_>) -> Exemption {
-        let mut exemption = Exemption { keys: BTreeSet::new(), windows: Vec::new() };
+        let mut exemption = Exemption { keys: BTreeSet::new(), windows: Vec::new(), reasons: Vec::new() };
         if keyspace.loss == Loss::None && !keyspace.relaxed {
             return exemption;
         }
@@ -162,8 +168,18 @@ impl Exemption {
                 exemption.windows.extend(before(kind, keyspace.max_lag_ms * 1000));
             }
         }
-        if keyspace.relaxed {
-            exemption.windows.extend(before("power cut all", RELAXED_SYNC_US));
+        if !exemption.keys.is_empty() {
+            exemption.reasons.push("with a write that a failover rolled back and KEYSPACE LOST lists".into());
+        }
+        if !exemption.windows.is_empty() {
+            let seconds = keyspace.max_lag_ms as f64 / 1e3;
+            exemption.reasons.push(format!("in use during the {seconds} s before the test wiped a disk"));
+        }
+        let power_cuts = before("power cut all", RELAXED_SYNC_US);
+        if keyspace.relaxed && !power_cuts.is_empty() {
+            let seconds = RELAXED_SYNC_US / 1_000_000;
+            exemption.reasons.push(format!("in use during the {seconds} s before the test cut all power"));
+            exemption.windows.extend(power_cuts);
         }
         let windows = exemption.windows.clone();
         let within = |at: u64| windows.iter().any(|(from, to)| (*from..=*to).contains(&at));
@@ -452,8 +468,8 @@ impl Checker {
                 (histories.unique_writes.len(), started.elapsed().as_millis() as u64);
             self.verdicts.push(Verdict {
                 check: match keyspace.loss {
-                    Loss::None | Loss::WithDisk => "no acknowledged write is lost".into(),
-                    Loss::Listed => "lost writes are listed".into(),
+                    Loss::None | Loss::WithDisk => NOTHING_IS_LOST.into(),
+                    Loss::Listed => LOSSES_ARE_LISTED.into(),
                 },
                 workload: "writes",
                 finding,

@@ -133,8 +133,9 @@ impl Keyspace<'_> {
             Ok(Value::Error(_)) | Err(_) => Ok(true),
             Ok(read) if consort_client::status::text(&read).as_ref() == Some(&value) => Ok(true),
             Ok(read) => Err(format!(
-                "{key} was set to {value} at {}, but then read as {read:?} at {} ({strategy})",
+                "{key} was set to {value} at {}, but then read as {} at {} ({strategy})",
                 self.node(number),
+                crate::shown::shown(&read),
                 self.node(reader)
             )),
         }

@@ -38,6 +38,11 @@ impl Availability {
         share(&self.samples)
     }
 
+    /// The longest time without an acknowledged write in a run of this `length`, if there was such a write.
+    pub fn longest_write_gap(&self, length: u64) -> Option<u64> {
+        Some(length.saturating_sub(*self.writes.last()?).max(self.during(0, length).1))
+    }
+
     /// Returns the success rate of the operations that ended in `from..=to`, and the longest gap between
     /// acknowledged writes that began in that window.
     pub fn during(&self, from: u64, to: u64) -> (f64, u64) {
@@ -112,6 +117,8 @@ mod tests {
         assert_eq!(availability.success_rate(), 0.6);
         assert_eq!(availability.during(200_000, 700_000), (0.5, 700_000));
         assert_eq!(availability.during(0, 150), (1.0, 899_900));
+        assert_eq!(availability.longest_write_gap(1_000_000), Some(899_900));
+        assert_eq!(availability.longest_write_gap(5_000_000), Some(4_100_000));
         assert_eq!(Latency::new(&samples, true).count, 2);
         assert_eq!(Latency::new(&samples, true).max, 10);
     }

@@ -246,6 +246,7 @@ fn keyspace(checked: &CheckedKeyspace, run: &Run) -> Json {
         "stale_by_time": staleness::as_json(&checked.curve),
         "listed_as_lost": checked.listed_lost,
         "lost_with_disks": checked.lost_with_disks,
+        "exempt_keys": checked.exemption.reasons,
         "during_faults": during,
         "verdicts": checked.verdicts.iter().map(verdict).collect::<Vec<_>>(),
     })

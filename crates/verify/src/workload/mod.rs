@@ -25,6 +25,7 @@ use consort_resp::Value;
 use crate::client::{Client, CommandOutcome, Process, Target, TimedOutcome};
 use crate::keyspaces::Keyspace;
 use crate::record::Recorder;
+use crate::shown::shown;
 use crate::staleness::Measurements;
 
 #[derive(Debug, Default)]
@@ -317,7 +318,11 @@ impl Worker {
             CommandOutcome::Done(value) => match parse(value) {
                 Ok(output) => Outcome::Done { at: timed.to, output },
                 Err(value) => {
-                    self.load.histories.lock().impossible_replies.push(format!("key {key:?}: {value:?}"));
+                    self.load
+                        .histories
+                        .lock()
+                        .impossible_replies
+                        .push(format!("key {key:?}: {}", shown(&value)));
                     return;
                 }
             },

@@ -12,6 +12,7 @@ use consort_resp::Value;
 
 use super::{Worker, integer, optional};
 use crate::client::{Client, CommandOutcome, TimedOutcome};
+use crate::shown::shown;
 
 /// Added to the process number to start a new session when the old session's position is lost.
 const NEW_SESSION_OFFSET: u64 = 1_000_000;
@@ -302,9 +303,11 @@ impl Worker {
             && reply != replay.reply
         {
             let text = format!(
-                "{words:?} first returned {:?}, but its replay {} s later returned {reply:?}",
-                replay.reply,
-                REPLAY_DELAY.as_secs()
+                "{} first returned {}, but its replay {} s later returned {}",
+                words.join(" "),
+                shown(&replay.reply),
+                REPLAY_DELAY.as_secs(),
+                shown(&reply)
             );
             self.load.histories.lock().impossible_replies.push(text);
         }

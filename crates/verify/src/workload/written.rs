@@ -13,6 +13,7 @@ use super::{
     FinalState, Histories, SharedHistories, UniqueWrite, Worker, durable_outcome, optional, split_hash_tag,
 };
 use crate::client::{Client, CommandOutcome, Target};
+use crate::shown::shown;
 
 /// The names of the strings that transactions use in each slot.
 pub(super) const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -91,7 +92,8 @@ impl Worker {
             && *added != Value::Integer(1)
         {
             all.impossible_replies.push(format!(
-                "key {set:?}: member {member} was added only once, but SADD returned {added:?}"
+                "key {set:?}: member {member} was added only once, but SADD returned {}",
+                shown(added)
             ));
         }
         all.members.push((set, member as u32, durable_outcome(&timed.outcome), (timed.from, timed.to)));
@@ -140,7 +142,7 @@ pub(super) async fn read_final_state(
     }
     for key in counters {
         let value = reader.request(&read_counter(&key)).await?.0;
-        let text = optional(value).map_err(|other| format!("{key} holds {other:?}"))?;
+        let text = optional(value).map_err(|other| format!("{key} holds {}", shown(&other)))?;
         let sum = text.map_or(Ok(0), |text| text.parse()).map_err(|_| format!("{key} is not a number"))?;
         state.sums.insert(key, sum);
     }
@@ -161,8 +163,9 @@ pub(super) async fn read_final_state(
     }
     for key in lists {
         let (value, times) = reader.request(&read_list(&key)).await?;
-        let value =
-            concat_list(value).and_then(optional).map_err(|other| format!("{key} holds {other:?}"))?;
+        let value = concat_list(value)
+            .and_then(optional)
+            .map_err(|other| format!("{key} holds {}", shown(&other)))?;
         let output = StringsOutput::Value(value.map(Into::into));
         histories.lock().lists.push(done(key, FINAL_READER, StringsInput::Get, times, output));
     }
@@ -208,9 +211,9 @@ impl RetryingClient {
         let mut found = Vec::new();
         for keys in batches(keys) {
             let (value, times) = self.request(&[&["MGET"], &keys[..]].concat()).await?;
-            let Value::Array(values) = value else { return Err(format!("MGET returned {value:?}")) };
+            let Value::Array(values) = value else { return Err(format!("MGET returned {}", shown(&value))) };
             for (key, value) in keys.into_iter().zip(values) {
-                let value = optional(value).map_err(|other| format!("MGET returned {other:?}"))?;
+                let value = optional(value).map_err(|other| format!("MGET returned {}", shown(&other)))?;
                 found.push((key.to_owned(), value, times));
             }
         }

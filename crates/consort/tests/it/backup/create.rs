@@ -1,12 +1,21 @@
 //! `create`, `list` and `verify` with a folder.
 
 use std::fs;
-use std::net::TcpListener;
+use std::io::Write;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use super::support::*;
 use crate::clients::cluster::Cluster;
+
+/// The metric `consort_backup_age_seconds`.
+fn backup_age(cluster: &Cluster, node: usize) -> Option<f64> {
+    let mut admin = TcpStream::connect(("127.0.0.1", cluster.nodes()[node].client.port() + 2000)).unwrap();
+    admin.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+    let metrics = std::io::read_to_string(admin).unwrap();
+    metrics.lines().find_map(|line| line.strip_prefix("consort_backup_age_seconds ")?.parse().ok())
+}
 
 #[test]
 fn backups_are_private_reported_and_checked() {
@@ -20,6 +29,7 @@ fn backups_are_private_reported_and_checked() {
     let unwritable = path(&cluster, "dev.log/backups");
     assert!(tool.run(&["create", "--addr", &node, &unwritable]).unwrap_err().contains(&unwritable));
     wait_for_info(&cluster, 2, "rdb_last_bgsave_status", "err");
+    assert_eq!(backup_age(&cluster, 2), None, "a failed backup has no age");
 
     let mut writers = [0, 1]
         .map(|node| tool.spawn(&cluster, &["create", "--addr", &address(&cluster, node), &destination]));
@@ -31,6 +41,9 @@ fn backups_are_private_reported_and_checked() {
     wait_for_info(&cluster, 2, "backup_last_time_seconds", &seconds);
     assert_eq!(info(&cluster, 2, "rdb_last_bgsave_status"), "ok");
     assert_eq!(call::<u64>(&cluster, 2, "LASTSAVE").to_string(), seconds);
+    let age = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64() - seconds.parse::<f64>().unwrap();
+    let (before, reported, after) = (age(), backup_age(&cluster, 2).unwrap(), age());
+    assert!((before - 2.0..=after + 1.0).contains(&reported), "{reported} s instead of {before} s");
 
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     let folder = &files(&destination)[0];

@@ -85,16 +85,48 @@ fn programs_for_one_redis_survive_leader_kills() {
     with_python(test, "single_redis.py", Cluster::start_default, |_, _| {});
 }
 
-#[test]
-#[ignore = "long: ./test clients"]
-fn the_page_in_a_browser() {
-    let test = "the_page_in_a_browser";
+fn in_browser(test: &str, script: &str, start: fn(&str) -> Cluster, prepare: fn(&mut Command, &Cluster)) {
     let browser = match tools::browser() {
         Ok(browser) => browser,
         Err(missing) => return tools::skip(test, &missing),
     };
-    with_python(test, "page.py", Cluster::start_for_faults, |command, cluster| {
+    with_python(test, script, start, |command, cluster| {
         command.env("CLIENT_TEST_BROWSER", browser).env("CLIENT_TEST_PAGES", cluster.dashboard_urls());
+        prepare(command, cluster);
+    });
+}
+
+#[test]
+#[ignore = "long: ./test clients"]
+fn the_page_in_a_browser() {
+    in_browser("the_page_in_a_browser", "page.py", Cluster::start_for_faults, |_, _| {});
+}
+
+#[test]
+#[ignore = "long: ./test clients"]
+fn charts_and_colours_in_a_browser() {
+    let start = |test: &str| {
+        Cluster::start_with(
+            test,
+            &["--tls", "--set", "tls.client_mode=off", "--set", "admin_password=sesame"],
+        )
+    };
+    in_browser("charts_and_colours_in_a_browser", "dashboard.py", start, |command, cluster| {
+        command.env("CLIENT_TEST_PAGES", cluster.dashboard_urls().replace("http:", "https:"));
+        command.env("CLIENT_TEST_ADMIN_PASSWORD", "sesame");
+    });
+}
+
+#[test]
+#[ignore = "long: ./test clients"]
+fn the_verify_report_in_a_browser() {
+    let start = |test: &str| Cluster::start_single(test, &[]);
+    in_browser("the_verify_report_in_a_browser", "report.py", start, |command, cluster| {
+        let out = cluster.folder().join("report");
+        let mut verify = Command::new(env!("CARGO_BIN_EXE_consort"));
+        verify.args(["verify", "--cluster", &cluster.addresses(), "--minutes", "0.15", "--rate", "100"]);
+        tools::run(verify.args(["--seed", "1", "--fault", "<img>=true", "--out"]).arg(&out), cluster);
+        command.env("CLIENT_TEST_REPORT", out);
     });
 }
 

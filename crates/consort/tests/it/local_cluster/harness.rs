@@ -45,9 +45,15 @@ pub struct NodeEntry {
 
 impl NodeEntry {
     pub fn restart(&self) -> Restarted {
+        self.restart_with("", Path::new("/dev/null"))
+    }
+
+    /// Adds `flags` to the command line, and appends standard error to `log`.
+    pub fn restart_with(&self, flags: &str, log: &Path) -> Restarted {
+        let log = std::fs::File::options().create(true).append(true).open(log).expect("it is writable");
         let mut command = Command::new("sh");
-        command.args(["-c", &format!("exec {}", self.restart)]);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command.args(["-c", &format!("exec {} {flags}", self.restart)]);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         Restarted(command.spawn().expect("starts"))
     }
 }

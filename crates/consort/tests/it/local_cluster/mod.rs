@@ -4,6 +4,7 @@
 mod ctl;
 mod escaping;
 pub mod harness;
+mod logs;
 mod manual;
 mod secrets;
 mod signals;

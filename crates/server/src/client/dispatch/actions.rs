@@ -106,7 +106,7 @@ impl Dispatch {
                 let make = |catalogue: &Catalogue| {
                     builder.build(catalogue).map_err(|error| match error {
                         Value::Error(text) => text.into_owned(),
-                        other => format!("ERR {other:?}"),
+                        _ => "ERR invalid change".into(),
                     })
                 };
                 let first = worker.node.context.cluster.state().catalogue.as_deref().map(make);

@@ -1,4 +1,4 @@
-//! The HTTP admin endpoint at `admin.listen`: a status page (`/`) and its data (`/api/state`), Prometheus
+//! The HTTP admin endpoint at `admin.listen`: a status page (`/`) and its data (`/api/`), Prometheus
 //! metrics (`/metrics`), and probes for whether the node is up (`/health/live`), serves (`/health/serving`),
 //! and serves with complete copies (`/health/ready`).
 //!
@@ -11,8 +11,8 @@ mod listener;
 use std::net::TcpListener;
 use std::thread::JoinHandle;
 
-use axum::extract::State;
-use axum::http::StatusCode;
+use axum::extract::{Path, State};
+use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
@@ -27,10 +27,11 @@ use crate::config::Config;
 use crate::node::metrics;
 use crate::state::availability::{current_fault, explain};
 use crate::state::cluster_view::ClusterState;
-use crate::state::{Context, copies};
+use crate::state::{Context, copies, names};
 
-/// Markup, style and script are in one file, so the page needs one request and no build step.
+/// The dashboard needs no build step and loads nothing from other hosts.
 const PAGE: &str = include_str!("page.html");
+const CHARTS: &str = include_str!("charts.js");
 
 /// Starts the admin thread if `admin.listen` is set. It runs until the process exits.
 pub fn start(context: &Context) -> Result<(), String> {
@@ -87,12 +88,24 @@ fn router(context: Context) -> Router {
     Router::new()
         .route("/", get(async || Html(PAGE)))
         .route("/api/state", get(async |State(context): State<Context>| Json(state(&context))))
+        .route("/api/history/{window}", get(history))
+        .route(
+            "/charts.js",
+            get(async || ([(header::CONTENT_TYPE, "text/javascript; charset=utf-8")], CHARTS)),
+        )
         .route("/metrics", metrics::route(&context))
         .route("/health/live", get(async || "alive\n"))
         .route("/health/ready", get(async |State(context): State<Context>| health_ready(&context)))
         .route("/health/serving", get(async |State(context): State<Context>| health_serving(&context)))
         .layer(axum::middleware::from_fn_with_state(context.config.admin_password.clone(), auth::require))
         .with_state(context)
+}
+
+async fn history(State(context): State<Context>, Path(window): Path<String>) -> Response {
+    match context.history.window(&window, monotonic_ms()) {
+        Some(window) => Json(window).into_response(),
+        None => (StatusCode::NOT_FOUND, "the windows are 5m and 1h\n").into_response(),
+    }
 }
 
 /// Succeeds if the node serves and all its copies are complete.
@@ -152,7 +165,7 @@ fn state(context: &Context) -> Value {
                 .filter(|number| state.observed_leader(consort_core::PartitionId(*number)) == Some(*id));
             json!({
                 "name": member.name, "client": member.client, "zone": member.zone,
-                "state": format!("{:?}", member.state).to_lowercase(),
+                "state": names::state_name(member.state),
                 "here": *id == state.myself,
                 "silent_ms": silent.get(id).map(|silent| silent.as_millis() as u64),
                 "votes_on_catalogue": catalogue.voters.contains(id),

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use consort_core::histogram::Histogram;
 use consort_replication::catalogue::Catalogue;
-use consort_resp::Escaped;
 
 use super::encoder::{Encoder, Labels};
 use super::node::peer_label;
@@ -13,6 +12,7 @@ use crate::state::Context;
 use crate::state::availability::local_availability;
 use crate::state::cluster_view::ClusterState;
 use crate::state::lag_history::ReplicaLag;
+use crate::state::names::{RAFT_KEYSPACES, keyspace_name};
 use crate::state::traffic::{Class, Scope};
 
 pub fn encode(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
@@ -21,7 +21,7 @@ pub fn encode(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     policies(out, catalogue, state);
     // The replicas of a keyspace that was just dropped have no name, and are left out.
     let numbered = catalogue.keyspaces.iter().map(|(prefix, keyspace)| match keyspace.policy.number() {
-        0 => (0, special("(raft)")),
+        0 => (0, label(RAFT_KEYSPACES)),
         number => (number, keyspace_label(prefix)),
     });
     let names: BTreeMap<u16, Labels> = numbered.collect();
@@ -29,17 +29,11 @@ pub fn encode(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     lag(out, &names, context, state);
 }
 
-/// Different prefixes get different labels, since duplicates would fail the scrape. Only the special values
-/// begin with a parenthesis.
 fn keyspace_label(prefix: &[u8]) -> Labels {
-    match prefix {
-        [] => special("(default)"),
-        [b'(', rest @ ..] => vec![("keyspace", format!("\\x28{}", Escaped(rest)))],
-        _ => vec![("keyspace", Escaped(prefix).to_string())],
-    }
+    label(&keyspace_name(prefix))
 }
 
-fn special(name: &str) -> Labels {
+fn label(name: &str) -> Labels {
     vec![("keyspace", name.to_owned())]
 }
 
@@ -50,11 +44,7 @@ fn with(labels: &Labels, name: &'static str, value: &str) -> Labels {
 fn latency(out: &mut Encoder<'_>, context: &Context) {
     let mut rows = Vec::new();
     for (scope, classes) in context.traffic.totals() {
-        let labels = match &scope {
-            Scope::NoKeys => special("(none)"),
-            Scope::Overflow => special("(other)"),
-            Scope::Keyspace(prefix) => keyspace_label(prefix),
-        };
+        let labels = label(&scope.name());
         let is_default = scope == Scope::Keyspace(Bytes::new());
         for (class, durations) in Class::ALL.into_iter().zip(classes) {
             if durations.count() > 0 || (is_default && matches!(class, Class::Read | Class::Write)) {

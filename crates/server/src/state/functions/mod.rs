@@ -54,7 +54,8 @@ impl Registry {
                 None => match load_library(text, false) {
                     Ok(library) => Arc::new(library),
                     Err(reason) => {
-                        tracing::error!(?name, ?reason, "cannot parse a function library");
+                        let (name, reason) = (consort_resp::Escaped(name), error_text(reason));
+                        tracing::error!(%name, reason, "cannot parse a function library");
                         continue;
                     }
                 },
@@ -215,10 +216,7 @@ fn add(
     quote: &str,
     functions: &Functions,
 ) -> Result<Bytes, String> {
-    let library = load_library(text, true).map_err(|error| match error {
-        Value::Error(text) => text.into_owned(),
-        other => format!("ERR {other:?}"),
-    })?;
+    let library = load_library(text, true).map_err(error_text)?;
     let name = Bytes::from(library.name);
     let is_repeat = |present| present == text && functions.changed_elsewhere.was_loaded(text);
     if !replaces && texts.get(&name).is_some_and(|present| !is_repeat(present)) {
@@ -236,6 +234,13 @@ fn check_unique_names(registry: &Registry) -> Result<(), String> {
     match all.map(|function| &function.name).find(|name| !names.insert(*name)) {
         Some(name) => Err(format!("ERR Function {name} already exists")),
         None => Ok(()),
+    }
+}
+
+fn error_text(error: Value) -> String {
+    match error {
+        Value::Error(text) => text.into_owned(),
+        _ => "ERR invalid library".into(),
     }
 }
 

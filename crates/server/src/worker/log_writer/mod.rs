@@ -32,7 +32,6 @@ use consort_storage::journal::{Journal, Options};
 use consort_storage::{AppendError, DirectWriter, Disk, OpenError, RealDisk};
 
 use self::thread::{LogThread, run_or_exit};
-use crate::base::stderr::Stderr;
 use crate::base::sync::Mutex;
 use crate::datadir::unclean_shutdown;
 use crate::state::Shared;
@@ -391,7 +390,10 @@ impl Queue {
 
 fn exit_process(folder: &str, error: &dyn std::fmt::Display) -> ! {
     tracing::error!(folder, %error, "the log failed; exiting");
-    Stderr::line(&format!("consort: {folder}: {error}: the log failed, so this process stops at once"));
+    crate::base::log::print(
+        tracing::Level::ERROR,
+        &format!("consort: {folder}: {error}: the log failed, so this process stops at once"),
+    );
     std::process::exit(EXIT_CODE);
 }
 

@@ -32,8 +32,7 @@ pub fn run() {
         },
     };
     let start = if is_forced { StartMode::ForceNewCluster(Box::new(start)) } else { start };
-    let log = tracing_subscriber::fmt().with_max_level(tracing::Level::INFO).with_ansi(false);
-    log.with_writer(std::io::stderr).init();
+    consort_server::log::start(&config.node, &config.log, config.log_format);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let ran = runtime.block_on(async {
         let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())

@@ -1,5 +1,8 @@
 //! Renders the report as HTML.
 
+mod overview;
+mod timeline;
+
 use std::fmt::Write;
 
 use consort_check::Finding;
@@ -20,6 +23,8 @@ th{color:#5b6875;font-weight:600}.n{text-align:right;font-variant-numeric:tabula
 .valid{color:#1a7f4b}.invalid{color:#c62828;font-weight:700}.unknown{color:#a65f00;font-weight:700}\
 pre{background:#f3f5f7;padding:12px;border-radius:6px;white-space:pre-wrap;overflow-wrap:anywhere;font-size:12.5px;line-height:1.45}\
 .big{font-size:20px;font-weight:700}.muted{color:#5b6875}code{background:#eef1f4;padding:1px 5px;border-radius:4px}\
+a{color:#1d5fa8}summary{cursor:pointer}details.card{padding:8px 16px;margin:6px 0}details>div{scroll-margin-top:60px}\
+.result{white-space:nowrap}tr:target{background:#fff4d6}.card p{margin:8px 0}#timeline{min-width:760px}td.n,th.n{padding-right:18px}\
 svg{max-width:100%;height:auto}.key span{display:inline-block;width:11px;height:11px;border-radius:2px;margin:0 4px 0 14px}";
 
 pub fn page(run: &Run) -> String {
@@ -35,8 +40,11 @@ pub fn page(run: &Run) -> String {
          <h1>consort verify</h1><p class=\"big {class}\">{headline}</p>\n"
     );
     summary(&mut page, run);
-    verdicts(&mut page, run);
+    overview::keyspaces(&mut page, run);
+    timeline::draw(&mut page, run);
     counterexamples(&mut page, run);
+    overview::unchecked_operations(&mut page, run);
+    verdicts(&mut page, run);
     availability(&mut page, run);
     stale(&mut page, run);
     statistics(&mut page, run);
@@ -71,20 +79,26 @@ fn summary(page: &mut String, run: &Run) {
 
 fn verdicts(page: &mut String, run: &Run) {
     page.push_str("<h2>Guarantees</h2>");
-    for checked in &run.keyspaces {
-        let _ = write!(
-            page,
-            "<div class=\"card\"><b>{}</b> <span class=\"muted\">{}</span><br>Guarantee: {}<table>{HEAD}",
-            escape(&checked.name()),
-            escape(&checked.keyspace.kind),
-            escape(&checked.keyspace.guarantee)
-        );
-        checked.verdicts.iter().for_each(|verdict| row(page, verdict));
-        page.push_str("</table></div>");
+    for (number, checked) in run.keyspaces.iter().enumerate() {
+        let (name, kind) = (escape(&checked.name()), escape(&checked.keyspace.kind));
+        let title = format!("<b>{name}</b> <span class=\"muted\">{kind}</span>");
+        let guarantee = format!("<p>Guarantee: {}</p>", escape(&checked.keyspace.guarantee));
+        checks(page, &number.to_string(), &title, &guarantee, &checked.verdicts);
     }
-    let _ = write!(page, "<div class=\"card\"><b>Cluster</b><table>{HEAD}");
-    run.cluster.iter().for_each(|verdict| row(page, verdict));
-    page.push_str("</table></div>");
+    checks(page, "cluster", "<b>Cluster</b>", "", &run.cluster);
+}
+
+/// The table is collapsed if all checks passed. `title` and `introduction` are HTML.
+fn checks(page: &mut String, id: &str, title: &str, introduction: &str, verdicts: &[Verdict]) {
+    let open = if verdicts.iter().all(|verdict| verdict.finding.is_valid()) { "" } else { " open" };
+    let _ = write!(
+        page,
+        "<details class=\"card\"{open}><summary>{title} {}</summary><div id=\"checks-{id}\">{introduction}\
+         <table>{HEAD}",
+        overview::result(verdicts)
+    );
+    verdicts.iter().for_each(|verdict| row(page, verdict));
+    page.push_str("</table></div></details>");
 }
 
 const HEAD: &str = "<tr><th>workload<th>check<th>verdict<th class=\"n\">operations<th class=\"n\">time</tr>";
@@ -93,8 +107,7 @@ fn row(page: &mut String, verdict: &Verdict) {
     let name = verdict.finding.name();
     let mut details = verdict.note.clone().unwrap_or_default();
     if verdict.exempt > 0 {
-        let text =
-            format!("{} skipped on keys with permitted write loss", format_count(verdict.exempt as u64));
+        let text = format!("{} further operations not checked", format_count(verdict.exempt as u64));
         details = if details.is_empty() { text } else { format!("{details}; {text}") };
     }
     let details = if details.is_empty() {
@@ -117,7 +130,7 @@ fn counterexamples(page: &mut String, run: &Run) {
     if failed.is_empty() {
         return;
     }
-    page.push_str("<h2>Violations</h2>");
+    page.push_str("<h2 id=\"violations\">Violations</h2>");
     for (keyspace, verdict) in failed {
         let (pattern, text) = match &verdict.finding {
             Finding::Invalid(example) => (example.pattern, example.text.as_str()),
@@ -296,12 +309,12 @@ fn faults(page: &mut String, run: &Run) {
             write!(page, "<th class=\"n\">{}<br>succeeded, longest<br>write gap", escape(&checked.name()));
     }
     page.push_str("</tr>");
-    for fault in &run.faults {
+    for (number, fault) in run.faults.iter().enumerate() {
         let note =
             fault.note.as_ref().map(|note| format!("<br><span class=\"muted\">{}</span>", escape(note)));
         let _ = write!(
             page,
-            "<tr><td class=\"n\">{:.1} s<td class=\"n\">{:.1} s<td>{}{}",
+            "<tr id=\"fault-{number}\"><td class=\"n\">{:.1} s<td class=\"n\">{:.1} s<td>{}{}",
             fault.from as f64 / 1e6,
             (fault.to - fault.from) as f64 / 1e6,
             escape(&fault.what),

@@ -5,6 +5,9 @@ use std::io::{self, StderrLock, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tracing::Level;
+
+use super::json;
 
 /// A pipe that polls as writable takes this much without blocking (`PIPE_BUF`).
 const CHUNK_BYTES: usize = 4096;
@@ -19,19 +22,14 @@ static DROPPED: AtomicU64 = AtomicU64::new(0);
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Stderr;
 
-impl Stderr {
-    /// Writes one line. Unlike `eprintln!` it does not panic if nobody reads it.
-    pub fn line(text: &str) {
-        let _ = Stderr.write(format!("{text}\n").as_bytes());
-    }
-}
-
 impl Write for Stderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut stderr = io::stderr().lock();
         let dropped = DROPPED.load(Ordering::Relaxed);
         let is_resumed = dropped == 0 || {
-            let notice = format!("\nconsort: {dropped} log lines were dropped: nothing read them\n");
+            let notice = format!("consort: {dropped} log lines were dropped: nothing read them");
+            // The last line may have been cut off.
+            let notice = format!("\n{}", json::or_text(Level::WARN, &notice));
             try_write(&mut stderr, notice.as_bytes(), &NO_WAIT)
         };
         let still_dropped = match is_resumed {

@@ -1,15 +1,25 @@
 //! Turns shard events into log lines and counters.
 
+mod describe;
+
 use consort_core::{PartitionId, Role};
+use consort_replication::catalogue::Catalogue;
 use consort_replication::{Event, causal};
 
-use crate::base::stats::Stats;
+use self::describe::Describer;
+use crate::state::Context;
+use crate::state::names::{partition_name, role_name};
 
-/// Logged changes are truncated to this length, because one may list all groups of a keyspace.
-const MAX_CHANGE_BYTES: usize = 500;
+/// Logs a line about a partition. The names are looked up only if the level is enabled.
+macro_rules! log {
+    ($level:ident, $names:expr, $partition:expr, $($rest:tt)*) => {
+        tracing::$level!(keyspace = $names.keyspace(*$partition), partition = partition_name(*$partition), $($rest)*)
+    };
+}
 
 /// Logs and counts an event. Returns whether the cluster view (roles, members) changed.
-pub fn record(event: &Event, stats: &Stats) -> bool {
+pub fn record(event: &Event, context: &Context, catalogue: Option<&Catalogue>) -> bool {
+    let (stats, names) = (&context.stats, Describer { context, catalogue });
     match event {
         Event::Applied { .. }
         | Event::Lease { .. }
@@ -21,8 +31,10 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
         | Event::Changed(..) => false,
         Event::Lost { partition, entries } => {
             stats.lost_writes.add(*entries);
-            tracing::error!(
-                partition = partition.0,
+            log!(
+                error,
+                names,
+                partition,
                 entries,
                 "this node had writes that the current primary lacks; they are retained, see KEYSPACE LOST"
             );
@@ -30,8 +42,10 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
         }
         Event::LostUnlisted { partition, entries } => {
             stats.lost_writes.add(*entries);
-            tracing::error!(
-                partition = partition.0,
+            log!(
+                error,
+                names,
+                partition,
                 entries,
                 "this node had writes that a forcibly appointed primary lacks, from before the start of \
                  its log; they are lost, and KEYSPACE LOST cannot show them"
@@ -39,41 +53,52 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
             true
         }
         Event::Causal { partition, event } => {
-            log_causal(*partition, event);
+            log_causal(names, partition, event);
             false
         }
         Event::Role { partition, term, role, leader } => {
             if leader.is_some() {
                 stats.leader_changes.add(1);
             }
-            let leader = leader.map(|leader| format!("{:016x}", leader.0));
             if *role == Role::Leader {
-                tracing::info!(partition = partition.0, term, "leads");
+                log!(info, names, partition, term, "became the leader");
             } else {
-                tracing::debug!(partition = partition.0, term, ?role, leader, "role");
+                log!(
+                    debug,
+                    names,
+                    partition,
+                    term,
+                    role = role_name(*role),
+                    leader = leader.map(|id| names.node(id)),
+                    "changed its role"
+                );
             }
             true
         }
         Event::DigestMismatch { partition, index, ours, theirs, peer } => {
-            tracing::error!(
-                partition = partition.0,
+            log!(
+                error,
+                names,
+                partition,
                 index,
                 ours = format!("{ours:032x}"),
                 theirs = format!("{theirs:032x}"),
-                peer = format!("{:016x}", peer.0),
+                peer = names.node(*peer),
                 "two replicas hold different states at the same index"
             );
             true
         }
         Event::Membership { partition, index, voters, outgoing, learners, committed } => {
-            tracing::info!(
-                partition = partition.0,
+            log!(
+                info,
+                names,
+                partition,
                 index,
-                ?voters,
-                ?outgoing,
-                ?learners,
+                voters = names.nodes(voters),
+                outgoing = (!outgoing.is_empty()).then(|| names.nodes(outgoing)),
+                learners = (!learners.is_empty()).then(|| names.nodes(learners)),
                 committed,
-                "members"
+                "membership changed"
             );
             true
         }
@@ -81,27 +106,25 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
             if *finished {
                 stats.snapshots_sent.add(1);
             }
-            let to = format!("{:016x}", to.0);
-            tracing::info!(partition = partition.0, index, to, resumed, finished, "snapshot transfer");
+            let peer = names.node(*to);
+            log!(info, names, partition, index, peer, resumed, finished, "snapshot transfer");
             false
         }
         Event::SnapshotInstalled { partition, index } => {
             stats.snapshots_installed.add(1);
-            tracing::info!(partition = partition.0, index, "installed a snapshot from a peer");
+            log!(info, names, partition, index, "installed a snapshot from a peer");
             false
         }
         Event::Catalogue(catalogue, _) => {
-            tracing::debug!(epoch = catalogue.epoch, moves = catalogue.moves(), "catalogue");
+            tracing::debug!(epoch = catalogue.epoch, moves = catalogue.moves(), "read the catalogue");
             true
         }
         Event::ControllerProposed(change) => {
-            let change = format!("{change:?}");
-            let change = change.get(..MAX_CHANGE_BYTES).unwrap_or(&change);
-            tracing::info!(change, "the controller proposed a catalogue change");
+            tracing::info!(change = names.change(change), "the controller proposed a catalogue change");
             false
         }
         Event::Opened { partition } => {
-            tracing::info!(partition = partition.0, "opened a replica");
+            log!(info, names, partition, "opened a replica");
             true
         }
         Event::Evicted { keys, .. } => {
@@ -117,54 +140,62 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
             false
         }
         Event::Dropped { partition } => {
-            tracing::info!(partition = partition.0, "dropped a replica");
+            log!(info, names, partition, "dropped a replica");
             true
         }
         Event::Split { partition, child, index } => {
             stats.splits.add(1);
-            tracing::info!(partition = partition.0, child = child.0, index, "split a partition");
+            log!(info, names, partition, child = partition_name(*child), index, "split a partition");
             true
         }
         Event::ChildCreated { partition } => {
-            tracing::info!(partition = partition.0, "a split created a partition");
+            log!(info, names, partition, "a split created a partition");
             true
         }
         Event::SnapshotTaken { partition, index } => {
             stats.snapshots_taken.add(1);
-            tracing::debug!(partition = partition.0, index, "snapshot taken");
+            log!(debug, names, partition, index, "snapshot taken");
             false
         }
     }
 }
 
 /// Logs an event of a merged replica.
-fn log_causal(PartitionId(group): PartitionId, event: &causal::Event) {
+fn log_causal(names: Describer<'_>, partition: &PartitionId, event: &causal::Event) {
     match event {
-        causal::Event::Skewed { origin, ahead_ms } => tracing::warn!(
-            group,
-            origin,
+        causal::Event::Skewed { origin, ahead_ms } => log!(
+            warn,
+            names,
+            partition,
+            peer = names.origin(*partition, *origin),
             ahead_ms,
             "applied a write with a timestamp in the future: clocks are or were ahead"
         ),
         causal::Event::Malformed { from } => {
-            tracing::error!(group, from = format!("{:016x}", from.0), "a replica sent a malformed message");
+            log!(error, names, partition, peer = names.node(*from), "a replica sent a malformed message");
         }
-        causal::Event::DigestMismatch { from, ours, theirs } => tracing::error!(
-            group,
-            from = format!("{:016x}", from.0),
+        causal::Event::DigestMismatch { from, ours, theirs } => log!(
+            error,
+            names,
+            partition,
+            peer = names.node(*from),
             ours = format!("{ours:032x}"),
             theirs = format!("{theirs:032x}"),
             "two replicas that applied the same mutations hold different states"
         ),
-        causal::Event::HintsFull { bytes } => tracing::warn!(
-            group,
+        causal::Event::HintsFull { bytes } => log!(
+            warn,
+            names,
+            partition,
             bytes,
             "the hints for unreachable replicas have reached hints.bytes; no more are accepted"
         ),
         causal::Event::Repaired { from, with_state } => {
-            tracing::info!(
-                group,
-                from = format!("{:016x}", from.0),
+            log!(
+                info,
+                names,
+                partition,
+                peer = names.node(*from),
                 with_state,
                 "caught up on missed mutations"
             )
