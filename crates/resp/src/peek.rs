@@ -3,8 +3,8 @@
 use crate::Limits;
 use crate::line::{self, Length};
 
-/// If `bytes` begin with the command `name` and exactly `N` arguments, returns those and the request's length.
-/// `name` is three upper-case letters. Accepts only what [`RequestDecoder`](crate::RequestDecoder) would.
+/// If `bytes` begin with the command `name` and exactly `N` arguments, returns those and the request's
+/// length. `name` is three upper-case letters. Accepts only what the request decoder would.
 #[inline]
 pub fn peek_request<'a, const N: usize>(
     bytes: &'a [u8],

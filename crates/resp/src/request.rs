@@ -94,7 +94,7 @@ impl RequestDecoder {
         self.authenticated = authenticated;
     }
 
-    /// Whether the next byte of the buffer begins a request, so that the caller may take whole requests itself.
+    /// Whether the buffer begins with a request, so that the caller may take whole requests itself.
     pub fn is_between_requests(&self) -> bool {
         self.array.is_none() && self.searched == 0 && self.failure.is_none() && self.oversized.is_none()
     }

@@ -1,6 +1,6 @@
 //! Takes consecutive plain `GET`s or `SET`s from a connection's input as one unit.
 //!
-//! `GET`s are answered in place under the leader's lease. `SET`s for one group are coalesced into one request.
+//! `GET`s are answered in place under the leader's lease. `SET`s for one group become one request.
 //! Both stop at the first command that needs the general path. The caller has checked that the connection
 //! may run these commands on any key, and that its decoder is between requests.
 
@@ -12,8 +12,10 @@ use consort_data::{Command, KeyLocator, Table, database};
 use consort_resp::{Limits, Protocol, Value, peek_request};
 
 use super::session::SessionRouter;
+use crate::model::placement::Placement;
 use crate::model::request::Call;
-use crate::{Placement, Shard, Version};
+use crate::model::version::Version;
+use crate::shard::Shard;
 
 /// Coalesced `SET`s are admitted or refused together, so they must be small beside any memory or lag limit.
 const MAX_SET_BYTES: usize = 16 << 10;
@@ -45,7 +47,7 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
             .then(|| (self.placement.group_at(self.placement.location_of(&key)), key))
     }
 
-    /// The connection must have nothing in flight and no consistency level. `now` must be read after the input.
+    /// The connection must have nothing in flight and no consistency level. Read `now` after the input.
     pub fn answer_gets(
         &mut self,
         input: &mut BytesMut,
@@ -84,8 +86,8 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
         (count > 0).then(|| Taken { count, requests: input.split_to(ends[count]).freeze() })
     }
 
-    /// Coalesces two or more `SET`s, for a request with the option `is_coalesced`. The connection must have no
-    /// consistency level.
+    /// Coalesces two or more `SET`s, for a request with the option `is_coalesced`. The connection must have
+    /// no consistency level.
     pub fn coalesce_sets(
         &mut self,
         input: &mut BytesMut,

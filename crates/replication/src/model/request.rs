@@ -64,7 +64,7 @@ pub struct RequestOptions {
     pub term: Option<NonZeroU64>,
     /// The forwarding node is retrying the request after a leader failed. Not sent.
     pub is_retry: bool,
-    /// The call is an `MSET` that stands for consecutive `SET`s, and need not be atomic. Needs cluster version 2.
+    /// The `MSET` stands for consecutive `SET`s, and need not be atomic. Needs cluster version 2.
     pub is_coalesced: bool,
 }
 

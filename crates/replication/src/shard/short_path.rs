@@ -30,8 +30,8 @@ impl SeparatedSets {
 }
 
 impl Shard {
-    /// Answers `GET`s of `keys` between batches, if this shard holds the partition's lease. Passes each value to
-    /// `reply` until one needs a request, and returns their number. `routed` chose the partition.
+    /// Answers `GET`s of `keys` between batches, if this shard holds the partition's lease. Passes each value
+    /// to `reply` until one needs a request, and returns their number. `routed` chose the partition.
     pub fn get_leased(
         &mut self,
         now: Now,
