@@ -22,6 +22,9 @@ use crate::command::is_temporary;
 /// data.
 const LOCAL: [&str; 8] = ["ping", "echo", "time", "select", "info", "command", "publish", "spublish"];
 
+/// Limits the watched keys of one connection, which are all sent with `EXEC`.
+const MAX_WATCHED_BYTES: usize = 32 << 20;
+
 /// Server commands that may change the node or the connection. They run after the transaction's other
 /// commands, and only if those have run.
 pub fn has_effects(command: &Command) -> bool {
@@ -61,6 +64,10 @@ pub struct Transaction {
     /// Keys whose `WATCH` was refused for a temporary reason and has not succeeded since. `EXEC` refuses even
     /// after the client could have read that: the rest of a pipeline may arrive at any time.
     refused_watches: BTreeSet<Bytes>,
+    /// The size of the keys in `watches` and `refused_watches`.
+    watched_bytes: usize,
+    /// A refused key did not fit into `refused_watches`, so no later `WATCH` can make up for it.
+    has_lost_watch: bool,
     /// A command could not be queued for a temporary reason.
     interrupted: bool,
 }
@@ -123,12 +130,18 @@ impl Transaction {
     }
 
     pub fn record_refused_watch(&mut self, keys: impl IntoIterator<Item = Bytes>) {
-        self.refused_watches.extend(keys);
+        for key in keys {
+            if self.watched_bytes > MAX_WATCHED_BYTES {
+                self.has_lost_watch = true;
+            } else if self.refused_watches.insert(Bytes::copy_from_slice(&key)) {
+                self.watched_bytes += weight(&key);
+            }
+        }
     }
 
     /// Whether `EXEC` will refuse because of a temporary refusal.
     pub fn was_interrupted(&self) -> bool {
-        self.interrupted || !self.refused_watches.is_empty()
+        self.interrupted || self.has_lost_watch || !self.refused_watches.is_empty()
     }
 
     pub fn selects(&self) -> bool {
@@ -157,7 +170,7 @@ impl Transaction {
         limit: usize,
         locator: &dyn KeyLocator,
     ) -> Result<Value, Value> {
-        self.bytes += arguments.iter().map(|argument| argument.len() + 32).sum::<usize>();
+        self.bytes += arguments.iter().map(weight).sum::<usize>();
         if self.bytes > limit {
             return Err(Value::error("ERR the transaction exceeds the request size limit"));
         }
@@ -212,7 +225,7 @@ impl Transaction {
             return Err(Value::error("ERR EXEC without MULTI"));
         }
         let taken = std::mem::take(self);
-        if taken.aborted || taken.watch_failed || !taken.refused_watches.is_empty() {
+        if taken.aborted || taken.watch_failed || taken.has_lost_watch || !taken.refused_watches.is_empty() {
             return Err(Value::error("EXECABORT Transaction discarded because of previous errors."));
         }
         let (mut commands, mut local, mut publishing_scripts) = (Vec::new(), Vec::new(), Vec::new());
@@ -255,7 +268,7 @@ impl Transaction {
             let is_unmoved = self.watched_location.is_none_or(|current| self.is_still_at(current, locator));
             return Err(if is_unmoved { cross_location_error(location, other) } else { PLACEMENT_CHANGED });
         }
-        // Deduplicate, since each fingerprint hashes the key's whole value.
+        // Deduplicate, since each fingerprint may hash the key's whole value.
         let (mut keys, mut seen) = (keys.to_vec(), BTreeSet::new());
         // Separate calls need one slot too, so the partition must see that they are used together.
         let is_elsewhere =
@@ -263,6 +276,12 @@ impl Transaction {
         let earlier = self.watches.keys().next().filter(is_elsewhere).cloned();
         keys.extend(earlier);
         keys.retain(|key| seen.insert(key.clone()));
+        let is_new = |key: &&Bytes| !self.watches.contains_key(*key) && !self.refused_watches.contains(*key);
+        if self.watched_bytes + keys.iter().filter(is_new).map(weight).sum::<usize>() > MAX_WATCHED_BYTES {
+            self.watch_failed = true;
+            let limit = MAX_WATCHED_BYTES >> 20;
+            return Err(Value::error(format!("ERR a connection may watch at most {limit} MiB of keys")));
+        }
         Ok(PendingWatch { location, keys })
     }
 
@@ -281,8 +300,14 @@ impl Transaction {
         for (key, fingerprint) in pending.keys.into_iter().zip(fingerprints) {
             let Value::Bulk(bytes) = fingerprint else { continue };
             let Ok(bytes) = <[u8; 16]>::try_from(bytes.as_ref()) else { continue };
-            self.refused_watches.remove(&key);
-            self.watches.entry(key).or_insert(u128::from_le_bytes(bytes));
+            if self.refused_watches.remove(&key) {
+                self.watched_bytes -= weight(&key);
+            }
+            if !self.watches.contains_key(&key) {
+                self.watched_bytes += weight(&key);
+                // Copy the key so that it does not pin the whole read buffer.
+                self.watches.insert(Bytes::copy_from_slice(&key), u128::from_le_bytes(bytes));
+            }
         }
     }
 
@@ -296,9 +321,14 @@ impl Transaction {
     pub fn unwatch(&mut self) {
         self.watches.clear();
         self.refused_watches.clear();
+        (self.watched_bytes, self.has_lost_watch) = (0, false);
         self.watched_location = None;
         self.watch_failed = false;
     }
+}
+
+fn weight(argument: &Bytes) -> usize {
+    argument.len() + size_of::<Bytes>()
 }
 
 fn cross_location_error(one: KeyLocation, other: KeyLocation) -> Value {
@@ -351,6 +381,23 @@ mod tests {
         transaction.unwatch();
         transaction.open().unwrap();
         assert!(transaction.take(&u32::from).is_ok(), "UNWATCH clears it too");
+    }
+
+    #[test]
+    fn watched_keys_are_bounded() {
+        let key = |byte: u8| Bytes::from([&b"{a}"[..], &vec![byte; MAX_WATCHED_BYTES / 2]].concat());
+        let mut transaction = Transaction::default();
+        for _ in 0..2 {
+            let pending = transaction.watch(&[key(1)], &u32::from).unwrap();
+            transaction.complete_watch(pending, Some(Value::Array(vec![Value::bulk(vec![0; 16])])));
+        }
+        assert!(transaction.watch(&[key(2)], &u32::from).is_err());
+        transaction.open().unwrap();
+        assert!(transaction.take(&u32::from).is_err(), "EXEC must not run unprotected");
+        transaction.record_refused_watch([1, 2, 3].map(key));
+        assert_eq!(transaction.refused_watches.len(), 2);
+        transaction.unwatch();
+        assert!(transaction.watch(&[key(2)], &u32::from).is_ok() && !transaction.was_interrupted());
     }
 
     #[test]

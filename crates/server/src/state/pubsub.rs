@@ -175,24 +175,43 @@ impl Channels {
     }
 }
 
+/// Limits on one connection.
+const MAX_SUBSCRIPTIONS: usize = 1_000_000;
+const MAX_NAME_BYTES: usize = 64 << 20;
+
 /// One connection's subscriptions, which are removed on drop.
 #[derive(Debug)]
 pub struct Subscriptions {
     channels: Arc<Channels>,
     subscriber: Subscriber,
     names: BTreeSet<Topic>,
+    name_bytes: usize,
     /// Indexed by `ChannelKind`.
     counts: [usize; 4],
 }
 
 impl Subscriptions {
     pub fn new(channels: Arc<Channels>, subscriber: Subscriber) -> Subscriptions {
-        Subscriptions { channels, subscriber, names: BTreeSet::new(), counts: [0; 4] }
+        Subscriptions { channels, subscriber, names: BTreeSet::new(), name_bytes: 0, counts: [0; 4] }
     }
 
     /// Whether there is any subscription other than `MONITOR`.
     pub fn has_any(&self) -> bool {
         self.counts[..3] != [0; 3]
+    }
+
+    /// Fails if subscribing to all of `names` would exceed the connection's limits.
+    pub fn check_room(&self, kind: ChannelKind, names: &[Bytes]) -> Result<(), Value> {
+        let new: BTreeSet<&Bytes> =
+            names.iter().filter(|&name| !self.names.contains(&(kind, name.clone()))).collect();
+        let bytes = self.name_bytes + new.iter().map(|name| name.len()).sum::<usize>();
+        if self.names.len() + new.len() <= MAX_SUBSCRIPTIONS && bytes <= MAX_NAME_BYTES {
+            return Ok(());
+        }
+        Err(Value::error(format!(
+            "ERR a connection may have at most {MAX_SUBSCRIPTIONS} subscriptions, with {} MiB of names",
+            MAX_NAME_BYTES >> 20
+        )))
     }
 
     /// Subscribes and returns the subscription count for the reply.
@@ -201,6 +220,7 @@ impl Subscriptions {
         let name = Bytes::copy_from_slice(name);
         if self.names.insert((kind, name.clone())) {
             self.counts[kind as usize] += 1;
+            self.name_bytes += name.len();
             let subscriber = self.subscriber.clone();
             self.channels.change(|topics| {
                 topics.entry((kind, name)).or_default().insert(subscriber.client.id, subscriber);
@@ -214,6 +234,7 @@ impl Subscriptions {
         let topic = (kind, name.clone());
         if self.names.remove(&topic) {
             self.counts[kind as usize] -= 1;
+            self.name_bytes -= name.len();
             self.channels.change(|topics| remove_subscriber(topics, &topic, self.subscriber.client.id));
         }
         self.count(kind)
@@ -230,7 +251,7 @@ impl Subscriptions {
                 names.iter().for_each(|topic| remove_subscriber(topics, topic, self.subscriber.client.id));
             });
         }
-        self.counts = [0; 4];
+        (self.counts, self.name_bytes) = ([0; 4], 0);
         self.update_client_counts();
     }
 
@@ -272,6 +293,21 @@ mod tests {
 
     fn publication(channel: &str, sharded: bool) -> Publication {
         Publication { sharded, channel: Bytes::from(channel.to_owned()), payload: Bytes::from("text") }
+    }
+
+    #[test]
+    fn subscriptions_are_bounded() {
+        let (address, kind) = (std::net::SocketAddr::from(([127, 0, 0, 1], 1)), ChannelKind::Channels);
+        let client = Arc::new(Client::new(1, address, address, 0));
+        let mut own = Subscriptions::new(Arc::default(), Subscriber { worker: 0, client });
+        let (long, short) = ([Bytes::from(vec![0; MAX_NAME_BYTES])], [Bytes::from("a")]);
+        own.subscribe(kind, &long[0]);
+        assert!(own.check_room(kind, &long).is_ok() && own.check_room(kind, &short).is_err());
+        own.unsubscribe(kind, &long[0]);
+        assert!(own.check_room(kind, &short).is_ok());
+        let many: Vec<Bytes> =
+            (0..=MAX_SUBSCRIPTIONS).map(|number| number.to_be_bytes().to_vec().into()).collect();
+        assert!(own.check_room(kind, &many).is_err());
     }
 
     #[test]

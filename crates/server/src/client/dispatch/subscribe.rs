@@ -111,6 +111,9 @@ impl Dispatch {
     }
 
     fn subscribe(&mut self, kind: ChannelKind, names: &[Bytes]) {
+        if let Err(error) = self.subscriptions.check_room(kind, names) {
+            return self.fail(error);
+        }
         for name in names {
             let count = self.subscriptions.subscribe(kind, name);
             self.confirm_subscription(kind.confirmations()[0], Value::Bulk(name.clone()), count);
