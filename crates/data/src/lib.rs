@@ -36,6 +36,7 @@ pub mod stamp;
 pub mod table;
 mod varint;
 pub mod view;
+pub mod watch;
 
 pub use collection::{CollectionRef, Kind};
 pub use commands::blocking::{Blocking, blocking};
@@ -52,11 +53,12 @@ pub use eviction::Eviction;
 pub use item::{Item, ItemValue};
 pub use mutation::{Mutation, MutationBuilder, Operation};
 pub use prepare::{
-    Answer, Prepared, SingleLocation, answer, fingerprint, prepare, prepare_merged,
-    prepare_merged_transaction, prepare_transaction, remove_expired,
+    Answer, Prepared, SingleLocation, answer, prepare, prepare_merged, prepare_merged_transaction,
+    prepare_transaction, remove_expired,
 };
 pub use registry::Command;
 pub use route::{KeyLocation, KeyLocator, Route, route};
 pub use stamp::Stamp;
 pub use table::{Cursor, Digest, Inverse, Position, Table};
 pub use view::{Pending, View};
+pub use watch::fingerprint;

@@ -9,22 +9,19 @@
 use bytes::Bytes;
 use consort_core::Watch;
 use consort_resp::Value;
-use xxhash_rust::xxh3::xxh3_128;
 
-use crate::collection::CollectionRef;
 use crate::commands::listing;
 use crate::commands::scan::splitmix64;
 use crate::context::{
     Context, Handler, MAX_BYTES, Outcome, UNMEASURED_BYTES, bytes_in, delete_all, memory_of,
 };
 use crate::crdt::{Dot, MergedTable};
-use crate::entry::{Entry, ValueRef};
 use crate::events::{self, KeyspaceEvent, NotificationFilter};
 use crate::mutation::MutationBuilder;
 use crate::registry::Spread;
 use crate::route::{self, KeyLocation, KeyLocator, Route};
-use crate::view::{Found, Pending};
-use crate::{Command, Counts, Mutation, Stamp, Table, View, crdt, errors, script};
+use crate::view::Pending;
+use crate::{Command, Counts, Mutation, Stamp, Table, View, crdt, errors, script, watch};
 
 /// No log accepts a larger mutation, so stop before building one: a short command can copy a collection, and
 /// a transaction can hold a million such commands.
@@ -131,7 +128,7 @@ pub fn prepare_transaction(
     view: &View<'_>,
     stamp: &Stamp,
 ) -> Prepared {
-    let unchanged = |watch: &Watch| fingerprint_at(&watch.key, view, stamp.time_ms) == watch.fingerprint;
+    let unchanged = |watched| watch::is_unchanged(watched, 0, view, stamp.time_ms);
     if !watches.iter().all(unchanged) {
         return Prepared::reply_only(Value::NullArray);
     }
@@ -388,31 +385,6 @@ pub fn answer(command: &Command, arguments: &[Bytes], view: &View<'_>, seed: u64
     let context = Context::new(view, None, view.now_ms, seed, command.name);
     let Outcome { reply, expired, counts, .. } = context.run(handler_of(command), arguments);
     Answer { reply, expired, counts: counts.lookups() }
-}
-
-/// For `WATCH`; 0 if the key is absent or expired.
-pub fn fingerprint(key: &[u8], view: &View<'_>) -> u128 {
-    fingerprint_at(key, view, view.now_ms)
-}
-
-fn fingerprint_at(key: &[u8], view: &View<'_>, now_ms: u64) -> u128 {
-    let Some(found) = view.find(None, key).and_then(|found| found.at(now_ms)) else { return 0 };
-    let expire_at_ms = found.expire_at_ms();
-    match found {
-        Found::String(string) => {
-            let value = string.bytes();
-            let entry = Entry { key: b"", value: ValueRef::String(&value), expire_at_ms };
-            let mut state = Vec::with_capacity(entry.encoded_bytes());
-            entry.write(&mut state);
-            xxh3_128(&state).max(1)
-        }
-        // The digest depends on the content, not on its representation.
-        Found::Collection(collection) => {
-            let content = collection.content();
-            let value = ValueRef::Collection(CollectionRef::packed(collection.kind, &content));
-            Entry { key: b"", value, expire_at_ms }.digest().max(1)
-        }
-    }
 }
 
 /// Server commands have no handler and get one that fails.

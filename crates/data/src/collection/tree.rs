@@ -9,6 +9,7 @@
 //! insertion order.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -73,7 +74,11 @@ impl Tree {
 
     pub fn memory_bytes(&self) -> usize {
         const PER_RUN: usize = size_of::<u64>() + size_of::<u32>() + size_of::<Vec<u8>>();
-        self.runs.iter().map(|run| run.capacity() + PER_RUN).sum()
+        const SAMPLES: usize = 16;
+        // The unused capacity is estimated from a few runs.
+        let samples = self.runs.iter().step_by(self.runs.len().div_ceil(SAMPLES));
+        let unused = samples.clone().map(|run| run.capacity() - run.len()).sum::<usize>();
+        self.bytes + self.runs.len() * PER_RUN + unused * self.runs.len() / samples.len()
     }
 
     pub fn blocks(&self) -> impl Iterator<Item = &[u8]> {
@@ -146,11 +151,15 @@ impl Tree {
     pub fn rank_of(&self, name: &[u8]) -> usize {
         let run_index = self.find_run(name);
         let index = block::find(&self.runs[run_index], name, self.order).index;
-        let sum = |counts: &mut dyn Iterator<Item = &u32>| counts.map(|&count| count as usize).sum::<usize>();
         if run_index > self.runs.len() / 2 {
-            return self.len - sum(&mut self.counts.range(run_index..)) + index;
+            return self.len - self.count_in(run_index..self.runs.len()) + index;
         }
-        sum(&mut self.counts.range(..run_index)) + index
+        self.count_in(0..run_index) + index
+    }
+
+    /// The number of elements in these runs. It fits 32 bits, which lets the compiler vectorize the sum.
+    fn count_in(&self, runs: Range<usize>) -> usize {
+        self.counts.range(runs).fold(0u32, |sum, count| sum.wrapping_add(*count)) as usize
     }
 
     pub fn at(&self, rank: usize) -> Option<Element<'_>> {
@@ -241,29 +250,30 @@ impl Tree {
         low.saturating_sub(1)
     }
 
-    /// The run that holds the element at `rank`, and the element's index in it. Counts from the nearer end.
+    /// The run that holds the element at `rank`, and the element's index in it. An interpolation search.
     fn run_at(&self, rank: usize) -> Option<(usize, usize)> {
         if rank >= self.len {
             return None;
         }
-        if rank > self.len / 2 {
-            let mut behind = self.len - 1 - rank;
-            for (run_index, &count) in self.counts.iter().enumerate().rev() {
-                match behind.checked_sub(count as usize) {
-                    Some(rest) => behind = rest,
-                    None => return Some((run_index, count as usize - 1 - behind)),
-                }
+        // The wanted run is among `runs`, which hold the elements with these `ranks`.
+        let (mut runs, mut ranks) = (0..self.runs.len(), 0..self.len);
+        while runs.len() > 1 {
+            let offset = (rank - ranks.start) as u64 * runs.len() as u64 / ranks.len() as u64;
+            let guess = runs.start + offset as usize;
+            let before = match guess - runs.start < runs.end - guess {
+                true => ranks.start + self.count_in(runs.start..guess),
+                false => ranks.end - self.count_in(guess..runs.end),
+            };
+            let after = before + self.counts[guess] as usize;
+            if rank < before {
+                (runs.end, ranks.end) = (guess, before);
+            } else if rank >= after {
+                (runs.start, ranks.start) = (guess + 1, after);
+            } else {
+                return Some((guess, rank - before));
             }
-            return None;
         }
-        let mut left = rank;
-        for (run_index, &count) in self.counts.iter().enumerate() {
-            match left.checked_sub(count as usize) {
-                Some(rest) => left = rest,
-                None => return Some((run_index, left)),
-            }
-        }
-        None
+        Some((runs.start, rank - ranks.start))
     }
 
     fn update_start(&mut self, run_index: usize) {

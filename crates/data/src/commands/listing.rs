@@ -16,9 +16,7 @@ pub(crate) fn handler_of<'a>(name: &str, arguments: &'a [Bytes]) -> Option<(Hand
     let (handler, pattern): (Handler, _) = match name {
         "keys" => (keys, Some(&arguments[1])),
         "scan" => (scan, option(arguments, "MATCH")),
-        "dbsize" => {
-            (|context, arguments| Ok(Value::Integer(all(context, arguments, None).len() as i64)), None)
-        }
+        "dbsize" => (dbsize, None),
         "randomkey" => (random_key, None),
         "flushdb" => (super::keyspace::flushdb, None),
         "flushall" => (super::keyspace::flushall, None),
@@ -46,7 +44,35 @@ fn keys(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> 
     Ok(Value::Array(keys.iter().map(name).collect()))
 }
 
+/// Corrects the table's count for the keys that have pending writes or have expired.
+fn dbsize(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    let Some(table) = context.ordered().filter(|_| !context.has_pending_flush()) else {
+        return Ok(Value::Integer(all(context, arguments, None).len() as i64));
+    };
+    let selected = Selection::of(arguments).database;
+    let uncertain =
+        context.pending_keys().map(Bytes::copy_from_slice).chain(table.expired(context.now_ms, usize::MAX));
+    let uncertain: BTreeSet<Bytes> = uncertain.filter(|key| is_selected(key, selected, None)).collect();
+    let correction =
+        |key: &Bytes| i64::from(context.find(key).is_some()) - i64::from(table.get(key).is_some());
+    Ok(Value::Integer(uncertain.iter().map(correction).sum::<i64>() + context.key_count(selected) as i64))
+}
+
+/// Draws from the applied and pending keys, and lists all keys only if few of those exist.
 fn random_key(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    let (selected, seed) = (Selection::of(arguments).database, splitmix64(context.seed));
+    let pending = Vec::from_iter(context.pending_keys().collect::<BTreeSet<_>>());
+    let candidates = (pending.len() + context.key_count(database::ALL)).max(1) as u64;
+    for draw in 0..scan::MAX_DRAWS {
+        let rank = splitmix64(seed.wrapping_add(draw)) % candidates;
+        let applied =
+            || Some(context.key_at_rank(rank)?.key).filter(|key| pending.binary_search(key).is_err());
+        let drawn = pending.get(rank as usize).copied().or_else(applied).map(Bytes::copy_from_slice);
+        if let Some(key) = drawn.filter(|key| is_selected(key, selected, None) && context.find(key).is_some())
+        {
+            return Ok(name(&key));
+        }
+    }
     let keys = all(context, arguments, None);
     let rank = splitmix64(context.seed).checked_rem(keys.len() as u64);
     Ok(rank.map_or(Value::Null, |rank| name(&keys[rank as usize])))

@@ -29,7 +29,7 @@ const SLOT_BITS: u32 = 14;
 const MAX_SKIPPED_KEYS: usize = 10_000;
 
 /// The number of random draws before `RANDOMKEY` falls back to reading the keys in order.
-const MAX_DRAWS: u64 = 100;
+pub(super) const MAX_DRAWS: u64 = 100;
 
 pub(crate) fn cursor_of_location(location: KeyLocation) -> u64 {
     cursor_of(location.keyspace, first_position(location.slot))

@@ -15,7 +15,7 @@ use crate::crdt::view::value_of;
 use crate::crdt::{CrdtKind, Dot, MergedTable};
 use crate::mutation::{MAX_STRING_BYTES, Mutation, MutationBuilder, Operation};
 use crate::number::Decimal;
-use crate::table::Position;
+use crate::table::{Position, Table};
 use crate::view::{Found, FoundCollection, FoundString, Pending, View};
 use crate::{Counts, crdt, database, errors};
 
@@ -241,6 +241,15 @@ impl<'a> Context<'a> {
         self.view.pending.into_iter().chain(self.transaction).flat_map(Pending::keys)
     }
 
+    pub fn has_pending_flush(&self) -> bool {
+        self.view.pending.into_iter().chain(self.transaction).any(Pending::has_flush)
+    }
+
+    /// The applied state, unless the keyspace is merged.
+    pub fn ordered(&self) -> Option<&'a Table> {
+        self.merged().is_none().then_some(self.view.table)
+    }
+
     /// The databases that may hold keys once the pending writes are applied.
     pub fn databases_in_use(&self) -> BTreeSet<u16> {
         let applied: Vec<_> = match self.view.merged() {
@@ -290,8 +299,10 @@ impl<'a> Context<'a> {
     }
 
     pub fn may_hold_keys(&self) -> bool {
-        let has_keys =
-            self.view.merged().map_or(!self.view.table.is_empty(), |table| table.all_keys().next().is_some());
+        let has_keys = self
+            .view
+            .merged()
+            .map_or(!self.view.table.is_empty(), |table| table.all_keys_from(0).next().is_some());
         has_keys || self.view.pending.is_some_and(|pending| !pending.is_empty())
     }
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::change::Block;
-use super::element::{CausalContext, Element, HybridTime, ObservedContribution};
-use super::table::MergedTable;
+use super::element::{self, CausalContext, Element, HybridTime, ObservedContribution};
+use super::table::{MergedTable, read};
 use super::{Change, CrdtKind, CrdtMutation, Dot, VersionVector};
+use crate::entry::ValueRef;
 use crate::table::position_of;
 
 impl MergedTable {
@@ -87,7 +88,7 @@ impl MergedTable {
         }
     }
 
-    /// Removes a key's observed elements. The remainder of `next` is returned instead of stored.
+    /// Removes a key's observed elements. The remainder of `next` may be returned instead of stored.
     fn clear<'b, B: Block<'b>>(
         &mut self,
         key: &[u8],
@@ -104,6 +105,34 @@ impl MergedTable {
         let position = position_of(key);
         for crdt_kind in self.kinds_in_use() {
             if !is_new(crdt_kind, key) {
+                continue;
+            }
+            let Some(entry) = self.table_of(crdt_kind).get_at(position, key) else { continue };
+            let is_covered = |bytes: &[u8]| element::is_covered(bytes, |dot| context.covers(dot));
+            let survivors = match entry.value {
+                ValueRef::String(bytes) => is_covered(bytes).then(Vec::new),
+                _ if self.summaries.get(crdt_kind, key).is_some_and(|all| all.is_covered(context)) => {
+                    Some(Vec::new())
+                }
+                ValueRef::Collection(collection) => {
+                    let survivors = collection.elements().filter_map(|stored| {
+                        let mut element =
+                            read(Some(crdt_kind.bytes_in(stored.value)).filter(|bytes| !is_covered(bytes))?);
+                        element.remove(
+                            context,
+                            observed.get(&(crdt_kind, stored.name)).copied().unwrap_or_default(),
+                        );
+                        (!element.is_absent()).then(|| (stored.name.to_vec(), element))
+                    });
+                    let half = collection.len() / 2;
+                    Some(survivors.take(half + 1).collect::<Vec<_>>())
+                        .filter(|survivors| survivors.len() <= half)
+                }
+            };
+            // Storing a few survivors again is cheaper than removing the others one by one.
+            if let Some(survivors) = survivors {
+                self.remove_all(key, crdt_kind);
+                survivors.iter().for_each(|(name, element)| self.store(key, crdt_kind, name, element));
                 continue;
             }
             for (name, mut element) in self.elements_at(position, key, crdt_kind) {

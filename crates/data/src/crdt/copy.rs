@@ -56,6 +56,19 @@ impl MergedTable {
         }
     }
 
+    /// Records that all of the key's elements of one kind are about to be removed.
+    pub(super) fn record_removal(&mut self, key: &[u8], crdt_kind: CrdtKind) {
+        let Some(mut recorded) = self.recorded.take() else { return };
+        match self.table_of(crdt_kind).get(key).map(|entry| entry.value) {
+            Some(ValueRef::Collection(collection)) => {
+                collection.elements().for_each(|element| recorded.push(crdt_kind, [key, element.name, b""]));
+            }
+            Some(ValueRef::String(_)) => recorded.push(crdt_kind, [key, b"", b""]),
+            None => {}
+        }
+        self.recorded = Some(recorded);
+    }
+
     /// On error, the earlier changes of the chunk have been applied.
     pub fn load_changes(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
         let mut reader = Reader::new(chunk);

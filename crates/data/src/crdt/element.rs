@@ -356,7 +356,7 @@ pub(super) fn version_count(bytes: &[u8]) -> u64 {
 }
 
 /// Whether a removal with this context leaves nothing of an encoded element.
-pub(super) fn is_covered(bytes: &[u8], covers: impl Fn(Dot) -> bool) -> bool {
+pub(super) fn is_covered(bytes: &[u8], mut covers: impl FnMut(Dot) -> bool) -> bool {
     let mut reader = Reader::new(bytes);
     let mut check = || {
         for _ in 0..reader.varint()? {
@@ -405,6 +405,8 @@ pub(super) enum Fault {
     /// An increment that arrives after a concurrent removal resurrects all earlier increments.
     FloorForgotten,
     AddedTwice,
+    /// A collection's summary misses the elements that were stored after it was built.
+    SummaryStale,
     /// A field's expiry also applies to a value that was written concurrently.
     FieldExpiryUnbound,
     EscrowDuplicated,

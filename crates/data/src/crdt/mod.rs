@@ -36,6 +36,7 @@ mod delta_codec;
 pub mod element;
 pub(crate) mod field_expiry;
 mod prepare;
+mod summary;
 mod table;
 mod vector;
 pub(crate) mod view;
@@ -46,7 +47,7 @@ pub use delta::{Delta, DeltaCursor, DeltaEntry, DeltaGarbage};
 pub use delta_apply::{AmbiguousIncrement, ChunkWriter, DeltaChunk, resolve, resolve_chunks};
 pub use delta_codec::DeltaEntryWriter;
 pub use element::{Contribution, CounterIncrement, Element, HybridTime, ObservedContribution, Version};
-pub use prepare::{Prepared, purge_changes, purge_field_changes};
+pub use prepare::{Prepared, clear_changes, purge_changes, purge_field_changes};
 pub use table::MergedTable;
 pub use vector::{Dot, VersionVector};
 

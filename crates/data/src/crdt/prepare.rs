@@ -57,6 +57,12 @@ impl Prepared {
     }
 }
 
+/// Deletes all state of these keys, as a flush does.
+pub fn clear_changes<'k>(keys: impl IntoIterator<Item = &'k [u8]>, table: &MergedTable) -> Vec<Change> {
+    let clear = |key| Change::Clear { key: Bytes::copy_from_slice(key), observed: table.observed_in(key) };
+    keys.into_iter().map(clear).collect()
+}
+
 /// If the expiry does not apply to the visible value, only the expiry is removed, along with the hidden
 /// string it was set with, which could otherwise reappear.
 pub fn purge_changes(keys: &[Bytes], table: &MergedTable, dot: Dot) -> Vec<Change> {
@@ -124,6 +130,8 @@ struct Draft<'a> {
     dot: Dot,
     /// The new state of the elements changed so far.
     elements: BTreeMap<ElementKey, Element>,
+    /// Keys that had elements and were cleared. Their elements in the table no longer count.
+    cleared: BTreeSet<Bytes>,
     now_ms: u64,
     /// Keys found expired and not yet recreated.
     expired: BTreeSet<Bytes>,
@@ -144,6 +152,7 @@ impl Draft<'_> {
             table,
             dot,
             elements: BTreeMap::new(),
+            cleared: BTreeSet::new(),
             now_ms: 0,
             expired: BTreeSet::new(),
             is_last: false,
@@ -171,7 +180,10 @@ impl Draft<'_> {
         match *operation {
             // Fast path for the most common case.
             Operation::Set { key, value, expire_at_ms: None }
-                if self.elements.is_empty() && self.is_last && self.table.is_plain_string(key) =>
+                if self.elements.is_empty()
+                    && self.cleared.is_empty()
+                    && self.is_last
+                    && self.table.is_plain_string(key) =>
             {
                 let (key, observed) = (copy(key), Vec::new());
                 self.changes.push(Change::Clear { key: key.clone(), observed });
@@ -245,7 +257,7 @@ impl Draft<'_> {
                 self.preserve_expiry(key);
             }
             Operation::Flush | Operation::FlushDatabase { .. } => {
-                let stored = self.table.all_keys().map(|(_, key)| key);
+                let stored = self.table.all_keys_from(0).map(|(_, key)| key);
                 let mut keys: Vec<Bytes> = stored.filter(|key| operation.flushes(key)).map(copy).collect();
                 // The keys that earlier commands of the transaction created.
                 let changed = self.elements.keys().map(|(key, ..)| key);
@@ -266,7 +278,7 @@ impl Draft<'_> {
         let expire_at_ms = self.table.visible_expire_at_ms(key, self.now_ms);
         (expire_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms)
             || self.are_all_fields_expired(key, self.now_ms))
-            && self.changed(key).next().is_none()
+            && !self.is_changed(key)
     }
 
     /// Ignores this mutation's changes.
@@ -313,11 +325,16 @@ impl Draft<'_> {
         let element_key = (Bytes::copy_from_slice(key), crdt_kind, Bytes::copy_from_slice(name));
         match self.elements.get(&element_key) {
             Some(element) => element.clone(),
+            None if self.cleared.contains(key) => Element::default(),
             None => self.table.element(key, crdt_kind, name),
         }
     }
 
-    /// The elements of a key that this mutation has changed so far.
+    fn is_changed(&self, key: &[u8]) -> bool {
+        self.cleared.contains(key) || self.changed(key).next().is_some()
+    }
+
+    /// The elements of a key that this mutation has changed since it last cleared the key.
     fn changed(&self, key: &[u8]) -> impl Iterator<Item = (&ElementKey, &Element)> {
         let first = (Bytes::copy_from_slice(key), CrdtKind::ALL[0], Bytes::new());
         self.elements.range(first..).take_while(move |((changed, ..), _)| changed == key)
@@ -328,9 +345,13 @@ impl Draft<'_> {
         self.element(key, crdt_kind, name).observed()
     }
 
-    fn change(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &Bytes, change: impl FnOnce(&mut Element)) {
-        let mut element = self.element(key, crdt_kind, name);
-        change(&mut element);
+    /// A write or removal observes everything in the local element, so nothing of that remains.
+    fn overwrite(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &Bytes, value: Option<Bytes>) {
+        let (dot, mut element) = (self.dot, Element::default());
+        if let Some(value) = value {
+            let version = Version { dot, time: HybridTime::default(), value };
+            element.put(version, CausalContext { dot, vector: &VersionVector::new() }, &[]);
+        }
         self.elements.insert((Bytes::copy_from_slice(key), crdt_kind, name.clone()), element);
     }
 
@@ -339,19 +360,14 @@ impl Draft<'_> {
             return;
         }
         let observed = self.observed(key, crdt_kind, &name);
-        let version = Version { dot: self.dot, time: HybridTime::default(), value: value.clone() };
-        let dot = self.dot;
-        self.change(key, crdt_kind, &name, |element| {
-            // The write observes everything in the local element.
-            *element = Element::default();
-            element.put(version, CausalContext { dot, vector: &VersionVector::new() }, &[]);
-        });
+        self.overwrite(key, crdt_kind, &name, Some(value.clone()));
         self.changes.push(Change::Put { key: Bytes::copy_from_slice(key), crdt_kind, name, value, observed });
     }
 
     /// Lets many small writes to a long string produce one change, if nothing else changed it in between.
     fn replace_own_put(&mut self, key: &[u8], value: &Bytes) -> bool {
-        let element = self.element(key, CrdtKind::String, b"");
+        let string = (Bytes::copy_from_slice(key), CrdtKind::String, Bytes::new());
+        let Some(element) = self.elements.get(&string) else { return false };
         if element.has_contributions() || !matches!(element.versions(), [version] if version.dot == self.dot)
         {
             return false;
@@ -363,54 +379,49 @@ impl Draft<'_> {
         });
         let Some(previous) = previous else { return false };
         previous.clone_from(value);
-        let (dot, value) = (self.dot, value.clone());
-        self.change(key, CrdtKind::String, &Bytes::new(), |element| {
-            let version = Version { dot, time: HybridTime::default(), value };
-            *element = Element::default();
-            element.put(version, CausalContext { dot, vector: &VersionVector::new() }, &[]);
-        });
+        self.overwrite(key, CrdtKind::String, &Bytes::new(), Some(value.clone()));
         true
     }
 
     fn remove(&mut self, key: &[u8], crdt_kind: CrdtKind, name: Bytes) {
         let observed = self.observed(key, crdt_kind, &name);
-        self.change(key, crdt_kind, &name, |element| *element = Element::default());
+        self.overwrite(key, crdt_kind, &name, None);
         self.changes.push(Change::Remove { key: Bytes::copy_from_slice(key), crdt_kind, name, observed });
     }
 
     fn add(&mut self, key: &[u8], crdt_kind: CrdtKind, name: Bytes, amount: i128) {
         let dot = self.dot;
-        let element = self.element(key, crdt_kind, &name);
+        let mut element = self.element(key, crdt_kind, &name);
         if !element.has_room_for(dot.origin, amount) {
             self.refusal = Some(errors::TOO_LARGE_TO_MERGE);
         }
         let addition = element.next_increment(dot.origin, dot.counter, amount);
-        self.change(key, crdt_kind, &name, |element| element.add(dot, &addition));
+        let has_time = !element.versions().is_empty();
+        element.add(dot, &addition);
+        self.elements.insert((Bytes::copy_from_slice(key), crdt_kind, name.clone()), element);
         self.changes.push(Change::Add { key: Bytes::copy_from_slice(key), crdt_kind, name, addition });
         // Increments have no time, so add a marker that a late expiry can be compared with.
-        if element.versions().is_empty() && self.element(key, CrdtKind::Expiry, b"").is_absent() {
+        if !has_time && self.element(key, CrdtKind::Expiry, b"").is_absent() {
             self.put_expiry(key, Some(created_after(0)));
         }
     }
 
     fn clear(&mut self, key: &[u8]) {
-        let mut all: BTreeMap<(CrdtKind, Bytes), Element> = self
-            .table
-            .elements(key)
-            .into_iter()
-            .map(|(crdt_kind, name, element)| ((crdt_kind, name), element))
-            .collect();
-        all.extend(
-            self.changed(key)
-                .map(|((_, crdt_kind, name), element)| ((*crdt_kind, name.clone()), element.clone())),
-        );
         let key = Bytes::copy_from_slice(key);
-        let mut observed = Vec::new();
-        for ((crdt_kind, name), element) in all {
-            if element.has_contributions() {
-                observed.push((crdt_kind, name.clone(), element.observed()));
-            }
-            self.elements.insert((key.clone(), crdt_kind, name), Element::default());
+        let mut observed =
+            if self.cleared.contains(&key) { Vec::new() } else { self.table.observed_in(&key) };
+        let changed: Vec<ElementKey> = self.changed(&key).map(|(changed, _)| changed.clone()).collect();
+        if !changed.is_empty() {
+            observed.retain(|(crdt_kind, name, _)| {
+                !self.elements.contains_key(&(key.clone(), *crdt_kind, name.clone()))
+            });
+        }
+        if !changed.is_empty() || self.table.holds(&key) {
+            self.cleared.insert(key.clone());
+        }
+        for element_key in changed {
+            let counted = self.elements.remove(&element_key).filter(Element::has_contributions);
+            observed.extend(counted.map(|element| (element_key.1, element_key.2, element.observed())));
         }
         self.changes.push(Change::Clear { key, observed });
     }
@@ -432,7 +443,7 @@ impl Draft<'_> {
         }
         let exists = super::view::visible_kind(self.table, key).is_some();
         let is_persistent = exists && self.table.expire_at_ms(key).is_none();
-        if is_persistent || self.changed(key).next().is_some() {
+        if is_persistent || self.is_changed(key) {
             return;
         }
         if !exists {

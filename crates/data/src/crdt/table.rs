@@ -11,7 +11,10 @@ use bytes::{Bytes, BytesMut};
 
 use super::change::Block;
 use super::copy::RecordedChanges;
-use super::element::{self, CausalContext, CounterIncrement, Element, HybridTime, Version};
+use super::element::{
+    self, CausalContext, CounterIncrement, Element, HybridTime, ObservedContribution, Version,
+};
+use super::summary::{SUMMARIZED_BYTES, Summaries};
 use super::view::{value_of, visible_kind};
 use super::{Change, Conflicts, CrdtKind, Dot, field_expiry};
 use crate::collection::{CollectionRef, Content, Kind, block, score};
@@ -43,6 +46,7 @@ pub struct MergedTable {
     /// Caches whether a large collection has outlived its expiry: finding out reads all elements, and every
     /// command checks. Invalidated when the key changes; not part of the replicated state.
     outlived: RefCell<BTreeMap<Bytes, bool>>,
+    pub(super) summaries: Summaries,
     /// Set while the table is being copied. Every function that changes an element records it.
     pub(super) recorded: Option<Box<RecordedChanges>>,
 }
@@ -58,6 +62,7 @@ impl MergedTable {
 
     pub(super) fn table_mut(&mut self, crdt_kind: CrdtKind) -> &mut Table {
         self.outlived.get_mut().clear();
+        self.summaries = Summaries::default();
         &mut self.tables[crdt_kind as usize]
     }
 
@@ -279,8 +284,8 @@ impl MergedTable {
     }
 
     /// Includes keys with only expiry state left, after their last elements were removed concurrently.
-    pub(crate) fn all_keys(&self) -> impl Iterator<Item = (Position, &[u8])> {
-        self.keys_of(&[&CrdtKind::VISIBLE[..], &[CrdtKind::Expiry, CrdtKind::FieldExpiry]].concat(), 0)
+    pub fn all_keys_from(&self, position: Position) -> impl Iterator<Item = (Position, &[u8])> {
+        self.keys_of(&[&CrdtKind::VISIBLE[..], &[CrdtKind::Expiry, CrdtKind::FieldExpiry]].concat(), position)
     }
 
     fn keys_of(
@@ -421,6 +426,47 @@ impl MergedTable {
         }
     }
 
+    /// The increments that a deletion of the key observes, sorted by kind and name.
+    pub(super) fn observed_in(&self, key: &[u8]) -> Vec<(CrdtKind, Bytes, Vec<ObservedContribution>)> {
+        let (position, mut observed) = (position_of(key), Vec::new());
+        for crdt_kind in self.kinds_in_use() {
+            let mut observe = |name: &[u8], bytes: &[u8]| {
+                if !element::is_covered(bytes, |_| true) {
+                    observed.push((crdt_kind, Bytes::copy_from_slice(name), read(bytes).observed()));
+                }
+            };
+            match self.table_of(crdt_kind).get_at(position, key).map(|entry| entry.value) {
+                Some(ValueRef::String(bytes)) => observe(b"", bytes),
+                Some(ValueRef::Collection(collection))
+                    if self
+                        .summaries
+                        .get(crdt_kind, key)
+                        .is_none_or(|summary| summary.may_have_increments) =>
+                {
+                    collection.elements().for_each(|one| observe(one.name, crdt_kind.bytes_in(one.value)));
+                }
+                _ => {}
+            }
+        }
+        observed.sort_unstable_by(|one, other| (one.0, &one.1).cmp(&(other.0, &other.1)));
+        observed
+    }
+
+    /// Removes all of the key's elements of one kind.
+    pub(super) fn remove_all(&mut self, key: &[u8], crdt_kind: CrdtKind) {
+        self.record_removal(key, crdt_kind);
+        self.forget_outlived(key);
+        self.summaries.remove(crdt_kind, key);
+        self.tables[crdt_kind as usize].remove(key);
+    }
+
+    fn remove_if_empty(&mut self, key: &[u8], crdt_kind: CrdtKind) {
+        let entry = self.table_of(crdt_kind).get(key).map(|entry| entry.value);
+        if matches!(entry, Some(ValueRef::Collection(collection)) if collection.is_empty()) {
+            self.remove_all(key, crdt_kind);
+        }
+    }
+
     pub(super) fn store(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8], element: &Element) {
         self.forget_outlived(key);
         let table = &mut self.tables[crdt_kind as usize];
@@ -436,10 +482,14 @@ impl MergedTable {
                 let is_expiry = crdt_kind == CrdtKind::FieldExpiry;
                 let check_at_ms = is_expiry.then(|| field_expiry::check_at_ms(element)).flatten();
                 table.change_field(key, kind, name, Some(&bytes), check_at_ms);
+                match self.summaries.get_mut(crdt_kind, key) {
+                    Some(summary) => summary.include(element),
+                    None => self.summaries.build(crdt_kind, key, table),
+                }
             }
             Some(kind) => {
                 table.change_element(key, kind, name, None);
-                remove_if_empty(table, key);
+                self.remove_if_empty(key, crdt_kind);
             }
         }
         self.record_change(key, crdt_kind, name);
@@ -465,16 +515,22 @@ impl MergedTable {
         self.forget_outlived(key);
         let (table, conflicts) = (&mut self.tables[crdt_kind as usize], &mut self.conflicts);
         let names = changes.clone().map(|(.., change)| name(change));
-        let mut changes = changes;
+        let (mut changes, mut summary) = (changes, self.summaries.get_mut(crdt_kind, key));
         table.change_elements(key, kind, names.clone(), |before| {
             let mut element = before.map_or_else(Element::default, |value| read(crdt_kind.bytes_in(value)));
             if let Some((context, time, change)) = changes.next() {
                 element.apply_change(context, time, change);
                 conflicts.record(key, crdt_kind, name(change), element.versions(), context.dot);
             }
+            if let Some(summary) = &mut summary {
+                summary.include(&element);
+            }
             (!element.is_absent()).then(|| crdt_kind.bytes_of(&element))
         });
-        remove_if_empty(table, key);
+        if summary.is_none() {
+            self.summaries.build(crdt_kind, key, table);
+        }
+        self.remove_if_empty(key, crdt_kind);
         if self.recorded.is_some() {
             names.for_each(|name| self.record_change(key, crdt_kind, name));
         }
@@ -502,7 +558,20 @@ impl MergedTable {
 
     /// Loads a slice that [`MergedTable::slice`] wrote for this kind. On error nothing is loaded.
     pub fn load(&mut self, crdt_kind: CrdtKind, slice: &[u8]) -> Result<(), Malformed> {
-        self.table_mut(crdt_kind).load_whole(slice, |entry| check(crdt_kind, entry))
+        self.outlived.get_mut().clear();
+        let (table, mut large) = (&mut self.tables[crdt_kind as usize], Vec::new());
+        table.load_whole(slice, |entry| {
+            self.summaries.remove(crdt_kind, entry.key);
+            large.extend((entry.value.bytes() >= SUMMARIZED_BYTES).then(|| entry.key_bytes()));
+            check(crdt_kind, entry)
+        })?;
+        large.iter().for_each(|key| self.summaries.build(crdt_kind, key, table));
+        Ok(())
+    }
+
+    /// Covers all state of the key, and takes constant time.
+    pub(crate) fn digest_of(&self, key: &[u8]) -> Digest {
+        self.digest_by(|table| table.digest_of(key))
     }
 
     pub(crate) fn memory_bytes(&self, key: &[u8]) -> Option<usize> {
@@ -545,7 +614,7 @@ impl CrdtKind {
     }
 
     /// Strips the score prefix, if any, from a stored value.
-    fn bytes_in(self, value: &[u8]) -> &[u8] {
+    pub(super) fn bytes_in(self, value: &[u8]) -> &[u8] {
         if self == CrdtKind::SortedSet { &value[score::SCORE_BYTES..] } else { value }
     }
 }
@@ -575,13 +644,6 @@ pub(crate) fn effective_deadline<'a>(expiry: impl Iterator<Item = &'a Version>) 
         }
     }
     latest.filter(|deadline_ms| created_after(*deadline_ms) > cancelled)
-}
-
-fn remove_if_empty(table: &mut Table, key: &[u8]) {
-    let entry = table.get(key).map(|entry| entry.value);
-    if matches!(entry, Some(ValueRef::Collection(collection)) if collection.is_empty()) {
-        table.remove(key);
-    }
 }
 
 pub(super) fn read(bytes: &[u8]) -> Element {

@@ -316,6 +316,9 @@ impl World {
         let mut specified = self.specified(&replica.vector);
         specified.values_mut().for_each(|(dots, _)| dots.sort());
         assert_eq!(actual, specified);
+        for k in 0..3 {
+            assert_eq!(clear_changes([&key(k)[..]], &replica.table), [clear(&replica.table, k)]);
+        }
         assert_eq!(replica.table.digest(), replica.table.recompute_digest());
     }
 }
@@ -602,6 +605,7 @@ fn every_planted_bug_is_detected() {
         Fault::FloorLowered,
         Fault::FloorForgotten,
         Fault::AddedTwice,
+        Fault::SummaryStale,
     ] {
         let found = detects(planted, steps());
         fault::plant(None);
@@ -664,4 +668,46 @@ fn only_concurrent_increments_survive_a_removal() {
         world.check(replica);
         assert_eq!(replica.table.element(b"k0", CrdtKind::String, b"").sum(), 1);
     }
+}
+
+/// This must also hold for a table that was loaded from a snapshot, and despite concurrent writes to other
+/// keys.
+#[test]
+fn deleting_a_large_collection_reads_no_elements() {
+    let [mut one, mut other] = [1, 2].map(|origin| examples::Replica { origin, ..Default::default() });
+    let members = (0..5000).map(|number| format!(" m{number}")).collect::<String>();
+    one.run(&format!("SADD s{members}"), 1);
+    let mut slice = BytesMut::new();
+    one.table.slice((CrdtKind::Set, 0), usize::MAX, &mut slice);
+    other.table.load(CrdtKind::Set, &slice).unwrap();
+    other.run("SADD t m", 2);
+    let count = crate::collection::looked_at::count_during(|| other.apply(&one.run("DEL s", 3).1.unwrap()));
+    assert_eq!((count, other.query("KEYS *", 4)), (0, "t".into()));
+}
+
+#[test]
+fn deleting_a_large_collection_keeps_concurrent_writes_in_a_copy_too() {
+    for (concurrent, left) in [("SET t 1", "0"), ("ZADD z 1 m7 2 new", "2"), ("ZINCRBY z 1 m7", "1")] {
+        let [mut one, mut other] = [1, 2].map(|origin| examples::Replica { origin, ..Default::default() });
+        other.table.record_changes(true);
+        let members = (0..500).map(|number| format!(" {number} m{number}")).collect::<String>();
+        other.apply(&one.run(&format!("ZADD z{members}"), 1).1.unwrap());
+        let deletion = one.run("DEL z", 2).1.unwrap();
+        one.apply(&other.run(concurrent, 2).1.unwrap());
+        other.apply(&deletion);
+        let mut copy = MergedTable::new();
+        other.table.take_changes().iter().for_each(|chunk| copy.load_changes(chunk).unwrap());
+        assert_eq!(other.query("ZCARD z", 3), left);
+        assert_eq!([other.table.digest(), copy.digest()], [one.table.digest(); 2]);
+    }
+}
+
+/// One read computes a value for each counter of a hash. A list of them would overflow the stack when
+/// dropped.
+#[test]
+fn scratch_space_holds_many_values() {
+    let scratch = view::Scratch::default();
+    let values: Vec<&[u8]> =
+        (0..200_000u32).map(|number| scratch.alloc(number.to_le_bytes().into())).collect();
+    assert!((0u32..).zip(values).all(|(number, value)| value == number.to_le_bytes()));
 }

@@ -4,7 +4,7 @@
 //! latest version is visible, and the others stay hidden until a write that observed them replaces them. An
 //! element's value is its latest version, plus its increments if that is a number (a score always is).
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 
 use super::element::{self, Element, HybridTime};
 use super::{CrdtKind, Dot, MergedTable};
@@ -16,22 +16,34 @@ use crate::table::position_of;
 /// An arena for values computed during a read, which must live as long as the view.
 #[derive(Debug, Default)]
 pub(crate) struct Scratch {
-    first: OnceCell<Box<ScratchNode>>,
+    first: OnceCell<Box<ScratchChunk>>,
 }
 
+/// Each chunk is four times as long as the previous one, so the list stays short.
 #[derive(Debug)]
-struct ScratchNode {
-    bytes: Vec<u8>,
-    next: OnceCell<Box<ScratchNode>>,
+struct ScratchChunk {
+    values: Vec<OnceCell<Vec<u8>>>,
+    used: Cell<usize>,
+    next: OnceCell<Box<ScratchChunk>>,
 }
 
 impl Scratch {
     pub fn alloc(&self, bytes: Vec<u8>) -> &[u8] {
-        let mut slot = &self.first;
-        while let Some(node) = slot.get() {
-            slot = &node.next;
+        let (mut link, mut len) = (&self.first, 1);
+        loop {
+            let chunk = link.get_or_init(|| {
+                Box::new(ScratchChunk {
+                    values: vec![OnceCell::new(); len],
+                    used: Cell::new(0),
+                    next: OnceCell::new(),
+                })
+            });
+            if let Some(free) = chunk.values.get(chunk.used.get()) {
+                chunk.used.set(chunk.used.get() + 1);
+                return free.get_or_init(|| bytes);
+            }
+            (link, len) = (&chunk.next, 4 * len);
         }
-        &slot.get_or_init(|| Box::new(ScratchNode { bytes, next: OnceCell::new() })).bytes
     }
 }
 

@@ -188,6 +188,12 @@ impl Table {
         self.totals.digest
     }
 
+    /// The key's part of the digest; 0 if it is absent. It is stored for a large value.
+    pub(crate) fn digest_of(&self, key: &[u8]) -> Digest {
+        let (leaf, index) = self.leaves.find_key(position_of(key), key);
+        index.map_or(0, |index| self.leaves.leaf(leaf).weight(index).digest)
+    }
+
     pub fn recompute_digest(&self) -> Digest {
         self.entries_from(0).fold(0, |sum: Digest, (_, entry)| sum.wrapping_add(entry.digest()))
     }

@@ -152,7 +152,7 @@ impl Table {
     pub(crate) fn load_whole(
         &mut self,
         slice: &[u8],
-        check: impl Fn(&Entry<'_>) -> Result<(), Malformed>,
+        mut check: impl FnMut(&Entry<'_>) -> Result<(), Malformed>,
     ) -> Result<(), Malformed> {
         let entries = || read_all(slice, Entry::read);
         entries().try_for_each(|entry| entry.and_then(|entry| check(&entry)))?;

@@ -119,6 +119,10 @@ impl Pending {
         self.by_key().into_iter().flat_map(|by_key| &by_key.overlays).map(|written| &written.key[..])
     }
 
+    pub(crate) fn has_flush(&self) -> bool {
+        self.by_key().is_some_and(|by_key| by_key.flushed.is_some() || !by_key.flushed_databases.is_empty())
+    }
+
     pub fn is_empty(&self) -> bool {
         self.last_position.is_none()
     }

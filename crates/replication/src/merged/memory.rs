@@ -4,41 +4,15 @@
 //! receiver. So that both have room, an absent replica is excluded early and fetches a full state instead,
 //! for which it gives up its old table.
 
-use bytes::Bytes;
-use consort_core::{NodeId, Now, planted};
-use consort_data::Operation;
-use consort_data::crdt::purge_changes;
+use consort_core::{NodeId, planted};
 use consort_raft::Bug;
 
 use super::Replica;
-use crate::causal::Causal;
 use crate::contract::outbox::Outbox;
 use crate::model::memory::{MemoryUsage, oom_refusal};
 
 const RETAINS_TOO_MUCH: &str = "OOM command not allowed when used memory > 'maxmemory'. A quarter of it holds \
     writes that another replica lacks; nothing was written";
-
-const FLUSH_BATCH_KEYS: usize = 4096;
-const MAX_FLUSH_BATCH_BYTES: usize = 8 << 20;
-
-/// Begins a flush by deleting all but the last keys in batches. The changes for all keys at once would take
-/// several times the memory of short keys.
-pub(super) fn flush_most_keys(causal: &mut Causal, flush: &Operation<'_>, now: Now) {
-    let mut from = 0;
-    loop {
-        let (keys, next) = {
-            let mut rest = causal.table().keys_from(from).filter(|(_, key)| flush.flushes(key));
-            let keys: Vec<Bytes> =
-                rest.by_ref().take(FLUSH_BATCH_KEYS).map(|(_, key)| Bytes::copy_from_slice(key)).collect();
-            (keys, rest.next().map(|(position, _)| position))
-        };
-        let Some(next) = next.filter(|next| *next > from) else { return };
-        let changes = purge_changes(&keys, causal.table(), causal.next_dot());
-        // A batch that is too large is left to the rest of the flush, which divides it by size.
-        let _ = causal.write(changes, MAX_FLUSH_BATCH_BYTES, now);
-        from = next;
-    }
-}
 
 impl Replica {
     /// The error for writes that grow data, if a replica of this set is full.

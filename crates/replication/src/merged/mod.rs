@@ -14,6 +14,7 @@
 mod complete;
 mod escrow;
 mod expiry;
+mod flush;
 pub mod leaderless;
 mod memory;
 mod memory_limit;
@@ -521,6 +522,7 @@ impl Replica {
         let mut at = self
             .replies
             .wake_at()
+            .min(self.replies.flushes.wake_at(now))
             .min(self.escrow_waits.wake_at())
             .min(self.rounds.wake_at())
             .min(self.sloppy.wake_at())
@@ -545,6 +547,7 @@ impl Replica {
         self.retry_escrow_waits(now, outbox);
         self.choose_fallbacks(now);
         self.run_rounds(now, outbox);
+        self.continue_flush(now, outbox);
         if self.tap.is_some() {
             self.finish_tap(now, outbox);
         }

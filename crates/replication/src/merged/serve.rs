@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use consort_core::{Now, Time, planted};
 use consort_data::crdt::bounded::EscrowError;
-use consort_data::crdt::{Change, Dot, VersionVector, bounded};
+use consort_data::crdt::{Dot, VersionVector, bounded};
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_data::{Answer, Stamp, View, crdt, events};
 use consort_raft::Bug;
@@ -22,6 +22,7 @@ use consort_resp::Value;
 
 use super::Replica;
 use super::escrow::{EscrowShortfall, counter_loader, has_earlier_loads};
+use super::flush::{Flushes, large_flush, parts_of};
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
@@ -50,6 +51,7 @@ pub(super) struct PendingReplies {
     waits: Vec<PendingWait>,
     /// Requests whose session position is ahead of this replica.
     parked: Vec<(VersionVector, Work)>,
+    pub flushes: Flushes,
     next_sweep: Option<Time>,
     /// Keyspace events to emit once this log index is durable, in order.
     notifications: VecDeque<(u64, Vec<KeyspaceEvent>)>,
@@ -123,6 +125,7 @@ impl PendingReplies {
             && self.awaiting_peers.is_empty()
             && self.waits.is_empty()
             && self.parked.is_empty()
+            && self.flushes.is_empty()
     }
 
     pub fn wake_at(&self) -> Time {
@@ -147,6 +150,7 @@ impl PendingReplies {
 
     /// Answers all pending requests, because the replica is being dropped.
     pub fn fail_pending(&mut self, outbox: &mut Outbox) {
+        self.flushes.fail_pending(outbox);
         let durable = std::mem::take(&mut self.durable).into_values().flatten();
         let awaiting_peers =
             std::mem::take(&mut self.awaiting_peers).into_iter().map(|(.., waiting)| waiting);
@@ -178,31 +182,6 @@ fn has_timed_out(work: &Work, now: Now) -> bool {
     work.deadline <= now.time + if replies_early { FORWARD_MARGIN } else { Duration::ZERO }
 }
 
-fn is_flush(call: &Call) -> bool {
-    matches!(call, Call::Command { command, .. } if ["flushall", "flushdb"].contains(&command.name))
-}
-
-/// Divides a write into mutations. Only a flush, which names every key and is not atomic anyway, becomes more
-/// than one.
-fn parts_of(call: &Call, changes: Vec<Change>, max_bytes: usize) -> Vec<Vec<Change>> {
-    /// The maximum size of a change excluding its names.
-    const FIXED: usize = 16;
-    let weight = |change: &Change| FIXED + change.weight();
-    if !is_flush(call) || changes.iter().any(|change| weight(change) > max_bytes) {
-        return vec![changes];
-    }
-    let (mut parts, mut bytes) = (vec![Vec::new()], 0);
-    for change in changes {
-        bytes += weight(&change);
-        if bytes > max_bytes {
-            parts.push(Vec::new());
-            bytes = weight(&change);
-        }
-        parts.last_mut().expect("parts is not empty").push(change);
-    }
-    parts
-}
-
 pub(super) fn refuse(work: Work, text: impl Into<String>, outbox: &mut Outbox) -> Option<EscrowShortfall> {
     outbox.answers.push((work.requester, Reply::Refused(text.into())));
     None
@@ -221,6 +200,7 @@ impl Replica {
 
     pub(super) fn run(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         let Some(work) = self.escrow_waits.queue(work) else { return };
+        let Some(work) = self.replies.flushes.queue(work) else { return };
         if let Call::Admin(Admin::Wait { copies, milliseconds, durably, .. }) = work.call {
             let until = now.time + Duration::from_millis(u64::from(milliseconds));
             return self.wait_for_copies(work, (copies, durably), until, now, outbox);
@@ -353,7 +333,8 @@ impl Replica {
                 reply
             }
             Call::Fingerprint { keys } => {
-                let fingerprints = keys.iter().map(|key| consort_data::fingerprint(key, &view).to_le_bytes());
+                let fingerprints =
+                    keys.iter().map(|key| consort_data::watch::begin(key, 0, &view).to_le_bytes());
                 Value::Array(
                     fingerprints
                         .map(|fingerprint| Value::Bulk(Bytes::copy_from_slice(&fingerprint)))
@@ -388,7 +369,7 @@ impl Replica {
         }
     }
 
-    fn answer_at(
+    pub(super) fn answer_at(
         &mut self,
         index: u64,
         reply: Value,
@@ -456,18 +437,17 @@ impl Replica {
             return refuse(work, refusal, outbox);
         }
         // Nothing may be deleted by a flush that is then refused.
-        if is_flush(&work.call)
-            && let Some(flush) =
-                prepared.mutation.as_ref().and_then(|mutation| mutation.operations().next()?.ok())
+        if let Some(database) = large_flush(&work.call, &prepared, causal.table())
             && !self.disk_full
             && !self.replica_set.bounded
         {
             let others = causal.peer_count();
             if work.options.ack_level.is_none_or(|ack_level| ack_level.copies(others) <= others) {
-                super::memory::flush_most_keys(causal, &flush, now);
+                outbox.count(self.partition, prepared.counts);
+                self.replies.flushes.start(work, database, prepared.events, now);
+                return None;
             }
         }
-        let dot = causal.next_dot();
         let prepared = crdt::Prepared::new(prepared, causal.table(), dot, time_ms);
         if prepared.changes.is_empty() {
             outbox.count(self.partition, prepared.counts.lookups());

@@ -730,7 +730,7 @@ impl Replica {
             Call::Command { command, arguments, .. } => consort_data::answer(command, arguments, &view, seed),
             Call::Fingerprint { keys } => {
                 let fingerprint = |key: &Bytes| {
-                    consort_data::fingerprint(key, &view) ^ self.watched.mark(key, self.state.applied())
+                    consort_data::watch::begin(key, self.watched.mark(key, self.state.applied()), &view)
                 };
                 let fingerprints = keys.iter().map(|key| fingerprint(key).to_le_bytes());
                 let fingerprints = fingerprints

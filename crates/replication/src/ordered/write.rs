@@ -217,10 +217,8 @@ impl Replica {
             }
             Call::Transaction { commands, watches } => {
                 let is_unchanged = |watch: &Watch| {
-                    let fingerprint = consort_data::fingerprint(&watch.key, &view);
-                    // Catalogue changes and replayed lost writes compare only the value.
-                    [fingerprint, fingerprint ^ self.watched.mark(&watch.key, u64::MAX)]
-                        .contains(&watch.fingerprint)
+                    let mark = self.watched.mark(&watch.key, u64::MAX);
+                    consort_data::watch::is_unchanged(watch, mark, &view, stamp.time_ms)
                 };
                 match watches.iter().all(is_unchanged) {
                     true => consort_data::prepare_transaction(commands, &[], &view, stamp),

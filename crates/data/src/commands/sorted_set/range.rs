@@ -65,11 +65,8 @@ impl<'a> Selection<'a> {
                 return Box::new(found.scored_at_rank(first, backwards).take(end - start + 1));
             }
             Selection::Scores(low, high) => (low.to_be_bytes().to_vec(), high.to_be_bytes().to_vec()),
-            Selection::Members(low, high) => match (found.scored(false).next(), found.scored(true).next()) {
-                (Some(first), Some(last)) if first.score == last.score => {
-                    let score = score::encode(first.score);
-                    (low.bound(score, false), high.bound(score, true))
-                }
+            Selection::Members(low, high) => match common_score(found) {
+                Some(score) => (low.bound(score, false), high.bound(score, true)),
                 // Redis leaves the result unspecified if scores differ, since members are then unordered.
                 _ => {
                     let is_inside = move |scored: &Scored<'a>| {
@@ -93,11 +90,21 @@ impl<'a> Selection<'a> {
 
     fn count(self, found: &FoundCollection<'a>) -> usize {
         let (low, high) = match self {
-            Selection::Scores(low, high) => (low.to_be_bytes(), high.to_be_bytes()),
-            _ => return self.members_in(found, false).count(),
+            Selection::Scores(low, high) => (low.to_be_bytes().to_vec(), high.to_be_bytes().to_vec()),
+            Selection::Members(low, high) => match common_score(found) {
+                Some(score) => (low.bound(score, false), high.bound(score, true)),
+                None => return self.members_in(found, false).count(),
+            },
+            Selection::Ranks(..) => return self.members_in(found, false).count(),
         };
         found.rank_of(&high).saturating_sub(found.rank_of(&low))
     }
+}
+
+/// The encoded score, if all members have the same.
+fn common_score(found: &FoundCollection<'_>) -> Option<[u8; score::SCORE_BYTES]> {
+    let (first, last) = (found.scored(false).next()?, found.scored(true).next()?);
+    (first.score == last.score).then(|| score::encode(first.score))
 }
 
 /// Parses `1.5` or `(1.5` into the encoded score and whether it is exclusive.

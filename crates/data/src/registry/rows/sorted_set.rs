@@ -88,7 +88,7 @@ pub(crate) const ROWS: &[Command] = &[
         .key()
         .docs(
             "2.8.9",
-            "O(log(N)+M) with N members and M in the range",
+            "O(log(N)) with N members",
             "Counts the members in a lexicographical range; all scores must be equal.",
         )
         .arguments(&[KEY, A::new("min", ArgumentKind::String), A::new("max", ArgumentKind::String)]),

@@ -202,8 +202,11 @@ impl Changes {
             .filter_map(|name| Some(Element { name, value: self.find(name)?.value.as_deref()? }))
     }
 
-    fn scored(&self) -> impl DoubleEndedIterator<Item = Scored<'_>> {
-        self.in_order.iter().map(|name| decode_rank_name(name))
+    fn scored<'c>(
+        &'c self,
+        names: (Bound<&[u8]>, Bound<&[u8]>),
+    ) -> impl DoubleEndedIterator<Item = Scored<'c>> + use<'c> {
+        self.in_order.range::<[u8], _>(names).map(|name| decode_rank_name(name))
     }
 }
 
@@ -562,14 +565,21 @@ impl<'a> FoundCollection<'a> {
             }
         };
         if backwards {
+            let names = (Bound::Unbounded, start.map_or(Bound::Unbounded, Bound::Excluded));
             self.merged(
                 base,
-                |layer| Box::new(layer.scored().rev()),
+                |layer| Box::new(layer.scored(names).rev()),
                 |scored| scored.member,
                 |one, other| other.is_before(one),
             )
         } else {
-            self.merged(base, |layer| Box::new(layer.scored()), |scored| scored.member, Scored::is_before)
+            let names = (start.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded);
+            self.merged(
+                base,
+                |layer| Box::new(layer.scored(names)),
+                |scored| scored.member,
+                Scored::is_before,
+            )
         }
     }
 

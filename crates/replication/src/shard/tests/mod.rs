@@ -19,6 +19,7 @@ use crate::model::replica_set::{
 use crate::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 
 mod clocks;
+mod flush;
 mod restore;
 
 const GROUP: PartitionId = PartitionId(1 << 16);
