@@ -66,20 +66,35 @@ impl ControllerInput<'_> {
 }
 
 pub fn next_change(input: &ControllerInput<'_>) -> Option<Change> {
+    next_change_after(input, &mut None)
+}
+
+/// Like [`next_change`], but examines the keyspaces' groups only once while nothing concerns them.
+/// `settled_epoch` remembers the epoch in which they needed no change.
+pub(crate) fn next_change_after(
+    input: &ControllerInput<'_>,
+    settled_epoch: &mut Option<u64>,
+) -> Option<Change> {
     let ControllerInput { catalogue, reports, .. } = input;
+    // Without requests and leaving nodes, the decisions about groups depend on the catalogue alone.
+    let are_settled = input.requests.is_empty()
+        && catalogue.members.values().all(|member| member.state != MemberState::Leaving)
+        && (*settled_epoch == Some(catalogue.epoch)
+            || next_replica_sets(input).or_else(|| next_group_moves(input)).is_none());
+    *settled_epoch = are_settled.then_some(catalogue.epoch);
     let has_effect =
         |change: &Change| matches!(change.apply(catalogue), Ok((_, touched)) if !touched.is_empty());
     let settled = reports.iter().map(|report| Change::Settle(report.clone())).find(has_effect);
     settled
         .or_else(|| next_configurations(input))
-        .or_else(|| next_replica_sets(input))
+        .or_else(|| if are_settled { None } else { next_replica_sets(input) })
         .or_else(|| next_state(input))
         .or_else(|| next_voters(input))
         .or_else(|| next_removal(input))
         .or_else(|| read_replicas::next(input))
         .or_else(|| growth::next(catalogue))
         .or_else(|| next_placement(input))
-        .or_else(|| next_group_moves(input))
+        .or_else(|| if are_settled { None } else { next_group_moves(input) })
         .or_else(|| next_split(catalogue))
         .filter(has_effect)
 }

@@ -44,6 +44,7 @@ pub use change::{Change, RETIRED_ID, Refusal, unchanged};
 use consort_core::{NodeId, PartitionId};
 use consort_data::slot::SLOTS;
 use consort_raft::group::{Configuration, Group};
+pub(crate) use controller::next_change_after;
 pub use controller::{ControllerInput, LIVENESS_WINDOW, next_change};
 pub use copies::Move;
 pub use explain::{Answer, Answers, Explanation, Fault, Side, explain, explain_with_leaders};

@@ -271,6 +271,10 @@ impl Replica {
         self.raft.appoint(group, now.time);
     }
 
+    pub fn is_quiesced(&self) -> bool {
+        self.raft.is_quiesced()
+    }
+
     pub fn version_known(&self) -> u64 {
         self.raft.version_known()
     }

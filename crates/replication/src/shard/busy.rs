@@ -13,7 +13,7 @@ impl Shard {
         self.peers.record_busy(node, now.time);
         self.forwards.postpone_deadlines(Some(node), elapsed);
         for (partition, replica) in self.replicas.all_ordered_mut() {
-            if replica.on_peer_busy(node, now) {
+            if replica.on_peer_busy(node, now) && !replica.is_quiesced() {
                 self.touched.insert(partition);
             }
         }
@@ -27,6 +27,8 @@ impl Shard {
         self.forwards.postpone_deadlines(None, pause);
         self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.on_own_pause(pause, now));
         self.replicas.all_merged_mut().for_each(|(_, replica)| replica.postpone_deadlines(pause));
-        self.touch_ordered();
+        // Finishing thousands of idle groups would cause the next pause.
+        let active = self.replicas.all_ordered().filter(|(_, replica)| !replica.is_quiesced());
+        self.touched.extend(active.map(|(partition, _)| partition));
     }
 }

@@ -43,6 +43,7 @@ pub(super) struct Controller {
     /// Each replica's latest rate of weak reads, and when it was reported.
     read_rates: BTreeMap<(PartitionId, NodeId), (u32, Time)>,
     leads_since: Option<Time>,
+    settled_epoch: Option<u64>,
 }
 
 impl Controller {
@@ -56,6 +57,7 @@ impl Controller {
             suspected_at: BTreeMap::new(),
             read_rates: BTreeMap::new(),
             leads_since: None,
+            settled_epoch: None,
         }
     }
 
@@ -144,7 +146,7 @@ impl Controller {
             return Some(Change::Partitions(catalogue::DEFAULT_PARTITIONS));
         }
         let read_load = self.read_load(now);
-        let change = catalogue::next_change(&ControllerInput {
+        let input = ControllerInput {
             catalogue,
             silent_for: &|node| {
                 if node == options.node { Duration::ZERO } else { peers.silent_for(node, now) }
@@ -154,7 +156,8 @@ impl Controller {
             requests: &self.requests,
             read_load: read_load.as_ref(),
             hot_read_rate: options.hot_reads,
-        });
+        };
+        let change = catalogue::next_change_after(&input, &mut self.settled_epoch);
         self.discard_stale(catalogue);
         change
     }

@@ -81,6 +81,8 @@ pub struct Shard {
     releases_at: Time,
     /// Replicas that received an input since the last `finish`.
     touched: BTreeSet<PartitionId>,
+    /// The keyspace groups that were touched since [`Shard::changed_status`] was last called.
+    changed_groups: BTreeSet<PartitionId>,
     timers: Timers,
     peers: Peers,
     forwards: Forwards,
@@ -143,6 +145,7 @@ impl Shard {
             options,
             placement: placement.clone(),
             touched: BTreeSet::new(),
+            changed_groups: BTreeSet::new(),
             replicas: Replicas::default(),
             clock: ClusterClock::new(now),
             clock_usable: false,

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consort_core::{NodeId, Now, PartitionId, PersistToken};
+use consort_core::{CATALOGUE, NodeId, Now, PartitionId, PersistToken};
 use consort_raft::Deferral;
 
 use super::Shard;
@@ -229,6 +229,7 @@ impl Shard {
     pub(super) fn remove_replica(&mut self, partition: PartitionId) -> Option<Replica> {
         self.barrier.forget(partition);
         self.touched.remove(&partition);
+        self.changed_groups.remove(&partition);
         self.timers.cancel(partition);
         self.replicas.0.remove(&partition)
     }
@@ -261,6 +262,9 @@ impl Shard {
 
     pub(super) fn finish_touched(&mut self, (writes, shipments): (Deferral, Deferral), now: Now) {
         for partition in std::mem::take(&mut self.touched) {
+            if !partition.is_raft() {
+                self.changed_groups.insert(partition);
+            }
             match self.replicas.get_mut(partition) {
                 Some(Replica::Ordered(replica)) => {
                     replica.set_clock_usable(self.clock_usable);
@@ -289,6 +293,22 @@ impl Shard {
                 None => {}
             }
         }
+    }
+
+    /// Like [`Shard::status`], but without the keyspace groups that have been idle since the last call. There
+    /// may be thousands.
+    pub fn changed_status(&mut self) -> Vec<PartitionStatus> {
+        let partitions = self.replicas.0.range(..PartitionId::of_keyspace(1, 0)).map(|(_, replica)| replica);
+        let others = std::mem::take(&mut self.changed_groups).into_iter().chain([CATALOGUE]);
+        let status = |replica: &Replica| match replica {
+            Replica::Ordered(replica) => Some(replica.status()),
+            Replica::Merged(replica) => Some(replica.status()),
+            Replica::Hints(_) => None,
+        };
+        partitions
+            .chain(others.filter_map(|partition| self.replicas.get(partition)))
+            .filter_map(status)
+            .collect()
     }
 
     /// The status of each replica, the ordered ones first.

@@ -172,12 +172,16 @@ const SAMPLES_PER_AVAILABILITY_CHECK: u32 = 5;
 pub async fn run_housekeeping(node: &Shared) {
     let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut lag_version = 0;
     for count in 0u32.. {
         ticks.tick().await;
         let now_ms = monotonic_ms();
         node.context.stats.sample(now_ms);
         node.context.memory.sample(now_ms);
-        node.context.lag.sample(node.context.cluster.state().statuses(), now_ms);
+        let sampled = std::mem::replace(&mut lag_version, node.context.cluster.state().lag_version);
+        if sampled != lag_version || node.context.lag.has_lag() {
+            node.context.lag.sample(node.context.cluster.state().statuses(), now_ms);
+        }
         if count % SAMPLES_PER_AVAILABILITY_CHECK == 0 {
             node.context.availability.sample(&node.context.cluster.state(), monotonic_ms());
         }

@@ -61,6 +61,11 @@ impl LagHistory {
         *self.current.lock() = current;
     }
 
+    /// Whether a replica lagged at the last sample, so that its age is growing.
+    pub fn has_lag(&self) -> bool {
+        !self.timelines.lock().is_empty()
+    }
+
     /// By keyspace number and node, as of the last sample. All `raft` keyspaces share the number 0.
     pub fn current(&self) -> BTreeMap<(u16, NodeId), ReplicaLag> {
         self.current.lock().clone()

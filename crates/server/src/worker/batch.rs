@@ -376,7 +376,7 @@ impl Worker {
     }
 
     fn publish_status(&self, state: &mut State, now: Time) {
-        self.node.context.cluster.set_status(state.shard.status(), now);
+        self.node.context.cluster.set_status(state.shard.changed_status(), now);
         self.node.context.cluster.set_hints(self.index, state.shard.hints());
         self.node.context.cluster.set_clock(self.index, state.shard.clock_status());
         self.node.context.cluster.set_silent(self.index, state.shard.silent(now));

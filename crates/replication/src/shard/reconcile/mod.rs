@@ -129,6 +129,14 @@ pub(super) fn placement_of(placement: &Placement, partition: PartitionId) -> Opt
     })
 }
 
+/// Whether a change of placement can matter to an idle group whose own record stays the same.
+fn concerns_all_groups(former: &Placement, next: &Placement) -> bool {
+    former.version != next.version
+        || former.members != next.members
+        || former.read_replicas != next.read_replicas
+        || former.memory_limits != next.memory_limits
+}
+
 impl Shard {
     /// The latest catalogue loaded here. `None` if this shard does not hold it or it is still empty.
     pub fn catalogue(&self) -> Option<&Arc<Catalogue>> {
@@ -184,7 +192,8 @@ impl Shard {
             self.forwards.retry_all(now.time);
         }
         self.outbox.locations = placement.clone();
-        self.placement = placement;
+        let former = std::mem::replace(&mut self.placement, placement);
+        let concerns_all = concerns_all_groups(&former, &self.placement);
         self.follow_limits(now);
         self.compare_clocks();
         self.releases_at = now.time;
@@ -192,9 +201,16 @@ impl Shard {
             self.reconcile_replicas(now);
         }
         for (partition, replica) in self.replicas.all_ordered_mut() {
-            self.touched.insert(partition);
+            let group = self.placement.groups.get(&partition);
+            if concerns_all
+                || group.is_none()
+                || group != former.groups.get(&partition)
+                || !replica.is_quiesced()
+            {
+                self.touched.insert(partition);
+            }
             if !partition.is_raft() {
-                if let Some(group) = self.placement.groups.get(&partition) {
+                if let Some(group) = group {
                     replica.set_group(group, now);
                 }
                 replica.limit_copies(self.placement.move_bytes_per_second);

@@ -701,3 +701,21 @@ fn new_replica_joins_only_after_catching_up_with_all_others() {
     assert!(cluster.replica_set.members[&FOUR].joined);
     assert_eq!(cluster.keys(FOUR), 1);
 }
+
+#[test]
+fn status_of_an_idle_group_is_reported_once() {
+    let mut cluster = Cluster::new(&[0; 3], multi_primary());
+    for keys in 1..=2 {
+        assert_eq!(cluster.execute(TWO, &format!("SET k{keys} v"), 50), "OK");
+        let (shard, _) = cluster.nodes.get_mut(&ONE).expect("the node is running");
+        let mut reported = || {
+            shard
+                .changed_status()
+                .iter()
+                .filter(|status| status.merged().is_some())
+                .map(|status| status.keys)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!([reported(), reported()], [vec![keys], vec![]]);
+    }
+}

@@ -61,6 +61,8 @@ pub struct ClusterState {
     pub keyspace_usage: BTreeMap<Bytes, Usage>,
     /// The time of the last update of the replica statuses.
     pub updated_at: Time,
+    /// Rises when the `replica_lag` of any status may have changed.
+    pub lag_version: u64,
     /// Rises when nodes, placement, members or leaders change (not with every applied entry).
     pub version: u64,
 }
@@ -293,6 +295,7 @@ impl ClusterView {
             clocks: BTreeMap::new(),
             keyspace_usage: BTreeMap::new(),
             updated_at: Time::default(),
+            lag_version: 0,
             version: 1,
         };
         ClusterView { state: Mutex::new(Arc::new(state)) }
@@ -310,6 +313,7 @@ impl ClusterView {
             let mut changed = false;
             for status in statuses {
                 if !status.partition.is_raft() {
+                    state.lag_version += 1;
                     state.groups.insert(status.partition, status);
                     continue;
                 }
@@ -322,6 +326,8 @@ impl ClusterView {
                     continue;
                 }
                 let before = &state.partitions[number];
+                state.lag_version +=
+                    u64::from(before.as_ref().is_none_or(|before| before.replica_lag != status.replica_lag));
                 changed |= before.as_ref().is_none_or(|before| {
                     before.leader != status.leader || before.membership() != status.membership()
                 });
@@ -374,13 +380,10 @@ impl ClusterView {
     }
 
     pub fn clear_status(&self, partition: PartitionId) {
-        self.change(|state| match state.partitions.get_mut(partition.0 as usize) {
-            _ if !partition.is_raft() => {
-                state.groups.remove(&partition);
-                false
-            }
-            Some(status) => status.take().is_some(),
-            None => false,
+        self.change(|state| {
+            state.lag_version += 1;
+            state.groups.remove(&partition);
+            state.partitions.get_mut(partition.0 as usize).and_then(Option::take).is_some()
         });
     }
 
@@ -412,6 +415,7 @@ impl ClusterView {
                 && state.placement.partitions == placement.partitions
                 && state.placement.read_replicas == placement.read_replicas;
             state.nodes = std::mem::take(&mut nodes);
+            state.lag_version += 1;
             state.groups.retain(|partition, _| placement.has(*partition));
             state.partitions.resize(placement.partitions.len(), None);
             state.placement = placement;
