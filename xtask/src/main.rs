@@ -1,4 +1,4 @@
-//! Development tasks: `cargo xtask sim|large|bench|instructions|fuzz|checker|mutants|pgo`, one module each.
+//! Development tasks: `cargo xtask <task>`, one module each.
 //! The repository's style rules are ordinary tests, in `tests/tidy.rs`.
 
 // Benchmarks need a real clock.
@@ -11,6 +11,7 @@ mod instructions;
 mod large;
 mod mutants;
 mod pgo;
+mod scaling;
 mod sim;
 
 use std::process::ExitCode;
@@ -39,6 +40,8 @@ enum Task {
     Bench(bench::Arguments),
     /// Counts the instructions per write, which do not depend on machine load (needs valgrind).
     Instructions(instructions::Arguments),
+    /// Checks that no command's cost grows faster than Redis documents (needs valgrind).
+    Scaling(scaling::Arguments),
     /// Fuzzes the decoders that read network input, backups and Redis' files.
     Fuzz(fuzz::Arguments),
     /// Benchmarks the linearizability checker.
@@ -62,6 +65,7 @@ fn main() -> ExitCode {
         Task::Large(arguments) => exit_code(large::run(&arguments)),
         Task::Bench(arguments) => exit_code(bench::run(&arguments)),
         Task::Instructions(arguments) => exit_code(instructions::run(&arguments)),
+        Task::Scaling(arguments) => exit_code(scaling::run(&arguments)),
         Task::Fuzz(arguments) => exit_code(fuzz::run(&arguments)),
         Task::Checker(arguments) => exit_code(checker::run(&arguments)),
         Task::Mutants(arguments) => exit_code(mutants::run(&arguments)),

@@ -1,0 +1,99 @@
+//! Checks that no command costs more than Redis documents for it.
+//!
+//! Every case of `cases.txt` runs on real shards, in every strategy, at sizes n and 10n. `counter` counts the
+//! code that all nodes execute and `cluster` the bytes that they log, so machine load does not matter.
+//! `verdict` compares the growth with the case's order.
+
+mod case;
+mod cluster;
+mod counter;
+mod measure;
+mod verdict;
+
+use consort_replication::model::policy::StrategyKind;
+
+use self::case::Case;
+use self::verdict::Verdict;
+
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// Run only the cases whose name contains this text, such as `set: SPOP`.
+    #[arg(default_value = "")]
+    filter: String,
+    /// The smaller size, in elements, keys or clients. Larger sizes also reveal slight excesses, which
+    /// `cases.txt` does not note.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(100..=10_000))]
+    size: u32,
+    /// The number of nodes.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(2..=9))]
+    nodes: u64,
+    /// Run only these strategies.
+    #[arg(long, value_delimiter = ',', value_parser = parse_strategy)]
+    strategy: Vec<StrategyKind>,
+    /// Print every measurement.
+    #[arg(long)]
+    verbose: bool,
+    /// Run the measured workload (used under valgrind).
+    #[arg(long, hide = true)]
+    counted: bool,
+}
+
+fn parse_strategy(name: &str) -> Result<StrategyKind, String> {
+    let names = StrategyKind::ALL.map(StrategyKind::name).join(", ");
+    StrategyKind::parse(name.as_bytes()).ok_or(format!("expected one of {names}"))
+}
+
+pub fn run(arguments: &Arguments) -> Result<(), String> {
+    let mut cases = case::all();
+    if let missing @ [_, ..] = &case::missing_commands(&cases)[..] {
+        return Err(format!("xtask/src/scaling/cases.txt has no case for {}", missing.join(", ")));
+    }
+    cases.retain(|case| case.name().contains(&arguments.filter));
+    if cases.is_empty() {
+        return Err(format!("no case matches {:?}", arguments.filter));
+    }
+    let strategies = if arguments.strategy.is_empty() { &StrategyKind::ALL[..] } else { &arguments.strategy };
+    if arguments.counted {
+        return strategies.iter().try_for_each(|strategy| measure::run_cases(&cases, *strategy, arguments));
+    }
+    let results = std::thread::scope(|scope| {
+        let count = |strategy| scope.spawn(move || measure::count(strategy, arguments));
+        let threads: Vec<_> = strategies.iter().copied().map(count).collect();
+        let results = threads.into_iter().map(|thread| thread.join().expect("counting does not panic"));
+        results.collect::<Result<Vec<_>, _>>()
+    })?;
+    report(&cases, strategies, &results, arguments)
+}
+
+fn report(
+    cases: &[Case],
+    strategies: &[StrategyKind],
+    results: &[measure::Costs],
+    arguments: &Arguments,
+) -> Result<(), String> {
+    let (mut measured, mut known, mut failed) = (0, 0, 0);
+    println!("{:6} {:15} {:>22} {:>20}  case", "", "strategy", "blocks executed", "bytes logged");
+    for (index, case) in cases.iter().enumerate() {
+        for (&strategy, costs) in strategies.iter().zip(results) {
+            let Some(&[small, large]) = costs.get(&index) else { continue };
+            let verdict = Verdict::of(case, strategy, small, large);
+            measured += 1;
+            known += usize::from(verdict == Verdict::Known);
+            failed += usize::from(matches!(verdict, Verdict::Excess | Verdict::Stale));
+            if arguments.verbose || verdict != Verdict::Ok {
+                let (verdict, strategy) = (format!("{verdict:?}").to_lowercase(), strategy.name());
+                let blocks = format!("{} > {}", small.blocks, large.blocks);
+                let logged = format!("{} > {}", small.logged_bytes, large.logged_bytes);
+                println!("{verdict:6} {strategy:15} {blocks:>22} {logged:>20}  {}", case.name());
+            }
+        }
+    }
+    println!("{} cases, {measured} comparisons, {known} known excesses", cases.len());
+    match failed {
+        0 => Ok(()),
+        _ => Err(format!(
+            "{failed} comparisons failed: fix each excess, and remove each stale note from \
+             xtask/src/scaling/cases.txt and docs/limitations.md"
+        )),
+    }
+}

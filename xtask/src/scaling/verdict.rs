@@ -1,0 +1,58 @@
+//! Compares the growth of a case's cost with its documented order.
+
+use consort_replication::model::policy::StrategyKind;
+
+use super::case::{Case, Order};
+use super::measure::Cost;
+
+/// Allows for logarithms, and for an element's place within its run.
+const MARGIN: f64 = 2.0;
+/// Lower, so that an excess near [`MARGIN`] does not come and go with unrelated changes.
+const KNOWN_MARGIN: f64 = 1.25;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Ok,
+    Known,
+    Excess,
+    /// The case is noted as an excess, but is none.
+    Stale,
+}
+
+impl Verdict {
+    pub fn of(case: &Case, strategy: StrategyKind, small: Cost, large: Cost) -> Verdict {
+        let is_known = case.known_in.contains(&strategy);
+        let margin = if is_known { KNOWN_MARGIN } else { MARGIN };
+        let exceeds =
+            |order: Order, small: u64, large: u64| large as f64 > margin * order.growth() * small as f64;
+        let exceeds = exceeds(case.work, small.blocks, large.blocks)
+            || exceeds(case.log, small.logged_bytes, large.logged_bytes);
+        match (exceeds, is_known) {
+            (false, false) => Verdict::Ok,
+            (true, true) => Verdict::Known,
+            (true, false) => Verdict::Excess,
+            (false, true) => Verdict::Stale,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scaling::case::parse;
+
+    #[test]
+    fn either_count_can_exceed_and_a_note_must_be_needed() {
+        let cases = parse("[set] SADD @a x\nn/1 DEL @a # known: leaderless");
+        let cost = |blocks, logged_bytes| Cost { blocks, logged_bytes };
+        for (strategy, large, verdict) in [
+            (StrategyKind::Raft, cost(1500, 11), Verdict::Ok),
+            (StrategyKind::Raft, cost(10_000, 10), Verdict::Excess),
+            (StrategyKind::Raft, cost(100, 100), Verdict::Excess),
+            (StrategyKind::Leaderless, cost(100, 100), Verdict::Known),
+            (StrategyKind::Leaderless, cost(1100, 11), Verdict::Stale),
+        ] {
+            assert_eq!(Verdict::of(&cases[0], strategy, cost(100, 10), large), verdict);
+        }
+    }
+}
