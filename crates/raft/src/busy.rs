@@ -35,6 +35,7 @@ impl Raft {
         if planted!(self.options, Bug::OwnPauseCountsAsSilence) {
             return;
         }
+        self.reads.postpone_deadlines(pause);
         let Some(leading) = &mut self.leading else {
             self.election_deadline = self.election_deadline + pause;
             return;

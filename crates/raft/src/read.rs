@@ -69,6 +69,12 @@ impl Reads {
         !(self.fresh.is_empty() && self.requested.is_empty() && self.waiting.is_empty())
     }
 
+    pub fn postpone_deadlines(&mut self, by: Duration) {
+        let requested = self.requested.iter_mut().map(|batch| &mut batch.deadline);
+        let waiting = self.waiting.iter_mut().map(|read| &mut read.deadline);
+        requested.chain(waiting).for_each(|deadline| *deadline = *deadline + by);
+    }
+
     pub fn wake_at(&self, leader_known: bool) -> Time {
         let fresh = if leader_known || self.fresh.is_empty() { Time::NEVER } else { self.fresh_deadline };
         let requested = self.requested.iter().map(|batch| batch.retry_at.min(batch.deadline)).min();

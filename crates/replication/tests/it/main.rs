@@ -2,6 +2,7 @@
 //! stale, a refused request has no effect, and each request is answered once. Weaker strategies can run the
 //! parts that apply to them.
 
+mod busy;
 mod clocks;
 mod cross_slot;
 mod eviction;

@@ -17,6 +17,7 @@ use consort_raft::group::{
 use consort_replication::contract::event::Event;
 use consort_replication::contract::options::Options;
 use consort_replication::contract::recovered::Recovered;
+use consort_replication::contract::watchdog::BusyPeriod;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
 use consort_replication::model::consistency::Consistency;
@@ -370,6 +371,20 @@ impl Cluster {
                 self.step_node(id);
             }
         }
+    }
+
+    /// The node's next batch takes this long, and its messages leave only then. Its peers get busy notices.
+    pub fn run_long_batch(&mut self, id: NodeId, duration: Duration) {
+        let since = self.now.time;
+        self.step_node(id);
+        self.now.time = since + duration;
+        self.now.wall_ms += duration.as_millis() as u64;
+        let period = BusyPeriod { since, covered_until: self.now.time };
+        self.node(id).inputs.push_front(Input::Busy(period));
+        for peer in self.ids().into_iter().filter(|peer| *peer != id) {
+            self.deliver(id, peer, &Message::Busy { elapsed_ms: duration.as_millis() as u32 });
+        }
+        self.step_node(id);
     }
 
     fn step_node(&mut self, id: NodeId) {
