@@ -324,8 +324,9 @@ impl World {
 }
 
 fn clear(table: &MergedTable, k: u8) -> Change {
-    let elements = table.elements(&key(k)).into_iter();
-    let observed = elements.filter(|(_, _, element)| element.has_contributions());
+    let mut elements = table.elements(&key(k));
+    elements.sort_by_key(|(crdt_kind, name, _)| (*crdt_kind, name.clone()));
+    let observed = elements.into_iter().filter(|(_, _, element)| element.has_contributions());
     Change::Clear {
         key: key(k),
         observed: observed.map(|(crdt_kind, name, element)| (crdt_kind, name, element.observed())).collect(),
