@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use consort_core::NodeId;
+use consort_core::{NodeId, Role};
 use consort_raft::group::Acknowledgement;
 
 use crate::state::cluster_view::ClusterState;
@@ -47,8 +47,8 @@ fn report(state: &ClusterState, prefix: &Bytes, number: u16) -> Option<LagReport
     let (_, first) = state.placement.groups_of(number).next()?;
     let led = || {
         state
-            .led_partitions()
-            .filter(|status| status.partition.keyspace() == number)
+            .statuses_of(number)
+            .filter(|status| status.role == Role::Leader)
             .filter_map(|status| status.ordered())
     };
     let groups = || led().filter_map(|status| Some((status, status.group.as_ref()?)));

@@ -247,7 +247,7 @@ fn keyspace_json(
     let explained = explain(catalogue, state, prefix, fault)?;
     let side = explained.sides.first()?;
     let number = keyspace.policy.number();
-    let groups = || state.statuses().filter(|status| status.partition.keyspace() == number);
+    let groups = || state.statuses_of(number);
     let lag: u64 = groups().map(lag_entries).sum();
     // `raft` keyspaces share their partitions, which count keys only in total.
     let is_shared = catalogue.keyspaces.values().filter(|other| other.policy.number() == number).count() > 1;

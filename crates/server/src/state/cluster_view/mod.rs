@@ -260,9 +260,16 @@ impl ClusterState {
     /// reads.
     pub fn staleness(&self, keyspace: u16) -> Histogram {
         let mut all = Histogram::default();
-        let statuses = self.statuses().filter(|status| status.partition.keyspace() == keyspace);
+        let statuses = self.statuses_of(keyspace);
         statuses.filter_map(|status| status.staleness.as_ref()).for_each(|measured| all.merge(measured));
         all
+    }
+
+    /// The local replicas of the keyspaces with this number.
+    pub fn statuses_of(&self, keyspace: u16) -> impl Iterator<Item = &PartitionStatus> {
+        let partitions = if keyspace == 0 { &self.partitions[..] } else { &[] };
+        let groups = self.groups.range(PartitionId::all_of_keyspace(keyspace)).map(|(_, status)| status);
+        partitions.iter().flatten().chain(groups)
     }
 
     pub fn statuses(&self) -> impl Iterator<Item = &PartitionStatus> {
