@@ -40,6 +40,7 @@ pub enum Intent {
     },
     /// Possibly across partitions.
     MSet {
+        is_pipeline: bool,
         pairs: Vec<(String, u64)>,
     },
     /// Possibly across partitions.
@@ -238,11 +239,10 @@ impl Intent {
             Intent::Delete { key } => vec![command(&["DEL", key])],
             Intent::Expire { key, ttl_ms } => vec![command(&["PEXPIRE", key, &ttl_ms.to_string()])],
             Intent::Persist { key } => vec![command(&["PERSIST", key])],
-            // Half are sent as a pipeline, which the node may coalesce.
-            Intent::MSet { pairs } if pairs[0].1 % 2 == 1 => {
+            Intent::MSet { pairs, is_pipeline: true } => {
                 pairs.iter().map(|(key, value)| set(key, *value, &None, &[])).collect()
             }
-            Intent::MSet { pairs } => {
+            Intent::MSet { pairs, .. } => {
                 let mut arguments = command(&["MSET"]);
                 for (key, value) in pairs {
                     arguments.extend(command(&[key, &value_text(*value)]));
@@ -516,7 +516,7 @@ impl Intent {
             Intent::Persist { key } => {
                 register(key, Operation::Persist { found: answer(is_done, &|| flag(reply))? });
             }
-            Intent::MSet { pairs } => {
+            Intent::MSet { pairs, .. } => {
                 expect(reply, !is_done || *reply == Value::OK)?;
                 for (key, value) in pairs {
                     register(key, Operation::Write { value: *value, lives_until: None });

@@ -32,6 +32,9 @@ pub struct Workload {
     /// The expiring registers are fields of a few hashes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expiring_fields: bool,
+    /// Half of the multi-key writes are pipelines of `SET`s, which a node may coalesce.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pipelined_sets: bool,
     /// Use only bounded counters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bounded: bool,
@@ -67,6 +70,7 @@ impl Workload {
             queue_per_mille: 0,
             ttl_factor: 1,
             expiring_fields: false,
+            pipelined_sets: true,
             bounded: false,
             levels: Vec::new(),
         }
@@ -133,7 +137,10 @@ impl Workload {
                 random.shuffle(&mut keys);
                 keys.truncate(random.between(2, 4) as usize);
                 match random.chance(500) {
-                    true => Intent::MSet { pairs: keys.into_iter().map(|key| (key, unique)).collect() },
+                    true => Intent::MSet {
+                        pairs: keys.into_iter().map(|key| (key, unique)).collect(),
+                        is_pipeline: self.pipelined_sets && unique % 2 == 1,
+                    },
                     false => Intent::MGet { keys },
                 }
             }
