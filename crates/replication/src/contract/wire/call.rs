@@ -427,8 +427,8 @@ mod tests {
         let bytes = encode_call(&Call::Admin(Admin::SessionPosition), &options);
         assert_eq!(bytes, parts.concat());
         assert_eq!(decode_call(bytes).map(|(_, decoded)| decoded), Some(options));
-        for (first, second) in (0..5).flat_map(|first| (0..5).map(move |second| (first, second))) {
-            let bytes = [first, second, 5].map(|part| &parts[part][..]).concat();
+        for (first, second) in (0..7).flat_map(|first| (0..7).map(move |second| (first, second))) {
+            let bytes = [first, second, 7].map(|part| &parts[part][..]).concat();
             assert_eq!(decode_call(bytes.into()).is_some(), first < second, "{first}, {second}");
         }
     }
