@@ -38,7 +38,8 @@ const UNDETECTED: [Bug; 9] = [
 ///
 /// `OldCatalogueTaken` is masked because starting nodes wait for the current catalogue; the shard's tests
 /// detect it.
-const UNDETECTED_MERGED: [MergedBug; 10] = [
+const UNDETECTED_MERGED: [MergedBug; 11] = [
+    MergedBug::CountsItself,
     MergedBug::OldCatalogueTaken,
     MergedBug::NothingRelayed,
     MergedBug::RemovalContextDropped,

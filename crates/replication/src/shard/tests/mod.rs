@@ -719,3 +719,18 @@ fn status_of_an_idle_group_is_reported_once() {
         assert_eq!([reported(), reported()], [vec![keys], vec![]]);
     }
 }
+
+/// It would count its own copy twice.
+#[test]
+fn replica_that_is_listed_under_a_new_id_is_not_its_own_peer() {
+    for (planted, peers) in [(None, 2), (Some(crate::causal::Bug::CountsItself), 3)] {
+        let replica_set = ReplicaSet::founding(&[1, 2, 3].map(NodeId), Counters::Sum);
+        let mut cluster = Cluster::with(&[0; 3], replica_set, |options| options.planted = planted);
+        cluster.replica_set.last_origin += 1;
+        let member = cluster.replica_set.members.get_mut(&NodeId(1)).unwrap();
+        (member.origin, member.claim) = (cluster.replica_set.last_origin, 0);
+        cluster.place();
+        cluster.step(NodeId(1));
+        assert_eq!(cluster.nodes[&NodeId(1)].0.status()[0].replica_lag.len(), peers, "{planted:?}");
+    }
+}
