@@ -102,6 +102,9 @@ impl Connection {
                 Value::Error(text) if text.ends_with("requires TLS") => {
                     return Err(format!("{address} requires TLS; add --tls --cacert FILE"));
                 }
+                Value::Error(text) if text.starts_with("NOAUTH HELLO") => {
+                    refusal = format!("{address} requires a password (NOAUTH); add --password-file FILE");
+                }
                 Value::Error(text) => refusal = format!("{address} replied: {text}"),
                 _ => return Ok(connection),
             }

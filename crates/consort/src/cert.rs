@@ -36,8 +36,9 @@ enum Kind {
     Node {
         /// The node's name in the cluster
         name: String,
-        /// A DNS name or IP address by which clients reach the node; repeat it for several
-        #[arg(long, value_name = "HOST", value_delimiter = ',', default_values = LOOPBACK)]
+        /// A DNS name or IP address by which clients reach the node; repeat it for several (default for a
+        /// first certificate: localhost, 127.0.0.1 and ::1)
+        #[arg(long, value_name = "HOST", value_delimiter = ',')]
         host: Vec<String>,
     },
     /// Create a certificate that logs in as a user: USER.pem and USER.key
@@ -52,6 +53,14 @@ pub fn run(options: &Options) -> Result<ExitCode, String> {
         |days| Request { folder: &options.dir, days: options.days.unwrap_or(days), replace: options.force };
     let issued = match &options.kind {
         Kind::Ca => request(CA_DAYS).ca(),
+        Kind::Node { name, host } if host.is_empty() => {
+            if options.force && options.dir.join(format!("{name}.pem")).exists() {
+                return Err(
+                    "a renewal needs every --host again, or clients would reject the certificate".into()
+                );
+            }
+            request(DAYS).node(name, &LOOPBACK.map(String::from))
+        }
         Kind::Node { name, host } => request(DAYS).node(name, host),
         Kind::Client { user } => request(DAYS).client(user),
     }?;

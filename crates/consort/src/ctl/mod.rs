@@ -38,7 +38,7 @@ pub struct Options {
     target: Target,
     #[command(flatten)]
     login: Login,
-    /// Print one JSON document, also for an error
+    /// Print one JSON document, also for an error other than wrong usage
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]

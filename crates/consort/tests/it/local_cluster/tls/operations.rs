@@ -16,7 +16,8 @@ fn certificates_work_with_openssl_in_both_directions() {
 
     let ca = "openssl req -x509 -newkey rsa:2048 -nodes -addext keyUsage=keyCertSign";
     site.ok(&format!("{ca} -subj /O=Example/CN=root -keyout tls/ca.key -out tls/ca.pem"));
-    site.ok("consort cert node n1 --force");
+    assert_has(site.run("consort cert node n1 --force").unwrap_err(), "needs every --host");
+    site.ok("consort cert node n1 --force --host localhost,127.0.0.1");
     site.ok(&format!("{verify} sslserver tls/n1.pem"));
     site.ok(&format!("{ca} -subj /CN=middle -CA tls/ca.pem -CAkey tls/ca.key -keyout m.key -out m.pem"));
     let config = format!("consort config {}", flags(FILES));
