@@ -326,7 +326,9 @@ impl Replica {
                 self.send_chunks(to, now, outbox);
             }
             let Some(transfer) = self.transfers.outgoing.get_mut(&to) else { continue };
-            if now.time >= transfer.progress_at + ABORT_AFTER {
+            // A removed member has dropped its replica, and the transfer would only hold the log back.
+            let timeout = if self.raft.membership().contains(to) { ABORT_AFTER } else { 4 * RESEND_AFTER };
+            if now.time >= transfer.progress_at + timeout {
                 self.transfers.outgoing.remove(&to);
                 self.raft.snapshot_delivered(to, None, now.time);
                 self.compact();
