@@ -180,9 +180,11 @@ async fn linger(socket: &mut ReadHalf) {
 }
 
 impl Polled for RefCell<Connection> {
-    /// Skips the connection that is running the script, and those that wait for an earlier reply.
+    /// Reads nothing from the script's own connection, or from those that wait for an earlier reply.
     fn poll_now(&self) {
         let Ok(mut connection) = self.try_borrow_mut() else { return };
+        // A reply from just before the script may be unsent, as on a socket not yet known to be writable.
+        connection.pipeline.borrow_mut().send_now(&connection.dispatch.context().stats);
         if connection.reading_ended.is_some() || !connection.dispatch.accepts_more() {
             return;
         }

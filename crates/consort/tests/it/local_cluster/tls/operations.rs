@@ -51,6 +51,8 @@ fn redis_cli_and_curl_reach_every_port() {
         assert_has(&metrics, "\nconsort_tls_handshake_failures_total{port=\"sentinel\"} 1");
     }
     site.spawn(5, &format!("{cli} EVAL while(1)do--[[]]end 0"));
+    // A command that arrives together with the script waits for it.
+    site.wait_for_log(1, "a script is still running");
     site.wait_for(1, "GET k", "BUSY");
     assert_eq!(site.ok(&format!("{cli} SCRIPT KILL")), "OK\n");
     site.spawn(5, &format!("{cli} -r -1 -i 1 CONFIG SET maxclients 1"));
