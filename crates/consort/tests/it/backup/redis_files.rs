@@ -87,7 +87,8 @@ fn data_moves_to_redis_and_back() {
     assert_eq!(ask(&mut redis, "EXISTS m:hash m:set"), Ok(redis::Value::Int(1)));
     ask(&mut redis, "SELECT 0").unwrap();
 
-    ask(&mut redis, "CONFIG SET appendonly yes").unwrap();
+    // By default Redis may reply before it has written a command to the file.
+    ask(&mut redis, "CONFIG SET appendfsync always appendonly yes").unwrap();
     eventually("the base file", || match ask(&mut redis, "INFO persistence")? {
         redis::Value::BulkString(info)
             if String::from_utf8_lossy(&info).contains("aof_rewrite_in_progress:0") =>
