@@ -45,7 +45,7 @@ pub(crate) const NOT_A_POSITION: Value =
     text("ERR a position has at least 16 hexadecimal digits, as listed by KEYSPACE LOST");
 pub(crate) const COLLECTION_TOO_LARGE: Value =
     text("ERR a collection is limited to 512MB, nothing was written");
-pub(crate) const REPLY_TOO_LARGE: Value =
+pub const REPLY_TOO_LARGE: Value =
     text("ERR the reply would hold more than 512MB, nothing was done: ask for less at once");
 pub(crate) const TOO_MANY_REPEATS: Value =
     text("ERR the command would process the same data too many times, nothing was done");

@@ -2,8 +2,8 @@
 
 use consort_resp::Value;
 
-use crate::support::Cluster;
 use crate::support::client::{bulk, elements, text_of};
+use crate::support::{Cluster, eventually};
 
 fn page(reply: &Value) -> (String, Vec<String>) {
     let [cursor, keys] = elements(reply) else { panic!("{reply:?}") };
@@ -45,4 +45,29 @@ fn one_call_covers_all_partitions_while_its_reply_has_room() {
     seen.sort();
     all.sort();
     assert_eq!(seen, all);
+}
+
+#[test]
+fn keys_over_many_keys_is_paged_and_keeps_its_place_in_a_pipeline() {
+    const COUNT: usize = 51_000;
+    let cluster = Cluster::start(1, "partitions = 2");
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary");
+    client.call_until_ok("SET other 1");
+    client.call("SELECT 3");
+    client.call_until_ok("SET m:a 1");
+    let mut all: Vec<String> = (0..COUNT).map(|number| format!("k{number}")).collect();
+    all.chunks(3000).for_each(|keys| client.call_until_ok(&format!("MSET {} 1", keys.join(" 1 "))));
+    eventually("the node to count its keys", || {
+        text_of(&client.call("INFO keyspace")).contains(&format!("db3:keys={}", COUNT + 1)).then_some(())
+    });
+    let commands = ["SET d 1", "KEYS *", "DEL d", "KEYS [dm]*", "SELECT 0", "KEYS *", "KEYS none"];
+    let replies = client.pipeline(&commands.map(String::from));
+    let mut listed: Vec<String> = elements(&replies[1]).iter().map(text_of).collect();
+    all.extend(["d", "m:a"].map(String::from));
+    listed.sort();
+    all.sort();
+    assert!(listed == all, "{} of {} keys", listed.len(), all.len());
+    assert_eq!(elements(&replies[3]), [bulk("m:a")]);
+    assert_eq!(replies[5..], [Value::Array(vec![bulk("other")]), Value::Array(Vec::new())]);
 }

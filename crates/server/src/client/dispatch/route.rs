@@ -74,6 +74,9 @@ impl Dispatch {
                 let calls = parts.into_iter().map(|part| (PartitionId(part.group), part.arguments)).collect();
                 self.submit_many(command, calls, Finisher::Gather(gather), is_write, bytes);
             }
+            Route::Every { .. } if command.name == "keys" && self.has_many_keys() => {
+                self.begin_paged_keys(&arguments)
+            }
             Route::Every { gather } => {
                 let asked = match self.partitions_for(command, &arguments, &placement) {
                     Ok(partitions) => partitions.into_iter(),

@@ -1,23 +1,42 @@
 //! `SCAN`. A call that reaches the end of a partition with room in its reply continues in the next one, and
-//! later commands wait for it.
+//! later commands wait for it. A `KEYS` over many keys runs as a `SCAN`, so that other clients are served
+//! between its pages.
 
 use bytes::Bytes;
 use consort_core::PartitionId;
+use consort_data::database::Selection;
 use consort_data::route::{scan_count, scan_cursor};
 use consort_data::{Command, KeyLocation, Route};
 use consort_replication::Placement;
 use consort_replication::model::request::Call;
-use consort_resp::Value;
 
 use super::{Deferred, Dispatch, command_bytes};
 use crate::worker::replies::{Finisher, ScanProgress};
 
+/// Up to this many keys on this node, `KEYS` reads all partitions at once.
+const MAX_UNPAGED_KEYS: u64 = 50_000;
+/// Takes about a millisecond.
+const PAGE_KEYS: usize = 5000;
+
 impl Dispatch {
+    pub(super) fn has_many_keys(&self) -> bool {
+        self.context().cluster.state().statuses().map(|status| status.keys).sum::<u64>() > MAX_UNPAGED_KEYS
+    }
+
+    pub(super) fn begin_paged_keys(&mut self, arguments: &[Bytes]) {
+        let command = Command::lookup(b"scan").expect("known command");
+        let (pattern, count) = (arguments[1].clone(), PAGE_KEYS.to_string().into());
+        let mut scan = vec!["SCAN".into(), "0".into(), "MATCH".into(), pattern, "COUNT".into(), count];
+        Selection::of(arguments).qualify(command, &mut scan);
+        let progress =
+            ScanProgress { listing: Some(Box::default()), ..ScanProgress::new("0".into(), PAGE_KEYS) };
+        self.scan(command, scan, progress);
+    }
+
     pub(super) fn begin_scan(&mut self, command: &'static Command, arguments: Vec<Bytes>) {
         match scan_count(&arguments) {
             Ok(count) => {
-                let progress =
-                    ScanProgress { keys: Vec::new(), cursor: arguments[1].clone(), count, partitions: 0 };
+                let progress = ScanProgress::new(arguments[1].clone(), count);
                 self.scan(command, arguments, progress);
             }
             Err(error) => self.fail(error),
@@ -43,13 +62,14 @@ impl Dispatch {
         let is_covered = self.scan_filter(&placement);
         while is_dropped(&placement, partition) || !is_covered(&partition) {
             let Some(next) = placement.location_after(partition) else {
-                return self.reply(Value::Array(vec![Value::bulk("0"), Value::Array(progress.keys)]));
+                return self.reply(ScanProgress { cursor: "0".into(), ..progress }.into_reply());
             };
             (partition, progress.cursor) = (placement.group_at(next), text(next));
         }
         arguments[1] = progress.cursor.clone();
         let next = placement.location_after(partition).map(text);
-        let continuation = next.is_some().then(|| Deferred::Scan(command, arguments.clone()));
+        let may_continue = next.is_some() || progress.listing.is_some();
+        let continuation = may_continue.then(|| Deferred::Scan(command, arguments.clone()));
         let bytes = command_bytes(&arguments) + self.expected_reply_bytes(true);
         let finisher = Finisher::Scan(Box::new((progress, next)));
         self.submit_one(partition, Call::Command { command, arguments, token: None }, finisher, false, bytes);

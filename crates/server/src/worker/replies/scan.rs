@@ -1,7 +1,12 @@
 //! Joins the replies of consecutive partitions to one `SCAN`, so that a small database takes one call.
+//! A large `KEYS` is such a call that continues to the end.
 
-use bytes::Bytes;
-use consort_resp::Value;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use consort_data::errors::REPLY_TOO_LARGE;
+use consort_data::mutation::MAX_STRING_BYTES;
+use consort_resp::{Value, encode_bulk};
 
 /// The keys that one call of `SCAN` has collected so far.
 #[derive(Debug)]
@@ -13,12 +18,54 @@ pub struct ScanProgress {
     pub count: usize,
     /// The number of partitions that the call has finished.
     pub partitions: usize,
+    /// Set for `KEYS`, whose keys go here.
+    pub listing: Option<Box<Listing>>,
+}
+
+/// The reply of a `KEYS`. Each page is encoded as it arrives, so that no step handles millions of values.
+#[derive(Debug)]
+pub struct Listing {
+    /// Starts with room for the array's header.
+    encoded: BytesMut,
+    count: usize,
+    key_bytes: u64,
+}
+
+const HEADER_BYTES: usize = 24;
+
+impl Default for Listing {
+    fn default() -> Self {
+        Listing { encoded: BytesMut::zeroed(HEADER_BYTES), count: 0, key_bytes: 0 }
+    }
+}
+
+impl Listing {
+    fn extend(&mut self, keys: &[Value]) {
+        for key in keys {
+            let Value::Bulk(key) = key else { continue };
+            encode_bulk(key, &mut self.encoded);
+            self.count += 1;
+            self.key_bytes += key.len() as u64;
+        }
+    }
+
+    fn into_reply(mut self) -> Value {
+        let header = format!("*{}\r\n", self.count);
+        let start = HEADER_BYTES - header.len();
+        self.encoded[start..HEADER_BYTES].copy_from_slice(header.as_bytes());
+        let reply = self.encoded.freeze().slice(start..);
+        Value::Encoded(Arc::new([reply.clone(), reply]))
+    }
 }
 
 /// One call visits this many partitions, or `COUNT` if that is more.
 const MAX_PARTITIONS: usize = 128;
 
 impl ScanProgress {
+    pub fn new(cursor: Bytes, count: usize) -> ScanProgress {
+        ScanProgress { keys: Vec::new(), cursor, count, partitions: 0, listing: None }
+    }
+
     /// Adds a partition's reply. `next` is the first cursor of the next partition, if there is one. Returns
     /// the client's reply, or the progress if the call continues there.
     pub fn add(
@@ -29,13 +76,25 @@ impl ScanProgress {
     ) -> Result<Value, ScanProgress> {
         let Value::Array(mut parts) = reply else {
             // The next call reports the error, if it persists.
-            return Ok(if self.partitions == 0 { reply } else { self.into_reply() });
+            return Ok(if self.partitions == 0 || self.listing.is_some() {
+                reply
+            } else {
+                self.into_reply()
+            });
         };
         let [Value::Bulk(cursor), Value::Array(keys)] = &mut parts[..] else {
             return Ok(Value::Array(parts));
         };
-        self.keys.append(keys);
         let next = next.filter(|next| cursor == "0" || cursor == next);
+        if let Some(listing) = &mut self.listing {
+            listing.extend(keys);
+            if listing.key_bytes > MAX_STRING_BYTES {
+                return Ok(REPLY_TOO_LARGE);
+            }
+            self.cursor = next.unwrap_or_else(|| cursor.clone());
+            return if may_continue && self.cursor != "0" { Err(self) } else { Ok(self.into_reply()) };
+        }
+        self.keys.append(keys);
         self.partitions += 1;
         let has_room = self.keys.len() < self.count && self.partitions < self.count.max(MAX_PARTITIONS);
         let continues = may_continue && has_room && next.is_some();
@@ -43,7 +102,10 @@ impl ScanProgress {
         if continues { Err(self) } else { Ok(self.into_reply()) }
     }
 
-    fn into_reply(self) -> Value {
-        Value::Array(vec![Value::Bulk(self.cursor), Value::Array(self.keys)])
+    pub fn into_reply(self) -> Value {
+        match self.listing {
+            Some(listing) => listing.into_reply(),
+            None => Value::Array(vec![Value::Bulk(self.cursor), Value::Array(self.keys)]),
+        }
     }
 }

@@ -122,7 +122,7 @@ fn partly_applied_write_is_never_refused() {
 fn scan_continues_with_the_next_partition() {
     let mut pipeline = Pipeline::default();
     let mut scan = |count, next: Option<&'static str>, cursor: &'static str| {
-        let progress = ScanProgress { keys: Vec::new(), cursor: Bytes::from("0"), count, partitions: 0 };
+        let progress = ScanProgress::new(Bytes::from("0"), count);
         let slot =
             pipeline.wait(NORMAL, Finisher::Scan(Box::new((progress, next.map(Bytes::from)))), 1, false, 0);
         let page = Value::Array(vec![Value::bulk(cursor), Value::Array(vec![Value::bulk("k")])]);
@@ -136,6 +136,14 @@ fn scan_continues_with_the_next_partition() {
     assert_eq!(sent, "");
     let reply = progress.add(Value::error("CLUSTERDOWN"), None, true).expect("the call ends");
     assert_eq!(reply, Value::Array(vec![Value::bulk("80"), Value::Array(vec![Value::bulk("k")])]));
+}
+
+#[test]
+fn paged_keys_fails_if_any_page_does() {
+    let progress = ScanProgress { listing: Some(Box::default()), ..ScanProgress::new("0".into(), 1) };
+    let page = Value::Array(vec![Value::bulk("7"), Value::Array(vec![Value::bulk("k")])]);
+    let progress = progress.add(page, None, true).expect_err("the partition has more keys");
+    assert_eq!(progress.add(Value::error("CLUSTERDOWN"), None, true).ok(), Some(Value::error("CLUSTERDOWN")));
 }
 
 #[test]
