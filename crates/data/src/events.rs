@@ -145,7 +145,12 @@ fn changes_of<'a>(
     now_ms: u64,
 ) -> Vec<Change<'a>> {
     let (mut changes, mut indexes) = (Vec::new(), BTreeMap::new());
-    for operation in mutation.operations().filter_map(Result::ok) {
+    // A renamed key is reported before its new name.
+    let operations = mutation.operations().filter_map(Result::ok).flat_map(|operation| match operation {
+        Operation::Rename { from, .. } => [Some(Operation::Delete { key: from }), Some(operation)],
+        _ => [None, Some(operation)],
+    });
+    for operation in operations.flatten() {
         let Some(key) = operation.key() else { continue };
         if let Operation::SetElement { kind: Kind::Stream, name, .. }
         | Operation::RemoveElement { kind: Kind::Stream, name, .. } = operation

@@ -17,6 +17,7 @@ mod context;
 mod counts;
 pub mod crdt;
 pub mod database;
+pub mod disposal;
 mod entry;
 pub mod errors;
 pub mod events;

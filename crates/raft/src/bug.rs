@@ -111,6 +111,12 @@ consort_core::enum_with_all! {
         LeaseSettingIgnored,
         /// A backup is cut before the log entries that make its slices exact have been read.
         BackupEndsEarly,
+        /// A local snapshot lacks a value that was renamed before its slice was taken.
+        RenamedValueNotSaved,
+        /// A snapshot transfer continues after a rename.
+        TransferSpansRename,
+        /// A backup continues to copy a group after a rename.
+        BackupSpansRename,
         /// A tap returns entries that are not stable.
         BackupTakesUnstable,
         /// A backup is cut although the child of a split is not among its groups.

@@ -276,6 +276,13 @@ impl Collection {
         collection
     }
 
+    /// Hashes all elements again, because their digests depend on the key.
+    pub fn rename(&mut self, key: &[u8]) {
+        self.seed = digest_seed(key);
+        let digests = self.elements.blocks().map(|run| summary_of_packed(self.seed, run).0);
+        self.digest = digests.fold(0, Digest::wrapping_add);
+    }
+
     pub fn as_ref(&self) -> CollectionRef<'_> {
         CollectionRef { kind: self.kind, content: Content::Tree(self) }
     }

@@ -14,6 +14,7 @@ use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::block::{self, Element, ElementSpan, Field};
+use crate::disposal;
 
 const SPLIT_BYTES: usize = 1536;
 
@@ -50,6 +51,14 @@ pub(crate) struct Tree {
     runs: VecDeque<Vec<u8>>,
     len: usize,
     bytes: usize,
+}
+
+impl Drop for Tree {
+    fn drop(&mut self) {
+        if self.bytes >= disposal::MIN_BYTES {
+            disposal::dispose(std::mem::take(&mut self.runs));
+        }
+    }
 }
 
 impl Tree {

@@ -47,10 +47,16 @@ fn rename_if(context: &mut Context<'_>, arguments: &[Bytes], replace: bool) -> R
     if from == to || (!replace && context.find(to).is_some()) {
         return Ok(false);
     }
-    let joined = hyperloglog::joined(context, from, &found);
-    context.delete(from);
-    put(context, to, &found, joined);
+    move_value(context, from, to, &found);
     Ok(true)
+}
+
+fn move_value(context: &mut Context<'_>, from: &Bytes, to: &Bytes, found: &Found<'_>) {
+    if !context.try_rename(from, to, found) {
+        let joined = hyperloglog::joined(context, from, found);
+        context.delete(from);
+        put(context, to, found, joined);
+    }
 }
 
 pub(crate) fn copy(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -97,9 +103,7 @@ pub(crate) fn move_key(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     if context.find(&to).is_some() {
         return Ok(Value::Integer(0));
     }
-    let joined = hyperloglog::joined(context, from, &found);
-    context.delete(from);
-    put(context, &to, &found, joined);
+    move_value(context, from, &to, &found);
     Ok(Value::Integer(1))
 }
 

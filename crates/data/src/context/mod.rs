@@ -30,6 +30,10 @@ pub(crate) const MAX_BYTES: usize = if cfg!(test) { 4 << 20 } else { MAX_STRING_
 /// fits. Refusing a reply therefore never allocates it.
 pub(crate) const UNMEASURED_BYTES: usize = MAX_BYTES / 32;
 
+/// Applying a rename hashes the value, so a short transaction that renames one value over and over could
+/// otherwise occupy every replica for hours. Copies count towards the size limits.
+const MAX_PENDING_RENAMES: usize = 16;
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Key<'a> {
     pub key: &'a [u8],
@@ -351,6 +355,23 @@ impl<'a> Context<'a> {
                 self.set_collection(key, collection.kind, &collection.content(), collection.expire_at_ms);
             }
         }
+    }
+
+    /// Moves `found`, the value of `from`. Returns false if it must be copied instead.
+    pub fn try_rename(&mut self, from: &[u8], to: &[u8], found: &Found<'_>) -> bool {
+        let bytes = match found {
+            Found::String(string) => string.len() as usize,
+            Found::Collection(collection) => collection.bytes(),
+        };
+        let mut layers = self.view.pending.into_iter().chain(self.transaction);
+        if bytes < self.view.min_rename_bytes
+            || layers.any(|layer| layer.rename_count(from) >= MAX_PENDING_RENAMES)
+        {
+            return false;
+        }
+        self.change(&Operation::Rename { key: to, from });
+        self.delete(from);
+        true
     }
 
     /// Fails if the amount is too large for a merged keyspace.

@@ -256,6 +256,7 @@ impl Draft<'_> {
                 self.add(key, crdt_kind, copy(name), amount);
                 self.preserve_expiry(key);
             }
+            Operation::Rename { .. } => unreachable!("a merged keyspace copies renamed values"),
             Operation::Flush | Operation::FlushDatabase { .. } => {
                 let stored = self.table.all_keys_from(0).map(|(_, key)| key);
                 let mut keys: Vec<Bytes> = stored.filter(|key| operation.flushes(key)).map(copy).collect();

@@ -241,11 +241,11 @@ fn a_flush_is_undone_and_accounted_like_any_write() {
     let (digest, keys) = (group.table.digest(), |table: &Table| table.usage().next().unwrap().1.keys);
     assert_eq!(keys(&group.table), 9000, "a keyspace's limit covers all databases");
     group.propose(1, "FLUSHDB");
-    let inverse = group.table.inverse_of(&group.log[9000]).unwrap();
+    let inverse = group.table.apply_reversibly(&group.log[9000], None).unwrap();
     group.apply_next();
     assert_eq!((keys(&group.table), group.table.expiring()), (4500, 4500));
     group.expect(&[(0, "DBSIZE", "4500"), (1, "DBSIZE", "0")]);
-    group.table.undo(&inverse);
+    group.table.undo(inverse);
     assert_eq!(group.table.digest(), digest);
     let upper = group.table.split_off(8000);
     assert_eq!(group.table.counts_in(1).keys + upper.counts_in(1).keys, 4500);

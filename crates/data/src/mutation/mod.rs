@@ -18,12 +18,16 @@
 //! 11 SetCollection, with expiry  expiry (8 bytes, little endian), then the same
 //! 20 FlushDatabase    database (2 bytes, little endian); since cluster version 2
 //! 24 SetField         change (1 byte), expiry plus 1 or else 0 (varint), key block, name block, value block
+//! 25 Rename           key block, former key block; since cluster version 2
 //! ```
 //!
 //! Invariant: replaying a mutation and all its successors on a later state gives the same result as applying
 //! them once. Every operation overwrites its target, so this holds provided that `Expire` is only produced
 //! for a key that exists at that point in the log, and that removing a collection's last element is a
 //! `Delete` (so that no expiry outlives it). [`prepare`](crate::prepare()) guarantees both.
+//!
+//! The exception is `Rename`, which reads its former key. The later state must hold that key as it was at
+//! some time before the rename (decision 0054).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -51,6 +55,7 @@ const SET_COLLECTION: u8 = 10;
 const SET_COLLECTION_WITH_EXPIRY: u8 = 11;
 const INCREASE: u8 = 12;
 const SET_FIELD: u8 = 24;
+const RENAME: u8 = 25;
 
 /// A flag in the kind byte of [`Operation::SetElement`].
 const IS_NEW: u8 = 0x80;
@@ -135,6 +140,12 @@ pub enum Operation<'a> {
         is_new: bool,
         expire_at_ms: Option<u64>,
     },
+    /// Moves the value and expiry of `from` to `key`. A `Delete` of `from` always follows, so that
+    /// [`Operation::key`] yields every key that a mutation changes. Needs cluster version 2.
+    Rename {
+        key: &'a [u8],
+        from: &'a [u8],
+    },
     /// Deletes every key of the partition.
     Flush,
     /// Deletes the partition's keys of one database.
@@ -155,6 +166,7 @@ impl<'a> Operation<'a> {
             | Operation::SetField { key, .. }
             | Operation::RemoveElement { key, .. }
             | Operation::SetCollection { key, .. }
+            | Operation::Rename { key, .. }
             | Operation::Increase { key, .. } => Some(key),
             Operation::Flush | Operation::FlushDatabase { .. } => None,
         }
@@ -237,6 +249,7 @@ impl Operation<'_> {
                 commands.extend(expire_at_ms.map(|at_ms| pexpireat(key, at_ms)));
                 return commands;
             }
+            Operation::Rename { key, from } => vec![text("RENAME"), copy(from), copy(key)],
             Operation::Flush => vec![text("FLUSHALL")],
             Operation::FlushDatabase { database } => {
                 vec![Selection { database, ..Selection::default() }.attach(b"FLUSHDB")]
@@ -290,6 +303,14 @@ impl Mutation {
         let mut reader = Reader::new(bytes);
         reader.byte().ok()?;
         read_operation(&mut reader).ok()?.key()
+    }
+
+    /// The former and the new key of each [`Operation::Rename`].
+    pub fn renames(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.operations().filter_map(|operation| match operation {
+            Ok(Operation::Rename { key, from }) => Some((from, key)),
+            _ => None,
+        })
     }
 
     pub fn check(&self) -> Result<(), Malformed> {
@@ -371,6 +392,7 @@ fn read_operation<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malforme
             let score = if has_score { reader.take(score::SCORE_BYTES)? } else { &[] };
             Ok(Operation::RemoveElement { key, kind, name, at_end, score })
         }
+        RENAME => Ok(Operation::Rename { key: reader.block()?, from: reader.block()? }),
         SET_FIELD => read_set_field(reader),
         INCREASE => read_increase(reader),
         SET_COLLECTION => read_set_collection(reader, None),
@@ -543,6 +565,10 @@ impl MutationBuilder {
                 self.bytes.put_u64_le((amount as u128 >> 64) as u64);
                 self.bytes.put_u64_le(amount as u64);
                 self.block(value);
+            }
+            Operation::Rename { key, from } => {
+                self.tagged_key(RENAME, key, from.len());
+                self.block(from);
             }
             Operation::Flush => {
                 self.start(0);

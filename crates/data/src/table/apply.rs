@@ -4,6 +4,7 @@ use crate::collection::{Collection, CollectionRef, Element, Field, Kind, block};
 use crate::entry::{Entry, ValueRef};
 use crate::mutation::{Mutation, Operation};
 use crate::table::leaf::Leaf;
+use crate::table::out_of_line::OutOfLine;
 use crate::table::{Hint, Malformed, Position, Table, Weight, position_of};
 
 impl Table {
@@ -90,7 +91,8 @@ impl Table {
             Operation::Increase { key, kind: None, value, expire_at_ms, .. } => {
                 self.put(&Entry { key, value: ValueRef::String(value), expire_at_ms });
             }
-            Operation::Flush => *self = Table::with_slots(self.slots.0, self.slots.1),
+            Operation::Rename { key, from } => self.rename(from, key),
+            Operation::Flush => drop(self.take_all()),
             Operation::FlushDatabase { database } if self.counts_in(database).keys == self.len() as u64 => {
                 self.apply_one(&Operation::Flush);
             }
@@ -330,16 +332,22 @@ impl Table {
     }
 
     pub(crate) fn remove(&mut self, key: &[u8]) {
+        self.remove_entry(key);
+    }
+
+    /// Returns the entry if it was stored out of line.
+    pub(super) fn remove_entry(&mut self, key: &[u8]) -> Option<Box<OutOfLine>> {
         let position = position_of(key);
         let leaf_index = self.leaves.find(position);
         let leaf = self.leaves.leaf_mut(leaf_index);
-        let Ok(index) = leaf.find(position, key) else { return };
+        let index = leaf.find(position, key).ok()?;
         let weight = leaf.weight(index);
-        leaf.remove(index);
+        let removed = leaf.remove(index);
         self.totals.subtract(weight);
         self.forget_expiry(weight.expire_at_ms, position);
         self.forget_field_expiry(weight.field_expiry_ms, position);
         self.leaves.merge_if_small(leaf_index);
+        removed
     }
 
     fn change(

@@ -77,6 +77,7 @@ fn collect_changes<'m>(mutation: &'m [u8], changes: &mut Vec<Change<'m>>) -> boo
         let bytes = operations.rest();
         match operations.next() {
             None => return true,
+            Some(Ok(Operation::Rename { .. })) => return false,
             Some(Ok(operation)) => match operation.key() {
                 Some(key) => {
                     changes.push(Change { position: super::position_of(key), sequence: changes.len(), bytes })

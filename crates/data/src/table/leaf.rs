@@ -188,8 +188,17 @@ impl Leaf {
     }
 
     pub fn insert(&mut self, index: usize, position: Position, entry: &Entry<'_>) {
-        reserve_one(&mut self.slots);
         let offset = self.store(entry);
+        self.insert_slot(index, position, offset);
+    }
+
+    pub fn insert_out_of_line(&mut self, index: usize, position: Position, entry: Box<OutOfLine>) {
+        let offset = self.store_out_of_line(entry);
+        self.insert_slot(index, position, offset);
+    }
+
+    fn insert_slot(&mut self, index: usize, position: Position, offset: u32) {
+        reserve_one(&mut self.slots);
         self.slots.insert(index, Slot::new(position, offset));
         self.update_bounds();
     }
@@ -260,11 +269,13 @@ impl Leaf {
         self.replace(index, &Entry { expire_at_ms, ..entry });
     }
 
-    pub fn remove(&mut self, index: usize) {
-        self.release(index);
+    /// Returns the entry if it was stored out of line.
+    pub fn remove(&mut self, index: usize) -> Option<Box<OutOfLine>> {
+        let removed = self.release(index);
         self.slots.remove(index);
         self.update_bounds();
         self.maybe_compact();
+        removed
     }
 
     pub fn should_split(&self) -> bool {
@@ -408,9 +419,9 @@ impl Leaf {
         to_offset(offset)
     }
 
-    fn release(&mut self, index: usize) {
+    fn release(&mut self, index: usize) -> Option<Box<OutOfLine>> {
         self.gap_bytes += self.stored_bytes(index);
-        self.take_out_of_line(index);
+        self.take_out_of_line(index)
     }
 
     fn maybe_compact(&mut self) {

@@ -15,6 +15,7 @@ mod apply;
 mod arena;
 mod batch_apply;
 mod databases;
+mod detach;
 mod directory;
 mod leaf;
 mod out_of_line;
@@ -29,6 +30,7 @@ use std::ops::Bound;
 pub use arena::CHUNK_BYTES;
 use bytes::Bytes;
 use databases::DatabaseCounts;
+pub use detach::LARGE_VALUE_BYTES;
 use directory::Directory;
 pub use prefetch::Hint;
 pub use slice::Cursor;
@@ -37,6 +39,7 @@ use usage::Accounting;
 pub use usage::{AccountingRules, KEY_OVERHEAD_BYTES, Usage};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::disposal;
 pub use crate::entry::{Entry, ValueRef};
 use crate::slot::{SLOTS, key_slot};
 
@@ -74,6 +77,8 @@ pub struct Table {
     slots: (u16, u16),
     totals: Totals,
     accounting: Option<Box<Accounting>>,
+    /// See [`Table::take_renamed_bytes`].
+    renamed_bytes: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -125,6 +130,15 @@ impl Totals {
     }
 }
 
+impl Drop for Table {
+    fn drop(&mut self) {
+        if self.bytes() >= disposal::MIN_BYTES as u64 {
+            let leaves = std::mem::replace(&mut self.leaves, Directory::new());
+            disposal::dispose((leaves, std::mem::take(&mut self.totals), self.accounting.take()));
+        }
+    }
+}
+
 impl Default for Table {
     fn default() -> Self {
         Table::with_slots(0, SLOTS - 1)
@@ -138,7 +152,13 @@ impl Table {
 
     /// `first..=last` determines where `SCAN` continues afterwards; keys of other slots are not refused.
     pub fn with_slots(first: u16, last: u16) -> Self {
-        Table { leaves: Directory::new(), slots: (first, last), totals: Totals::default(), accounting: None }
+        Table {
+            leaves: Directory::new(),
+            slots: (first, last),
+            totals: Totals::default(),
+            accounting: None,
+            renamed_bytes: None,
+        }
     }
 
     pub fn slots(&self) -> (u16, u16) {
@@ -152,7 +172,8 @@ impl Table {
     /// Splits off the slots from `first` on, in time linear in the number of moved entries.
     pub fn split_off(&mut self, first: u16) -> Table {
         let at = first_position(first);
-        let mut upper = Table { leaves: self.leaves.split_off(at), ..Table::with_slots(first, self.slots.1) };
+        let mut upper = Table::with_slots(first, self.slots.1);
+        upper.leaves = self.leaves.split_off(at);
         self.slots.1 = first.saturating_sub(1);
         for leaf in upper.leaves.iter_from(0) {
             for index in 0..leaf.len() {

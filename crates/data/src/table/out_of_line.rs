@@ -71,6 +71,16 @@ impl OutOfLine {
         self.value = LargeValue::String { bytes, digest };
     }
 
+    pub fn rename(&mut self, key: &[u8]) {
+        self.key = key.into();
+        match &mut self.value {
+            LargeValue::String { bytes, digest } => {
+                *digest = chunk_digest(key, bytes, 0..chunk_count(bytes.len()))
+            }
+            LargeValue::Collection(collection) => collection.rename(key),
+        }
+    }
+
     pub fn reserve(&mut self, length: usize) {
         if let LargeValue::String { bytes, .. } = &mut self.value {
             bytes.reserve_exact(length.saturating_sub(bytes.len()));

@@ -50,15 +50,41 @@ impl Table {
     /// Appends entries until `out` reaches `max_bytes`: at most about twice that, unless a single key or
     /// element is longer. Returns the next cursor, or `None` at the end.
     pub fn slice(&self, from: &Cursor, max_bytes: usize, out: &mut BytesMut) -> Option<Cursor> {
+        self.slice_except(from, max_bytes, out, |_| false)
+    }
+
+    /// All of one entry, in slices of about `max_bytes`.
+    pub fn slices_of(&self, key: &[u8], max_bytes: usize) -> impl Iterator<Item = Bytes> {
+        let (entry, mut next, mut is_first) = (self.get(key), Some(Bytes::new()), true);
+        std::iter::from_fn(move || {
+            let (entry, mut out) = (entry.as_ref()?, BytesMut::new());
+            let part;
+            (part, next) = part_of(entry, &next.take()?, max_bytes);
+            match std::mem::take(&mut is_first) {
+                true => part.write(entry, &mut out),
+                false => part.write_continuation(entry, &mut out),
+            }
+            Some(out.freeze())
+        })
+    }
+
+    /// Like [`Table::slice`], as if the keys that `omits` selects were missing.
+    pub fn slice_except(
+        &self,
+        from: &Cursor,
+        max_bytes: usize,
+        out: &mut BytesMut,
+        omits: impl Fn(&[u8]) -> bool,
+    ) -> Option<Cursor> {
         let (mut start, mut last) = (from.position, None);
         if let Some((key, resume_at)) = &from.within {
-            if let Some(next) = self.part(from.position, key, resume_at, max_bytes, out) {
+            if let Some(next) = self.part(from.position, key, resume_at, max_bytes, out, omits(key)) {
                 return Some(next);
             }
             (start, last) = (from.position.checked_add(1)?, Some(from.position));
         }
         let mut cut: Option<(&[u8], Bytes)> = None;
-        for (position, entry) in self.entries_from(start) {
+        for (position, entry) in self.entries_from(start).filter(|(_, entry)| !omits(entry.key)) {
             // Entries with equal positions stay in one slice, because their order differs between replicas.
             if let Some(last) = last.filter(|last| *last != position) {
                 if cut.is_some() {
@@ -92,9 +118,10 @@ impl Table {
         resume_at: &[u8],
         max_bytes: usize,
         out: &mut BytesMut,
+        is_omitted: bool,
     ) -> Option<Cursor> {
         // If the entry is gone, replaying the log deletes it.
-        if let Some(entry) = self.get_at(position, key) {
+        if let Some(entry) = self.get_at(position, key).filter(|_| !is_omitted) {
             let (part, next) = part_of(&entry, resume_at, max_bytes);
             part.write_continuation(&entry, out);
             if let Some(next) = next {

@@ -337,8 +337,11 @@ fn inverse_stores_a_long_value_once() {
         ("repeated flush", (0..100).flat_map(|_| [set(b"1"), Operation::Flush]).collect()),
     ] {
         let mutation = operations.into_iter().collect::<MutationBuilder>().finish().unwrap();
-        let (stored, estimate) =
-            (table.inverse_of(&mutation).unwrap().bytes(), table.displaced_bytes(&mutation));
+        let (estimate, digest) = (table.displaced_bytes(&mutation), table.digest());
+        let inverse = table.apply_reversibly(&mutation, None).unwrap();
+        let stored = inverse.bytes();
+        table.undo(inverse);
+        assert_eq!(table.digest(), digest, "{case}");
         assert!(
             stored.max(estimate) < 4 * LONG as u64,
             "{case}: inverse has {stored} bytes, estimate was {estimate}"
@@ -400,10 +403,9 @@ proptest! {
                 continue;
             }
             let Some(mutation) = std::mem::take(&mut builder).finish() else { continue };
-            inverses.push(table.inverse_of(&mutation).unwrap());
-            table.apply(&mutation).unwrap();
+            inverses.push(table.apply_reversibly(&mutation, None).unwrap());
         }
-        for inverse in inverses.iter().rev() {
+        for inverse in inverses.into_iter().rev() {
             table.undo(inverse);
         }
         check(&table, &model);
@@ -799,13 +801,12 @@ fn inverse_of_range_write_stores_only_the_range() {
     {
         let mutation = MutationBuilder::from_iter([Operation::SetRange { key: b"k", offset, bytes }]);
         let mutation = mutation.finish().expect("an operation");
-        let inverse = table.inverse_of(&mutation).expect("well formed");
+        let inverse = table.apply_reversibly(&mutation, None).expect("well formed");
         assert!(inverse.bytes() < 40, "{inverse:?}");
         assert_eq!(table.displaced_bytes(&mutation), 0);
-        table.apply(&mutation).expect("well formed");
         inverses.push(inverse);
     }
-    inverses.iter().rev().for_each(|inverse| table.undo(inverse));
+    inverses.into_iter().rev().for_each(|inverse| table.undo(inverse));
     assert_eq!((table.digest(), table.recompute_digest()), (before, before));
 }
 

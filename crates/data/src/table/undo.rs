@@ -1,8 +1,8 @@
 //! Undoing mutations, as a primary that acknowledges without its replicas may have to do.
 //!
 //! An inverse records the previous state of everything a mutation changes. Its size is about that of the
-//! mutation or of the data it removes. A partial write never stores the whole value, and a long value is
-//! stored once however often the mutation refers to it.
+//! mutation or of the data it removes. A partial write never stores the whole value. Small values are copied;
+//! large ones and flushed tables are moved into the inverse, which then has a step for each operation.
 
 use std::collections::BTreeSet;
 
@@ -11,17 +11,58 @@ use bytes::Bytes;
 use crate::collection::Kind;
 use crate::entry::{Entry, ValueRef};
 use crate::mutation::{Mutation, MutationBuilder, Operation};
-use crate::table::{Malformed, Table};
+use crate::table::out_of_line::OutOfLine;
+use crate::table::{Hint, LARGE_VALUE_BYTES, Malformed, Table};
 
-#[derive(Clone, Debug, Default)]
-pub struct Inverse {
+#[derive(Debug)]
+pub struct Inverse(Step);
+
+#[derive(Debug)]
+enum Step {
+    Copies(Copies),
+    Entry(Box<OutOfLine>),
+    Table(Box<Table>),
+    Rename {
+        from: Box<[u8]>,
+        to: Box<[u8]>,
+    },
+    /// Undone from last to first.
+    Sequence(Vec<Step>),
+}
+
+impl Default for Inverse {
+    fn default() -> Self {
+        Inverse(Step::Copies(Copies::default()))
+    }
+}
+
+impl Inverse {
+    pub fn bytes(&self) -> u64 {
+        self.0.bytes()
+    }
+}
+
+impl Step {
+    fn bytes(&self) -> u64 {
+        match self {
+            Step::Copies(copies) => copies.bytes(),
+            Step::Entry(detached) => detached.entry().encoded_bytes() as u64,
+            Step::Table(table) => table.bytes(),
+            Step::Rename { from, to } => (from.len() + to.len()) as u64,
+            Step::Sequence(steps) => steps.iter().map(Step::bytes).sum(),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Copies {
     changes: Option<Mutation>,
     /// Strings that grew, with their previous lengths.
     lengths: Vec<(Bytes, usize)>,
 }
 
-impl Inverse {
-    pub fn bytes(&self) -> u64 {
+impl Copies {
+    fn bytes(&self) -> u64 {
         let changes = self.changes.as_ref().map_or(0, |changes| changes.0.len());
         self.lengths.iter().map(|(key, _)| key.len() + size_of::<usize>()).sum::<usize>() as u64
             + changes as u64
@@ -31,24 +72,21 @@ impl Inverse {
 /// Shorter values are not deduplicated, and may be saved once per operation.
 const LONG_BYTES: usize = 64;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct SavedValues<'a> {
     multiple_operations: bool,
     /// Saved values, by key and optional element name.
     long: BTreeSet<(&'a [u8], Option<&'a [u8]>)>,
     all: bool,
+    /// Set instead of saving a large value.
+    has_large: bool,
     /// The databases that are saved whole.
     databases: BTreeSet<u16>,
 }
 
 impl<'a> SavedValues<'a> {
     fn new(mutation: &Mutation) -> SavedValues<'a> {
-        SavedValues {
-            multiple_operations: mutation.operations().nth(1).is_some(),
-            long: BTreeSet::new(),
-            all: false,
-            databases: BTreeSet::new(),
-        }
+        SavedValues { multiple_operations: mutation.operations().nth(1).is_some(), ..SavedValues::default() }
     }
 
     /// Returns true if the value still has to be saved, and marks it as saved.
@@ -58,12 +96,58 @@ impl<'a> SavedValues<'a> {
 }
 
 impl Table {
-    /// `mutation` must be the next one applied to this table.
-    pub fn inverse_of(&self, mutation: &Mutation) -> Result<Inverse, Malformed> {
+    /// Like [`Table::apply_with`], and returns how to undo the mutation.
+    pub fn apply_reversibly(
+        &mut self,
+        mutation: &Mutation,
+        hint: Option<Hint>,
+    ) -> Result<Inverse, Malformed> {
+        if let Some(copies) = self.copies_for(mutation.operations(), SavedValues::new(mutation))? {
+            self.apply_with(mutation, hint)?;
+            return Ok(Inverse(Step::Copies(copies)));
+        }
+        mutation.check()?;
+        let (mut steps, mut previous) = (Vec::new(), None);
+        for operation in mutation.operations().map_while(Result::ok) {
+            match (self.copies_for([Ok(operation.clone())], SavedValues::default())?, operation.key()) {
+                (Some(copies), _) => steps.push(Step::Copies(copies)),
+                (None, Some(key)) => steps.extend(self.detach_replaced(key).map(Step::Entry)),
+                (None, None) => steps.push(Step::Table(Box::new(self.take_all()))),
+            }
+            if let Operation::Rename { key, from } = operation {
+                steps.push(Step::Rename { from: key.into(), to: from.into() });
+            }
+            self.apply_one_accounted(&operation, &mut previous);
+        }
+        Ok(Inverse(Step::Sequence(steps)))
+    }
+
+    /// Leaves an empty string for the next operation to replace, so that the key keeps its access record.
+    fn detach_replaced(&mut self, key: &[u8]) -> Option<Box<OutOfLine>> {
+        let (expire_at_ms, mut detached) = (self.get(key)?.expire_at_ms, None);
+        self.change_accounted(key, false, |table| {
+            detached = table.detach(key);
+            table.put(&Entry { key, value: ValueRef::String(b""), expire_at_ms });
+        });
+        detached
+    }
+
+    fn is_emptied_by(&self, operation: &Operation<'_>) -> bool {
+        match *operation {
+            Operation::FlushDatabase { database } => self.counts_in(database).keys == self.len() as u64,
+            _ => matches!(operation, Operation::Flush),
+        }
+    }
+
+    /// Copies what `operations` are about to change. `None` if they rename or replace something large.
+    fn copies_for<'o>(
+        &self,
+        operations: impl IntoIterator<Item = Result<Operation<'o>, Malformed>>,
+        mut saved: SavedValues<'o>,
+    ) -> Result<Option<Copies>, Malformed> {
         let (mut changes, mut lengths) = (MutationBuilder::new(), Vec::new());
-        let mut saved = SavedValues::new(mutation);
         // Every change restores the state before the whole mutation, so duplicates and order do not matter.
-        for operation in mutation.operations() {
+        for operation in operations {
             match operation? {
                 Operation::Set { key, .. }
                 | Operation::SetCollection { key, .. }
@@ -95,17 +179,10 @@ impl Table {
                 Operation::SetField { key, name, .. } => {
                     restore_element(&mut changes, &mut saved, (key, Kind::Hash, name), self.get(key));
                 }
-                Operation::Flush if saved.all => {}
-                Operation::Flush => {
-                    let is_saved = |entry: &Entry<'_>| saved.long.contains(&(entry.key, None));
-                    let entries = self.entries_from(0).map(|(_, entry)| entry);
-                    entries
-                        .filter(|entry| !is_saved(entry))
-                        .for_each(|entry| save_entry(&mut changes, &entry));
-                    saved.all = true;
-                }
-                Operation::FlushDatabase { database } if saved.all || !saved.databases.insert(database) => {}
-                flush @ Operation::FlushDatabase { .. } => {
+                Operation::Rename { .. } => return Ok(None),
+                flush if self.is_emptied_by(&flush) => return Ok(None),
+                Operation::FlushDatabase { database } if !saved.databases.insert(database) => {}
+                flush @ (Operation::Flush | Operation::FlushDatabase { .. }) => {
                     let entries = self.entries_from(0).map(|(_, entry)| entry);
                     entries
                         .filter(|entry| flush.flushes(entry.key))
@@ -113,15 +190,28 @@ impl Table {
                 }
             }
         }
-        Ok(Inverse { changes: changes.finish(), lengths })
+        Ok((!saved.has_large).then(|| Copies { changes: changes.finish(), lengths }))
     }
 
     /// Undoes the most recent mutation that has not been undone yet.
-    pub fn undo(&mut self, inverse: &Inverse) {
-        if let Some(changes) = &inverse.changes {
+    pub fn undo(&mut self, Inverse(step): Inverse) {
+        match step {
+            Step::Copies(copies) => self.restore(&copies),
+            Step::Entry(detached) => self.attach(detached),
+            Step::Table(mut table) => {
+                table.slots = self.slots;
+                *self = *table;
+            }
+            Step::Rename { from, to } => self.rename(&from, &to),
+            Step::Sequence(steps) => steps.into_iter().rev().for_each(|step| self.undo(Inverse(step))),
+        }
+    }
+
+    fn restore(&mut self, copies: &Copies) {
+        if let Some(changes) = &copies.changes {
             self.apply(changes).expect("locally built mutation is well formed");
         }
-        for (key, length) in &inverse.lengths {
+        for (key, length) in &copies.lengths {
             self.change_accounted(key, false, |table| table.truncate(key, *length));
         }
     }
@@ -136,6 +226,11 @@ impl Table {
                 | Operation::Delete { key } => {
                     let bytes = self.get(key).map_or(0, |entry| entry.value.bytes());
                     displaced += if saved.needs_saving(key, None, bytes) { bytes as u64 } else { 0 };
+                }
+                Operation::Rename { key, from } => {
+                    displaced += self.get(key).map_or(0, |entry| entry.value.bytes()) as u64;
+                    // The `Delete` that follows finds nothing.
+                    saved.long.insert((from, None));
                 }
                 Operation::Flush if !saved.all => {
                     displaced += self.bytes();
@@ -161,6 +256,7 @@ fn restore_key<'a>(
 ) {
     match entry {
         None => changes.push(&Operation::Delete { key }),
+        Some(entry) if entry.value.bytes() >= LARGE_VALUE_BYTES => saved.has_large = true,
         Some(entry) if saved.needs_saving(key, None, entry.value.bytes()) => save_entry(changes, &entry),
         Some(_) => {}
     }

@@ -47,6 +47,9 @@ pub struct View<'a> {
     pub trim_step: usize,
     /// Whether the cluster version allows the formats of version 2 in mutations.
     pub is_version_2: bool,
+    /// The size from which a renamed value is moved by an [`Operation::Rename`](crate::Operation::Rename)
+    /// rather than copied.
+    pub min_rename_bytes: usize,
     /// Whether a script's commands that may grow data fail with `OOM`, until the script has written.
     pub is_out_of_memory: bool,
     /// A script may construct key names, but can access only keys located with its declared keys.
@@ -68,6 +71,7 @@ impl<'a> View<'a> {
             keeps_expired: false,
             trim_step: 0,
             is_version_2: true,
+            min_rename_bytes: usize::MAX,
             is_out_of_memory: false,
             locator: ONE_KEYSPACE,
             crdt,
@@ -88,6 +92,7 @@ impl<'a> View<'a> {
             keeps_expired: false,
             trim_step: 0,
             is_version_2: true,
+            min_rename_bytes: usize::MAX,
             is_out_of_memory: false,
             locator: ONE_KEYSPACE,
             crdt,
@@ -128,11 +133,11 @@ impl<'a> View<'a> {
 
     /// Returns the value of `key` after the pending writes and those in `own`, even if it has expired.
     pub(crate) fn find<'v>(&'v self, own: Option<&'v Pending>, key: &[u8]) -> Option<Found<'v>> {
-        let base = || self.found_in_table(key);
+        let base = |key: &[u8]| self.found_in_table(key);
         match (own, self.pending) {
             (Some(own), Some(pending)) => find_in(&[pending, own], &base, key),
             (Some(only), None) | (None, Some(only)) => find_in(&[only], &base, key),
-            (None, None) => base(),
+            (None, None) => base(key),
         }
     }
 
@@ -160,14 +165,16 @@ impl<'a> View<'a> {
 /// `layers` has the topmost last.
 fn find_in<'v>(
     layers: &[&'v Pending],
-    base: &dyn Fn() -> Option<Found<'v>>,
+    base: &dyn Fn(&[u8]) -> Option<Found<'v>>,
     key: &[u8],
 ) -> Option<Found<'v>> {
-    let Some((top, below)) = layers.split_last() else { return base() };
+    let Some((top, below)) = layers.split_last() else { return base(key) };
     match top.layer(key) {
         Layer::Untouched => find_in(below, base, key),
         Layer::Flushed => None,
-        Layer::Touched(overlay) => overlay.resolve(|| find_in(below, base, key)),
+        Layer::Touched(overlay) => {
+            overlay.resolve(|| find_in(below, base, overlay.key_below().unwrap_or(key)))
+        }
     }
 }
 

@@ -21,6 +21,9 @@ pub(super) struct Overlay {
     changes: Option<Box<Changes>>,
     /// Log position and value of the latest expiry change since the base was set.
     expiry: Option<(u64, Option<u64>)>,
+    /// Log position and former key of each rename since the base was set. The lower layers hold the value
+    /// under the first of these keys.
+    renames: Vec<(u64, Bytes)>,
     pub last_position: u64,
 }
 
@@ -58,7 +61,10 @@ impl Patch {
 impl Overlay {
     /// Whether the overlay changes more than the expiry.
     pub fn changes_value(&self) -> bool {
-        !matches!(self.base, Base::Below) || !self.patches.is_empty() || self.changes.is_some()
+        !matches!(self.base, Base::Below)
+            || !self.patches.is_empty()
+            || self.changes.is_some()
+            || !self.renames.is_empty()
     }
 
     pub fn transparent() -> Self {
@@ -68,6 +74,7 @@ impl Overlay {
             end: 0,
             changes: None,
             expiry: None,
+            renames: Vec::new(),
             last_position: 0,
         }
     }
@@ -131,6 +138,21 @@ impl Overlay {
         self.last_position = position;
     }
 
+    /// Turns the overlay of `from` into that of its new key.
+    pub fn rename(&mut self, position: u64, from: Bytes) {
+        self.renames.push((position, from));
+        self.last_position = position;
+    }
+
+    pub fn rename_count(&self) -> usize {
+        self.renames.len()
+    }
+
+    /// The key under which the lower layers hold the value, if it is another one.
+    pub fn key_below(&self) -> Option<&[u8]> {
+        self.renames.first().map(|(_, key)| &key[..])
+    }
+
     pub fn expire(&mut self, position: u64, expire_at_ms: Option<u64>) {
         // An absent key stays absent.
         if !matches!(self.base, Base::Absent(_)) || !self.patches.is_empty() || self.changes.is_some() {
@@ -146,6 +168,7 @@ impl Overlay {
         {
             self.base = Base::Below;
         }
+        self.renames.retain(|(at, _)| *at > position);
         while self.patches.front().is_some_and(|patch| patch.position <= position) {
             self.patches.pop_front();
         }

@@ -33,6 +33,9 @@ struct ByKey {
     overlays: HashTable<KeyOverlay>,
     /// Position and key hash of each write, in order.
     written: VecDeque<(u64, u64)>,
+    /// The same for the new key of each rename. Its overlay includes writes that `written` lists under
+    /// another hash.
+    renamed: VecDeque<(u64, u64)>,
     /// Position of the last pending flush. Earlier overlays have been discarded.
     flushed: Option<u64>,
     /// The same for each database that was flushed since.
@@ -119,6 +122,11 @@ impl Pending {
         self.by_key().into_iter().flat_map(|by_key| &by_key.overlays).map(|written| &written.key[..])
     }
 
+    /// The number of pending renames of the value that is now at `key`.
+    pub(crate) fn rename_count(&self, key: &[u8]) -> usize {
+        self.by_key().and_then(|by_key| by_key.find(key)).map_or(0, Overlay::rename_count)
+    }
+
     pub(crate) fn has_flush(&self) -> bool {
         self.by_key().is_some_and(|by_key| by_key.flushed.is_some() || !by_key.flushed_databases.is_empty())
     }
@@ -163,6 +171,10 @@ impl ByKey {
         if !self.flushed_databases.is_empty() {
             self.flushed_databases.retain(|_, at| *at > position);
         }
+        while self.renamed.pop_front_if(|(at, _)| *at <= position).is_some() {}
+        for (_, hash) in &self.renamed {
+            self.overlays.iter_hash_mut(*hash).for_each(|written| written.overlay.forget(position));
+        }
         while let Some((_, hash)) = self.written.pop_front_if(|(at, _)| *at <= position) {
             // Hash collisions are harmless: all writes up to `position` are applied, whatever their key.
             while let Ok(found) = self
@@ -181,6 +193,7 @@ impl ByKey {
     fn clear(&mut self) {
         self.overlays.clear();
         self.written.clear();
+        self.renamed.clear();
         self.flushed = None;
         if !self.flushed_databases.is_empty() {
             self.flushed_databases.clear();
@@ -237,6 +250,14 @@ impl ByKey {
             Operation::Delete { key } => self.overlay(position, encoded, key).delete(position),
             Operation::Expire { key, expire_at_ms } => {
                 self.overlay(position, encoded, key).expire(position, expire_at_ms);
+            }
+            Operation::Rename { key, from } => {
+                let source = self.overlay(position, encoded, from);
+                let mut moved = std::mem::replace(source, Overlay::transparent());
+                source.delete(position);
+                moved.rename(position, encoded.slice_ref(from));
+                *self.overlay(position, encoded, key) = moved;
+                self.renamed.push_back((position, xxh3_64(key)));
             }
             Operation::Flush => {
                 self.clear();

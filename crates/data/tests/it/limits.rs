@@ -169,6 +169,39 @@ fn repeated_keys_do_not_multiply_work() {
     }
 }
 
+#[test]
+fn large_values_are_renamed_and_undone_without_a_copy() {
+    let members: String = (0..2000).map(|number| format!(" {number:0600}")).collect();
+    let mut table = table_of(&[format!("SADD s{members}"), format!("SET k {}", "x".repeat(MB))]);
+    let digest = table.digest();
+    for line in ["RENAME s k", "RENAMENX k other", "DEL s k", "SET k v", "FLUSHALL"] {
+        let (command, arguments) = call(line.split(' '));
+        let ((), peak) = with_peak(|| {
+            let mut view = View::new(&table, None, 0);
+            view.min_rename_bytes = MB;
+            let mutation = consort_data::prepare(command, &arguments, &view, &Stamp::default()).mutation;
+            let inverse = table.apply_reversibly(&mutation.expect("a write"), None).expect("well formed");
+            table.undo(inverse);
+        });
+        assert!(peak < MB / 16, "{line} took {peak} bytes");
+        assert_eq!(table.digest(), digest, "{line}");
+    }
+}
+
+#[test]
+fn large_collections_and_tables_are_freed_by_the_disposer() {
+    let (sender, garbage) = std::sync::mpsc::channel();
+    consort_data::disposal::set_disposer(move |garbage| drop(sender.send(garbage)));
+    let words: String = (0..4000).map(|number| format!(" {number:0300}")).collect();
+    for (create, delete) in [("SADD s", "DEL s"), ("HSET h", "SET h v"), ("MSET", "FLUSHALL")] {
+        let mut table = table_of(&[format!("{create}{words}")]);
+        run(&mut table, &call(delete.split(' ')));
+        let before = ALLOCATED.get();
+        garbage.try_iter().for_each(drop);
+        assert!(before - ALLOCATED.get() > MB as isize, "{delete}");
+    }
+}
+
 /// A frozen clock, so that scripts never time out.
 #[derive(Debug)]
 struct CountingClock;

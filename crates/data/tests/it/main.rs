@@ -2,3 +2,4 @@
 
 mod limits;
 mod redis_differential;
+mod renames;

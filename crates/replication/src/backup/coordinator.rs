@@ -59,7 +59,7 @@ impl fmt::Display for End {
             }
             End::TooSlow { group } => write!(
                 f,
-                "{group} was copied {MAX_RESTARTS} times without a cut: it changes faster than the backup is read, or its replicas keep failing"
+                "{group} was copied {MAX_RESTARTS} times without a cut: it changes faster than the backup is read, very large values are renamed in it, or its replicas keep failing"
             ),
             End::NoCut { reason } => write!(f, "no cut has succeeded for {seconds} s: {reason}"),
         }
@@ -322,7 +322,9 @@ impl Coordinator {
         let attempt = self.attempt.as_mut().filter(|attempt| attempt.phase != Phase::Settling);
         let mark = attempt.as_ref().and_then(|attempt| attempt.marks.get(&id)).map(|mark| mark.position);
         match (in_flight, TapReply::from_reply(reply)) {
-            (InFlight::Read(read), Some(TapReply::Batch(batch))) => {
+            (InFlight::Read(read), Some(TapReply::Batch(batch)))
+                if !group.is_invalidated_by(&batch) || planted!(self, Bug::BackupSpansRename) =>
+            {
                 let is_last = !batch.has_more && read.until == mark.map(|mark| mark.index);
                 let misses_mark = is_last && mark.is_some_and(|mark| mark != batch.position);
                 group.on_batch(id, read, batch, now).iter().for_each(|record| self.emit(record));
@@ -341,7 +343,7 @@ impl Coordinator {
                 }
                 Ok(())
             }
-            (_, Some(TapReply::Gone)) => {
+            (InFlight::Read(_), Some(TapReply::Batch(_))) | (_, Some(TapReply::Gone)) => {
                 group.restart(now);
                 if group.restarts >= MAX_RESTARTS {
                     return Err(End::TooSlow { group: self.name_of(id) });

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use consort_core::{NodeId, PartitionId, Time};
+use consort_data::Mutation;
 
 use super::record::Record;
 use crate::model::export::LogPosition;
@@ -103,7 +104,14 @@ impl GroupReader {
         self.read_at = now + self.pause;
     }
 
-    /// The changes since the position are gone, so the group is copied again.
+    /// Whether `batch` renames a value that the slices so far may lack (decision 0054).
+    pub fn is_invalidated_by(&self, batch: &TapBatch) -> bool {
+        !self.is_merged
+            && self.next_slice.is_some()
+            && batch.changes.iter().any(|change| Mutation(change.clone()).renames().next().is_some())
+    }
+
+    /// The changes since the position are gone or do not apply, so the group is copied again.
     pub fn restart(&mut self, now: Time) {
         let (restarts, keys, bytes) = (self.restarts + 1, self.keys, self.bytes);
         *self = GroupReader { restarts, keys, bytes, read_at: now, ..GroupReader::new(self.is_merged) };

@@ -72,6 +72,9 @@ impl Replica {
             });
         }
         self.state.advance(index, term);
+        if let Some(bytes) = self.state.note_renames() {
+            self.snapshots.count_renamed(bytes);
+        }
         self.apply_restores(index);
         let leads = term == self.raft.term() && self.raft.is_leader();
         self.proposals.resolve((index, term), leads, outbox, |proposal, outbox| {
@@ -111,8 +114,11 @@ impl Replica {
             self.hidden_until_ms = payload.time_ms;
         }
         let author = payload.author.filter(|_| !self.changes_expired_key(&payload));
+        if let Some(mutation) = &payload.mutation {
+            self.save_renamed(mutation, outbox);
+        }
         if let Some(mutation) = &payload.mutation
-            && let Err(malformed) = self.state.apply(mutation, hint)
+            && let Err(malformed) = self.undo.apply(mutation, hint, &mut self.state)
         {
             panic!(
                 "entry {} of partition {} is not a mutation: {}",

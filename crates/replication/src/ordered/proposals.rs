@@ -58,7 +58,7 @@ impl Proposals {
     }
 
     /// Records a proposed mutation, and the size of the data that it removes, which a primary's undo log
-    /// briefly duplicates.
+    /// briefly retains.
     pub fn record_mutation(&mut self, index: u64, mutation: &Mutation, table: &Table, group: Option<&Group>) {
         self.pending.record(index, mutation);
         let is_ahead = |policy: &&PrimaryReplica| policy.acknowledgement != Acknowledgement::Sync;

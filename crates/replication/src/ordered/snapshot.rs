@@ -4,12 +4,15 @@
 //! It covers `index`, the applied index when it began. Later slices also include effects of later entries, up
 //! to `exact_at`. Mutations are absolute, so applying all entries after `index` to the slices gives the exact
 //! state from `exact_at` on. The file is finished only once the local log is durable up to `exact_at`.
+//!
+//! A rename is not absolute, so its value is written just before it is applied (decision 0054).
 
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::{Now, PartitionId, SnapshotWrite, planted};
-use consort_data::{Cursor, Table};
+use consort_data::table::position_of;
+use consort_data::{Cursor, Mutation, Table};
 use consort_raft::group::Group;
 use consort_raft::{Bug, Raft, SnapshotMeta};
 
@@ -46,6 +49,16 @@ struct SnapshotInProgress {
     /// Set once all slices are taken: the index that must be durable before the file is finished.
     exact_at: Option<u64>,
     finishing: bool,
+    /// Both keys of each rename since `meta.index`. Replay determines them, so later slices omit them.
+    renamed: BTreeSet<Bytes>,
+}
+
+impl SnapshotInProgress {
+    fn submit(&mut self, partition: PartitionId, bytes: Bytes, outbox: &mut Outbox) {
+        let (snapshot, sequence) = (self.id, self.sequence);
+        outbox.outputs.push(Output::Snapshot(SnapshotWrite::Chunk { partition, snapshot, sequence, bytes }));
+        self.sequence += 1;
+    }
 }
 
 #[derive(Debug, Default)]
@@ -148,6 +161,13 @@ impl Snapshots {
         self.footprint.grow_log(bytes);
     }
 
+    /// Replay hashes renamed values again, so they bring the next snapshot closer.
+    pub fn count_renamed(&mut self, bytes: u64) {
+        /// Roughly how much faster hashing is than applying a log of the same size.
+        const SPEEDUP: u64 = 16;
+        self.log_bytes += bytes / SPEEDUP;
+    }
+
     pub fn request(&mut self) {
         self.wanted = true;
     }
@@ -187,6 +207,7 @@ impl Snapshots {
             written: 0,
             exact_at: None,
             finishing: false,
+            renamed: BTreeSet::new(),
         });
     }
 
@@ -206,15 +227,9 @@ impl Snapshots {
             && let Some(cursor) = writing.cursor.take()
         {
             let mut out = BytesMut::new();
-            writing.cursor = state.table().slice(&cursor, slice_bytes(options), &mut out);
-            let (sequence, bytes) = (writing.sequence, out.freeze());
-            outbox.outputs.push(Output::Snapshot(SnapshotWrite::Chunk {
-                partition,
-                snapshot,
-                sequence,
-                bytes,
-            }));
-            writing.sequence += 1;
+            let is_renamed = |key: &[u8]| writing.renamed.contains(key);
+            writing.cursor = state.table().slice_except(&cursor, slice_bytes(options), &mut out, is_renamed);
+            writing.submit(partition, out.freeze(), outbox);
         }
         if writing.cursor.is_some() || writing.finishing {
             return;
@@ -270,7 +285,8 @@ impl Replica {
             && !self.is_needed_by_children()
             && !self.transfers.is_receiving()
             && self.state.is_exact()
-            && let Some(meta) = self.raft.meta_at(self.state.applied().min(self.raft.stable()))
+            && let Some(meta) =
+                self.raft.meta_at(self.state.applied().min(self.raft.stable()).max(self.state.renamed_at()))
         {
             if planted!(self.options.raft, Bug::LogTruncatedTooEarly) {
                 self.raft.compact(self.state.applied());
@@ -279,6 +295,24 @@ impl Replica {
             self.snapshots.begin(meta);
         }
         self.snapshots.write(self.partition, &self.state, &self.undo, &self.raft, &self.options, outbox);
+    }
+
+    /// Adds the values that `mutation` is about to rename to the snapshot in progress, unless it has them.
+    #[inline]
+    pub(super) fn save_renamed(&mut self, mutation: &Mutation, outbox: &mut Outbox) {
+        let Some(writing) = &mut self.snapshots.writing else { return };
+        let Some(Cursor { position, .. }) = writing.cursor else { return };
+        for (from, to) in mutation.renames() {
+            if writing.renamed.insert(Bytes::copy_from_slice(from))
+                && position_of(from) >= position
+                && !planted!(self.options.raft, Bug::RenamedValueNotSaved)
+            {
+                for bytes in self.state.table().slices_of(from, slice_bytes(&self.options)) {
+                    writing.submit(self.partition, bytes, outbox);
+                }
+            }
+            writing.renamed.insert(Bytes::copy_from_slice(to));
+        }
     }
 
     pub fn snapshot_written(&mut self, snapshot: u64, sequence: u64, now: Now, outbox: &mut Outbox) {

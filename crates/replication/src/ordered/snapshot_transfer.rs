@@ -4,16 +4,17 @@
 //! sent a few at a time, each acknowledged with the next position wanted. An interruption is handled by
 //! another offer. A new leader resumes its predecessor's transfer if its log still reaches that snapshot's
 //! index: the slices may come from any later state, as long as all entries since are applied after them. The
-//! log from the snapshot's index on is kept during the transfer, so concurrent writes never force a restart.
+//! log from the snapshot's index on is kept during the transfer, so among concurrent writes only a rename
+//! forces a restart (decision 0054).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use consort_core::{CATALOGUE, NodeId, Now, PartitionId, SnapshotWrite, Time};
+use consort_core::{CATALOGUE, NodeId, Now, PartitionId, SnapshotWrite, Time, planted};
 use consort_data::{Cursor, Position, Table};
 use consort_raft::throttle::Throttle;
-use consort_raft::{Raft, SnapshotMeta};
+use consort_raft::{Bug, Raft, SnapshotMeta};
 
 use super::Replica;
 use super::snapshot::{Trailer, slice_bytes};
@@ -39,6 +40,8 @@ struct Transfer {
     meta: SnapshotMeta,
     /// Whether the follower has answered the offer.
     accepted: bool,
+    /// Whether it has answered any offer.
+    has_begun: bool,
     /// The start of the next chunk; `None` once all slices are sent.
     cursor: Option<Cursor>,
     /// The start of each unacknowledged chunk, oldest first.
@@ -130,6 +133,10 @@ impl Transfers {
         }
     }
 
+    pub fn is_sending(&self) -> bool {
+        self.outgoing.values().any(|transfer| transfer.has_begun)
+    }
+
     pub fn is_receiving(&self) -> bool {
         self.incoming.is_some() || self.loading.is_some()
     }
@@ -175,6 +182,7 @@ impl Replica {
         let transfer = Transfer {
             meta,
             accepted: false,
+            has_begun: false,
             cursor: Some(Cursor::default()),
             unacknowledged: Vec::new(),
             trailer_sent: false,
@@ -217,6 +225,12 @@ impl Replica {
                 return;
             }
             transfer.sent_at = now.time;
+            if transfer.cursor.is_some()
+                && transfer.meta.index < self.state.renamed_at()
+                && !planted!(self.options.raft, Bug::TransferSpansRename)
+            {
+                return self.restart_after_rename(to, now, outbox);
+            }
             let Some(from) = transfer.cursor.take() else {
                 // All slices are sent. The trailer is built now, so that it covers the state of the last
                 // slice.
@@ -242,6 +256,16 @@ impl Replica {
                 self.transfers.throttle.spend(out.len(), now.time);
             }
             self.send_chunk(to, from, Some(next.unwrap_or(TRAILER)), out.freeze(), outbox);
+        }
+    }
+
+    /// Offers a later snapshot. If the last rename is not stable yet, the next repeated offer tries again.
+    fn restart_after_rename(&mut self, to: NodeId, now: Now, outbox: &mut Outbox) {
+        if self.raft.stable() >= self.state.renamed_at() {
+            self.start_transfer(to, now, outbox);
+        }
+        if let Some(transfer) = self.transfers.outgoing.get_mut(&to) {
+            (transfer.accepted, transfer.has_begun) = (false, true);
         }
     }
 
@@ -292,12 +316,12 @@ impl Replica {
 
     /// The follower has nothing, or part of a snapshot that may be resumable.
     fn on_offer_accepted(&mut self, to: NodeId, index: u64, next: Cursor, now: Now, outbox: &mut Outbox) {
-        // Slices from before and after a split do not form a valid state.
-        let first = self.raft.log_start().max(self.state.split().split_at);
+        // Slices from before and after a split or a rename do not form a valid state.
+        let first = self.raft.log_start().max(self.state.split().split_at).max(self.state.renamed_at());
         let reachable = index >= first && index <= self.state.applied();
         let meta = if reachable { self.raft.meta_at(index) } else { None };
         let Some(transfer) = self.transfers.outgoing.get_mut(&to) else { return };
-        transfer.accepted = true;
+        (transfer.accepted, transfer.has_begun) = (true, true);
         transfer.record_progress(&next, now.time);
         let (mut resumed, start) = (false, Cursor::default());
         match meta {

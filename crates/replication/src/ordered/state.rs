@@ -34,6 +34,9 @@ pub(super) struct StateMachine {
     skipped_to: u64,
     /// The state is exact only from this index on, because the loaded snapshot was taken during writes.
     exact_at: u64,
+    /// No applied entry after this index is a rename. Slices of the table are not valid for a snapshot with
+    /// a lower index.
+    renamed_at: u64,
     /// Whether the table is still being read from the installed snapshot.
     is_loading: bool,
     /// Timestamps never fall below the latest one in the log.
@@ -68,6 +71,7 @@ impl StateMachine {
             applied_term: 0,
             skipped_to: 0,
             exact_at: 0,
+            renamed_at: 0,
             is_loading: false,
             clock: CommandClock::after(0, now),
             tokens: Tokens::default(),
@@ -167,6 +171,7 @@ impl StateMachine {
             panic!("entry {applied} of partition {} is not a mutation: {}", partition.0, malformed.0);
         }
         self.clock = CommandClock::after(last_stamp_ms, now);
+        self.note_renames();
         log_bytes
     }
 
@@ -244,6 +249,23 @@ impl StateMachine {
         self.table.apply_with(mutation, hint)
     }
 
+    pub fn apply_reversibly(
+        &mut self,
+        mutation: &Mutation,
+        hint: Option<Hint>,
+    ) -> Result<Inverse, Malformed> {
+        self.table.apply_reversibly(mutation, hint)
+    }
+
+    pub fn renamed_at(&self) -> u64 {
+        self.renamed_at
+    }
+
+    /// Must follow the application of entries. Returns the size of the values that they renamed, if any.
+    pub fn note_renames(&mut self) -> Option<u64> {
+        self.table.take_renamed_bytes().inspect(|_| self.renamed_at = self.applied)
+    }
+
     /// The table's accounts are local to this replica, and not part of the replicated state.
     pub fn account(
         &mut self,
@@ -282,12 +304,14 @@ impl StateMachine {
     }
 
     /// Undoes the last applied entry.
-    pub fn undo(&mut self, inverse: &Inverse, token: Option<&Bytes>, previous_term: u64) {
+    pub fn undo(&mut self, inverse: Inverse, token: Option<&Bytes>, previous_term: u64) {
         self.table.undo(inverse);
         if let Some(token) = token {
             self.tokens.remove(token);
         }
         (self.applied, self.applied_term) = (self.applied - 1, previous_term);
+        self.note_renames();
+        self.renamed_at = self.renamed_at.min(self.applied);
     }
 
     /// Returns the keys from `first_slot` on.
@@ -307,7 +331,7 @@ impl StateMachine {
         (self.table, self.split, self.tokens) = (table, split_state, tokens);
         self.split.narrow(&mut self.table);
         (self.applied, self.applied_term, self.exact_at) = (meta.index, meta.term, meta.exact_at);
-        self.skipped_to = meta.index;
+        (self.skipped_to, self.renamed_at) = (meta.index, meta.index);
     }
 
     pub fn encode_trailer(&self, meta: &SnapshotMeta, without: &BTreeSet<&Bytes>) -> Bytes {

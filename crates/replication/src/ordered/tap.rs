@@ -53,6 +53,8 @@ struct Cursor {
     /// Approximately [`Tap::log_bytes`] at that entry.
     log_bytes: u64,
     expires_at: Time,
+    /// Whether the reader has some slices, but not all.
+    is_copying: bool,
 }
 
 #[derive(Debug)]
@@ -71,6 +73,10 @@ fn refuse(work: Work, text: &str, outbox: &mut Outbox) {
 impl Tap {
     pub fn grow_log(&mut self, bytes: u64) {
         self.log_bytes += bytes;
+    }
+
+    pub fn is_copying(&self) -> bool {
+        self.cursors.values().any(|cursor| cursor.is_copying)
     }
 
     pub fn wake_at(&self) -> Time {
@@ -203,6 +209,11 @@ impl Replica {
             let next = table.slice(&from.in_table(), slice_bytes, &mut out);
             (out.freeze(), next.map(|next| SliceCursor::new(0, next)))
         });
+        if let Some((_, next)) = &slice
+            && let Some(cursor) = self.tap.as_mut().and_then(|tap| tap.cursors.get_mut(&reader))
+        {
+            cursor.is_copying = next.is_some();
+        }
         let (replica, has_more) = (self.options.node, position.index < last);
         let (keys, bytes) = (table.len() as u64, table.bytes());
         let batch = TapBatch { replica, position, changes, has_more, slice, keys, bytes };
@@ -243,7 +254,8 @@ impl Replica {
         let tap = self.tap.get_or_insert_default();
         let before = tap.cursors.get(&reader).map_or(tap.log_bytes, |cursor| cursor.log_bytes);
         let log_bytes = before.saturating_add(read_bytes).min(tap.log_bytes);
-        tap.cursors.insert(reader, Cursor { index, log_bytes, expires_at: now + READER_TIMEOUT });
+        let is_copying = tap.cursors.get(&reader).is_some_and(|cursor| cursor.is_copying);
+        tap.cursors.insert(reader, Cursor { index, log_bytes, expires_at: now + READER_TIMEOUT, is_copying });
         self.compact();
     }
 

@@ -9,7 +9,8 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use consort_core::{Entry, Lost, Now, PartitionId, Watch};
 use consort_data::events::KeyspaceEvent;
-use consort_data::{Inverse, View};
+use consort_data::table::{Hint, Malformed};
+use consort_data::{Inverse, Mutation, View};
 use consort_raft::Raft;
 
 use super::state::StateMachine;
@@ -54,21 +55,32 @@ impl UndoLog {
         self.records.iter().filter_map(|record| record.token.as_ref()).collect()
     }
 
-    /// Records how to undo an entry that is about to be applied to `state`.
+    /// Records an entry that is about to be [applied](UndoLog::apply) to `state`.
     pub fn record(&mut self, entry: &Entry, hash: u64, payload: Option<&Payload>, state: &StateMachine) {
-        let mutation = payload.and_then(|payload| payload.mutation.as_ref());
-        let inverse = mutation.map_or_else(Inverse::default, |mutation| {
-            state.table().inverse_of(mutation).expect("log entries hold valid mutations")
-        });
-        self.bytes += inverse.bytes();
         self.records.push_back(UndoRecord {
             index: entry.index,
             previous_term: state.applied_term(),
             term: entry.term,
             hash,
-            inverse,
+            inverse: Inverse::default(),
             token: payload.and_then(|payload| payload.token.as_ref()).map(|(token, _)| token.clone()),
         });
+    }
+
+    /// Applies the mutation of the next entry, and keeps its inverse if the entry was recorded.
+    #[inline]
+    pub fn apply(
+        &mut self,
+        mutation: &Mutation,
+        hint: Option<Hint>,
+        state: &mut StateMachine,
+    ) -> Result<(), Malformed> {
+        let Some(record) = self.records.back_mut().filter(|record| record.index > state.applied()) else {
+            return state.apply(mutation, hint);
+        };
+        record.inverse = state.apply_reversibly(mutation, hint)?;
+        self.bytes += record.inverse.bytes();
+        Ok(())
     }
 
     pub fn defer_events(&mut self, index: u64, events: Vec<KeyspaceEvent>) {
@@ -96,7 +108,7 @@ impl UndoLog {
         let before = self.records.len();
         while let Some(undone) = self.records.pop_back_if(|record| record.index > stable) {
             self.bytes -= undone.inverse.bytes();
-            state.undo(&undone.inverse, undone.token.as_ref(), undone.previous_term);
+            state.undo(undone.inverse, undone.token.as_ref(), undone.previous_term);
         }
         self.events.retain(|(index, _)| *index <= stable);
         self.records.len() < before

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_core::{Now, Time, Watch, planted};
 use consort_data::events::KeyspaceEvent;
+use consort_data::table::LARGE_VALUE_BYTES;
 use consort_data::{Counts, Mutation, Prepared, Stamp, View};
 use consort_raft::group::Acknowledgement;
 use consort_raft::{Bug, ProposeRefused};
@@ -207,6 +208,9 @@ impl Replica {
         (view.ahead_ms, view.locator) = (self.state.clock().ahead_ms(now), &locations);
         view.trim_step = self.options.trim_step.load(std::sync::atomic::Ordering::Relaxed);
         (view.is_version_2, view.is_out_of_memory) = (placement.version >= Version::V2, is_full);
+        if view.is_version_2 {
+            view.min_rename_bytes = self.min_rename_bytes();
+        }
         match call {
             Call::Command { command, arguments, .. } => {
                 consort_data::prepare(command, arguments, &view, stamp)
@@ -228,6 +232,15 @@ impl Replica {
             Call::Fingerprint { .. } | Call::Admin(_) => {
                 unreachable!("not a write")
             }
+        }
+    }
+
+    /// A logged rename restarts the copies of the table that are being sent, so meanwhile values that easily
+    /// fit in an entry are copied.
+    fn min_rename_bytes(&self) -> usize {
+        match self.transfers.is_sending() || self.tap.as_ref().is_some_and(|tap| tap.is_copying()) {
+            true => self.options.max_payload_bytes / 2,
+            false => LARGE_VALUE_BYTES,
         }
     }
 

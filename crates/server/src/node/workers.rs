@@ -165,6 +165,12 @@ fn run_worker(
     if started.send(Ok((log.clone(), ThreadClock::of_current_thread()))).is_err() {
         return;
     }
+    let shared = Arc::downgrade(node);
+    consort_data::disposal::set_disposer(move |garbage| {
+        if let Some(node) = shared.upgrade() {
+            node.context.memory.free(garbage);
+        }
+    });
     let local = LocalSet::new();
     let worker = Worker::new(index, node.clone(), bus, shard, log.clone(), start_connection);
     worker.supervise_scripts(crate::command::info::reply);

@@ -188,6 +188,17 @@ fn as_sent(commands: &[Vec<Bytes>]) -> Vec<Vec<Bytes>> {
         if std::mem::replace(&mut selected, number) != number {
             sent.push(vec![Bytes::from_static(b"SELECT"), number.to_string().into()]);
         }
+        if let [name, from, to] = &arguments[..]
+            && name == "RENAME"
+            && database::number_of(to) != number
+        {
+            sent.push(vec![
+                "MOVE".into(),
+                database::shared_name_of(from),
+                database::number_of(to).to_string().into(),
+            ]);
+            continue;
+        }
         let command = Command::lookup(database::command_name(&arguments[0]));
         sent.extend(command.map(|command| database::unqualified(command, arguments).into_owned()));
     }
@@ -355,12 +366,13 @@ mod tests {
 
     #[test]
     fn listed_commands_select_their_databases() {
-        use consort_data::Operation::{Delete, FlushDatabase};
+        use consort_data::Operation::{Delete, FlushDatabase, Rename};
         let key = database::stored(3, &"b".into());
         let operations = [Delete { key: b"a" }, Delete { key: &key }, FlushDatabase { database: 0 }];
         let commands: Vec<_> = operations.iter().flat_map(|operation| operation.as_commands()).collect();
         let words = as_sent(&commands).concat();
         assert_eq!(words, ["DEL", "a", "SELECT", "3", "DEL", "b", "SELECT", "0", "FLUSHDB"]);
+        assert_eq!(as_sent(&Rename { key: &key, from: b"b" }.as_commands()).concat(), ["MOVE", "b", "3"]);
     }
 
     fn write(partition: u32, index: u64, keys: &[&'static str]) -> ReportedWrite {

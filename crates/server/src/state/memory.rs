@@ -6,9 +6,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use consort_data::disposal::Garbage;
 use consort_replication::model::memory::MemoryUsage;
 
 use crate::base::allocator::allocated_bytes;
+use crate::base::disposer;
 use crate::base::stats::Counter;
 use crate::base::system_memory;
 use crate::config::runtime::Settings;
@@ -48,6 +50,14 @@ impl Memory {
     pub fn usage(&self) -> MemoryUsage {
         let used_bytes = allocated_bytes() + self.surcharge_bytes.get();
         MemoryUsage { used_bytes, limit_bytes: self.settings.maxmemory_bytes.get() }
+    }
+
+    /// Near the limit, memory is freed at once. Otherwise a write after a delete could fail, or evict keys.
+    pub fn free(&self, garbage: Garbage) {
+        let MemoryUsage { used_bytes, limit_bytes } = self.usage();
+        if limit_bytes == 0 || used_bytes < limit_bytes / 4 * 3 {
+            disposer::free_later(garbage);
+        }
     }
 
     pub fn peak_bytes(&self) -> u64 {

@@ -227,3 +227,19 @@ fn disconnected_blocked_client_loses_no_element() {
     assert_eq!(client.read().unwrap(), Value::Array(["z", "b", "1"].map(bulk).into()));
     drop(pusher);
 }
+
+#[test]
+fn value_larger_than_a_log_entry_is_renamed_and_survives_a_kill() {
+    const OFFSET: usize = 65 << 20;
+    let mut cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.call_until_success(&format!("SETRANGE a {OFFSET} x"));
+    let replies = client.pipeline(&["RENAME a b", "APPEND b y", "SET a new"].map(String::from));
+    assert_eq!(replies, [Value::OK, Value::Integer(OFFSET as i64 + 2), Value::OK]);
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start(StartMode::Normal);
+    cluster.wait_until_serving(0);
+    let mut client = cluster.client(0);
+    assert_eq!(client.call_until_success(&format!("GETRANGE b {OFFSET} -1")), bulk("xy"));
+    assert_eq!(client.call("GET a"), bulk("new"));
+}

@@ -120,6 +120,7 @@ impl Scenario {
             memory: false,
             grows: false,
             reclaims: false,
+            renames: false,
             hot_reads: 0,
             clients: random.between(4, 9) as usize,
             workload: Workload::draw(random),
@@ -180,6 +181,8 @@ consort_core::enum_with_all! {
         Exports,
         /// A cache evicts beside the other keys, through splits, moves and failovers.
         Eviction,
+        /// Large values are renamed during snapshots, transfers, backups and failovers.
+        Renames,
         /// A backup is cut again and again, in any strategy and among its usual faults.
         Backups,
         /// An operator rebuilds all nodes in turn, in any strategy, while links are slow or cut and nodes
@@ -227,6 +230,14 @@ impl Scenario {
                 scenario = Scenario { exports: true, ..Scenario::draw_focused(base, random) };
             }
             Focus::Eviction => scenario = Scenario::draw_with_cache(random),
+            Focus::Renames => {
+                use Focus::{Elections, Moves, Primary, Relaxed, Splits, Upgrades};
+                let base =
+                    *random.pick(&[Elections, Moves, Moves, Primary, Primary, Relaxed, Splits, Upgrades]);
+                scenario = Scenario::draw_focused(base, random);
+                scenario.renames = !scenario.merged;
+                scenario.backups = !scenario.upgrades && random.chance(300);
+            }
             Focus::Backups => {
                 use Focus::{
                     Bounded, Forced, Leaderless, Merged, Moves, Pauses, Primary, Relaxed, Sloppy, Splits,

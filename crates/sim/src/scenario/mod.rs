@@ -220,6 +220,9 @@ pub struct Scenario {
     /// Nodes reclaim disk space at intervals and on demand, and their segments vary in size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reclaims: bool,
+    /// Large values are written and renamed beside the other keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub renames: bool,
     /// The reads per second and replica at which a read replica is added.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hot_reads: u32,

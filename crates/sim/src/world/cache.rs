@@ -96,6 +96,11 @@ impl World {
         self.queue.push(self.at + random.between(1, 80) * MILLISECOND, Event::CacheTurn);
         let node = *random.pick(&members);
         let commands: Vec<String> = (0..random.between(1, 8)).map(|_| draw_command(random)).collect();
+        self.send_unchecked(node, commands);
+    }
+
+    /// The first argument of each command is its key.
+    pub(super) fn send_unchecked(&mut self, node: usize, commands: Vec<String>) {
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
         for words in commands {
             let Some(process) = self.process(node, generation) else { return };

@@ -23,6 +23,7 @@ mod operator;
 mod promises;
 mod reclaim;
 mod recovery;
+mod renames;
 mod rolling;
 mod stages;
 mod upgrade;
@@ -131,6 +132,7 @@ enum Event {
     },
     ExportTurn,
     CacheTurn,
+    RenameTurn,
     BackupTurn,
     /// Periodic checks and stage transitions.
     Tick,
@@ -333,6 +335,9 @@ impl World {
             }
         }
         self.queue.push(50 * MILLISECOND, Event::Tick);
+        if self.scenario.renames {
+            self.queue.push(MILLISECOND, Event::RenameTurn);
+        }
         if self.scenario.cache.is_some() {
             self.queue.push(MILLISECOND, Event::CacheTurn);
         }
@@ -407,6 +412,10 @@ impl World {
             Event::Fault { index } => self.on_fault(index),
             Event::EndFault { number } => self.on_fault_end(number),
             Event::ExportTurn => self.on_export_turn(),
+            Event::RenameTurn => {
+                self.on_rename_turn();
+                Ok(())
+            }
             Event::CacheTurn => {
                 self.on_cache_turn();
                 Ok(())

@@ -46,6 +46,9 @@ impl World {
         options.commit_delay = Duration::from_nanos(self.scenario.consensus.commit_delay);
         options.ship_interval = Duration::from_nanos(self.scenario.consensus.ship_interval);
         options.hot_reads = self.scenario.hot_reads;
+        if self.scenario.renames {
+            options.max_payload_bytes = super::renames::MAX_PAYLOAD_BYTES;
+        }
         if self.scenario.is_sloppy() {
             let seed = self.scenario.chance;
             options.hint_bytes = [64 << 20, 64 << 20, 4 << 10][(seed / 5 % 3) as usize];

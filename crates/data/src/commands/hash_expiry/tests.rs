@@ -113,9 +113,8 @@ impl Store {
 
     fn apply_all_but(&mut self, left: usize) {
         for (position, mutation) in self.unapplied.drain(..self.unapplied.len().saturating_sub(left)) {
-            let (inverse, digest) =
-                (self.table.inverse_of(&mutation).expect("well formed"), self.table.digest());
-            self.table.apply(&mutation).expect("well formed");
+            let digest = self.table.digest();
+            let inverse = self.table.apply_reversibly(&mutation, None).expect("well formed");
             self.pending.applied(position);
             self.applied.push((mutation, inverse, digest));
         }
@@ -283,9 +282,9 @@ fn commands_match_the_model_while_fields_expire() {
             (copy.digest(), copy.next_expiry_ms()),
             (store.table.digest(), store.table.next_expiry_ms())
         );
-        for (_, inverse, digest) in store.applied.iter().rev() {
+        for (_, inverse, digest) in store.applied.drain(..).rev() {
             store.table.undo(inverse);
-            assert_eq!(store.table.digest(), *digest, "seed {seed}");
+            assert_eq!(store.table.digest(), digest, "seed {seed}");
         }
         assert_eq!(store.table.next_expiry_ms(), None);
     }

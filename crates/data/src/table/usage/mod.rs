@@ -110,7 +110,7 @@ impl Accounting {
     }
 
     /// The same rules with empty accounts.
-    fn emptied(&mut self, unscanned: Option<Position>) -> Accounting {
+    pub(super) fn emptied(&mut self, unscanned: Option<Position>) -> Accounting {
         Accounting::new(self.rules.clone(), unscanned, self.now_ms, self.random.draw())
     }
 
@@ -192,21 +192,25 @@ impl Table {
         mutation.operations().try_for_each(|operation| operation.map(|_| ()))?;
         let mut previous = None;
         for operation in mutation.operations().map_while(Result::ok) {
-            if let Operation::FlushDatabase { database } = operation {
-                self.flush_database(database);
-                continue;
-            }
-            let Some(key) = operation.key() else {
-                let accounting = self.accounting.take();
-                self.apply_one(&operation);
-                self.accounting = accounting.map(|mut accounting| Box::new(accounting.emptied(None)));
-                continue;
-            };
-            // A command that changes several elements is one access.
-            let is_access = previous.replace(key) != Some(key);
-            self.change_accounted(key, is_access, |table| table.apply_one(&operation));
+            self.apply_one_accounted(&operation, &mut previous);
         }
         Ok(())
+    }
+
+    /// `previous` is the last key that the mutation changed: changing several elements is one access.
+    pub(super) fn apply_one_accounted<'o>(
+        &mut self,
+        operation: &Operation<'o>,
+        previous: &mut Option<&'o [u8]>,
+    ) {
+        // Flushes and renames update the accounts themselves.
+        match operation.key().filter(|_| !matches!(operation, Operation::Rename { .. })) {
+            Some(key) => {
+                let is_access = previous.replace(key) != Some(key);
+                self.change_accounted(key, is_access, |table| table.apply_one(operation));
+            }
+            None => self.apply_one(operation),
+        }
     }
 
     /// Runs `change`, which affects only `key`, and updates the key's account.
@@ -295,6 +299,12 @@ impl Table {
                 }
                 Operation::SetField { name, value, change, .. } => {
                     (if change == FieldChange::New { name.len() + value.len() } else { 0 }, expiry)
+                }
+                Operation::Rename { from, .. }
+                    if accounting.account_of(from).is_none_or(|(other, _)| other != prefix) =>
+                {
+                    let Some(moved) = self.get(from) else { continue };
+                    (moved.value.bytes().saturating_sub(present), moved.expire_at_ms)
                 }
                 _ => continue,
             };

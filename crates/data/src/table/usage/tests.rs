@@ -75,10 +75,9 @@ fn accounts_stay_exact_through_writes_scans_undo_and_splits() {
             _ => "flushall".into(),
         };
         let Some(mutation) = prepared(&table, &line).mutation else { continue };
-        let inverse = table.inverse_of(&mutation).expect("well formed");
-        table.apply(&mutation).expect("well formed");
+        let inverse = table.apply_reversibly(&mutation, None).expect("well formed");
         match random.below(40) {
-            0..5 => table.undo(&inverse),
+            0..5 => table.undo(inverse),
             5..15 => drop(table.scan_usage(&mut 9)),
             15 => table.set_accounting(&all_rules[random.below(2) as usize], 0, 1),
             16 => assert_exact(&table.split_off(12_000)),

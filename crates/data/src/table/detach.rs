@@ -1,0 +1,60 @@
+//! Moves entries out of a table and back without copying them, for renames and for undoing.
+
+use crate::table::out_of_line::OutOfLine;
+use crate::table::{Table, position_of};
+
+/// Values from this size on are worth moving rather than copying.
+pub const LARGE_VALUE_BYTES: usize = 4096;
+
+impl Table {
+    pub(super) fn detach(&mut self, key: &[u8]) -> Option<Box<OutOfLine>> {
+        let entry = self.get(key)?;
+        let inline = (!entry.is_out_of_line()).then(|| Box::new(OutOfLine::new(&entry)));
+        let mut removed = None;
+        self.change_accounted(key, false, |table| removed = table.remove_entry(key));
+        removed.or(inline)
+    }
+
+    /// Replaces any entry with the same key.
+    pub(super) fn attach(&mut self, detached: Box<OutOfLine>) {
+        let key = detached.entry().key_bytes();
+        self.change_accounted(&key, true, |table| {
+            if !detached.entry().is_out_of_line() {
+                return table.put(&detached.entry());
+            }
+            table.remove(&key);
+            let position = position_of(&key);
+            let leaf_index = table.leaves.find(position);
+            let leaf = table.leaves.leaf_mut(leaf_index);
+            let index = leaf.lower_bound(position);
+            leaf.insert_out_of_line(index, position, detached);
+            table.totals.add(position, leaf.weight(index));
+            table.leaves.split_if_big(leaf_index);
+        });
+    }
+
+    /// Has no effect on the entries if `from` is missing.
+    pub(super) fn rename(&mut self, from: &[u8], to: &[u8]) {
+        let detached = self.detach(from);
+        let renamed_bytes = self.renamed_bytes.get_or_insert(0);
+        if let Some(mut detached) = detached {
+            *renamed_bytes += detached.entry().value.bytes() as u64;
+            detached.rename(to);
+            self.attach(detached);
+        }
+    }
+
+    /// The size of the values renamed since the last call; `None` if no rename was applied.
+    #[inline]
+    pub fn take_renamed_bytes(&mut self) -> Option<u64> {
+        self.renamed_bytes.take()
+    }
+
+    /// Returns all entries with their accounts, and leaves the table empty.
+    pub(super) fn take_all(&mut self) -> Table {
+        let mut empty = Table::with_slots(self.slots.0, self.slots.1);
+        empty.accounting = self.accounting.as_mut().map(|accounting| Box::new(accounting.emptied(None)));
+        empty.renamed_bytes = self.renamed_bytes.take();
+        std::mem::replace(self, empty)
+    }
+}
