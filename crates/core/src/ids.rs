@@ -20,6 +20,22 @@ impl PartitionId {
         PartitionId(u32::from(keyspace) << 16 | u32::from(position))
     }
 
+    /// The id of a group that is not on the shard of the partition at its position, because that partition
+    /// does not exist yet. It sorts after the keyspace's other ids.
+    #[must_use]
+    pub fn detached(self) -> PartitionId {
+        PartitionId(self.0 | DETACHED_BIT)
+    }
+
+    pub fn is_detached(self) -> bool {
+        !self.is_raft() && self.0 & DETACHED_BIT != 0
+    }
+
+    /// The position among the groups of its keyspace.
+    pub fn position(self) -> u32 {
+        self.0 & (DETACHED_BIT - 1)
+    }
+
     /// In slot order.
     pub fn all_of_keyspace(keyspace: u16) -> RangeInclusive<PartitionId> {
         PartitionId::of_keyspace(keyspace, 0)..=PartitionId::of_keyspace(keyspace, u16::MAX)
@@ -33,7 +49,7 @@ impl PartitionId {
         }
     }
 
-    /// Whether this is the catalogue or a partition that all `raft` keyspaces share.
+    /// Whether this is the catalogue or a partition that the `raft` keyspaces without `GROUPS` share.
     pub fn is_raft(self) -> bool {
         self.keyspace() == 0
     }
@@ -50,3 +66,4 @@ impl PartitionId {
 }
 
 const HINTS_BIT: u32 = 1 << 31;
+const DETACHED_BIT: u32 = 1 << 15;

@@ -79,7 +79,7 @@ pub struct PrimaryReplica {
     #[serde(skip)]
     pub relaxed: bool,
     /// The number of groups to create; 0 creates one per partition. With one group, a command's keys need not
-    /// share a slot. Used only at creation.
+    /// share a slot. Stored after the keyspace in its record.
     #[serde(skip)]
     pub groups: u32,
 }

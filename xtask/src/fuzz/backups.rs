@@ -139,8 +139,12 @@ fn records(content: &[u8]) -> Vec<Record> {
 
 fn metadata() -> Record {
     let mut catalogue = Catalogue::default();
-    let options =
-        MultiPrimary { conflict: Conflict::Siblings, replicas: Replicas::Count(3), counters: Counters::Sum };
+    let options = MultiPrimary {
+        conflict: Conflict::Siblings,
+        replicas: Replicas::Count(3),
+        counters: Counters::Sum,
+        groups: 0,
+    };
     let policy = Policy::MultiPrimary { number: 1, options };
     catalogue.keyspaces =
         [("".into(), Keyspace::default()), ("m:".into(), Keyspace { policy, created_epoch: 2 })].into();

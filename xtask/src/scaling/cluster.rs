@@ -43,15 +43,19 @@ fn policy_of(strategy: StrategyKind, nodes: u32) -> Policy {
             Policy::PrimaryReplica { number, options: PrimaryReplica::new(Acknowledgement::Async) }
         }
         StrategyKind::MultiPrimary => {
-            let options =
-                MultiPrimary { conflict, replicas: Replicas::Count(nodes), counters: Counters::Sum };
+            let options = MultiPrimary {
+                conflict,
+                replicas: Replicas::Count(nodes),
+                counters: Counters::Sum,
+                groups: 0,
+            };
             Policy::MultiPrimary { number, options }
         }
         StrategyKind::Leaderless => {
             let (read, write) = (Level::Quorum, Level::Quorum);
             Policy::Leaderless {
                 number,
-                options: Leaderless { replicas: nodes, read, write, conflict, sloppy: false },
+                options: Leaderless { replicas: nodes, read, write, conflict, sloppy: false, groups: 0 },
             }
         }
     }

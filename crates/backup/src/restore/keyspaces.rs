@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consort_client::status::{field, list, number, text};
 use consort_data::database::name_of;
+use consort_replication::catalogue::MAX_GROUPS;
 use consort_replication::model::policy::{Policy, StrategyKind};
 use consort_replication::model::replica_set::{Counters, Level, Replicas};
 use consort_resp::{Escaped, Value};
@@ -302,6 +303,7 @@ fn settings(keyspace: &Keyspace) -> Vec<Setting> {
     let word = |name, word: &str| Some((name, word.to_owned()));
     let own = match &keyspace.policy {
         Policy::Raft => Vec::new(),
+        Policy::RaftGroups { options, .. } => vec![count("REPLICAS", options.replicas)],
         Policy::PrimaryReplica { options, .. } => vec![
             word("ACK", &options.acknowledgement.name()),
             word("DURABILITY", if options.relaxed { "relaxed" } else { "durable" }),
@@ -309,7 +311,6 @@ fn settings(keyspace: &Keyspace) -> Vec<Setting> {
             count("MIN-IN-SYNC", options.min_in_sync),
             word("MAX-LAG-BYTES", &options.max_lag_bytes.to_string()),
             word("MAX-LAG-MS", &options.max_lag_ms.to_string()),
-            count("GROUPS", options.groups),
         ],
         Policy::MultiPrimary { options, .. } => vec![
             match options.replicas {
@@ -329,6 +330,7 @@ fn settings(keyspace: &Keyspace) -> Vec<Setting> {
     };
     let limit = keyspace.memory_limit;
     let common = [
+        count("GROUPS", keyspace.policy.groups()),
         keyspace.read.map(|level| ("READ", level.name())),
         limit.is_set().then(|| ("MAXMEMORY", limit.max_bytes.to_string())),
         limit.is_set().then(|| ("EVICT", limit.eviction.name().to_owned())),
@@ -351,7 +353,7 @@ fn fit(settings: &mut [Setting], existing: &Existing) {
             "ACK" if count >= copies => *value = "sync".into(),
             "R" | "W" if count > copies => *value = Level::All.name(),
             "REPLICAS" | "MIN-IN-SYNC" => *value = count.min(copies).to_string(),
-            "GROUPS" => *value = count.min(existing.partitions).to_string(),
+            "GROUPS" => *value = count.min(existing.partitions.max(MAX_GROUPS)).to_string(),
             _ => {}
         }
     }

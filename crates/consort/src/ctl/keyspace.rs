@@ -136,7 +136,7 @@ pub struct Policy {
     /// The keys to delete at that limit, such as allkeys-lru
     #[arg(long, value_name = "POLICY")]
     evict: Option<String>,
-    /// The number of copies, or all-zones for multi-primary. Does not apply to raft
+    /// The number of copies, or all-zones for multi-primary. With raft it needs --groups
     #[arg(long, value_name = "N")]
     replicas: Option<String>,
     /// primary-replica: async, semi-sync N or sync. Required at creation
@@ -154,7 +154,7 @@ pub struct Policy {
     /// primary-replica: a replica that lags for longer leaves the in-sync set
     #[arg(long, value_name = "DURATION")]
     max_lag_ms: Option<String>,
-    /// primary-replica: the number of groups; 1 allows any multi-key command
+    /// The number of groups; 1 allows any multi-key command, except in leaderless
     #[arg(long, value_name = "N")]
     groups: Option<String>,
     /// multi-primary and leaderless: lww or siblings

@@ -10,8 +10,9 @@ use crate::releases::cluster::{Cluster, eventually, field, name, request, text};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_consort");
 const FLAG: &str = "--force-new-cluster";
-const KEYSPACES: [(&str, &str); 5] = [
+const KEYSPACES: [(&str, &str); 6] = [
     ("r:", "raft"),
+    ("g:", "raft GROUPS 2"),
     ("p:", "primary-replica ACK sync"),
     ("s:", "primary-replica ACK semi-sync 1 MIN-IN-SYNC 2"),
     ("m:", "multi-primary"),

@@ -400,9 +400,9 @@ impl Coordinator {
 
     fn name_of(&self, id: PartitionId) -> String {
         let is_owner = |number: u16| number != 0 && number == id.keyspace();
-        match self.catalogue.keyspaces.iter().find(|(_, keyspace)| is_owner(keyspace.policy.number())) {
+        match self.catalogue.policies().find(|(_, policy)| is_owner(policy.number())) {
             Some((prefix, _)) => {
-                format!("group {} of keyspace '{}'", id.0 & 0xffff, consort_resp::Escaped(prefix))
+                format!("group {} of keyspace '{}'", id.position(), consort_resp::Escaped(prefix))
             }
             None if id == CATALOGUE => "the catalogue".into(),
             None => format!("partition {}", id.0),

@@ -166,7 +166,9 @@ impl Replay {
                     "the groups of keyspace {number} do not cover all slots once"
                 )));
             }
-            if let Policy::PrimaryReplica { options, .. } = &mut keyspace.policy {
+            if let Policy::PrimaryReplica { options, .. } = &mut keyspace.policy
+                && options.groups == 0
+            {
                 // A single group lets commands use keys of several slots, whatever the partition count.
                 let is_default = ranges.len() == partition_count && partition_count > 1;
                 options.groups = if is_default { 0 } else { ranges.len() as u32 };

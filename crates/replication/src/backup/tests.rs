@@ -107,6 +107,7 @@ impl Source {
             conflict: Conflict::Lww,
             replicas: Replicas::Count(3),
             counters: Counters::Bounded,
+            groups: 0,
         };
         let policy = Policy::MultiPrimary { number: 1, options };
         catalogue.keyspaces.insert(Bytes::new(), Keyspace::default());

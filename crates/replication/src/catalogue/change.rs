@@ -273,8 +273,8 @@ impl Change {
                     return Ok(());
                 }
                 let is_lowered = settings.replication_factor < former;
-                for (prefix, keyspace) in catalogue.keyspaces.iter().filter(|_| is_lowered) {
-                    let checked = match &keyspace.policy {
+                for (prefix, policy) in catalogue.policies().filter(|_| is_lowered) {
+                    let checked = match policy {
                         Policy::PrimaryReplica { options, .. } => check_options(catalogue, options),
                         Policy::Leaderless { options, .. } => check_quorums(catalogue, options),
                         _ => Ok(()),
@@ -411,11 +411,14 @@ fn check_enough_nodes(catalogue: &Catalogue) -> Result<(), Refusal> {
              node first"
         ));
     }
-    for (prefix, keyspace) in &catalogue.keyspaces {
-        if let Policy::Leaderless { options, .. } = &keyspace.policy
-            && options.replicas as usize > eligible
-        {
-            let reason = format!("{eligible} nodes would be left, but it has REPLICAS {}", options.replicas);
+    for (prefix, policy) in catalogue.policies() {
+        let replicas = match policy {
+            Policy::Leaderless { options, .. } => options.replicas,
+            Policy::RaftGroups { options, .. } => options.replicas,
+            _ => 0,
+        };
+        if replicas as usize > eligible {
+            let reason = format!("{eligible} nodes would be left, but it has REPLICAS {replicas}");
             return Err(with_keyspace_context(prefix, Refusal(reason)));
         }
     }
@@ -485,7 +488,7 @@ fn place(
     if let Some(non_member) = to.iter().find(|node| !catalogue.members.contains_key(node)) {
         return refuse(format!("node {:016x} is not a member", non_member.0));
     }
-    let Some(record) = catalogue.partitions.get_mut(partition.0 as usize) else {
+    let Some(record) = catalogue.raft_record_mut(partition) else {
         return refuse(format!("there is no partition {}", partition.0));
     };
     let held: BTreeSet<NodeId> = record.replicas.iter().copied().collect();
@@ -496,7 +499,7 @@ fn place(
     } else {
         record.moving_to = to.to_vec();
     }
-    touched.insert(Record::Partition(partition.0));
+    touched.insert(Record::of_raft(partition));
     Ok(())
 }
 
@@ -552,7 +555,7 @@ fn settle(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, report: &Re
     {
         end_split(catalogue, touched, split);
     }
-    let Some(record) = catalogue.partitions.get_mut(report.partition.0 as usize) else {
+    let Some(record) = catalogue.raft_record_mut(report.partition) else {
         return refuse(format!("there is no partition {}", report.partition.0));
     };
     if report.index <= record.settled_at || report.voters.is_empty() {
@@ -571,7 +574,7 @@ fn settle(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, report: &Re
         record.replicas.extend(others);
     }
     record.settled_at = report.index;
-    touched.insert(Record::Partition(report.partition.0));
+    touched.insert(Record::of_raft(report.partition));
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_raft::group::{Configuration, PrimaryReplica, Reconfiguration, ReconfigurationRequest};
 
-use super::{Catalogue, Change, MemberState, Report, growth, plan, read_replicas};
+use super::{Catalogue, Change, MemberState, Report, growth, plan, raft_groups, read_replicas};
 use crate::model::placement::PartitionPlacement;
 use crate::model::policy::Policy;
 use crate::model::replica_set::Replicas;
@@ -55,9 +55,15 @@ impl ControllerInput<'_> {
         (self.has_contact)(node) && (self.silent_for)(node) < LIVENESS_WINDOW
     }
 
+    /// The number of moves that count towards `moves_at_once`.
+    pub(super) fn running_moves(&self) -> usize {
+        let records = self.catalogue.raft_records();
+        records.filter(|(_, record)| !record.moving_to.is_empty() && !self.is_stuck(record)).count()
+    }
+
     /// Returns true if a partition has no reachable majority. It cannot be moved then, and must not block
     /// other moves.
-    fn is_stuck(&self, record: &PartitionPlacement) -> bool {
+    pub(super) fn is_stuck(&self, record: &PartitionPlacement) -> bool {
         let is_reachable = |node: &&NodeId| {
             self.catalogue.members.contains_key(node) && (self.silent_for)(**node) < LIVENESS_WINDOW
         };
@@ -80,7 +86,8 @@ pub(crate) fn next_change_after(
     let are_settled = input.requests.is_empty()
         && catalogue.members.values().all(|member| member.state != MemberState::Leaving)
         && (*settled_epoch == Some(catalogue.epoch)
-            || next_replica_sets(input).or_else(|| next_group_moves(input)).is_none());
+            || (next_replica_sets(input).or_else(|| next_group_moves(input)).is_none()
+                && catalogue.misplaced_raft_groups().next().is_none()));
     *settled_epoch = are_settled.then_some(catalogue.epoch);
     let has_effect =
         |change: &Change| matches!(change.apply(catalogue), Ok((_, touched)) if !touched.is_empty());
@@ -95,6 +102,7 @@ pub(crate) fn next_change_after(
         .or_else(|| growth::next(catalogue))
         .or_else(|| next_placement(input))
         .or_else(|| if are_settled { None } else { next_group_moves(input) })
+        .or_else(|| if are_settled { None } else { raft_groups::next_moves(input) })
         .or_else(|| next_split(catalogue))
         .filter(has_effect)
 }
@@ -130,11 +138,12 @@ const REPLICA_SILENCE_LIMIT: Duration = Duration::from_secs(2);
 fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
     let ControllerInput { catalogue, silent_for, requests, .. } = input;
     let mut decided = Vec::new();
-    let multi_primary = catalogue.keyspaces.values().filter_map(|keyspace| match keyspace.policy {
+    let multi_primary = catalogue.policies().filter_map(|(_, policy)| match *policy {
         Policy::MultiPrimary { number, options } => Some((number, options.replicas)),
         _ => None,
     });
     let multi_primary: BTreeMap<u16, Replicas> = multi_primary.collect();
+    let mut spread = catalogue.spread_groups();
     for (&partition, record) in &catalogue.replica_sets {
         let mut next = record.clone();
         let is_current = |request: &&ReconfigurationRequest| {
@@ -188,12 +197,18 @@ fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
         }
         match (next.leaderless, multi_primary.get(&partition.keyspace())) {
             (Some(options), _) => {
-                next.set_wanted(&plan::leaderless_nodes(catalogue, next.slots.0, options.replicas));
+                next.set_wanted(
+                    &spread
+                        .remove(&partition)
+                        .unwrap_or_else(|| plan::leaderless_nodes(catalogue, next.slots.0, options.replicas)),
+                );
                 next.resize(options.copies(catalogue.settings.replication_factor) as u32);
             }
             (None, Some(&replicas)) => {
                 let present: Vec<NodeId> = next.members.keys().copied().collect();
-                let wanted = plan::multi_primary_nodes(catalogue, replicas, &present);
+                let wanted = spread
+                    .remove(&partition)
+                    .unwrap_or_else(|| plan::multi_primary_nodes(catalogue, replicas, &present));
                 next.set_wanted(&wanted);
                 // Replicas of the previous release never report that they are complete.
                 if catalogue.version >= Version::V2 {
@@ -265,7 +280,7 @@ fn apply_request(
 }
 
 fn options_of(partition: PartitionId, catalogue: &Catalogue) -> Option<PrimaryReplica> {
-    catalogue.keyspaces.values().find_map(|keyspace| match keyspace.policy {
+    catalogue.policies().find_map(|(_, policy)| match *policy {
         Policy::PrimaryReplica { number, options } if number == partition.keyspace() => Some(options),
         _ => None,
     })
@@ -300,7 +315,7 @@ fn choose_successor(
     order.into_iter().find(|node| others().any(|other| other == *node) && suspects(node))
 }
 
-/// Moves groups along with the partitions that hold their slots.
+/// Moves `primary-replica` groups to their desired nodes.
 ///
 /// A former primary stays in its group until it has listed its lost writes. The exceptions are a removed node
 /// and a leaving node that is presumed dead: its list is gone with it, and it must not stay a member forever.
@@ -313,11 +328,14 @@ fn next_group_moves(input: &ControllerInput<'_>) -> Option<Change> {
             .is_some_and(|member| member.state != MemberState::Leaving || !input.is_presumed_dead(*node))
     };
     let mut moved = Vec::new();
-    for keyspace in catalogue.keyspaces.values() {
-        let Policy::PrimaryReplica { number, options } = keyspace.policy else { continue };
+    let mut spread = catalogue.spread_groups();
+    for (_, policy) in catalogue.policies() {
+        let Policy::PrimaryReplica { number, options } = *policy else { continue };
         for (partition, configuration) in catalogue.groups_of(number) {
             let slots = (configuration.first_slot, configuration.last_slot);
-            let replicas = catalogue.desired_group_nodes(partition, slots, options.replicas);
+            let replicas = spread
+                .remove(&partition)
+                .unwrap_or_else(|| catalogue.desired_group_nodes(partition, slots, options.replicas));
             let mut next = configuration.clone();
             next.settling.retain(may_return);
             next.dismissed.retain(|node| catalogue.members.contains_key(node));
@@ -402,8 +420,7 @@ fn next_removal(input: &ControllerInput<'_>) -> Option<Change> {
 fn next_placement(input: &ControllerInput<'_>) -> Option<Change> {
     let ControllerInput { catalogue, .. } = input;
     let planned = plan::plan(catalogue);
-    let moves = catalogue.partitions.iter().filter(|record| !record.moving_to.is_empty());
-    let moving = moves.filter(|record| !input.is_stuck(record)).count();
+    let moving = input.running_moves();
     let is_active =
         |node: &NodeId| catalogue.members.get(node).is_some_and(|member| member.state == MemberState::Active);
     let sorted = |nodes: &[NodeId]| {
@@ -570,7 +587,7 @@ mod tests {
         let mut catalogue = founded(4, 1, 1000);
         let (read, write) = (Level::Quorum, Level::Quorum);
         let policy = |sloppy| {
-            let options = Leaderless { replicas: 3, read, write, conflict: Conflict::Lww, sloppy };
+            let options = Leaderless { replicas: 3, read, write, conflict: Conflict::Lww, sloppy, groups: 0 };
             Policy::Leaderless { number: 0, options }
         };
         let create = Change::CreateKeyspace { prefix: "p:".into(), policy: policy(true), read: None };
@@ -614,8 +631,12 @@ mod tests {
     #[test]
     fn full_replica_is_excluded_if_it_and_a_peer_request_it() {
         let mut catalogue = founded(3, 1, 1000);
-        let options =
-            MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(3), counters: Counters::Sum };
+        let options = MultiPrimary {
+            conflict: Conflict::Lww,
+            replicas: Replicas::Count(3),
+            counters: Counters::Sum,
+            groups: 0,
+        };
         let policy = Policy::MultiPrimary { number: 0, options };
         let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None };
         catalogue = create.apply(&catalogue).expect("there are three nodes").0;
@@ -699,8 +720,12 @@ mod tests {
         let mut catalogue = founded(4, 12, 0);
         let down = NodeId(4);
         // The node is in a replica set, which it normally leaves only at its own request.
-        let options =
-            MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(4), counters: Counters::Sum };
+        let options = MultiPrimary {
+            conflict: Conflict::Lww,
+            replicas: Replicas::Count(4),
+            counters: Counters::Sum,
+            groups: 0,
+        };
         let policy = Policy::MultiPrimary { number: 0, options };
         let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None };
         catalogue = create.apply(&catalogue).expect("there are four nodes").0;

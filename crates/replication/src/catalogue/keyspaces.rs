@@ -3,19 +3,21 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use consort_core::PartitionId;
+use consort_core::{NodeId, PartitionId};
 use consort_data::Eviction;
 use consort_raft::group::{Acknowledgement, Configuration, PrimaryReplica};
 
 use super::change::{Refusal, no_keyspace, refuse};
-use super::{Catalogue, DEFAULT_PARTITIONS, Record};
+use super::{Catalogue, DEFAULT_PARTITIONS, Record, plan};
 use crate::model::consistency::Consistency;
 use crate::model::memory_limit::MemoryLimit;
-use crate::model::placement::Placement;
+use crate::model::placement::{PartitionPlacement, Placement, RaftGroup};
 use crate::model::policy::{Keyspace, Policy};
 use crate::model::replica_set::{Leaderless, Level, MultiPrimary, ReplicaSet, Replicas};
 use crate::model::version::Version;
 
+/// The limit on `GROUPS`, unless the cluster has more partitions.
+pub const MAX_GROUPS: u32 = 256;
 const MAX_PREFIX_BYTES: usize = 512;
 const MAX_KEYSPACES: usize = 10_000;
 /// The lifetime limit on keyspaces with their own groups, because keyspace numbers are never reused.
@@ -39,19 +41,7 @@ pub(super) fn create_keyspace(
         return refuse(format!("the limit of {MAX_KEYSPACES} keyspaces has been reached"));
     }
     let mut policy = policy.clone();
-    match &mut policy {
-        Policy::Raft => {}
-        Policy::PrimaryReplica { number, options } => {
-            *number = create_groups(catalogue, touched, options)?;
-            options.groups = 0;
-        }
-        Policy::MultiPrimary { number, options } => {
-            *number = create_multi_primary_set(catalogue, touched, options)?
-        }
-        Policy::Leaderless { number, options } => {
-            *number = create_leaderless_sets(catalogue, touched, options)?
-        }
-    }
+    create_groups_for(catalogue, touched, &mut policy)?;
     let keyspace = Keyspace { policy, created_epoch: catalogue.epoch + 1 };
     catalogue.keyspaces.insert(prefix.clone(), keyspace);
     touched.insert(Record::Keyspace(prefix.clone()));
@@ -72,6 +62,9 @@ pub(super) fn alter_keyspace(
             keyspace.policy.strategy().name()
         ));
     }
+    if keyspace.policy.groups() != policy.groups() {
+        return refuse("GROUPS cannot be changed: create another keyspace, copy the keys, and drop this one");
+    }
     let mut policy = policy.clone();
     if let (Policy::PrimaryReplica { number, options }, former) = (&mut policy, &keyspace.policy) {
         *number = former.number();
@@ -90,6 +83,13 @@ pub(super) fn alter_keyspace(
         }
         *number = former.number();
         check_replicas(catalogue.members.len(), options)?;
+    }
+    if let (Policy::RaftGroups { number, options }, former) = (&mut policy, &keyspace.policy) {
+        *number = former.number();
+        // After a forced recovery, an unchanged REPLICAS may exceed the number of nodes.
+        if !matches!(former, Policy::RaftGroups { options: previous, .. } if previous == options) {
+            check_replica_count(catalogue.members.len(), options.replicas)?;
+        }
     }
     if let (Policy::Leaderless { number, options }, former) = (&mut policy, &keyspace.policy) {
         *number = former.number();
@@ -112,19 +112,7 @@ pub(super) fn drop_keyspace(
         return refuse("the default keyspace cannot be dropped");
     }
     let Some(dropped) = catalogue.keyspaces.remove(prefix) else { return no_keyspace(prefix) };
-    let groups: Vec<PartitionId> =
-        catalogue.groups_of(dropped.policy.number()).map(|(partition, _)| partition).collect();
-    for partition in groups {
-        catalogue.groups.remove(&partition);
-        catalogue.read_replicas.remove(&partition);
-        touched.extend([Record::Group(partition), Record::ReadReplicas(partition)]);
-    }
-    let replica_sets: Vec<PartitionId> =
-        catalogue.replica_sets_of(dropped.policy.number()).map(|(partition, _)| partition).collect();
-    for partition in replica_sets {
-        catalogue.replica_sets.remove(&partition);
-        touched.insert(Record::ReplicaSet(partition));
-    }
+    drop_groups(catalogue, touched, dropped.policy.number());
     touched.insert(Record::Keyspace(prefix.clone()));
     if catalogue.reads.remove(prefix).is_some() {
         touched.insert(Record::Read(prefix.clone()));
@@ -203,22 +191,112 @@ fn slot_ranges(catalogue: &Catalogue, groups: u32) -> Vec<(u16, u16)> {
     slot_ranges
 }
 
-/// Returns the new `primary-replica` keyspace's number.
-fn create_groups(
+/// Checks a policy, gives it a new keyspace number and creates its groups. [`Policy::Raft`] has neither.
+pub(super) fn create_groups_for(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
-    options: &PrimaryReplica,
-) -> Result<u16, Refusal> {
-    check_options(catalogue, options)?;
-    let number = next_number(catalogue, touched)?;
-    for (position, slots) in (0..).zip(slot_ranges(catalogue, options.groups)) {
-        let partition = PartitionId::of_keyspace(number, position);
-        let replicas = catalogue.desired_group_nodes(partition, slots, options.replicas);
-        let founding = Configuration::initial(slots, replicas, options.acknowledgement);
-        catalogue.groups.insert(partition, founding);
-        touched.insert(Record::Group(partition));
+    policy: &mut Policy,
+) -> Result<(), Refusal> {
+    match &*policy {
+        Policy::Raft => return Ok(()),
+        Policy::RaftGroups { options, .. } => check_replica_count(catalogue.members.len(), options.replicas)?,
+        Policy::PrimaryReplica { options, .. } => check_options(catalogue, options)?,
+        Policy::MultiPrimary { options, .. } => check_replicas(catalogue.members.len(), options)?,
+        Policy::Leaderless { options, .. } => check_quorums(catalogue, options)?,
     }
-    Ok(number)
+    let ranges = slot_ranges(catalogue, group_count(catalogue, policy)?);
+    if catalogue.version < Version::V2 {
+        policy.set_groups(0);
+    }
+    policy.set_number(next_number(catalogue, touched)?);
+    let mut spread = catalogue.spread(policy, ranges.len()).into_iter();
+    for (position, slots) in (0..).zip(ranges) {
+        let partition = group_id(catalogue, policy.number(), position);
+        touched.insert(create_group(catalogue, policy, partition, slots, spread.next()));
+    }
+    Ok(())
+}
+
+/// The number of groups to create; 0 for one per partition.
+fn group_count(catalogue: &Catalogue, policy: &Policy) -> Result<u32, Refusal> {
+    let (groups, partitions) = (policy.groups(), catalogue.partitions.len() as u32);
+    let limit = MAX_GROUPS.max(partitions);
+    if groups > limit {
+        return refuse(format!("GROUPS must be from 1 to {limit}"));
+    }
+    let is_new = match policy {
+        Policy::PrimaryReplica { .. } => groups > partitions,
+        Policy::RaftGroups { .. } => true,
+        _ => groups > 0,
+    };
+    if is_new {
+        let feature = format!("GROUPS {groups} in a {} keyspace", policy.strategy().name());
+        catalogue.version.require(Version::V2, &feature).map_err(Refusal)?;
+    }
+    let may_grow = catalogue.growth.is_some() && partitions < DEFAULT_PARTITIONS;
+    Ok(match policy {
+        Policy::MultiPrimary { .. } => groups.max(1),
+        // Sets never split, so a cluster that may grow gets as many as it would have partitions.
+        Policy::Leaderless { .. } if groups == 0 && may_grow => DEFAULT_PARTITIONS,
+        _ => groups,
+    })
+}
+
+/// A group is on the shard of the partition at its position ([`Placement::shard_of`]), and must stay there.
+/// It is detached if that shard would depend on a future split.
+fn group_id(catalogue: &Catalogue, number: u16, position: u16) -> PartitionId {
+    let (id, partitions) = (PartitionId::of_keyspace(number, position), catalogue.partitions.len());
+    let has_one_root = partitions == catalogue.parents.len() + 1;
+    if has_one_root || usize::from(position) < partitions { id } else { id.detached() }
+}
+
+/// Without `nodes`, the group is placed by its strategy's default rule.
+fn create_group(
+    catalogue: &mut Catalogue,
+    policy: &Policy,
+    partition: PartitionId,
+    slots: (u16, u16),
+    nodes: Option<Vec<NodeId>>,
+) -> Record {
+    match policy {
+        Policy::Raft | Policy::RaftGroups { .. } => {
+            let founders = nodes.unwrap_or_else(|| catalogue.nodes_at(slots.0, 0));
+            let ((first_slot, last_slot), replicas) = (slots, founders.clone());
+            let placed =
+                PartitionPlacement { first_slot, last_slot, replicas, settled_at: 0, moving_to: Vec::new() };
+            catalogue.raft_groups.insert(partition, RaftGroup { placed, founders });
+            Record::RaftGroup(partition)
+        }
+        Policy::PrimaryReplica { options, .. } => {
+            let nodes =
+                nodes.unwrap_or_else(|| catalogue.desired_group_nodes(partition, slots, options.replicas));
+            catalogue.groups.insert(partition, Configuration::initial(slots, nodes, options.acknowledgement));
+            Record::Group(partition)
+        }
+        Policy::MultiPrimary { options, .. } => {
+            let nodes = nodes.unwrap_or_else(|| plan::multi_primary_nodes(catalogue, options.replicas, &[]));
+            let set = ReplicaSet { slots, ..ReplicaSet::founding(&nodes, options.counters) };
+            catalogue.replica_sets.insert(partition, set);
+            Record::ReplicaSet(partition)
+        }
+        Policy::Leaderless { options, .. } => {
+            let nodes = nodes.unwrap_or_else(|| plan::leaderless_nodes(catalogue, slots.0, options.replicas));
+            catalogue
+                .replica_sets
+                .insert(partition, ReplicaSet::founding_leaderless(&nodes, slots, *options));
+            Record::ReplicaSet(partition)
+        }
+    }
+}
+
+/// Removes the groups that have this keyspace number. Their nodes then delete the data.
+pub(super) fn drop_groups(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, number: u16) {
+    for id in Vec::from_iter(catalogue.group_ids(number)) {
+        touched.extend(catalogue.raft_groups.remove(&id).map(|_| Record::RaftGroup(id)));
+        touched.extend(catalogue.groups.remove(&id).map(|_| Record::Group(id)));
+        touched.extend(catalogue.replica_sets.remove(&id).map(|_| Record::ReplicaSet(id)));
+        touched.extend(catalogue.read_replicas.remove(&id).map(|_| Record::ReadReplicas(id)));
+    }
 }
 
 fn next_number(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Result<u16, Refusal> {
@@ -230,41 +308,6 @@ fn next_number(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Res
     catalogue.keyspaces_numbered += 1;
     touched.insert(Record::KeyspacesNumbered);
     Ok(catalogue.keyspaces_numbered)
-}
-
-/// Returns the keyspace number.
-fn create_multi_primary_set(
-    catalogue: &mut Catalogue,
-    touched: &mut BTreeSet<Record>,
-    options: &MultiPrimary,
-) -> Result<u16, Refusal> {
-    check_replicas(catalogue.members.len(), options)?;
-    let number = next_number(catalogue, touched)?;
-    let partition = PartitionId::of_keyspace(number, 0);
-    let nodes = super::plan::multi_primary_nodes(catalogue, options.replicas, &[]);
-    catalogue.replica_sets.insert(partition, ReplicaSet::founding(&nodes, options.counters));
-    touched.insert(Record::ReplicaSet(partition));
-    Ok(number)
-}
-
-/// Creates one replica set per partition. Sets never split, so a cluster that may grow gets as many as it
-/// would have partitions. Returns the keyspace number.
-fn create_leaderless_sets(
-    catalogue: &mut Catalogue,
-    touched: &mut BTreeSet<Record>,
-    options: &Leaderless,
-) -> Result<u16, Refusal> {
-    check_quorums(catalogue, options)?;
-    let number = next_number(catalogue, touched)?;
-    let may_grow = catalogue.growth.is_some() && catalogue.partitions.len() < DEFAULT_PARTITIONS as usize;
-    let sets = if may_grow { DEFAULT_PARTITIONS } else { 0 };
-    for (position, slots) in (0..).zip(slot_ranges(catalogue, sets)) {
-        let nodes = super::plan::leaderless_nodes(catalogue, slots.0, options.replicas);
-        let partition = PartitionId::of_keyspace(number, position);
-        catalogue.replica_sets.insert(partition, ReplicaSet::founding_leaderless(&nodes, slots, *options));
-        touched.insert(Record::ReplicaSet(partition));
-    }
-    Ok(number)
 }
 
 fn alter_leaderless_sets(
@@ -296,10 +339,7 @@ fn alter_leaderless_sets(
 }
 
 pub(super) fn check_quorums(catalogue: &Catalogue, options: &Leaderless) -> Result<(), Refusal> {
-    let members = catalogue.members.len();
-    if options.replicas as usize > members {
-        return refuse(format!("REPLICAS {} exceeds the {members} nodes of the cluster", options.replicas));
-    }
+    check_replica_count(catalogue.members.len(), options.replicas)?;
     check_levels(catalogue, options)
 }
 
@@ -320,11 +360,16 @@ fn check_levels(catalogue: &Catalogue, options: &Leaderless) -> Result<(), Refus
 
 fn check_replicas(members: usize, options: &MultiPrimary) -> Result<(), Refusal> {
     match options.replicas {
-        Replicas::Count(count) if count as usize > members => {
-            refuse(format!("REPLICAS {count} exceeds the {members} nodes of the cluster"))
-        }
-        _ => Ok(()),
+        Replicas::Count(count) => check_replica_count(members, count),
+        Replicas::AllZones => Ok(()),
     }
+}
+
+fn check_replica_count(members: usize, count: u32) -> Result<(), Refusal> {
+    if count as usize > members {
+        return refuse(format!("REPLICAS {count} exceeds the {members} nodes of the cluster"));
+    }
+    Ok(())
 }
 
 pub(super) fn update_replica_set(
@@ -362,10 +407,6 @@ pub(super) fn check_options(catalogue: &Catalogue, options: &PrimaryReplica) -> 
              counting the primary",
             copies.saturating_sub(1)
         ));
-    }
-    let partitions = catalogue.partitions.len();
-    if options.groups as usize > partitions {
-        return refuse(format!("GROUPS must be from 1 to the number of partitions, which is {partitions}"));
     }
     if options.min_in_sync == 0 || options.min_in_sync > copies {
         return refuse(format!("MIN-IN-SYNC must be from 1 to the number of copies, which is {copies}"));

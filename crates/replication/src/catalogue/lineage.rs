@@ -58,7 +58,7 @@ impl Lineage {
             return Some(0);
         }
         let mut root = if group.is_raft() { group } else { PartitionId(group.0 & 0xffff) };
-        while root != CATALOGUE && root.0 >= self.founded {
+        while root != CATALOGUE && root.0 >= self.founded && !group.is_detached() {
             root = self.parents.get(&root).copied().filter(|parent| *parent < root)?;
         }
         Some((root.0 % u32::from(shard_count)) as u8)

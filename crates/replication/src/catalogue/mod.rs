@@ -29,10 +29,12 @@ mod last_backup;
 mod libraries;
 mod lineage;
 pub mod plan;
+mod raft_groups;
 mod read_replicas;
 mod rebuild;
 mod record;
 mod repair;
+mod spread;
 #[cfg(test)]
 mod tests;
 mod upgrade;
@@ -50,6 +52,7 @@ pub use copies::Move;
 pub use explain::{Answer, Answers, Explanation, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
 pub use growth::Growth;
+pub use keyspaces::MAX_GROUPS;
 pub use last_backup::LastBackup;
 pub use libraries::check_libraries;
 pub use lineage::Lineage;
@@ -59,7 +62,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;
 use crate::model::memory_limit::MemoryLimit;
-use crate::model::placement::{PartitionPlacement, Placement, ReadReplica, Split};
+use crate::model::placement::{PartitionPlacement, Placement, RaftGroup, ReadReplica, Split};
 use crate::model::policy::{Keyspace, Policy};
 use crate::model::replica_set::ReplicaSet;
 use crate::model::version::Version;
@@ -109,6 +112,8 @@ pub struct Catalogue {
     pub parents: Vec<PartitionId>,
     /// The groups of `primary-replica` keyspaces.
     pub groups: BTreeMap<PartitionId, Configuration>,
+    /// The groups of `raft` keyspaces that have their own.
+    pub raft_groups: BTreeMap<PartitionId, RaftGroup>,
     pub keyspaces_numbered: u16,
     pub replica_sets: BTreeMap<PartitionId, ReplicaSet>,
     /// Read replicas by partition or group. No list is empty.
@@ -200,6 +205,7 @@ impl Catalogue {
             split: self.split,
             parents: self.parents.clone(),
             groups: self.placed_groups(),
+            raft_groups: self.raft_groups.clone(),
             replica_sets: self.replica_sets.clone(),
             read_replicas: self.read_replicas.clone(),
             zones: self.numbered_zones(),
@@ -218,6 +224,18 @@ impl Catalogue {
         }
     }
 
+    /// Every policy in force, with its keyspace's prefix. Each group belongs to the one with its number.
+    pub fn policies(&self) -> impl Iterator<Item = (&Bytes, &Policy)> {
+        self.keyspaces.iter().map(|(prefix, keyspace)| (prefix, &keyspace.policy))
+    }
+
+    /// The groups of any kind that have this keyspace number, in slot order. Partitions are not included.
+    pub fn group_ids(&self, number: u16) -> impl Iterator<Item = PartitionId> {
+        let raft = self.raft_groups.range(PartitionId::all_of_keyspace(number)).map(|(id, _)| *id);
+        raft.chain(self.groups_of(number).map(|(id, _)| id))
+            .chain(self.replica_sets_of(number).map(|(id, _)| id))
+    }
+
     fn numbered_zones(&self) -> BTreeMap<NodeId, u16> {
         let mut names: Vec<&str> = self.members.values().map(|member| member.zone.as_str()).collect();
         names.sort_unstable();
@@ -228,8 +246,8 @@ impl Catalogue {
 
     fn placed_groups(&self) -> BTreeMap<PartitionId, Group> {
         let mut groups = BTreeMap::new();
-        for keyspace in self.keyspaces.values() {
-            let Policy::PrimaryReplica { number, options } = keyspace.policy else { continue };
+        for (_, policy) in self.policies() {
+            let Policy::PrimaryReplica { number, options } = *policy else { continue };
             for (partition, configuration) in self.groups_of(number) {
                 let read_replicas =
                     self.read_replicas.get(&partition).into_iter().flatten().map(|reader| reader.node);
@@ -308,16 +326,14 @@ impl Catalogue {
 
     /// Returns true if the node holds or is assigned any replica.
     pub fn has_replicas(&self, node: NodeId) -> bool {
-        self.partitions
-            .iter()
-            .any(|record| record.replicas.contains(&node) || record.moving_to.contains(&node))
+        self.raft_records().any(|(_, record)| record.includes(node))
             || self.groups.values().any(|configuration| configuration.involves(node))
             || self.read_replicas.values().flatten().any(|reader| reader.node == node)
             || self.replica_sets.values().any(|set| set.members.contains_key(&node))
     }
 
     pub fn moves(&self) -> usize {
-        self.partitions.iter().filter(|record| !record.moving_to.is_empty()).count()
+        self.raft_records().filter(|(_, record)| !record.moving_to.is_empty()).count()
     }
 
     /// Returns the keyspace with the longest prefix of `key`. Once the cluster is created, the empty prefix

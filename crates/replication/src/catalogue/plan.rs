@@ -17,17 +17,42 @@ use crate::model::replica_set::Replicas;
 
 /// Returns the desired nodes of each partition, preferred leader first.
 pub fn plan(catalogue: &Catalogue) -> Vec<Vec<NodeId>> {
-    let nodes = Nodes::eligible(catalogue);
+    let nodes = Nodes::eligible(catalogue, catalogue.settings.replication_factor as usize);
     let present: Vec<Vec<NodeId>> =
         catalogue.partitions.iter().map(|record| record.wanted().to_vec()).collect();
     if nodes.ids.is_empty() {
         return present;
     }
     let copies = (catalogue.settings.replication_factor as usize).clamp(1, nodes.ids.len());
-    let mut assignment = Assignment::new(&nodes, &present, copies);
+    balanced(&nodes, &present, copies)
+}
+
+/// Places each of `groups` on its lowest-ranking nodes, as far as balance allows. Empty without nodes.
+pub(super) fn by_rank(
+    catalogue: &Catalogue,
+    groups: usize,
+    copies: usize,
+    rank: &dyn Fn(usize, NodeId) -> u64,
+) -> Vec<Vec<NodeId>> {
+    let nodes = Nodes::eligible(catalogue, copies);
+    let copies = copies.min(nodes.ids.len());
+    if copies == 0 {
+        return Vec::new();
+    }
+    let proposed = |group| {
+        let mut ids = nodes.ids.clone();
+        ids.sort_by_cached_key(|node| rank(group, *node));
+        ids.truncate(copies);
+        ids
+    };
+    balanced(&nodes, &Vec::from_iter((0..groups).map(proposed)), copies)
+}
+
+fn balanced(nodes: &Nodes, present: &[Vec<NodeId>], copies: usize) -> Vec<Vec<NodeId>> {
+    let mut assignment = Assignment::new(nodes, present, copies);
     assignment.fill();
     assignment.rebalance();
-    balance_leaders(&nodes, assignment.lists)
+    balance_leaders(nodes, assignment.lists)
 }
 
 /// Chooses the catalogue voters, covering as many zones and keeping as many current voters as possible.
@@ -113,7 +138,7 @@ struct Nodes {
 }
 
 impl Nodes {
-    fn eligible(catalogue: &Catalogue) -> Nodes {
+    fn eligible(catalogue: &Catalogue, copies: usize) -> Nodes {
         let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
         let mut nodes = Nodes { ids: Vec::new(), weights: Vec::new(), zones: Vec::new(), zone_count: 0 };
         let in_states = |states: &[MemberState]| -> Vec<_> {
@@ -126,7 +151,6 @@ impl Nodes {
             &[MemberState::Active, MemberState::Silent],
             &[MemberState::Active, MemberState::Silent, MemberState::Draining, MemberState::Leaving],
         ];
-        let copies = catalogue.settings.replication_factor as usize;
         let mut eligible = Vec::new();
         for tier in tiers {
             eligible = in_states(tier);

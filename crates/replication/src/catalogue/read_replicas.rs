@@ -21,8 +21,7 @@ use crate::model::placement::ReadReplica;
 /// Returns the current and desired nodes of a partition or group, excluding read replicas; `None` if it does
 /// not exist or is not ordered.
 fn holders(catalogue: &Catalogue, partition: PartitionId) -> Option<BTreeSet<NodeId>> {
-    if partition.is_raft() {
-        let record = catalogue.partitions.get(partition.0 as usize)?;
+    if let Some(record) = catalogue.raft_record(partition) {
         return Some(record.replicas.iter().chain(&record.moving_to).copied().collect());
     }
     let group = catalogue.groups.get(&partition)?;
@@ -113,7 +112,7 @@ fn wanted(
             };
             let read = catalogue.read_replicas.iter().filter(|entry| reads(*entry)).count()
                 + decided.iter().filter(|entry| reads(*entry)).count();
-            let held = catalogue.partitions.iter().filter(|record| record.includes(*node)).count()
+            let held = catalogue.raft_records().filter(|(_, record)| record.includes(*node)).count()
                 + catalogue.groups.values().filter(|group| group.involves(*node)).count();
             (read, held)
         };

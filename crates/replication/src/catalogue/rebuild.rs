@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use consort_core::NodeId;
+use consort_core::{NodeId, PartitionId};
 
 use super::change::refuse;
 use super::{Catalogue, Member, MemberState, Record, Refusal};
@@ -27,11 +27,12 @@ pub(super) fn replace_member(
     touched.insert(Record::Member(old));
     catalogue.removed.insert(old, former.name);
     touched.insert(Record::Removed(old));
-    for (record, number) in catalogue.partitions.iter_mut().zip(0..) {
+    let groups = catalogue.raft_groups.iter_mut().map(|(partition, group)| (*partition, &mut group.placed));
+    for (partition, record) in (0..).map(PartitionId).zip(&mut catalogue.partitions).chain(groups) {
         if record.wanted().contains(&old) {
             let replaced = record.wanted().iter().map(|&id| if id == old { node } else { id });
             record.moving_to = replaced.collect();
-            touched.insert(Record::Partition(number));
+            touched.insert(Record::of_raft(partition));
         }
     }
     if catalogue.voters.contains(&old) {
@@ -61,7 +62,7 @@ pub(super) fn withdraw(
 
 #[cfg(test)]
 mod tests {
-    use consort_core::PartitionId;
+
     use consort_raft::group::{Acknowledgement, PrimaryReplica};
 
     use super::super::{Change, Report, Settings};
@@ -156,7 +157,8 @@ mod tests {
         assert_eq!(needs_first(&catalogue).as_deref(), Some("the keyspace 'p:'"), "the others are behind");
 
         let (read, write) = (Level::Quorum, Level::Quorum);
-        let options = Leaderless { replicas: 3, read, write, conflict: Conflict::Lww, sloppy: false };
+        let options =
+            Leaderless { replicas: 3, read, write, conflict: Conflict::Lww, sloppy: false, groups: 0 };
         let mut catalogue = after(&founded, create(Policy::Leaderless { number: 0, options }));
         for set_member in catalogue.replica_sets.values_mut().flat_map(|group| group.members.values_mut()) {
             (set_member.origin, set_member.joined) = (1, true);

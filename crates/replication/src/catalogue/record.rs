@@ -21,6 +21,8 @@ const VERSION: u8 = 1;
 const VERSION_RELAXED: u8 = 2;
 /// The version byte of a group whose payload is followed by [`Configuration::dismissed`].
 const VERSION_DISMISSED: u8 = 3;
+/// The version byte of a keyspace whose payload is followed by its relaxed flag and [`Policy::groups`].
+const VERSION_GROUPS: u8 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Record {
@@ -42,6 +44,7 @@ pub enum Record {
     Parents,
     Growth,
     Group(PartitionId),
+    RaftGroup(PartitionId),
     KeyspacesNumbered,
     NotificationFilter,
     ReplicaSet(PartitionId),
@@ -65,7 +68,7 @@ impl Record {
                 crate::model::version::Version::V1
             }
             Passwords | LastBackup | MemoryLimit(_) => crate::model::version::Version::V2,
-            Growth => crate::model::version::Version::V2,
+            Growth | RaftGroup(_) => crate::model::version::Version::V2,
             Version => crate::model::version::Version::V2,
         }
     }
@@ -86,6 +89,7 @@ impl Record {
             Record::LastBackup => key.put_slice(b"last-backup"),
             Record::Version => key.put_slice(b"version"),
             Record::Group(PartitionId(number)) => key.put_slice(format!("group/{number:08x}").as_bytes()),
+            Record::RaftGroup(PartitionId(number)) => key.put_slice(format!("raft/{number:08x}").as_bytes()),
             Record::ReplicaSet(PartitionId(number)) => {
                 key.put_slice(format!("primaries/{number:08x}").as_bytes());
             }
@@ -145,6 +149,7 @@ impl Record {
                     b"user/" => Record::User(Bytes::copy_from_slice(rest)),
                     b"library/" => Record::Library(Bytes::copy_from_slice(rest)),
                     b"group/" => Record::Group(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
+                    b"raft/" => Record::RaftGroup(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
                     b"primaries/" => Record::ReplicaSet(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
                     b"readers/" => Record::ReadReplicas(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
                     b"partition/" => Record::Partition(hexadecimal(rest)?.try_into().ok()?),
@@ -175,6 +180,7 @@ impl Record {
             Record::Split => catalogue.split.as_ref().map(encode),
             Record::Growth => catalogue.growth.as_ref().map(encode),
             Record::Group(number) => catalogue.groups.get(number).map(encode_group),
+            Record::RaftGroup(number) => catalogue.raft_groups.get(number).map(encode),
             Record::ReplicaSet(number) => catalogue.replica_sets.get(number).map(encode),
             Record::ReadReplicas(number) => catalogue.read_replicas.get(number).map(encode),
             Record::KeyspacesNumbered => {
@@ -229,6 +235,7 @@ impl Record {
             .chain(libraries)
             .chain(partitions)
             .chain(groups)
+            .chain(catalogue.raft_groups.keys().copied().map(Record::RaftGroup))
             .chain(replica_sets)
             .chain(read_replicas)
             .collect()
@@ -245,16 +252,21 @@ fn encode_as<T: Serialize>(version: u8, value: &T) -> Bytes {
 }
 
 fn encode_keyspace(keyspace: &Keyspace) -> Bytes {
-    match &keyspace.policy {
-        Policy::PrimaryReplica { options, .. } if options.relaxed => encode_as(VERSION_RELAXED, keyspace),
-        _ => encode(keyspace),
+    let is_relaxed = matches!(keyspace.policy, Policy::PrimaryReplica { options, .. } if options.relaxed);
+    match keyspace.policy.groups() {
+        0 if is_relaxed => encode_as(VERSION_RELAXED, keyspace),
+        0 => encode(keyspace),
+        groups => encode_as(VERSION_GROUPS, &(keyspace, is_relaxed, groups)),
     }
 }
 
 fn decode_keyspace(record: &Record, bytes: &[u8]) -> Result<Keyspace, RecordError> {
-    let is_relaxed = bytes.first() == Some(&VERSION_RELAXED);
-    let version = if is_relaxed { VERSION_RELAXED } else { VERSION };
-    let mut keyspace: Keyspace = decode_as(version, record, bytes)?;
+    let (mut keyspace, is_relaxed, groups): (Keyspace, bool, u32) = match bytes.first() {
+        Some(&VERSION_GROUPS) => decode_as(VERSION_GROUPS, record, bytes)?,
+        Some(&VERSION_RELAXED) => (decode_as(VERSION_RELAXED, record, bytes)?, true, 0),
+        _ => (decode(record, bytes)?, false, 0),
+    };
+    keyspace.policy.set_groups(groups);
     if let Policy::PrimaryReplica { options, .. } = &mut keyspace.policy {
         options.relaxed = is_relaxed;
     }
@@ -359,6 +371,9 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,
             Record::LastBackup => catalogue.last_backup = decode(&record, bytes)?,
             Record::Version => catalogue.version = decode(&record, bytes)?,
+            Record::RaftGroup(number) => {
+                catalogue.raft_groups.insert(*number, decode(&record, bytes)?);
+            }
             Record::Group(number) => {
                 catalogue.groups.insert(*number, decode_group(&record, bytes)?);
             }

@@ -112,7 +112,7 @@ impl Finish {
             !readers.is_empty()
         });
         for (partition, index, voters) in &self.partitions {
-            let Some(record) = catalogue.partitions.get_mut(partition.0 as usize) else { continue };
+            let Some(record) = catalogue.raft_record_mut(*partition) else { continue };
             (record.replicas, record.settled_at) = (voters.clone(), *index);
             record.moving_to.clear();
         }

@@ -45,8 +45,10 @@ pub struct Placement {
     /// The groups of `primary-replica` keyspaces.
     #[serde(skip)]
     pub groups: BTreeMap<PartitionId, Group>,
-    /// The replica sets of merged keyspaces: one for a whole `multi-primary` keyspace, and one per slot range
-    /// of a `leaderless` keyspace.
+    /// The groups of `raft` keyspaces that have their own.
+    #[serde(skip)]
+    pub raft_groups: BTreeMap<PartitionId, RaftGroup>,
+    /// The groups of `multi-primary` and `leaderless` keyspaces.
     #[serde(skip)]
     pub replica_sets: BTreeMap<PartitionId, ReplicaSet>,
     /// The count of keyspace numbers assigned so far.
@@ -113,6 +115,14 @@ pub struct PartitionPlacement {
     pub settled_at: u64,
     /// The target nodes of a move; empty if there is none.
     pub moving_to: Vec<NodeId>,
+}
+
+/// A group of one `raft` keyspace. It moves like a partition, but never splits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftGroup {
+    pub placed: PartitionPlacement,
+    /// The voters at the start of its log, which no entry records. They never change.
+    pub founders: Vec<NodeId>,
 }
 
 impl PartitionPlacement {
@@ -194,7 +204,12 @@ impl Placement {
             .map(|(partition, group)| (partition, group.configuration.first_slot));
         let replica_sets =
             self.replica_sets_of(location.keyspace).map(|(partition, group)| (partition, group.slots.0));
-        let up_to = groups.chain(replica_sets).take_while(|(_, first_slot)| *first_slot <= location.slot);
+        let raft_groups = self.raft_groups.range(PartitionId::all_of_keyspace(location.keyspace));
+        let raft_groups = raft_groups.map(|(partition, group)| (*partition, group.placed.first_slot));
+        let up_to = groups
+            .chain(replica_sets)
+            .chain(raft_groups)
+            .take_while(|(_, first_slot)| *first_slot <= location.slot);
         up_to.last().map_or(PartitionId::of_keyspace(location.keyspace, 0), |(partition, _)| partition)
     }
 
@@ -231,20 +246,29 @@ impl Placement {
             return self.partitions.len() == 1;
         }
         let first = PartitionId::of_keyspace(keyspace, 0);
-        match self.groups.get(&first) {
-            Some(group) => group.configuration.last_slot == SLOTS - 1,
-            None => self.replica_sets.get(&first).is_some_and(|group| group.leaderless.is_none()),
-        }
+        self.slots_of(first) == Some((0, SLOTS - 1))
+            && self.replica_sets.get(&first).is_none_or(|group| group.leaderless.is_none())
     }
 
     /// How a partition or group is replicated; `None` if this placement does not include it.
     pub fn family(&self, partition: PartitionId) -> Option<Family> {
         match partition {
             CATALOGUE => (!self.catalogue.is_empty()).then_some(Family::Raft),
-            _ if partition.is_raft() => self.get(partition).map(|_| Family::Raft),
+            _ if self.elects(partition) => self.get(partition).map(|_| Family::Raft),
             _ if self.is_merged(partition) => Some(Family::Merged),
             _ => self.groups.contains_key(&partition).then_some(Family::PrimaryReplica),
         }
+    }
+
+    /// Whether a partition or group elects its leader.
+    pub fn elects(&self, partition: PartitionId) -> bool {
+        partition.is_raft() || self.raft_groups.contains_key(&partition)
+    }
+
+    /// The partitions, followed by the groups of `raft` keyspaces.
+    pub fn raft_records(&self) -> impl Iterator<Item = (PartitionId, &PartitionPlacement)> {
+        let groups = self.raft_groups.iter().map(|(partition, group)| (*partition, &group.placed));
+        (0..).map(PartitionId).zip(&self.partitions).chain(groups)
     }
 
     pub fn has(&self, partition: PartitionId) -> bool {
@@ -255,17 +279,21 @@ impl Placement {
         !partition.is_raft() && self.replica_sets.contains_key(&partition)
     }
 
-    /// The first and last slot of a partition or `primary-replica` group.
+    /// The first and last slot of a partition or group.
     pub fn slots_of(&self, partition: PartitionId) -> Option<(u16, u16)> {
         match self.groups.get(&partition) {
             Some(group) => Some((group.configuration.first_slot, group.configuration.last_slot)),
-            None => self.get(partition).map(|placed| (placed.first_slot, placed.last_slot)),
+            None => self
+                .get(partition)
+                .map(|placed| (placed.first_slot, placed.last_slot))
+                .or_else(|| self.replica_sets.get(&partition).map(|set| set.slots)),
         }
     }
 
     /// All partitions, followed by all groups.
     pub fn all(&self) -> impl Iterator<Item = PartitionId> {
-        let groups = self.groups.keys().chain(self.replica_sets.keys()).copied();
+        let groups =
+            self.groups.keys().chain(self.replica_sets.keys()).chain(self.raft_groups.keys()).copied();
         (0..self.partitions.len() as u32).map(PartitionId).chain(groups)
     }
 
@@ -323,8 +351,9 @@ impl Placement {
             || self.read_replicas_of(partition).iter().any(|reader| reader.node == node)
     }
 
+    /// The record of a partition, or of a group of a `raft` keyspace.
     pub fn get(&self, partition: PartitionId) -> Option<&PartitionPlacement> {
-        self.partitions.get(partition.0 as usize)
+        self.partitions.get(partition.0 as usize).or_else(|| Some(&self.raft_groups.get(&partition)?.placed))
     }
 }
 

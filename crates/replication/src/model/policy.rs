@@ -57,12 +57,25 @@ pub enum Policy {
         number: u16,
         options: Leaderless,
     },
+    /// `raft` in groups of its own, which never split. Needs cluster version 2.
+    RaftGroups {
+        number: u16,
+        options: RaftGroups,
+    },
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftGroups {
+    /// See [`Policy::groups`].
+    pub groups: u32,
+    /// The number of voters in each group; 0 uses the replication factor.
+    pub replicas: u32,
 }
 
 impl Policy {
     pub fn strategy(&self) -> StrategyKind {
         match self {
-            Policy::Raft => StrategyKind::Raft,
+            Policy::Raft | Policy::RaftGroups { .. } => StrategyKind::Raft,
             Policy::PrimaryReplica { .. } => StrategyKind::PrimaryReplica,
             Policy::MultiPrimary { .. } => StrategyKind::MultiPrimary,
             Policy::Leaderless { .. } => StrategyKind::Leaderless,
@@ -75,7 +88,39 @@ impl Policy {
             Policy::Raft => 0,
             Policy::PrimaryReplica { number, .. }
             | Policy::MultiPrimary { number, .. }
-            | Policy::Leaderless { number, .. } => *number,
+            | Policy::Leaderless { number, .. }
+            | Policy::RaftGroups { number, .. } => *number,
+        }
+    }
+
+    pub fn set_number(&mut self, to: u16) {
+        match self {
+            Policy::Raft => {}
+            Policy::PrimaryReplica { number, .. }
+            | Policy::MultiPrimary { number, .. }
+            | Policy::Leaderless { number, .. }
+            | Policy::RaftGroups { number, .. } => *number = to,
+        }
+    }
+
+    /// The `GROUPS` that the user asked for; 0 if it was not given, or given before cluster version 2.
+    pub fn groups(&self) -> u32 {
+        match self {
+            Policy::Raft => 0,
+            Policy::PrimaryReplica { options, .. } => options.groups,
+            Policy::MultiPrimary { options, .. } => options.groups,
+            Policy::Leaderless { options, .. } => options.groups,
+            Policy::RaftGroups { options, .. } => options.groups,
+        }
+    }
+
+    pub fn set_groups(&mut self, to: u32) {
+        match self {
+            Policy::Raft => {}
+            Policy::PrimaryReplica { options, .. } => options.groups = to,
+            Policy::MultiPrimary { options, .. } => options.groups = to,
+            Policy::Leaderless { options, .. } => options.groups = to,
+            Policy::RaftGroups { options, .. } => options.groups = to,
         }
     }
 }

@@ -64,7 +64,7 @@ impl Replica {
         if let Some(payload) = payload {
             self.apply_payload(&entry, payload, hint, now, outbox);
         }
-        if term != self.state.applied_term() && partition.is_raft() {
+        if term != self.state.applied_term() && outbox.locations.elects(partition) {
             outbox.log_outcomes.push(LogOutcome::NewTerm {
                 partition,
                 term,

@@ -123,7 +123,7 @@ impl Recovery {
         }
         let placement = survivors.catalogue.placement();
         let (mut orders, mut is_waiting) = (Vec::new(), false);
-        for partition in survivors.partitions() {
+        for partition in survivors.electing() {
             let parent = placement.parent_of(partition);
             if survivors.has_majority(partition) {
                 let leader = survivors.leader(partition);
@@ -236,7 +236,7 @@ impl Survivors<'_> {
     fn finish(&self, dead: &BTreeSet<NodeId>) -> Finish {
         let terms = self.surveys.iter().flat_map(|survey| survey.logs.values()).map(|log| log.term);
         let newest = generation(terms.max().unwrap_or(0)).max(generation(self.catalogue.epoch) + 1);
-        let partitions = self.partitions().filter(|partition| self.is_forced(*partition));
+        let partitions = self.electing().filter(|partition| self.is_forced(*partition));
         let partitions = partitions.filter_map(|partition| {
             let (_, log) = self.leader(partition)?;
             Some((partition, log.membership_index, log.membership.voters.clone()))

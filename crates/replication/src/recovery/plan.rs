@@ -38,7 +38,7 @@ impl Plan {
     pub fn new(surveys: &[Survey], dead: &BTreeSet<NodeId>) -> Plan {
         let survivors = Survivors::new(surveys, None);
         let catalogue = &survivors.catalogue;
-        let partitions = [CATALOGUE].into_iter().chain(survivors.partitions());
+        let partitions = [CATALOGUE].into_iter().chain(survivors.electing());
         let partitions = partitions.filter(|partition| !survivors.has_majority(*partition));
         let primaries = catalogue.groups.iter().filter(|(id, group)| {
             let is_async = group.guaranteed == Acknowledgement::Async;
@@ -63,7 +63,7 @@ impl Plan {
 impl Survivors<'_> {
     fn name(&self, partition: PartitionId) -> String {
         let catalogue = &self.catalogue;
-        let record = catalogue.partitions.get(partition.0 as usize);
+        let record = catalogue.raft_record(partition);
         let slots = (record.map(|record| (record.first_slot, record.last_slot)))
             .or(catalogue.groups.get(&partition).map(|group| (group.first_slot, group.last_slot)))
             .or(catalogue.replica_sets.get(&partition).map(|set| set.slots));
@@ -119,8 +119,8 @@ impl Survivors<'_> {
 /// Names the keyspaces whose options `nodes` nodes cannot satisfy, and says what to do. A recovery changes no
 /// option.
 pub fn shortfalls(catalogue: &Catalogue, nodes: usize) -> Vec<String> {
-    let shortfall = |(prefix, keyspace): (&bytes::Bytes, &crate::model::policy::Keyspace)| {
-        let (refused, needed, lower) = match keyspace.policy {
+    let shortfall = |(prefix, policy): (&bytes::Bytes, &Policy)| {
+        let (refused, needed, lower) = match *policy {
             Policy::PrimaryReplica { options, .. } => {
                 let (copies, lower) = match options.acknowledgement {
                     Acknowledgement::SemiSync(copies) => (copies + 1, "ACK sync MIN-IN-SYNC 1"),
@@ -133,7 +133,7 @@ pub fn shortfalls(catalogue: &Catalogue, nodes: usize) -> Vec<String> {
                 let (read, write) = (options.read.required(copies), options.write.required(copies));
                 (if read > nodes { "reads and writes" } else { "writes" }, read.max(write), "R 1 W 1")
             }
-            Policy::Raft | Policy::MultiPrimary { .. } => return None,
+            Policy::Raft | Policy::RaftGroups { .. } | Policy::MultiPrimary { .. } => return None,
         };
         let prefix = prefix.escape_ascii();
         (needed > nodes).then(|| {
@@ -143,5 +143,5 @@ pub fn shortfalls(catalogue: &Catalogue, nodes: usize) -> Vec<String> {
             )
         })
     };
-    catalogue.keyspaces.iter().filter_map(shortfall).collect()
+    catalogue.policies().filter_map(shortfall).collect()
 }

@@ -98,7 +98,8 @@ impl<'a> Survivors<'a> {
             return self.holders(partition).min_by_key(|(_, log)| (log.last_index == 0, log.last_index));
         }
         self.holders(partition).max_by_key(|(node, log)| {
-            let is_sound = partition.is_raft().then(|| (log.covers(committed), log.is_exact));
+            let elects = partition.is_raft() || self.catalogue.raft_groups.contains_key(&partition);
+            let is_sound = elects.then(|| (log.covers(committed), log.is_exact));
             (is_sound, log.end(), log.is_exact, Reverse(*node))
         })
     }
@@ -134,17 +135,22 @@ impl<'a> Survivors<'a> {
         (0..count.unwrap_or(0).max(self.catalogue.partitions.len() as u32)).map(PartitionId)
     }
 
+    /// The partitions, followed by the groups of `raft` keyspaces.
+    pub fn electing(&self) -> impl Iterator<Item = PartitionId> {
+        self.partitions().chain(self.catalogue.raft_groups.keys().copied())
+    }
+
     /// Whether a recovery has begun and the catalogue has not recorded it.
     pub fn is_unfinished(&self) -> bool {
         let mut fenced = self.surveys.iter().flat_map(|survey| &survey.fenced);
         fenced.any(|node| self.catalogue.members.contains_key(node))
-            || self.partitions().chain([CATALOGUE]).any(|partition| self.is_forced(partition))
+            || self.electing().chain([CATALOGUE]).any(|partition| self.is_forced(partition))
     }
 
     pub fn needs_recovery(&self) -> bool {
         let Catalogue { groups, replica_sets, .. } = &self.catalogue;
         self.is_unfinished()
-            || self.partitions().chain([CATALOGUE]).any(|partition| !self.has_majority(partition))
+            || self.electing().chain([CATALOGUE]).any(|partition| !self.has_majority(partition))
             || groups.iter().any(|(partition, group)| self.has_lost_group(*partition, group))
             || replica_sets.values().any(|set| self.has_lost_set(set))
     }

@@ -180,7 +180,7 @@ impl Controller {
         });
         self.reports.retain(|report| {
             let is_new = catalogue.split.is_some_and(|split| split.child == report.partition);
-            let known = catalogue.partitions.get(report.partition.0 as usize);
+            let known = catalogue.raft_record(report.partition);
             is_new || known.is_some_and(|record| report.index > record.settled_at)
         });
     }

@@ -163,7 +163,7 @@ impl Shard {
         work: &Work,
         leader: NodeId,
     ) -> Option<&ordered::Replica> {
-        let is_eligible = partition.is_raft()
+        let is_eligible = self.placement.elects(partition)
             && partition != CATALOGUE
             && self.placement.version >= Version::V2
             && !matches!(work.call, Call::Admin(_))

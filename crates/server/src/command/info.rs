@@ -476,7 +476,7 @@ fn hints_row(lines: &mut Lines, state: &ClusterState, status: &HintsStatus) {
         status.handed_over,
         status.refused,
     );
-    lines.add_row(&format!("hints_keyspace{number}_group{}", status.group.0 & 0xffff), &row);
+    lines.add_row(&format!("hints_keyspace{number}_group{}", status.group.position()), &row);
 }
 
 fn prefix_of(state: &ClusterState, number: u16) -> String {
@@ -515,9 +515,8 @@ fn merged_row(lines: &mut Lines, state: &ClusterState, status: &PartitionStatus,
         merged.read_repairs,
         merged.fallbacks,
     );
-    // A leaderless keyspace has a group for each range of slots.
-    match merged.leaderless {
-        true => lines.add_row(&format!("keyspace{number}_group{}", status.partition.0 & 0xffff), &row),
+    match merged.leaderless || state.placement.replica_sets_of(number).nth(1).is_some() {
+        true => lines.add_row(&format!("keyspace{number}_group{}", status.partition.position()), &row),
         false => lines.add_row(&format!("keyspace{number}"), &row),
     }
 }

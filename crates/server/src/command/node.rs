@@ -338,6 +338,7 @@ fn entry(id: NodeId, member: &Member, state: &ClusterState, catalogue: &Catalogu
     });
     // Replicas in keyspaces that have their own groups.
     let groups = catalogue.groups.values().filter(|group| group.involves(id)).count()
+        + catalogue.raft_groups.values().filter(|group| group.placed.includes(id)).count()
         + catalogue.replica_sets.values().filter(|replica_set| replica_set.members.contains_key(&id)).count();
     map([
         ("name", bulk(member.name.as_str())),

@@ -97,6 +97,8 @@ impl CatalogueCheckpoint {
         state.latest = Position { epoch: catalogue.epoch, index, term };
         let same = state.catalogue.as_ref().is_some_and(|state| {
             state.keyspaces == catalogue.keyspaces
+// A founder must not reopen a group whose votes it has deleted.
+&& state.raft_groups.keys().eq(catalogue.raft_groups.keys())
                 && state.keyspaces_numbered == catalogue.keyspaces_numbered
                 && (&state.users, &state.passwords) == (&catalogue.users, &catalogue.passwords)
         });

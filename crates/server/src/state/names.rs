@@ -75,8 +75,8 @@ impl KeyspaceNames {
         let mut known = self.0.lock();
         let latest = known.values().map(|(_, epoch)| *epoch).max().unwrap_or(0);
         known.retain(|_, (_, epoch)| latest - *epoch <= RETAINED_EPOCHS);
-        for (prefix, keyspace) in &catalogue.keyspaces {
-            known.insert(keyspace.policy.number(), (prefix.clone(), catalogue.epoch));
+        for (prefix, policy) in catalogue.policies() {
+            known.insert(policy.number(), (prefix.clone(), catalogue.epoch));
         }
     }
 

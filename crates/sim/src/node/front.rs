@@ -254,7 +254,7 @@ impl Frontend {
                 1 => Some(Acknowledgement::SemiSync(1)),
                 _ => None,
             };
-            options.ack_level = ack_level.filter(|_| writes && !partition.is_raft());
+            options.ack_level = ack_level.filter(|_| writes && !placement.elects(partition));
             options.is_coalesced = is_coalesced;
             effects.requests.push(Request {
                 id,

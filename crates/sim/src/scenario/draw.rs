@@ -119,6 +119,7 @@ impl Scenario {
             upgrades: false,
             memory: false,
             grows: false,
+            groups: None,
             reclaims: false,
             renames: false,
             hot_reads: 0,
@@ -206,6 +207,8 @@ consort_core::enum_with_all! {
         Fields,
         /// Workers are busy or stuck for seconds, alone or among the usual faults of any strategy.
         Busy,
+        /// The keyspace has `GROUPS`, in any strategy but mostly `raft`, while members change.
+        Groups,
     }
 }
 
@@ -270,6 +273,7 @@ impl Scenario {
                 scenario.snapshot_log_bytes = scenario.snapshot_log_bytes.min(1 << 20);
             }
             Focus::Growth => scenario = Scenario::draw_with_growth(random),
+            Focus::Groups => scenario = Scenario::draw_with_groups(random),
             Focus::Busy => scenario = Scenario::draw_with_busy_workers(random),
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
             Focus::Fields => {
@@ -386,8 +390,14 @@ impl Scenario {
                     if sloppy {
                         scenario.replication_factor = 3;
                     }
-                    scenario.leaderless =
-                        Some(Leaderless { replicas: 0, read, write, conflict: Conflict::Lww, sloppy });
+                    scenario.leaderless = Some(Leaderless {
+                        replicas: 0,
+                        read,
+                        write,
+                        conflict: Conflict::Lww,
+                        sloppy,
+                        groups: 0,
+                    });
                     // Derived without a random draw, so that existing seeds keep their scenarios.
                     scenario.alters =
                         !sloppy && write != Level::Count(1) && scenario.chance.is_multiple_of(2);
@@ -437,7 +447,7 @@ impl Scenario {
                         scenario.merged = true;
                         let conflict = Conflict::Lww;
                         scenario.leaderless =
-                            Some(Leaderless { replicas: 0, read, write, conflict, sloppy: false });
+                            Some(Leaderless { replicas: 0, read, write, conflict, sloppy: false, groups: 0 });
                         levels = vec![session, session, bounded, bounded, eventual];
                     }
                 }
@@ -518,7 +528,8 @@ impl Scenario {
             1 | 2 => self.acknowledgement = Some(*random.pick(&ACK_LEVELS[1..])),
             3 | 4 => {
                 let ((read, write), conflict) = (*random.pick(&QUORUMS), Conflict::Lww);
-                self.leaderless = Some(Leaderless { replicas: 0, read, write, conflict, sloppy: false });
+                self.leaderless =
+                    Some(Leaderless { replicas: 0, read, write, conflict, sloppy: false, groups: 0 });
                 self.merged = true;
             }
             _ => self.merged = true,

@@ -9,6 +9,7 @@ mod busy;
 mod cache;
 mod clocks;
 mod draw;
+mod groups;
 mod growth;
 mod memory;
 mod recovery;
@@ -217,6 +218,9 @@ pub struct Scenario {
     /// The cluster's one partition splits when a node joins, unless a cross-slot request came first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub grows: bool,
+    /// The `GROUPS` of the keyspace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub groups: Option<u8>,
     /// Nodes reclaim disk space at intervals and on demand, and their segments vary in size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reclaims: bool,

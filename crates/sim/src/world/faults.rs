@@ -239,6 +239,7 @@ impl World {
         let partition = self.random.below(u64::from(self.scenario.partitions)) as u16;
         let partition =
             PartitionId::of_keyspace(u16::from(self.scenario.acknowledgement.is_some()), partition);
+        let partition = self.raft_group_for(partition);
         let leader = self.leaders.latest(partition).and_then(|id| self.index_of.get(&id).copied());
         self.target.or(leader).unwrap_or_else(|| self.pick_node())
     }
@@ -429,7 +430,10 @@ impl World {
         let group = PartitionId::of_keyspace(1, number);
         match catalogue.groups.get(&group) {
             Some(configuration) => (group, configuration.replicas.clone()),
-            None => (PartitionId(number.into()), catalogue.partitions[usize::from(number)].replicas.clone()),
+            None => {
+                let partition = self.raft_group_for(PartitionId(number.into()));
+                (partition, catalogue.raft_record(partition).expect("the group exists").replicas.clone())
+            }
         }
     }
 

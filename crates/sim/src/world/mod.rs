@@ -237,7 +237,7 @@ impl World {
             node
         };
         let nodes = ids.iter().map(new).collect();
-        let members = (0..).map(PartitionId).zip(&placement.partitions).map(|(partition, place)| {
+        let members = placement.raft_records().map(|(partition, place)| {
             let mut voters = place.replicas.clone();
             voters.sort_unstable();
             (partition, (0, Members { voters, learners: Vec::new() }))

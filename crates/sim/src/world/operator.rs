@@ -10,7 +10,7 @@ use consort_raft::HardState;
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
 use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, Settings, Target, plan};
 use consort_replication::contract::Input;
-use consort_replication::model::policy::Policy;
+use consort_replication::model::policy::{Policy, RaftGroups};
 use consort_replication::model::replica_set::{
     Conflict, Counters, Leaderless, Level, MultiPrimary, ReplicaSetMember, Replicas,
 };
@@ -54,37 +54,34 @@ fn member(id: NodeId, nodes: usize) -> Member {
     }
 }
 
-fn with_primary_replica(
-    mut founding: Catalogue,
-    acknowledgement: Acknowledgement,
-    relaxed: bool,
-) -> Catalogue {
-    let empty_prefix = bytes::Bytes::new();
-    founding.keyspaces.remove(&empty_prefix);
-    let options = PrimaryReplica { max_lag_ms: 2_000, relaxed, ..PrimaryReplica::new(acknowledgement) };
-    let policy = Policy::PrimaryReplica { number: 0, options };
-    let (after, _) = Change::CreateKeyspace { prefix: empty_prefix, policy, read: None }
-        .apply(&founding)
-        .expect("the default keyspace can be created");
-    Catalogue { epoch: founding.epoch, ..after }
+/// The policy of the default keyspace, unless its keys are in the partitions.
+fn policy_of(scenario: &Scenario) -> Option<Policy> {
+    let (number, groups) = (0, scenario.groups.map_or(0, u32::from));
+    if let Some(options) = scenario.leaderless {
+        return Some(Policy::Leaderless { number, options: Leaderless { groups, ..options } });
+    }
+    if scenario.merged {
+        let counters = if scenario.bounded { Counters::Bounded } else { Counters::Sum };
+        let options =
+            MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(0), counters, groups };
+        return Some(Policy::MultiPrimary { number, options });
+    }
+    if let Some(level) = scenario.acknowledgement {
+        let options = PrimaryReplica {
+            max_lag_ms: 2_000,
+            relaxed: scenario.relaxed,
+            groups,
+            ..PrimaryReplica::new(level)
+        };
+        return Some(Policy::PrimaryReplica { number, options });
+    }
+    scenario.groups.map(|_| Policy::RaftGroups { number, options: RaftGroups { groups, replicas: 0 } })
 }
 
-fn with_multi_primary(mut founding: Catalogue, counters: Counters) -> Catalogue {
-    let empty_prefix = bytes::Bytes::new();
-    founding.keyspaces.remove(&empty_prefix);
-    let options = MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(0), counters };
-    let policy = Policy::MultiPrimary { number: 0, options };
-    let (after, _) = Change::CreateKeyspace { prefix: empty_prefix, policy, read: None }
-        .apply(&founding)
-        .expect("the default keyspace can be created");
-    Catalogue { epoch: founding.epoch, ..after }
-}
-
-fn with_leaderless(mut founding: Catalogue, options: Leaderless) -> Catalogue {
-    let empty_prefix = bytes::Bytes::new();
-    founding.keyspaces.remove(&empty_prefix);
-    let policy = Policy::Leaderless { number: 0, options };
-    let (after, _) = Change::CreateKeyspace { prefix: empty_prefix, policy, read: None }
+fn with_policy(mut founding: Catalogue, policy: Policy) -> Catalogue {
+    let prefix = bytes::Bytes::new();
+    founding.keyspaces.remove(&prefix);
+    let (after, _) = Change::CreateKeyspace { prefix, policy, read: None }
         .apply(&founding)
         .expect("the default keyspace can be created");
     Catalogue { epoch: founding.epoch, ..after }
@@ -107,14 +104,8 @@ impl Operator {
         if scenario.upgrades {
             founding.version = consort_replication::Version::OLDEST;
         }
-        if let Some(acknowledgement) = scenario.acknowledgement {
-            founding = with_primary_replica(founding, acknowledgement, scenario.relaxed);
-        }
-        if let Some(options) = scenario.leaderless {
-            founding = with_leaderless(founding, options);
-        } else if scenario.merged {
-            let counters = if scenario.bounded { Counters::Bounded } else { Counters::Sum };
-            founding = with_multi_primary(founding, counters);
+        if let Some(policy) = policy_of(scenario) {
+            founding = with_policy(founding, policy);
         }
         if let Some(limit) = scenario.cache {
             founding = super::cache::with_cache(founding, limit, scenario.memory);
@@ -179,8 +170,11 @@ impl Operator {
         if let Some((partition, read_replicas)) = catalogue.read_replicas.first_key_value() {
             return Some(format!("partition {} still has read replicas {read_replicas:?}", partition.0));
         }
-        let planned = plan::plan(catalogue);
-        for ((partition, record), planned) in (0..).map(PartitionId).zip(&catalogue.partitions).zip(planned) {
+        let spread = catalogue.spread_groups();
+        let planned = plan::plan(catalogue)
+            .into_iter()
+            .chain(catalogue.raft_groups.keys().map(|id| spread[id].clone()));
+        for ((partition, record), planned) in catalogue.raft_records().zip(planned) {
             if !record.moving_to.is_empty() || record.replicas != planned {
                 return Some(format!("partition {} should be on {planned:?}: {record:?}", partition.0));
             }
@@ -195,7 +189,7 @@ impl Operator {
         for (partition, group) in &catalogue.groups {
             let mut replicas = group.replicas.clone();
             replicas.sort_unstable();
-            let policies = catalogue.keyspaces.values().map(|keyspace| &keyspace.policy);
+            let policies = catalogue.policies().map(|(_, policy)| policy);
             let copies = policies.filter_map(|policy| match policy {
                 Policy::PrimaryReplica { number, options } if *number == partition.keyspace() => {
                     Some(options.replicas)
@@ -205,6 +199,7 @@ impl Operator {
             let copies = copies.max().unwrap_or(0);
             let planned =
                 catalogue.desired_group_nodes(*partition, (group.first_slot, group.last_slot), copies);
+            let planned = spread.get(partition).cloned().unwrap_or(planned);
             let is_complete =
                 replicas == group.in_sync && group.witnesses.is_empty() && group.settling.is_empty();
             if !is_complete || planned != group.replicas {
@@ -214,6 +209,7 @@ impl Operator {
         for (partition, replica_set) in &catalogue.replica_sets {
             let present: Vec<NodeId> = replica_set.members.keys().copied().collect();
             let mut planned = match replica_set.leaderless {
+                _ if spread.contains_key(partition) => spread[partition].clone(),
                 Some(options) => plan::leaderless_nodes(catalogue, replica_set.slots.0, options.replicas),
                 None => plan::multi_primary_nodes(catalogue, Replicas::Count(0), &present),
             };
@@ -250,6 +246,7 @@ impl World {
             nodes.into_iter().map(|node| self.nodes[node].id).collect::<Vec<_>>()
         };
         let partition = PartitionId(self.random.below(u64::from(self.scenario.partitions)) as u32);
+        let partition = self.raft_group_for(partition);
         let can_lose_disk = self.can_lose_a_disk();
         let catalogue = self.operator.newest().clone();
         let node = self.nodes[chosen].id;
@@ -319,7 +316,15 @@ impl World {
         self.counters.add("fault.order_about_quorums");
         Change::AlterKeyspace {
             prefix: bytes::Bytes::new(),
-            policy: Policy::Leaderless { number: 0, options: Leaderless { read, write, ..options } },
+            policy: Policy::Leaderless {
+                number: 0,
+                options: Leaderless {
+                    read,
+                    write,
+                    groups: self.scenario.groups.map_or(0, u32::from),
+                    ..options
+                },
+            },
             read: None,
         }
     }
@@ -351,7 +356,13 @@ impl World {
                 };
                 Change::AlterKeyspace {
                     prefix,
-                    policy: Policy::PrimaryReplica { number: 0, options },
+                    policy: Policy::PrimaryReplica {
+                        number: 0,
+                        options: PrimaryReplica {
+                            groups: self.scenario.groups.map_or(0, u32::from),
+                            ..options
+                        },
+                    },
                     read: None,
                 }
             }
@@ -405,16 +416,23 @@ impl World {
         Err(Violation::new("split", text))
     }
 
+    /// The group that faults aimed at a partition hit instead, if the keys are in `raft` groups.
+    pub(super) fn raft_group_for(&self, partition: PartitionId) -> PartitionId {
+        let mut groups = self.operator.founding.raft_groups.keys().cycle();
+        groups.nth(partition.position() as usize).copied().unwrap_or(partition)
+    }
+
     pub(super) fn request_move(&mut self) {
         let catalogue = self.operator.newest().clone();
-        let replicas = &catalogue.partitions[0].replicas;
+        let partition = self.raft_group_for(PartitionId(0));
+        let replicas = &catalogue.raft_record(partition).expect("the group exists").replicas;
         let source = *self.random.pick(replicas);
         let others: Vec<NodeId> =
             catalogue.members.keys().copied().filter(|node| !replicas.contains(node)).collect();
         let target = self.target.map(|node| self.nodes[node].id);
         let Some(destination) = target.or(others.first().copied()) else { return };
         let to = replicas.iter().map(|&node| if node == source { destination } else { node }).collect();
-        let change = Change::Place(vec![(PartitionId(0), to)]);
+        let change = Change::Place(vec![(partition, to)]);
         self.log(|| format!("operator requests {change:?}"));
         self.moved = Some(Move { source, destination, first_event: self.events, last_event: self.events });
         self.operator.pending.push(change);
@@ -512,7 +530,7 @@ impl World {
             ));
         }
         self.counters.add("catalogue.changed");
-        if catalogue.partitions.iter().any(|record| !record.moving_to.is_empty()) {
+        if catalogue.moves() > 0 {
             self.counters.add("catalogue.moving");
         }
         let (ready, total) = read_replicas(&catalogue);
@@ -555,7 +573,7 @@ impl World {
         for node in &self.nodes {
             let Some(process) = &node.process else { continue };
             for status in process.shard.status() {
-                let placed = catalogue.partitions.get(status.partition.0 as usize);
+                let placed = catalogue.raft_record(status.partition);
                 let group = catalogue.groups.get(&status.partition);
                 if placed.is_some_and(|record| !record.replicas.contains(&node.id))
                     || group.is_some_and(|group| !group.involves(node.id))

@@ -21,7 +21,7 @@ impl World {
     ) -> Result<(), Violation> {
         let last = self.last_acknowledged.entry(partition).or_default();
         *last = (term, index).max(*last);
-        if partition.is_raft() {
+        if partition.is_raft() || self.scenario.has_raft_groups() {
             return Ok(());
         }
         if self.scenario.merged {

@@ -170,7 +170,8 @@ impl World {
         if let Some(text) = self.operator.newest().replica_sets.keys().find_map(different) {
             return Some(text);
         }
-        let groups = self.operator.newest().groups.keys().copied();
+        let groups =
+            self.operator.newest().groups.keys().chain(self.operator.newest().raft_groups.keys()).copied();
         (0..self.scenario.partitions)
             .map(PartitionId)
             .chain(groups)

@@ -125,6 +125,18 @@ fn first_cross_slot_request_races_with_the_automatic_split() {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
+fn groups_keep_their_promises_while_they_move() {
+    let mut counters = Counters::default();
+    for seed in 1..=12 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Groups), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    assert!(counters.get("catalogue.moving") > 0);
+}
+
+#[test]
 fn disk_space_returns_under_faults() {
     let mut counters = Counters::default();
     for seed in 1..=6 {

@@ -63,9 +63,9 @@ fn fill(cluster: &Cluster) {
     run_all(
         cluster,
         &[
-            "KEYSPACE CREATE r: STRATEGY raft READ session MAXMEMORY 100000000 EVICT allkeys-lru",
+            "KEYSPACE CREATE r: STRATEGY raft GROUPS 7 READ session MAXMEMORY 100000000 EVICT allkeys-lru",
             "KEYSPACE CREATE p: STRATEGY primary-replica ACK semi-sync 1 MIN-IN-SYNC 2 GROUPS 1 DURABILITY relaxed",
-            "KEYSPACE CREATE m: STRATEGY multi-primary CONFLICT siblings",
+            "KEYSPACE CREATE m: STRATEGY multi-primary CONFLICT siblings GROUPS 2",
             "KEYSPACE CREATE l: STRATEGY leaderless REPLICAS 3 R 2 W 2",
             "KEYSPACE CREATE b: STRATEGY multi-primary COUNTERS bounded",
             "INCRBY b:stock 40",
@@ -129,7 +129,7 @@ fn everything_is_restored_into_a_smaller_cluster() {
     let expected = contents(&source);
     assert!(contents(&target) == expected);
     let info = |prefix| format!("{:?}", call::<Value>(&target, 0, &format!("KEYSPACE INFO {prefix}")));
-    assert_mentions(&info("r:"), &["session", "100000000", "allkeys-lru"]);
+    assert_mentions(&info("r:"), &["session", "100000000", "allkeys-lru", "int(7)"]);
     assert_mentions(&info("p:"), &["relaxed"]);
     assert_mentions(&info("m:"), &["siblings"]);
     assert_eq!(call::<Vec<String>>(&target, 0, "ACL LIST"), call::<Vec<String>>(&source, 0, "ACL LIST"));

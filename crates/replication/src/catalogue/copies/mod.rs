@@ -42,39 +42,45 @@ impl Catalogue {
     /// Before [`Version::V2`], a `multi-primary` replica does not report that it is complete. Until that
     /// version is active, reports are expected only from nodes for which `is_upgraded` is true.
     pub fn pending_moves(&self, is_upgraded: &dyn Fn(NodeId) -> bool) -> Vec<Move> {
-        let partitions = (0..).map(PartitionId).zip(&self.partitions);
-        let moving = partitions.filter(|(_, record)| !record.moving_to.is_empty());
-        let mut moves: Vec<Move> = moving
-            .map(|(partition, record)| Move {
-                partition,
-                from: record.replicas.clone(),
-                to: record.moving_to.clone(),
-            })
-            .collect();
+        let mut spread = self.spread_groups();
+        let mut moves = Vec::new();
+        for (partition, record) in self.raft_records() {
+            let (from, to) =
+                (&record.replicas, spread.get(&partition).map_or(record.wanted(), Vec::as_slice));
+            if !record.moving_to.is_empty()
+                || to.len() != from.len()
+                || to.iter().any(|node| !from.contains(node))
+            {
+                moves.push(Move { partition, from: from.clone(), to: to.to_vec() });
+            }
+        }
         // A node marked silent hands nothing over, so it is not waited for.
         let is_silent = |node| self.members.get(node).is_some_and(|entry| entry.state == MemberState::Silent);
-        for keyspace in self.keyspaces.values() {
-            if let Policy::PrimaryReplica { number, options } = keyspace.policy {
+        for (_, policy) in self.policies() {
+            if let Policy::PrimaryReplica { number, options } = *policy {
                 for (partition, group) in self.groups_of(number) {
                     let slots = (group.first_slot, group.last_slot);
-                    let to = self.desired_group_nodes(partition, slots, options.replicas);
+                    let to = spread
+                        .remove(&partition)
+                        .unwrap_or_else(|| self.desired_group_nodes(partition, slots, options.replicas));
                     if to.len() != group.in_sync.len() || to.iter().any(|node| !group.in_sync.contains(node))
                     {
                         moves.push(Move { partition, from: group.in_sync.clone(), to });
                     }
                 }
             }
-            for (partition, group) in self.replica_sets_of(keyspace.policy.number()) {
+            for (partition, group) in self.replica_sets_of(policy.number()) {
                 let present: Vec<NodeId> = group.members.keys().copied().collect();
-                let to = match keyspace.policy {
+                let to = match *policy {
                     Policy::MultiPrimary { options, .. } => {
                         plan::multi_primary_nodes(self, options.replicas, &present)
                     }
                     Policy::Leaderless { options, .. } => {
                         plan::leaderless_nodes(self, group.slots.0, options.replicas)
                     }
-                    Policy::Raft | Policy::PrimaryReplica { .. } => continue,
+                    Policy::RaftGroups { .. } | Policy::Raft | Policy::PrimaryReplica { .. } => continue,
                 };
+                let to = spread.remove(&partition).unwrap_or(to);
                 let reports =
                     |node| group.leaderless.is_some() || self.version >= Version::V2 || is_upgraded(node);
                 let complete = group.members.iter().filter(|(node, member)| match reports(**node) {
@@ -100,8 +106,7 @@ impl Catalogue {
     ) -> Option<String> {
         let counts =
             |other: NodeId| other != node && self.members.contains_key(&other) && is_reachable(other);
-        let partitions = (0..).map(PartitionId).zip(&self.partitions);
-        let partitions = partitions.filter(|(_, record)| !keeps_majority(record, node, &counts));
+        let partitions = self.raft_records().filter(|(_, record)| !keeps_majority(record, node, &counts));
         let groups = self.groups.iter().filter(|(_, group)| {
             let (holders, enough) = group.holders();
             holders.contains(&node) && holders.iter().filter(|other| counts(**other)).count() < enough
@@ -182,8 +187,7 @@ impl Catalogue {
 
     pub fn describe(&self, partition: PartitionId) -> String {
         let number = partition.keyspace();
-        let keyspace =
-            self.keyspaces.iter().find(|(_, entry)| number != 0 && entry.policy.number() == number);
+        let keyspace = self.policies().find(|(_, policy)| number != 0 && policy.number() == number);
         match keyspace {
             Some((prefix, _)) => format!("the keyspace '{}'", prefix.escape_ascii()),
             None if partition == CATALOGUE => "the catalogue".into(),

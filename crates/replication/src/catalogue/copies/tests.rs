@@ -24,12 +24,15 @@ fn member(number: u64) -> Member {
 
 fn multi_primary(replicas: u32) -> Policy {
     let (replicas, counters) = (Replicas::Count(replicas), Counters::Sum);
-    Policy::MultiPrimary { number: 0, options: MultiPrimary { conflict: Conflict::Lww, replicas, counters } }
+    Policy::MultiPrimary {
+        number: 0,
+        options: MultiPrimary { conflict: Conflict::Lww, replicas, counters, groups: 0 },
+    }
 }
 
 fn leaderless() -> Policy {
     let (read, write) = (Level::Quorum, Level::Quorum);
-    let options = Leaderless { replicas: 0, read, write, conflict: Conflict::Lww, sloppy: false };
+    let options = Leaderless { replicas: 0, read, write, conflict: Conflict::Lww, sloppy: false, groups: 0 };
     Policy::Leaderless { number: 0, options }
 }
 

@@ -140,8 +140,7 @@ type Leaders<'a> = &'a dyn Fn(PartitionId) -> Option<NodeId>;
 /// Explains a keyspace, assuming that its partitions have their preferred leaders. Returns `None` if no
 /// keyspace has this prefix.
 pub fn explain(catalogue: &Catalogue, prefix: &[u8], fault: &Fault) -> Option<Explanation> {
-    let preferred =
-        |partition: PartitionId| catalogue.partitions[partition.0 as usize].replicas.first().copied();
+    let preferred = |partition: PartitionId| catalogue.raft_record(partition)?.replicas.first().copied();
     explain_with_leaders(catalogue, prefix, fault, &preferred)
 }
 
@@ -193,8 +192,8 @@ fn on_side(
         reasons.extend(availability.reason.map(|reasons| (slots, reasons)));
     };
     match &keyspace.policy {
-        Policy::Raft => {
-            let mut placed: Vec<_> = (0..).map(PartitionId).zip(&catalogue.partitions).collect();
+        Policy::Raft | Policy::RaftGroups { .. } => {
+            let mut placed: Vec<_> = catalogue.raft_records_of(keyspace.policy.number()).collect();
             placed.sort_by_key(|(_, record)| record.first_slot);
             for (partition, record) in placed {
                 let has_read_replica = has_read_replica_on(catalogue, partition, side);
@@ -421,7 +420,7 @@ fn leaderless(group: &ReplicaSet, options: &Leaderless, side: &BTreeSet<NodeId>)
 
 fn pacelc(catalogue: &Catalogue, keyspace: &Keyspace) -> String {
     match &keyspace.policy {
-        Policy::Raft => {
+        Policy::Raft | Policy::RaftGroups { .. } => {
             "PC/EC: in a network partition the majority side continues and the other side refuses \
              requests; otherwise each write waits for a majority"
                 .into()
@@ -491,12 +490,15 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
     let all_down =
         |replicas: &[NodeId]| !replicas.is_empty() && replicas.iter().all(|node| down.contains(node));
     match &keyspace.policy {
-        Policy::Raft => {
+        Policy::Raft | Policy::RaftGroups { .. } => {
             let minority = |replicas: &[NodeId]| {
                 let here = replicas.iter().filter(|node| !down.contains(node)).count();
                 replicas.len() - here >= majority(replicas.len())
             };
-            match catalogue.partitions.iter().any(|record| minority(&record.replicas)) {
+            match catalogue
+                .raft_records_of(keyspace.policy.number())
+                .any(|(_, record)| minority(&record.replicas))
+            {
                 true => {
                     "nothing acknowledged if the disks come back; if a majority's disks are lost, writes \
                      that only they held"

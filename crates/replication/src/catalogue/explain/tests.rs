@@ -42,7 +42,7 @@ fn with_keyspace(catalogue: &Catalogue, policy: Policy) -> Catalogue {
 }
 
 fn leaderless_policy(read: Level, write: Level, sloppy: bool) -> Policy {
-    let options = Leaderless { replicas: 0, read, write, conflict: Conflict::Lww, sloppy };
+    let options = Leaderless { replicas: 0, read, write, conflict: Conflict::Lww, sloppy, groups: 0 };
     Policy::Leaderless { number: 0, options }
 }
 
@@ -130,8 +130,12 @@ fn primary_fails_over_on_the_side_with_the_catalogue_majority() {
 
 #[test]
 fn multi_primary_accepts_writes_on_every_side_with_a_replica() {
-    let options =
-        MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(3), counters: Counters::Sum };
+    let options = MultiPrimary {
+        conflict: Conflict::Lww,
+        replicas: Replicas::Count(3),
+        counters: Counters::Sum,
+        groups: 0,
+    };
     let catalogue = with_keyspace(&cluster(4, 3), Policy::MultiPrimary { number: 0, options });
     let holders: Vec<u64> =
         catalogue.replica_sets.values().next().unwrap().members.keys().map(|node| node.0).collect();

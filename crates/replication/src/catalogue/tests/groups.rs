@@ -301,6 +301,7 @@ fn node_with_hints_is_not_removed() {
         write: crate::model::replica_set::Level::Count(1),
         conflict: Default::default(),
         sloppy: false, // it may have been sloppy before
+        groups: 0,
     };
     let policy = Policy::Leaderless { number: 0, options };
     let prefix = Bytes::from_static(b"p:");

@@ -15,6 +15,7 @@ use crate::model::request::Call;
 mod groups;
 mod options;
 mod splits;
+mod spread;
 
 fn member(number: u64, zone: u64, weight: u32) -> (NodeId, Member) {
     let member = Member {

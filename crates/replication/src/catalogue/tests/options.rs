@@ -14,7 +14,7 @@ fn unsatisfiable_options_are_refused() {
         PrimaryReplica { min_in_sync: 4, ..sync },
         PrimaryReplica { replicas: 2, min_in_sync: 3, ..sync },
         PrimaryReplica { max_lag_ms: 0, ..sync },
-        PrimaryReplica { groups: 3, ..sync },
+        PrimaryReplica { groups: MAX_GROUPS + 1, ..sync },
         PrimaryReplica::new(Acknowledgement::SemiSync(3)),
         PrimaryReplica { replicas: 1, ..PrimaryReplica::new(Acknowledgement::SemiSync(1)) },
     ] {
@@ -51,7 +51,7 @@ fn keys_of_a_single_group_need_not_share_a_slot() {
         let led = led.filter(|(_, group)| group.primary == NodeId(node)).count();
         assert!((1..=5).contains(&led), "node {node} leads {led}");
     }
-    let options = PrimaryReplica { groups: 0, ..sync };
+    let options = PrimaryReplica { groups: 1, ..sync };
     let policy = Policy::PrimaryReplica { number: 2, options };
     assert_eq!(
         catalogue.keyspaces[&Bytes::from_static(b"one0:")].policy,

@@ -72,6 +72,9 @@ pub struct MultiPrimary {
     pub conflict: Conflict,
     pub replicas: Replicas,
     pub counters: Counters,
+    /// See [`Policy::groups`](super::policy::Policy::groups).
+    #[serde(skip)]
+    pub groups: u32,
 }
 
 /// The number of replicas that a `leaderless` request needs.
@@ -153,6 +156,9 @@ pub struct Leaderless {
     /// Whether fallback nodes count towards quorums in place of unreachable replicas.
     #[serde(default)]
     pub sloppy: bool,
+    /// See [`Policy::groups`](super::policy::Policy::groups). Always 0 in a [`ReplicaSet`].
+    #[serde(skip)]
+    pub groups: u32,
 }
 
 impl Leaderless {
@@ -198,7 +204,7 @@ impl ReplicaSetMember {
     }
 }
 
-/// The replicas of a `multi-primary` keyspace, or of one slot range of a `leaderless` keyspace.
+/// The replicas of one slot range of a `multi-primary` or `leaderless` keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaSet {
     /// Increases with every change.
@@ -232,7 +238,7 @@ impl ReplicaSet {
     }
 
     pub fn founding_leaderless(nodes: &[NodeId], slots: (u16, u16), options: Leaderless) -> ReplicaSet {
-        ReplicaSet::new(nodes, slots, Some(options))
+        ReplicaSet::new(nodes, slots, Some(Leaderless { groups: 0, ..options }))
     }
 
     fn new(nodes: &[NodeId], slots: (u16, u16), leaderless: Option<Leaderless>) -> ReplicaSet {
@@ -267,7 +273,7 @@ impl ReplicaSet {
                 self.former_quorums.push(former);
             }
         }
-        self.leaderless = Some(options);
+        self.leaderless = Some(Leaderless { groups: 0, ..options });
     }
 
     /// Whether fallback nodes may still hold acknowledged writes from when the quorum was sloppy.

@@ -56,6 +56,7 @@ const QUORUMS: Leaderless = Leaderless {
     write: Level::Quorum,
     conflict: Conflict::Lww,
     sloppy: false,
+    groups: 0,
 };
 
 fn leaderless_group() -> ([NodeId; 4], ReplicaSet) {

@@ -172,8 +172,8 @@ impl Shard {
                     let has_reported =
                         |voter: &&NodeId| **voter == node || limits.heard.get(voter).is_some_and(is_recent);
                     let voters = &replica.membership().voters;
-                    let is_confirmed =
-                        !partition.is_raft() || voters.iter().filter(has_reported).count() > voters.len() / 2;
+                    let is_confirmed = !self.placement.elects(partition)
+                        || voters.iter().filter(has_reported).count() > voters.len() / 2;
                     limits.wants_reports |= !is_confirmed;
                     share.is_paused |= is_outdated || !is_confirmed;
                 }

@@ -6,6 +6,8 @@
 //! ([`Replica::may_be_dropped`](crate::ordered)): its log is emptied, its term and vote are kept, and once
 //! that is durable its snapshots are deleted.
 
+mod raft_groups;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -165,7 +167,7 @@ impl Shard {
         }
         let others: BTreeSet<NodeId> =
             placement.members.iter().copied().filter(|&other| other != node).collect();
-        let held = placement.partitions.iter().filter(|placed| placed.includes(node));
+        let held = placement.raft_records().map(|(_, placed)| placed).filter(|placed| placed.includes(node));
         let mut near: BTreeSet<NodeId> =
             held.flat_map(|placed| placed.replicas.iter().chain(&placed.moving_to)).copied().collect();
         for (partition, readers) in &placement.read_replicas {
@@ -181,6 +183,12 @@ impl Shard {
         let replica_set =
             placement.replica_sets.values().filter(|replica_set| replica_set.members.contains_key(&node));
         near.extend(replica_set.flat_map(|replica_set| replica_set.members.keys()));
+        // Other `primary-replica` groups are on the nodes of a partition.
+        let spread =
+            placement.groups.values().filter(|group| group.policy.groups > 1 && group.involves(node));
+        near.extend(
+            spread.flat_map(|group| group.configuration.replicas.iter().chain(&group.configuration.in_sync)),
+        );
         near.remove(&node);
         self.peers.replace(&others, &near, now.time);
     }
@@ -209,7 +217,7 @@ impl Shard {
             {
                 self.touched.insert(partition);
             }
-            if !partition.is_raft() {
+            if !self.placement.elects(partition) {
                 if let Some(group) = group {
                     replica.set_group(group, now);
                 }
@@ -252,13 +260,14 @@ impl Shard {
         let placement = self.placement.clone();
         self.reconciler.retry_at = Time::NEVER;
         self.reconcile_groups(&placement, now);
+        self.open_raft_groups(&placement, now);
         self.reconcile_merged(&placement);
         self.reconcile_hints(&placement, now);
         let unplaced: Vec<PartitionId> = self
             .replicas
             .all_ordered()
             .map(|(partition, _)| partition)
-            .filter(|&partition| partition != CATALOGUE && partition.0 < placement.partition_count())
+            .filter(|&partition| placement.get(partition).is_some())
             .filter(|&partition| !placement.includes(partition, node) && !self.is_recovering())
             .collect();
         for partition in unplaced {
@@ -315,6 +324,7 @@ impl Shard {
                         self.drop_replica(partition);
                     }
                 }
+                None if placement.elects(partition) => {}
                 None if partition.keyspace() <= placement.keyspaces_numbered => self.drop_group(partition),
                 None => {}
             }

@@ -291,7 +291,7 @@ fn multi_primary() -> ReplicaSet {
 /// A `leaderless` set with N = 3 and R = W = 2.
 fn leaderless(sloppy: bool) -> ReplicaSet {
     let (read, write) = (Level::Quorum, Level::Quorum);
-    let options = Leaderless { replicas: 3, read, write, conflict: Conflict::Lww, sloppy };
+    let options = Leaderless { replicas: 3, read, write, conflict: Conflict::Lww, sloppy, groups: 0 };
     ReplicaSet::founding_leaderless(&[ONE, TWO, THREE], (0, consort_data::slot::SLOTS - 1), options)
 }
 

@@ -118,6 +118,8 @@ pub struct Dispatch {
     partition_count: u32,
     written: WrittenGroups,
     wrote_partitions: bool,
+    /// The fewest followers guaranteed to hold one of its writes to the groups of `raft` keyspaces.
+    group_followers: Option<i64>,
     /// The random state for commands that choose at random.
     seed: u64,
     /// The monotonic clock at the first command of this turn.
@@ -156,6 +158,7 @@ impl Dispatch {
             partition_count,
             written: WrittenGroups::default(),
             wrote_partitions: false,
+            group_followers: None,
             seed: random::number(),
             turn_ms: None,
             command_started: Instant::now(),

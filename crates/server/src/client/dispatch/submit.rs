@@ -40,6 +40,17 @@ fn add_key_counts(calls: &mut Vec<(PartitionId, Call)>) {
     calls.extend(counts);
 }
 
+/// A `raft` write requests no level, and is refused if `level` needs more than its guaranteed `followers`.
+fn check_majority(level: Acknowledgement, followers: i64) -> Result<Option<Acknowledgement>, Value> {
+    if level.copies(usize::MAX) > followers.max(0) as usize {
+        return Err(Value::error(
+            "NOREPLICAS a raft keyspace acknowledges a write once a majority holds it, which is fewer than \
+             CLIENT ACK asks for; nothing was written",
+        ));
+    }
+    Ok(None)
+}
+
 impl Dispatch {
     /// Whether the command must stay ordered with others of this connection. A lone read may be served by any
     /// replica, and no other command is accepted until it is answered.
@@ -53,6 +64,14 @@ impl Dispatch {
     /// partition cannot provide the session's level.
     fn record_write(&mut self, partition: PartitionId) -> Result<Option<Acknowledgement>, Value> {
         let ack_level = self.session.acknowledgement();
+        if !partition.is_raft()
+            && let Some(placed) = self.worker.placement().get(partition)
+        {
+            // During a move, either membership may commit the write.
+            let followers = placed.replicas.len().min(placed.wanted().len()) as i64 / 2;
+            self.group_followers = Some(self.group_followers.map_or(followers, |least| least.min(followers)));
+            return ack_level.map_or(Ok(None), |level| check_majority(level, followers));
+        }
         if !partition.is_raft() {
             // Merged groups have no terms.
             let term =
@@ -61,15 +80,7 @@ impl Dispatch {
             return Ok(ack_level);
         }
         self.wrote_partitions = true;
-        if ack_level
-            .is_some_and(|level| level.copies(usize::MAX) > self.guaranteed_replicas().max(0) as usize)
-        {
-            return Err(Value::error(
-                "NOREPLICAS a raft keyspace acknowledges a write once a majority holds it, which is fewer \
-                 than CLIENT ACK asks for; nothing was written",
-            ));
-        }
-        Ok(None)
+        ack_level.map_or(Ok(None), |level| check_majority(level, self.guaranteed_replicas()))
     }
 
     /// Records a request that an ordered group's leader serves without session positions.

@@ -135,7 +135,7 @@ impl Dispatch {
 
     /// Queries the written groups, once all earlier commands are answered.
     pub(super) fn begin_wait(&mut self, reply_mode: ReplyStyle, request: WaitRequest) {
-        let guaranteed = self.guaranteed_replicas();
+        let guaranteed = self.raft_followers().unwrap_or_else(|| self.guaranteed_replicas());
         self.collect_positions();
         let placement = self.worker.placement();
         let position = |group| match placement.is_merged(group) {
@@ -162,8 +162,7 @@ impl Dispatch {
         let (worker, client, pipeline) =
             (self.worker.clone(), self.session.client.clone(), self.pipeline.clone());
         // Writes to `raft` partitions cap the result, because only a majority is known to hold them.
-        let max_copies =
-            if self.wrote_partitions { guaranteed + i64::from(request.durable) } else { i64::MAX };
+        let max_copies = self.raft_followers().map_or(i64::MAX, |count| count + i64::from(request.durable));
         tokio::task::spawn_local(async move {
             client.set_blocked(true);
             let so_far = Cell::new(0);
@@ -181,6 +180,12 @@ impl Dispatch {
             };
             pipeline.borrow_mut().complete(slot, 0, reply);
         });
+    }
+
+    /// The number of followers guaranteed to hold all `raft` writes of this connection, if it made any.
+    pub(super) fn raft_followers(&self) -> Option<i64> {
+        let in_partitions = self.wrote_partitions.then(|| self.guaranteed_replicas());
+        in_partitions.into_iter().chain(self.group_followers).min()
     }
 
     /// The number of followers guaranteed to hold an acknowledged `raft` write.

@@ -1,7 +1,7 @@
 //! `KEYSPACE INFO`, `LIST` and `OF`: a keyspace's options, state and promise.
 
 use bytes::Bytes;
-use consort_core::PartitionId;
+
 use consort_core::histogram::Histogram;
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
 use consort_replication::catalogue::Catalogue;
@@ -18,6 +18,9 @@ use crate::state::cluster_view::ClusterState;
 const MULTI_PRIMARY_PROMISE: &str = "causal: every replica accepts reads and writes, even during a network partition; effects are never \
      seen before their causes; replicas with the same writes converge; nothing acknowledged is lost while a \
      replica that has it survives";
+
+const SEVERAL_GROUPS: &str = "; causal order holds within each group, not between groups; a session never \
+     goes back in any group";
 
 pub(super) fn info(call: &mut Call<'_>) -> Action {
     let requested = call.arguments[2].clone();
@@ -78,6 +81,17 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue, state: &Clu
                 bulk("linearizable, per key and per transaction in one slot; nothing acknowledged is lost"),
             ),
         ]),
+        Policy::RaftGroups { number, options } => {
+            let groups = catalogue.group_ids(*number).count();
+            let scope = if groups == 1 { "" } else { " in one slot" };
+            let promise =
+                format!("linearizable, per key and per transaction{scope}; nothing acknowledged is lost");
+            fields.extend([
+                ("replicas", integer(if options.replicas == 0 { copies } else { options.replicas })),
+                ("groups", integer(groups as u64)),
+                ("promise", bulk(promise)),
+            ]);
+        }
         Policy::MultiPrimary { .. } => {}
         Policy::Leaderless { number, options } => {
             let groups = || catalogue.replica_sets_of(*number).map(|(_, group)| group);
@@ -131,10 +145,10 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue, state: &Clu
         }
     }
     if let Policy::MultiPrimary { number, options } = &keyspace.policy {
-        let replica_set = catalogue.replica_sets.get(&PartitionId::of_keyspace(*number, 0));
-        let member_count = replica_set.map_or(0, |replica_set| replica_set.origins().count());
-        let excluded = replica_set
-            .map_or(0, |replica_set| replica_set.members.values().filter(|member| member.excluded).count());
+        let sets = || catalogue.replica_sets_of(*number).map(|(_, set)| set);
+        let member_count = sets().map(|set| set.origins().count()).min().unwrap_or(0);
+        let excluded = sets().flat_map(|set| set.members.values()).filter(|member| member.excluded).count();
+        let scope = if sets().count() > 1 { SEVERAL_GROUPS } else { "" };
         let bound = match options.counters {
             Counters::Sum => "",
             Counters::Bounded => "; no counter is ever below 0, on any replica",
@@ -150,7 +164,8 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue, state: &Clu
             ("counters", bulk(options.counters.name())),
             ("take_part", integer(member_count as u64)),
             ("away", integer(excluded as u64)),
-            ("promise", bulk(MULTI_PRIMARY_PROMISE.to_owned() + bound)),
+            ("groups", integer(sets().count() as u64)),
+            ("promise", bulk(MULTI_PRIMARY_PROMISE.to_owned() + scope + bound)),
         ]);
     }
     let level = catalogue.reads.get(prefix).copied().or_else(|| default_read_level(&keyspace.policy));
@@ -164,7 +179,7 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue, state: &Clu
 /// `None` means a quorum read of R replicas.
 fn default_read_level(policy: &Policy) -> Option<Consistency> {
     match policy {
-        Policy::Raft | Policy::PrimaryReplica { .. } => Some(Consistency::Strong),
+        Policy::Raft | Policy::RaftGroups { .. } | Policy::PrimaryReplica { .. } => Some(Consistency::Strong),
         Policy::MultiPrimary { .. } => Some(Consistency::Session),
         Policy::Leaderless { .. } => None,
     }

@@ -7,6 +7,7 @@ mod options;
 use bytes::Bytes;
 use consort_replication::catalogue::{Catalogue, Change, Target};
 use consort_replication::model::memory_limit::MemoryLimit;
+use consort_replication::model::policy::StrategyKind;
 use consort_resp::Value;
 pub(super) use describe::keyspaces;
 use describe::{info, list, of};
@@ -207,7 +208,7 @@ fn lost(call: &mut Call<'_>) -> Action {
         },
         _ => return error("ERR syntax error: KEYSPACE LOST <prefix> [<key>] [REPLAY|DISCARD]").into(),
     };
-    if number == 0 {
+    if keyspace.policy.strategy() == StrategyKind::Raft {
         // A `raft` keyspace never loses acknowledged writes.
         return match verb {
             LostAction::List => Value::Array(Vec::new()).into(),

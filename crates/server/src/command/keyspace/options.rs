@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use consort_data::Eviction;
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
+use consort_replication::catalogue::MAX_GROUPS;
 use consort_replication::model::consistency::{Consistency, MAX_BOUND_MS};
-use consort_replication::model::policy::{Policy, StrategyKind};
+use consort_replication::model::policy::{Policy, RaftGroups, StrategyKind};
 use consort_replication::model::replica_set::{
     Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas,
 };
@@ -64,14 +65,15 @@ const OPTIONS: &[KeyspaceOption] = &[
     row(
         "groups",
         "<count>",
-        PRIMARY_REPLICA,
-        "The number of groups, each with its own primary. 1 allows any multi-key command.",
+        ALL,
+        "The number of groups that share the keys. 1 allows any multi-key command, except in leaderless.",
     ),
     row(
         "replicas",
         "<count>|ALL-ZONES",
-        &[StrategyKind::PrimaryReplica, StrategyKind::MultiPrimary, StrategyKind::Leaderless],
-        "The number of copies, by default the replication factor. Only multi-primary takes ALL-ZONES.",
+        ALL,
+        "The number of copies, by default the replication factor. raft needs GROUPS for it. Only \
+         multi-primary takes ALL-ZONES.",
     ),
     row(
         "conflict",
@@ -141,7 +143,7 @@ pub(super) fn policy(arguments: &[Bytes], current: Option<&Policy>) -> Result<Po
         .ok_or_else(|| error("ERR STRATEGY must come first: KEYSPACE CREATE <prefix> STRATEGY <strategy>"))?;
     check_option(rest.first(), strategy)?;
     match strategy {
-        StrategyKind::Raft => Ok(Policy::Raft),
+        StrategyKind::Raft => parse_raft(rest, current),
         StrategyKind::PrimaryReplica => {
             let options = match current {
                 Some(Policy::PrimaryReplica { options, .. }) => Some(*options),
@@ -198,14 +200,52 @@ fn check_option(word: Option<&Bytes>, strategy: StrategyKind) -> Result<(), Valu
             let names: Vec<String> = OPTIONS.iter().map(|option| option.name.to_uppercase()).collect();
             Err(error(format!("ERR no option '{}'; accepted: {}", lossy(word), names.join(", "))))
         }
-        // The options of all strategies have been removed from the arguments once already.
-        Some(option) if option.strategies == ALL => Err(error(format!("ERR {upper} is given twice"))),
+        // These have been removed from the arguments once already.
+        Some(option) if ["read", "maxmemory", "evict"].contains(&option.name) => {
+            Err(error(format!("ERR {upper} is given twice")))
+        }
         Some(option) if !option.strategies.contains(&strategy) => Err(error(format!(
             "ERR {upper} does not apply to {}; it is an option of {}",
             strategy.name(),
             names(option.strategies)
         ))),
         Some(_) => Ok(()),
+    }
+}
+
+fn parse_groups(text: &str) -> Result<u32, Value> {
+    match consort_parse::number(text) {
+        Some(0) => Err(error("ERR GROUPS must be at least 1")),
+        Some(groups) => Ok(groups),
+        None => Err(error(format!("ERR GROUPS must be a number from 1 to {MAX_GROUPS}"))),
+    }
+}
+
+fn parse_raft(rest: &[Bytes], current: Option<&Policy>) -> Result<Policy, Value> {
+    let current = match current {
+        Some(Policy::RaftGroups { options, .. }) => Some(*options),
+        _ => None,
+    };
+    let mut options = current.unwrap_or_default();
+    for pair in rest.chunks(2) {
+        check_option(pair.first(), StrategyKind::Raft)?;
+        let name = keyword(&pair[0]);
+        let value = pair.get(1).ok_or_else(|| error(format!("ERR {} has no value", name.to_uppercase())))?;
+        let value = keyword(value);
+        match name.as_str() {
+            "groups" => options.groups = parse_groups(&value)?,
+            _ => {
+                options.replicas =
+                    consort_parse::number(&value).ok_or_else(|| error("ERR REPLICAS must be a number"))?
+            }
+        }
+    }
+    match (current, options) {
+        (None, RaftGroups { groups: 0, replicas: 0 }) => Ok(Policy::Raft),
+        (None, RaftGroups { groups: 0, .. }) => Err(error(
+            "ERR REPLICAS does not apply to raft without GROUPS: the partitions use the replication factor",
+        )),
+        _ => Ok(Policy::RaftGroups { number: 0, options }),
     }
 }
 
@@ -240,15 +280,7 @@ fn parse_primary_replica(
             "durability" if value.eq_ignore_ascii_case(b"relaxed") => options.relaxed = true,
             "durability" => return Err(error("ERR DURABILITY must be one of durable, relaxed")),
             "min-in-sync" => options.min_in_sync = count()?,
-            "groups" if !is_new => {
-                return Err(error(
-                    "ERR GROUPS cannot be changed: create another keyspace, copy the keys, and drop this one",
-                ));
-            }
-            "groups" => match count()? {
-                0 => return Err(error("ERR GROUPS must be at least 1")),
-                groups => options.groups = groups,
-            },
+            "groups" => options.groups = parse_groups(&text)?,
             "replicas" => options.replicas = count()?,
             "max-lag-bytes" => {
                 let bytes = consort_parse::size(&text);
@@ -270,7 +302,12 @@ fn parse_primary_replica(
 }
 
 fn parse_multi_primary(mut rest: &[Bytes], current: Option<MultiPrimary>) -> Result<MultiPrimary, Value> {
-    let new = MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(0), counters: Counters::Sum };
+    let new = MultiPrimary {
+        conflict: Conflict::Lww,
+        replicas: Replicas::Count(0),
+        counters: Counters::Sum,
+        groups: 0,
+    };
     let mut options = current.unwrap_or(new);
     while let Some(word) = rest.first() {
         check_option(Some(word), StrategyKind::MultiPrimary)?;
@@ -284,6 +321,7 @@ fn parse_multi_primary(mut rest: &[Bytes], current: Option<MultiPrimary>) -> Res
             ("counters", "sum") => options.counters = Counters::Sum,
             ("counters", "bounded") => options.counters = Counters::Bounded,
             ("counters", _) => return Err(error("ERR COUNTERS must be one of sum, bounded")),
+            ("groups", _) => options.groups = parse_groups(&value)?,
             ("replicas", "all-zones") => options.replicas = Replicas::AllZones,
             _ => match consort_parse::number(&value) {
                 Some(count) => options.replicas = Replicas::Count(count),
@@ -302,6 +340,7 @@ fn parse_leaderless(mut rest: &[Bytes], current: Option<Leaderless>) -> Result<L
         write: Level::Quorum,
         conflict: Conflict::Lww,
         sloppy: false,
+        groups: 0,
     });
     while let Some(word) = rest.first() {
         check_option(Some(word), StrategyKind::Leaderless)?;
@@ -322,6 +361,7 @@ fn parse_leaderless(mut rest: &[Bytes], current: Option<Leaderless>) -> Result<L
             ("conflict", "lww") => options.conflict = Conflict::Lww,
             ("conflict", "siblings") => options.conflict = Conflict::Siblings,
             ("conflict", _) => return Err(error("ERR CONFLICT must be one of lww, siblings")),
+            ("groups", _) => options.groups = parse_groups(&word)?,
             ("sloppy", _) => {
                 let sloppy = consort_parse::boolean(&word);
                 options.sloppy = sloppy.ok_or_else(|| error("ERR SLOPPY must be one of yes, no"))?;

@@ -558,7 +558,7 @@ fn node_commands_resolve_and_change_members() {
 }
 
 fn create_multi_primary(conflict: Conflict, replicas: Replicas, counters: Counters) -> Action {
-    let options = MultiPrimary { conflict, replicas, counters };
+    let options = MultiPrimary { conflict, replicas, counters, groups: 0 };
     let policy = Policy::MultiPrimary { number: 0, options };
     Action::Change(Change::CreateKeyspace { prefix: Bytes::from_static(b"m:"), policy, read: None })
 }
@@ -579,6 +579,7 @@ fn keyspace_create_validates_options() {
         write: Level::All,
         conflict: Conflict::Siblings,
         sloppy: true,
+        groups: 0,
     };
     let policy = Policy::Leaderless { number: 0, options };
     let create = Change::CreateKeyspace { prefix: prefix.clone(), policy, read: None };
@@ -689,8 +690,12 @@ fn import_rejects_merged_keyspaces_and_overlapping_imports() {
     let mut fixture = Fixture::new(&[]);
     let view = fixture.context.cluster.clone();
     let mut catalogue = (*crate::state::cluster_view::tests::catalogue(6)).clone();
-    let options =
-        MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(0), counters: Counters::Sum };
+    let options = MultiPrimary {
+        conflict: Conflict::Lww,
+        replicas: Replicas::Count(0),
+        counters: Counters::Sum,
+        groups: 0,
+    };
     let raft = Keyspace::default();
     let merged = Keyspace { policy: Policy::MultiPrimary { number: 1, options }, created_epoch: 1 };
     let keyspaces = [("a:", &raft), ("a:b:", &raft), ("m:", &raft), ("m:likes:", &merged)];

@@ -64,7 +64,7 @@ fn groups(out: &mut Encoder<'_>, state: &ClusterState) {
     ];
     for (name, figure) in figures {
         let row = |status: &PartitionStatus| {
-            let (keyspace, group) = (status.partition.keyspace(), status.partition.0 & 0xffff);
+            let (keyspace, group) = (status.partition.keyspace(), status.partition.position());
             (vec![("keyspace", keyspace.to_string()), ("group", group.to_string())], figure(status))
         };
         out.gauges(name, HELP, state.statuses().map(row));

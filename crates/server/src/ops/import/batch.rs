@@ -110,7 +110,8 @@ impl Writer {
             let request = |(&group, call): (&PartitionId, Call)| {
                 let worker = job.worker.clone();
                 // A failover must not lose a batch that the feed has moved past.
-                let ack_level = (has_tokens && !group.is_raft()).then_some(Acknowledgement::Sync);
+                let ack_level =
+                    (has_tokens && !worker.placement().elects(group)).then_some(Acknowledgement::Sync);
                 let options = RequestOptions { ack_level, ..RequestOptions::default() }.boxed();
                 tokio::task::spawn_local(async move {
                     worker.request_with((group, routed), call, options, worker.deadline()).await

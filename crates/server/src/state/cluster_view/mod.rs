@@ -94,8 +94,7 @@ impl ClusterState {
             let members: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
             return is_lost(&members).then(|| "the catalogue".into());
         };
-        let partitions =
-            (0..).map(PartitionId).zip(catalogue.partitions.iter().map(|record| &record.replicas));
+        let partitions = catalogue.raft_records().map(|(partition, record)| (partition, &record.replicas));
         let mut all = [(consort_core::CATALOGUE, &catalogue.voters)].into_iter().chain(partitions);
         all.find(|(_, voters)| is_lost(voters)).map(|(partition, _)| catalogue.describe(partition))
     }
@@ -193,11 +192,7 @@ impl ClusterState {
     }
 
     pub fn describe_slots(&self, partition: PartitionId) -> String {
-        let group = self.placement.groups.get(&partition).map(|group| &group.configuration);
-        let group = group.map(|range| (range.first_slot, range.last_slot));
-        let slots =
-            group.or_else(|| self.placement.get(partition).map(|range| (range.first_slot, range.last_slot)));
-        let (first, last) = slots.unwrap_or((0, SLOTS - 1));
+        let (first, last) = self.placement.slots_of(partition).unwrap_or((0, SLOTS - 1));
         let mut keyspaces = self.placement.prefixes.iter();
         let keyspace = keyspaces.find(|(_, number)| **number == partition.keyspace() && **number != 0);
         match keyspace {

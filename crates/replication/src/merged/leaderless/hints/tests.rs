@@ -20,6 +20,7 @@ fn replica_set() -> ReplicaSet {
         write: Level::Quorum,
         conflict: Conflict::Lww,
         sloppy: true,
+        groups: 0,
     };
     let mut replica_set = ReplicaSet::founding_leaderless(&MEMBERS, (0, 99), options);
     for (node, member) in &mut replica_set.members {
