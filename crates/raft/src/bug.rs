@@ -142,6 +142,8 @@ consort_core::enum_with_all! {
         DeletesRefused,
         /// Writes are refused as soon as a node is full, although the default keyspace evicts.
         EvictionNotAwaited,
+        /// Timeouts and leaderships ignore the measured round trips.
+        DistanceIgnored,
         /// Followers ignore the notices of a busy leader.
         BusyLeaderDeposed,
         /// A leader that was busy blames its followers for the silence.

@@ -18,6 +18,10 @@ use crate::{Ballot, Bug, Message, Raft};
 impl Raft {
     /// Campaigns now, if allowed. Used by the preferred leader on its first start.
     pub fn campaign(&mut self, now: Time) {
+        if self.role == Role::Candidate && !self.round_trip().is_zero() {
+            // The votes are still on their way.
+            return;
+        }
         if !self.is_leader() && !self.is_appointed() && self.may_campaign() && now >= self.promise_until {
             self.start_pre_vote(now);
         }
@@ -34,7 +38,7 @@ impl Raft {
         }
         self.suspected = true;
         self.leader_busy_until = Time(0);
-        let spread = self.random.duration_below(self.options.election_timeout / 4);
+        let spread = self.random.duration_below(self.options.election_timeout / 4 + self.round_trip());
         let soon = now.max(self.promise_until) + spread;
         if self.quiesced || soon < self.election_deadline {
             self.election_deadline = soon;
@@ -49,7 +53,7 @@ impl Raft {
     }
 
     pub(super) fn silence_timeout(&self) -> Duration {
-        self.options.election_timeout.max(self.grace_period)
+        self.reply_timeout().max(self.grace_period)
     }
 
     /// Resets the election timer after a message from the leader.
@@ -60,7 +64,7 @@ impl Raft {
 
     /// Resets the election timer, which also paces retries.
     pub(super) fn arm_election_timer(&mut self, now: Time) {
-        let timeout = self.options.election_timeout;
+        let timeout = self.options.election_timeout + self.round_trip() * 2;
         self.election_deadline = now + timeout + self.random.duration_below(timeout);
     }
 

@@ -160,7 +160,7 @@ impl Raft {
         let heard = |node: NodeId| {
             let is_recent = |progress: &Progress| {
                 progress.acked_round > leading.woken_after_round
-                    && progress.last_reply_at + self.options.election_timeout > now
+                    && progress.last_reply_at + self.reply_timeout() > now
             };
             node == self.id || leading.progress.get(&node).is_some_and(is_recent)
         };

@@ -18,6 +18,7 @@ mod admission;
 mod batching;
 mod bug;
 mod busy;
+pub mod distance;
 mod elect;
 mod finish;
 mod force;
@@ -40,6 +41,7 @@ mod transfer;
 mod types;
 mod write;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use batching::Batching;
@@ -92,6 +94,8 @@ pub struct Raft {
     removed_at: u64,
     /// See [`Raft::set_grace_period`].
     grace_period: Duration,
+    distances: Arc<distance::Distances>,
+    inflight_limit: usize,
     quiesced: bool,
     disk_full: bool,
     batching: Batching,
@@ -184,6 +188,8 @@ impl Raft {
             round_seen: 0,
             removed_at: 0,
             grace_period: Duration::ZERO,
+            distances: Arc::default(),
+            inflight_limit: usize::MAX,
             quiesced: false,
             disk_full: false,
             batching: Batching::default(),
@@ -416,9 +422,9 @@ impl Raft {
         self.copy_throttle.bytes_per_second = bytes_per_second;
     }
 
-    /// Replaces [`Options::max_inflight_bytes`].
+    /// Caps [`Raft::window_bytes`].
     pub fn set_max_inflight_bytes(&mut self, bytes: usize) {
-        self.options.max_inflight_bytes = bytes;
+        self.inflight_limit = bytes;
     }
 
     pub fn wake_at(&self) -> Time {

@@ -161,6 +161,11 @@ pub enum Message {
 }
 
 impl Message {
+    /// Whether it may overtake appends. Even an empty append would be rejected if it did.
+    pub fn is_control(&self) -> bool {
+        !matches!(self, Message::Append { .. })
+    }
+
     pub fn carries_entries(&self) -> bool {
         matches!(self, Message::Append { entries, .. } if !entries.is_empty())
     }

@@ -100,7 +100,7 @@ impl Raft {
     }
 
     fn read_timeout(&self) -> Duration {
-        self.options.election_timeout * 2
+        self.options.election_timeout * 2 + crate::distance::allowance(self.farthest_member())
     }
 
     /// Whether the leader has a lease at `now` and has committed an entry of its term, so that reads at
@@ -224,7 +224,7 @@ impl Raft {
         let tickets = std::mem::take(&mut self.reads.fresh);
         let number = self.reads.next_batch;
         self.reads.next_batch += 1;
-        let retry_at = now + self.options.heartbeat_interval * 2;
+        let retry_at = now + self.options.heartbeat_interval * 2 + self.round_trip() * 2;
         let deadline = now + self.read_timeout();
         self.reads.requested.push_back(Batch { number, tickets, retry_at, deadline });
         self.send(leader, Message::ReadIndex { term: self.term(), batch: number });

@@ -14,6 +14,8 @@ use crate::{Bug, Fetch, Message, Raft, SnapshotMeta};
 const THROTTLE_LAG_ENTRIES: u64 = 256;
 /// The maximum payload of a throttled append, since the member's node and disk also serve other groups.
 const THROTTLED_APPEND_BYTES: usize = 64 << 10;
+/// The maximum payload of a probe to a distant member. Each heartbeat that overtakes a probe repeats it.
+const DISTANT_PROBE_BYTES: usize = 4 << 10;
 
 impl Raft {
     /// Sends each member its missing entries, within the window, and the commit index.
@@ -47,6 +49,12 @@ impl Raft {
 
     fn send_probe(&mut self, node: NodeId, progress: &mut Progress, round: &mut impl FnMut() -> u64) {
         let entries = match self.log.read(progress.next_index, self.options.max_append_bytes) {
+            ReadResult::Entries(entries)
+                if !self.round_trip_to(node).is_zero()
+                    && entries.iter().map(Entry::size).sum::<usize>() > DISTANT_PROBE_BYTES =>
+            {
+                Vec::new()
+            }
             ReadResult::Entries(entries) => entries,
             ReadResult::OnDisk => Vec::new(),
             ReadResult::Trimmed => return self.request_snapshot(node, progress),
@@ -75,7 +83,7 @@ impl Raft {
         }
         while progress.is_replicating()
             && progress.next_index <= self.log.released()
-            && progress.has_capacity(self.options.max_inflight_bytes)
+            && progress.has_capacity(self.window_bytes(node))
         {
             let is_throttled = is_new && self.log.released() - progress.next_index > THROTTLE_LAG_ENTRIES;
             if is_throttled && !self.copy_throttle.allows(now) {

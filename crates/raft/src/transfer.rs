@@ -20,7 +20,7 @@ pub(super) struct Transfer {
 impl Raft {
     /// The transfer is aborted after an election timeout.
     pub fn transfer(&mut self, to: NodeId, now: Time) -> Result<(), ProposeRefused> {
-        let known_leader = self.leader;
+        let (known_leader, timeout) = (self.leader, self.reply_timeout());
         let is_voter = self.membership().voters.contains(&to) && to != self.id;
         let Some(leading) = &mut self.leading else { return Err(ProposeRefused::NotLeader(known_leader)) };
         if leading.transfer.is_some() {
@@ -29,7 +29,6 @@ impl Raft {
         if !is_voter {
             return Err(ProposeRefused::Invalid("leadership can only be handed to another voter"));
         }
-        let timeout = self.options.election_timeout;
         leading.transfer =
             Some(Transfer { to, read_grace_until: now + timeout / 4, deadline: now + timeout });
         self.wake_up(now);

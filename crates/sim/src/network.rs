@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::TrueTime;
+use crate::clock::{MILLISECOND, TrueTime};
 use crate::random::Random;
 use crate::scenario::milliseconds;
 
@@ -55,6 +55,26 @@ impl Profile {
     }
 }
 
+/// Sites that are far apart. Each link between them has a data lane and a control lane, as in the server.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Sites {
+    /// Nodes are dealt to this many sites in turn.
+    pub count: std::num::NonZeroUsize,
+    #[serde(with = "milliseconds")]
+    pub round_trip: TrueTime,
+    /// The rate of each data lane.
+    pub bytes_per_ms: u64,
+    /// A stall holds up a lane for two round trips, as a lost segment does.
+    pub stall_per_mille: u32,
+}
+
+impl Sites {
+    pub fn are_apart(&self, (from, to): Link) -> bool {
+        from % self.count != to % self.count
+    }
+}
+
 pub type Link = (usize, usize);
 
 #[derive(Clone, Debug)]
@@ -81,6 +101,8 @@ pub struct Network {
 struct LinkState {
     random: Random,
     last_arrival: TrueTime,
+    /// Between sites: the last arrivals on the data lane and on the control lane.
+    lanes: [TrueTime; 2],
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -122,6 +144,27 @@ impl Network {
         self.effects.values().any(|effect| matches!(effect, Effect::Cut(links) if links.contains(&link)))
     }
 
+    /// Adds the way between two sites to a delivery.
+    pub fn cross(
+        &mut self,
+        sites: &Sites,
+        link: Link,
+        delivery: &mut Delivery,
+        bytes: usize,
+        is_control: bool,
+    ) {
+        let state = self.links.get_mut(&link).filter(|_| sites.are_apart(link));
+        let Some(LinkState { random, lanes, .. }) = state else { return };
+        let lane = &mut lanes[usize::from(is_control)];
+        let transmission =
+            if is_control { 1 } else { bytes as u64 * MILLISECOND / sites.bytes_per_ms.max(1) };
+        for arrival in delivery.arrival.iter_mut().chain(&mut delivery.copy) {
+            let stall = if random.chance(sites.stall_per_mille) { 2 * sites.round_trip } else { 0 };
+            *lane = (*arrival + sites.round_trip / 2 + stall).max(*lane) + transmission;
+            *arrival = *lane;
+        }
+    }
+
     pub fn send(&mut self, link: Link, at: TrueTime, bytes: usize) -> Delivery {
         if self.is_cut(link) {
             return Delivery { cut: true, ..Delivery::default() };
@@ -139,10 +182,11 @@ impl Network {
             }
         }
         let seed = self.seed;
-        let LinkState { random, last_arrival } = self
-            .links
-            .entry(link)
-            .or_insert_with(|| LinkState { random: link_random(seed, link), last_arrival: 0 });
+        let LinkState { random, last_arrival, .. } = self.links.entry(link).or_insert_with(|| LinkState {
+            random: link_random(seed, link),
+            last_arrival: 0,
+            lanes: [0; 2],
+        });
         if random.chance(loss) {
             return Delivery::default();
         }

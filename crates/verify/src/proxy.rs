@@ -258,7 +258,7 @@ async fn serve(shared: Arc<Shared>, backend: Backend, mut stream: TcpStream) {
     let mut drops = shared.drops.subscribe();
     let (from_dialer, to_dialer) = stream.into_split();
     let (from_node, to_node) = other.into_split();
-    // Only the dialer sends messages.
+    // The reverse direction carries only pings and control messages, and is not mixed.
     let messages = (pair.0 != "?")
         .then(|| MessageMixer { header_bytes: shared.framing.header_bytes, ..MessageMixer::default() });
     let forward = relay(shared.clone(), pair.clone(), from_dialer, to_node, first, messages);

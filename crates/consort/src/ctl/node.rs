@@ -84,8 +84,21 @@ pub enum Upgrade {
     Finalize,
 }
 
-const COLUMNS: [&str; 11] =
-    ["name", "id", "state", "alive", "zone", "weight", "partitions", "groups", "leads", "client", "peer"];
+const COLUMNS: [&str; 13] = [
+    "name",
+    "id",
+    "state",
+    "alive",
+    "zone",
+    "weight",
+    "partitions",
+    "groups",
+    "leads",
+    "client",
+    "peer",
+    "region",
+    "round_trip_us",
+];
 
 pub async fn run(
     command: Command,

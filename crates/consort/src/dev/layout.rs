@@ -30,6 +30,7 @@ use crate::cert;
 pub struct NodeLayout {
     /// `n1`, `n2`, ...
     pub name: String,
+    pub region: Option<String>,
     pub client_port: u16,
     pub peer_port: u16,
     /// The HTTP port.
@@ -86,6 +87,7 @@ impl Layout {
         count: u16,
         base_port: u16,
         settings: &[String],
+        regions: &[String],
         with_tls: bool,
     ) -> Result<Layout, String> {
         if base_port > u16::MAX - 2000 - count {
@@ -114,8 +116,12 @@ impl Layout {
         }
         let program = std::env::current_exe()
             .map_err(|error| format!("cannot find the current executable: {error}"))?;
-        let nodes: Vec<NodeLayout> =
-            (1..=count).map(|number| node(number, base_port, &folder, &program)).collect();
+        let nodes: Vec<NodeLayout> = (1..=count)
+            .map(|number| NodeLayout {
+                region: regions.get(usize::from(number) - 1).cloned(),
+                ..node(number, base_port, &folder, &program)
+            })
+            .collect();
         let control_port = base_port + 2000;
         check_ports(&nodes, control_port)?;
         let (mut password, mut tls) = (Secret::default(), Tls::default());
@@ -259,6 +265,7 @@ fn node(number: u16, base_port: u16, folder: &Path, program: &Path) -> NodeLayou
     );
     NodeLayout {
         name,
+        region: None,
         client_port: base_port + number,
         peer_port: base_port + 1000 + number,
         admin_port: base_port + 2000 + number,
@@ -276,7 +283,7 @@ fn configuration(
     let mut text = String::from("# Written by consort dev at each start; to change it use --set.\n");
     let data = node.folder.join("data");
     let top = [("cluster", "dev"), ("name", node.name.as_str()), ("data", &data.to_string_lossy())];
-    for (field, value) in top {
+    for (field, value) in top.into_iter().chain(node.region.as_deref().map(|region| ("region", region))) {
         let _ = writeln!(text, "{field} = {}", toml_quote(value));
     }
     let _ = writeln!(text, "admin.listen = \"127.0.0.1:{}\"", node.admin_port);
@@ -306,6 +313,9 @@ fn configuration(
             toml_quote(&other.client()),
             toml_quote(&format!("127.0.0.1:{}", other.peer_port)),
         );
+        if let Some(region) = &other.region {
+            let _ = writeln!(text, "zone = {}", toml_quote(region));
+        }
     }
     Ok(text)
 }
@@ -369,17 +379,17 @@ mod tests {
     fn running_cluster_keeps_its_files() {
         let data = std::env::temp_dir().join(format!("consort-dev-layout-{}", std::process::id()));
         let _ = fs::remove_dir_all(&data);
-        let running = Layout::prepare(&data, 1, 28_100, &[], false).expect("the folder is empty");
+        let running = Layout::prepare(&data, 1, 28_100, &[], &[], false).expect("the folder is empty");
         running.write_nodes_json("[]").expect("a file");
         let files = || ["n1/consort.toml", "nodes.json"].map(|name| fs::read_to_string(data.join(name)).ok());
         let before = files();
-        let refused = Layout::prepare(&data, 1, 28_200, &[], false).expect_err("the folder is locked");
+        let refused = Layout::prepare(&data, 1, 28_200, &[], &[], false).expect_err("the folder is locked");
         assert!(refused.contains("choose another --data"), "{refused}");
         assert_eq!(files(), before);
         drop(running);
         // Nodes may outlive `consort dev`.
         let _node = TcpListener::bind(("127.0.0.1", 28_101)).expect("the port is free");
-        let refused = Layout::prepare(&data, 1, 28_100, &[], false).expect_err("a port is taken");
+        let refused = Layout::prepare(&data, 1, 28_100, &[], &[], false).expect_err("a port is taken");
         assert!(refused.contains("ports are taken: 28101 (clients of n1)"), "{refused}");
         assert_eq!(files(), before);
         let _ = fs::remove_dir_all(&data);
@@ -387,7 +397,8 @@ mod tests {
 
     #[test]
     fn base_port_must_be_in_range() {
-        let error = Layout::prepare(Path::new("/nonexistent"), 3, 65_000, &[], false).expect_err("too high");
+        let error =
+            Layout::prepare(Path::new("/nonexistent"), 3, 65_000, &[], &[], false).expect_err("too high");
         assert!(error.starts_with("--base-port is 65000; accepted: 1 to 63532"), "{error}");
     }
 }

@@ -18,6 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 mod children;
 mod control;
 mod layout;
+mod regions;
 mod screen;
 mod watch;
 
@@ -41,6 +42,12 @@ pub struct Options {
     /// Override a setting on every node, such as partitions=24
     #[arg(long = "set", value_name = "FIELD=VALUE")]
     set: Vec<String>,
+    /// Deal the nodes to regions in order, such as eu=3,us=2; each region is also a zone
+    #[arg(long, value_name = "NAME=COUNT,...")]
+    regions: Option<String>,
+    /// Simulated round trip between regions, such as 80ms
+    #[arg(long, value_name = "DURATION", requires = "regions")]
+    rtt: Option<String>,
     /// Use TLS on all ports of the nodes, with a CA at DIR/tls/ca.pem
     #[arg(long)]
     tls: bool,
@@ -53,7 +60,12 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     let failed = |error: std::io::Error| format!("cannot listen for signals: {error}");
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let layout = Layout::prepare(&options.data, options.nodes, options.base_port, &options.set, options.tls)?;
+    let regions =
+        options.regions.map(|text| regions::deal(&text, options.nodes)).transpose()?.unwrap_or_default();
+    let mut settings = options.set;
+    settings.extend(options.rtt.map(|rtt| format!("development.region_round_trip={rtt}")));
+    let layout =
+        Layout::prepare(&options.data, options.nodes, options.base_port, &settings, &regions, options.tls)?;
     let mut children = Children::start(&layout)?;
     let (control, mut commands) = Control::start(&layout).await?;
     let mut watch = Watch::new(&layout);

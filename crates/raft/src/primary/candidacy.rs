@@ -24,7 +24,7 @@ impl Raft {
         self.set_leader(None);
         self.quiesced = false;
         self.granted.clear();
-        let grace_period = self.options.election_timeout;
+        let grace_period = self.reply_timeout();
         let Some(appointed) = &mut self.appointed else { return };
         appointed.ahead.clear();
         appointed.granted_in_doubt.clear();

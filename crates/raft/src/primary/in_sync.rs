@@ -14,7 +14,7 @@ impl Raft {
     /// Called on each heartbeat of the primary.
     pub(crate) fn maintain_in_sync_set(&mut self, now: Time) {
         self.check_stragglers(now);
-        let timeout = self.options.election_timeout;
+        let timeout = self.reply_timeout();
         let held_by_all = self.held_by_all();
         // Failovers may rely on the policy only once writes acknowledged under a weaker one also satisfy it.
         let satisfies_policy =

@@ -199,7 +199,7 @@ impl Raft {
             }
         }
         if !self.is_leader() {
-            self.election_deadline = self.election_deadline.min(now + self.options.election_timeout * 2);
+            self.election_deadline = self.election_deadline.min(now + self.reply_timeout() * 2);
         }
     }
 

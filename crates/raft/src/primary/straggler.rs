@@ -27,7 +27,7 @@ impl Raft {
     /// Called on each heartbeat of the primary.
     pub(super) fn check_stragglers(&mut self, now: Time) {
         let (Some(leading), Some(appointed)) = (&self.leading, &self.appointed) else { return };
-        let timeout = self.options.election_timeout;
+        let timeout = self.reply_timeout();
         let configuration = &appointed.group.configuration;
         let mut candidates = leading.progress.iter().filter(|(node, progress)| {
             configuration.replicas.contains(node)

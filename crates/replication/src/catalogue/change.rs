@@ -117,6 +117,11 @@ pub enum Change {
     Libraries(BTreeMap<Bytes, Option<Bytes>>),
     NotificationFilter(String),
     LastBackup(super::LastBackup),
+    /// Sets a member's region; an empty one clears it.
+    Region {
+        node: NodeId,
+        region: String,
+    },
     /// Activates cluster version `to`; `supported` is the newest version that each member has reported.
     Finalize {
         to: Version,
@@ -303,6 +308,14 @@ impl Change {
             Change::NotificationFilter(flags) => {
                 catalogue.notification_filter.clone_from(flags);
                 touched.insert(Record::NotificationFilter);
+                Ok(())
+            }
+            Change::Region { node, region } => {
+                catalogue.regions.insert(*node, region.clone());
+                catalogue
+                    .regions
+                    .retain(|node, region| !region.is_empty() && catalogue.members.contains_key(node));
+                touched.insert(Record::Regions);
                 Ok(())
             }
             Change::LastBackup(last) => {

@@ -101,6 +101,8 @@ pub struct Catalogue {
     /// The keyspace notifications to publish, as `notify-keyspace-events` flags.
     pub notification_filter: String,
     pub last_backup: LastBackup,
+    /// The region of each member that has one. A former member stays until the next change of a region.
+    pub regions: BTreeMap<NodeId, String>,
     /// Indexed by partition id.
     pub partitions: Vec<PartitionPlacement>,
     /// The target partition count, reached by splitting one partition at a time; 0 keeps the current count.

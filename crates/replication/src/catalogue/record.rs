@@ -37,6 +37,7 @@ pub enum Record {
     User(Bytes),
     Passwords,
     LastBackup,
+    Regions,
     Library(Bytes),
     Partition(u32),
     PartitionsWanted,
@@ -67,7 +68,7 @@ impl Record {
             | KeyspacesNumbered | NotificationFilter | ReplicaSet(_) | ReadReplicas(_) => {
                 crate::model::version::Version::V1
             }
-            Passwords | LastBackup | MemoryLimit(_) => crate::model::version::Version::V2,
+            Passwords | LastBackup | Regions | MemoryLimit(_) => crate::model::version::Version::V2,
             Growth | RaftGroup(_) => crate::model::version::Version::V2,
             Version => crate::model::version::Version::V2,
         }
@@ -86,6 +87,7 @@ impl Record {
             Record::KeyspacesNumbered => key.put_slice(b"keyspaces-numbered"),
             Record::NotificationFilter => key.put_slice(b"told"),
             Record::Passwords => key.put_slice(b"passwords"),
+            Record::Regions => key.put_slice(b"regions"),
             Record::LastBackup => key.put_slice(b"last-backup"),
             Record::Version => key.put_slice(b"version"),
             Record::Group(PartitionId(number)) => key.put_slice(format!("group/{number:08x}").as_bytes()),
@@ -136,6 +138,7 @@ impl Record {
             b"keyspaces-numbered" => Record::KeyspacesNumbered,
             b"told" => Record::NotificationFilter,
             b"passwords" => Record::Passwords,
+            b"regions" => Record::Regions,
             b"last-backup" => Record::LastBackup,
             b"version" => Record::Version,
             _ => {
@@ -190,6 +193,7 @@ impl Record {
             Record::NotificationFilter => {
                 (!catalogue.notification_filter.is_empty()).then(|| encode(&catalogue.notification_filter))
             }
+            Record::Regions => (!catalogue.regions.is_empty()).then(|| encode(&catalogue.regions)),
             Record::LastBackup => {
                 (catalogue.last_backup != Default::default()).then(|| encode(&catalogue.last_backup))
             }
@@ -220,6 +224,7 @@ impl Record {
             Record::NotificationFilter,
             Record::Passwords,
             Record::LastBackup,
+            Record::Regions,
             Record::Version,
         ];
         let optional = optional.into_iter().filter(|record| record.value(catalogue).is_some());
@@ -369,6 +374,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::KeyspacesNumbered => catalogue.keyspaces_numbered = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,
+            Record::Regions => catalogue.regions = decode(&record, bytes)?,
             Record::LastBackup => catalogue.last_backup = decode(&record, bytes)?,
             Record::Version => catalogue.version = decode(&record, bytes)?,
             Record::RaftGroup(number) => {

@@ -34,7 +34,7 @@ impl Fallback {
     pub fn wake_at(&self, options: &super::Options) -> Time {
         let heartbeat_at =
             self.last_sent_at.map_or(Time::default(), |last_sent_at| last_sent_at + options.report_interval);
-        let resend_at = self.waiting_since.map_or(Time::NEVER, |since| since + options.resend_after);
+        let resend_at = self.waiting_since.map_or(Time::NEVER, |since| since + options.resend_timeout());
         heartbeat_at.min(resend_at)
     }
 }
@@ -90,7 +90,7 @@ impl Causal {
 
     pub(super) fn send_hints(&mut self, now: Now) {
         for (&node, fallback) in &mut self.fallbacks {
-            if fallback.waiting_since.is_some_and(|since| since + self.options.resend_after <= now.time) {
+            if fallback.waiting_since.is_some_and(|since| since + self.options.resend_timeout() <= now.time) {
                 (fallback.sent_index, fallback.waiting_since) = (0, None);
             }
             let has_dependencies = fallback.has_reported

@@ -54,6 +54,7 @@ use consort_core::{NodeId, Now, Time, planted};
 use consort_data::Position;
 use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
 use consort_data::table::position_of;
+use consort_raft::distance::{allowance, extra_window_bytes};
 
 use self::anti_entropy::AntiEntropy;
 pub use self::anti_entropy::DigestRange;
@@ -76,6 +77,8 @@ pub struct Options {
     pub incarnation: u64,
     /// A mutation that moves the hybrid clock forward by more than this is reported.
     pub max_skew: Duration,
+    /// The round trip to the farthest peer; zero on a local network.
+    pub round_trip: Duration,
     /// The minimum time without progress before mutations are resent.
     pub resend_after: Duration,
     /// The age at which another replica's mutation is relayed to peers that lack it.
@@ -102,11 +105,16 @@ pub struct Options {
 }
 
 impl Options {
+    fn resend_timeout(&self) -> Duration {
+        self.resend_after + allowance(self.round_trip)
+    }
+
     pub fn new(origin: u64) -> Options {
         Options {
             origin,
             incarnation: 0,
             max_skew: Duration::from_secs(60),
+            round_trip: Duration::ZERO,
             resend_after: Duration::from_millis(200),
             relay_after: Duration::from_secs(1),
             report_interval: Duration::from_millis(500),
@@ -227,7 +235,8 @@ const MAX_RESEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Peer {
     fn resend_at(&self, options: &Options) -> Time {
-        self.waiting_since.map_or(Time::NEVER, |since| since + options.resend_after.max(self.resend_timeout))
+        self.waiting_since
+            .map_or(Time::NEVER, |since| since + options.resend_timeout().max(self.resend_timeout))
     }
 
     fn is_silent(&self, now: Now) -> bool {
@@ -695,7 +704,10 @@ impl Causal {
             .retained
             .oldest()
             .is_some_and(|entry| self.peers.values().all(|peer| needs_no_single_copy(peer, entry.dot)));
-        if is_for_silent { self.options.recent_bytes / 16 } else { self.options.recent_bytes }
+        // Mutations on their way to a distant peer must not be compacted, or it would need a repair.
+        let in_flight =
+            extra_window_bytes(self.options.round_trip).min(self.options.recent_bytes_during_repair);
+        if is_for_silent { self.options.recent_bytes / 16 } else { self.options.recent_bytes + in_flight }
     }
 
     /// Discards the context of old removals once no member is excluded, and all have reported since then and

@@ -105,7 +105,8 @@ impl Causal {
         let newest_first =
             self.retained.recent().rev().filter(|entry| !vector.covers(entry.dot)).take(missing);
         let is_late = |entry: &&super::LoggedMutation| {
-            entry.at + READ_REPAIR_MIN_AGE <= now.time && entry.index <= self.persisted
+            entry.at + READ_REPAIR_MIN_AGE + self.options.round_trip <= now.time
+                && entry.index <= self.persisted
         };
         let mut lacking: Vec<_> = newest_first.filter(is_late).collect();
         lacking.reverse();

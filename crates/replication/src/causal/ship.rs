@@ -23,6 +23,14 @@ pub(super) fn first_batch<'a>(
 }
 
 impl Causal {
+    pub fn set_round_trip(&mut self, round_trip: Duration) {
+        self.options.round_trip = round_trip;
+    }
+
+    pub fn round_trip(&self) -> Duration {
+        self.options.round_trip
+    }
+
     /// How many applied mutations each peer lacks. Until it reports, it is assumed to hold the stable ones.
     pub fn replica_lag(&self) -> Vec<(NodeId, u64)> {
         let lag = |durable: &consort_data::crdt::VersionVector| {
@@ -110,7 +118,7 @@ impl Causal {
         if peer.resend_at(&self.options) <= now.time {
             peer.sent = peer.durable.get(own_origin);
             peer.waiting_since = None;
-            let timeout = self.options.resend_after.max(peer.resend_timeout) * 2;
+            let timeout = self.options.resend_timeout().max(peer.resend_timeout) * 2;
             peer.resend_timeout = if is_silent { Duration::ZERO } else { timeout.min(MAX_RESEND_TIMEOUT) };
         }
         let window = if is_silent { self.options.window / 16 } else { self.options.window };
@@ -156,7 +164,8 @@ impl Causal {
         if planted!(self.options, Bug::NothingRelayed) {
             return;
         }
-        let (own_origin, relay_after) = (self.options.origin, self.options.relay_after);
+        let (own_origin, relay_after) =
+            (self.options.origin, self.options.relay_after + self.options.round_trip * 2);
         let Some(peer) = self.peers.get_mut(&node) else { return };
         // A peer that has never reported may be down, and relaying is rate-limited.
         if peer.relay_at > now.time || !peer.has_reported {

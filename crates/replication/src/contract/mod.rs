@@ -3,7 +3,7 @@
 //! ```text
 //! Input  : Request | Message | Persisted | Written | Fetched | SnapshotWritten | SnapshotFailed
 //!        | Disk | Reclaim | Memory | PeerLost | Placement | AppliedEpoch | RebuildWithdrawn | Wake
-//!        | ShortenLogs | SnapshotRead | Busy
+//!        | ShortenLogs | SnapshotRead | Busy | Distances
 //! Output : Send | Persist | Fetch | Snapshot | ReadSnapshot | Reclaim | Reply | Event
 //! ```
 //!
@@ -117,6 +117,8 @@ pub enum Input {
     RebuildWithdrawn,
     /// This shard has been unable to receive messages because a worker of its node was busy.
     Busy(watchdog::BusyPeriod),
+    /// The measured round trips have changed. They affect only timeouts, windows and who leads.
+    Distances(Arc<consort_raft::distance::Distances>),
     Wake,
 }
 

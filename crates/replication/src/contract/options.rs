@@ -58,6 +58,9 @@ pub struct Options {
     /// Whether the node asked to be rebuilt and may still be admitted, which would discard its data. Its
     /// merged replicas then serve no requests until [`Input::RebuildWithdrawn`](super::Input).
     pub rebuild_pending: bool,
+    /// Whether a follower that has not caught up repeats a failed read index request. Most simulator
+    /// scenarios were recorded without this.
+    pub retries_catch_up: bool,
     /// Whether to report every applied entry, for the simulator's oracles.
     pub announce_applied: bool,
     pub planted: Option<crate::causal::Bug>,
@@ -91,6 +94,7 @@ impl Options {
             notification_filter: Arc::default(),
             trim_step: Arc::default(),
             rebuild_pending: false,
+            retries_catch_up: true,
             announce_applied: false,
             planted: None,
             founding: None,

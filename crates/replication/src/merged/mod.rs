@@ -227,6 +227,13 @@ impl Replica {
         self.options.rebuild_pending && !planted!(self.options, causal::Bug::WritesWhileRebuildPending)
     }
 
+    pub fn set_distances(&mut self, distances: &consort_raft::distance::Distances) {
+        let is_member = |node| self.replica_set.members.contains_key(&node);
+        if let Some(causal) = &mut self.causal {
+            causal.set_round_trip(distances.farthest(self.options.node, is_member));
+        }
+    }
+
     pub fn rebuild_withdrawn(&mut self) {
         self.options.rebuild_pending = false;
     }

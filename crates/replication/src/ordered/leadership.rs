@@ -1,4 +1,4 @@
-//! Steers leadership to the preferred node, and away from a node that is shutting down.
+//! Steers leadership to the preferred node, and away from a node that is slow or shutting down.
 
 use std::time::Duration;
 
@@ -22,11 +22,20 @@ pub(super) struct Leadership {
     eager_until: Time,
     /// Set when the node is shutting down, so that it accepts no leadership transfer.
     retiring: bool,
+    /// Whether the last check found a faster leader.
+    was_slow: bool,
 }
 
 impl Leadership {
     pub fn new(node: NodeId, preferred: Option<NodeId>) -> Leadership {
-        Leadership { node, preferred, checked_at: None, eager_until: Time::default(), retiring: false }
+        Leadership {
+            node,
+            preferred,
+            checked_at: None,
+            eager_until: Time::default(),
+            retiring: false,
+            was_slow: false,
+        }
     }
 
     /// With `at_once`, a change takes effect without delay.
@@ -42,7 +51,7 @@ impl Leadership {
     }
 
     pub fn step_down(&mut self) {
-        self.checked_at = None;
+        (self.checked_at, self.was_slow) = (None, false);
     }
 
     pub fn declines(&self, message: &Message) -> bool {
@@ -54,14 +63,29 @@ impl Leadership {
         raft.campaign(now);
     }
 
-    /// Transfers leadership to the preferred node once it is up and nearly caught up.
+    /// The preferred node unless it is slow, or else a faster one if this node has been slow twice in a row.
+    fn successor(&mut self, raft: &Raft, alive: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+        let is_ready = |node: &NodeId| {
+            let caught_up = raft.match_index(*node).is_some_and(|matched| {
+                // A distant voter always lacks a round trip of writes.
+                let is_distant = !raft.round_trip_to(*node).is_zero();
+                matched + 256 >= raft.last_index() || (is_distant && matched >= raft.commit())
+            });
+            *node != self.node && alive(*node) && caught_up && raft.membership().voters.contains(node)
+        };
+        let preferred =
+            self.preferred.filter(|node| is_ready(node) && raft.faster_leader(*node, alive).is_none());
+        let faster = raft.faster_leader(self.node, alive).filter(is_ready);
+        let was_slow = std::mem::replace(&mut self.was_slow, faster.is_some());
+        preferred.or(faster.filter(|_| was_slow))
+    }
+
+    /// Transfers leadership to a better node once that is up and nearly caught up.
     pub fn wake(&mut self, raft: &mut Raft, now: Time, alive: &dyn Fn(NodeId) -> bool) {
-        if let Some(preferred) = self.preferred.filter(|_| now >= self.transfer_at()) {
+        if now >= self.transfer_at(raft) {
             self.checked_at = Some(now);
-            let caught_up =
-                raft.match_index(preferred).is_some_and(|matched| matched + 256 >= raft.last_index());
-            if alive(preferred) && caught_up && raft.membership().voters.contains(&preferred) {
-                let _ = raft.transfer(preferred, now);
+            if let Some(successor) = self.successor(raft, alive) {
+                let _ = raft.transfer(successor, now);
             }
         }
         if now < self.eager_until && raft.leader().is_none() {
@@ -71,14 +95,16 @@ impl Leadership {
 
     pub fn wake_at(&self, raft: &Raft, now: Time) -> Time {
         match now < self.eager_until && raft.leader().is_none() {
-            true => self.transfer_at().min(now + EAGER_CAMPAIGN_INTERVAL),
-            false => self.transfer_at(),
+            true => self.transfer_at(raft).min(now + EAGER_CAMPAIGN_INTERVAL),
+            false => self.transfer_at(raft),
         }
     }
 
-    fn transfer_at(&self) -> Time {
+    fn transfer_at(&self, raft: &Raft) -> Time {
         let prefers_other = self.preferred.is_some_and(|preferred| preferred != self.node);
-        self.checked_at.filter(|_| prefers_other).map_or(Time::NEVER, |at| at + TRANSFER_CHECK_INTERVAL)
+        self.checked_at
+            .filter(|_| prefers_other || raft.may_be_slow())
+            .map_or(Time::NEVER, |at| at + TRANSFER_CHECK_INTERVAL)
     }
 
     /// Transfers leadership to the most up-to-date live voter and declines it from now on.

@@ -43,7 +43,7 @@ impl Replica {
 
     /// Lowers the bytes of entries that may be on their way to each follower's disk.
     pub fn limit_inflight(&mut self, bytes: usize) {
-        self.raft.set_max_inflight_bytes(bytes.min(self.options.raft.max_inflight_bytes));
+        self.raft.set_max_inflight_bytes(bytes);
     }
 
     /// Reserves the memory with which a write pads strings, or returns the error if it does not fit.

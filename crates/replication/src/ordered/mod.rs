@@ -17,6 +17,7 @@ mod acks;
 mod admin;
 mod apply;
 mod blocking;
+mod chunk_window;
 mod cross_slot;
 mod digests;
 mod eviction;
@@ -247,6 +248,10 @@ impl Replica {
         self.state.clock().latest_ms()
     }
 
+    pub fn set_distances(&mut self, distances: &Arc<raft::distance::Distances>) {
+        self.raft.set_distances(distances);
+    }
+
     pub fn set_grace_period(&mut self, grace_period: Duration) {
         self.raft.set_grace_period(grace_period);
     }
@@ -333,7 +338,7 @@ impl Replica {
         }
         let mut at = self.raft.wake_at().min(self.next_sweep);
         at = at.min(self.acks.wake_at()).min(self.blocked.wake_at()).min(self.reads.wake_at(&self.raft));
-        at = at.min(self.transfers.wake_at()).min(self.reconfiguration.wake_at(&self.raft));
+        at = at.min(self.transfers.wake_at(&self.raft)).min(self.reconfiguration.wake_at(&self.raft));
         at = at.min(self.leadership.wake_at(&self.raft, now.time));
         at = at.min(self.changes.as_ref().map_or(Time::NEVER, Changes::expires_at));
         at = at.min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at));

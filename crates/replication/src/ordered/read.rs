@@ -41,6 +41,7 @@ use crate::model::request::{Call, Reply};
 
 /// How long reads wait for a follower to catch up before they are rerouted to the leader.
 const MAX_CATCH_UP_WAIT: Duration = Duration::from_millis(100);
+const CATCH_UP_RETRY: Duration = Duration::from_secs(1);
 
 /// Tracks the latest local time as of which this replica's state includes all acknowledged writes.
 #[derive(Debug, Default)]
@@ -233,7 +234,8 @@ impl Reads {
 
     fn lags(&self, raft: &Raft, now: Time) -> bool {
         let lacking_since = self.freshness.unapplied.front().map(|(_, requested_at, _)| *requested_at);
-        !raft.is_leader() && lacking_since.is_some_and(|since| now >= since + MAX_CATCH_UP_WAIT)
+        !raft.is_leader()
+            && lacking_since.is_some_and(|since| now >= since + MAX_CATCH_UP_WAIT + raft.round_trip() * 2)
     }
 
     /// When waiting reads are due to be rerouted.
@@ -241,7 +243,7 @@ impl Reads {
         let has_waiting = || self.unapplied.values().flatten().any(PendingRead::survives_leadership);
         match self.freshness.unapplied.front() {
             Some((_, requested_at, _)) if !raft.is_leader() && has_waiting() => {
-                *requested_at + MAX_CATCH_UP_WAIT
+                *requested_at + MAX_CATCH_UP_WAIT + raft.round_trip() * 2
             }
             _ => Time::NEVER,
         }
@@ -451,6 +453,19 @@ impl Replica {
             && self.raft.leader().is_some()
             && self.raft.membership_index() <= self.state.applied()
             && self.state.applied() >= self.state.exact_at().max(self.raft.commit())
+    }
+
+    /// Repeats the request by which a follower learns that it has caught up, which may have timed out on a
+    /// slow link. Without reads, the replica would stay incomplete. Returns true if the request is due.
+    pub fn retry_catch_up(&mut self, now: Time) -> bool {
+        let freshness = &mut self.reads.freshness;
+        let is_due = freshness.as_of.is_none()
+            && freshness.unapplied.is_empty()
+            && freshness.requested_at.is_some_and(|at| now >= at + CATCH_UP_RETRY)
+            && self.raft.leader().is_some_and(|leader| leader != self.options.node)
+            && self.raft.is_in_sync();
+        freshness.wanted |= is_due;
+        is_due
     }
 
     pub fn has_been_fresh(&self) -> bool {

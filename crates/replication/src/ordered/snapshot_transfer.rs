@@ -13,10 +13,12 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use consort_core::{CATALOGUE, NodeId, Now, PartitionId, SnapshotWrite, Time, planted};
 use consort_data::{Cursor, Position, Table};
+use consort_raft::distance::allowance;
 use consort_raft::throttle::Throttle;
 use consort_raft::{Bug, Raft, SnapshotMeta};
 
 use super::Replica;
+use super::chunk_window::ChunkWindow;
 use super::snapshot::{Trailer, slice_bytes};
 use super::snapshot_load::Loading;
 use crate::contract::Output;
@@ -24,7 +26,6 @@ use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::contract::wire::{Message, SnapshotAck, SnapshotChunk};
 
-const MAX_CHUNKS_IN_FLIGHT: usize = 4;
 /// The maximum number of received chunks not yet on disk. Beyond it acknowledgements are withheld, to bound
 /// memory.
 const MAX_UNWRITTEN_CHUNKS: u64 = 8;
@@ -44,8 +45,7 @@ struct Transfer {
     has_begun: bool,
     /// The start of the next chunk; `None` once all slices are sent.
     cursor: Option<Cursor>,
-    /// The start of each unacknowledged chunk, oldest first.
-    unacknowledged: Vec<Cursor>,
+    unacknowledged: ChunkWindow,
     trailer_sent: bool,
     /// Set once all slices are acknowledged: the last index whose effects they may include. The trailer waits
     /// until it is stable.
@@ -94,8 +94,12 @@ impl Transfer {
         }
     }
 
+    fn resend_at(&self, round_trip: Duration) -> Time {
+        self.sent_at.max(self.progress_at) + RESEND_AFTER + allowance(round_trip)
+    }
+
     fn can_send(&self) -> bool {
-        self.accepted && self.cursor.is_some() && self.unacknowledged.len() < MAX_CHUNKS_IN_FLIGHT
+        self.accepted && self.cursor.is_some() && self.unacknowledged.has_room()
     }
 }
 
@@ -124,9 +128,9 @@ impl Transfers {
         }
     }
 
-    pub fn wake_at(&self) -> Time {
-        let due = |transfer: &Transfer| transfer.sent_at.max(transfer.progress_at) + RESEND_AFTER;
-        let resend = self.outgoing.values().map(due).min().unwrap_or(Time::NEVER);
+    pub fn wake_at(&self, raft: &Raft) -> Time {
+        let due = |(to, transfer): (&NodeId, &Transfer)| transfer.resend_at(raft.round_trip_to(*to));
+        let resend = self.outgoing.iter().map(due).min().unwrap_or(Time::NEVER);
         match self.throttle.bytes_per_second > 0 && self.outgoing.values().any(Transfer::can_send) {
             true => resend.min(self.throttle.ready_at()),
             false => resend,
@@ -184,7 +188,7 @@ impl Replica {
             accepted: false,
             has_begun: false,
             cursor: Some(Cursor::default()),
-            unacknowledged: Vec::new(),
+            unacknowledged: ChunkWindow::default(),
             trailer_sent: false,
             exact_at: None,
             furthest: Cursor::default(),
@@ -215,10 +219,7 @@ impl Replica {
         let is_throttled = !self.raft.membership().is_voter(to);
         loop {
             let Some(transfer) = self.transfers.outgoing.get_mut(&to) else { return };
-            if !transfer.accepted
-                || transfer.trailer_sent
-                || transfer.unacknowledged.len() >= MAX_CHUNKS_IN_FLIGHT
-            {
+            if !transfer.accepted || transfer.trailer_sent || !transfer.unacknowledged.has_room() {
                 return;
             }
             if is_throttled && transfer.cursor.is_some() && !self.transfers.throttle.allows(now.time) {
@@ -234,7 +235,7 @@ impl Replica {
             let Some(from) = transfer.cursor.take() else {
                 // All slices are sent. The trailer is built now, so that it covers the state of the last
                 // slice.
-                if !transfer.unacknowledged.is_empty() {
+                if transfer.unacknowledged.first().is_some() {
                     return;
                 }
                 let exact_at = *transfer.exact_at.get_or_insert(self.state.last_effect());
@@ -251,7 +252,7 @@ impl Replica {
             let next = self.state.table().slice(&from, slice_bytes(&self.options), &mut out);
             transfer.cursor = next.clone();
             transfer.exact_at = None;
-            transfer.unacknowledged.push(from.clone());
+            transfer.unacknowledged.on_send(from.clone(), now.time);
             if is_throttled {
                 self.transfers.throttle.spend(out.len(), now.time);
             }
@@ -300,7 +301,8 @@ impl Replica {
             transfer.unacknowledged.clear();
             transfer.trailer_sent = false;
         } else {
-            transfer.unacknowledged.retain(|cursor| *cursor >= next);
+            let max_chunks = self.raft.window_bytes(from) / slice_bytes(&self.options);
+            transfer.unacknowledged.on_ack(&next, self.raft.round_trip_to(from), max_chunks, now.time);
             if next < *transfer.unacknowledged.first().or(transfer.cursor.as_ref()).unwrap_or(&TRAILER) {
                 // A delayed reply moved the cursor too far, so go back.
                 transfer.cursor = Some(next);
@@ -356,7 +358,7 @@ impl Replica {
                 self.transfers.outgoing.remove(&to);
                 self.raft.snapshot_delivered(to, None, now.time);
                 self.compact();
-            } else if now.time >= transfer.sent_at.max(transfer.progress_at) + RESEND_AFTER {
+            } else if now.time >= transfer.resend_at(self.raft.round_trip_to(to)) {
                 // Chunks may be lost or the follower down, so ask for its position. An offer is nearly free,
                 // so a dead follower does not use up the others' bandwidth.
                 transfer.sent_at = now.time;

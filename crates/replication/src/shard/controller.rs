@@ -131,11 +131,12 @@ impl Controller {
         catalogue: &Catalogue,
         peers: &Peers,
         options: &Options,
+        allowance: Duration,
         now: Time,
     ) -> Option<Change> {
         // A suspicion is repeated every election timeout, which is randomised up to twice the configured
         // value.
-        self.expire_suspicions(options.raft.election_timeout * 3, now);
+        self.expire_suspicions(options.raft.election_timeout * 3 + allowance, now);
         if let Some(change) = catalogue.record_of(&self.cross_slot_uses) {
             return Some(change);
         }
@@ -279,7 +280,8 @@ impl Shard {
                 if self.is_recovering() {
                     return;
                 }
-                self.controller.next_change(catalogue, &self.peers, &self.options, now.time)
+                let allowance = self.allowance();
+                self.controller.next_change(catalogue, &self.peers, &self.options, allowance, now.time)
             }
         };
         if let Some(change) = change {

@@ -69,6 +69,8 @@ struct Peer {
     /// Its wall clock in its latest heartbeat, and when that arrived.
     clock: Option<Now>,
     suspected: bool,
+    /// The additional silence that its distance excuses.
+    allowance: Duration,
     /// Until this time its latest notice of being busy counts.
     busy_until: Time,
     /// Whether it shares a partition with this node, or both vote on the catalogue.
@@ -193,6 +195,10 @@ impl Peers {
         self.is_alive(node, now) && self.peers.get(&node).is_some_and(|peer| now >= peer.busy_until)
     }
 
+    pub fn set_allowances(&mut self, allowance: impl Fn(NodeId) -> Duration) {
+        self.peers.iter_mut().for_each(|(node, peer)| peer.allowance = allowance(*node));
+    }
+
     pub fn record_busy(&mut self, node: NodeId, now: Time) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.busy_until = now + self.heartbeat_interval;
@@ -200,7 +206,7 @@ impl Peers {
     }
 
     fn is_silent(&self, peer: &Peer, now: Time) -> bool {
-        let dead_after = self.dead_after.max(self.grace_period);
+        let dead_after = (self.dead_after + peer.allowance).max(self.grace_period);
         now.since(peer.heard_at) >= if peer.near { dead_after } else { dead_after * FAR_INTERVAL_FACTOR }
     }
 

@@ -10,6 +10,7 @@ mod busy;
 mod clock;
 mod commit_delay;
 mod controller;
+mod distances;
 mod finish;
 mod forward;
 mod group_commit;
@@ -85,6 +86,7 @@ pub struct Shard {
     changed_groups: BTreeSet<PartitionId>,
     timers: Timers,
     peers: Peers,
+    distances: Arc<raft::distance::Distances>,
     forwards: Forwards,
     separated_sets: short_path::SeparatedSets,
     group_commit: GroupCommit,
@@ -154,6 +156,7 @@ impl Shard {
             releases_at: now.time,
             timers: Timers::default(),
             peers,
+            distances: Arc::default(),
             barrier: DurabilityBarrier::default(),
             outbox: Outbox::new(placement.clone()),
             arrivals: 0,
@@ -223,6 +226,7 @@ impl Shard {
             Input::AppliedEpoch { shard: shard_index, epoch } => self.record_shard_epoch(shard_index, epoch),
             Input::RebuildWithdrawn => self.on_rebuild_withdrawn(),
             Input::Busy(period) => self.on_own_pause(period, now),
+            Input::Distances(distances) => self.set_distances(distances),
             Input::Wake => self.wake(now),
         }
         self.settle(now, outputs);
@@ -385,6 +389,11 @@ impl Shard {
         if self.peers.wake_at() <= now.time {
             self.compare_clocks();
             self.refresh_pressure(now);
+            for (partition, replica) in self.replicas.all_ordered_mut() {
+                if self.options.retries_catch_up && replica.retry_catch_up(now.time) {
+                    self.touched.insert(partition);
+                }
+            }
         }
         let silent = self.peers.wake(self.clock.local(), &mut self.outbox);
         if let Some(grace_period) = self.peers.update_grace_period(now.time) {

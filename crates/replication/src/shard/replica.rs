@@ -268,6 +268,7 @@ impl Shard {
             match self.replicas.get_mut(partition) {
                 Some(Replica::Ordered(replica)) => {
                     replica.set_clock_usable(self.clock_usable);
+                    replica.set_distances(&self.distances);
                     replica.set_deferral(writes, shipments);
                     replica.finish(now, &mut self.outbox);
                     self.group_commit.update_backlog(partition, Some(replica));
@@ -280,6 +281,7 @@ impl Shard {
                     }
                 }
                 Some(Replica::Merged(replica)) => {
+                    replica.set_distances(&self.distances);
                     replica.finish(now, &mut self.outbox);
                     self.timers.set(partition, replica.wake_at(now));
                 }

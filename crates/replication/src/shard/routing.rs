@@ -40,7 +40,8 @@ impl Shard {
         }
         let deadline = match request_options.consistency {
             Some(Consistency::Bounded(bound)) if is_read(&call) => {
-                deadline.min(now.time + Duration::from_millis(u64::from(bound)))
+                // A strong read satisfies any bound, and needs time to reach a distant leader.
+                deadline.min(now.time + Duration::from_millis(u64::from(bound)) + self.allowance())
             }
             _ => self.effective_deadline(partition, deadline, now.time),
         };

@@ -355,6 +355,8 @@ fn entry(id: NodeId, member: &Member, state: &ClusterState, catalogue: &Catalogu
         ("catalogue", bulk(if catalogue.voters.contains(&id) { "votes" } else { "follows" })),
         ("client", bulk(member.client.as_str())),
         ("peer", bulk(member.peer.as_str())),
+        ("region", bulk(catalogue.regions.get(&id).map_or("", String::as_str))),
+        ("round_trip_us", state.round_trip(id).map_or(Value::Null, |time| integer(time.as_micros() as u64))),
     ])
 }
 

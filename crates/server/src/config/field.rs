@@ -92,6 +92,26 @@ pub const FIELDS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "region",
+        about: "The site of this node. Links to other regions are treated as distant whatever their round \
+             trip. It does not affect where replicas are placed; zones do.",
+        accepts: "up to 64 letters, digits, '.', '_' or '-', empty for none",
+        set: |draft, text| {
+            put(&mut draft.config.region, super::nodes::is_valid_zone(text).then(|| text.into())?)
+        },
+        get: |config| quoted(&config.region),
+        secret: false,
+    },
+    Field {
+        path: "peer_compression",
+        about: "Compresses data for peers that are in another region or at least 20 ms away. Even with TLS, \
+             an observer of the link can then see how well it compresses.",
+        accepts: "no or yes",
+        set: |draft, text| put(&mut draft.config.peer_compression, yes_or_no(text)?),
+        get: |config| quoted(if config.peer_compression { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
         path: "data",
         about: "The folder for the log, snapshots and node identity, relative to the working directory. It \
              belongs to exactly one node; a node that loses it becomes a new node.",
@@ -542,6 +562,14 @@ pub const FIELDS: &[Field] = &[
         accepts: "no or yes",
         set: |draft, text| put(&mut draft.config.development.faults, yes_or_no(text)?),
         get: |config| quoted(if config.development.faults { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
+        path: "development.region_round_trip",
+        about: "Delays messages from nodes of other regions by half of this. Set by consort dev --rtt.",
+        accepts: "a duration from 0ms to 1s",
+        set: |draft, text| put(&mut draft.config.development.region_round_trip, duration(text, 0, 1000)?),
+        get: |config| quoted(&format_duration(config.development.region_round_trip)),
         secret: false,
     },
     Field {

@@ -81,6 +81,8 @@ fn defaults() -> Config {
         cluster: "consort".into(),
         node: String::new(),
         zone: String::new(),
+        region: String::new(),
+        peer_compression: true,
         nodes: Vec::new(),
         unlisted: None,
         auto: false,

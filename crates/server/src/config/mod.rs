@@ -84,6 +84,8 @@ pub struct Development {
     pub faults: bool,
     /// The HTTP address of the process that started this node. The status page offers its controls.
     pub control: Option<Address>,
+    /// The simulated round trip to nodes of other regions.
+    pub region_round_trip: Duration,
 }
 
 /// A node's configuration. Each field is documented for operators in [`field::FIELDS`].
@@ -92,6 +94,9 @@ pub struct Config {
     pub cluster: String,
     /// The name of this node, which is one of `nodes` or `unlisted`.
     pub node: String,
+    /// Empty if the node has none.
+    pub region: String,
+    pub peer_compression: bool,
     /// Empty unless it overrides the zone in `nodes`; see [`Config::own_zone`].
     pub zone: String,
     /// The founders, including this node, or only this node if it joined later. Sorted by name, because the

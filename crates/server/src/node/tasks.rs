@@ -34,10 +34,13 @@ const MASTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CATALOGUE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a starting node waits before it falls back to its checkpoint. Other nodes may be starting too.
 const CATALOGUE_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Replaces that period if the node's whole region is up and no other is. It allows for a distant handshake.
+const REGION_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     let node = &worker.node;
     local.spawn_local(or_fail(node.clone(), link::run_links(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), link::measure_links(worker.clone())));
     local.spawn_local(or_fail(node.clone(), introduce(worker.clone())));
     local.spawn_local(or_fail(node.clone(), publish_eviction_policy(worker.clone())));
     local.spawn_local(or_fail(node.clone(), fetch_startup_epoch(worker.clone())));
@@ -68,7 +71,7 @@ async fn fetch_startup_epoch(worker: Rc<Worker>) {
         let command = consort_data::Command::lookup(b"get")?;
         Some(Call::Command { command, arguments: vec!["GET".into(), Record::Epoch.key()], token: None })
     };
-    let (node, grace_end) = (worker.node.clone(), Instant::now() + CATALOGUE_GRACE_PERIOD);
+    let (node, started) = (worker.node.clone(), Instant::now());
     while let Some(call) = get() {
         // Use a short deadline, so that progress is not delayed by a full request timeout.
         let deadline =
@@ -82,7 +85,9 @@ async fn fetch_startup_epoch(worker: Rc<Worker>) {
                 Err(error) => tracing::error!(reason = error.0, "cannot decode the catalogue's epoch"),
             }
         }
-        if grace_end <= Instant::now()
+        let grace_period =
+            if node.is_region_isolated() { REGION_GRACE_PERIOD } else { CATALOGUE_GRACE_PERIOD };
+        if started.elapsed() >= grace_period
             && let Some(epoch) = node.checkpoint_fallback_epoch(worker.placement().epoch)
             && node.startup_epoch.swap(epoch, Ordering::AcqRel) == u64::MAX
         {
@@ -198,11 +203,19 @@ async fn introduce(worker: Rc<Worker>) {
             continue;
         };
         let same = member.client == client && member.peer == peer && member.zone == zone;
-        if same && member.format == format {
+        let region = &node.context.config.region;
+        let has_new_region = catalogue.is_some_and(|catalogue| {
+            catalogue.version >= Version::V2
+                && catalogue.regions.get(&id).map_or("", String::as_str) != region
+        });
+        if same && member.format == format && !has_new_region {
             continue;
         }
         let (client, peer, zone) = (client.clone(), peer.clone(), zone.to_owned());
-        let change = Change::Introduce { node: id, client, peer, zone, format };
+        let mut change = Change::Introduce { node: id, client, peer, zone, format };
+        if has_new_region {
+            change = Change::Sequence(vec![change, Change::Region { node: id, region: region.clone() }]);
+        }
         if let Err(reason) = change_catalogue(&worker, &|_| Ok(change.clone())).await {
             tracing::warn!(reason, "cannot register this node's addresses in the catalogue yet");
         }

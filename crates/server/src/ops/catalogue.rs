@@ -11,6 +11,7 @@ use consort_replication::model::replica_set::ReplicaSet;
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_replication::{Placement, catalogue};
 use consort_resp::Value;
+use futures_util::future::join_all;
 
 use crate::worker::Worker;
 
@@ -89,20 +90,20 @@ pub async fn wait_until_applied(worker: &Worker, epoch: u64) {
     let state = || worker.node.context.cluster.state();
     let members: Vec<NodeId> = state().nodes.iter().map(|node| node.id).collect();
     // This includes the local node, whose other workers may lag.
-    for node in members {
+    let wait_for = |node| async move {
         let call = || Call::Admin(Admin::Epoch { node });
         while state().is_alive(node) && !is_late() {
             match worker.request(CATALOGUE, call(), deadline).await {
-                Reply::Done(Value::Integer(applied)) if applied >= epoch as i64 => break,
+                Reply::Done(Value::Integer(applied)) if applied >= epoch as i64 => return,
                 _ => tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await,
             }
         }
         if is_late() {
             let peer = crate::state::names::node_name(&state(), node);
             tracing::warn!(epoch, peer, "a reachable node has not applied the catalogue yet");
-            return;
         }
-    }
+    };
+    join_all(members.into_iter().map(wait_for)).await;
 }
 
 /// Waits, for at most the request timeout, until the reachable replicas of a new `leaderless` keyspace

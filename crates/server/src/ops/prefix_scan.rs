@@ -20,6 +20,7 @@ use consort_replication::model::policy::Policy;
 use consort_replication::model::request::{Call, Reply};
 use consort_replication::model::version::Version;
 use consort_resp::Value;
+use futures_util::future::try_join_all;
 
 use crate::base::planted;
 use crate::ops::catalogue::{change_catalogue, confirmed_catalogue, wait_until_applied, wait_until_counted};
@@ -27,6 +28,7 @@ use crate::worker::partial::failed_after;
 use crate::worker::{Routed, Worker};
 
 const SCAN_COUNT: &str = "2000";
+const ALL_SLOTS: (u16, u16) = (0, consort_data::slot::SLOTS - 1);
 const DELETE_BATCH: usize = 256;
 
 /// A partition, and the placement from which it was chosen.
@@ -67,11 +69,11 @@ pub async fn change(
         wait_until_applied(worker, catalogue.epoch).await;
     }
     let Change::CreateKeyspace { prefix, policy, .. } = change else { return Ok(()) };
-    wait_until_counted(worker, prefix).await;
-    let hidden = match await_pending_writes(worker, enclosing).await {
-        Ok(()) => find_hidden_key(worker, &catalogue, enclosing, prefix, policy).await,
-        Err(reason) => Err(reason),
+    let check = async {
+        await_pending_writes(worker, enclosing).await?;
+        find_hidden_key(worker, &catalogue, enclosing, prefix, policy).await
     };
+    let (hidden, ()) = tokio::join!(check, wait_until_counted(worker, prefix));
     match hidden {
         Ok(None) => Ok(()),
         Ok(Some(key)) => Err(format!(
@@ -100,29 +102,35 @@ async fn find_hidden_key(
         return Ok(None);
     }
     let keyspace_of = |key: &[u8]| catalogue.keyspace_of(key).map(|(prefix, _)| prefix);
-    let mut hidden = None;
-    for_each_page(worker, enclosing, prefix, async |_, keys| {
-        let found = keys.iter().find(|key| keyspace_of(key) == keyspace_of(prefix));
-        hidden = found.map(|key| database::describe(key));
-        Ok(hidden.is_none())
-    })
-    .await?;
-    Ok(hidden)
+    let placement = worker.placement();
+    let groups = placement.all().filter(|partition| partition.keyspace() == enclosing);
+    let scans = groups.map(|group| placement.slots_of(group).unwrap_or(ALL_SLOTS)).map(|slots| async move {
+        let mut hidden = None;
+        for_each_page(worker, enclosing, slots, prefix, async |_, keys| {
+            let found = keys.iter().find(|key| keyspace_of(key) == keyspace_of(prefix));
+            hidden = found.map(|key| database::describe(key));
+            Ok(hidden.is_none())
+        })
+        .await?;
+        Ok::<_, String>(hidden)
+    });
+    Ok(try_join_all(scans).await?.into_iter().flatten().next())
 }
 
 /// Waits for the writes that a keyspace's groups accepted before their leaders applied the change, so that
 /// later reads see them.
 async fn await_pending_writes(worker: &Rc<Worker>, keyspace: u16) -> Result<(), String> {
     let (placement, routed) = (worker.placement(), worker.routed());
-    for partition in placement.all().filter(|partition| partition.keyspace() == keyspace) {
-        // An empty transaction is ordered after all pending writes, and is answered once they commit.
-        let call = Call::Transaction { commands: Vec::new(), watches: Vec::new() };
-        match worker.request_with((partition, routed), call, None, worker.deadline()).await {
-            Reply::Done(_) => {}
-            Reply::Refused(text) | Reply::Unknown(text) => return Err(text),
-        }
-    }
-    Ok(())
+    let waits =
+        placement.all().filter(|partition| partition.keyspace() == keyspace).map(|partition| async move {
+            // An empty transaction is ordered after all pending writes, and is answered once they commit.
+            let call = Call::Transaction { commands: Vec::new(), watches: Vec::new() };
+            match worker.request_with((partition, routed), call, None, worker.deadline()).await {
+                Reply::Done(_) => Ok(()),
+                Reply::Refused(text) | Reply::Unknown(text) => Err(text),
+            }
+        });
+    try_join_all(waits).await.map(drop)
 }
 
 async fn prepare(
@@ -151,7 +159,7 @@ async fn prepare(
         Change::DropKeyspace { prefix } if enclosing == 0 && !prefix.is_empty() => {
             let created_epoch = |catalogue: &Catalogue| Some(catalogue.keyspaces.get(prefix)?.created_epoch);
             let Some(dropped) = created_epoch(&catalogue) else { return Ok(()) };
-            for_each_page(worker, enclosing, prefix, async |target, keys| {
+            for_each_page(worker, enclosing, ALL_SLOTS, prefix, async |target, keys| {
                 for batch in keys.chunks(DELETE_BATCH) {
                     // Recheck the catalogue: a nested keyspace may have been created, whose keys must stay,
                     // or this one may have been dropped and recreated.
@@ -193,12 +201,13 @@ fn prefix_of(change: &Change) -> &[u8] {
 async fn for_each_page(
     worker: &Rc<Worker>,
     keyspace: u16,
+    (first_slot, last_slot): (u16, u16),
     prefix: &[u8],
     mut on_page: impl AsyncFnMut(Target, Vec<Bytes>) -> Result<bool, String>,
 ) -> Result<(), String> {
     let command = Command::lookup(b"scan").expect("SCAN is a command");
     let cursor = |location: KeyLocation| Bytes::from(consort_data::route::scan_cursor(location).to_string());
-    let mut position = cursor(KeyLocation { keyspace, slot: 0 });
+    let mut position = cursor(KeyLocation { keyspace, slot: first_slot });
     loop {
         let text = |word: &'static str| Bytes::from_static(word.as_bytes());
         let (pattern, count) = (pattern(prefix), text(SCAN_COUNT));
@@ -212,6 +221,9 @@ async fn for_each_page(
         let Ok(Route::Location(location)) = consort_data::route(command, &arguments, &*placement, 0) else {
             unreachable!("SCAN is routed by its cursor")
         };
+        if location.keyspace != keyspace || location.slot > last_slot {
+            return Ok(());
+        }
         let target = (placement.group_at(location), routed);
         let reply = submit(worker, target, command, arguments).await?;
         let Value::Array(parts) = reply else { return Err(unexpected_reply(&reply)) };

@@ -10,6 +10,7 @@ pub mod script_exchange;
 use std::sync::Arc;
 
 use consort_core::NodeId;
+use consort_raft::distance::Distances;
 use consort_replication::contract::wire::Message;
 
 use crate::base::polled::PolledSet;
@@ -25,6 +26,7 @@ pub trait Sink: 'static {
     fn polled(&self) -> &PolledSet;
     fn on_message(&self, from: NodeId, incarnation: u64, message: Message);
     fn on_publication(&self, publication: &Publication);
+    fn on_distances(&self, distances: &Arc<Distances>);
     /// A connection to or from this peer broke.
     fn on_peer_lost(&self, peer: NodeId);
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
 
 use consort_core::NodeId;
 
@@ -17,6 +18,8 @@ pub struct LinkFault {
     drops_incoming: AtomicBool,
     /// The delay of incoming messages.
     delay_ms: AtomicU32,
+    /// A further delay that simulates distance and is not healed.
+    region_delay_ms: AtomicU32,
 }
 
 impl LinkFault {
@@ -40,6 +43,16 @@ impl LinkFault {
 
     pub fn delay(&self, milliseconds: u32) {
         self.delay_ms.store(milliseconds, Ordering::Relaxed);
+    }
+
+    /// Returns true if it changed.
+    pub fn set_region_delay(&self, delay: Duration) -> bool {
+        let delay_ms = delay.as_millis() as u32;
+        self.region_delay_ms.swap(delay_ms, Ordering::Relaxed) != delay_ms
+    }
+
+    pub fn total_delay_ms(&self) -> u32 {
+        self.delay_ms().saturating_add(self.region_delay_ms.load(Ordering::Relaxed))
     }
 
     pub fn heal(&self) {

@@ -143,6 +143,21 @@ impl Shared {
         self.checkpoint.epoch().filter(|epoch| applied_epoch >= *epoch && 2 * present <= voters.len())
     }
 
+    /// Whether this node and `peer` both have a region, and not the same one.
+    pub fn is_in_other_region(&self, peer: NodeId) -> bool {
+        let (own, state) = (&self.context.config.region, self.context.cluster.state());
+        let theirs = state.catalogue.as_ref().and_then(|catalogue| catalogue.regions.get(&peer));
+        !own.is_empty() && theirs.is_some_and(|theirs| theirs != own)
+    }
+
+    /// Whether this node is connected to all members of its region, and to none of the others.
+    pub fn is_region_isolated(&self) -> bool {
+        let state = self.context.cluster.state();
+        let mut peers = state.nodes.iter().filter(|node| node.id != state.myself);
+        peers.clone().any(|node| !node.alive)
+            && peers.all(|node| node.alive != self.is_in_other_region(node.id))
+    }
+
     /// This node's copy of the catalogue, once it is no older than when the node joined or last stopped.
     pub fn own_catalogue(&self) -> Option<Arc<Catalogue>> {
         self.context.cluster.state().catalogue.clone().filter(|catalogue| {

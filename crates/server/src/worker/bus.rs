@@ -183,6 +183,10 @@ impl Sink for Worker {
         self.bus.deliver(publication);
     }
 
+    fn on_distances(&self, distances: &Arc<consort_raft::distance::Distances>) {
+        self.bus.broadcast(|| Delivery::Input(Input::Distances(distances.clone())));
+    }
+
     fn on_peer_lost(&self, node: NodeId) {
         self.bus.broadcast(|| Delivery::Input(Input::PeerLost { node }));
     }

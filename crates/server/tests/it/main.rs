@@ -45,6 +45,7 @@ mod random;
 mod read_replicas;
 mod rebuild;
 mod refusals;
+mod regions;
 mod scan;
 mod scripts;
 mod secrets;

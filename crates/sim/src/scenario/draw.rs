@@ -122,6 +122,7 @@ impl Scenario {
             groups: None,
             reclaims: false,
             renames: false,
+            sites: None,
             hot_reads: 0,
             clients: random.between(4, 9) as usize,
             workload: Workload::draw(random),
@@ -209,6 +210,8 @@ consort_core::enum_with_all! {
         Busy,
         /// The keyspace has `GROUPS`, in any strategy but mostly `raft`, while members change.
         Groups,
+        /// Two or three sites are far apart, with narrow links that stall.
+        Sites,
     }
 }
 
@@ -274,6 +277,7 @@ impl Scenario {
             }
             Focus::Growth => scenario = Scenario::draw_with_growth(random),
             Focus::Groups => scenario = Scenario::draw_with_groups(random),
+            Focus::Sites => scenario = Scenario::draw_with_sites(random),
             Focus::Busy => scenario = Scenario::draw_with_busy_workers(random),
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
             Focus::Fields => {

@@ -13,6 +13,7 @@ mod groups;
 mod growth;
 mod memory;
 mod recovery;
+mod sites;
 mod text;
 
 pub(crate) use busy::{BUSY_LIMIT, FAILOVER_TIME};
@@ -25,7 +26,7 @@ pub(crate) use text::milliseconds;
 
 use crate::client::workload::Workload;
 use crate::clock::TrueTime;
-use crate::network::Profile;
+use crate::network::{Profile, Sites};
 
 /// A fault or an operator action. Its target is chosen when it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -248,6 +249,8 @@ pub struct Scenario {
     pub sync_time: Vec<(TrueTime, TrueTime)>,
     pub workload: Workload,
     pub network: Profile,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sites: Option<Sites>,
     pub consensus: RaftSettings,
     #[serde(default)]
     pub faults: Vec<PlannedFault>,

@@ -25,6 +25,7 @@ mod reclaim;
 mod recovery;
 mod renames;
 mod rolling;
+mod sites;
 mod stages;
 mod upgrade;
 
@@ -196,6 +197,8 @@ pub struct World {
     /// A violation found where it could not be returned.
     pending_violation: Option<Violation>,
     leaders: Leaders,
+    /// The sum of the partitions' terms, once distant sites have settled.
+    settled_terms: Option<u64>,
     merged: MergedOracle,
     /// By group, index and term.
     acknowledged: BTreeMap<(PartitionId, u64, u64), Option<Acknowledgement>>,
@@ -280,6 +283,7 @@ impl World {
             moved: None,
             pending_violation: None,
             leaders: Leaders::default(),
+            settled_terms: None,
             merged: MergedOracle::default(),
             acknowledged: BTreeMap::new(),
             last_acknowledged: BTreeMap::new(),

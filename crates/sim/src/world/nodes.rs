@@ -45,6 +45,7 @@ impl World {
         options.rebuild_pending = self.rolling.asked.contains_key(&node);
         options.commit_delay = Duration::from_nanos(self.scenario.consensus.commit_delay);
         options.ship_interval = Duration::from_nanos(self.scenario.consensus.ship_interval);
+        options.retries_catch_up = self.scenario.sites.is_some();
         options.hot_reads = self.scenario.hot_reads;
         if self.scenario.renames {
             options.max_payload_bytes = super::renames::MAX_PAYLOAD_BYTES;
@@ -351,7 +352,10 @@ impl World {
                 self.counters.add("readers.asked");
             }
         }
-        let delivery = self.network.send((node, target), self.at, frame.len());
+        let mut delivery = self.network.send((node, target), self.at, frame.len());
+        if let Some(sites) = &self.scenario.sites {
+            self.network.cross(sites, (node, target), &mut delivery, frame.len(), message.is_control());
+        }
         if delivery.cut {
             self.counters.add("message.cut");
         } else if delivery.arrival.is_none() {

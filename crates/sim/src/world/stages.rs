@@ -37,6 +37,8 @@ impl World {
         self.step_reclaims();
         if (self.at / TICK).is_multiple_of(5) {
             self.submit_changes();
+            self.report_distances();
+            self.check_distant_leaders()?;
         }
         let idle = self.clients.iter().all(crate::client::Client::is_idle);
         let reached = match self.stage {

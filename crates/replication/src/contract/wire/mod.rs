@@ -99,6 +99,18 @@ pub enum Message {
     },
 }
 
+impl Message {
+    /// Whether it should overtake the data that is queued for a distant peer.
+    pub fn is_control(&self) -> bool {
+        match self {
+            Message::Raft { message, .. } => message.is_control(),
+            Message::Many(messages) => messages.iter().all(|(_, message)| message.is_control()),
+            Message::NodeHeartbeat { .. } | Message::Busy { .. } | Message::SnapshotAck(_) => true,
+            _ => false,
+        }
+    }
+}
+
 /// Part of a snapshot for a replica that is too far behind to catch up from the log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SnapshotChunk {

@@ -346,7 +346,7 @@ impl Replica {
                 let partition = self.partition;
                 outbox.event(Event::QuorumRoundStarted { partition, round: number });
             }
-            let (started_at, retry_at) = (now.time, now.time + QUERY_RETRY);
+            let (started_at, retry_at) = (now.time, now.time + QUERY_RETRY + causal.round_trip());
             let round = Round { requests, replies: BTreeMap::new(), started_at, retry_at };
             self.rounds.in_flight.insert(number, round);
             self.rounds.started += 1;

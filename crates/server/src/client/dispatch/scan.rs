@@ -59,7 +59,8 @@ impl Dispatch {
             Ok(_) => unreachable!("a cursor names one location"),
             Err(error) => return self.fail(error),
         };
-        let is_covered = self.scan_filter(&placement);
+        let option = arguments[2..].chunks_exact(2).rfind(|option| option[0].eq_ignore_ascii_case(b"match"));
+        let is_covered = self.scan_filter(&placement, option.map(|option| &option[1]));
         while is_dropped(&placement, partition) || !is_covered(&partition) {
             let Some(next) = placement.location_after(partition) else {
                 return self.reply(ScanProgress { cursor: "0".into(), ..progress }.into_reply());

@@ -3,6 +3,8 @@
 //! With [`ScanScope::Node`], each partition is reported by the node that `CLUSTER SLOTS` names as the primary
 //! of its first slot, so the replies of all primaries add up to the whole cluster.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::{Command, KeyLocator};
@@ -31,7 +33,7 @@ impl Dispatch {
         }
         let all = placement.all();
         Ok(match command.name {
-            "dbsize" | "keys" => all.filter(self.scan_filter(placement)).collect(),
+            "dbsize" | "keys" => all.filter(self.scan_filter(placement, arguments.get(1))).collect(),
             // Only merged keyspaces have conflicts, and they answer even while other partitions are down.
             "conflicts" => match arguments.get(2).map_or(0, |prefix| placement.keyspace_of(prefix)) {
                 0 => all.filter(|partition| placement.is_merged(*partition)).collect(),
@@ -45,6 +47,7 @@ impl Dispatch {
     pub(super) fn scan_filter<'p>(
         &self,
         placement: &'p Placement,
+        pattern: Option<&Bytes>,
     ) -> impl Fn(&PartitionId) -> bool + use<'p> {
         let state = self.context().cluster.state();
         let leads = move |partition| state.leader(partition) == Some(state.myself);
@@ -53,9 +56,45 @@ impl Dispatch {
             || self.session.client.names().user == acl::INTERNAL_USER
             // A node that leads nothing is listed as a replica, which clients may scan instead of a primary.
             || !placement.in_order().any(|(partition, _)| leads(partition));
+        let keyspaces = pattern.map(|pattern| keyspaces_matching(placement, pattern));
         move |partition| {
             let first_slot = || placement.slots_of(*partition).map_or(0, |(first, _)| first);
-            covers_all || leads(placement.partition_of(first_slot()))
+            keyspaces.as_ref().is_none_or(|keyspaces| keyspaces.contains(&partition.keyspace()))
+                && (covers_all || leads(placement.partition_of(first_slot())))
+        }
+    }
+}
+
+/// The keyspaces whose keys may match a pattern. The others are not asked, and so may be unavailable.
+fn keyspaces_matching(placement: &Placement, pattern: &[u8]) -> BTreeSet<u16> {
+    let literal = pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default();
+    let enclosing = placement.prefixes.iter().rfind(|(prefix, _)| literal.starts_with(prefix));
+    let nested = placement.prefixes.iter().filter(|(prefix, _)| prefix.starts_with(literal));
+    nested.map(|(_, number)| *number).chain([enclosing.map_or(0, |(_, number)| *number)]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pattern_selects_the_enclosing_and_nested_keyspaces() {
+        let mut placement = Placement::with_equal_ranges(1);
+        placement.prefixes.extend([("m:".into(), 1), ("m:a:".into(), 2), ("x:".into(), 3)]);
+        for (pattern, expected) in [
+            ("m:*", &[1, 2][..]),
+            ("m:b*", &[1]),
+            ("m:a:k", &[2]),
+            ("m?*", &[0, 1, 2]),
+            ("m\\:*", &[0, 1, 2]),
+            ("[mx]:*", &[0, 1, 2, 3]),
+            ("y*", &[0]),
+        ] {
+            assert_eq!(
+                Vec::from_iter(keyspaces_matching(&placement, pattern.as_bytes())),
+                expected,
+                "{pattern}"
+            );
         }
     }
 }

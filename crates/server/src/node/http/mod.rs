@@ -166,6 +166,8 @@ fn state(context: &Context) -> Value {
             json!({
                 "name": member.name, "client": member.client, "zone": member.zone,
                 "state": names::state_name(member.state),
+                "region": catalogue.regions.get(id),
+                "round_trip_us": state.round_trip(*id).map(|time| time.as_micros() as u64),
                 "here": *id == state.myself,
                 "silent_ms": silent.get(id).map(|silent| silent.as_millis() as u64),
                 "votes_on_catalogue": catalogue.voters.contains(id),

@@ -167,6 +167,10 @@ fn cluster(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
         "1 while this node is connected to the peer and receives its heartbeats.",
         rows,
     );
+    let round_trips: BTreeMap<_, _> =
+        state.nodes.iter().filter_map(|node| Some((&node.name, state.round_trip(node.id)?))).collect();
+    let rows = round_trips.into_iter().map(|(name, time)| (vec![peer_label(name)], time.as_secs_f64()));
+    out.gauges("peer_round_trip_seconds", "The shortest recent round trip to a connected peer.", rows);
     out.gauge("unreachable_nodes", "Members that this node cannot reach.", unreachable.len());
     out.gauge("catalogue_loaded", "1 once the node has loaded the catalogue.", state.catalogue.is_some());
     let help = "1 while the node serves from its catalogue checkpoint, without a catalogue majority.";

@@ -11,15 +11,17 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
-use consort_tls::Stream;
+use consort_tls::{ReadHalf, Stream};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
+use super::control::ControlLane;
 use super::outbound::connect;
-use super::{HANDSHAKE_TIMEOUT, configure_socket};
+use super::{HANDSHAKE_TIMEOUT, Link, compression, configure_socket, ping};
+use crate::base::clock::monotonic_ms;
 use crate::base::planted;
 use crate::base::polled::Polled;
 use crate::base::preauth::PreAuthPermit;
@@ -30,6 +32,7 @@ use crate::state::link_faults::LinkFault;
 use crate::state::pubsub::Publication;
 
 const READ_BYTES: usize = 256 << 10;
+const CONTROL_READ_BYTES: usize = 8 << 10;
 /// The minimum interval between member list refreshes triggered by unknown peers.
 const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -75,10 +78,9 @@ pub async fn receive<S: Sink>(
     };
     drop(permit);
     sink.peers().record_address(&hello);
-    let reason = match read_frames(sink, stream, &hello).await {
-        Ok(()) => "closed by the peer".to_string(),
-        Err(error) => error.to_string(),
-    };
+    let (reader, writer) = stream.into_split();
+    let control = Arc::new(ControlLane::new(writer));
+    let reason = read_frames(sink, reader, Some(control), hello.clone()).await.to_string();
     tracing::info!(peer = hello.identity.name, reason, "inbound peer connection closed");
     sink.on_peer_lost(hello.identity.node());
     None
@@ -98,12 +100,22 @@ async fn refresh_members(sink: &impl Sink) {
     sink.peers().refreshing_members.store(false, Ordering::Release);
 }
 
-async fn read_frames<S: Sink>(sink: &Rc<S>, stream: Stream, hello: &Rc<Hello>) -> io::Result<()> {
+/// Reads one of a peer's lanes until it ends. For the data lane, `control` is its reverse direction.
+pub(super) async fn read_frames<S: Sink>(
+    sink: &Rc<S>,
+    stream: ReadHalf,
+    control: Option<Arc<ControlLane>>,
+    hello: Rc<Hello>,
+) -> io::Error {
+    let read_bytes = if control.is_some() { READ_BYTES } else { CONTROL_READ_BYTES };
     let inbound = Rc::new(RefCell::new(Inbound {
         sink: sink.clone(),
         hello: hello.clone(),
         stream,
-        buffer: BytesMut::with_capacity(READ_BYTES),
+        control,
+        link: None,
+        read_bytes,
+        buffer: BytesMut::with_capacity(read_bytes),
         fault: sink.node().context.link_faults.for_peer(hello.identity.node()),
         delayed: Rc::default(),
         peers_version: sink.peers().version.load(Ordering::Acquire),
@@ -111,14 +123,19 @@ async fn read_frames<S: Sink>(sink: &Rc<S>, stream: Stream, hello: &Rc<Hello>) -
         error: None,
     }));
     sink.polled().insert(Rc::<RefCell<Inbound<S>>>::downgrade(&inbound));
-    std::future::poll_fn(|cx| inbound.borrow_mut().poll(cx)).await
+    inbound.borrow_mut().attach();
+    let ended = std::future::poll_fn(|cx| inbound.borrow_mut().poll(cx)).await;
+    ended.err().unwrap_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "closed by the peer"))
 }
 
 /// The connection on which a peer sends.
 struct Inbound<S> {
     sink: Rc<S>,
     hello: Rc<Hello>,
-    stream: Stream,
+    stream: ReadHalf,
+    control: Option<Arc<ControlLane>>,
+    link: Option<Arc<Link>>,
+    read_bytes: usize,
     buffer: BytesMut,
     fault: Arc<LinkFault>,
     delayed: Rc<DelayQueue>,
@@ -136,7 +153,7 @@ impl<S: Sink> Polled for RefCell<Inbound<S>> {
             return;
         };
         let Inbound { stream, buffer, .. } = &mut *inbound;
-        let count = stream.reader.read_now(&mut [0; READ_BYTES / 4], buffer);
+        let count = stream.read_now(&mut [0; READ_BYTES / 4], buffer);
         if count > 0 {
             inbound.error = inbound.on_read(count).err();
         }
@@ -149,8 +166,8 @@ impl<S: Sink> Inbound<S> {
         self.error.take().map_or(Ok(()), Err)?;
         loop {
             // The buffer grows only while a long frame is incomplete; otherwise its memory is reused.
-            if self.buffer.capacity() - self.buffer.len() < READ_BYTES / 4 {
-                self.buffer.reserve(READ_BYTES);
+            if self.buffer.capacity() - self.buffer.len() < self.read_bytes / 4 {
+                self.buffer.reserve(self.read_bytes);
             }
             let count = ready!(pin!(self.stream.read_buf(&mut self.buffer)).poll(cx))?;
             if count == 0 {
@@ -160,55 +177,103 @@ impl<S: Sink> Inbound<S> {
         }
     }
 
+    /// Looks up the peer's link and gives it the control lane. Returns false if there is none.
+    fn attach(&mut self) -> bool {
+        self.link = self.sink.peers().get(self.hello.identity.node());
+        if let (Some(link), Some(control)) = (&self.link, &self.control) {
+            *link.control.lock() = Arc::downgrade(control);
+        }
+        self.link.is_some()
+    }
+
     fn on_read(&mut self, count: usize) -> io::Result<()> {
-        let Inbound { sink, hello, buffer, fault, delayed, peers_version, last_forwards, .. } = self;
-        let version = sink.peers().version.load(Ordering::Acquire);
-        if std::mem::replace(peers_version, version) != version && !sink.peers().has(hello.identity.node()) {
+        let version = self.sink.peers().version.load(Ordering::Acquire);
+        if std::mem::replace(&mut self.peers_version, version) != version && !self.attach() {
             return Err(io::Error::other("the peer is no longer a member"));
         }
-        sink.node().version.admits(&hello.identity.name, hello.newest).map_err(io::Error::other)?;
-        sink.node().context.stats.peer_bytes_in.add(count as u64);
-        while let Some(frame) = next_frame(buffer)? {
-            if frame.first() == Some(&PUBLISH_TAG) {
+        let node = self.sink.node();
+        node.version.admits(&self.hello.identity.name, self.hello.newest).map_err(io::Error::other)?;
+        node.context.stats.peer_bytes_in.add(count as u64);
+        if let (Some(link), Some(_)) = (&self.link, &self.control) {
+            link.received_ms.store(monotonic_ms(), Ordering::Relaxed);
+        }
+        while let Some(frame) = next_frame(&mut self.buffer)? {
+            if let [compression::TAG, body @ ..] = &frame[..] {
+                let mut frames = compression::decompress(body)?;
+                while let Some(frame) = next_frame(&mut frames)? {
+                    self.on_frame(frame)?;
+                }
+            } else {
+                self.on_frame(frame)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn on_frame(&mut self, frame: Bytes) -> io::Result<()> {
+        let Inbound { sink, hello, fault, delayed, last_forwards, .. } = self;
+        let received = match frame.first() {
+            Some(&PUBLISH_TAG) => {
                 if let Some(published) =
                     Publication::decode(frame.slice(1..)).filter(|_| !fault.drops_incoming())
                 {
                     sink.on_publication(&published);
                 }
-                continue;
+                return Ok(());
             }
-            if frame.first() == Some(&script_exchange::FRAME_TAG) {
+            Some(&script_exchange::FRAME_TAG) => {
                 if !fault.drops_incoming() {
                     script_exchange::on_frame(&**sink, hello.identity.node(), &frame[1..]);
                 }
-                continue;
+                return Ok(());
             }
-            let message = wire::decode(frame)
-                .map_err(|wire::Malformed(reason)| io::Error::new(io::ErrorKind::InvalidData, reason))?;
-            if let Message::Forward { sequence, .. } = message {
-                // The low byte is the sending shard's `Options::shard_index`.
-                let last = &mut last_forwards[(sequence & 0xff) as usize];
-                if sequence <= *last && planted::bug() != Some(consort_raft::Bug::DuplicateApply) {
-                    continue;
-                }
-                *last = sequence;
+            Some(&ping::TAG) => Received::Ping(ping::Frame::decode(&frame[1..])?),
+            _ => Received::Message(
+                wire::decode(frame)
+                    .map_err(|wire::Malformed(reason)| io::Error::new(io::ErrorKind::InvalidData, reason))?,
+            ),
+        };
+        if let Received::Message(Message::Forward { sequence, .. }) = received {
+            // The low byte is the sending shard's `Options::shard_index`.
+            let last = &mut last_forwards[(sequence & 0xff) as usize];
+            if sequence <= *last && planted::bug() != Some(consort_raft::Bug::DuplicateApply) {
+                return Ok(());
             }
-            match (fault.drops_incoming(), fault.delay_ms()) {
-                (true, _) => {}
-                (false, 0) if delayed.is_empty() => {
-                    sink.on_message(hello.identity.node(), hello.incarnation, message)
-                }
-                (false, delay_ms) => delayed.put(sink, hello, message, delay_ms),
-            }
+            *last = sequence;
+        }
+        match (fault.drops_incoming(), fault.total_delay_ms()) {
+            (true, _) => {}
+            (false, 0) if delayed.is_empty() => received.deliver(&**sink, hello),
+            (false, delay_ms) => delayed.put(sink, hello, received, delay_ms),
         }
         Ok(())
+    }
+}
+
+#[derive(Debug)]
+enum Received {
+    Message(Message),
+    Ping(ping::Frame),
+}
+
+impl Received {
+    #[inline]
+    fn deliver(self, sink: &impl Sink, hello: &Hello) {
+        match self {
+            Received::Message(message) => sink.on_message(hello.identity.node(), hello.incarnation, message),
+            Received::Ping(frame) => {
+                if let Some(link) = sink.peers().get(hello.identity.node()) {
+                    ping::on_frame(sink, &link, frame);
+                }
+            }
+        }
     }
 }
 
 /// One peer's messages that an injected fault delays, in order.
 #[derive(Debug, Default)]
 struct DelayQueue {
-    messages: RefCell<VecDeque<(tokio::time::Instant, Message)>>,
+    messages: RefCell<VecDeque<(tokio::time::Instant, Received)>>,
 }
 
 /// The limit on delayed messages. Further ones are dropped, as in a network with full buffers.
@@ -219,7 +284,7 @@ impl DelayQueue {
         self.messages.borrow().is_empty()
     }
 
-    fn put(self: &Rc<Self>, sink: &Rc<impl Sink>, hello: &Rc<Hello>, message: Message, delay_ms: u32) {
+    fn put(self: &Rc<Self>, sink: &Rc<impl Sink>, hello: &Rc<Hello>, message: Received, delay_ms: u32) {
         let due = tokio::time::Instant::now() + Duration::from_millis(delay_ms.into());
         let mut messages = self.messages.borrow_mut();
         if messages.len() >= MAX_DELAYED {
@@ -235,13 +300,8 @@ impl DelayQueue {
             loop {
                 let Some(due) = delayed.messages.borrow().front().map(|(due, _)| *due) else { return };
                 tokio::time::sleep_until(due).await;
-                // Keep the message queued until it is delivered, so that later ones cannot overtake it.
-                let Some(message) = delayed.messages.borrow().front().map(|(_, message)| message.clone())
-                else {
-                    return;
-                };
-                sink.on_message(hello.identity.node(), hello.incarnation, message);
-                delayed.messages.borrow_mut().pop_front();
+                let Some((_, message)) = delayed.messages.borrow_mut().pop_front() else { return };
+                message.deliver(&*sink, &hello);
             }
         });
     }

@@ -2,18 +2,22 @@
 //!
 //! Every node dials every other, sends on the connections it dialed ([`outbound`]) and receives on those it
 //! accepted ([`inbound`]). Messages may be lost: one that is sent without a connection, or to a full queue,
-//! is dropped and counted.
+//! is dropped and counted. The reverse direction of each connection is the [`control`] lane.
 //!
 //! Worker 0 owns the sockets. Each worker encodes a batch's messages into one buffer per peer ([`Outbox`])
 //! and passes it to the peer's [`Link`], which writes it at once if its queue is empty.
 
+mod compression;
+mod control;
 mod inbound;
 mod outbound;
+mod ping;
+mod round_trip;
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
@@ -25,6 +29,7 @@ use tokio::sync::Notify;
 
 pub use self::inbound::receive;
 pub use self::outbound::{probe_version, run_links};
+pub use self::ping::measure_links;
 use crate::base::stats::Stats;
 use crate::base::sync::{Mutex, RwLock};
 use crate::config::Address;
@@ -43,6 +48,8 @@ const QUEUE_BYTES: usize = 256 << 20;
 const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 /// The limit on large replies queued per peer; any more would arrive too late to be useful.
 const LOW_PRIORITY_QUEUE_BYTES: usize = 512 << 20;
+/// Frames are compressed and sent once this much is buffered, because the peer needs a whole block.
+const COMPRESSED_BATCH_BYTES: usize = 64 << 10;
 const MAX_RETAINED_BYTES: usize = 1 << 20;
 /// The timeout for connecting and completing the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -68,6 +75,13 @@ pub struct Link {
     queue: Mutex<Queue>,
     notify: Notify,
     fault: Arc<LinkFault>,
+    control: Mutex<Weak<control::ControlLane>>,
+    /// Whether control messages take the control lane.
+    separates_control: AtomicBool,
+    compresses: AtomicBool,
+    /// When the last byte arrived on the peer's data lane.
+    received_ms: AtomicU64,
+    measurements: Mutex<ping::Measurements>,
 }
 
 #[derive(Debug, Default)]
@@ -94,7 +108,28 @@ impl Link {
             queue: Mutex::default(),
             notify: Notify::new(),
             fault,
+            control: Mutex::default(),
+            separates_control: AtomicBool::new(false),
+            compresses: AtomicBool::new(false),
+            received_ms: AtomicU64::new(0),
+            measurements: Mutex::default(),
         }
+    }
+
+    fn is_usable(&self) -> bool {
+        self.connected.load(Ordering::Acquire) && !self.fault.drops_outgoing()
+    }
+
+    fn compress(&self, frames: &mut BytesMut) {
+        if self.compresses.load(Ordering::Relaxed) {
+            compression::compress(frames);
+        }
+    }
+
+    /// Returns false if the control lane is down or full.
+    fn push_control(&self, frames: &[u8]) -> bool {
+        let lane = self.control.lock().upgrade();
+        self.is_usable() && lane.is_some_and(|lane| lane.push(frames))
     }
 
     fn candidates(&self) -> Vec<Address> {
@@ -202,6 +237,7 @@ pub struct Peers {
     changed: Notify,
     faults: Arc<LinkFaults>,
     refreshing_members: AtomicBool,
+    report: Mutex<ping::Report>,
     pub(super) script_requests: script_exchange::Pending,
 }
 
@@ -245,8 +281,8 @@ impl Peers {
             .collect()
     }
 
-    fn has(&self, id: NodeId) -> bool {
-        self.links.read().iter().any(|(known, _)| *known == id)
+    fn get(&self, id: NodeId) -> Option<Arc<Link>> {
+        self.links.read().iter().find(|(known, _)| *known == id).map(|(_, link)| link.clone())
     }
 
     fn record_address(&self, hello: &Hello) {
@@ -290,7 +326,7 @@ impl Peers {
         let header = header(&frame[HEADER_BYTES..]);
         frame[..HEADER_BYTES].copy_from_slice(&header);
         for (_, link) in links.iter() {
-            if link.connected.load(Ordering::Acquire) && !link.fault.drops_outgoing() {
+            if link.is_usable() {
                 link.append_low_priority(&frame, max_queued_bytes);
             }
         }
@@ -298,9 +334,14 @@ impl Peers {
 
     /// Sends a frame to one peer or to all, also while worker 0 is busy.
     pub fn send_now(&self, to: Option<NodeId>, body: &[u8]) {
+        self.send_on_lane(to, body, false);
+    }
+
+    fn send_on_lane(&self, to: Option<NodeId>, body: &[u8], is_control: bool) {
         let (frame, links) = ([&header(body)[..], body].concat(), self.links.read());
         for (_, link) in links.iter().filter(|(id, _)| to.is_none_or(|to| to == *id)) {
-            if link.connected.load(Ordering::Acquire) && !link.fault.drops_outgoing() {
+            let is_separate = is_control && link.separates_control.load(Ordering::Relaxed);
+            if link.is_usable() && !(is_separate && link.push_control(&frame)) {
                 link.push_now(&frame);
             }
         }
@@ -309,7 +350,7 @@ impl Peers {
     pub fn send_message_now(&self, to: Option<NodeId>, message: &Message) {
         let mut body = BytesMut::new();
         wire::encode(message, &mut body);
-        self.send_now(to, &body);
+        self.send_on_lane(to, &body, message.is_control());
     }
 
     /// Queues a frame for these peers behind replication traffic. It is dropped for a peer that is not
@@ -322,7 +363,7 @@ impl Peers {
     ) {
         let (frame, links) = ([&header(body)[..], body].concat(), self.links.read());
         for (_, link) in to.into_iter().filter_map(|id| links.iter().find(|(known, _)| *known == id)) {
-            if link.connected.load(Ordering::Acquire) && !link.fault.drops_outgoing() {
+            if link.is_usable() {
                 link.append_low_priority(&frame, max_queued_bytes);
             }
         }
@@ -333,7 +374,7 @@ impl Peers {
 #[derive(Debug, Default)]
 pub struct Outbox {
     version: u64,
-    links: Vec<(NodeId, Arc<Link>, BytesMut)>,
+    links: Vec<Batch>,
 }
 
 impl Outbox {
@@ -345,23 +386,61 @@ impl Outbox {
             self.flush(stats);
             self.version = version;
             let links = peers.links().into_iter();
-            self.links = links.map(|link| (link.id, link, BytesMut::new())).collect();
+            self.links =
+                links.map(|link| Batch { link, data: BytesMut::new(), control: BytesMut::new() }).collect();
         }
     }
 
     /// Buffers a message for a peer. Drops it if the link is down or blocked by an injected fault.
     pub fn send(&mut self, to: NodeId, message: &Message, stats: &Stats) {
-        let link = self.links.iter_mut().find(|(id, ..)| *id == to);
-        let is_usable = |link: &Link| link.connected.load(Ordering::Acquire) && !link.fault.drops_outgoing();
-        let Some((_, link, bytes)) = link.filter(|(_, link, _)| is_usable(link)) else {
-            stats.peer_drops.add(1);
-            return;
-        };
+        match self.links.iter_mut().find(|batch| batch.link.id == to && batch.link.is_usable()) {
+            Some(batch) => batch.add(message, stats),
+            None => stats.peer_drops.add(1),
+        }
+    }
+
+    pub fn flush(&mut self, stats: &Stats) {
+        self.links.iter_mut().for_each(|batch| batch.flush(stats));
+    }
+}
+
+/// The buffered frames for one peer, by lane.
+#[derive(Debug)]
+struct Batch {
+    link: Arc<Link>,
+    data: BytesMut,
+    control: BytesMut,
+}
+
+impl Batch {
+    fn add(&mut self, message: &Message, stats: &Stats) {
+        match message {
+            _ if !self.link.separates_control.load(Ordering::Relaxed) => self.add_data(message, stats),
+            Message::Many(messages) => {
+                let (control, data): (Vec<_>, Vec<_>) =
+                    messages.iter().cloned().partition(|(_, message)| message.is_control());
+                for (messages, lane) in [(control, &mut self.control), (data, &mut self.data)] {
+                    if !messages.is_empty() {
+                        put_frame(&Message::Many(messages), lane);
+                    }
+                }
+            }
+            _ if message.is_control() => put_frame(message, &mut self.control),
+            _ => self.add_data(message, stats),
+        }
+        if self.data.len() >= COMPRESSED_BATCH_BYTES && self.link.compresses.load(Ordering::Relaxed) {
+            self.flush(stats);
+        }
+    }
+
+    fn add_data(&mut self, message: &Message, stats: &Stats) {
+        let Batch { link, data: bytes, .. } = self;
         if let Message::Forwarded { value, .. } = message
             && value.len() > LARGE_MESSAGE_BYTES
         {
             let mut frame = BytesMut::with_capacity(value.len() + LARGE_MESSAGE_BYTES);
             put_frame(message, &mut frame);
+            link.compress(&mut frame);
             return stats.peer_drops.add(u64::from(!link.push_low_priority(frame, LOW_PRIORITY_QUEUE_BYTES)));
         }
         let start = bytes.len();
@@ -375,11 +454,18 @@ impl Outbox {
         }
     }
 
-    pub fn flush(&mut self, stats: &Stats) {
-        for (_, link, bytes) in &mut self.links {
-            if !bytes.is_empty() && !link.push(bytes, stats) {
-                stats.peer_drops.add(1);
+    fn flush(&mut self, stats: &Stats) {
+        let Batch { link, data, control } = self;
+        if !control.is_empty() {
+            match link.push_control(control) {
+                true => stats.peer_bytes_out.add(control.len() as u64),
+                false => data.extend_from_slice(control),
             }
+            recycle(control);
+        }
+        link.compress(data);
+        if !data.is_empty() && !link.push(data, stats) {
+            stats.peer_drops.add(1);
         }
     }
 }

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use consort_replication::Version;
-use consort_tls::Stream;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use consort_tls::{Stream, WriteHalf};
+use tokio::io::AsyncWriteExt;
 
+use super::inbound::read_frames;
 use super::{HANDSHAKE_TIMEOUT, Link, hexadecimal, open, recycle};
 use crate::base::random;
 use crate::base::stats::Stats;
@@ -45,7 +46,7 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
         let connected = connect(&*sink, &link, attempt, false).await;
         link.has_answered.fetch_or(!matches!(connected, Err(Rejection::Network(_))), Ordering::AcqRel);
         match connected {
-            Ok((stream, _)) => {
+            Ok((stream, hello)) => {
                 backoff = MIN_BACKOFF;
                 last_reason.clear();
                 node.context.stats.peer_connects.add(1);
@@ -53,7 +54,12 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
                 link.connected.store(true, Ordering::Release);
                 node.context.cluster.set_alive(link.id, true);
                 tracing::info!(peer = link.name, id = %hexadecimal(link.id), "connected");
-                let error = send(stream, &link, &node.context.stats).await;
+                let (reader, writer) = stream.into_split();
+                let error = tokio::select! {
+                    biased;
+                    error = send(writer, &link, &node.context.stats) => error,
+                    error = read_frames(&sink, reader, None, Rc::new(hello)) => error,
+                };
                 link.connected.store(false, Ordering::Release);
                 node.context.cluster.set_alive(link.id, false);
                 sink.on_peer_lost(link.id);
@@ -120,7 +126,7 @@ pub async fn probe_version(sink: &impl Sink, link: &Link) -> Result<Version, Str
 }
 
 /// Writes the link's queued frames until the connection breaks.
-pub(super) async fn send(stream: Stream, link: &Link, stats: &Stats) -> io::Error {
+pub(super) async fn send(mut writer: WriteHalf, link: &Link, stats: &Stats) -> io::Error {
     /// Closes the connection however this task ends.
     struct ResetOnDrop<'a>(&'a Link);
     impl Drop for ResetOnDrop<'_> {
@@ -129,20 +135,10 @@ pub(super) async fn send(stream: Stream, link: &Link, stats: &Stats) -> io::Erro
         }
     }
     let _reset = ResetOnDrop(link);
-    let (mut reader, mut writer) = stream.into_split();
-    let mut scratch = [0; 64];
     let mut frames = BytesMut::new();
     loop {
         link.queue.lock().idle = Some(writer);
-        tokio::select! {
-            biased;
-            () = link.notify.notified() => {}
-            read = reader.read(&mut scratch) => return match read {
-                Ok(0) => io::Error::new(io::ErrorKind::UnexpectedEof, "closed by the peer"),
-                Ok(_) => io::Error::new(io::ErrorKind::InvalidData, "the peer sent on a one-way connection"),
-                Err(error) => error,
-            },
-        }
+        link.notify.notified().await;
         if link.closed.load(Ordering::Acquire) {
             return io::Error::other("the peer is no longer a member");
         }

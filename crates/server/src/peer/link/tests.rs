@@ -144,6 +144,7 @@ async fn direct_write_does_not_overtake_queued_frames() {
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (mut peer, _) = listener.accept().await.unwrap();
     let (link, stats) = (Link::new(NodeId(1), "n1".into(), Vec::new(), Arc::default()), Stats::default());
+    let (_reader, writer) = Stream::from(stream).into_split();
     let exchange = async {
         // The long pieces exceed the socket buffer.
         let lengths = [1, 16 << 20, 1, 1, 16 << 20, 1];
@@ -161,8 +162,48 @@ async fn direct_write_does_not_overtake_queued_frames() {
     };
     tokio::select! {
         biased;
-        error = send(stream.into(), &link, &stats) => panic!("{error}"),
+        error = send(writer, &link, &stats) => panic!("{error}"),
         () = exchange => {}
     }
     assert_eq!(peer.read(&mut [0]).await.unwrap(), 0, "the connection ends with its task");
+}
+
+#[tokio::test]
+async fn heartbeats_to_a_distant_peer_overtake_data_and_appends_do_not() {
+    use consort_raft::Message::{Append, Heartbeat};
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let lane = Arc::new(control::ControlLane::new(Stream::from(listener.accept().await.unwrap().0).writer));
+    let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
+    let link = link_to_n2(&peers);
+    link.connected.store(true, Ordering::Release);
+    link.separates_control.store(true, Ordering::Release);
+    *link.control.lock() = Arc::downgrade(&lane);
+    outbox.refresh(&peers, &stats);
+    let heartbeat = Heartbeat { term: 1, round: 2, commit: 0, quiesced: false };
+    let append = Append {
+        term: 1,
+        round: 1,
+        prev_index: 0,
+        prev_term: 0,
+        commit: 0,
+        admitted: 0,
+        entries: Vec::new(),
+    };
+    let many = |messages: &[&consort_raft::Message]| {
+        Message::Many(messages.iter().map(|message| (CATALOGUE, (*message).clone())).collect())
+    };
+    outbox.send(NodeId(2), &many(&[&append, &heartbeat]), &stats);
+    outbox.flush(&stats);
+    // Without the control lane, a heartbeat goes with the data.
+    drop(lane);
+    outbox.send(NodeId(2), &many(&[&heartbeat]), &stats);
+    outbox.flush(&stats);
+
+    let (mut control, mut data) = (BytesMut::new(), BytesMut::new());
+    while peer.read_buf(&mut control).await.unwrap() > 0 {}
+    link.take(&mut data);
+    let decoded = |mut bytes| Vec::from_iter(frames(&mut bytes).unwrap().into_iter().flat_map(wire::decode));
+    assert_eq!(decoded(control), [many(&[&heartbeat])]);
+    assert_eq!(decoded(data), [many(&[&append]), many(&[&heartbeat])]);
 }

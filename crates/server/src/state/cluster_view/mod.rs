@@ -59,6 +59,8 @@ pub struct ClusterState {
     pub clocks: BTreeMap<usize, ClockStatus>,
     /// The memory of the keyspaces that have a limit, by prefix and over the whole cluster.
     pub keyspace_usage: BTreeMap<Bytes, Usage>,
+    /// The measured round trips to peers. They change too often to copy the state each time.
+    pub round_trips: Arc<Mutex<BTreeMap<NodeId, Duration>>>,
     /// The time of the last update of the replica statuses.
     pub updated_at: Time,
     /// Rises when the `replica_lag` of any status may have changed.
@@ -82,6 +84,11 @@ pub struct SlotRange {
 }
 
 impl ClusterState {
+    /// `None` unless the node is a connected peer that has answered a ping.
+    pub fn round_trip(&self, id: NodeId) -> Option<Duration> {
+        self.round_trips.lock().get(&id).copied().filter(|_| self.is_alive(id))
+    }
+
     pub fn node(&self, id: NodeId) -> Option<&NodeView> {
         self.nodes.iter().find(|node| node.id == id)
     }
@@ -296,6 +303,7 @@ impl ClusterView {
             silent: BTreeMap::new(),
             clocks: BTreeMap::new(),
             keyspace_usage: BTreeMap::new(),
+            round_trips: Arc::default(),
             updated_at: Time::default(),
             lag_version: 0,
             version: 1,

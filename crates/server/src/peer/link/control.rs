@@ -1,0 +1,39 @@
+//! The control lane: the reverse direction of the connection that a peer dialed.
+//!
+//! It carries pings and, to a distant peer, heartbeats, votes and acknowledgements. Being another TCP stream
+//! than the data, it waits neither for bulk data nor for its retransmissions.
+
+use bytes::{Buf, BytesMut};
+use consort_tls::WriteHalf;
+
+use crate::base::sync::Mutex;
+
+const QUEUE_BYTES: usize = 1 << 20;
+
+#[derive(Debug)]
+pub struct ControlLane {
+    writer: WriteHalf,
+    /// The bytes that the socket did not take. They go with the next frames, which are never far off.
+    unsent: Mutex<BytesMut>,
+}
+
+impl ControlLane {
+    pub fn new(writer: WriteHalf) -> ControlLane {
+        ControlLane { writer, unsent: Mutex::default() }
+    }
+
+    /// Returns false if the queue was full. The connection's reader sees any error.
+    pub fn push(&self, frames: &[u8]) -> bool {
+        let mut unsent = self.unsent.lock();
+        let has_room = unsent.len() <= QUEUE_BYTES;
+        if has_room {
+            unsent.extend_from_slice(frames);
+        }
+        while !unsent.is_empty()
+            && let Ok(sent @ 1..) = self.writer.write_now(&unsent)
+        {
+            unsent.advance(sent);
+        }
+        has_room
+    }
+}

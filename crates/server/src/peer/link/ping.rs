@@ -1,0 +1,164 @@
+//! Pings every peer, decides which links are distant, and reports the distances to the shards.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use consort_core::NodeId;
+use consort_raft::distance::Distances;
+use consort_replication::Version;
+use serde::{Deserialize, Serialize};
+
+use super::Link;
+use super::round_trip::{Recent, RoundTrip};
+use crate::base::clock::{monotonic, monotonic_ms};
+use crate::peer::Sink;
+use crate::peer::frame::header;
+use crate::state::Shared;
+
+pub const TAG: u8 = 0xd1;
+const INTERVAL: Duration = Duration::from_millis(250);
+/// In a larger cluster, the peers take turns.
+const PINGS_PER_INTERVAL: usize = 16;
+/// Heartbeats return to a data lane that has delivered nothing for this long. Otherwise they would keep a
+/// leader in office that cannot replicate.
+const STALLED_AFTER: Duration = Duration::from_secs(3);
+/// The least distance of another region. However near it is, its link may be narrow.
+const OTHER_REGION: Duration = Duration::from_millis(1);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Frame {
+    Ping {
+        sent_us: u64,
+    },
+    Pong {
+        sent_us: u64,
+        lateness_ms: u32,
+        /// The time since the last byte arrived on the data lane.
+        idle_ms: u64,
+        /// The sender's row of [`Distances`], in milliseconds.
+        distances: Vec<(NodeId, u32)>,
+    },
+    /// Shows that an idle data lane works.
+    KeepAlive,
+}
+
+impl Frame {
+    fn encode(&self) -> BytesMut {
+        let body = postcard::to_extend(self, vec![TAG]).expect("numbers can always be encoded");
+        header(&body).iter().chain(&body).collect()
+    }
+
+    /// `body` follows the tag.
+    pub fn decode(body: &[u8]) -> io::Result<Frame> {
+        postcard::from_bytes(body)
+            .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "a ping is malformed"))
+    }
+}
+
+/// The results of a peer's pongs.
+#[derive(Debug, Default)]
+pub struct Measurements {
+    round_trip: RoundTrip,
+    /// When the peer last received a byte on the data lane.
+    delivered_at: Option<Duration>,
+    distances: BTreeMap<NodeId, Duration>,
+}
+
+/// The contents of this node's pongs.
+#[derive(Debug, Default)]
+pub struct Report {
+    due_at: Option<Duration>,
+    lateness: Recent,
+    distances: Vec<(NodeId, u32)>,
+}
+
+impl Report {
+    fn overdue(&self) -> Duration {
+        self.due_at.map_or(Duration::ZERO, |due_at| monotonic().saturating_sub(due_at))
+    }
+}
+
+pub fn on_frame(sink: &impl Sink, link: &Link, frame: Frame) {
+    let report = sink.peers().report.lock();
+    let lateness = report.lateness.max().max(report.overdue());
+    match frame {
+        Frame::Ping { sent_us } => {
+            let idle_ms = monotonic_ms().saturating_sub(link.received_ms.load(Ordering::Relaxed));
+            let (lateness_ms, distances) = (lateness.as_millis() as u32, report.distances.clone());
+            link.push_control(&Frame::Pong { sent_us, lateness_ms, idle_ms, distances }.encode());
+        }
+        Frame::Pong { sent_us, lateness_ms, idle_ms, distances } => {
+            let (now, millis) = (monotonic(), |ms: u32| Duration::from_millis(ms.into()));
+            let Some(sample) = now.checked_sub(Duration::from_micros(sent_us)) else { return };
+            let mut measurements = link.measurements.lock();
+            measurements.round_trip.add(sample, lateness + millis(lateness_ms));
+            measurements.delivered_at = now.checked_sub(Duration::from_millis(idle_ms));
+            measurements.distances = distances.into_iter().map(|(node, ms)| (node, millis(ms))).collect();
+        }
+        Frame::KeepAlive => {}
+    }
+}
+
+/// Runs as long as the node. Nothing is sent before cluster version 2.
+pub async fn measure_links<S: Sink>(sink: Rc<S>) {
+    let (node, peers) = (sink.node(), sink.peers());
+    let mut reported = Arc::new(Distances::default());
+    for round in 0usize.. {
+        peers.report.lock().due_at = Some(monotonic() + INTERVAL);
+        tokio::time::sleep(INTERVAL).await;
+        let mut report = peers.report.lock();
+        let overdue = report.overdue();
+        report.lateness.add(overdue);
+        if node.version.get() < Version::V2 {
+            continue;
+        }
+        let links = peers.links();
+        let turns = links.len().div_ceil(PINGS_PER_INTERVAL).max(1);
+        let stalled_after = STALLED_AFTER + INTERVAL * 2 * (turns as u32 - 1);
+        let distance = |link: &Arc<Link>| Some((link.id, classify(node, link, stalled_after)?));
+        let mut own: BTreeMap<NodeId, Duration> = links.iter().filter_map(distance).collect();
+        if own.values().all(Duration::is_zero) {
+            own.clear();
+        }
+        for link in links.iter().skip(round % turns).step_by(turns).filter(|link| link.is_usable()) {
+            if own.get(&link.id).is_some_and(|distance| !distance.is_zero()) {
+                link.push(&mut Frame::KeepAlive.encode(), &node.context.stats);
+            }
+            link.push_control(&Frame::Ping { sent_us: monotonic().as_micros() as u64 }.encode());
+        }
+        report.distances = own.iter().map(|(node, time)| (*node, time.as_millis() as u32)).collect();
+        let rows = links.iter().map(|link| (link.id, link.measurements.lock().distances.clone()));
+        let rows = rows.chain([(node.identity.node(), own)]).filter(|(_, row)| !row.is_empty());
+        let distances = Distances(rows.collect());
+        if distances != *reported {
+            reported = Arc::new(distances);
+            sink.on_distances(&reported);
+        }
+        let measured = |link: &Arc<Link>| Some((link.id, link.measurements.lock().round_trip.measured()?));
+        *node.context.cluster.state().round_trips.lock() = links.iter().filter_map(measured).collect();
+    }
+}
+
+/// Sets how a link is used, and returns its distance.
+fn classify(node: &Shared, link: &Link, stalled_after: Duration) -> Option<Duration> {
+    let config = &node.context.config;
+    let is_other_region = node.is_in_other_region(link.id);
+    let simulated = if is_other_region { config.development.region_round_trip } else { Duration::ZERO };
+    let mut measurements = link.measurements.lock();
+    if link.fault.set_region_delay(simulated / 2) {
+        measurements.round_trip = RoundTrip::default();
+    }
+    let least = if is_other_region { OTHER_REGION.max(simulated) } else { Duration::ZERO };
+    let known = measurements.round_trip.distance().or((!simulated.is_zero()).then_some(simulated));
+    let distance = known.map(|distance| distance.max(least));
+    let is_distant = distance.is_some_and(|distance| !distance.is_zero());
+    let delivers = measurements.delivered_at.is_some_and(|at| monotonic() < at + stalled_after);
+    link.compresses.store(is_distant && config.peer_compression, Ordering::Relaxed);
+    link.separates_control.store(is_distant && delivers, Ordering::Relaxed);
+    distance
+}

@@ -1,0 +1,95 @@
+//! Nodes in different regions, and distant links.
+
+use consort_resp::Value;
+use consort_server::StartMode;
+
+use crate::support::client::{bulk, elements, field, is_error, text_of};
+use crate::support::{Cluster, eventually};
+
+fn start(regions: [&str; 3], extra: &str) -> Cluster {
+    let mut cluster = Cluster::prepare(3, &format!("partitions = 3\nregion = \"REGION\"\n{extra}"));
+    for (node, region) in cluster.nodes.iter_mut().zip(regions) {
+        node.reconfigure("REGION", region);
+        node.start(StartMode::Bootstrap);
+    }
+    for node in 0..3 {
+        cluster.wait_until_serving(node);
+        eventually("all regions", || (listed(&cluster, node, "region") == regions.map(bulk)).then_some(()));
+    }
+    cluster
+}
+
+/// A field of each member in a node's `NODE LIST`, in the order of their names.
+fn listed(cluster: &Cluster, node: usize, name: &str) -> Vec<Value> {
+    let mut members = elements(&cluster.client(node).call_until_success("NODE LIST")).to_vec();
+    members.sort_by_key(|member| text_of(field(member, "name")));
+    members.iter().map(|member| field(member, name).clone()).collect()
+}
+
+fn leads(cluster: &Cluster, node: usize) -> bool {
+    cluster.roles_and_terms(node).iter().any(|[role, _]| *role == bulk("leader"))
+}
+
+#[test]
+fn distant_member_gives_up_its_leaderships_and_answers_bounded_reads() {
+    let mut cluster = start(["eu", "eu", "us"], "development.region_round_trip = \"150ms\"");
+    eventually("a measured round trip", || {
+        matches!(listed(&cluster, 2, "round_trip_us")[0], Value::Integer(150_000..)).then_some(())
+    });
+    eventually("the leaderships to leave", || (!leads(&cluster, 2)).then_some(()));
+    cluster.client(0).call_until_ok("SET k v");
+    let mut client = cluster.client(2);
+    assert_eq!(client.call("CLIENT CONSISTENCY bounded 100"), Value::OK);
+    eventually("a bounded read", || (client.call("GET k") == bulk("v")).then_some(()));
+
+    cluster.nodes[2].kill();
+    cluster.nodes[2].reconfigure("\"us\"", "\"eu\"");
+    cluster.nodes[2].start(StartMode::Normal);
+    cluster.wait_until_serving(2);
+    eventually("a leadership to return", || leads(&cluster, 2).then_some(()));
+}
+
+#[test]
+fn data_for_other_regions_is_compressed() {
+    let cluster = start(["eu", "us", "ap"], "");
+    let sent = || -> usize {
+        let info = text_of(&cluster.client(0).call("INFO everything"));
+        info.lines().find_map(|line| line.strip_prefix("peer_bytes_out:")?.parse().ok()).unwrap()
+    };
+    let value = "0".repeat(256 << 10);
+    eventually("a write that sends a fraction of its size", || {
+        let before = sent();
+        cluster.client(0).call_until_ok(&format!("SET k {value}"));
+        (sent() - before < value.len() / 10).then_some(())
+    });
+    assert!((0..3).all(|node| cluster.client(node).call_until_success("GET k") == bulk(&value)));
+}
+
+#[test]
+fn merged_keyspace_is_listed_while_the_other_site_is_gone() {
+    let mut cluster = start(["eu", "us", "us"], "");
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary");
+    eventually("a complete replica", || elements(&client.call("NODE MOVES")).is_empty().then_some(()));
+    client.call_until_ok("SET m:k v");
+    eventually("the local copy", || {
+        let status = client.call("CONSORT STATUS");
+        let replica = field(elements(field(&status, "groups")).first()?, "replica");
+        (*replica != Value::Null && *field(replica, "keys") == Value::Integer(1)).then_some(())
+    });
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    let keys = Value::Array(vec![bulk("m:k")]);
+    assert_eq!(client.call_until_success("KEYS m:*"), keys);
+    assert_eq!(client.call("SCAN 0 MATCH x* MATCH m:*"), Value::Array(vec![bulk("0"), keys]));
+    eventually("a refusal of a wider pattern", || is_error(&client.call("KEYS m*"), "").then_some(()));
+}
+
+#[test]
+fn region_and_pings_wait_for_finalization() {
+    let cluster = Cluster::start_unfinalized(2, "partitions = 1\nregion = \"eu\"");
+    assert_eq!(listed(&cluster, 0, "region"), [bulk(""), bulk("")]);
+    assert_eq!(listed(&cluster, 0, "round_trip_us"), [Value::Null, Value::Null]);
+    cluster.client(0).call_until_success("NODE UPGRADE FINALIZE");
+    eventually("the regions", || (listed(&cluster, 0, "region") == [bulk("eu"), bulk("eu")]).then_some(()));
+    eventually("a round trip", || (listed(&cluster, 0, "round_trip_us")[1] != Value::Null).then_some(()));
+}
