@@ -71,6 +71,10 @@ pub struct Node {
     pub peer: String,
     /// Whether the reporting node has a connection to it.
     pub alive: bool,
+    /// Empty if it has none.
+    pub region: String,
+    /// From the reporting node.
+    pub round_trip_us: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -228,6 +232,8 @@ impl Node {
             id: text(field(value, "id")?)?,
             client: text(field(value, "client")?)?,
             peer: text(field(value, "peer")?)?,
+            region: field(value, "region").and_then(text).unwrap_or_default(),
+            round_trip_us: field(value, "round_trip_us").and_then(number),
             alive: number(field(value, "alive")?)? != 0,
         })
     }

@@ -74,6 +74,8 @@ mod tests {
             client: format!("10.0.0.{id}:7000"),
             peer: String::new(),
             alive: true,
+            region: String::new(),
+            round_trip_us: None,
         };
         Status {
             warnings: Vec::new(),

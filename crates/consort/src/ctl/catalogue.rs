@@ -35,8 +35,6 @@ struct Member {
     id: String,
     /// The values from `NODE LIST`, in the order of [`COLUMNS`].
     cells: Vec<String>,
-    /// The region and the round trip from the queried node, which the first release does not report.
-    site: [String; 2],
 }
 
 #[derive(Debug)]
@@ -105,14 +103,8 @@ impl Catalogue {
 
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![format!("epoch {}", self.epoch), String::new()];
-        let headings: Vec<&str> = ["node"]
-            .into_iter()
-            .chain(COLUMNS.map(|(_, heading)| heading))
-            .chain(["region", "round trip"])
-            .collect();
-        let row = |member: &Member| {
-            [vec![member.name.clone()], member.cells.clone(), member.site.to_vec()].concat()
-        };
+        let headings: Vec<&str> = ["node"].into_iter().chain(COLUMNS.map(|(_, heading)| heading)).collect();
+        let row = |member: &Member| [vec![member.name.clone()], member.cells.clone()].concat();
         lines.extend(table::table(&headings, &self.members.iter().map(row).collect::<Vec<_>>()));
         lines.push(String::new());
         lines.extend(table::table(&KEYSPACE_COLUMNS, &self.keyspaces));
@@ -201,11 +193,6 @@ impl Member {
         Some(Member {
             name: text(field(value, "name")?)?,
             id: text(field(value, "id")?)?,
-            site: [
-                field(value, "region").and_then(text).filter(|region| !region.is_empty()),
-                field(value, "round_trip_us").and_then(number).map(|us| format!("{:.1} ms", us as f64 / 1e3)),
-            ]
-            .map(|cell| cell.unwrap_or("-".into())),
             cells: COLUMNS.into_iter().map(cell).collect::<Option<_>>()?,
         })
     }

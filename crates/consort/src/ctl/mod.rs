@@ -4,6 +4,7 @@ pub(crate) mod catalogue;
 mod clocks;
 mod growth;
 mod keyspace;
+mod links;
 mod moves;
 mod node;
 mod output;
@@ -278,6 +279,10 @@ impl Report {
             ["NODE", "ID", "CLIENTS AT", "STATE", "LEADS", "KEYS", "MEMORY", "FSYNCS", "OPS/S", "UP FOR"];
         let rows: Vec<_> = self.nodes.iter().map(|(name, node)| node.row(name)).collect();
         lines.extend(table::table(&headings, &rows));
+        let views = self.nodes.iter().map(|(name, node)| {
+            (name.as_str(), node.status.as_ref().map_or(&[][..], |status| &status.nodes))
+        });
+        lines.extend(links::lines(&views.collect()));
         lines.push(String::new());
         let headings = ["PARTITION", "SLOTS", "LEADER", "TERM", "MEMBERS", "APPLIED", "DIGESTS"];
         let rows: Vec<_> = self.partitions.iter().map(PartitionReport::row).collect();

@@ -27,6 +27,8 @@ fn status(number: u64, leader: Option<u64>, replica: Replica) -> Status {
         client: format!("127.0.0.1:700{number}"),
         peer: format!("127.0.0.1:800{number}"),
         alive: true,
+        region: String::new(),
+        round_trip_us: None,
     };
     Status {
         warnings: Vec::new(),

@@ -294,6 +294,20 @@ fn node_entry(node: &NodeView, state: &ClusterState) -> Value {
         ("client", bulk(node.client.to_string())),
         ("peer", bulk(node.peer.to_string())),
         ("alive", Value::Boolean(state.is_alive(node.id))),
+        (
+            "region",
+            bulk(
+                state
+                    .catalogue
+                    .as_ref()
+                    .and_then(|catalogue| catalogue.regions.get(&node.id))
+                    .map_or("", String::as_str),
+            ),
+        ),
+        (
+            "round_trip_us",
+            state.round_trip(node.id).map_or(Value::Null, |time| integer(time.as_micros() as u64)),
+        ),
     ])
 }
 

@@ -6,6 +6,7 @@ mod escaping;
 pub mod harness;
 mod logs;
 mod manual;
+mod regions;
 mod secrets;
 mod signals;
 mod tls;
