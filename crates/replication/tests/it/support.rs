@@ -65,6 +65,7 @@ pub struct Cluster {
     now: Now,
     cut: BTreeSet<(NodeId, NodeId)>,
     pub duplicate: bool,
+    pub drops_read_indexes: bool,
     replies: BTreeMap<RequestId, Reply>,
     next_request: u64,
     pub events: Vec<(NodeId, Event)>,
@@ -128,6 +129,7 @@ impl Cluster {
             now: Now { time: Time(1_000_000_000), wall_ms: 1_700_000_000_000 },
             cut: BTreeSet::new(),
             duplicate: false,
+            drops_read_indexes: false,
             replies: BTreeMap::new(),
             next_request: 0,
             events: Vec::new(),
@@ -420,6 +422,8 @@ impl Cluster {
                 message: Message::Reconfigure(ReconfigurationRequest { reconfiguration, .. }),
                 ..
             } => self.reconfigurations.push(reconfiguration),
+            Output::Send { message, .. }
+                if self.drops_read_indexes && format!("{message:?}").contains("ReadIndexOk") => {}
             Output::Send { to, message } => self.deliver(id, to, &message),
             Output::Persist(batch) => self.node(id).disk.waiting.push_back(batch),
             Output::Fetch { partition, from, to, .. } => {
