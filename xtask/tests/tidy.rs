@@ -192,7 +192,16 @@ fn links_and_headings_are_recognized() {
 const LAYERS: [(&str, &[&str]); 2] = [
     (
         "replication",
-        &["causal", "model", "catalogue", "recovery", "contract", "ordered merged", "shard", "client backup"],
+        &[
+            "causal",
+            "model",
+            "catalogue",
+            "recovery",
+            "contract",
+            "ordered merged",
+            "shard",
+            "client backup mover",
+        ],
     ),
     ("server", &["base", "config", "datadir", "state", "peer", "worker", "ops", "command", "client", "node"]),
 ];

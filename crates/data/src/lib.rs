@@ -25,6 +25,7 @@ pub mod eviction;
 pub mod glob;
 mod item;
 pub mod load;
+pub mod moving;
 pub mod mutation;
 mod number;
 pub mod prepare;

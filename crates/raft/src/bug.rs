@@ -130,6 +130,22 @@ consort_core::enum_with_all! {
         BackupMixesReplicas,
         /// A merged replica names its state without catching up with its peers.
         BackupSkipsCatchUp,
+        /// Replicas ignore their seals, so only the catalogue fences the source of a keyspace move.
+        SealOnlyInCatalogue,
+        /// A leader confirms a seal before it is stable.
+        SwitchBeforeSealIsStable,
+        /// A sealed ordered replica still serves reads.
+        ReadAfterSeal,
+        /// A keyspace move does not copy idempotency tokens.
+        MoveDropsTokens,
+        /// Every replica of a merged target loads the keys.
+        CounterLoadedTwice,
+        /// A keyspace move does not wait for hints.
+        MoveIgnoresHints,
+        /// A keyspace move goes on without a silent merged replica, although it was not forced.
+        MoveSkipsSilentReplica,
+        /// A keyspace move switches although another change has ended its seals.
+        SwitchAfterSealEnded,
         /// A forced recovery continues a group from the survivor with the shortest log.
         ShorterSurvivorChosen,
         /// After a forced recovery, survivors exchange messages with the nodes that were declared dead.

@@ -14,6 +14,7 @@ pub mod model;
 pub mod catalogue;
 pub mod contract;
 pub mod merged;
+pub mod mover;
 pub mod ordered;
 pub mod recovery;
 pub mod shard;

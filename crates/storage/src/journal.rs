@@ -118,7 +118,7 @@ impl<D: Disk> Journal<D> {
     /// Like [`Journal::append`], but does not call [`Journal::maintain`].
     pub fn append_now(&mut self, batch: &Batch) -> Result<(), AppendError> {
         let number = number_after(self.last_batch, batch);
-        for write in &batch.writes {
+        for (index, write) in batch.writes.iter().enumerate() {
             match write {
                 Write::Lost { partition, entries } => {
                     let stored = lost::write(&self.disk, partition.0, entries).map_err(AppendError::from);
@@ -129,7 +129,7 @@ impl<D: Disk> Journal<D> {
                     }
                     stored?;
                 }
-                Write::Forget { partition } => {
+                Write::Forget { partition } if !stores_lost(&batch.writes[index..], *partition) => {
                     lost::remove(&self.disk, partition.0).map_err(AppendError::Failed)?;
                 }
                 _ => {}
@@ -410,6 +410,11 @@ fn record(write: &Write) -> Option<Record<&[u8]>> {
         Write::Forget { partition } => Record::Forget { partition: partition.0 },
         Write::Lost { .. } => return None,
     })
+}
+
+/// Such a list replaces the earlier one, which a crash in between must not lose.
+fn stores_lost(writes: &[Write], of: PartitionId) -> bool {
+    writes.iter().any(|write| matches!(write, Write::Lost { partition, .. } if *partition == of))
 }
 
 fn kind_of<P>(partition: u32, entry: &Entry<P>) -> Result<EntryKind, Damage> {

@@ -32,6 +32,8 @@ pub struct Target {
     pub login: Login,
     /// The read consistency level to set with `CLIENT CONSISTENCY`, or `None` for the default.
     level: Option<String>,
+    /// The level to set with `CLIENT ACK`.
+    ack: Option<String>,
     /// The start of the run. Times in the history are microseconds since then.
     pub started: Instant,
     /// When the workload ends.
@@ -42,7 +44,7 @@ impl Target {
     /// Starts a run whose workload lasts `length` microseconds.
     pub fn new(addresses: Vec<String>, login: Login, length: u64) -> Target {
         let until = Arc::new(AtomicU64::new(length));
-        Target { addresses, login, level: None, started: Instant::now(), until }
+        Target { addresses, login, level: None, ack: None, started: Instant::now(), until }
     }
 
     /// The same run, for clients that read at `level`.
@@ -50,10 +52,16 @@ impl Target {
         Arc::new(Target { level, ..self.clone() })
     }
 
+    /// The same run, for clients that write at `level`.
+    pub fn with_ack(&self, level: &str) -> Arc<Target> {
+        Arc::new(Target { ack: Some(level.to_owned()), ..self.clone() })
+    }
+
     async fn open(&self, address: &str, timeout: Duration) -> Result<Connection, String> {
         let mut connection = Connection::open(address, &self.login, timeout).await?;
-        if let Some(level) = &self.level {
-            let words: Vec<&str> = ["CLIENT", "CONSISTENCY"].into_iter().chain(level.split(' ')).collect();
+        for (option, level) in [("CONSISTENCY", &self.level), ("ACK", &self.ack)] {
+            let Some(level) = level else { continue };
+            let words: Vec<&str> = ["CLIENT", option].into_iter().chain(level.split(' ')).collect();
             if let Value::Error(text) = connection.request(&words, timeout).await? {
                 return Err(text.into_owned());
             }

@@ -15,6 +15,7 @@ mod convergence;
 mod faultfile;
 mod faults;
 mod folder;
+mod keyspace_moves;
 mod keyspaces;
 mod machine;
 mod members;
@@ -332,7 +333,12 @@ async fn test(
     let mut keyspaces = discovered.unwrap_or_else(|| vec![Keyspace::foreign()]);
     keyspaces.iter_mut().for_each(|keyspace| keyspace.on_every_node = keyspace.replicas >= addresses.len());
     keyspaces.retain(|keyspace| is_wanted(&options.keyspaces, &keyspace.prefix));
-    if keyspaces.is_empty() {
+    // Moves need the newest cluster version, and their check needs a second copy of each write.
+    let has_moves = local
+        && options.upgrade_from.is_none()
+        && options.nodes >= 3
+        && is_wanted(&options.keyspaces, keyspace_moves::PREFIX);
+    if keyspaces.is_empty() && !has_moves {
         return Err("no such keyspace; --keyspaces accepts prefixes and 'default'".into());
     }
     let length = Duration::from_secs_f64(options.minutes.max(0.05) * 60.0);
@@ -362,6 +368,12 @@ async fn test(
     // Backups need the newest cluster version, and one of an external cluster would copy its users' data.
     let backup = cluster.as_deref().filter(|_| options.upgrade_from.is_none());
     let backup = backup.map(|cluster| Backup::schedule(cluster, &target, &plan, length));
+    let moving = match backup.as_ref().filter(|_| has_moves) {
+        Some(backup) => {
+            Some(keyspace_moves::MovingKeyspace::start(&target, seed, backup.is_running.clone()).await?)
+        }
+        None => None,
+    };
     let mut injector = FaultInjector::new(cluster.as_deref_mut(), target.started, primaries, all, alter);
     let mut last_progress = Instant::now();
     while !target.is_over() || upgrade::is_pending(&plan) {
@@ -397,8 +409,12 @@ async fn test(
             let _ = task.await;
         }
     }
+    let mut move_verdict = None;
     let final_read = async {
         let heal_start = Instant::now();
+        if let Some(moving) = moving {
+            move_verdict = Some(moving.verdict().await);
+        }
         let end = end_state(cluster.as_deref(), &target, is_consort).await;
         let healed_in = heal_start.elapsed().as_millis() as u64;
         screen.print("reading the final state");
@@ -443,6 +459,7 @@ async fn test(
     verdicts.extend(
         (transient_count > 0).then(|| checker::transient_verdict(&transient_violations, transient_count)),
     );
+    verdicts.extend(move_verdict);
     match restored {
         Some(backup::Outcome::Skipped(reason)) => {
             screen.print(&format!("the backup is not checked: {reason}"));

@@ -13,8 +13,8 @@ use super::report::{Footprint, Report};
 use super::systems::{Keyspace, Peer, Route, System};
 use super::wire::resp::{Client, field};
 
-const KEYS: u32 = 1_000_000;
-const TIMEOUT: Duration = Duration::from_secs(300);
+pub const KEYS: u32 = 1_000_000;
+pub const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Measures Consort, and Redis if it is among the peers. Each runs alone.
 pub fn measure(
@@ -71,7 +71,7 @@ fn footprint(supervisor: &Supervisor, mut system: System, rebuilds: bool) -> Res
 
 /// Rebuilds the last node from an empty disk while the others keep running. Returns the time until it is a
 /// voter in every partition and holds every key.
-fn rebuild(supervisor: &Supervisor, system: &mut System) -> Result<Duration, String> {
+pub fn rebuild(supervisor: &Supervisor, system: &mut System) -> Result<Duration, String> {
     // Wait until leadership has settled and the memory used by the restart has been released.
     std::thread::sleep(Duration::from_secs(6));
     let address = system.addresses().last().copied().ok_or("no address")?;
@@ -102,7 +102,7 @@ fn check_rebuilt(address: SocketAddr) -> Result<(), String> {
     }
 }
 
-fn check_serving(address: SocketAddr, probes: &[Key]) -> Result<(), String> {
+pub fn check_serving(address: SocketAddr, probes: &[Key]) -> Result<(), String> {
     let mut client = Client::connect(address)?;
     for keys in probes.chunks(512) {
         let commands: Vec<Vec<&[u8]>> = keys.iter().map(|key| vec![&b"GET"[..], &key[..]]).collect();

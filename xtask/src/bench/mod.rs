@@ -13,6 +13,7 @@ mod growth;
 mod heal;
 mod hit_rate;
 mod keys;
+mod keyspace_move;
 mod limit;
 mod load;
 mod memory;
@@ -106,6 +107,9 @@ pub struct Arguments {
     /// MB/s of writes
     #[arg(long, value_name = "SECONDS")]
     rejoin: Option<u64>,
+    /// Also measure how long a million keys take to change their strategy
+    #[arg(long)]
+    keyspace_move: bool,
     /// Also measure how long multi-primary replicas take to converge after one was isolated for this many
     /// seconds
     #[arg(long)]
@@ -178,6 +182,9 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     }
     if let (Some(times), Some(program)) = (arguments.failover, &program) {
         failover::measure(&folder, program, &arguments.keyspaces, times)?;
+    }
+    if let (true, Some(program)) = (arguments.keyspace_move, &program) {
+        keyspace_move::measure(&folder, program)?;
     }
     if let (Some(seconds), Some(program)) = (arguments.rejoin, &program) {
         rejoin::measure(&folder, program, Duration::from_secs(seconds))?;

@@ -1,6 +1,7 @@
 //! Decides which keys are restored, the keyspace that each goes to, and the keyspaces to create.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use consort_client::status::{field, list, number, text};
@@ -13,6 +14,8 @@ use consort_resp::{Escaped, Value};
 use super::dataset::{Dataset, Keyspace};
 use super::findings::Findings;
 use super::target::Link;
+
+const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An option of `KEYSPACE CREATE` and its value, which may have several words.
 type Setting = (&'static str, String);
@@ -64,7 +67,7 @@ impl Existing {
         let listed = list(&link.call(&["KEYSPACE", "LIST"]).await?, parse);
         let keyspaces: BTreeMap<_, _> = listed.into_iter().flatten().collect();
         let factor = keyspaces.get(&b""[..]).and_then(|(_, entry)| number(field(entry, "replicas")?));
-        let copies = nodes.min(factor.ok_or("cannot parse the reply to KEYSPACE LIST")? as u32);
+        let copies = factor.map_or(nodes, |factor| nodes.min(factor as u32));
         // Unlike DBSIZE, RANDOMKEY covers all nodes whatever their scan scope.
         let has_keys = link.call(&["RANDOMKEY"]).await? != Value::Null;
         Ok(Existing { keyspaces, nodes, partitions, copies, has_keys })
@@ -124,7 +127,9 @@ impl Plan {
             existing.keyspaces.iter().map(|(prefix, (strategy, _))| (prefix.clone(), *strategy)).collect();
         for (prefix, keyspace) in dataset.keyspaces.iter().filter(|(prefix, _)| wanted.contains(prefix)) {
             plan.add_keyspace(prefix, keyspace, existing, adapt, findings);
-            strategies.entry(prefix.clone()).or_insert(Strategy::of(&keyspace.policy));
+            if plan.commands.contains_key(prefix) {
+                strategies.insert(prefix.clone(), Strategy::of(&keyspace.policy));
+            }
         }
         for (prefix, strategy) in &strategies {
             plan.destinations.push(Destination {
@@ -170,7 +175,8 @@ impl Plan {
             command.insert(2, prefix.clone());
             command
         };
-        if let Some((present, entry)) = existing.keyspaces.get(prefix) {
+        let is_moved = prefix.is_empty() && !existing.has_keys && keyspace.policy != Policy::Raft;
+        if let Some((present, entry)) = existing.keyspaces.get(prefix).filter(|_| !is_moved) {
             settings.retain(|setting| setting.0 != "GROUPS" && !is_listed(entry, setting));
             if settings.is_empty() || *present != strategy {
                 return;
@@ -199,8 +205,9 @@ impl Plan {
                 format!("the cluster is too small for {before} of the keyspace '{name}'; {after} fits");
             findings.weakening(adapt, text, "add nodes, or pass --adapt to create it that way");
         }
-        let mut create = command(&["KEYSPACE", "CREATE", "STRATEGY", strategy.kind.name()], &settings);
-        create.push(Bytes::from_static(b"LITERAL"));
+        let verb = if is_moved { "ALTER" } else { "CREATE" };
+        let mut create = command(&["KEYSPACE", verb, "STRATEGY", strategy.kind.name()], &settings);
+        create.extend((!is_moved).then(|| Bytes::from_static(b"LITERAL")));
         self.commands.insert(prefix.clone(), create);
     }
 
@@ -251,7 +258,12 @@ impl Plan {
     pub async fn apply(&self, link: &mut Link<'_>) -> Result<(), String> {
         for (prefix, command) in &self.commands {
             let failed = |reason| format!("cannot restore the keyspace '{}': {reason}", Escaped(prefix));
-            let Value::Error(reason) = link.request(command).await.map_err(failed)? else { continue };
+            let Value::Error(reason) = link.request(command).await.map_err(failed)? else {
+                if prefix.is_empty() {
+                    await_default_keyspace(link).await.map_err(failed)?;
+                }
+                continue;
+            };
             // An attempt with an unknown outcome may have created it.
             let entry = link.request(&[&b"KEYSPACE"[..], b"INFO", prefix]).await.map_err(failed)?;
             let strategy = field(&entry, "strategy").and_then(text);
@@ -260,6 +272,20 @@ impl Plan {
             }
         }
         Ok(())
+    }
+}
+
+/// Waits for the move that gives the empty default keyspace its strategy.
+async fn await_default_keyspace(link: &mut Link<'_>) -> Result<(), String> {
+    let deadline = Instant::now() + MOVE_TIMEOUT;
+    loop {
+        let entry = link.call(&["KEYSPACE", "INFO", ""]).await?;
+        match ["move", "move_error"].map(|name| field(&entry, name).and_then(text)) {
+            [None, _] => return Ok(()),
+            [_, Some(reason)] => return Err(reason),
+            _ if Instant::now() > deadline => return Err("it is still moving; see KEYSPACE INFO".into()),
+            _ => tokio::time::sleep(Duration::from_millis(50)).await,
+        }
     }
 }
 

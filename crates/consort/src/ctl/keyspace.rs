@@ -7,6 +7,7 @@ use consort_client::connection::Connection;
 use consort_client::status::{field, number, text};
 use consort_resp::Value;
 
+use super::keyspace_move::MoveFlags;
 use super::output::{Failure, Output};
 use super::request::{ask, change};
 
@@ -38,23 +39,47 @@ pub enum Command {
         /// Allow a prefix that looks like a pattern
         #[arg(long)]
         literal: bool,
+        /// Take over the keys that already have the prefix
+        #[arg(long)]
+        adopt: bool,
+        #[command(flatten)]
+        moving: MoveFlags,
         #[command(flatten)]
         policy: Box<Policy>,
     },
-    /// Change a keyspace's options
+    /// Change a keyspace's options or strategy while it serves
     Alter {
         /// The key prefix; '' is the default keyspace
         prefix: String,
+        /// Move the keys to this strategy. Options that are not given take its defaults
+        #[arg(long)]
+        strategy: Option<String>,
+        /// Move without unreachable replicas. Writes that only they hold are lost
+        #[arg(long)]
+        force: bool,
+        /// Roll back a move that has not switched yet
+        #[arg(long, conflicts_with_all = ["strategy", "force", "dry_run", "Policy"])]
+        cancel: bool,
+        #[command(flatten)]
+        moving: MoveFlags,
         #[command(flatten)]
         policy: Box<Policy>,
     },
-    /// Drop a keyspace and delete its keys
+    /// Drop a keyspace, and delete its keys or hand them to the enclosing keyspace
     Drop {
         /// The key prefix
         prefix: String,
         /// Confirm that its keys are deleted
-        #[arg(long, required = true)]
+        #[arg(long, required_unless_present = "keep_keys")]
         yes: bool,
+        /// Move its keys to the enclosing keyspace
+        #[arg(long)]
+        keep_keys: bool,
+        /// Move without unreachable replicas. Writes that only they hold are lost
+        #[arg(long, requires = "keep_keys")]
+        force: bool,
+        #[command(flatten)]
+        moving: MoveFlags,
     },
     /// Predict what a fault does to a keyspace, or describe its current state
     #[command(group = ArgGroup::new("fault"))]
@@ -204,7 +229,7 @@ impl Policy {
     }
 }
 
-const COLUMNS: [&str; 11] = [
+const COLUMNS: [&str; 14] = [
     "prefix",
     "strategy",
     "replicas",
@@ -216,11 +241,16 @@ const COLUMNS: [&str; 11] = [
     "used_memory",
     "maxmemory",
     "evict",
+    "move",
+    "move_to",
+    "move_percent",
 ];
 
 pub async fn run(command: Command, connection: &mut Connection, output: Output) -> Result<ExitCode, Failure> {
     let words = command.arguments()?;
     let confirmation = match &command {
+        _ if words.iter().skip(3).any(|word| word.eq_ignore_ascii_case("dry-run")) => None,
+        Command::Alter { cancel: true, .. } => Some("the move is cancelled"),
         Command::Create { .. } => Some("created"),
         Command::Alter { .. } => Some("altered"),
         Command::Drop { .. } => Some("dropped"),
@@ -229,8 +259,15 @@ pub async fn run(command: Command, connection: &mut Connection, output: Output) 
         Command::Import { stop: true, .. } => Some("the import is ending"),
         _ => None,
     };
-    if let Some(done) = confirmation {
+    if let Some(mut done) = confirmation {
         change(connection, &words).await?;
+        if let Command::Create { moving, .. }
+        | Command::Alter { moving, cancel: false, .. }
+        | Command::Drop { moving, .. } = command
+            && !moving.follow(connection, words[2], output).await?
+        {
+            done = "the move has begun";
+        }
         return Ok(output.done(format_args!("keyspace '{}': {done}", words[2])));
     }
     let reply = match command {
@@ -263,23 +300,36 @@ impl Command {
         fn named<'a>(name: &'a str, value: Option<&'a String>) -> impl Iterator<Item = &'a str> {
             value.into_iter().flat_map(move |value| [name, value.as_str()])
         }
+        fn flags<'a, const N: usize>(all: [(&bool, &'a str); N]) -> impl Iterator<Item = &'a str> {
+            all.into_iter().filter(|(is_set, _)| **is_set).map(|(_, word)| word)
+        }
         let mut words: Vec<&str> = vec!["KEYSPACE"];
         match self {
             Command::List => words.push("LIST"),
             Command::Info { prefix } => words.extend(["INFO", prefix]),
             Command::Of { key } => words.extend(["OF", key]),
-            Command::Create { prefix, strategy, literal, policy } => {
+            Command::Create { prefix, strategy, literal, adopt, moving, policy } => {
                 words.extend(["CREATE", prefix]);
                 words.extend(named("STRATEGY", strategy.as_ref()).chain(policy.arguments()));
-                words.extend(literal.then_some("LITERAL"));
+                words.extend(flags([(literal, "LITERAL"), (adopt, "ADOPT"), (&moving.dry_run, "DRY-RUN")]));
             }
-            Command::Alter { prefix, policy } => {
-                words.extend(["ALTER", prefix].into_iter().chain(policy.arguments()));
+            Command::Alter { prefix, cancel: true, .. } => words.extend(["ALTER", prefix, "CANCEL"]),
+            Command::Alter { prefix, strategy, force, moving, policy, .. } => {
+                words.extend(["ALTER", prefix]);
+                words.extend(named("STRATEGY", strategy.as_ref()).chain(policy.arguments()));
                 if words.len() == 3 {
                     return Err("no option to change; consort ctl keyspace alter --help lists them".into());
                 }
+                words.extend(flags([(force, "FORCE"), (&moving.dry_run, "DRY-RUN")]));
             }
-            Command::Drop { prefix, .. } => words.extend(["DROP", prefix, prefix]),
+            Command::Drop { prefix, keep_keys, force, moving, .. } => {
+                words.extend(["DROP", prefix, prefix]);
+                words.extend(flags([
+                    (keep_keys, "KEEP-KEYS"),
+                    (force, "FORCE"),
+                    (&moving.dry_run, "DRY-RUN"),
+                ]));
+            }
             Command::Explain { prefix, node_fails, zone_fails, partitioned } => {
                 words.extend(["EXPLAIN", prefix]);
                 match (node_fails, zone_fails, &partitioned[..]) {
@@ -304,13 +354,12 @@ impl Command {
             }
             Command::Import { prefix, from, replace, skip_other_types, stop, now } => {
                 words.extend(["IMPORT", prefix].into_iter().chain(named("FROM", from.as_ref())));
-                let flags = [
+                words.extend(flags([
                     (replace, "REPLACE"),
                     (skip_other_types, "SKIP-OTHER-TYPES"),
                     (stop, "STOP"),
                     (now, "NOW"),
-                ];
-                words.extend(flags.into_iter().filter(|(is_set, _)| **is_set).map(|(_, word)| word));
+                ]));
             }
         }
         Ok(words)
@@ -341,6 +390,10 @@ mod tests {
             ("create a* STRATEGY x --literal -r 2 --sloppy", "CREATE a* STRATEGY x R 2 SLOPPY yes LITERAL"),
             ("alter a: --read bounded:1s --max-lag-bytes 1mb", "ALTER a: READ bounded 1s MAX-LAG-BYTES 1mb"),
             ("drop a: --yes", "DROP a: a:"),
+            ("drop a: --keep-keys --force", "DROP a: a: KEEP-KEYS FORCE"),
+            ("create a: --strategy x --adopt", "CREATE a: STRATEGY x ADOPT"),
+            ("alter a: --strategy x --groups 2 --dry-run", "ALTER a: STRATEGY x GROUPS 2 DRY-RUN"),
+            ("alter a: --cancel", "ALTER a: CANCEL"),
             ("explain a: --zone-fails z", "EXPLAIN a: IF ZONE z FAILS"),
             ("explain a: --partitioned n1 n2,n3", "EXPLAIN a: IF n1 | n2,n3 PARTITIONED"),
             ("failover a: --to n2 --force", "FAILOVER a: TO n2 FORCE"),
@@ -350,7 +403,14 @@ mod tests {
         ] {
             assert_eq!(sent(line).as_deref(), Some(command));
         }
-        for line in ["create a:", "alter a:", "drop a:", "failover a: --force", "lost a: discard"] {
+        for line in [
+            "create a:",
+            "alter a:",
+            "drop a:",
+            "alter a: --cancel -r 1",
+            "failover a: --force",
+            "lost a: discard",
+        ] {
             assert_eq!(sent(line), None, "{line}");
         }
     }

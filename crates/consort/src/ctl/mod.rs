@@ -5,6 +5,7 @@ mod clocks;
 mod growth;
 mod keyspace;
 mod links;
+mod keyspace_move;
 mod moves;
 mod node;
 mod output;

@@ -68,8 +68,9 @@ fn random_key(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, V
         let applied =
             || Some(context.key_at_rank(rank)?.key).filter(|key| pending.binary_search(key).is_err());
         let drawn = pending.get(rank as usize).copied().or_else(applied).map(Bytes::copy_from_slice);
-        if let Some(key) = drawn.filter(|key| is_selected(key, selected, None) && context.find(key).is_some())
-        {
+        if let Some(key) = drawn.filter(|key| {
+            is_selected(key, selected, None) && !context.is_hidden(key) && context.find(key).is_some()
+        }) {
             return Ok(name(&key));
         }
     }
@@ -96,7 +97,9 @@ fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> 
     }
     let wanted = option(arguments, "TYPE");
     let has_type = |actual: &str| wanted.is_none_or(|wanted| wanted.eq_ignore_ascii_case(actual.as_bytes()));
-    keys.retain(|key| context.find(key).is_some_and(|found| has_type(found.type_name())));
+    keys.retain(|key| {
+        !context.is_hidden(key) && context.find(key).is_some_and(|found| has_type(found.type_name()))
+    });
     *page = keys.iter().map(name).collect();
     Ok(reply)
 }
@@ -107,7 +110,10 @@ fn all(context: &mut Context<'_>, arguments: &[Bytes], pattern: Option<&Pattern>
     let pending: BTreeSet<&[u8]> = context.pending_keys().collect();
     let applied = context.keys_in(selected).map(|key| key.key).filter(|key| !pending.contains(key));
     let matching = applied.chain(pending.iter().copied()).filter(|key| is_selected(key, selected, pattern));
-    matching.map(Bytes::copy_from_slice).filter(|key| context.find(key).is_some()).collect()
+    matching
+        .map(Bytes::copy_from_slice)
+        .filter(|key| !context.is_hidden(key) && context.find(key).is_some())
+        .collect()
 }
 
 fn is_selected(key: &[u8], selected: u16, pattern: Option<&Pattern>) -> bool {

@@ -151,7 +151,11 @@ pub(crate) fn randomkey(context: &mut Context<'_>, arguments: &[Bytes]) -> Resul
     let Some(rank) = seed.checked_rem(context.key_count(selected) as u64) else { return Ok(Value::Null) };
     let mut drawn =
         (0..MAX_DRAWS).filter_map(|draw| context.key_at_rank(splitmix64(seed.wrapping_add(draw))));
-    let found = drawn.find(|key| database::number_of(key.key) == selected && !key.is_expired(context.now_ms));
+    let found = drawn.find(|key| {
+        database::number_of(key.key) == selected
+            && !key.is_expired(context.now_ms)
+            && !context.is_hidden(key.key)
+    });
     // Nearly all keys are in other databases or have expired. An empty result is valid only once the expired
     // keys are deleted.
     let found = found.or_else(|| {
@@ -163,6 +167,9 @@ pub(crate) fn randomkey(context: &mut Context<'_>, arguments: &[Bytes]) -> Resul
 
 /// Records an expired key for deletion.
 fn is_live(context: &mut Context<'_>, key: Key<'_>) -> bool {
+    if context.is_hidden(key.key) {
+        return false;
+    }
     let is_expired = key.is_expired(context.now_ms);
     if is_expired {
         context.found_expired(key.to_bytes());

@@ -310,6 +310,11 @@ impl<'a> Context<'a> {
         has_keys || self.view.pending.is_some_and(|pending| !pending.is_empty())
     }
 
+    /// [`View::hidden`].
+    pub fn is_hidden(&self, key: &[u8]) -> bool {
+        self.view.hidden.is_some_and(|scope| scope.contains(key))
+    }
+
     /// Records an expired key for deletion.
     pub fn found_expired(&mut self, key: Bytes) {
         self.expired.push(key);

@@ -49,6 +49,9 @@ impl MergedTable {
 
     #[inline]
     pub(super) fn record_change(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
+        if let Some(reader) = &mut self.reader {
+            reader.record_element(key, crdt_kind, name);
+        }
         if let Some(mut recorded) = self.recorded.take() {
             recorded
                 .push(crdt_kind, [key, name, self.element_bytes(key, crdt_kind, name).unwrap_or_default()]);
@@ -58,6 +61,9 @@ impl MergedTable {
 
     /// Records that all of the key's elements of one kind are about to be removed.
     pub(super) fn record_removal(&mut self, key: &[u8], crdt_kind: CrdtKind) {
+        if let Some(reader) = &mut self.reader {
+            reader.mark(key);
+        }
         let Some(mut recorded) = self.recorded.take() else { return };
         match self.table_of(crdt_kind).get(key).map(|entry| entry.value) {
             Some(ValueRef::Collection(collection)) => {

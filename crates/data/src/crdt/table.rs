@@ -49,6 +49,8 @@ pub struct MergedTable {
     pub(super) summaries: Summaries,
     /// Set while the table is being copied. Every function that changes an element records it.
     pub(super) recorded: Option<Box<RecordedChanges>>,
+    /// Set while keys move to another keyspace. It is told of the same changes.
+    pub reader: Option<Box<crate::moving::Reader>>,
 }
 
 impl MergedTable {
@@ -531,7 +533,7 @@ impl MergedTable {
             self.summaries.build(crdt_kind, key, table);
         }
         self.remove_if_empty(key, crdt_kind);
-        if self.recorded.is_some() {
+        if self.recorded.is_some() || self.reader.is_some() {
             names.for_each(|name| self.record_change(key, crdt_kind, name));
         }
     }

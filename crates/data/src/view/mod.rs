@@ -54,6 +54,8 @@ pub struct View<'a> {
     pub is_out_of_memory: bool,
     /// A script may construct key names, but can access only keys located with its declared keys.
     pub locator: &'a dyn KeyLocator,
+    /// Keys that are moving in or have moved out, which listings omit.
+    pub hidden: Option<&'a crate::moving::Scope>,
     /// For CRDT tables: the dot of the mutation being prepared, the table, and space for rendered values.
     crdt: Option<(Dot, &'a MergedTable, Scratch)>,
     /// Inclusive range of slots that the table covers.
@@ -74,6 +76,7 @@ impl<'a> View<'a> {
             min_rename_bytes: usize::MAX,
             is_out_of_memory: false,
             locator: ONE_KEYSPACE,
+            hidden: None,
             crdt,
             slots,
         }
@@ -95,6 +98,7 @@ impl<'a> View<'a> {
             min_rename_bytes: usize::MAX,
             is_out_of_memory: false,
             locator: ONE_KEYSPACE,
+            hidden: None,
             crdt,
             slots,
         }

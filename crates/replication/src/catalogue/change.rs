@@ -8,6 +8,7 @@ use consort_data::{Command, MutationBuilder, Operation, Table, View};
 use consort_raft::group::Configuration;
 
 use super::failover::{Target, failover};
+use super::keyspace_moves::{self, MoveChange, MoveOrder};
 use super::keyspaces::{
     alter_keyspace, check_options, check_quorums, configure, create_keyspace, drop_keyspace,
     set_memory_limit, set_read_level, update_replica_set,
@@ -131,6 +132,7 @@ pub enum Change {
     DropKeyspace {
         prefix: Bytes,
     },
+    KeyspaceMove(Box<MoveChange>),
     /// A step of a forced recovery.
     Recover(Box<super::Repair>),
 }
@@ -194,6 +196,12 @@ impl Change {
             None => command(vec![Bytes::from_static(b"DEL"), record.key()]),
         };
         Ok(Some(guarded_transaction(before, touched.iter().map(write).collect())))
+    }
+
+    /// The keyspace move that the change starts, if any.
+    pub fn move_order(&self) -> Option<&MoveOrder> {
+        let Change::KeyspaceMove(change) = self else { return None };
+        if let MoveChange::Order(order) = &**change { Some(order) } else { None }
     }
 
     pub(super) fn edit(
@@ -326,10 +334,14 @@ impl Change {
             Change::Finalize { to, supported } => upgrade::finalize(catalogue, touched, *to, supported),
             Change::ReadReplicas(decided) => read_replicas::set(catalogue, touched, decided),
             Change::CreateKeyspace { prefix, policy, read } => {
+                catalogue.keyspace_moves.check_unrelated(prefix)?;
+                catalogue.keyspace_moves.forget_failure(touched, prefix);
                 create_keyspace(catalogue, touched, prefix, policy)?;
                 set_read_level(catalogue, touched, prefix, policy, *read)
             }
             Change::AlterKeyspace { prefix, policy, read } => {
+                catalogue.keyspace_moves.check_not_moving(prefix)?;
+                catalogue.keyspace_moves.forget_failure(touched, prefix);
                 set_read_level(catalogue, touched, prefix, policy, *read)?;
                 alter_keyspace(catalogue, touched, prefix, policy)
             }
@@ -341,7 +353,12 @@ impl Change {
             Change::Sequence(changes) => {
                 changes.iter().try_for_each(|change| change.edit(catalogue, touched))
             }
-            Change::DropKeyspace { prefix } => drop_keyspace(catalogue, touched, prefix),
+            Change::DropKeyspace { prefix } => {
+                catalogue.keyspace_moves.check_unrelated(prefix)?;
+                catalogue.keyspace_moves.forget(touched, prefix);
+                drop_keyspace(catalogue, touched, prefix)
+            }
+            Change::KeyspaceMove(change) => keyspace_moves::apply(catalogue, touched, change),
             Change::Recover(repair) => super::repair::repair(catalogue, touched, repair),
         }
     }

@@ -25,12 +25,7 @@ const MAX_KEYSPACE_NUMBER: u16 = (1 << 15) - 2;
 /// The maximum number of earlier R and W settings that a group's replicas may still be using.
 const MAX_FORMER_QUORUMS: usize = 16;
 
-pub(super) fn create_keyspace(
-    catalogue: &mut Catalogue,
-    touched: &mut BTreeSet<Record>,
-    prefix: &Bytes,
-    policy: &Policy,
-) -> Result<(), Refusal> {
+pub(super) fn check_new_keyspace(catalogue: &Catalogue, prefix: &Bytes) -> Result<(), Refusal> {
     if prefix.len() > MAX_PREFIX_BYTES {
         return refuse(format!("a prefix must not exceed {MAX_PREFIX_BYTES} bytes"));
     }
@@ -40,6 +35,16 @@ pub(super) fn create_keyspace(
     if catalogue.keyspaces.len() >= MAX_KEYSPACES {
         return refuse(format!("the limit of {MAX_KEYSPACES} keyspaces has been reached"));
     }
+    Ok(())
+}
+
+pub(super) fn create_keyspace(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    prefix: &Bytes,
+    policy: &Policy,
+) -> Result<(), Refusal> {
+    check_new_keyspace(catalogue, prefix)?;
     let mut policy = policy.clone();
     create_groups_for(catalogue, touched, &mut policy)?;
     let keyspace = Keyspace { policy, created_epoch: catalogue.epoch + 1 };
@@ -55,15 +60,8 @@ pub(super) fn alter_keyspace(
     policy: &Policy,
 ) -> Result<(), Refusal> {
     let Some(keyspace) = catalogue.keyspaces.get_mut(prefix) else { return no_keyspace(prefix) };
-    if keyspace.policy.strategy() != policy.strategy() {
-        return refuse(format!(
-            "the keyspace uses the {} strategy, which cannot be changed: create another \
-                         keyspace, copy the keys, and drop this one",
-            keyspace.policy.strategy().name()
-        ));
-    }
-    if keyspace.policy.groups() != policy.groups() {
-        return refuse("GROUPS cannot be changed: create another keyspace, copy the keys, and drop this one");
+    if keyspace.policy.needs_move_to(policy) {
+        return refuse("this change needs the keys to be moved");
     }
     let mut policy = policy.clone();
     if let (Policy::PrimaryReplica { number, options }, former) = (&mut policy, &keyspace.policy) {
@@ -74,13 +72,6 @@ pub(super) fn alter_keyspace(
         return alter_groups(catalogue, touched, number, &options);
     }
     if let (Policy::MultiPrimary { number, options }, former) = (&mut policy, &keyspace.policy) {
-        if matches!(former, Policy::MultiPrimary { options: previous, .. } if previous.counters != options.counters)
-        {
-            return refuse(
-                "COUNTERS cannot be changed, because every write to a counter determines its \
-                             escrow; create another keyspace, copy the keys, and drop this one",
-            );
-        }
         *number = former.number();
         check_replicas(catalogue.members.len(), options)?;
     }
@@ -318,13 +309,6 @@ fn alter_leaderless_sets(
 ) -> Result<(), Refusal> {
     // REPLICAS cannot change, and exceeds the number of nodes after a forced recovery.
     check_levels(catalogue, options)?;
-    let previous = catalogue.replica_sets_of(number).find_map(|(_, group)| group.leaderless);
-    if previous.is_some_and(|previous| previous.replicas != options.replicas) {
-        return refuse(
-            "REPLICAS of a leaderless keyspace cannot be changed, because the quorums of in-flight reads \
-             and writes would not intersect; create another keyspace, copy the keys, and drop this one",
-        );
-    }
     for (partition, group) in catalogue.replica_sets.range_mut(PartitionId::all_of_keyspace(number)) {
         if group.former_quorums.len() >= MAX_FORMER_QUORUMS {
             return refuse(

@@ -24,6 +24,7 @@ mod copies;
 mod explain;
 mod failover;
 mod growth;
+mod keyspace_moves;
 mod keyspaces;
 mod last_backup;
 mod libraries;
@@ -33,6 +34,7 @@ mod raft_groups;
 mod read_replicas;
 mod rebuild;
 mod record;
+mod regrouping;
 mod repair;
 mod spread;
 #[cfg(test)]
@@ -52,6 +54,7 @@ pub use copies::Move;
 pub use explain::{Answer, Answers, Explanation, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
 pub use growth::Growth;
+pub use keyspace_moves::{KeyspaceMove, KeyspaceMoves, MAX_RETRIES, MoveChange, MoveOrder, MoveProgress};
 pub use keyspaces::MAX_GROUPS;
 pub use last_backup::LastBackup;
 pub use libraries::check_libraries;
@@ -117,6 +120,7 @@ pub struct Catalogue {
     /// The groups of `raft` keyspaces that have their own.
     pub raft_groups: BTreeMap<PartitionId, RaftGroup>,
     pub keyspaces_numbered: u16,
+    pub keyspace_moves: KeyspaceMoves,
     pub replica_sets: BTreeMap<PartitionId, ReplicaSet>,
     /// Read replicas by partition or group. No list is empty.
     pub read_replicas: BTreeMap<PartitionId, Vec<ReadReplica>>,
@@ -222,13 +226,21 @@ impl Catalogue {
             memory_limits: self.placed_memory_limits(),
             keyspaces_numbered: self.keyspaces_numbered,
             cross_slot: self.cross_slot_policy(),
+            moving: self.moving_keys().map(std::sync::Arc::new),
+            switched_at: self.keyspace_moves.switched_at,
+            retired: self.keyspace_moves.retired.clone(),
             ..Placement::new(self.partitions.clone())
         }
     }
 
-    /// Every policy in force, with its keyspace's prefix. Each group belongs to the one with its number.
+    /// Every policy in force or being moved to, with its prefix. Each group belongs to the one with its number.
     pub fn policies(&self) -> impl Iterator<Item = (&Bytes, &Policy)> {
-        self.keyspaces.iter().map(|(prefix, keyspace)| (prefix, &keyspace.policy))
+        let staged = self
+            .keyspace_moves
+            .active
+            .iter()
+            .filter_map(|active| Some((&active.order.prefix, active.staged_policy()?)));
+        self.keyspaces.iter().map(|(prefix, keyspace)| (prefix, &keyspace.policy)).chain(staged)
     }
 
     /// The groups of any kind that have this keyspace number, in slot order. Partitions are not included.

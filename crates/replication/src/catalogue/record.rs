@@ -47,6 +47,7 @@ pub enum Record {
     Group(PartitionId),
     RaftGroup(PartitionId),
     KeyspacesNumbered,
+    KeyspaceMoves,
     NotificationFilter,
     ReplicaSet(PartitionId),
     ReadReplicas(PartitionId),
@@ -68,7 +69,7 @@ impl Record {
             | KeyspacesNumbered | NotificationFilter | ReplicaSet(_) | ReadReplicas(_) => {
                 crate::model::version::Version::V1
             }
-            Passwords | LastBackup | Regions | MemoryLimit(_) => crate::model::version::Version::V2,
+            Passwords | LastBackup | KeyspaceMoves | Regions | MemoryLimit(_) => crate::model::version::Version::V2,
             Growth | RaftGroup(_) => crate::model::version::Version::V2,
             Version => crate::model::version::Version::V2,
         }
@@ -86,6 +87,7 @@ impl Record {
             Record::Growth => key.put_slice(b"growth"),
             Record::KeyspacesNumbered => key.put_slice(b"keyspaces-numbered"),
             Record::NotificationFilter => key.put_slice(b"told"),
+            Record::KeyspaceMoves => key.put_slice(b"keyspace-moves"),
             Record::Passwords => key.put_slice(b"passwords"),
             Record::Regions => key.put_slice(b"regions"),
             Record::LastBackup => key.put_slice(b"last-backup"),
@@ -137,6 +139,7 @@ impl Record {
             b"growth" => Record::Growth,
             b"keyspaces-numbered" => Record::KeyspacesNumbered,
             b"told" => Record::NotificationFilter,
+            b"keyspace-moves" => Record::KeyspaceMoves,
             b"passwords" => Record::Passwords,
             b"regions" => Record::Regions,
             b"last-backup" => Record::LastBackup,
@@ -189,6 +192,9 @@ impl Record {
             Record::KeyspacesNumbered => {
                 (catalogue.keyspaces_numbered > 0).then(|| encode(&catalogue.keyspaces_numbered))
             }
+            Record::KeyspaceMoves => {
+                (catalogue.keyspace_moves != Default::default()).then(|| encode(&catalogue.keyspace_moves))
+            }
             Record::Passwords => (!catalogue.passwords.is_empty()).then(|| encode(&catalogue.passwords)),
             Record::NotificationFilter => {
                 (!catalogue.notification_filter.is_empty()).then(|| encode(&catalogue.notification_filter))
@@ -222,6 +228,7 @@ impl Record {
             Record::Growth,
             Record::KeyspacesNumbered,
             Record::NotificationFilter,
+            Record::KeyspaceMoves,
             Record::Passwords,
             Record::LastBackup,
             Record::Regions,
@@ -276,6 +283,27 @@ fn decode_keyspace(record: &Record, bytes: &[u8]) -> Result<Keyspace, RecordErro
         options.relaxed = is_relaxed;
     }
     Ok(keyspace)
+}
+
+/// Stores a policy as a keyspace's record does, because its serde form omits options.
+pub(super) mod optional_policy {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+    use super::{Bytes, Keyspace, Policy, Record, decode_keyspace, encode_keyspace};
+
+    pub fn serialize<S: Serializer>(policy: &Option<Policy>, serializer: S) -> Result<S::Ok, S::Error> {
+        policy
+            .clone()
+            .map(|policy| encode_keyspace(&Keyspace { policy, created_epoch: 0 }))
+            .serialize(serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Policy>, D::Error> {
+        let Some(bytes) = Option::<Bytes>::deserialize(deserializer)? else { return Ok(None) };
+        let keyspace =
+            decode_keyspace(&Record::KeyspaceMoves, &bytes).map_err(|error| de::Error::custom(error.0))?;
+        Ok(Some(keyspace.policy))
+    }
 }
 
 fn encode_group(group: &Configuration) -> Bytes {
@@ -372,6 +400,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::Growth => catalogue.growth = Some(decode(&record, bytes)?),
             Record::Parents => catalogue.parents = decode(&record, bytes)?,
             Record::KeyspacesNumbered => catalogue.keyspaces_numbered = decode(&record, bytes)?,
+            Record::KeyspaceMoves => catalogue.keyspace_moves = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,
             Record::Regions => catalogue.regions = decode(&record, bytes)?,

@@ -1,7 +1,10 @@
 //! The progress that the other members have reported to this replica.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use consort_core::NodeId;
-use consort_data::crdt::VersionVector;
+use consort_data::crdt::{Dot, VersionVector};
 
 use super::Causal;
 
@@ -9,6 +12,13 @@ impl Causal {
     /// `None` until the member's first report.
     pub fn held_by(&self, node: NodeId) -> Option<&VersionVector> {
         self.peers.get(&node).filter(|peer| peer.has_reported).map(|peer| &peer.durable)
+    }
+
+    /// The keys of the retained mutations that a member with this vector lacks, each with the last of them.
+    pub fn keys_written_after(&self, vector: &VersionVector) -> BTreeMap<Bytes, Dot> {
+        let entries =
+            self.retained.all_entries(u64::MAX).into_iter().filter(|entry| !vector.covers(entry.dot()));
+        entries.map(|entry| (entry.change().key().clone(), entry.dot())).collect()
     }
 
     /// Returns the number of local writes, and how many of them a peer is known to hold.

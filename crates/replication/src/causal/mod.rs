@@ -475,6 +475,11 @@ impl Causal {
         self.table.record_changes(is_on);
     }
 
+    /// It goes with the table when a peer's state replaces that.
+    pub fn move_reader(&mut self) -> &mut Option<Box<consort_data::moving::Reader>> {
+        &mut self.table.reader
+    }
+
     pub fn take_changes(&mut self) -> Vec<Bytes> {
         self.table.take_changes()
     }

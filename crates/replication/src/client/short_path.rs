@@ -43,7 +43,8 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
     #[inline]
     fn locate<'k>(&mut self, name: &'k [u8]) -> Option<(PartitionId, Cow<'k, [u8]>)> {
         let key = database::stored_slice(self.database, name);
-        (self.placement.version >= Version::V2 && (self.accepts)(&key))
+        let is_paused = self.placement.moving.as_ref().is_some_and(|moving| moving.is_switching());
+        (self.placement.version >= Version::V2 && !is_paused && (self.accepts)(&key))
             .then(|| (self.placement.group_at(self.placement.location_of(&key)), key))
     }
 

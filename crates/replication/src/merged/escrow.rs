@@ -63,6 +63,11 @@ impl EscrowWaits {
         self.counters.is_empty()
     }
 
+    pub fn requests(&self) -> impl Iterator<Item = &Work> {
+        let waiting = self.counters.values().flat_map(|counter| &counter.waiting);
+        waiting.map(|waiting| &waiting.work).chain(self.behind.values().flatten())
+    }
+
     pub fn wake_at(&self) -> Time {
         let wake_at = |counter: &CounterWaits| {
             let until = counter.waiting.iter().map(|waiting| waiting.until).min();

@@ -15,6 +15,7 @@ mod complete;
 mod escrow;
 mod expiry;
 mod flush;
+mod keyspace_move;
 pub mod leaderless;
 mod memory;
 mod memory_limit;
@@ -32,6 +33,7 @@ use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 use self::complete::Completion;
 use self::escrow::EscrowWaits;
 use self::expiry::ExpiryState;
+use self::keyspace_move::KeyspaceMove;
 use self::leaderless::quorum::Rounds;
 use self::leaderless::sloppy::FallbackSelection;
 use self::serve::PendingReplies;
@@ -62,6 +64,8 @@ const ESCROW_HANDOVER_BATCH: usize = 512;
 const STATE_TOKEN: PersistToken = PersistToken(u64::MAX);
 /// The token of a state record with a new replica set version.
 const VERSION_TOKEN: PersistToken = PersistToken(u64::MAX - 1);
+/// The token of a state record with a new seal.
+const SEAL_TOKEN: PersistToken = PersistToken(u64::MAX - 2);
 /// The version byte of state records, distinct from those of other strategies.
 const STATE_VERSION: u8 = 0xc2;
 /// The term of all entries, since there are no elections.
@@ -104,6 +108,7 @@ pub(crate) struct Replica {
     escrow_waits: EscrowWaits,
     snapshots: Snapshots,
     tap: Option<Box<Tap>>,
+    keyspace_move: KeyspaceMove,
     writes: Vec<Write>,
     /// The time last used by a command.
     last_clock_ms: u64,
@@ -130,13 +135,18 @@ impl Replica {
         let seed = options.seed ^ options.incarnation.rotate_left(17) ^ u64::from(partition.0);
         let number = |bytes: &[u8]| bytes.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte));
         let stored = recovered.state.as_ref().map(|state| match &state[..] {
-            [STATE_VERSION, rest @ ..] if rest.len() == 16 => (number(&rest[..8]), number(&rest[8..])),
+            [STATE_VERSION, rest @ ..] if matches!(rest.len(), 16 | 18) => {
+                (number(&rest[..8]), number(&rest[8..16]))
+            }
             _ => panic!("the state record of group {:08x} was written by another version", partition.0),
         });
         Replica {
             partition,
             claim: consort_core::Random::new(seed).draw() | 1,
             snapshots: Snapshots::after(recovered.newest_snapshot),
+            keyspace_move: KeyspaceMove::recovered(
+                recovered.state.as_ref().map_or(0, |state| number(&state[17..]) as u16),
+            ),
             options,
             replica_set: replica_set.clone(),
             origin: stored.map(|(origin, _)| origin),
@@ -171,6 +181,7 @@ impl Replica {
     }
 
     pub fn set_replica_set(&mut self, replica_set: &ReplicaSet, placement: &Placement) {
+        self.follow_keyspace_move(placement);
         let zones = &placement.zones;
         self.sloppy.set_active(&placement.active);
         self.completion.active.clone_from(&placement.active);
@@ -256,6 +267,9 @@ impl Replica {
         let mut state = vec![STATE_VERSION];
         state.extend_from_slice(&origin.to_le_bytes());
         state.extend_from_slice(&version.to_le_bytes());
+        if self.keyspace_move.seal > 0 {
+            state.extend_from_slice(&self.keyspace_move.seal.to_le_bytes());
+        }
         let (partition, state) = (self.partition, state.into());
         self.writes.push(Write::State { partition, state });
         outbox.persist(self.partition, &mut self.writes, Some(token));
@@ -477,7 +491,9 @@ impl Replica {
             return;
         }
         // Dropped mutations are resent, since they are never reported as durable.
-        if self.disk_full && matches!(message, Message::Mutations(_) | Message::Piece { .. }) {
+        if (self.disk_full || self.keyspace_move.refuses_mutations())
+            && matches!(message, Message::Mutations(_) | Message::Piece { .. })
+        {
             return;
         }
         // A replica that has not caught up cannot answer for the data it should hold.
@@ -499,6 +515,8 @@ impl Replica {
         if token == STATE_TOKEN {
             self.origin = self.pending_origin.take().or(self.origin);
             self.durable_version = self.durable_version.max(self.assigned_version);
+        } else if token == SEAL_TOKEN {
+            self.keyspace_move.seal_persisted();
         } else if token == VERSION_TOKEN {
             self.durable_version = self.durable_version.max(self.pending_version);
             self.assigned_version = self.assigned_version.max(self.durable_version);
@@ -533,6 +551,7 @@ impl Replica {
             .min(self.escrow_waits.wake_at())
             .min(self.rounds.wake_at())
             .min(self.sloppy.wake_at())
+            .min(self.keyspace_move.wake_at())
             .min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at));
         if let Some(requested_at) = self.requested_at {
             at = at.min(requested_at + REQUEST_INTERVAL);
@@ -560,6 +579,7 @@ impl Replica {
         }
         self.expire_due(now, outbox);
         self.resume_parked(now, outbox);
+        self.finish_keyspace_move(now, outbox);
         self.emit_effects(now, outbox);
         if self.resume_parked(now, outbox) {
             // Writes of resumed requests must not wait for the next batch.
@@ -601,6 +621,7 @@ impl Replica {
         self.replies.fail_pending(outbox);
         self.rounds.fail_pending(outbox);
         self.escrow_waits.fail_pending(outbox);
+        self.keyspace_move.fail_pending(outbox);
         if let Some(tap) = self.tap.take() {
             tap.fail_pending(outbox);
         }

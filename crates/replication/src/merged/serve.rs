@@ -128,6 +128,14 @@ impl PendingReplies {
             && self.flushes.is_empty()
     }
 
+    pub fn has_unsent(&self) -> bool {
+        !self.durable.is_empty() || !self.awaiting_peers.is_empty()
+    }
+
+    pub fn parked_requests(&self) -> impl Iterator<Item = &Work> {
+        self.parked.iter().map(|(_, work)| work)
+    }
+
     pub fn wake_at(&self) -> Time {
         self.next_sweep.unwrap_or(Time::NEVER)
     }
@@ -190,6 +198,7 @@ pub(super) fn refuse(work: Work, text: impl Into<String>, outbox: &mut Outbox) -
 impl Replica {
     /// The caller must have checked that this replica is serving.
     pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
+        let Some(work) = self.check_seal(work, outbox) else { return };
         match self.in_force() {
             Some(options) if !matches!(work.call, Call::Admin(_)) => {
                 self.handle_leaderless(options, work, now, outbox);
@@ -294,6 +303,9 @@ impl Replica {
                 let reply = Value::Bulk(vector.freeze());
                 return self.replies.answer_when_durable(causal.last_index(), requester, reply, now);
             }
+            Admin::Move(request) => {
+                return self.on_move(requester, now.time + POSITION_TIMEOUT, (**request).clone());
+            }
             Admin::Tap(request) => return self.on_tap(requester, request, now, outbox),
             Admin::Transfer { .. } => {
                 refuse("ERR a multi-primary or leaderless keyspace has no leadership to transfer")
@@ -319,7 +331,9 @@ impl Replica {
         let (now_ms, seed) = (self.now_ms(now), self.next_seed());
         let Some(causal) = &self.causal else { return };
         let view = View::from_merged(causal.table(), causal.next_dot(), now_ms);
-        let view = view.with_slots(self.replica_set.slots);
+        let mut view = view.with_slots(self.replica_set.slots);
+        let hidden = outbox.locations.hidden_in(self.partition).cloned();
+        view.hidden = hidden.as_ref();
         let reply = match &work.call {
             Call::Command { command, arguments, .. } => {
                 let Answer { reply, counts, .. } = consort_data::answer(command, arguments, &view, seed);
@@ -415,6 +429,7 @@ impl Replica {
         let mut view = View::from_merged(causal.table(), dot, time_ms);
         (view.locator, view.is_version_2) = (&*outbox.locations, outbox.locations.version >= Version::V2);
         view.is_out_of_memory = reported.is_some();
+        view.hidden = outbox.locations.hidden_in(self.partition);
         let prepared = match &work.call {
             Call::Command { command, arguments, .. } => {
                 consort_data::prepare(command, arguments, &view, &stamp)
@@ -436,6 +451,7 @@ impl Replica {
         if let Some(refusal) = super::memory_limit::admit(&prepared, outbox) {
             return refuse(work, refusal, outbox);
         }
+        self.keyspace_move.check_loaded_keys(self.partition, prepared.mutation.as_ref());
         // Nothing may be deleted by a flush that is then refused.
         if let Some(database) = large_flush(&work.call, &prepared, causal.table())
             && !self.disk_full

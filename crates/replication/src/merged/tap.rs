@@ -20,6 +20,7 @@ use super::Replica;
 use crate::causal::Causal;
 use crate::contract::outbox::{Outbox, Requester};
 use crate::model::export::LogPosition;
+use crate::model::keyspace_move::KEYS_MOVED;
 use crate::model::request::Reply;
 use crate::model::tap::{
     Mark, READER_TIMEOUT, SliceCursor, TapBatch, TapRead, TapReply, TapRequest, TapVerb,
@@ -51,6 +52,7 @@ pub(super) struct Tap {
 struct PendingMark {
     requester: Requester,
     began: Now,
+    keyspace_count: u16,
     round: u64,
     query_at: Time,
     /// Each peer's version vector after the request arrived.
@@ -114,11 +116,18 @@ impl Replica {
                 let text = "TRYAGAIN the replica has not read the current catalogue, nothing was done";
                 return outbox.answers.push((requester, Reply::Refused(text.into())));
             }
-            TapVerb::Mark { .. } => match (&mut self.tap, &mut self.causal) {
+            &TapVerb::Mark { keyspace_count, .. } => match (&mut self.tap, &mut self.causal) {
                 (Some(tap), Some(causal)) => {
                     let (round, query_at) = (causal.start_quorum_round(), now.time + QUERY_INTERVAL);
                     let held = BTreeMap::new();
-                    return tap.marks.push(PendingMark { requester, began: now, round, query_at, held });
+                    return tap.marks.push(PendingMark {
+                        requester,
+                        began: now,
+                        keyspace_count,
+                        round,
+                        query_at,
+                        held,
+                    });
                 }
                 _ => None,
             },
@@ -181,6 +190,10 @@ impl Replica {
         let (Some(tap), Some(causal)) = (&mut self.tap, &mut self.causal) else { return };
         let me = self.options.node;
         for mut pending in std::mem::take(&mut tap.marks) {
+            if self.keyspace_move.seal > pending.keyspace_count {
+                outbox.answers.push((pending.requester, Reply::Refused(KEYS_MOVED.into())));
+                continue;
+            }
             let lacks =
                 |node: &NodeId| pending.held.get(node).is_none_or(|held| !causal.vector().includes(held));
             let peers = self.replica_set.origins().map(|(node, _)| node).filter(|node| *node != me);

@@ -1,5 +1,5 @@
 //! The payload of a log entry: a timestamp, an optional idempotency token with its reply, and a mutation.
-//! Alternatively, a split record.
+//! Alternatively, a split record or a seal.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::{NodeId, PartitionId};
@@ -8,6 +8,8 @@ use consort_data::Mutation;
 const VERSION: u8 = 1;
 /// The version of entries that carry only a [`SplitRecord`].
 const VERSION_SPLIT_RECORD: u8 = 2;
+/// The version of entries that carry only a seal. From cluster version 2 on.
+const VERSION_SEAL: u8 = 3;
 const SPLIT: u8 = 0;
 const SETTLED: u8 = 1;
 const HAS_TOKEN: u8 = 0x10;
@@ -29,6 +31,8 @@ pub(crate) struct Payload {
     pub mutation: Option<Mutation>,
     /// If set, there is no token or mutation.
     pub split_record: Option<SplitRecord>,
+    /// The [seal](super::keyspace_move) of a keyspace move. If set, there is only the time beside it.
+    pub seal: Option<u16>,
 }
 
 /// The reply to a forwarded write, from which the forwarding node can answer if the leader fails.
@@ -98,7 +102,7 @@ impl Payload {
     }
 
     fn encoded_len(&self) -> usize {
-        if self.split_record.is_some() {
+        if self.split_record.is_some() || self.seal.is_some() {
             return 16;
         }
         let token_bytes = self.token.as_ref().map_or(0, |(token, reply)| 5 + token.len() + reply.len());
@@ -110,6 +114,11 @@ impl Payload {
     fn put(&self, out: &mut BytesMut) {
         if let Some(split_record) = &self.split_record {
             return self.put_split_record(split_record, out);
+        }
+        if let Some(seal) = self.seal {
+            out.put_u8(VERSION_SEAL);
+            out.put_u64_le(self.time_ms);
+            return out.put_u16_le(seal);
         }
         let mut head = VERSION;
         head |= if self.token.is_some() { HAS_TOKEN } else { 0 };
@@ -189,6 +198,11 @@ impl Payload {
             let split_record = bytes.is_empty().then_some(split_record)?;
             return Some(Payload { time_ms, split_record: Some(split_record), ..Payload::default() });
         }
+        if let [VERSION_SEAL, time @ .., low, high] = &bytes[..] {
+            let (time_ms, seal) =
+                (u64::from_le_bytes(time.try_into().ok()?), u16::from_le_bytes([*low, *high]));
+            return Some(Payload { time_ms, seal: Some(seal), ..Payload::default() });
+        }
         let PayloadRef { time_ms, author, reply, token, mutation } = PayloadRef::parse(&bytes)?;
         let reply = reply.map(|LoggedReply { process, sequence, value }| LoggedReply {
             process,
@@ -201,7 +215,7 @@ impl Payload {
             bytes.advance(bytes.len() - length);
             Mutation(bytes)
         });
-        Some(Payload { time_ms, author, reply, token, mutation, split_record: None })
+        Some(Payload { time_ms, author, reply, token, mutation, split_record: None, seal: None })
     }
 }
 
@@ -286,6 +300,7 @@ mod tests {
                     token: token.clone(),
                     mutation,
                     split_record: None,
+                    seal: None,
                 };
                 // Also after other payloads in the buffer, and when the buffer is full.
                 for _ in 0..BUFFER_BYTES / 8 {
@@ -300,6 +315,8 @@ mod tests {
             kept.iter().all(|bytes| Payload::decode(bytes.clone()).is_some()),
             "earlier payloads are unchanged"
         );
+        let sealed = Payload { time_ms: 9, seal: Some(300), ..Payload::default() };
+        assert_eq!(Payload::decode(sealed.encode()), Some(sealed));
         let child = PartitionId(7);
         for split_record in
             [SplitRecord::Split { child, first_slot: 300, slots: (2, 400) }, SplitRecord::Settled { child }]

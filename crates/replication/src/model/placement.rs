@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId, PartitionId};
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;
 use crate::model::cross_slot::CrossSlotPolicy;
+use crate::model::keyspace_move::{MovingKeys, RetiredGroup};
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::policy::StrategyKind;
 use crate::model::replica_set::ReplicaSet;
@@ -51,7 +53,7 @@ pub struct Placement {
     /// The groups of `multi-primary` and `leaderless` keyspaces.
     #[serde(skip)]
     pub replica_sets: BTreeMap<PartitionId, ReplicaSet>,
-    /// The count of keyspace numbers assigned so far.
+    /// The count of keyspace numbers assigned so far. Keyspace moves skip some.
     #[serde(skip)]
     pub keyspaces_numbered: u16,
     /// The zone number of each member.
@@ -74,6 +76,13 @@ pub struct Placement {
     pub prefixes: BTreeMap<Bytes, u16>,
     #[serde(skip)]
     pub cross_slot: CrossSlotPolicy,
+    #[serde(skip)]
+    pub moving: Option<Arc<MovingKeys>>,
+    /// The value of `keyspaces_numbered` after the last switch of a keyspace move.
+    #[serde(skip)]
+    pub switched_at: u16,
+    #[serde(skip)]
+    pub retired: BTreeMap<PartitionId, RetiredGroup>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -241,7 +250,7 @@ impl Placement {
     }
 
     /// Whether the keyspace is a single group, whose leader or replicas see all its keys at once.
-    fn is_one_group(&self, keyspace: u16) -> bool {
+    pub fn is_one_group(&self, keyspace: u16) -> bool {
         if keyspace == 0 {
             return self.partitions.len() == 1;
         }
@@ -292,6 +301,11 @@ impl Placement {
 
     /// All partitions, followed by all groups.
     pub fn all(&self) -> impl Iterator<Item = PartitionId> {
+        self.all_with_staged().filter(|group| !self.is_staged(*group))
+    }
+
+    /// Includes the groups that a keyspace move is filling.
+    pub fn all_with_staged(&self) -> impl Iterator<Item = PartitionId> {
         let groups =
             self.groups.keys().chain(self.replica_sets.keys()).chain(self.raft_groups.keys()).copied();
         (0..self.partitions.len() as u32).map(PartitionId).chain(groups)

@@ -10,6 +10,7 @@ use consort_resp::Value;
 
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::export::ExportRequest;
+use crate::model::keyspace_move::MoveRequest;
 use crate::model::replica_set::Quorum;
 use crate::model::tap::TapRequest;
 
@@ -183,6 +184,8 @@ pub enum Admin {
     /// Reads a group's changes and keys, or takes part in a cut. The reply is a
     /// [`TapReply`](crate::model::tap::TapReply).
     Tap(Box<TapRequest>),
+    /// A step of a keyspace move. The reply is a [`MoveReply`](crate::model::keyspace_move::MoveReply).
+    Move(Box<MoveRequest>),
     /// Returns an array of the group's lost writes stored on this node, whether or not it leads.
     Lost {
         node: NodeId,

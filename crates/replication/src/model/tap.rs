@@ -42,6 +42,8 @@ pub enum TapVerb {
     Mark {
         hold_ms: u32,
         replica_set_version: u64,
+        /// It also refuses if a keyspace move has sealed it with a higher count than this.
+        keyspace_count: u16,
     },
     /// Ends the reader's hold, and names the last committed entry once leadership is confirmed.
     Release,

@@ -67,6 +67,7 @@ impl Replica {
                 let request = (**request).clone();
                 self.on_tap(work, request, now, outbox);
             }
+            Call::Admin(Admin::Move(request)) => self.on_move(&work, request, now, outbox),
             _ => unreachable!("not an admin command for a leader"),
         }
     }

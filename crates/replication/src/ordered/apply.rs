@@ -110,6 +110,10 @@ impl Replica {
         outbox: &mut Outbox,
     ) {
         self.state.observe(payload.time_ms, now.time);
+        self.keyspace_move.on_applied(&payload);
+        if let Some(seal) = payload.seal {
+            self.state.raise_seal(seal);
+        }
         if outbox.is_paused && payload.mutation.is_none() {
             self.hidden_until_ms = payload.time_ms;
         }

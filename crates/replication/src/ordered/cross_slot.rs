@@ -75,7 +75,9 @@ impl Replica {
         if matches!(outbox.locations.cross_slot, CrossSlotPolicy::Untracked) {
             return None;
         }
-        let is_tracked = self.partition.is_raft() && self.partition != CATALOGUE && work.partition_count > 0;
+        let follows_splits = self.partition.is_raft()
+            || outbox.locations.groups.get(&self.partition).is_some_and(|group| group.policy.groups == 0);
+        let is_tracked = follows_splits && self.partition != CATALOGUE && work.partition_count > 0;
         recorded_name(&work.call).filter(|_| is_tracked && !work.options.is_coalesced)
     }
 

@@ -47,6 +47,11 @@ impl Tokens {
         }
     }
 
+    /// The tokens with their replies, oldest first.
+    pub fn all(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
+        self.ages.iter().filter_map(|(_, token)| Some((token.clone(), self.replies.get(token)?.clone())))
+    }
+
     pub fn len(&self) -> usize {
         self.ages.len()
     }

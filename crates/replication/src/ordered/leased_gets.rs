@@ -28,6 +28,7 @@ impl Replica {
             && (self.raft.has_lease(now.time) || planted!(self.options.raft, Bug::ShortPathWithoutLease))
             && self.raft.commit() <= self.state.applied()
             && self.owns_all_routed(partition_count)
+            && self.seal() <= outbox.locations.keyspaces_numbered
             && !self.blocked.has_pending_pop(self.state.applied());
         let has_effects = self.state.table().is_accounted()
             || self.options.notification_filter.filter().has(NotificationFilter::MISSED);

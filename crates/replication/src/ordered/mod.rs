@@ -23,6 +23,7 @@ mod digests;
 mod eviction;
 mod export;
 mod idempotency;
+mod keyspace_move;
 mod leadership;
 mod leased_gets;
 mod memory;
@@ -56,6 +57,7 @@ use self::cross_slot::CrossSlot;
 use self::digests::Digests;
 use self::eviction::Evictions;
 use self::export::Changes;
+use self::keyspace_move::KeyspaceMove;
 use self::leadership::Leadership;
 use self::proposals::Proposals;
 use self::read::Reads;
@@ -100,6 +102,7 @@ pub(crate) struct Replica {
     reconfiguration: Reconfiguration,
     leadership: Leadership,
     splits: Splits,
+    keyspace_move: KeyspaceMove,
     cross_slot: CrossSlot,
 
     /// Requests received by a leader that is not serving, because it is still applying earlier terms' entries
@@ -171,6 +174,7 @@ impl Replica {
             reconfiguration: Reconfiguration::default(),
             leadership: Leadership::new(options.node, preferred),
             splits: Splits::default(),
+            keyspace_move: KeyspaceMove::default(),
             cross_slot: CrossSlot::default(),
             parked: Vec::new(),
             next_sweep: Time::NEVER,
@@ -186,6 +190,7 @@ impl Replica {
 
     pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         self.note_deadline(work.deadline, now.time);
+        let Some(work) = self.check_seal(work, outbox) else { return };
         let Some(work) = self.check_ownership(work, outbox) else { return };
         let Some(work) = self.check_cross_slot(work, now, outbox) else { return };
         match &work.call {
@@ -342,7 +347,8 @@ impl Replica {
         at = at.min(self.leadership.wake_at(&self.raft, now.time));
         at = at.min(self.changes.as_ref().map_or(Time::NEVER, Changes::expires_at));
         at = at.min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at));
-        at = at.min(self.evictions.wake_at()).min(self.cross_slot.wake_at());
+        at =
+            at.min(self.evictions.wake_at()).min(self.cross_slot.wake_at()).min(self.keyspace_move.wake_at());
         if self.raft.has_more_to_apply() {
             at = now.time;
         }
@@ -395,6 +401,7 @@ impl Replica {
         if self.tap.is_some() {
             self.finish_tap(now, outbox);
         }
+        self.keyspace_move.answer_stable(self.raft.stable().min(self.state.applied()), now.time, outbox);
         self.share_reads(now, outbox);
         if !self.reconfiguration.is_settled(&self.raft) {
             let is_serving = self.is_serving();
@@ -528,6 +535,8 @@ impl Replica {
             self.reads.on_new_leader();
         }
         if role == Role::Leader {
+            // A primary may begin a new term, and undo entries, without having been a follower.
+            self.keyspace_move.step_down(outbox);
             return self.leadership.take_over(now.time);
         }
         self.step_down(leader, outbox);
@@ -545,6 +554,7 @@ impl Replica {
         }
         self.transfers.step_down();
         self.splits.step_down();
+        self.keyspace_move.step_down(outbox);
         self.leadership.step_down();
         self.reconfiguration.step_down();
         let may_drop = self.raft.is_appointed();

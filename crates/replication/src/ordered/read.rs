@@ -208,7 +208,7 @@ impl Reads {
         !self.open.is_empty()
     }
 
-    fn waiting(&self) -> impl Iterator<Item = &Work> {
+    pub fn waiting(&self) -> impl Iterator<Item = &Work> {
         let lists = self.requested.values().chain(self.unapplied.values());
         self.open.iter().chain(lists.flatten()).map(|waiting| &waiting.work)
     }
@@ -220,6 +220,14 @@ impl Reads {
     /// Called when acknowledged writes were rolled back.
     pub fn forget_freshness(&mut self) {
         self.freshness.as_of = None;
+    }
+
+    /// Lets only read indexes that are requested from now on make the state fresh.
+    pub fn renew_freshness(&mut self) {
+        self.forget_freshness();
+        self.freshness.requested.clear();
+        self.freshness.unapplied.clear();
+        self.freshness.wanted = true;
     }
 
     /// Requests a read index from a new leader in advance: it may be unreachable when a read arrives, and its
@@ -379,8 +387,11 @@ impl Replica {
         let is_sequenced = work.ordered || watches || matches!(work.requester, Requester::Remote { .. });
         if let Some(level) = work.weak_level() {
             self.reads.weak_count = self.reads.weak_count.saturating_add(1);
+            // A newer catalogue may have moved keys here.
+            let knows_keys = work.keyspace_count <= outbox.locations.keyspaces_numbered;
             // A read must not overtake waiting requests of its session.
             if !(is_sequenced && self.has_waiting(work.connection))
+                && knows_keys
                 && self.is_fresh_enough(level, work.options.position.as_ref(), now)
             {
                 return self.answer_weak_read(work, level, now, outbox);
@@ -659,6 +670,7 @@ impl Replica {
 
     /// Evaluates a read whose read index has been applied.
     fn evaluate(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
+        let Some(work) = self.check_seal(work, outbox) else { return };
         let Some(work) = self.check_ownership(work, outbox) else { return };
         let answer = self.answer(&work.call, self.clock_ms(now), now);
         if answer.expired.is_empty() {
@@ -741,6 +753,7 @@ impl Replica {
         let seed = self.next_seed();
         let mut view = View::new(self.state.table(), None, clock_ms);
         view.ahead_ms = self.state.clock().ahead_ms(now);
+        view.hidden = self.keyspace_move.hidden.as_ref();
         match call {
             Call::Command { command, arguments, .. } => consort_data::answer(command, arguments, &view, seed),
             Call::Fingerprint { keys } => {

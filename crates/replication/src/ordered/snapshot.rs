@@ -37,6 +37,8 @@ const VERSION: u8 = 1;
 const VERSION_SPLIT_STATE: u8 = 2;
 /// The snapshot version for appointed groups, which starts with the [`SplitState`] and the log's terms.
 const VERSION_TERMS: u8 = 3;
+/// Precedes the seal of a keyspace move, which a trailer of another version follows.
+const VERSION_SEAL: u8 = 4;
 
 #[derive(Debug)]
 struct SnapshotInProgress {
@@ -88,6 +90,7 @@ pub(super) fn slice_bytes(options: &Options) -> usize {
 pub(super) struct Trailer {
     pub meta: SnapshotMeta,
     pub split_state: SplitState,
+    pub seal: u16,
     pub last_stamp_ms: u64,
     pub tokens: Tokens,
 }
@@ -95,13 +98,17 @@ pub(super) struct Trailer {
 impl Trailer {
     pub fn encode(
         meta: &SnapshotMeta,
-        split_state: &SplitState,
+        (split_state, seal): (&SplitState, u16),
         last_stamp_ms: u64,
         (tokens, without): (&Tokens, &BTreeSet<&Bytes>),
     ) -> Bytes {
         let meta_terms = &meta.terms;
         let meta = postcard::to_allocvec(meta).unwrap_or_default();
         let mut out = BytesMut::with_capacity(32 + meta.len());
+        if seal > 0 {
+            out.put_u8(VERSION_SEAL);
+            out.put_u16_le(seal);
+        }
         if !meta_terms.is_empty() {
             out.put_u8(VERSION_TERMS);
             split_state.encode(&mut out);
@@ -124,6 +131,11 @@ impl Trailer {
     }
 
     pub fn decode(mut bytes: Bytes) -> Option<Trailer> {
+        let mut seal = 0;
+        if bytes.first() == Some(&VERSION_SEAL) {
+            bytes.advance(1);
+            seal = bytes.try_get_u16_le().ok()?;
+        }
         let mut terms = Vec::new();
         let split_state = match bytes.try_get_u8().ok()? {
             VERSION => SplitState::default(),
@@ -145,7 +157,7 @@ impl Trailer {
         let meta = postcard::from_bytes(&bytes.split_to(length)).ok()?;
         let meta = SnapshotMeta { terms, ..meta };
         let tokens = Tokens::decode(&mut bytes)?;
-        Some(Trailer { meta, split_state, last_stamp_ms, tokens })
+        Some(Trailer { meta, split_state, seal, last_stamp_ms, tokens })
     }
 }
 
@@ -438,7 +450,12 @@ mod tests {
             assert_eq!((&trailer.meta, trailer.last_stamp_ms), (&meta(), 10));
             assert_eq!(trailer.tokens.reply(b"t"), Some(&Bytes::from_static(b"+OK\r\n")));
             assert_eq!(
-                Trailer::encode(&trailer.meta, &trailer.split_state, 10, (&trailer.tokens, &BTreeSet::new())),
+                Trailer::encode(
+                    &trailer.meta,
+                    (&trailer.split_state, trailer.seal),
+                    10,
+                    (&trailer.tokens, &BTreeSet::new())
+                ),
                 bytes
             );
             assert_eq!(trailer.split_state == SplitState::default(), split_state.is_empty());
@@ -451,10 +468,12 @@ mod tests {
 
     #[test]
     fn corrupt_trailer_is_rejected() {
-        let whole = Trailer::encode(&meta(), &SplitState::default(), 10, (&tokens(), &BTreeSet::new()));
+        let whole =
+            Trailer::encode(&meta(), (&SplitState::default(), 300), 10, (&tokens(), &BTreeSet::new()));
+        assert_eq!(Trailer::decode(whole.clone()).map(|trailer| trailer.seal), Some(300));
         for length in 0..whole.len() {
             assert!(Trailer::decode(whole.slice(..length)).is_none(), "truncated to {length} bytes");
         }
-        assert!(Trailer::decode(Bytes::from_static(b"\x04")).is_none(), "unknown version");
+        assert!(Trailer::decode(Bytes::from_static(b"\x7f")).is_none(), "unknown version");
     }
 }

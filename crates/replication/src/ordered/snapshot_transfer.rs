@@ -463,7 +463,7 @@ impl Replica {
             trailer.meta.exact_at = trailer.meta.exact_at.max(incoming.meta.exact_at);
             let meta = Trailer::encode(
                 &trailer.meta,
-                &trailer.split_state,
+                (&trailer.split_state, trailer.seal),
                 trailer.last_stamp_ms,
                 (&trailer.tokens, &BTreeSet::new()),
             );

@@ -335,6 +335,7 @@ impl Replica {
         let parent = SplitState { slots, partition_count, split_at: index, unsettled: true };
         let mut table = self.state.split_off(first_slot, parent);
         table.set_slots(first_slot, last);
+        self.keyspace_move.end_session();
         self.splits.child_has_record = false;
         self.splits.settling = false;
         outbox.event(Event::Split { partition: self.partition, child, index });
@@ -368,7 +369,7 @@ impl Replica {
             child,
             meta: Trailer::encode(
                 &meta,
-                &split_state,
+                (&split_state, self.state.seal()),
                 self.state.clock().latest_ms(),
                 (self.state.tokens(), &BTreeSet::new()),
             ),

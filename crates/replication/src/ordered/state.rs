@@ -43,6 +43,8 @@ pub(super) struct StateMachine {
     clock: CommandClock,
     tokens: Tokens,
     split: SplitState,
+    /// The highest [seal](crate::model::keyspace_move) so far. It may be ahead of the log, and is never undone.
+    seal: u16,
     /// The slots according to the catalogue. The log overrides them once a split involves the partition.
     slots: Option<(u16, u16)>,
 }
@@ -76,6 +78,7 @@ impl StateMachine {
             clock: CommandClock::after(0, now),
             tokens: Tokens::default(),
             split: SplitState::default(),
+            seal: 0,
             slots,
         };
         match recovered.snapshot {
@@ -322,12 +325,21 @@ impl StateMachine {
         upper
     }
 
+    pub fn seal(&self) -> u16 {
+        self.seal
+    }
+
+    pub fn raise_seal(&mut self, seal: u16) {
+        self.seal = self.seal.max(seal);
+    }
+
     pub fn settle_split(&mut self) {
         self.split.unsettled = false;
     }
 
     /// The clock is left to the caller.
-    pub fn install(&mut self, table: Table, Trailer { meta, split_state, tokens, .. }: Trailer) {
+    pub fn install(&mut self, table: Table, Trailer { meta, split_state, tokens, seal, .. }: Trailer) {
+        self.raise_seal(seal);
         (self.table, self.split, self.tokens) = (table, split_state, tokens);
         self.split.narrow(&mut self.table);
         (self.applied, self.applied_term, self.exact_at) = (meta.index, meta.term, meta.exact_at);
@@ -335,7 +347,7 @@ impl StateMachine {
     }
 
     pub fn encode_trailer(&self, meta: &SnapshotMeta, without: &BTreeSet<&Bytes>) -> Bytes {
-        Trailer::encode(meta, &self.split, self.clock.latest_ms(), (&self.tokens, without))
+        Trailer::encode(meta, (&self.split, self.seal), self.clock.latest_ms(), (&self.tokens, without))
     }
 }
 

@@ -173,6 +173,7 @@ impl Replica {
             prepared = self.prepare(&work.call, &stamp, &outbox.locations, reported.is_some(), now);
         }
         let Some(work) = self.check_script_keys(work, now, outbox) else { return };
+        self.check_loaded_keys(prepared.mutation.as_ref());
         let token = work.call.token().cloned();
         let growth = match self.admit(&work.call, &prepared, now, outbox) {
             Ok(growth) => growth,
@@ -206,6 +207,7 @@ impl Replica {
         let locations = self.conservative_locations(placement);
         let mut view = View::new(self.state.table(), Some(self.proposals.pending()), stamp.time_ms);
         (view.ahead_ms, view.locator) = (self.state.clock().ahead_ms(now), &locations);
+        view.hidden = self.keyspace_move.hidden.as_ref();
         view.trim_step = self.options.trim_step.load(std::sync::atomic::Ordering::Relaxed);
         (view.is_version_2, view.is_out_of_memory) = (placement.version >= Version::V2, is_full);
         if view.is_version_2 {
@@ -280,6 +282,7 @@ impl Replica {
             token: token_and_reply,
             mutation,
             split_record: None,
+            seal: None,
         };
         let (bytes, mutation) = self.proposals.encode(&payload);
         if bytes.len() > self.options.max_payload_bytes {

@@ -75,6 +75,7 @@ impl Shard {
                 | Admin::LiveNodes { node }
                 | Admin::IsComplete { node },
             ) => Some(*node),
+            Call::Admin(Admin::Move(request)) => request.node,
             _ => None,
         }
     }
@@ -88,6 +89,7 @@ impl Shard {
             return self.forwards.forward(partition, work, node, &self.peers, now.time, &mut self.outbox);
         }
         let value = match &work.call {
+            Call::Admin(Admin::Move(request)) => return self.on_move_for_node(partition, &work, request),
             Call::Admin(Admin::ForgetLost { entries, .. }) => {
                 let (mut removed, entries) = (0, BTreeSet::from_iter(entries));
                 if let Some(lost) = self.lost.get_mut(&partition) {

@@ -16,6 +16,7 @@ mod forward;
 mod group_commit;
 mod hints;
 mod inspect;
+mod keyspace_move;
 mod limits;
 mod liveness;
 pub mod lost_writes;
@@ -72,6 +73,8 @@ const HAND_OVER_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Shard {
     options: Options,
     placement: Arc<Placement>,
+    /// Requests routed with this keyspace count or a later one have the current routes.
+    routes_since: u16,
     replicas: Replicas,
     clock: ClusterClock,
     clock_usable: bool,
@@ -146,6 +149,7 @@ impl Shard {
             group_commit: GroupCommit::new(&options),
             options,
             placement: placement.clone(),
+            routes_since: placement.keyspaces_numbered,
             touched: BTreeSet::new(),
             changed_groups: BTreeSet::new(),
             replicas: Replicas::default(),

@@ -49,7 +49,7 @@ impl Shard {
                 || self.reconciler.is_dropping_any(),
             disk_full: self.disk_full,
             epoch: self.placement.epoch,
-            keyspaces_numbered: stored.map(PartitionId::keyspace).max().unwrap_or(0),
+            keyspaces_numbered: stored.map(PartitionId::keyspace).fold(self.highest_seal(), u16::max),
             records: Vec::new(),
             logs: self
                 .replicas

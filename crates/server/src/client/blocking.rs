@@ -187,8 +187,16 @@ impl BlockedCommand {
     /// Sends `call` to the leader of the command's keys under the current placement. A keyspace may have been
     /// created during the wait, and a write to the keys' old location would be lost.
     async fn send(&self, worker: &Worker, call: Call, options: Option<Box<RequestOptions>>) -> Reply {
+        if worker.paused_keys().is_some_and(|moving| moving.concerns(&call)) {
+            worker.await_switch().await;
+        }
         let placement = worker.placement();
         match consort_data::route(self.command, &self.arguments, &*placement, 0) {
+            Ok(Route::Location(location)) if placement.is_merged(placement.group_at(location)) => {
+                Reply::Refused(
+                    "ERR the keys moved to a keyspace that has no blocking commands, nothing was done".into(),
+                )
+            }
             Ok(Route::Location(location)) => {
                 let route = (placement.group_at(location), worker.routed());
                 worker.request_with(route, call, options, worker.deadline()).await

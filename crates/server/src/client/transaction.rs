@@ -198,6 +198,15 @@ impl Transaction {
         Ok(())
     }
 
+    /// Follows keys that have moved with their values. `EXEC` checks that they are still together.
+    pub fn relocate(&mut self, locator: &dyn KeyLocator) {
+        let mut commands = self.queued.iter().filter(|queued| queued.command.kind != Kind::Server);
+        self.location = commands
+            .find_map(|queued| single_location(queued.command, &queued.arguments, locator).ok()?)
+            .or(self.location);
+        self.watched_location = self.watches.keys().next().map(|key| locator.location_of(key));
+    }
+
     fn is_still_at(&self, location: KeyLocation, locator: &dyn KeyLocator) -> bool {
         let location_of = |Queued { command, arguments, .. }: &Queued| match command.kind {
             Kind::Server => None,

@@ -13,9 +13,12 @@ pub(super) fn of_cluster(catalogue: &Catalogue) -> Value {
     describe(catalogue, &|_| true)
 }
 
-/// For `KEYSPACE EXPLAIN`. Nil also for a keyspace with its own groups, which never split.
+/// For `KEYSPACE EXPLAIN`. Nil also for a keyspace that a split does not affect.
 pub(super) fn of_keyspace(catalogue: &Catalogue, keyspace: &[u8]) -> Value {
-    if catalogue.keyspaces.get(keyspace).is_none_or(|keyspace| keyspace.policy != Policy::Raft) {
+    let is_affected = |policy: &Policy| {
+        matches!(policy, Policy::Raft | Policy::PrimaryReplica { .. }) && policy.groups() == 0
+    };
+    if !catalogue.keyspaces.get(keyspace).is_some_and(|keyspace| is_affected(&keyspace.policy)) {
         return Value::Null;
     }
     // A recorded prefix may be shorter than the keyspace's, and then stands for its keys too.

@@ -43,6 +43,7 @@ use consort_data::Command;
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::request::Admin;
 use consort_resp::Value;
+pub use keyspace::dry_run;
 
 use crate::base::aliases::map;
 use crate::state::session::Session;
@@ -75,6 +76,8 @@ pub enum Action {
     Change(Change),
     /// Like `Change`, but built from the catalogue that is current at each attempt.
     BuildChange(ChangeBuilder),
+    /// Describe what a change of a keyspace would do.
+    DryRun(ChangeBuilder),
     Users(Edit),
     /// `CONFIG SET requirepass` changed this node's password. Reply `OK` once it is published to the cluster.
     Password,
@@ -94,8 +97,7 @@ pub enum Action {
     },
     /// `KEYSPACE LOST`: query every node.
     Lost {
-        /// The keyspace number.
-        keyspace: u16,
+        groups: Vec<PartitionId>,
         /// Restricts the result to writes to this key.
         key: Option<Bytes>,
         verb: crate::ops::lost_writes::LostAction,

@@ -49,8 +49,13 @@ struct ReportedWrite {
     before: Option<Vec<Watch>>,
 }
 
-pub async fn run(worker: &Rc<Worker>, keyspace: u16, key: Option<Bytes>, action: LostAction) -> Reply {
-    let (mut writes, unreachable) = match collect(worker, keyspace).await {
+pub async fn run(
+    worker: &Rc<Worker>,
+    groups: &[PartitionId],
+    key: Option<Bytes>,
+    action: LostAction,
+) -> Reply {
+    let (mut writes, unreachable) = match collect(worker, groups).await {
         Ok(found) => found,
         Err(reply) => return reply,
     };
@@ -66,17 +71,19 @@ pub async fn run(worker: &Rc<Worker>, keyspace: u16, key: Option<Bytes>, action:
 }
 
 /// Returns the lost writes from all nodes, and the nodes that did not reply.
-async fn collect(worker: &Rc<Worker>, keyspace: u16) -> Result<(Vec<ReportedWrite>, Vec<NodeId>), Reply> {
+async fn collect(
+    worker: &Rc<Worker>,
+    groups: &[PartitionId],
+) -> Result<(Vec<ReportedWrite>, Vec<NodeId>), Reply> {
     let state = worker.node.context.cluster.state();
-    let groups: Vec<PartitionId> =
-        state.placement.groups_of(keyspace).map(|(partition, _)| partition).collect();
+
     let (mut writes, mut unreachable) = (Vec::new(), Vec::new());
     for node in &state.nodes {
         if !state.is_alive(node.id) {
             unreachable.push(node.id);
             continue;
         }
-        for &partition in &groups {
+        for &partition in groups {
             let call = Call::Admin(Admin::Lost { node: node.id });
             match worker.request(partition, call, worker.deadline()).await {
                 Reply::Done(Value::Array(reported)) => {
@@ -303,7 +310,14 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable
             continue;
         };
         let placement = worker.placement();
-        if keys.iter().any(|key| placement.group_at(placement.location_of(key)) != partition) {
+        let group_of = |key: &Bytes| placement.group_at(placement.location_of(key));
+        // A move keeps the fingerprints only between ordered groups.
+        let moved_to = keys
+            .first()
+            .map(group_of)
+            .filter(|to| placement.retired.contains_key(&partition) && !placement.is_merged(*to));
+        let partition = moved_to.unwrap_or(partition);
+        if keys.iter().any(|key| group_of(key) != partition) {
             failed
                 .push("some of the write's keys now belong to a newer keyspace: it stays listed".to_owned());
             continue;

@@ -7,6 +7,7 @@ pub mod catalogue;
 pub mod export;
 pub mod force_failover;
 pub mod import;
+pub mod keyspace_move;
 pub mod lost_writes;
 pub mod migrate;
 pub mod prefix_scan;

@@ -1,6 +1,6 @@
 //! Paged scans of the keys under a prefix, for keyspace changes.
 //!
-//! *Creating a keyspace* first checks that it would hide no keys. Keys are not moved between keyspaces, so
+//! *Creating a keyspace* first checks that it would hide no keys. Without `ADOPT` no keys are moved, so
 //! existing ones under the prefix would be invisible until the new keyspace is dropped. A node that has not
 //! applied the change yet may still write one, so the scan is repeated once all nodes have, and any such key
 //! is reported.
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::database::{self, Selection};
 use consort_data::{Command, KeyLocation, KeyLocator, Route};
-use consort_replication::catalogue::{Catalogue, Change};
+use consort_replication::catalogue::{Catalogue, Change, Refusal};
 use consort_replication::model::policy::Policy;
 use consort_replication::model::request::{Call, Reply};
 use consort_replication::model::version::Version;
@@ -24,11 +24,13 @@ use futures_util::future::try_join_all;
 
 use crate::base::planted;
 use crate::ops::catalogue::{change_catalogue, confirmed_catalogue, wait_until_applied, wait_until_counted};
+use crate::ops::keyspace_move::preflight;
 use crate::worker::partial::failed_after;
 use crate::worker::{Routed, Worker};
 
 const SCAN_COUNT: &str = "2000";
 const ALL_SLOTS: (u16, u16) = (0, consort_data::slot::SLOTS - 1);
+const CLEANING_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
 const DELETE_BATCH: usize = 256;
 
 /// A partition, and the placement from which it was chosen.
@@ -48,8 +50,11 @@ pub async fn change(
         _ => change,
     };
     let mut deleted = 0;
+    if let Some(order) = change.move_order() {
+        preflight::check(worker, &*confirmed_catalogue(worker).await?, order).await?;
+    }
     if !prefix_of(change).is_empty() {
-        confirmed_catalogue(worker).await?;
+        await_cleaning(worker, prefix_of(change)).await?;
     }
     let enclosing =
         KeyLocator::keyspace_of(&*worker.node.context.cluster.state().placement, prefix_of(change));
@@ -65,7 +70,8 @@ pub async fn change(
         return Ok(());
     }
     // Keyspace notifications are emitted by each key's leader, so every node needs the new filter.
-    if changes_keyspaces(change) || matches!(change, Change::NotificationFilter(_)) {
+    if changes_keyspaces(change) || matches!(change, Change::NotificationFilter(_) | Change::KeyspaceMove(_))
+    {
         wait_until_applied(worker, catalogue.epoch).await;
     }
     let Change::CreateKeyspace { prefix, policy, .. } = change else { return Ok(()) };
@@ -85,6 +91,22 @@ pub async fn change(
             "the keyspace was created, but it is unknown whether it hides keys that were written meanwhile",
             &reason,
         )),
+    }
+}
+
+/// Confirms the catalogue, and fails if a move forbids creating or dropping this prefix. One that has ended
+/// gets the request timeout to delete its old keys.
+async fn await_cleaning(worker: &Worker, prefix: &[u8]) -> Result<(), String> {
+    let deadline = worker.deadline();
+    loop {
+        let moves = &confirmed_catalogue(worker).await?.keyspace_moves;
+        let Err(Refusal(reason)) = moves.check_unrelated(prefix) else { return Ok(()) };
+        if moves.active.as_ref().is_none_or(|active| active.is_undecided())
+            || worker.node.clock.time() >= deadline
+        {
+            return Err(format!("ERR {reason}"));
+        }
+        tokio::time::sleep(CLEANING_POLL_INTERVAL).await;
     }
 }
 
@@ -150,7 +172,7 @@ async fn prepare(
         Change::CreateKeyspace { prefix, policy, .. } if !catalogue.keyspaces.contains_key(prefix) => {
             match find_hidden_key(worker, &catalogue, enclosing, prefix, policy).await? {
                 Some(key) => Err(format!(
-                    "ERR there are keys with this prefix, such as {key}, and the new keyspace would hide them: move or delete them first"
+                    "ERR there are keys with this prefix, such as {key}, and the new keyspace would hide them: add ADOPT to take them over"
                 )),
                 None => Ok(()),
             }
@@ -167,6 +189,10 @@ async fn prepare(
                     if created_epoch(&catalogue) != Some(dropped) {
                         return Err("ERR the keyspace was dropped concurrently".into());
                     }
+                    catalogue
+                        .keyspace_moves
+                        .check_unrelated(prefix)
+                        .map_err(|Refusal(reason)| format!("ERR {reason}"))?;
                     let is_own =
                         |key: &&Bytes| catalogue.keyspace_of(key).is_some_and(|(owner, _)| owner == prefix);
                     let own: Vec<Bytes> = batch.iter().filter(is_own).cloned().collect();

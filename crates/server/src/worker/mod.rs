@@ -13,6 +13,7 @@ mod memory;
 pub mod partial;
 pub mod replies;
 mod script_host;
+mod switch;
 pub mod watchdog;
 
 use std::cell::{Cell, RefCell};
@@ -26,7 +27,7 @@ use consort_core::{Now, PartitionId, Time};
 use consort_replication::contract::{Input, Output};
 use consort_replication::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 use consort_replication::{Placement, Shard};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::base::planted;
 use crate::base::polled::PolledSet;
@@ -166,6 +167,8 @@ pub struct Worker {
     start_connection: StartConnection,
     /// Maps slots to partitions. The shard tracks which nodes hold them.
     placement: RefCell<Arc<Placement>>,
+    pub placement_changed: Notify,
+    paused_until: Cell<Option<Time>>,
     /// A copy of the node's rows, as new as `placement`.
     pub traffic_rows: RefCell<Arc<Rows>>,
     /// The read buffer shared by the worker's connections.
@@ -220,6 +223,8 @@ impl Worker {
         Rc::new(Worker {
             index,
             placement: RefCell::new(node.first_placement.clone()),
+            placement_changed: Notify::new(),
+            paused_until: Cell::new(None),
             traffic_rows: RefCell::new(node.context.traffic.rows()),
             scratch: RefCell::new(vec![0; READ_BYTES].into_boxed_slice()),
             inbox: bus.inboxes[index].clone(),
@@ -259,6 +264,7 @@ impl Worker {
         let mut current = self.placement.borrow_mut();
         // The initial placement has no nodes and no epoch.
         if placement.epoch >= current.epoch {
+            self.follow_switch(&current, placement);
             *current = placement.clone();
             self.traffic_rows.replace(self.node.context.traffic.rows());
         }

@@ -117,7 +117,7 @@ fn invalid_quorums_and_conditional_writes_are_refused() {
     assert_eq!(*field(&info, "r_plus_w_above_n"), bulk("no"));
     assert_eq!(client.call("KEYSPACE ALTER p: R QUORUM W QUORUM"), Value::OK);
     assert_eq!(*field(&client.call("KEYSPACE INFO p:"), "r_plus_w_above_n"), bulk("yes"));
-    assert!(error_of(&client.call("KEYSPACE ALTER p: REPLICAS 2")).contains("cannot be changed"));
+
     for command in [
         "SETNX p:a 1",
         "SET p:a 1 NX",

@@ -25,6 +25,7 @@ mod field_expiry;
 mod groups;
 mod growth;
 mod import;
+mod keyspace_moves;
 mod leaderless;
 mod limits;
 mod membership;

@@ -305,7 +305,6 @@ fn bounded_counter_stays_non_negative_and_can_be_fully_spent() {
         ("SET b:stock 5", "INCRBY"),
         ("APPEND b:stock 5", "INCRBY"),
         ("EXPIRE b:stock 5", "does not expire"),
-        ("KEYSPACE ALTER b: STRATEGY multi-primary COUNTERS sum", "cannot be changed"),
         ("DECRBY b:none 1", "OUTOFBOUNDS"),
     ] {
         match client.call(command) {

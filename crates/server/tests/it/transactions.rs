@@ -161,8 +161,6 @@ fn single_group_keyspace_allows_cross_slot_commands() {
         assert!(client.call("SET rq:a 1") == queued() && client.call("SET a 1").is_error());
         client.call("DISCARD");
     }
-    let refused = client.call("KEYSPACE ALTER rq: GROUPS 2");
-    assert!(is_error(&refused, "ERR GROUPS cannot be changed"), "{refused:?}");
 }
 
 /// While the command is blocked, its keys come to belong to two keyspaces.

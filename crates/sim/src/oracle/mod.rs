@@ -12,6 +12,7 @@ pub mod leaders;
 pub mod leases;
 pub mod logs;
 pub mod merged;
+pub mod moving_counters;
 
 use std::fmt;
 

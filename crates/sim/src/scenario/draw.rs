@@ -57,7 +57,7 @@ impl Scenario {
         scenario
     }
 
-    fn add_churn(&mut self, random: &mut Random) {
+    pub(super) fn add_churn(&mut self, random: &mut Random) {
         self.founders = self.nodes;
         self.nodes += random.between(1, 3) as usize;
         self.partitions = random.between(1, 6) as u32;
@@ -116,6 +116,7 @@ impl Scenario {
             exports: false,
             cache: None,
             backups: false,
+            keyspace_moves: false,
             upgrades: false,
             memory: false,
             grows: false,
@@ -185,6 +186,8 @@ consort_core::enum_with_all! {
         Eviction,
         /// Large values are renamed during snapshots, transfers, backups and failovers.
         Renames,
+        /// Keyspaces are adopted, altered and dropped with their keys, between all strategies.
+        Keyspaces,
         /// A backup is cut again and again, in any strategy and among its usual faults.
         Backups,
         /// An operator rebuilds all nodes in turn, in any strategy, while links are slow or cut and nodes
@@ -235,6 +238,7 @@ impl Scenario {
                     .pick(&[Splits, Splits, Primary, Primary, Relaxed, Forced, Moves, Pauses, Elections]);
                 scenario = Scenario { exports: true, ..Scenario::draw_focused(base, random) };
             }
+            Focus::Keyspaces => scenario = Scenario::draw_with_keyspace_moves(random),
             Focus::Eviction => scenario = Scenario::draw_with_cache(random),
             Focus::Renames => {
                 use Focus::{Elections, Moves, Primary, Relaxed, Splits, Upgrades};

@@ -11,6 +11,7 @@ mod clocks;
 mod draw;
 mod groups;
 mod growth;
+mod keyspace_moves;
 mod memory;
 mod recovery;
 mod sites;
@@ -210,6 +211,9 @@ pub struct Scenario {
     /// A backup follows the cluster, and every cut is checked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backups: bool,
+    /// Two more keyspaces, with clients of their own, keep changing their strategies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keyspace_moves: bool,
     /// The cluster is founded by the previous release.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgrades: bool,

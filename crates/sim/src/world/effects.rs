@@ -6,6 +6,7 @@ use consort_core::{Batch, PartitionId, Role, Write};
 use consort_replication::causal;
 use consort_replication::contract::event::Event as ShardEvent;
 use consort_replication::contract::wire;
+use consort_replication::model::placement::Family;
 
 use super::operator::Members;
 use super::{Event, World};
@@ -125,7 +126,7 @@ impl World {
                 }
             }
             ShardEvent::SnapshotInstalled { partition, .. }
-                if self.scenario.merged && !partition.is_raft() =>
+                if self.operator.family_of(partition) == Family::Merged =>
             {
                 self.counters.add("merged.state_installed");
             }
@@ -150,6 +151,7 @@ impl World {
                 }
                 self.check_catalogue_version(&catalogue)?;
                 self.on_catalogue(node, catalogue)?;
+                self.schedule_mover_turn(self.at + 1);
             }
             ShardEvent::Split { partition, child, index } => {
                 self.counters.add("split.applied");

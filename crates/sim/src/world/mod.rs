@@ -17,7 +17,9 @@ mod faults;
 mod forced;
 mod growth;
 mod hints;
+mod keyspace_moves;
 mod memory;
+mod moving_clients;
 mod nodes;
 mod operator;
 mod promises;
@@ -135,6 +137,8 @@ enum Event {
     CacheTurn,
     RenameTurn,
     BackupTurn,
+    MoverTurn,
+    MovingClientsTurn,
     /// Periodic checks and stage transitions.
     Tick,
 }
@@ -221,6 +225,8 @@ pub struct World {
     cache: cache::Cache,
     growth: growth::Growth,
     backup: backup::Backup,
+    keyspace_moves: keyspace_moves::KeyspaceMoves,
+    moving_clients: moving_clients::MovingClients,
     upgrade: upgrade::Upgrade,
     disaster: recovery::Disaster,
     memory: memory::Memory,
@@ -300,6 +306,8 @@ impl World {
             cache: cache::Cache::new(scenario.chance),
             growth: growth::Growth::default(),
             backup: backup::Backup::new(scenario.chance),
+            keyspace_moves: keyspace_moves::KeyspaceMoves::new(scenario.chance),
+            moving_clients: moving_clients::MovingClients::new(scenario.chance),
             upgrade: upgrade::Upgrade::default(),
             disaster: recovery::Disaster::default(),
             memory: memory::Memory::default(),
@@ -349,6 +357,9 @@ impl World {
             let at = self.random.between(0, self.scenario.breaks_until / 2);
             self.queue.push(at, Event::ExportTurn);
         }
+        if self.scenario.keyspace_moves {
+            self.queue.push(MILLISECOND, Event::MovingClientsTurn);
+        }
         if self.scenario.backups {
             self.start_backups();
         }
@@ -373,6 +384,7 @@ impl World {
         if self.disaster.has_struck() {
             return self.check_recovery();
         }
+        self.check_moved_counters()?;
         let lost_keys = self.check_acknowledged_writes()?;
         self.history.forget(&lost_keys);
         if self.scenario.merged {
@@ -422,6 +434,14 @@ impl World {
             }
             Event::CacheTurn => {
                 self.on_cache_turn();
+                Ok(())
+            }
+            Event::MoverTurn => {
+                self.on_mover_turn();
+                Ok(())
+            }
+            Event::MovingClientsTurn => {
+                self.on_moving_clients_turn();
                 Ok(())
             }
             Event::BackupTurn => self.on_backup_turn(),

@@ -323,6 +323,8 @@ impl World {
                     self.on_export_reply((node, generation, id), &reply)?;
                     self.on_cross_slot_reply((node, generation, id), &reply);
                     self.on_backup_reply((node, generation, id), &reply);
+                    self.on_mover_reply((node, generation, id), &reply);
+                    self.on_moving_client_reply((node, generation, id), &reply)?;
                     let mut effects = Default::default();
                     let now = self.nodes[node].now(self.at);
                     let Some(process) = self.process(node, generation) else { return Ok(()) };

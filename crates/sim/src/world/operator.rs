@@ -10,6 +10,7 @@ use consort_raft::HardState;
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
 use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, Settings, Target, plan};
 use consort_replication::contract::Input;
+use consort_replication::model::placement::Family;
 use consort_replication::model::policy::{Policy, RaftGroups};
 use consort_replication::model::replica_set::{
     Conflict, Counters, Leaderless, Level, MultiPrimary, ReplicaSetMember, Replicas,
@@ -135,6 +136,16 @@ impl Operator {
         }
     }
 
+    /// The family of a group, which may have been dropped.
+    pub fn family_of(&self, group: PartitionId) -> Family {
+        let mut all = self.catalogues.values().rev().chain([&self.founding]);
+        let found = all.find_map(|catalogue| match catalogue.replica_sets.contains_key(&group) {
+            true => Some(Family::Merged),
+            false => catalogue.groups.contains_key(&group).then_some(Family::PrimaryReplica),
+        });
+        found.unwrap_or(Family::Raft)
+    }
+
     pub fn is_founder(&self, node: NodeId) -> bool {
         self.founding.members.contains_key(&node)
     }
@@ -159,6 +170,9 @@ impl Operator {
         let catalogue = self.newest();
         if let Some(change) = self.pending.first() {
             return Some(format!("the operator's change is still pending: {change:?}"));
+        }
+        if let Some(active) = &catalogue.keyspace_moves.active {
+            return Some(format!("{active:?} is in progress"));
         }
         if catalogue.split.is_some() || catalogue.partitions.len() < catalogue.partitions_wanted as usize {
             let pending = catalogue.partitions_wanted;
@@ -500,6 +514,12 @@ impl World {
     pub(super) fn on_catalogue(&mut self, node: usize, catalogue: Arc<Catalogue>) -> Result<(), Violation> {
         let id = self.nodes[node].id;
         self.counters.add("catalogue.read");
+        // The founders of a group are not in its log.
+        for (group, record) in catalogue.raft_groups.iter().filter(|_| self.scenario.keyspace_moves) {
+            let mut voters = record.founders.clone();
+            voters.sort_unstable();
+            self.members.entry(*group).or_insert_with(|| (0, Members { voters, learners: Vec::new() }));
+        }
         let operator = &mut self.operator;
         let epoch = catalogue.epoch;
         if let Some(known) = operator.catalogues.get(&epoch) {

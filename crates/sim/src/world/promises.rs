@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use consort_core::{PartitionId, Role};
 use consort_data::crdt::Dot;
 use consort_raft::group::Acknowledgement;
+use consort_replication::model::placement::Family;
 
 use super::World;
 use crate::oracle::Violation;
@@ -21,7 +22,10 @@ impl World {
     ) -> Result<(), Violation> {
         let last = self.last_acknowledged.entry(partition).or_default();
         *last = (term, index).max(*last);
-        if partition.is_raft() || self.scenario.has_raft_groups() {
+        if partition.is_raft()
+            || self.scenario.has_raft_groups()
+            || (self.scenario.keyspace_moves && self.operator.family_of(partition) != Family::PrimaryReplica)
+        {
             return Ok(());
         }
         if self.scenario.merged {

@@ -8,6 +8,7 @@ mod check;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 pub use check::check;
@@ -52,6 +53,7 @@ pub struct Backup {
     binary: PathBuf,
     folder: PathBuf,
     task: JoinHandle<Result<Taken, String>>,
+    pub is_running: Arc<AtomicBool>,
 }
 
 impl Backup {
@@ -62,8 +64,16 @@ impl Backup {
         let at_ms = starts.filter(|at_ms| (length_ms / 3..length_ms * 3 / 4).contains(at_ms)).min();
         let delay = Duration::from_millis(at_ms.unwrap_or(length_ms / 2));
         let (binary, folder) = (cluster.binary().to_owned(), cluster.folder().join("backup"));
-        let task = tokio::spawn(take(binary.clone(), folder.clone(), target.clone(), delay));
-        Backup { binary, folder, task }
+        let is_running = Arc::new(AtomicBool::new(false));
+        let (taking, flag) = (take(binary.clone(), folder.clone(), target.clone()), is_running.clone());
+        let task = tokio::spawn(async move {
+            sleep(delay).await;
+            flag.store(true, Ordering::SeqCst);
+            let taken = taking.await;
+            flag.store(false, Ordering::SeqCst);
+            taken
+        });
+        Backup { binary, folder, task, is_running }
     }
 
     /// Call it once the workload has ended. `keyspaces` holds the prefix and histories of each.
@@ -96,13 +106,7 @@ impl Drop for Backup {
 }
 
 /// Tries one node after another, until an attempt that began after the workload has failed too.
-async fn take(
-    binary: PathBuf,
-    folder: PathBuf,
-    target: Arc<Target>,
-    delay: Duration,
-) -> Result<Taken, String> {
-    sleep(delay).await;
+async fn take(binary: PathBuf, folder: PathBuf, target: Arc<Target>) -> Result<Taken, String> {
     let mut attempt = 0;
     loop {
         // A killed attempt may have finished its backup.

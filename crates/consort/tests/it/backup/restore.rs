@@ -171,6 +171,29 @@ fn cluster_restored_for_cross_slot_programs_does_not_split_by_itself() {
 }
 
 #[test]
+fn default_keyspace_is_restored_with_its_strategy() {
+    let settings = ["partitions=auto", "storage.segment_bytes=1MiB"];
+    let [source, target] =
+        ["restore-moved", "restore-unmoved"].map(|name| Cluster::start_single(name, &settings));
+    run_all(&source, &["SET a 1"]);
+    let mut alter = std::process::Command::new(env!("CARGO_BIN_EXE_consort"));
+    alter.args([
+        "ctl",
+        "keyspace",
+        "alter",
+        "",
+        "--strategy",
+        "multi-primary",
+        "--addr",
+        &source.addresses(),
+    ]);
+    assert!(alter.output().unwrap().status.success());
+    restore(&target, &create(&source), &[]).unwrap();
+    assert_mentions(&format!("{:?}", call::<Value>(&target, 0, "KEYSPACE OF a")), &["multi-primary"]);
+    assert_eq!(contents(&target), contents(&source));
+}
+
+#[test]
 fn problems_are_found_before_anything_is_written() {
     let cluster = Cluster::start_single("restore-checks", &[]);
     run_all(

@@ -8,6 +8,7 @@ use consort_resp::{Limits, Protocol, Value, ValueDecoder};
 
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::export::ExportRequest;
+use crate::model::keyspace_move::MoveRequest;
 use crate::model::replica_set::{Level, Quorum};
 use crate::model::request::{Admin, Call, RequestOptions};
 use crate::model::tap::TapRequest;
@@ -35,6 +36,7 @@ const AWAIT_NEWS: u8 = 18;
 const EXPORT: u8 = 19;
 /// Since cluster version 2.
 const TAP: u8 = 20;
+const MOVE: u8 = 30;
 /// From cluster version 2 on.
 const AUTHOR: u8 = 40;
 const TERM: u8 = 41;
@@ -84,6 +86,10 @@ pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
         Call::Admin(Admin::SessionPosition) => out.put_u8(SESSION_POSITION),
         Call::Admin(Admin::Export(request)) => {
             out.put_u8(EXPORT);
+            put_string(&request.encode(), &mut out);
+        }
+        Call::Admin(Admin::Move(request)) => {
+            out.put_u8(MOVE);
             put_string(&request.encode(), &mut out);
         }
         Call::Admin(Admin::Tap(request)) => {
@@ -163,6 +169,7 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
         TRANSFER => Call::Admin(Admin::Transfer { to: get_node(&mut bytes)? }),
         SESSION_POSITION => Call::Admin(Admin::SessionPosition),
         EXPORT => Call::Admin(Admin::Export(Box::new(ExportRequest::decode(&get_string(&mut bytes)?)?))),
+        MOVE => Call::Admin(Admin::Move(Box::new(MoveRequest::decode(&get_string(&mut bytes)?)?))),
         TAP => Call::Admin(Admin::Tap(Box::new(TapRequest::decode(&get_string(&mut bytes)?)?))),
         kind @ (WAIT | WAIT_DURABLY) => Call::Admin(Admin::Wait {
             term: bytes.try_get_u64_le().ok()?,

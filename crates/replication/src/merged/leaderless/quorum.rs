@@ -100,9 +100,16 @@ impl Rounds {
         self.reachable = None;
     }
 
+    pub fn requests(&self) -> impl Iterator<Item = &Work> {
+        self.in_flight
+            .values()
+            .flat_map(|round| &round.requests)
+            .chain(&self.next)
+            .map(|pending| &pending.work)
+    }
+
     fn has_waiting(&self, connection: u64) -> bool {
-        let mut waiting = self.in_flight.values().flat_map(|round| &round.requests).chain(&self.next);
-        waiting.any(|pending| pending.work.connection == connection)
+        self.requests().any(|work| work.connection == connection)
     }
 }
 

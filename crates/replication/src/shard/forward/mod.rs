@@ -206,6 +206,12 @@ impl Forwards {
         Some((flow.waiting == 0 && !flow.hedged).then_some(flow.to))
     }
 
+    /// A partition's requests that are in flight or waiting.
+    pub fn requests(&self, partition: PartitionId) -> impl Iterator<Item = &Work> {
+        let sent = self.sent.values().filter(move |sent| sent.partition == partition).map(|sent| &sent.work);
+        sent.chain(self.streams.get(&partition).into_iter().flat_map(|stream| stream.queue.values()))
+    }
+
     /// The partition's leader, as last reported by another node.
     pub fn hint(&self, partition: PartitionId) -> Option<NodeId> {
         self.streams.get(&partition)?.hint

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use consort_core::{CATALOGUE, NodeId, Now, PartitionId, SnapshotWrite, Time, Write};
+use consort_core::{CATALOGUE, NodeId, Now, PartitionId, SnapshotWrite, Time};
 use consort_raft::HardState;
 use consort_raft::group::{Configuration, Group};
 
@@ -137,6 +137,7 @@ fn concerns_all_groups(former: &Placement, next: &Placement) -> bool {
         || former.members != next.members
         || former.read_replicas != next.read_replicas
         || former.memory_limits != next.memory_limits
+        || former.switched_at != next.switched_at
 }
 
 impl Shard {
@@ -196,7 +197,14 @@ impl Shard {
     pub(super) fn set_placement(&mut self, placement: Arc<Placement>, now: Now) {
         self.update_peers(&placement, now);
         let has_catalogue = !placement.catalogue.is_empty();
-        if placement.partition_count() > self.placement.partition_count() {
+        if (&placement.prefixes, placement.switched_at)
+            != (&self.placement.prefixes, self.placement.switched_at)
+        {
+            self.routes_since = placement.keyspaces_numbered;
+        }
+        if placement.partition_count() > self.placement.partition_count()
+            || placement.moving != self.placement.moving
+        {
             self.forwards.retry_all(now.time);
         }
         self.outbox.locations = placement.clone();
@@ -209,6 +217,7 @@ impl Shard {
             self.reconcile_replicas(now);
         }
         for (partition, replica) in self.replicas.all_ordered_mut() {
+            replica.follow_keyspace_move(&self.placement, &mut self.outbox);
             let group = self.placement.groups.get(&partition);
             if concerns_all
                 || group.is_none()
@@ -259,6 +268,7 @@ impl Shard {
         let node = self.options.node;
         let placement = self.placement.clone();
         self.reconciler.retry_at = Time::NEVER;
+        self.list_late_writes(&placement, now);
         self.reconcile_groups(&placement, now);
         self.open_raft_groups(&placement, now);
         self.reconcile_merged(&placement);
@@ -359,8 +369,7 @@ impl Shard {
             self.reconciler.dropping.remove(&partition);
         }
         self.reconciler.dropped.remove(&partition);
-        self.lost.remove(&partition);
-        self.outbox.persist(partition, &mut vec![Write::Forget { partition }], None);
+        self.forget_group(partition);
     }
 
     pub(super) fn new_ordered(
@@ -374,6 +383,7 @@ impl Shard {
             ordered::Replica::new(self.options.clone(), recovered, placed, group, now, &mut self.outbox);
         replica.set_disk_full(self.disk_full);
         replica.set_grace_period(self.peers.grace_period());
+        replica.follow_keyspace_move(&self.placement, &mut self.outbox);
         Box::new(replica)
     }
 
@@ -420,7 +430,7 @@ impl Shard {
     pub(super) fn erase_partition(&mut self, partition: PartitionId) {
         self.remove_replica(partition);
         self.outbox.forget(partition);
-        self.outbox.persist(partition, &mut vec![Write::Forget { partition }], None);
+        self.forget_group(partition);
         self.reconciler.dropping.insert(partition, 0);
     }
 

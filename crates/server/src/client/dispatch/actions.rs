@@ -65,6 +65,7 @@ impl Dispatch {
             }
             Action::Change(_)
             | Action::BuildChange(_)
+            | Action::DryRun(_)
             | Action::Users(_)
             | Action::Password
             | Action::Functions(_)
@@ -119,6 +120,9 @@ impl Dispatch {
                 };
                 change_reply(changed.map(|()| Value::OK))
             }),
+            Action::DryRun(builder) => {
+                self.reply_with(async move { change_reply(command::dry_run(&worker, &builder).await) })
+            }
             Action::Users(edit) => self.reply_with(async move {
                 let reply = std::cell::Cell::new(Value::OK);
                 let users = worker.node.context.users.clone();
@@ -145,9 +149,9 @@ impl Dispatch {
                 self.reply_with(async move { change_reply(scripts::change_libraries(&worker, edit).await) });
             }
             Action::Scripts(update, reply) => self.reply_with(scripts::broadcast(worker, update, reply)),
-            Action::Lost { keyspace, key, verb } => {
+            Action::Lost { groups, key, verb } => {
                 self.reply_with(
-                    async move { crate::ops::lost_writes::run(&worker, keyspace, key, verb).await },
+                    async move { crate::ops::lost_writes::run(&worker, &groups, key, verb).await },
                 );
             }
             Action::Force { prefix, node } => self.reply_with(async move {

@@ -116,6 +116,8 @@ pub struct Dispatch {
     in_flight_limit: usize,
     /// The partition count with which the in-flight commands were routed.
     partition_count: u32,
+    /// The last switch of a keyspace move that the open transaction has followed.
+    switched_at: u16,
     written: WrittenGroups,
     wrote_partitions: bool,
     /// The fewest followers guaranteed to hold one of its writes to the groups of `raft` keyspaces.
@@ -156,6 +158,7 @@ impl Dispatch {
             backup: ConnectionStream::default(),
             in_flight_limit,
             partition_count,
+            switched_at: 0,
             written: WrittenGroups::default(),
             wrote_partitions: false,
             group_followers: None,
@@ -225,6 +228,10 @@ impl Dispatch {
             }
             self.session.router.on_split(&self.worker.placement(), self.partition_count);
             self.partition_count = partition_count;
+        }
+        if self.switched_at != self.worker.switched_at() {
+            self.switched_at = self.worker.switched_at();
+            self.transaction.relocate(&*self.worker.placement());
         }
         while !self.deferred.is_empty() {
             if in_flight > 0 {
@@ -350,6 +357,9 @@ impl Dispatch {
             && self.is_paused(paused, command, &arguments)
         {
             return self.wait_for_pause(arguments);
+        }
+        if self.worker.paused_keys().is_some_and(|moving| self.uses_keys(&moving, command, &arguments)) {
+            return self.wait_for_switch(arguments);
         }
         // As in Redis, `CLIENT CACHING` outlasts other `CLIENT` commands.
         if let Some(tracking) = self.session.tracking.as_mut().filter(|_| command.name != "client") {

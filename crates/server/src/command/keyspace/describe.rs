@@ -12,7 +12,7 @@ use consort_resp::Value;
 
 use super::no_such_keyspace;
 use crate::command::node::from_catalogue;
-use crate::command::{Action, Call, bulk, integer, map, memory_limit};
+use crate::command::{Action, Call, bulk, error, integer, lossy, map, memory_limit};
 use crate::state::cluster_view::ClusterState;
 
 const MULTI_PRIMARY_PROMISE: &str = "causal: every replica accepts reads and writes, even during a network partition; effects are never \
@@ -24,7 +24,7 @@ const SEVERAL_GROUPS: &str = "; causal order holds within each group, not betwee
 
 pub(super) fn info(call: &mut Call<'_>) -> Action {
     let requested = call.arguments[2].clone();
-    from_catalogue(call, |state, catalogue| match catalogue.keyspaces.get(&requested) {
+    from_catalogue(call, |state, catalogue| match described(&requested, catalogue) {
         Some(keyspace) => {
             let mut reply = entry(&requested, keyspace, catalogue, state);
             if let Value::Map(fields) = &mut reply {
@@ -32,8 +32,20 @@ pub(super) fn info(call: &mut Call<'_>) -> Action {
             }
             reply
         }
-        None => no_such_keyspace(&requested),
+        None => match catalogue.keyspace_moves.failures.get(&requested) {
+            Some(reason) => error(format!(
+                "ERR no keyspace with prefix '{}': ADOPT was rolled back: {reason}",
+                lossy(&requested)
+            )),
+            None => no_such_keyspace(&requested),
+        },
     })
+}
+
+/// A prefix that is adopting keys shows the keyspace that still holds them.
+fn described<'a>(prefix: &Bytes, catalogue: &'a Catalogue) -> Option<&'a Keyspace> {
+    let (found, keyspace) = catalogue.keyspace_of(prefix)?;
+    (found == prefix || catalogue.keyspace_moves.order_of(prefix).is_some()).then_some(keyspace)
 }
 
 fn staleness(measured: &Histogram) -> Vec<(Value, Value)> {
@@ -69,7 +81,12 @@ pub(crate) fn keyspaces(catalogue: &Catalogue, state: &ClusterState) -> Value {
     )
 }
 
-fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue, state: &ClusterState) -> Value {
+pub(super) fn entry(
+    prefix: &Bytes,
+    keyspace: &Keyspace,
+    catalogue: &Catalogue,
+    state: &ClusterState,
+) -> Value {
     let copies = catalogue.settings.replication_factor;
     let mut fields =
         vec![("prefix", Value::Bulk(prefix.clone())), ("strategy", bulk(keyspace.policy.strategy().name()))];
@@ -173,6 +190,7 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue, state: &Clu
     fields.push(("read", bulk(level)));
     fields.push(("since_epoch", integer(keyspace.created_epoch)));
     fields.extend(memory_limit::fields(prefix, catalogue, state));
+    fields.extend(super::moves::fields(prefix, catalogue));
     map(fields)
 }
 

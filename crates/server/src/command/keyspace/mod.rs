@@ -2,22 +2,25 @@
 
 mod describe;
 mod import;
+mod moves;
 mod options;
 
 use bytes::Bytes;
-use consort_replication::catalogue::{Catalogue, Change, Target};
+use consort_replication::catalogue::{Catalogue, Change, MoveChange, MoveOrder, Target};
 use consort_replication::model::memory_limit::MemoryLimit;
 use consort_replication::model::policy::StrategyKind;
 use consort_resp::Value;
 pub(super) use describe::keyspaces;
 use describe::{info, list, of};
 use import::import;
+pub use moves::dry_run;
+use moves::take_flag;
 use options::{policy, read_level};
 
 use super::node::no_catalogue;
 use super::prefix::{check_new_prefix, pattern_error};
 use super::subcommand::{Container, Subcommand};
-use super::{Action, Call, ChangeBuilder, error, integer, lossy, memory_limit, simple};
+use super::{Action, Call, error, integer, lossy, memory_limit, simple};
 use crate::ops::lost_writes::LostAction;
 
 pub(super) const KEYSPACE: Container = Container {
@@ -26,24 +29,26 @@ pub(super) const KEYSPACE: Container = Container {
         Subcommand {
             name: "alter",
             arity: -4,
-            usage: "ALTER <prefix> [STRATEGY <strategy>] [<option> ...]",
-            about: "Change the options of a keyspace. Its strategy cannot be changed.",
+            usage: "ALTER <prefix> [STRATEGY <strategy>] [<option> ...] [FORCE] [DRY-RUN] | CANCEL",
+            about: "Change a keyspace while it serves. A new STRATEGY or GROUPS moves its keys, which INFO reports \
+                 on and CANCEL stops. FORCE goes on without unreachable replicas. DRY-RUN changes nothing.",
             run: alter,
         },
         Subcommand {
             name: "create",
             arity: -5,
             usage: "CREATE <prefix> STRATEGY raft|primary-replica|multi-primary|leaderless [<option> ...] \
-                    [LITERAL]",
+                    [LITERAL] [ADOPT [DRY-RUN]]",
             about: "Create a keyspace for all keys with this prefix. A key belongs to the longest matching \
-                 prefix. LITERAL allows a * in the prefix.",
+                 prefix. LITERAL allows a * in the prefix. ADOPT takes over existing keys.",
             run: create,
         },
         Subcommand {
             name: "drop",
-            arity: 4,
-            usage: "DROP <prefix> <prefix>",
-            about: "Drop a keyspace and delete its keys. Repeat the prefix to confirm.",
+            arity: -4,
+            usage: "DROP <prefix> <prefix> [KEEP-KEYS [FORCE] [DRY-RUN]]",
+            about: "Drop a keyspace and delete its keys, or with KEEP-KEYS move them to the enclosing keyspace. \
+                 Repeat the prefix to confirm.",
             run: drop,
         },
         Subcommand {
@@ -120,13 +125,35 @@ pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
 fn mistaken_pattern(call: &Call<'_>) -> Option<Value> {
     let verbs = ["alter", "drop", "explain", "failover", "import", "info", "lost"];
     let prefix = call.arguments.get(2).filter(|_| verbs.iter().any(|verb| call.is(1, verb)))?;
-    let exists = call.context.cluster.state().catalogue.as_ref()?.keyspaces.contains_key(prefix)
+    let catalogue = call.context.cluster.state().catalogue.clone()?;
+    let exists = catalogue.keyspaces.contains_key(prefix)
+        || catalogue.keyspace_moves.order_of(prefix).is_some()
         || call.is(1, "import") && call.context.imports.get(prefix).is_some();
     pattern_error(prefix, "; no keyspace has this literal prefix").filter(|_| !exists)
 }
 
 fn create(call: &mut Call<'_>) -> Action {
+    if take_flag(&mut call.arguments[3..].to_vec(), "adopt") {
+        return moves::action(call, build_adoption);
+    }
     build_create(call.arguments).map_or_else(Action::Reply, Action::Change)
+}
+
+fn build_adoption(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
+    let prefix = arguments[2].clone();
+    if catalogue.keyspaces.contains_key(&prefix) {
+        return Err(error("ERR a keyspace with this prefix already exists"));
+    }
+    let (mut rest, read) = read_level(&check_new_prefix(&prefix, &arguments[3..])?)?;
+    let [_, _, is_forced] = ["adopt", "dry-run", "force"].map(|flag| take_flag(&mut rest, flag));
+    let (rest, limit) = memory_limit::parse(&rest, MemoryLimit::default())?;
+    Ok(moves::order(MoveOrder {
+        prefix,
+        policy: Some(policy(&rest, None)?),
+        read: read.flatten(),
+        limit,
+        is_forced,
+    }))
 }
 
 fn build_create(arguments: &[Bytes]) -> Result<Change, Value> {
@@ -142,16 +169,23 @@ fn build_create(arguments: &[Bytes]) -> Result<Change, Value> {
 }
 
 fn alter(call: &mut Call<'_>) -> Action {
-    ChangeBuilder::action(call, build_alter)
+    if call.arguments.len() == 4 && call.is(3, "cancel") {
+        return Action::Change(Change::KeyspaceMove(Box::new(MoveChange::Cancel(prefix(call)))));
+    }
+    moves::action(call, build_alter)
 }
 
 fn build_alter(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
     let prefix = arguments[2].clone();
     let keyspace = catalogue.keyspaces.get(&prefix).ok_or_else(|| no_such_keyspace(&prefix))?;
-    let (rest, read) = read_level(&arguments[3..])?;
+    let (mut rest, read) = read_level(&arguments[3..])?;
+    let [_, is_forced] = ["dry-run", "force"].map(|flag| take_flag(&mut rest, flag));
     let read = read.unwrap_or_else(|| catalogue.reads.get(&prefix).copied());
     let (rest, limit) = memory_limit::parse(&rest, catalogue.memory_limit(&prefix))?;
     let policy = policy(&rest, Some(&keyspace.policy))?;
+    if keyspace.policy.needs_move_to(&policy) {
+        return Ok(moves::order(MoveOrder { prefix, policy: Some(policy), read, limit, is_forced }));
+    }
     Ok(memory_limit::with_limit(
         Change::AlterKeyspace { policy, prefix: prefix.clone(), read },
         &prefix,
@@ -160,10 +194,24 @@ fn build_alter(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Val
 }
 
 fn drop(call: &mut Call<'_>) -> Action {
+    if call.arguments.len() > 4 || (call.is(3, "keep-keys") && call.arguments[2] != call.arguments[3]) {
+        return moves::action(call, build_hand_back);
+    }
     if call.arguments[2] != call.arguments[3] {
         return error("ERR the two prefixes differ, nothing was dropped: name the keyspace twice").into();
     }
     Action::Change(Change::DropKeyspace { prefix: prefix(call) })
+}
+
+/// The prefix need not be repeated, since no key is deleted.
+fn build_hand_back(arguments: &[Bytes], _: &Catalogue) -> Result<Change, Value> {
+    let prefix = arguments[2].clone();
+    let mut rest = arguments[3 + usize::from(arguments[3] == prefix)..].to_vec();
+    let [keeps_keys, _, is_forced] = ["keep-keys", "dry-run", "force"].map(|flag| take_flag(&mut rest, flag));
+    if !keeps_keys || !rest.is_empty() {
+        return Err(error("ERR syntax error: KEYSPACE DROP <prefix> <prefix> [KEEP-KEYS [FORCE] [DRY-RUN]]"));
+    }
+    Ok(moves::order(MoveOrder { prefix, is_forced, ..MoveOrder::default() }))
 }
 
 fn failover(call: &mut Call<'_>) -> Action {
@@ -193,8 +241,16 @@ fn lost(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
     let prefix = prefix(call);
-    let Some(keyspace) = catalogue.keyspaces.get(&prefix) else { return no_such_keyspace(&prefix).into() };
-    let number = keyspace.policy.number();
+    let retired = catalogue.keyspace_moves.retired.iter().filter(|(_, group)| group.prefix == prefix);
+    let mut groups: Vec<_> = retired.map(|(group, _)| *group).collect();
+    match catalogue.keyspaces.get(&prefix) {
+        Some(keyspace) => {
+            groups.extend(catalogue.groups_of(keyspace.policy.number()).map(|(group, _)| group))
+        }
+        None if groups.is_empty() => return no_such_keyspace(&prefix).into(),
+        None => {}
+    }
+    let strategy = catalogue.keyspaces.get(&prefix).map(|keyspace| keyspace.policy.strategy());
     let rest = &call.arguments[3..];
     let (key, verb) = match rest {
         [] => (None, LostAction::List),
@@ -208,7 +264,7 @@ fn lost(call: &mut Call<'_>) -> Action {
         },
         _ => return error("ERR syntax error: KEYSPACE LOST <prefix> [<key>] [REPLAY|DISCARD]").into(),
     };
-    if keyspace.policy.strategy() == StrategyKind::Raft {
+    if strategy == Some(StrategyKind::Raft) && groups.is_empty() {
         // A `raft` keyspace never loses acknowledged writes.
         return match verb {
             LostAction::List => Value::Array(Vec::new()).into(),
@@ -216,7 +272,7 @@ fn lost(call: &mut Call<'_>) -> Action {
         };
     }
     let key = key.map(|name| consort_data::database::stored(call.session.database(), &name));
-    Action::Lost { keyspace: number, key, verb }
+    Action::Lost { groups, key, verb }
 }
 
 fn prefix(call: &Call<'_>) -> Bytes {

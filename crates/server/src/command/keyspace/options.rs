@@ -142,6 +142,10 @@ pub(super) fn policy(arguments: &[Bytes], current: Option<&Policy>) -> Result<Po
     let strategy = strategy
         .ok_or_else(|| error("ERR STRATEGY must come first: KEYSPACE CREATE <prefix> STRATEGY <strategy>"))?;
     check_option(rest.first(), strategy)?;
+    // Multi-key commands depend on GROUPS, so it outlasts a change of strategy.
+    let groups = current.map(Policy::groups).filter(|groups| *groups > 0);
+    let kept = groups.into_iter().flat_map(|groups| ["groups".into(), Bytes::from(groups.to_string())]);
+    let rest = &Vec::from_iter(kept.chain(rest.iter().cloned()));
     match strategy {
         StrategyKind::Raft => parse_raft(rest, current),
         StrategyKind::PrimaryReplica => {
@@ -217,7 +221,8 @@ fn parse_groups(text: &str) -> Result<u32, Value> {
     match consort_parse::number(text) {
         Some(0) => Err(error("ERR GROUPS must be at least 1")),
         Some(groups) => Ok(groups),
-        None => Err(error(format!("ERR GROUPS must be a number from 1 to {MAX_GROUPS}"))),
+        None if text == "default" => Ok(0),
+        None => Err(error(format!("ERR GROUPS must be a number from 1 to {MAX_GROUPS}, or default"))),
     }
 }
 
@@ -240,9 +245,9 @@ fn parse_raft(rest: &[Bytes], current: Option<&Policy>) -> Result<Policy, Value>
             }
         }
     }
-    match (current, options) {
-        (None, RaftGroups { groups: 0, replicas: 0 }) => Ok(Policy::Raft),
-        (None, RaftGroups { groups: 0, .. }) => Err(error(
+    match options {
+        RaftGroups { groups: 0, replicas: 0 } => Ok(Policy::Raft),
+        RaftGroups { groups: 0, .. } => Err(error(
             "ERR REPLICAS does not apply to raft without GROUPS: the partitions use the replication factor",
         )),
         _ => Ok(Policy::RaftGroups { number: 0, options }),

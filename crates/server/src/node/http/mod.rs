@@ -255,13 +255,24 @@ fn keyspace_json(
     let is_shared = catalogue.keyspaces.values().filter(|other| other.policy.number() == number).count() > 1;
     let keys = (!is_shared).then(|| groups().map(|status| status.keys).sum::<u64>());
     let conflicts: u64 = groups().filter_map(|status| status.merged()).map(|merged| merged.conflicts).sum();
+    let moves = &catalogue.keyspace_moves;
+    let keyspace_move = moves.order_of(prefix).map(|order| {
+        let progress = moves
+            .active
+            .as_ref()
+            .filter(|active| active.order == *order)
+            .map(|active| active.progress.clone())
+            .unwrap_or_default();
+        let to = catalogue.ends_of(order).1.strategy().name();
+        json!({ "to": to, "percent": progress.percent, "waits_for": progress.waits_for })
+    });
     Some(json!({
         "prefix": consort_resp::Escaped(prefix).to_string(), "strategy": keyspace.policy.strategy().name(),
         "pacelc": explained.pacelc, "writes": summarize_answers(&side.writes), "reads": summarize_answers(&side.reads),
         "levels": side.levels.iter().map(|(level, answers)| json!([level, answers.text()])).collect::<Vec<_>>(),
         "staleness": latency_summary(&state.staleness(number)),
         "why": side.reasons, "could_be_lost": explained.lost,
-        "keys": keys, "lag": lag, "conflicts": conflicts,
+        "keys": keys, "lag": lag, "conflicts": conflicts, "move": keyspace_move,
     }))
 }
 

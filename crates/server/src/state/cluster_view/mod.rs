@@ -47,6 +47,7 @@ pub struct ClusterState {
     pub partitions: Vec<Option<PartitionStatus>>,
     /// The membership of the catalogue's group, according to the local replica.
     pub catalogue_members: Option<Membership>,
+    pub catalogue_leader: Option<NodeId>,
     /// The nodes with a link, including any that are not in the local catalogue yet.
     pub connected: BTreeSet<NodeId>,
     /// The status of local replicas in keyspaces that have their own groups.
@@ -296,6 +297,7 @@ impl ClusterView {
             placement,
             catalogue: None,
             catalogue_members: None,
+            catalogue_leader: None,
             partitions,
             connected,
             groups,
@@ -332,6 +334,7 @@ impl ClusterView {
                     // The catalogue's partition has no slots.
                     if status.partition == consort_core::CATALOGUE {
                         state.catalogue_members = status.membership().cloned();
+                        state.catalogue_leader = status.leader;
                     }
                     continue;
                 }

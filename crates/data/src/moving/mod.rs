@@ -1,0 +1,158 @@
+//! Copies the keys under a prefix from one table to another of any strategy, while the source changes.
+//!
+//! A [`Reader`] turns the source's visible values into absolute operations, and [`load`] turns those into a
+//! mutation of the target. Applied in order, they leave the target with the source's current values.
+
+mod load;
+mod reader;
+#[cfg(test)]
+mod tests;
+
+use bytes::Bytes;
+pub use load::load;
+pub use reader::{Batch, Reader, current_values};
+
+use crate::collection::Kind;
+use crate::commands::hyperloglog;
+use crate::crdt::{CrdtKind, Element};
+use crate::load::Packed;
+use crate::view::Found;
+use crate::{Mutation, MutationBuilder, Operation, Position, View, database};
+
+/// A merged keyspace loads a string as one log entry.
+const MAX_MERGED_STRING_BYTES: u64 = 32 << 20;
+/// A page visits one key for this many bytes of its size limit.
+const BYTES_PER_VISIT: usize = 32;
+
+/// The keys of one keyspace, in all databases.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Scope {
+    pub prefix: Bytes,
+    /// The prefixes of the keyspaces within it.
+    pub nested: Vec<Bytes>,
+}
+
+impl Scope {
+    pub fn contains(&self, key: &[u8]) -> bool {
+        let name = database::name_of(key);
+        name.starts_with(&self.prefix) && !self.nested.iter().any(|nested| name.starts_with(nested))
+    }
+}
+
+/// The properties of the two keyspaces that decide which values can move.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Rules {
+    pub to_merged: bool,
+    pub to_bounded: bool,
+    /// The source has `CONFLICT siblings`, so a losing value must not be dropped.
+    pub from_siblings: bool,
+}
+
+impl Rules {
+    fn check(self, key: &[u8], found: &Found<'_>, view: &View<'_>) -> Result<(), String> {
+        let has_siblings = || {
+            view.merged().is_some_and(|table| {
+                let mut elements = [CrdtKind::String, CrdtKind::Hash]
+                    .into_iter()
+                    .flat_map(|kind| table.elements_of(key, kind));
+                table.holds_several_types(key) || elements.any(|(_, element)| has_siblings(&element))
+            })
+        };
+        let is_counter = |bytes: &[u8]| Packed { kind: None, bytes }.is_counter();
+        let problem = match found {
+            Found::Collection(found) if self.to_merged && found.kind == Kind::Stream => {
+                "is a stream, which multi-primary and leaderless keyspaces cannot hold"
+            }
+            Found::String(found) if self.to_merged && found.len() > MAX_MERGED_STRING_BYTES => {
+                "is a string above 32 MiB, which cannot move into a multi-primary or leaderless keyspace"
+            }
+            Found::String(found) if self.to_bounded && !is_counter(&found.bytes()) => {
+                "is negative or not a number, which COUNTERS bounded does not allow"
+            }
+            _ if self.to_bounded && found.expire_at_ms().is_some() => {
+                "has an expiry, which COUNTERS bounded does not allow"
+            }
+            _ if self.from_siblings && has_siblings() => {
+                "has unresolved siblings: RESOLVE them, or first set CONFLICT lww to keep only the latest"
+            }
+            _ => return Ok(()),
+        };
+        Err(format!("the key {} {problem}", database::describe(key)))
+    }
+}
+
+fn values_of(element: &Element) -> Vec<Bytes> {
+    element.versions().iter().map(|version| version.value.clone()).collect()
+}
+
+/// Equal values and HyperLogLogs merge without loss.
+fn has_siblings(element: &Element) -> bool {
+    let values = values_of(element);
+    values.iter().any(|value| *value != values[0])
+        && hyperloglog::join_siblings(&values[0], &values).is_none()
+}
+
+/// Visits the keys in `scope` from `from` on until `visit` returns false or the page is full. Returns the
+/// start of the next page.
+fn page<'a>(
+    view: &View<'a>,
+    scope: &Scope,
+    (from, max_bytes): (Position, usize),
+    mut visit: impl FnMut(&'a [u8]) -> bool,
+) -> Option<Position> {
+    let keys: Box<dyn Iterator<Item = (Position, &'a [u8])>> = match view.merged() {
+        Some(table) => Box::new(table.all_keys_from(from)),
+        None => Box::new(view.table.entries_from(from).map(|(position, entry)| (position, entry.key))),
+    };
+    let (mut has_room, mut last) = (true, None);
+    for (visited, (position, key)) in keys.enumerate() {
+        // Keys that share a position belong to one page.
+        if last.replace(position) != Some(position) && (!has_room || visited > max_bytes / BYTES_PER_VISIT) {
+            return Some(position);
+        }
+        has_room &= !scope.contains(key) || visit(key);
+    }
+    None
+}
+
+/// The deletion of one page of keys, and the start of the next page.
+pub fn purge(
+    view: &View<'_>,
+    scope: &Scope,
+    from: Position,
+    max_bytes: usize,
+) -> (Option<Mutation>, Option<Position>) {
+    let mut deletions = MutationBuilder::new();
+    let next = page(view, scope, (from, max_bytes), |key| {
+        deletions.push(&Operation::Delete { key });
+        deletions.len() < max_bytes
+    });
+    (deletions.finish(), next)
+}
+
+/// The number and size of one page of keys, and the start of the next page. Fails if one cannot move.
+pub fn measure(
+    view: &View<'_>,
+    (scope, rules): (&Scope, Rules),
+    from: Position,
+    max_bytes: usize,
+) -> Result<(u64, u64, Option<Position>), String> {
+    let (mut keys, mut bytes, mut problem) = (0, 0, None);
+    let next = page(view, scope, (from, max_bytes), |key| {
+        if let Some(found) = live(view, key) {
+            problem = problem.take().or_else(|| rules.check(key, &found, view).err());
+            keys += 1;
+            bytes += key.len() as u64
+                + match found {
+                    Found::String(string) => string.len(),
+                    Found::Collection(collection) => collection.bytes() as u64,
+                };
+        }
+        problem.is_none()
+    });
+    problem.map_or(Ok((keys, bytes, next)), Err)
+}
+
+fn live<'v>(view: &'v View<'_>, key: &[u8]) -> Option<Found<'v>> {
+    view.find(None, key)?.at(view.now_ms)
+}

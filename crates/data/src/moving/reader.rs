@@ -1,0 +1,312 @@
+//! Reads the keys of a scope once, and again whenever they change.
+//!
+//! A change only marks its key, and the value is read when a batch has room, so a hot key costs one copy per
+//! batch. A large value is sent in pieces, and from then on only its changed elements or blocks. It gets its
+//! expiry last, because the target could otherwise delete it before it learns of a later expiry.
+//!
+//! Invariant: the operations of a batch on one key are adjacent, and name each element once.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+
+use super::{Rules, Scope, has_siblings, live, page, values_of};
+use crate::collection::{Field, Kind, block};
+use crate::commands::hyperloglog;
+use crate::crdt::CrdtKind;
+use crate::load::Packed;
+use crate::table::position_of;
+use crate::view::Found;
+use crate::{Mutation, MutationBuilder, Operation, Position, View};
+
+/// Changes to a large string are sent in blocks of this size.
+const BLOCK_BYTES: u64 = if cfg!(test) { 16 } else { 512 };
+
+#[derive(Debug)]
+pub struct Reader {
+    scope: Scope,
+    rules: Rules,
+    max_bytes: usize,
+    /// The keys from here on have not been read yet; `None` once all have.
+    cursor: Option<Position>,
+    /// The names of the changed elements or the numbers of the changed blocks; `None` for the whole value.
+    changed: BTreeMap<Bytes, Option<BTreeSet<Bytes>>>,
+    /// The kind of each large value that the target holds without an expiry; `None` for a string.
+    large: BTreeMap<Bytes, Option<Kind>>,
+    /// Each is a batch of its own.
+    pieces: VecDeque<Piece>,
+    keys: u64,
+}
+
+#[derive(Debug)]
+struct Piece {
+    key: Bytes,
+    kind: Option<Kind>,
+    offset: usize,
+    bytes: Bytes,
+}
+
+#[derive(Debug)]
+pub struct Batch {
+    /// Expiries are in wall-clock time.
+    pub operations: Option<Mutation>,
+    /// The number of keys that the first pass has read, and its position unless it is complete.
+    pub keys: u64,
+    pub cursor: Option<Position>,
+    /// Whether the target will have the source's current values after this batch.
+    pub is_current: bool,
+}
+
+impl Reader {
+    /// `max_bytes` is the approximate size of a batch.
+    pub fn new(scope: Scope, rules: Rules, max_bytes: usize) -> Reader {
+        let (changed, large, pieces) = Default::default();
+        Reader { scope, rules, max_bytes, cursor: Some(0), changed, large, pieces, keys: 0 }
+    }
+
+    /// Records a mutation of an ordered table. Returns false if it does not name the keys that it changes.
+    pub fn record(&mut self, mutation: &Mutation) -> bool {
+        for operation in mutation.operations().flatten() {
+            match operation {
+                Operation::Flush | Operation::FlushDatabase { .. } => return false,
+                Operation::SetElement { key, kind, name, .. }
+                | Operation::RemoveElement { key, kind, name, .. } => {
+                    self.mark_part(key, Some(kind), name);
+                }
+                Operation::SetField { key, name, .. } => self.mark_part(key, Some(Kind::Hash), name),
+                Operation::SetRange { key, offset, bytes } => {
+                    for block in
+                        offset.saturating_sub(1) / BLOCK_BYTES..=(offset + bytes.len() as u64) / BLOCK_BYTES
+                    {
+                        self.mark_part(key, None, &block.to_be_bytes());
+                    }
+                }
+                Operation::Expire { key, .. } if self.large.contains_key(key) => {}
+                Operation::Expire { key, .. }
+                | Operation::Set { key, .. }
+                | Operation::Delete { key }
+                | Operation::Rename { key, .. }
+                | Operation::SetCollection { key, .. }
+                | Operation::Increase { key, .. } => self.mark(key),
+            }
+        }
+        true
+    }
+
+    /// Records the change of an element of a merged table.
+    pub(crate) fn record_element(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
+        match crdt_kind {
+            CrdtKind::Escrow => {}
+            CrdtKind::Expiry if self.large.contains_key(key) => {}
+            CrdtKind::String | CrdtKind::Expiry => self.mark(key),
+            CrdtKind::FieldExpiry => self.mark_part(key, Some(Kind::Hash), name),
+            _ => self.mark_part(key, crdt_kind.kind(), name),
+        }
+    }
+
+    pub(crate) fn mark(&mut self, key: &[u8]) {
+        if self.scope.contains(key) && self.cursor.is_none_or(|cursor| position_of(key) < cursor) {
+            self.changed.insert(Bytes::copy_from_slice(key), None);
+        }
+    }
+
+    fn mark_part(&mut self, key: &[u8], kind: Option<Kind>, name: &[u8]) {
+        let Some((key, _)) = self.large.get_key_value(key).filter(|(_, large)| **large == kind) else {
+            return self.mark(key);
+        };
+        if let Some(names) = self.changed.entry(key.clone()).or_insert_with(|| Some(BTreeSet::new())) {
+            names.insert(Bytes::copy_from_slice(name));
+        }
+    }
+
+    /// With `is_sealed`, clients no longer write, and large values get their expiries. Fails if a value
+    /// cannot move, after which the reader is unusable.
+    pub fn read(&mut self, view: &View<'_>, is_sealed: bool) -> Result<Batch, String> {
+        let mut out = MutationBuilder::new();
+        if let Some(piece) = self.pieces.pop_front() {
+            piece.write(&mut out);
+        } else {
+            self.read_changes(view, &mut out)?;
+            self.read_page(view, &mut out)?;
+        }
+        let mut is_current = self.cursor.is_none() && self.changed.is_empty() && self.pieces.is_empty();
+        if is_current && is_sealed {
+            is_current = self.read_expiries(view, &mut out)?;
+        }
+        Ok(Batch { operations: out.finish(), keys: self.keys, cursor: self.cursor, is_current })
+    }
+
+    fn read_changes(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
+        while out.len() < self.max_bytes
+            && self.pieces.is_empty()
+            && let Some((key, mut names)) = self.changed.pop_first()
+        {
+            let has_parts = names.as_mut().is_some_and(|names| self.read_parts(&key, names, view, out));
+            if !has_parts {
+                self.read_value(&key, view, out)?;
+            } else if names.as_ref().is_some_and(|names| !names.is_empty()) {
+                self.changed.insert(key, names);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_page(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
+        let Some(from) = self.cursor else { return Ok(()) };
+        let (mut problem, limit, pieces) = (None, out.len() + self.max_bytes, self.pieces.len());
+        self.cursor = page(view, &self.scope.clone(), (from, self.max_bytes), |key| {
+            self.keys += 1;
+            problem = problem.take().or_else(|| self.read_value(key, view, out).err());
+            problem.is_none() && out.len() < limit && self.pieces.len() == pieces
+        });
+        problem.map_or(Ok(()), Err)
+    }
+
+    fn read_value(&mut self, key: &[u8], view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
+        self.large.remove(key);
+        let Some(found) = live(view, key) else {
+            out.push(&Operation::Delete { key });
+            return Ok(());
+        };
+        self.rules.check(key, &found, view)?;
+        let (kind, bytes) = pack(key, &found, view);
+        let value = Packed { kind, bytes: &bytes };
+        if value.weight(key) <= self.max_bytes / 4 || (kind.is_none() && self.rules.to_merged) {
+            out.push(&value.operation(key, in_wall_clock(found.expire_at_ms(), view)));
+            return Ok(());
+        }
+        let (key, bytes) = (Bytes::copy_from_slice(key), Bytes::from(bytes.into_owned()));
+        for (offset, piece) in (Packed { kind, bytes: &bytes }).pieces(&key, self.max_bytes) {
+            match offset {
+                0 => out.push(&piece.operation(&key, None)),
+                _ => self.pieces.push_back(Piece {
+                    key: key.clone(),
+                    kind,
+                    offset,
+                    bytes: bytes.slice_ref(piece.bytes),
+                }),
+            }
+        }
+        self.large.insert(key, kind);
+        Ok(())
+    }
+
+    /// Takes as many `names` as the batch has room for. Returns false if the whole value must be read.
+    fn read_parts(
+        &self,
+        key: &[u8],
+        names: &mut BTreeSet<Bytes>,
+        view: &View<'_>,
+        out: &mut MutationBuilder,
+    ) -> bool {
+        let has_conflict = view.merged().is_some_and(|table| {
+            let has_siblings = |name: &Bytes| has_siblings(&table.element(key, CrdtKind::Hash, name));
+            table.holds_several_types(key) || (self.rules.from_siblings && names.iter().any(has_siblings))
+        });
+        let Some(found) = live(view, key).filter(|_| !has_conflict) else { return false };
+        while out.len() < self.max_bytes
+            && let Some(name) = names.pop_first()
+        {
+            match &found {
+                Found::String(string) => {
+                    let offset =
+                        name.first_chunk().map_or(0, |block| u64::from_be_bytes(*block)) * BLOCK_BYTES;
+                    if offset < string.len() {
+                        out.push(&Operation::SetRange {
+                            key,
+                            offset,
+                            bytes: &string.read(offset..offset + BLOCK_BYTES),
+                        });
+                    }
+                }
+                Found::Collection(found) => out.push(&match found.field(&name) {
+                    Some(field) => {
+                        Operation::set_element(key, found.kind, field_in_wall_clock(field, view), true)
+                    }
+                    None => Operation::RemoveElement {
+                        key,
+                        kind: found.kind,
+                        name: &name,
+                        at_end: None,
+                        score: &[],
+                    },
+                }),
+            }
+        }
+        true
+    }
+
+    /// Returns false if some are left for the next batch.
+    fn read_expiries(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<bool, String> {
+        let found = self.large.keys().filter_map(|key| Some((key.clone(), view.find(None, key)?)));
+        let expiring: Vec<_> = found.filter(|(_, found)| found.expire_at_ms().is_some()).collect();
+        if !out.is_empty() {
+            return Ok(expiring.is_empty());
+        }
+        for (key, found) in expiring {
+            if out.len() >= self.max_bytes {
+                return Ok(false);
+            }
+            Rules { from_siblings: false, ..self.rules }.check(&key, &found, view)?;
+            out.push(&Operation::Expire {
+                key: &key,
+                expire_at_ms: in_wall_clock(found.expire_at_ms(), view),
+            });
+            self.large.remove(&key);
+        }
+        Ok(true)
+    }
+}
+
+impl Piece {
+    fn write(&self, out: &mut MutationBuilder) {
+        let Piece { key, kind, offset, bytes } = self;
+        match *kind {
+            None => out.push(&Operation::SetRange { key, offset: *offset as u64, bytes }),
+            Some(kind) => block::fields(bytes)
+                .for_each(|field| out.push(&Operation::set_element(key, kind, field, true))),
+        }
+    }
+}
+
+/// The operations that give these keys their current values.
+pub fn current_values(keys: &[Bytes], view: &View<'_>) -> Option<Mutation> {
+    let mut out = MutationBuilder::new();
+    for key in keys {
+        match live(view, key) {
+            Some(found) => {
+                let (kind, bytes) = pack(key, &found, view);
+                out.push(&Packed { kind, bytes: &bytes }.operation(key, found.expire_at_ms()));
+            }
+            None => out.push(&Operation::Delete { key }),
+        }
+    }
+    out.finish()
+}
+
+fn pack<'a>(key: &[u8], found: &Found<'a>, view: &View<'_>) -> (Option<Kind>, Cow<'a, [u8]>) {
+    match found {
+        Found::String(string) => {
+            let bytes = string.bytes();
+            let joined = view.merged().filter(|_| bytes.starts_with(b"HYLL")).and_then(|table| {
+                let siblings = values_of(&table.element(key, CrdtKind::String, b""));
+                (siblings.len() > 1).then(|| hyperloglog::join_siblings(&bytes, &siblings))?
+            });
+            (None, joined.map_or(bytes, Cow::Owned))
+        }
+        Found::Collection(collection) => {
+            let mut content = Vec::new();
+            collection.fields().for_each(|field| field_in_wall_clock(field, view).write(&mut content));
+            (Some(collection.kind), Cow::Owned(content))
+        }
+    }
+}
+
+fn in_wall_clock(expire_at_ms: Option<u64>, view: &View<'_>) -> Option<u64> {
+    expire_at_ms.map(|at_ms| at_ms.saturating_sub(view.ahead_ms))
+}
+
+fn field_in_wall_clock<'a>(field: Field<'a>, view: &View<'_>) -> Field<'a> {
+    Field { expire_at_ms: in_wall_clock(field.expire_at_ms, view), ..field }
+}

@@ -1,0 +1,166 @@
+//! Copies between ordered and merged tables under random writes.
+
+use consort_core::Random;
+use consort_resp::Value;
+
+use super::*;
+use crate::crdt::{self, CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
+use crate::{Command, Digest, Item, Prepared, Stamp, Table};
+
+#[derive(Default)]
+struct Store {
+    is_merged: bool,
+    ordered: Table,
+    merged: MergedTable,
+    count: u64,
+}
+
+impl Store {
+    fn new(is_merged: bool) -> Store {
+        Store { is_merged, ..Store::default() }
+    }
+
+    fn dot(&self) -> Dot {
+        Dot { origin: 1, counter: self.count + 1 }
+    }
+
+    fn view(&self, now_ms: u64) -> View<'_> {
+        match self.is_merged {
+            true => View::from_merged(&self.merged, self.dot(), now_ms),
+            false => View::new(&self.ordered, None, now_ms),
+        }
+    }
+
+    fn apply(&mut self, mutation: Option<Mutation>, now_ms: u64) {
+        let Some(mutation) = mutation else { return };
+        if !self.is_merged {
+            assert!(self.merged.reader.as_mut().is_none_or(|reader| reader.record(&mutation)));
+            return self.ordered.apply(&mutation).unwrap();
+        }
+        let prepared = Prepared { mutation: Some(mutation), ..Prepared::reply_only(Value::OK) };
+        let changes = crdt::Prepared::new(prepared, &self.merged, self.dot(), now_ms).changes;
+        let (time, vector) =
+            (HybridTime { ms: now_ms, logical: 0 }, VersionVector::from_iter([(1, self.count)]));
+        self.merged.apply(&CrdtMutation { dot: self.dot(), time, vector, changes });
+        self.count += 1;
+    }
+
+    fn run(&mut self, text: &str, time_ms: u64) {
+        let words: Vec<Bytes> = text.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
+        let (command, stamp) = (Command::lookup(&words[0]).unwrap(), Stamp { time_ms, ..Stamp::default() });
+        self.apply(crate::prepare(command, &words, &self.view(time_ms), &stamp).mutation, time_ms);
+    }
+
+    /// Returns true if the target is current.
+    fn copy_to(&mut self, target: &mut Store, is_sealed: bool, now_ms: u64) -> bool {
+        let expired = target.ordered.expired(now_ms, 100);
+        let removal = crate::remove_expired(&expired, &target.ordered, now_ms, Default::default());
+        target.apply(removal.and_then(|removal| removal.mutation), now_ms);
+        let mut reader = self.merged.reader.take().unwrap();
+        let batch = reader.read(&self.view(now_ms), is_sealed).unwrap();
+        self.merged.reader = Some(reader);
+        target.apply(
+            batch.operations.and_then(|batch| load(&batch, &target.view(0), Rules::default()).unwrap()),
+            0,
+        );
+        batch.is_current
+    }
+
+    fn contents(&self, now_ms: u64) -> Vec<(Bytes, Option<u64>, Digest)> {
+        let ordered = self.ordered.entries_from(0).map(|(_, entry)| Item::from_entry(&entry));
+        let items = ordered.chain(self.merged.items(now_ms).unwrap()).filter_map(|item| item.at(now_ms, 0));
+        let mut all: Vec<_> =
+            items.map(|item| (item.key.clone(), item.expire_at_ms, item.as_entry().digest())).collect();
+        all.sort();
+        all
+    }
+}
+
+fn scope() -> Scope {
+    Scope { prefix: "a:".into(), nested: vec!["a:n".into()] }
+}
+
+fn random_write(random: &mut Random, has_streams: bool) -> String {
+    let mut below = |limit: u64| random.draw() % limit;
+    let (number, ttl) = (below(60), 1 + below(400));
+    let any = ["a:h", "a:s", "a:z", "a:l", "a:t", "a:c", "a:x"][below(7) as usize];
+    match below(17) {
+        0 => format!("HSET a:h f{number} {ttl}"),
+        1 => format!("HPEXPIRE a:h {ttl} FIELDS 1 f{number}"),
+        2 => format!("SADD a:s m{number} n{number}"),
+        3 => format!("SREM a:s m{number}"),
+        4 => format!("ZINCRBY a:z 2 m{number}"),
+        5 => format!("RPUSH a:l {number} {ttl}"),
+        6 => "LPOP a:l".into(),
+        7 => format!("SETRANGE a:t {} text{number}", 3 * ttl),
+        8 => "INCR a:c".into(),
+        9 => format!("SET {}{number} v PX {ttl}", ["a:", "a:n", "b:"][below(3) as usize]),
+        10 => format!("PEXPIRE {any} {ttl}"),
+        11 => format!("PERSIST {any}"),
+        12 if number < 4 => format!("DEL {any}"),
+        13 if number < 4 => format!("RENAME {any} {}", ["a:r", "b:r"][below(2) as usize]),
+        14 if has_streams => format!("XADD a:x MAXLEN 20 * f {number}"),
+        _ => format!("HINCRBY a:h f{number} 1"),
+    }
+}
+
+#[test]
+fn the_target_ends_with_the_values_of_the_source() {
+    for seed in 0..80 {
+        let (mut source, mut target) = (Store::new(seed & 1 == 1), Store::new(seed & 2 == 2));
+        let (mut random, rules) =
+            (Random::new(seed), Rules { to_merged: target.is_merged, ..Rules::default() });
+        for now_ms in 1..1000 {
+            source.run(&random_write(&mut random, !target.is_merged), now_ms);
+            if now_ms == 400 {
+                source.merged.reader = Some(Box::new(Reader::new(scope(), rules, 512)));
+            }
+            if now_ms > 400 && random.draw() % (1 + seed / 4) == 0 {
+                // A switch may be called off.
+                source.copy_to(&mut target, now_ms / 50 == 14, now_ms);
+            }
+        }
+        assert!((0..200).any(|_| source.copy_to(&mut target, true, 1000)));
+        let (moved, others): (Vec<_>, Vec<_>) =
+            source.contents(1000).into_iter().partition(|(key, ..)| scope().contains(key));
+        assert_eq!(target.contents(1000), moved, "seed {seed}");
+
+        let mut from = Some(0);
+        while let Some((deletions, next)) = from.map(|from| purge(&source.view(0), &scope(), from, 64)) {
+            source.apply(deletions, 0);
+            from = next;
+        }
+        assert_eq!(source.contents(1000), others, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_change_to_a_large_value_is_sent_alone() {
+    for is_merged in [false, true] {
+        let mut source = Store::new(is_merged);
+        (0..500).for_each(|number| source.run(&format!("RPUSH a:l {number}"), 1));
+        source.merged.reader = Some(Box::new(Reader::new(scope(), Rules::default(), 512)));
+        assert!((0..500).any(|_| source.copy_to(&mut Store::new(false), false, 1)));
+        source.run("LPOP a:l", 1);
+        let batch = source.merged.reader.take().unwrap().read(&source.view(1), true).unwrap();
+        assert!(batch.is_current && batch.operations.unwrap().0.len() < 64);
+    }
+}
+
+#[test]
+fn values_that_the_target_cannot_hold_are_named() {
+    let bounded = Rules { to_merged: true, to_bounded: true, from_siblings: false };
+    for (write, problem) in [
+        ("XADD a:k * f v", "the key 'a:k' is a stream"),
+        ("SET a:k -1", "the key 'a:k' is negative"),
+        ("SET a:k 1 EX 9", "the key 'a:k' has an expiry"),
+    ] {
+        let mut source = Store::new(false);
+        source.run(write, 1);
+        assert!(measure(&source.view(1), (&scope(), bounded), 0, 512).unwrap_err().starts_with(problem));
+        assert!(
+            Reader::new(scope(), bounded, 512).read(&source.view(1), false).unwrap_err().starts_with(problem)
+        );
+        assert!(matches!(measure(&source.view(1), (&scope(), Rules::default()), 0, 512), Ok((1, _, None))));
+    }
+}

@@ -1,0 +1,424 @@
+//! The catalogue's record of [keyspace moves](crate::model::keyspace_move), and the changes to it. One move
+//! runs at a time, and others wait in a queue.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use bytes::Bytes;
+use consort_core::PartitionId;
+use consort_data::moving::{Rules, Scope};
+use consort_resp::Escaped;
+use serde::{Deserialize, Serialize};
+
+use super::change::{Refusal, no_keyspace, refuse};
+use super::keyspaces::{
+    check_new_keyspace, create_groups_for, drop_groups, drop_keyspace, set_memory_limit, set_read_level,
+};
+use super::{Catalogue, Record};
+use crate::model::consistency::Consistency;
+use crate::model::keyspace_move::{MovingKeys, RetiredGroup, Stage, Vector};
+use crate::model::memory_limit::MemoryLimit;
+use crate::model::policy::{Keyspace, Policy};
+use crate::model::replica_set::{Conflict, Counters};
+use crate::model::version::Version;
+
+/// A move that has had to repeat its copy or its switch this often is rolled back.
+pub const MAX_RETRIES: u32 = 100;
+/// Each retry uses up a keyspace number, and a move that has begun must be able to end.
+const LAST_STARTING_COUNT: u16 = 32_000;
+const MAX_QUEUED: usize = 256;
+const MAX_FAILURES: usize = 256;
+const MAX_RETIRED_GROUPS: usize = 1024;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyspaceMoves {
+    pub active: Option<KeyspaceMove>,
+    pub queue: Vec<MoveOrder>,
+    /// Why the last move of each prefix was rolled back.
+    pub failures: BTreeMap<Bytes, String>,
+    pub retired: BTreeMap<PartitionId, RetiredGroup>,
+    /// [`Catalogue::keyspaces_numbered`] after the last switch.
+    pub switched_at: u16,
+}
+
+/// What a keyspace should become. If it does not exist, it adopts keys of the enclosing keyspace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveOrder {
+    pub prefix: Bytes,
+    /// `None` drops the keyspace and hands its keys to the enclosing one.
+    #[serde(with = "super::record::optional_policy")]
+    pub policy: Option<Policy>,
+    pub read: Option<Consistency>,
+    /// `None` keeps the current limit.
+    pub limit: Option<MemoryLimit>,
+    /// Whether to go on without unreachable replicas of the source.
+    pub is_forced: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyspaceMove {
+    pub order: MoveOrder,
+    /// Keyspace numbers.
+    pub source: u16,
+    pub target: u16,
+    pub stage: Stage,
+    /// The count with which the current attempt began, and its mover's random id; 0 without an attempt.
+    pub attempt: u16,
+    pub mover: u64,
+    pub retries: u32,
+    pub progress: MoveProgress,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveProgress {
+    pub keys: u64,
+    pub bytes: u64,
+    pub percent: u8,
+    /// Empty unless the move is held up.
+    pub waits_for: String,
+}
+
+/// All but the first two are steps of the mover, which apply to the active move.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MoveChange {
+    Order(MoveOrder),
+    Cancel(Bytes),
+    Begin {
+        mover: u64,
+    },
+    Report(MoveProgress),
+    Pause,
+    Resume,
+    /// With the mutations that were read from each merged group.
+    Switch(BTreeMap<PartitionId, Vector>),
+    Fail(String),
+    Finish,
+}
+
+impl KeyspaceMove {
+    /// Whether the move has neither switched nor been rolled back.
+    pub fn is_undecided(&self) -> bool {
+        !matches!(self.stage, Stage::Cleaning { .. })
+    }
+
+    /// The policy of the groups that were created for the move, until it is decided.
+    pub fn staged_policy(&self) -> Option<&Policy> {
+        self.order.policy.as_ref().filter(|policy| self.is_undecided() && policy.number() != 0)
+    }
+}
+
+impl KeyspaceMoves {
+    /// The undecided move of a prefix, active or queued.
+    pub fn order_of(&self, prefix: &[u8]) -> Option<&MoveOrder> {
+        let active = self.active.iter().filter(|active| active.is_undecided()).map(|active| &active.order);
+        active.chain(&self.queue).find(|order| order.prefix == prefix)
+    }
+
+    /// For a keyspace that is dropped with its keys.
+    pub(super) fn forget(&mut self, touched: &mut BTreeSet<Record>, prefix: &[u8]) {
+        self.forget_failure(touched, prefix);
+        touched.extend(
+            self.retired.extract_if(.., |_, group| group.prefix == prefix).map(|_| Record::KeyspaceMoves),
+        );
+    }
+
+    pub(super) fn forget_failure(&mut self, touched: &mut BTreeSet<Record>, prefix: &[u8]) {
+        touched.extend(self.failures.remove(prefix).map(|_| Record::KeyspaceMoves));
+    }
+
+    pub(super) fn check_not_moving(&self, prefix: &[u8]) -> Result<(), Refusal> {
+        match self.order_of(prefix) {
+            Some(_) => refuse(
+                "the keyspace is moving: wait until KEYSPACE INFO shows no move, or use KEYSPACE ALTER <prefix> CANCEL",
+            ),
+            None => Ok(()),
+        }
+    }
+
+    /// Creating or dropping a keyspace around or within the moving one would change which keys move.
+    pub fn check_unrelated(&self, prefix: &[u8]) -> Result<(), Refusal> {
+        self.check_not_moving(prefix)?;
+        let moving = self.active.as_ref().map(|active| &active.order.prefix);
+        match moving.filter(|moving| moving.starts_with(prefix) || prefix.starts_with(moving)) {
+            Some(moving) => refuse(format!(
+                "the keys of '{}' are moving: wait until KEYSPACE INFO shows no move",
+                Escaped(moving)
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Catalogue {
+    /// The policies from which and to which an order moves keys.
+    pub fn ends_of<'a>(&'a self, order: &'a MoveOrder) -> (&'a Policy, &'a Policy) {
+        let policy_at =
+            |key: &[u8]| self.keyspace_of(key).map_or(&Policy::Raft, |(_, keyspace)| &keyspace.policy);
+        let enclosing = policy_at(&order.prefix[..order.prefix.len().saturating_sub(1)]);
+        (policy_at(&order.prefix), order.policy.as_ref().unwrap_or(enclosing))
+    }
+
+    /// The keys that an order moves, and the rules that their values must meet.
+    pub fn keys_of(&self, order: &MoveOrder) -> (Scope, Rules) {
+        let later = self.keyspaces.range::<Bytes, _>((Bound::Excluded(&order.prefix), Bound::Unbounded));
+        let nested =
+            later.map(|(prefix, _)| prefix.clone()).take_while(|prefix| prefix.starts_with(&order.prefix));
+        let (source, target) = self.ends_of(order);
+        let rules = Rules {
+            to_merged: conflict_of(target).is_some(),
+            to_bounded: matches!(target, Policy::MultiPrimary { options, .. } if options.counters == Counters::Bounded),
+            from_siblings: conflict_of(source) == Some(Conflict::Siblings),
+        };
+        (Scope { prefix: order.prefix.clone(), nested: nested.collect() }, rules)
+    }
+
+    pub(super) fn moving_keys(&self) -> Option<MovingKeys> {
+        let &KeyspaceMove { ref order, source, target, attempt, stage, .. } =
+            self.keyspace_moves.active.as_ref()?;
+        let (scope, rules) = self.keys_of(order);
+        Some(MovingKeys { scope, rules, source, target, attempt, stage, is_forced: order.is_forced })
+    }
+
+    /// The catalogue as it would be after the move, if no other came first.
+    pub fn after_move(&self, order: &MoveOrder) -> Result<Catalogue, Refusal> {
+        self.version.require(Version::V2, "moving keys between keyspaces").map_err(Refusal)?;
+        let mut after = Catalogue { keyspace_moves: KeyspaceMoves::default(), ..self.clone() };
+        let touched = &mut BTreeSet::new();
+        let planned = plan(&mut after, touched, order.clone())?;
+        set_keyspace(&mut after, touched, &planned.order)?;
+        Ok(after)
+    }
+}
+
+impl Policy {
+    /// Whether the groups of this policy cannot be changed to `other` in place.
+    pub fn needs_move_to(&self, other: &Policy) -> bool {
+        self.groups() != other.groups()
+            || match (self, other) {
+                // Every write to a counter determines its escrow.
+                (Policy::MultiPrimary { options, .. }, Policy::MultiPrimary { options: other, .. }) => {
+                    options.counters != other.counters
+                }
+                // The quorums of requests in flight would not intersect.
+                (Policy::Leaderless { options, .. }, Policy::Leaderless { options: other, .. }) => {
+                    options.replicas != other.replicas
+                }
+                _ => std::mem::discriminant(self) != std::mem::discriminant(other),
+            }
+    }
+}
+
+fn conflict_of(policy: &Policy) -> Option<Conflict> {
+    match policy {
+        Policy::MultiPrimary { options, .. } => Some(options.conflict),
+        Policy::Leaderless { options, .. } => Some(options.conflict),
+        _ => None,
+    }
+}
+
+pub(super) fn apply(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    change: &MoveChange,
+) -> Result<(), Refusal> {
+    touched.extend([Record::KeyspaceMoves, Record::KeyspacesNumbered]);
+    match change {
+        MoveChange::Order(order) => enqueue(catalogue, order)?,
+        MoveChange::Cancel(prefix) => cancel(catalogue, touched, prefix)?,
+        step => {
+            let Some(active) = catalogue.keyspace_moves.active.take() else {
+                return refuse("no keyspace is moving");
+            };
+            catalogue.keyspace_moves.active = advance(catalogue, touched, active, step)?;
+        }
+    }
+    while catalogue.keyspace_moves.active.is_none() && !catalogue.keyspace_moves.queue.is_empty() {
+        let order = catalogue.keyspace_moves.queue.remove(0);
+        if let Err(Refusal(reason)) = catalogue.after_move(&order) {
+            record_failure(catalogue, &order.prefix, &reason);
+            continue;
+        }
+        match plan(catalogue, touched, order)? {
+            planned if planned.source == planned.target => set_keyspace(catalogue, touched, &planned.order)?,
+            planned => catalogue.keyspace_moves.active = Some(planned),
+        }
+    }
+    Ok(())
+}
+
+fn enqueue(catalogue: &mut Catalogue, order: &MoveOrder) -> Result<(), Refusal> {
+    catalogue.keyspace_moves.check_not_moving(&order.prefix)?;
+    catalogue.after_move(order)?;
+    let moves = &mut catalogue.keyspace_moves;
+    if moves.queue.len() >= MAX_QUEUED {
+        return refuse(format!("{MAX_QUEUED} moves are already waiting"));
+    }
+    moves.failures.remove(&order.prefix);
+    moves.queue.push(order.clone());
+    Ok(())
+}
+
+/// Creates the target's groups, if it has its own.
+fn plan(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    mut order: MoveOrder,
+) -> Result<KeyspaceMove, Refusal> {
+    if catalogue.keyspaces_numbered > LAST_STARTING_COUNT {
+        return refuse("the cluster has used up its keyspace numbers");
+    }
+    match (catalogue.keyspaces.contains_key(&order.prefix), &order.policy) {
+        (true, _) => {}
+        (false, None) => no_keyspace(&order.prefix)?,
+        (false, Some(_)) if order.is_forced => return refuse("ADOPT does not accept FORCE"),
+        (false, Some(_)) => check_new_keyspace(catalogue, &order.prefix)?,
+    }
+    if let Some(policy) = &mut order.policy {
+        create_groups_for(catalogue, touched, policy)?;
+    }
+    let (source, target) = catalogue.ends_of(&order);
+    let (source, target, progress) = (source.number(), target.number(), MoveProgress::default());
+    Ok(KeyspaceMove {
+        order,
+        source,
+        target,
+        stage: Stage::Copying,
+        attempt: 0,
+        mover: 0,
+        retries: 0,
+        progress,
+    })
+}
+
+fn cancel(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, prefix: &Bytes) -> Result<(), Refusal> {
+    let moves = &mut catalogue.keyspace_moves;
+    if moves.order_of(prefix).is_none() {
+        return refuse("the keyspace is not moving, or has already switched");
+    }
+    moves.queue.retain(|order| order.prefix != prefix);
+    if let Some(active) =
+        moves.active.take_if(|active| active.is_undecided() && active.order.prefix == prefix)
+    {
+        catalogue.keyspace_moves.active = roll_back(catalogue, touched, active);
+    }
+    record_failure(catalogue, prefix, "cancelled");
+    Ok(())
+}
+
+fn record_failure(catalogue: &mut Catalogue, prefix: &Bytes, reason: &str) {
+    let failures = &mut catalogue.keyspace_moves.failures;
+    if failures.len() >= MAX_FAILURES {
+        failures.pop_first();
+    }
+    failures.insert(prefix.clone(), reason.into());
+}
+
+/// Ends the effect of every seal so far.
+fn raise_count(catalogue: &mut Catalogue) -> u16 {
+    catalogue.keyspaces_numbered += 1;
+    catalogue.keyspaces_numbered
+}
+
+/// Returns the move unless it is over. A step that has already been taken changes nothing.
+fn advance(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    mut active: KeyspaceMove,
+    step: &MoveChange,
+) -> Result<Option<KeyspaceMove>, Refusal> {
+    match (step, active.stage) {
+        (MoveChange::Begin { mover }, _) if active.mover != *mover => {
+            active.retries += u32::from(active.mover != 0);
+            (active.mover, active.attempt) = (*mover, raise_count(catalogue));
+            if active.is_undecided() {
+                (active.stage, active.progress) = (Stage::Copying, MoveProgress::default());
+            }
+        }
+        (MoveChange::Report(progress), _) => active.progress.clone_from(progress),
+        (MoveChange::Pause, Stage::Copying) => {
+            active.stage = Stage::Switching { count: catalogue.keyspaces_numbered }
+        }
+        (MoveChange::Resume, Stage::Switching { .. }) => {
+            raise_count(catalogue);
+            (active.stage, active.retries) = (Stage::Copying, active.retries + 1);
+        }
+        (MoveChange::Switch(moved), Stage::Switching { .. }) => {
+            return switch(catalogue, touched, active, moved);
+        }
+        (MoveChange::Fail(reason), Stage::Copying | Stage::Switching { .. }) => {
+            record_failure(catalogue, &active.order.prefix, reason);
+            return Ok(roll_back(catalogue, touched, active));
+        }
+        (MoveChange::Finish, Stage::Cleaning { .. }) => return Ok(None),
+        _ => {}
+    }
+    Ok(Some(active))
+}
+
+fn cleaning(active: KeyspaceMove, keyspace: u16) -> KeyspaceMove {
+    let progress = MoveProgress { percent: 100, waits_for: String::new(), ..active.progress };
+    KeyspaceMove { stage: Stage::Cleaning { keyspace }, attempt: 0, mover: 0, progress, ..active }
+}
+
+fn roll_back(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    active: KeyspaceMove,
+) -> Option<KeyspaceMove> {
+    raise_count(catalogue);
+    let target = active.target;
+    if active.staged_policy().is_some() {
+        drop_groups(catalogue, touched, target);
+        return None;
+    }
+    Some(cleaning(active, target))
+}
+
+fn switch(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    active: KeyspaceMove,
+    moved: &BTreeMap<PartitionId, Vector>,
+) -> Result<Option<KeyspaceMove>, Refusal> {
+    let (source, prefix) = (active.source, &active.order.prefix);
+    let is_shared = source == 0 || !catalogue.keyspaces.contains_key(prefix);
+    if !is_shared {
+        let sets = catalogue.replica_sets_of(source).filter(|_| active.order.is_forced);
+        let sets =
+            sets.filter_map(|(group, set)| Some((group, Some((set.clone(), moved.get(&group)?.clone())))));
+        let groups: Vec<_> =
+            catalogue.groups_of(source).map(|(group, _)| (group, None)).chain(sets).collect();
+        let retired = &mut catalogue.keyspace_moves.retired;
+        retired.extend(
+            groups
+                .into_iter()
+                .map(|(group, forced)| (group, RetiredGroup { prefix: prefix.clone(), forced })),
+        );
+        while retired.len() > MAX_RETIRED_GROUPS {
+            retired.pop_first();
+        }
+    }
+    set_keyspace(catalogue, touched, &active.order)?;
+    catalogue.keyspace_moves.switched_at = raise_count(catalogue);
+    Ok(is_shared.then(|| cleaning(active, source)))
+}
+
+/// Makes the keyspace what the order says, and drops the groups that it had.
+fn set_keyspace(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    order: &MoveOrder,
+) -> Result<(), Refusal> {
+    let MoveOrder { prefix, read, limit, .. } = order;
+    let Some(policy) = &order.policy else { return drop_keyspace(catalogue, touched, prefix) };
+    let former = catalogue.keyspaces.remove(prefix);
+    if let Some(former) = &former {
+        drop_groups(catalogue, touched, former.policy.number());
+    }
+    let created_epoch = former.map_or(catalogue.epoch + 1, |former| former.created_epoch);
+    catalogue.keyspaces.insert(prefix.clone(), Keyspace { policy: policy.clone(), created_epoch });
+    touched.insert(Record::Keyspace(prefix.clone()));
+    set_read_level(catalogue, touched, prefix, policy, *read)?;
+    let limit = limit.unwrap_or(catalogue.memory_limit(prefix));
+    set_memory_limit(catalogue, touched, prefix, limit)
+}

@@ -1,0 +1,285 @@
+//! A merged replica's part in a [keyspace move](crate::model::keyspace_move). Each replica stores its own
+//! seal, because each accepts writes. One replica per group reads, loads or purges, once it has applied what
+//! all of them had when they were sealed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use consort_core::{Lost, Now, Time, planted};
+use consort_data::crdt::{self, VersionVector};
+use consort_data::moving::current_values;
+use consort_data::{Mutation, Prepared, View};
+use consort_raft::Bug;
+use consort_resp::Value;
+
+use super::{Replica, SEAL_TOKEN};
+use crate::contract::outbox::{Outbox, Requester, Work};
+use crate::model::keyspace_move::{
+    Admission, KEYS_MOVED, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Vector, batch_bytes,
+    measure,
+};
+use crate::model::payload::Payload;
+use crate::model::placement::Placement;
+use crate::model::request::Reply;
+
+#[derive(Debug, Default)]
+pub(super) struct KeyspaceMove {
+    pub seal: u16,
+    /// The seal in the last state record, and in the last durable one.
+    written_seal: u16,
+    durable_seal: u16,
+    /// [`Placement::keyspaces_numbered`].
+    known_count: u16,
+    session: Option<Session>,
+    is_reading: bool,
+    /// The seal under which the mover has read everything.
+    final_read: u16,
+    waiting: Vec<Waiting>,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    requester: Requester,
+    deadline: Time,
+    request: MoveRequest,
+    /// Once the request has run: its reply, and the mutations that must be durable first.
+    done: Option<(MoveReply, VersionVector)>,
+}
+
+fn to_vector(vector: &VersionVector) -> Vector {
+    vector.iter().map(|dot| (dot.origin, dot.counter)).collect()
+}
+
+impl KeyspaceMove {
+    pub fn recovered(seal: u16) -> KeyspaceMove {
+        KeyspaceMove {
+            seal,
+            written_seal: seal,
+            durable_seal: seal,
+            final_read: seal,
+            ..KeyspaceMove::default()
+        }
+    }
+
+    pub fn seal_persisted(&mut self) {
+        self.durable_seal = self.written_seal;
+    }
+
+    /// After the final read, a replica that the move went on without must keep its writes, so that it can
+    /// list them as lost. It does so while this replica lacks them.
+    pub fn refuses_mutations(&self) -> bool {
+        self.final_read > self.known_count
+    }
+
+    pub fn wake_at(&self) -> Time {
+        self.waiting.iter().map(|waiting| waiting.deadline).min().unwrap_or(Time::NEVER)
+    }
+
+    pub fn fail_pending(&mut self, outbox: &mut Outbox) {
+        outbox
+            .answers
+            .extend(self.waiting.drain(..).map(|waiting| (waiting.requester, MoveReply::Gone.to_reply())));
+    }
+
+    #[inline]
+    pub fn check_loaded_keys(&mut self, group: consort_core::PartitionId, mutation: Option<&Mutation>) {
+        self.session
+            .take_if(|session| mutation.is_some_and(|mutation| session.is_disturbed(group, mutation)));
+    }
+}
+
+impl Replica {
+    pub(super) fn follow_keyspace_move(&mut self, placement: &Placement) {
+        let state = &mut self.keyspace_move;
+        state.known_count = placement.keyspaces_numbered;
+        if state.session.take_if(|session| !session.is_current(placement)).is_some() {
+            state.is_reading = false;
+            self.causal.iter_mut().for_each(|causal| *causal.move_reader() = None);
+        }
+    }
+
+    pub fn seal(&self) -> u16 {
+        if planted!(self.options.raft, Bug::SealOnlyInCatalogue) { 0 } else { self.keyspace_move.seal }
+    }
+
+    /// Returns the request unless its keys have moved, or may have.
+    #[inline]
+    pub(super) fn check_seal(&self, work: Work, outbox: &mut Outbox) -> Option<Work> {
+        match outbox.locations.admission(self.partition, self.seal(), &work.call, work.keyspace_count) {
+            Admission::Serve => return Some(work),
+            Admission::Wait => outbox.redirected.push((self.partition, work, None)),
+            Admission::Moved => outbox.answers.push((work.requester, Reply::Refused(KEYS_MOVED.into()))),
+        }
+        None
+    }
+
+    /// Whether a request that has passed the seal is yet to run.
+    pub fn has_requests_for(&self, moving: &MovingKeys) -> bool {
+        let mut all =
+            self.rounds.requests().chain(self.escrow_waits.requests()).chain(self.replies.parked_requests());
+        !self.replies.flushes.is_empty() || all.any(|work| moving.concerns(&work.call))
+    }
+
+    /// Whether dropping the replica now would leave a client without its reply.
+    pub fn has_unsent_replies(&self) -> bool {
+        self.replies.has_unsent()
+    }
+
+    pub fn on_move(&mut self, requester: Requester, deadline: Time, request: MoveRequest) {
+        self.keyspace_move.waiting.push(Waiting { requester, deadline, request, done: None });
+    }
+
+    #[inline]
+    pub(super) fn finish_keyspace_move(&mut self, now: Now, outbox: &mut Outbox) {
+        for mut waiting in std::mem::take(&mut self.keyspace_move.waiting) {
+            let reply = self.advance_move(&mut waiting, now, outbox);
+            match reply.or((waiting.deadline <= now.time).then_some(MoveReply::NotYet)) {
+                Some(reply) => outbox.answers.push((waiting.requester, reply.to_reply())),
+                None => self.keyspace_move.waiting.push(waiting),
+            }
+        }
+    }
+
+    /// Returns the reply once it can be sent.
+    fn advance_move(&mut self, waiting: &mut Waiting, now: Now, outbox: &mut Outbox) -> Option<MoveReply> {
+        if waiting.done.is_none() {
+            match self.run_move(&waiting.request, now, outbox)? {
+                reply @ (MoveReply::Done | MoveReply::Purged { .. }) => {
+                    let next = self.causal.as_ref()?.next_dot();
+                    let mut written = VersionVector::new();
+                    written.raise(next.origin, next.counter - 1);
+                    waiting.done = Some((reply, written));
+                }
+                reply @ (MoveReply::Sealed { .. } | MoveReply::Batch(_)) => {
+                    waiting.done = Some((reply, self.causal.as_ref()?.vector().clone()));
+                }
+                reply => return Some(reply),
+            }
+        }
+        let (causal, (reply, written)) = (self.causal.as_ref()?, waiting.done.as_ref()?);
+        let is_local = matches!(reply, MoveReply::Sealed { .. } | MoveReply::Batch(_));
+        let is_held = is_local || causal.copies_of_all(written) > causal.peer_count();
+        (is_held && causal.durable().includes(written)).then(|| reply.clone())
+    }
+
+    /// `None` if the request must wait.
+    fn run_move(&mut self, request: &MoveRequest, now: Now, outbox: &mut Outbox) -> Option<MoveReply> {
+        let (now_ms, new_id) = (self.now_ms(now), self.next_seed());
+        let is_member = self.knows_time && self.member().map(|member| member.origin) == self.origin;
+        let causal = self.causal.as_ref().filter(|causal| is_member && causal.has_table())?;
+        if let MoveVerb::Measure { scope, rules, from } = &request.verb {
+            return Some(measure(
+                &View::from_merged(causal.table(), causal.next_dot(), now_ms),
+                (scope, *rules),
+                *from,
+            ));
+        }
+        let known = (&*outbox.locations, self.keyspace_move.seal);
+        match Session::admit(&mut self.keyspace_move.session, request, known, new_id) {
+            Ok(None) => {}
+            Ok(Some(reply)) | Err(reply) => return Some(reply),
+        }
+        if request.after.iter().any(|(origin, counter)| causal.vector().get(*origin) < *counter) {
+            return None;
+        }
+        let reply = match &request.verb {
+            MoveVerb::Open => self.store_seal(request.attempt, outbox),
+            MoveVerb::Seal(count) => self.store_seal(*count, outbox),
+            MoveVerb::Read { is_sealed } => self.read_moving_keys(*is_sealed, now_ms),
+            verb => self.write_moving_keys(verb, now, outbox),
+        }?;
+        self.keyspace_move.session.as_mut()?.record(request, &reply);
+        Some(reply)
+    }
+
+    fn store_seal(&mut self, count: u16, outbox: &mut Outbox) -> Option<MoveReply> {
+        let state = &mut self.keyspace_move;
+        state.seal = state.seal.max(count);
+        if state.durable_seal == state.written_seal
+            && state.written_seal < count
+            && self.pending_origin.is_none()
+        {
+            state.written_seal = state.seal;
+            self.persist_state(
+                self.origin?,
+                self.durable_version.max(self.pending_version),
+                SEAL_TOKEN,
+                outbox,
+            );
+        }
+        let state = &self.keyspace_move;
+        let session = state.session.as_ref().filter(|_| state.durable_seal >= count)?;
+        let may_write = count > state.known_count && self.has_requests_for(&session.moving);
+        let vector = to_vector(self.causal.as_ref()?.vector());
+        (!may_write && self.replies.flushes.is_empty())
+            .then_some(MoveReply::Sealed { session: session.id, vector })
+    }
+
+    fn read_moving_keys(&mut self, is_sealed: bool, now_ms: u64) -> Option<MoveReply> {
+        let (state, causal) = (&mut self.keyspace_move, self.causal.as_mut()?);
+        let mut reader = match (causal.move_reader().take(), std::mem::replace(&mut state.is_reading, true)) {
+            (Some(reader), _) => reader,
+            // A peer's state has replaced the table.
+            (None, true) => return Some(MoveReply::Gone),
+            (None, false) => state.session.as_ref()?.new_reader(batch_bytes(self.options.snapshot_log_bytes)),
+        };
+        let batch = Session::read(
+            &mut reader,
+            &View::from_merged(causal.table(), causal.next_dot(), now_ms),
+            is_sealed,
+        );
+        *causal.move_reader() = Some(reader);
+        if is_sealed && state.session.as_ref()?.moving.is_forced {
+            state.final_read = state.seal;
+        }
+        Some(batch.map_or_else(MoveReply::Failed, |mut batch| {
+            batch.vector = to_vector(causal.vector());
+            MoveReply::Batch(batch)
+        }))
+    }
+
+    /// Ignores escrow, because no client writes these keys here.
+    fn write_moving_keys(&mut self, verb: &MoveVerb, now: Now, outbox: &Outbox) -> Option<MoveReply> {
+        if let Some(refusal) =
+            self.oom_refusal(outbox).filter(|_| matches!(verb, MoveVerb::Load { operations: Some(_), .. }))
+        {
+            return Some(MoveReply::Failed(refusal));
+        }
+        let may_write = self.is_serving() && !self.disk_full;
+        let (session, causal) = (self.keyspace_move.session.as_ref()?, self.causal.as_mut()?);
+        let (dot, max_bytes) = (causal.next_dot(), batch_bytes(self.options.snapshot_log_bytes));
+        // At time 0 nothing has expired, so expired keys are deleted like any other.
+        let (mutation, reply) = session.prepare(verb, &View::from_merged(causal.table(), dot, 0), max_bytes);
+        let prepared = Prepared { mutation, ..Prepared::reply_only(Value::OK) };
+        match crdt::Prepared::new(prepared, causal.table(), dot, 0) {
+            crdt::Prepared { reply: Value::Error(text), .. } => Some(MoveReply::Failed(text.into_owned())),
+            prepared if prepared.changes.is_empty() => Some(reply),
+            _ if !may_write => Some(MoveReply::NotYet),
+            prepared => Some(match causal.write(prepared.changes, self.options.max_payload_bytes, now) {
+                Ok(_) => reply,
+                Err(bytes) => MoveReply::Failed(format!(
+                    "a value takes {bytes} bytes in the log, which is above the limit"
+                )),
+            }),
+        }
+    }
+
+    /// The keys that were written beyond `moved`, with their values here, by the mutation that wrote last.
+    pub fn late_writes(&mut self, moved: &Vector, now: Now) -> Vec<Lost> {
+        if let Some(origin) = self.origin {
+            self.begin(origin, now);
+        }
+        let Some(causal) = &self.causal else { return Vec::new() };
+        let mut writes: BTreeMap<(u64, u64), BTreeSet<Bytes>> = BTreeMap::new();
+        for (key, dot) in causal.keys_written_after(&moved.iter().copied().collect()) {
+            writes.entry((dot.origin, dot.counter)).or_default().insert(key);
+        }
+        let view = View::from_merged(causal.table(), causal.next_dot(), now.wall_ms);
+        let lost = |((term, index), keys): (_, BTreeSet<Bytes>)| {
+            let mutation = current_values(&Vec::from_iter(keys), &view);
+            let payload = Payload { time_ms: now.wall_ms, mutation, ..Payload::default() }.encode();
+            Lost { index, term, acknowledged: None, found_ms: now.wall_ms, payload, before: None }
+        };
+        writes.into_iter().map(lost).collect()
+    }
+}

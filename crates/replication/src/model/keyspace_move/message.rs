@@ -1,0 +1,143 @@
+//! The messages between the mover and the replicas. All requests may be repeated, and need cluster
+//! version 2.
+
+use bytes::Bytes;
+use consort_core::NodeId;
+use consort_data::Position;
+use consort_data::moving::{Rules, Scope};
+use consort_resp::Value;
+use serde::{Deserialize, Serialize};
+
+use crate::model::request::{Admin, Call, Reply};
+
+/// The last mutation of each replica id. It is empty for an ordered group.
+pub type Vector = Vec<(u64, u64)>;
+/// An idempotency token and its encoded reply.
+pub type Token = (Bytes, Bytes);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveRequest {
+    /// `None` for the group's leader, or any serving replica.
+    pub node: Option<NodeId>,
+    pub attempt: u16,
+    /// From the reply to [`MoveVerb::Open`].
+    pub session: u64,
+    /// Increases with each request of a session, except for a repetition.
+    pub sequence: u64,
+    /// The mutations that a merged replica must have applied first.
+    pub after: Vector,
+    pub verb: MoveVerb,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveVerb {
+    /// Starts a session, and seals the replica against earlier attempts.
+    Open,
+    Seal(u16),
+    Read {
+        is_sealed: bool,
+    },
+    /// Answered once the group's in-sync members, a majority, or all merged replicas have it.
+    Load {
+        operations: Option<Bytes>,
+        tokens: Vec<Token>,
+    },
+    /// Deletes one page of the hidden keys, and is answered like `Load`.
+    Purge(Position),
+    /// Succeeds if the node has no request for the moving keys in flight. The rest need no session.
+    Drain,
+    /// Succeeds if the node stores no hints for the group.
+    AwaitHints,
+    Measure {
+        #[serde(with = "ScopeFields")]
+        scope: Scope,
+        #[serde(with = "RulesFields")]
+        rules: Rules,
+        from: Position,
+    },
+    FreeMemory,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Scope")]
+struct ScopeFields {
+    prefix: Bytes,
+    nested: Vec<Bytes>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Rules")]
+struct RulesFields {
+    to_merged: bool,
+    to_bounded: bool,
+    from_siblings: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveReply {
+    /// The request should be repeated.
+    NotYet,
+    /// The session is lost, and the copy must start again.
+    Gone,
+    /// The move cannot succeed.
+    Failed(String),
+    Done,
+    /// The seal is durable. The vector covers every write that the replica has accepted.
+    Sealed {
+        session: u64,
+        vector: Vector,
+    },
+    Batch(MoveBatch),
+    Purged {
+        next: Option<Position>,
+    },
+    Measured {
+        keys: u64,
+        bytes: u64,
+        next: Option<Position>,
+    },
+    /// `None` without a `maxmemory`.
+    FreeMemory(Option<u64>),
+}
+
+/// A [`Batch`](consort_data::moving::Batch) with what the replica adds to it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveBatch {
+    pub operations: Option<Bytes>,
+    pub keys: u64,
+    pub cursor: Option<Position>,
+    pub is_current: bool,
+    pub tokens: Vec<Token>,
+    pub vector: Vector,
+}
+
+impl MoveRequest {
+    /// For a verb that needs no session.
+    pub fn new(node: Option<NodeId>, verb: MoveVerb) -> MoveRequest {
+        MoveRequest { node, attempt: 0, session: 0, sequence: 0, after: Vector::new(), verb }
+    }
+
+    pub fn into_call(self) -> Call {
+        Call::Admin(Admin::Move(Box::new(self)))
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        postcard::to_allocvec(self).expect("all fields are serializable").into()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<MoveRequest> {
+        postcard::from_bytes(bytes).ok()
+    }
+}
+
+impl MoveReply {
+    pub(crate) fn to_reply(&self) -> Reply {
+        Reply::Done(Value::Bulk(postcard::to_allocvec(self).expect("all fields are serializable").into()))
+    }
+
+    /// `None` if the request failed.
+    pub fn from_reply(reply: &Reply) -> Option<MoveReply> {
+        let Reply::Done(Value::Bulk(bytes)) = reply else { return None };
+        postcard::from_bytes(bytes).ok()
+    }
+}

@@ -1,0 +1,158 @@
+//! A keyspace move as the shards see it: which keys move where, and the seal that fences the old groups.
+//! Decision 0060 has the protocol.
+//!
+//! Every request carries the [`Placement::keyspaces_numbered`] with which it was routed, and every decision
+//! about a move raises that count. A *seal* is a count that a replica has stored. Until the replica has read
+//! a catalogue with that count, it cannot know who owns the moving keys, and does not serve them. A seal is
+//! never lifted, so a late or repeated one is harmless.
+
+mod message;
+mod session;
+
+use bytes::Bytes;
+use consort_core::{CATALOGUE, PartitionId};
+use consort_data::moving::{Rules, Scope};
+use consort_data::route::{key_at, keys_of, keys_read};
+use consort_data::{Command, KeyLocator};
+pub use message::{MoveBatch, MoveReply, MoveRequest, MoveVerb, Token, Vector};
+use serde::{Deserialize, Serialize};
+pub(crate) use session::{Session, batch_bytes, measure};
+
+use crate::model::placement::Placement;
+use crate::model::replica_set::ReplicaSet;
+use crate::model::request::Call;
+
+/// The refusal of a request that was routed before its keys moved.
+pub(crate) const KEYS_MOVED: &str = "TRYAGAIN the keys moved to another keyspace meanwhile, nothing was done";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stage {
+    Copying,
+    /// Connections hold back commands for the keys, and the source may be sealed with `count + 1`.
+    Switching {
+        count: u16,
+    },
+    /// The move has ended, and has left keys in the groups with this keyspace number.
+    Cleaning {
+        keyspace: u16,
+    },
+}
+
+/// The move in progress.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MovingKeys {
+    pub scope: Scope,
+    pub rules: Rules,
+    /// Keyspace numbers.
+    pub source: u16,
+    pub target: u16,
+    /// The count with which the current attempt began.
+    pub attempt: u16,
+    pub stage: Stage,
+    pub is_forced: bool,
+}
+
+/// A group that a move has replaced, whose nodes may keep lost writes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetiredGroup {
+    pub prefix: Bytes,
+    /// For a merged group that was left by force: its replicas, and the mutations that were moved.
+    pub forced: Option<(ReplicaSet, Vector)>,
+}
+
+impl MovingKeys {
+    /// The number of the keyspace whose groups hold copies that clients must not see.
+    pub fn hidden_keyspace(&self) -> u16 {
+        match self.stage {
+            Stage::Cleaning { keyspace } => keyspace,
+            Stage::Copying | Stage::Switching { .. } => self.target,
+        }
+    }
+
+    pub fn is_switching(&self) -> bool {
+        matches!(self.stage, Stage::Switching { .. })
+    }
+
+    /// Whether the command may use a moving key.
+    pub fn concerns_command(&self, command: &Command, arguments: &[Bytes]) -> bool {
+        keys_read(command, arguments).is_none_or(|keys| {
+            keys.iter().any(|index| self.scope.contains(key_at(command, arguments, *index)))
+        })
+    }
+
+    pub fn concerns(&self, call: &Call) -> bool {
+        any_part(
+            call,
+            |command, arguments| self.concerns_command(command, arguments),
+            |key| self.scope.contains(key),
+        )
+    }
+}
+
+fn any_part(
+    call: &Call,
+    on_command: impl Fn(&Command, &[Bytes]) -> bool,
+    on_key: impl Fn(&[u8]) -> bool,
+) -> bool {
+    match call {
+        Call::Command { command, arguments, .. } => on_command(command, arguments),
+        Call::Transaction { commands, watches } => {
+            commands.iter().any(|(command, arguments)| on_command(command, arguments))
+                || watches.iter().any(|watch| on_key(&watch.key))
+        }
+        Call::Fingerprint { keys } => keys.iter().any(|key| on_key(key)),
+        Call::Admin(_) => false,
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    Serve,
+    /// The replica must read a newer catalogue first.
+    Wait,
+    Moved,
+}
+
+impl Placement {
+    /// Decides on a request that was routed with the count `routed`, for a replica with this `seal`.
+    #[inline]
+    pub(crate) fn admission(&self, group: PartitionId, seal: u16, call: &Call, routed: u16) -> Admission {
+        match seal <= routed && routed == self.keyspaces_numbered {
+            true => Admission::Serve,
+            false => self.admission_during_move(group, seal, call, routed),
+        }
+    }
+
+    fn admission_during_move(&self, group: PartitionId, seal: u16, call: &Call, routed: u16) -> Admission {
+        if group == CATALOGUE || matches!(call, Call::Admin(_)) {
+            return Admission::Serve;
+        }
+        let is_foreign = |key: &[u8]| self.keyspace_of(key) != group.keyspace();
+        let has_moved = |command: &Command, arguments: &[Bytes]| {
+            let keys = keys_of(command, arguments).unwrap_or_default();
+            keys.is_empty() || keys.iter().any(|index| is_foreign(key_at(command, arguments, *index)))
+        };
+        let known = self.keyspaces_numbered;
+        let is_concerned = self.moving.as_ref().map(|moving| moving.concerns(call));
+        match () {
+            () if routed < self.switched_at && any_part(call, has_moved, is_foreign) => Admission::Moved,
+            () if seal > known && (seal - known > 1 || is_concerned != Some(false)) => Admission::Wait,
+            () if routed > known && is_concerned == Some(true) => Admission::Wait,
+            () => Admission::Serve,
+        }
+    }
+
+    /// The keys that a group may hold but does not own.
+    pub fn hidden_in(&self, group: PartitionId) -> Option<&Scope> {
+        let moving = self.moving.as_ref()?;
+        (group != CATALOGUE && group.keyspace() == moving.hidden_keyspace()).then_some(&moving.scope)
+    }
+
+    /// Whether the group was created for a move that has not switched to it yet.
+    pub fn is_staged(&self, group: PartitionId) -> bool {
+        let number = group.keyspace();
+        number != 0
+            && self.hidden_in(group).is_some()
+            && !self.prefixes.values().any(|other| *other == number)
+    }
+}

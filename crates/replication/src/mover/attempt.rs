@@ -1,0 +1,318 @@
+//! One attempt at a move: a sequence of rounds over a fixed [`Layout`].
+//!
+//! ```text
+//! Open, Purge, (Read, Load)*, Probe, (Read, Load)*, Pause, Announce, Drain, Seal, (Read, Load)*, Switch
+//! ```
+//!
+//! A switch that takes too long is called off, and the attempt returns to copying. A `Read` or `Load` round
+//! is never abandoned, because the source reports each change only once.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use consort_core::{CATALOGUE, NodeId, PartitionId, Time, planted};
+use consort_data::crdt::VersionVector;
+use consort_data::slot::{SLOTS, key_slot};
+use consort_data::table::slot_of;
+use consort_data::{Mutation, MutationBuilder};
+use consort_raft::Bug;
+
+use super::layout::{Cluster, Group, Layout};
+use super::round::{Address, Request, Round};
+use crate::catalogue::{KeyspaceMove, MoveChange, MoveProgress};
+use crate::model::keyspace_move::{MoveBatch, MoveReply, MoveRequest, MoveVerb, Stage, Token};
+use crate::model::request::{Admin, Call};
+
+/// Requests that are still in flight after this time are refused instead of awaited.
+const MAX_DRAIN: Duration = Duration::from_millis(500);
+/// The limit of the first pause. It grows by this much with each retry, up to four times.
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// If clients write faster than their changes are copied, they are paused after this many rounds.
+const MAX_CATCH_UP_ROUNDS: u32 = 200;
+/// Until the first pass ends, at most this many groups are read at once, which bounds a round's work.
+const MAX_SCANS: usize = 2;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Open,
+    Purge,
+    Read {
+        is_sealed: bool,
+    },
+    Load {
+        is_sealed: bool,
+    },
+    /// Checks that everything the switch needs is reachable, and that hints have been delivered.
+    Probe,
+    Pause,
+    /// Waits until the nodes hold back new commands, and then for the earlier ones.
+    Announce,
+    Drain,
+    Seal,
+}
+
+#[derive(Debug)]
+pub(super) struct Attempt {
+    pub layout: Layout,
+    pub round: Round,
+    number: u16,
+    step: Step,
+    sessions: BTreeMap<Address, u64>,
+    /// What the replicas of each merged group held when they were last sealed.
+    sealed_at: BTreeMap<PartitionId, VersionVector>,
+    /// The last batch of each source, without its contents.
+    batches: BTreeMap<PartitionId, MoveBatch>,
+    bytes: u64,
+    /// When the last read of the first pass began, and its size. Later reads are not throttled, or a low limit
+    /// would keep the copy from catching up.
+    throttled: (Time, u64),
+    catch_up_rounds: u32,
+    has_probed: bool,
+    paused_at: Option<Time>,
+    planted: Option<Bug>,
+}
+
+fn first_of(group: &Group) -> Address {
+    (group.id, group.replicas[0].0)
+}
+
+fn all_of(groups: &[Group]) -> impl Iterator<Item = Address> {
+    groups.iter().flat_map(|group| group.replicas.iter().map(|(node, _)| (group.id, *node)))
+}
+
+impl Attempt {
+    pub fn new(layout: Layout, number: u16, planted: Option<Bug>, now: Time) -> Attempt {
+        let mut attempt = Attempt {
+            layout,
+            round: Round { number: u64::from(number) << 40, began: now, epoch: 0, requests: Vec::new() },
+            number,
+            step: Step::Open,
+            sessions: BTreeMap::new(),
+            sealed_at: BTreeMap::new(),
+            batches: BTreeMap::new(),
+            bytes: 0,
+            throttled: (now, 0),
+            catch_up_rounds: 0,
+            has_probed: false,
+            paused_at: None,
+            planted,
+        };
+        let all = all_of(&attempt.layout.sources).chain(all_of(&attempt.layout.targets));
+        attempt.begin(Step::Open, all.map(|address| (address, MoveVerb::Open)).collect(), now);
+        attempt
+    }
+
+    fn begin(&mut self, step: Step, verbs: Vec<(Address, MoveVerb)>, at: Time) {
+        (self.step, self.round.number, self.round.began) = (step, self.round.number + 1, at);
+        let request = |(address, verb): (Address, MoveVerb)| {
+            let needs_all = matches!(verb, MoveVerb::Read { .. } | MoveVerb::Purge(_));
+            let after = self
+                .sealed_at
+                .get(&address.0)
+                .filter(|_| needs_all)
+                .into_iter()
+                .flat_map(VersionVector::iter);
+            let request = MoveRequest {
+                node: address.1,
+                attempt: self.number,
+                session: self.sessions.get(&address).copied().unwrap_or(0),
+                sequence: self.round.number,
+                after: after.map(|dot| (dot.origin, dot.counter)).collect(),
+                verb,
+            };
+            Request { address, call: request.into_call(), send_at: at, reply: None }
+        };
+        self.round.requests = verbs.into_iter().map(request).collect();
+    }
+
+    /// Begins the next round if this one is over. Returns the catalogue change that is due, if any.
+    pub fn advance(&mut self, cluster: &Cluster<'_>, active: &KeyspaceMove, now: Time) -> Option<MoveChange> {
+        if let Stage::Switching { count } = active.stage {
+            let is_late =
+                now.since(*self.paused_at.get_or_insert(now)) > MAX_PAUSE * (1 + active.retries.min(3));
+            // Creating another keyspace raises the count too, which ends the seals.
+            let is_unsealed =
+                count != cluster.catalogue.keyspaces_numbered && !planted!(self, Bug::SwitchAfterSealEnded);
+            if is_late || is_unsealed || cluster.absent_primary_replica(active).is_some() {
+                return Some(MoveChange::Resume);
+            }
+        } else if self.paused_at.take().is_some() {
+            self.resume(now);
+        }
+        loop {
+            let may_skip =
+                matches!(self.step, Step::Announce | Step::Drain) && now.since(self.round.began) > MAX_DRAIN;
+            if (self.round.unanswered().next().is_some() && !may_skip)
+                || now < self.throttled_until(cluster.placement.move_bytes_per_second)
+            {
+                return None;
+            }
+            if let Some(change) = self.end_round(cluster, active, now) {
+                return Some(change);
+            }
+        }
+    }
+
+    pub fn throttled_until(&self, bytes_per_second: u64) -> Time {
+        let (began, bytes) = self.throttled;
+        began + Duration::from_micros((bytes * 1_000_000).checked_div(bytes_per_second).unwrap_or(0))
+    }
+
+    fn resume(&mut self, now: Time) {
+        (self.has_probed, self.catch_up_rounds) = (false, 0);
+        match &mut self.step {
+            Step::Read { is_sealed } | Step::Load { is_sealed } => *is_sealed = false,
+            _ => self.read(false, now + MAX_DRAIN),
+        }
+    }
+
+    fn end_round(&mut self, cluster: &Cluster<'_>, active: &KeyspaceMove, now: Time) -> Option<MoveChange> {
+        let mut purges = Vec::new();
+        for (address, reply) in self.round.replies() {
+            match reply {
+                MoveReply::Sealed { session, vector } => {
+                    self.sessions.insert(address, *session);
+                    self.sealed_at.entry(address.0).or_default().merge(&vector.iter().copied().collect());
+                }
+                MoveReply::Purged { next: Some(next) } => purges.push((address, MoveVerb::Purge(*next))),
+                _ => {}
+            }
+        }
+        let Layout { sources, targets } = &self.layout;
+        let is_current =
+            sources.iter().all(|group| self.batches.get(&group.id).is_some_and(|batch| batch.is_current));
+        let is_ready = is_current || self.catch_up_rounds > MAX_CATCH_UP_ROUNDS;
+        let live = || cluster.catalogue.members.keys().copied().filter(|node| (cluster.is_alive)(*node));
+        match (self.step, active.stage) {
+            (Step::Open, _) => {
+                self.begin(
+                    Step::Purge,
+                    targets.iter().map(|group| (first_of(group), MoveVerb::Purge(0))).collect(),
+                    now,
+                );
+            }
+            (Step::Purge, _) if !purges.is_empty() => self.begin(Step::Purge, purges, now),
+            (_, Stage::Cleaning { .. }) => return Some(MoveChange::Finish),
+            (Step::Purge | Step::Probe, _) => self.read(false, now),
+            (Step::Read { is_sealed }, _) => self.load(is_sealed, now),
+            (Step::Load { is_sealed: true }, _) if is_current => {
+                let moved = self.batches.iter().map(|(group, batch)| (*group, batch.vector.clone()));
+                return Some(MoveChange::Switch(moved.collect()));
+            }
+            (Step::Load { is_sealed }, _) if is_sealed || !is_ready => self.read(is_sealed, now),
+            (Step::Load { .. }, _) if cluster.absent_primary_replica(active).is_some() => {
+                self.read(false, now + MAX_DRAIN)
+            }
+            (Step::Load { .. }, _) if !self.has_probed => self.probe(cluster, active, now),
+            (Step::Load { .. }, _) => self.begin(Step::Pause, Vec::new(), now),
+            (_, Stage::Copying) => return Some(MoveChange::Pause),
+            (Step::Pause, _) => self.announce(live(), cluster.catalogue.epoch, now),
+            (Step::Announce, _) => {
+                let paused = || self.round.replies().map(|((_, node), _)| node);
+                let drains =
+                    sources.iter().flat_map(|group| paused().map(|node| ((group.id, node), MoveVerb::Drain)));
+                self.begin(Step::Drain, drains.collect(), now);
+            }
+            (Step::Drain, Stage::Switching { count }) => {
+                self.begin(
+                    Step::Seal,
+                    all_of(sources).map(|address| (address, MoveVerb::Seal(count + 1))).collect(),
+                    now,
+                );
+            }
+            (Step::Seal, _) => self.read(true, now),
+        }
+        None
+    }
+
+    fn announce(&mut self, nodes: impl Iterator<Item = NodeId>, epoch: u64, now: Time) {
+        self.begin(Step::Announce, Vec::new(), now);
+        self.round.epoch = epoch;
+        self.round.requests.extend(nodes.map(|node| Request {
+            address: (CATALOGUE, Some(node)),
+            call: Call::Admin(Admin::Epoch { node }),
+            send_at: now,
+            reply: None,
+        }));
+    }
+
+    fn probe(&mut self, cluster: &Cluster<'_>, active: &KeyspaceMove, now: Time) {
+        let all = all_of(&self.layout.sources).chain(all_of(&self.layout.targets));
+        let mut verbs: Vec<_> = all.map(|address| (address, MoveVerb::Seal(self.number))).collect();
+        for group in self.layout.sources.iter().filter(|_| !planted!(self, Bug::MoveIgnoresHints)) {
+            let holders = cluster.hint_holders(group.id, active.order.is_forced);
+            verbs.extend(holders.map(|node| ((group.id, Some(node)), MoveVerb::AwaitHints)));
+        }
+        self.has_probed = true;
+        self.begin(Step::Probe, verbs, now);
+    }
+
+    fn is_scanning(&self, group: &Group) -> bool {
+        self.batches.get(&group.id).is_none_or(|batch| batch.cursor.is_some())
+    }
+
+    fn read(&mut self, is_sealed: bool, now: Time) {
+        let (scanning, scanned): (Vec<_>, Vec<_>) =
+            self.layout.sources.iter().partition(|group| self.is_scanning(group));
+        self.catch_up_rounds += u32::from(scanning.is_empty());
+        let groups = scanning.into_iter().take(MAX_SCANS).chain(scanned);
+        let reads = groups.map(|group| (first_of(group), MoveVerb::Read { is_sealed })).collect();
+        self.begin(Step::Read { is_sealed }, reads, now);
+    }
+
+    /// Deals the operations that were read to the groups that own their slots.
+    fn load(&mut self, is_sealed: bool, now: Time) {
+        let Layout { sources, targets } = &self.layout;
+        let was_scanning = sources.iter().any(|group| self.is_scanning(group));
+        let target_of = |slot: u16| targets.partition_point(|group| group.slots.1 < slot);
+        let mut loads: Vec<(MutationBuilder, Vec<Token>)> =
+            targets.iter().map(|_| Default::default()).collect();
+        let mut bytes = 0;
+        for Request { address: (id, _), reply, .. } in std::mem::take(&mut self.round.requests) {
+            let (Some(MoveReply::Batch(mut batch)), Some(source)) =
+                (reply, sources.iter().find(|group| group.id == id))
+            else {
+                continue;
+            };
+            if let Some(operations) = batch.operations.take().map(Mutation) {
+                bytes += operations.0.len() as u64;
+                for operation in operations.operations().flatten() {
+                    loads[target_of(operation.key().map_or(0, key_slot))].0.push(&operation);
+                }
+            }
+            // A token does not name its keys.
+            let tokens = std::mem::take(&mut batch.tokens);
+            for (_, load) in &mut loads[target_of(source.slots.0)..=target_of(source.slots.1)] {
+                load.extend_from_slice(&tokens);
+            }
+            self.batches.insert(id, batch);
+        }
+        self.bytes += bytes;
+        self.throttled = (self.round.began, if was_scanning { bytes } else { 0 });
+        let mut verbs = Vec::new();
+        let empty = MoveVerb::Load { operations: None, tokens: Vec::new() };
+        for (group, (operations, tokens)) in targets.iter().zip(loads) {
+            let mut load =
+                MoveVerb::Load { operations: operations.finish().map(|mutation| mutation.0), tokens };
+            for (node, _) in &group.replicas {
+                // Before the switch, every replica confirms that no flush has deleted loaded keys.
+                if is_sealed || load != empty {
+                    verbs.push(((group.id, *node), load.clone()));
+                }
+                if !planted!(self, Bug::CounterLoadedTwice) {
+                    load = empty.clone();
+                }
+            }
+        }
+        self.begin(Step::Load { is_sealed }, verbs, now);
+    }
+
+    pub fn progress(&self) -> MoveProgress {
+        let slots = self.layout.sources.iter().filter_map(|Group { id, slots: (first, last), .. }| {
+            Some(u32::from(self.batches.get(id)?.cursor.map_or(last + 1, slot_of).saturating_sub(*first)))
+        });
+        let percent = (slots.sum::<u32>() * 99 / u32::from(SLOTS)) as u8;
+        let keys = self.batches.values().map(|batch| batch.keys).sum();
+        MoveProgress { keys, bytes: self.bytes, percent, waits_for: String::new() }
+    }
+}

@@ -1,0 +1,186 @@
+//! Carries out the catalogue's [keyspace moves](crate::model::keyspace_move). The node that leads the
+//! catalogue polls a [`Mover`] and sends its requests.
+//!
+//! The mover stores nothing. After any loss, its own or a replica's, a new attempt copies the keys again.
+//! Each catalogue change is decided from one catalogue and commits only against that one, so a deposed mover
+//! does no harm.
+
+mod attempt;
+mod layout;
+mod round;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use consort_core::{CATALOGUE, NodeId, PartitionId, Random, Time, planted};
+use consort_raft::Bug;
+pub use round::Ticket;
+
+use self::attempt::Attempt;
+use self::layout::Cluster;
+use crate::catalogue::{Catalogue, Change, KeyspaceMove, MAX_RETRIES, MoveChange, MoveProgress, Refusal};
+use crate::model::keyspace_move::{MoveReply, Stage};
+use crate::model::placement::Placement;
+use crate::model::request::{Call, Reply};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// A change that has not taken effect by then is decided again.
+const CHANGE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The delay before a new attempt grows by this much with each retry.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// A round that lasts longer is reported as waiting.
+const SLOW_ROUND: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub struct Mover {
+    node: NodeId,
+    random: Random,
+    /// Names this mover's current or next attempt in the catalogue.
+    id: u64,
+    attempt: Option<Attempt>,
+    begin_at: Time,
+    /// The epoch on which the last change was based, and until when it is awaited.
+    proposed: (u64, Time),
+    report_at: Time,
+    wake_at: Time,
+    pub planted: Option<Bug>,
+}
+
+impl Mover {
+    pub fn new(node: NodeId, seed: u64) -> Mover {
+        let mut random = Random::new(seed);
+        let (begin_at, proposed, report_at, wake_at) = Default::default();
+        Mover {
+            node,
+            id: random.draw() | 1,
+            random,
+            attempt: None,
+            begin_at,
+            proposed,
+            report_at,
+            wake_at,
+            planted: None,
+        }
+    }
+
+    /// When to poll, unless a reply or a new catalogue arrives earlier.
+    pub fn wake_at(&self) -> Time {
+        self.wake_at
+    }
+
+    /// Returns the requests to send now. `placement` must be that of `catalogue`.
+    pub fn poll(
+        &mut self,
+        (catalogue, placement): (&Catalogue, &Placement),
+        is_alive: &dyn Fn(NodeId) -> bool,
+        now: Time,
+    ) -> Vec<(Ticket, PartitionId, Call)> {
+        self.wake_at = now + POLL_INTERVAL;
+        let active = catalogue.keyspace_moves.active.as_ref();
+        if self.attempt.is_some() && active.is_none_or(|active| active.mover != self.id) {
+            self.end_attempt(now);
+        }
+        let cluster = Cluster { node: self.node, catalogue, placement, is_alive };
+        let change = match active {
+            Some(active) => self.decide(&cluster, active, now),
+            None => catalogue.next_regrouping().map(MoveChange::Order),
+        };
+        if active.is_none() && change.is_none() {
+            (self.wake_at, self.report_at) = (Time::NEVER, now);
+        }
+        let mut requests = Vec::new();
+        if let Some(change) = change.filter(|_| self.proposed.0 != catalogue.epoch || self.proposed.1 <= now)
+        {
+            self.proposed = (catalogue.epoch, now + CHANGE_TIMEOUT);
+            self.report_at = now + REPORT_INTERVAL;
+            let call = |change| Change::KeyspaceMove(Box::new(change)).call(catalogue);
+            let call = call(change).or_else(|Refusal(reason)| call(MoveChange::Fail(reason)));
+            requests.extend(call.ok().flatten().map(|call| (Ticket { round: 0, index: 0 }, CATALOGUE, call)));
+        }
+        if let Some(attempt) = &mut self.attempt {
+            requests.extend(attempt.round.take_due(now));
+            let throttled =
+                Some(attempt.throttled_until(placement.move_bytes_per_second)).filter(|until| now < *until);
+            self.wake_at = attempt
+                .round
+                .unanswered()
+                .map(|request| request.send_at)
+                .chain(throttled)
+                .fold(self.wake_at, Time::min);
+        }
+        requests
+    }
+
+    pub fn handle_reply(&mut self, ticket: Ticket, reply: &Reply, now: Time) {
+        if let Some(attempt) = &mut self.attempt {
+            attempt.round.handle_reply(ticket, reply, now);
+        }
+    }
+
+    fn end_attempt(&mut self, begin_at: Time) {
+        (self.attempt, self.id, self.begin_at) = (None, self.random.draw() | 1, begin_at);
+    }
+
+    fn decide(&mut self, cluster: &Cluster<'_>, active: &KeyspaceMove, now: Time) -> Option<MoveChange> {
+        if active.retries >= MAX_RETRIES && active.is_undecided() {
+            return Some(MoveChange::Fail(format!(
+                "it was interrupted {MAX_RETRIES} times by failures or flushes"
+            )));
+        }
+        let layout =
+            cluster.layout(active, active.order.is_forced || planted!(self, Bug::MoveSkipsSilentReplica));
+        let mut replies = self.attempt.iter().flat_map(|attempt| attempt.round.replies());
+        let is_lost = match replies.find(|(_, reply)| matches!(reply, MoveReply::Gone | MoveReply::Failed(_)))
+        {
+            Some((_, MoveReply::Failed(reason))) if active.is_undecided() => {
+                return Some(MoveChange::Fail(reason.clone()));
+            }
+            found => found.is_some(),
+        };
+        drop(replies);
+        if is_lost || self.attempt.as_ref().is_some_and(|attempt| layout.as_ref() != Ok(&attempt.layout)) {
+            self.end_attempt(now + RETRY_DELAY * active.retries);
+        }
+        let is_switching = matches!(active.stage, Stage::Switching { .. });
+        let progress = match layout {
+            _ if is_switching && self.attempt.is_none() => return Some(MoveChange::Resume),
+            Err(waits_for) => MoveProgress { waits_for, ..active.progress.clone() },
+            Ok(_) if active.mover != self.id => {
+                return (self.begin_at <= now).then_some(MoveChange::Begin { mover: self.id });
+            }
+            Ok(layout) => {
+                let attempt = self
+                    .attempt
+                    .get_or_insert_with(|| Attempt::new(layout, active.attempt, self.planted, now));
+                if let Some(change) = attempt.advance(cluster, active, now) {
+                    return Some(change);
+                }
+                let progress =
+                    if active.is_undecided() { attempt.progress() } else { active.progress.clone() };
+                MoveProgress {
+                    waits_for: awaited(attempt, cluster, active, now).unwrap_or_default(),
+                    ..progress
+                }
+            }
+        };
+        (!is_switching && self.report_at <= now && progress != active.progress)
+            .then_some(MoveChange::Report(progress))
+    }
+}
+
+fn awaited(attempt: &Attempt, cluster: &Cluster<'_>, active: &KeyspaceMove, now: Time) -> Option<String> {
+    if let Some(node) = cluster.absent_primary_replica(active).filter(|_| active.is_undecided()) {
+        return Some(format!("{} to be in sync", cluster.name_of(node)));
+    }
+    let (group, node) =
+        attempt.round.unanswered().next().filter(|_| now > attempt.round.began + SLOW_ROUND)?.address;
+    // A merged replica may itself wait for a peer.
+    let mut members =
+        cluster.catalogue.replica_sets.get(&group).into_iter().flat_map(|set| set.members.keys().copied());
+    Some(match members.find(|node| !(cluster.is_alive)(*node)).or(node) {
+        Some(node) => cluster.name_of(node),
+        None => format!("the leader of group {}", group.position()),
+    })
+}

@@ -1,0 +1,243 @@
+//! An ordered group's part in a [keyspace move](crate::model::keyspace_move). Seals, loads and purges are log
+//! entries. The session lives on the leader, and every reply waits until the log before it is stable.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use consort_core::{Now, Time, planted};
+use consort_data::moving::{Reader, Scope};
+use consort_data::{Mutation, View};
+use consort_raft::Bug;
+
+use super::Replica;
+use crate::contract::outbox::{Outbox, Requester, Work, is_read};
+use crate::model::keyspace_move::{
+    Admission, KEYS_MOVED, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Token, batch_bytes, measure,
+};
+use crate::model::payload::Payload;
+use crate::model::placement::Placement;
+use crate::model::request::Reply;
+
+#[derive(Debug, Default)]
+pub(super) struct KeyspaceMove {
+    session: Option<Session>,
+    reader: Option<Box<Reader>>,
+    /// The idempotency tokens that the target lacks.
+    tokens: VecDeque<Token>,
+    /// Replies with the index that must be stable first, and their deadlines.
+    unstable: Vec<(Requester, Reply, u64, Time)>,
+    pub hidden: Option<Scope>,
+    switched_at: u16,
+}
+
+impl KeyspaceMove {
+    pub fn end_session(&mut self) {
+        (self.session, self.reader, self.tokens) = Default::default();
+    }
+
+    pub fn step_down(&mut self, outbox: &mut Outbox) {
+        self.end_session();
+        outbox
+            .answers
+            .extend(self.unstable.drain(..).map(|(requester, ..)| (requester, MoveReply::NotYet.to_reply())));
+    }
+
+    #[inline]
+    pub fn on_applied(&mut self, payload: &Payload) {
+        let Some(reader) = &mut self.reader else { return };
+        if self.session.as_ref().is_some_and(|session| !session.moving.rules.to_merged) {
+            self.tokens.extend(payload.token.clone());
+        }
+        if payload.mutation.as_ref().is_some_and(|mutation| !reader.record(mutation)) {
+            self.end_session();
+        }
+    }
+
+    pub fn wake_at(&self) -> Time {
+        self.unstable.iter().map(|(.., deadline)| *deadline).min().unwrap_or(Time::NEVER)
+    }
+
+    #[inline]
+    pub fn answer_stable(&mut self, stable: u64, now: Time, outbox: &mut Outbox) {
+        for (requester, reply, index, _) in
+            self.unstable.extract_if(.., |(.., index, deadline)| *index <= stable || *deadline <= now)
+        {
+            outbox
+                .answers
+                .push((requester, if index <= stable { reply } else { MoveReply::NotYet.to_reply() }));
+        }
+    }
+}
+
+impl Replica {
+    pub fn follow_keyspace_move(&mut self, placement: &Placement, outbox: &mut Outbox) {
+        let state = &mut self.keyspace_move;
+        if state.session.as_ref().is_some_and(|session| !session.is_current(placement)) {
+            state.end_session();
+        }
+        state.hidden = placement.hidden_in(self.partition).cloned();
+        if std::mem::replace(&mut state.switched_at, placement.switched_at) != placement.switched_at
+            && self.partition != consort_core::CATALOGUE
+        {
+            // A follower may lack keys that have moved here, and blocked clients may wait in the wrong group.
+            self.reads.renew_freshness();
+            self.blocked.step_down(outbox);
+        }
+    }
+
+    pub fn seal(&self) -> u16 {
+        if planted!(self.options.raft, Bug::SealOnlyInCatalogue) { 0 } else { self.state.seal() }
+    }
+
+    /// Returns the request unless its keys have moved, or may have.
+    #[inline]
+    pub(super) fn check_seal(&self, work: Work, outbox: &mut Outbox) -> Option<Work> {
+        let is_exempt = planted!(self.options.raft, Bug::ReadAfterSeal) && is_read(&work.call);
+        let seal = if is_exempt { 0 } else { self.seal() };
+        // A request must not overtake one of its connection that was just sent back.
+        let must_follow = |outbox: &Outbox| {
+            outbox.locations.moving.is_some()
+                && outbox.redirected.iter().any(|(group, other, to)| {
+                    (*group, other.connection, *to) == (self.partition, work.connection, None)
+                })
+        };
+        match outbox.locations.admission(self.partition, seal, &work.call, work.keyspace_count) {
+            Admission::Serve if !must_follow(outbox) => return Some(work),
+            Admission::Serve | Admission::Wait => outbox.redirected.push((self.partition, work, None)),
+            Admission::Moved => outbox.answers.push((work.requester, Reply::Refused(KEYS_MOVED.into()))),
+        }
+        None
+    }
+
+    pub fn has_requests_for(&self, moving: &MovingKeys) -> bool {
+        self.parked.iter().chain(self.reads.waiting()).any(|work| moving.concerns(&work.call))
+    }
+
+    #[inline]
+    pub(super) fn check_loaded_keys(&mut self, mutation: Option<&Mutation>) {
+        let state = &mut self.keyspace_move;
+        if state
+            .session
+            .as_ref()
+            .zip(mutation)
+            .is_some_and(|(session, mutation)| session.is_disturbed(self.partition, mutation))
+        {
+            state.end_session();
+        }
+    }
+
+    pub(super) fn on_move(&mut self, work: &Work, request: &MoveRequest, now: Now, outbox: &mut Outbox) {
+        let is_early = planted!(self.options.raft, Bug::SwitchBeforeSealIsStable)
+            && matches!(request.verb, MoveVerb::Seal(_) | MoveVerb::Read { .. });
+        match self.run_move(request, now, outbox) {
+            Ok(reply) if !is_early => {
+                let is_read = matches!(request.verb, MoveVerb::Read { .. });
+                let index = if is_read { self.state.applied() } else { self.raft.last_index() };
+                if index > self.raft.stable() {
+                    self.raft.request_sync();
+                }
+                self.keyspace_move.unstable.push((work.requester, reply.to_reply(), index, work.deadline));
+            }
+            Ok(reply) | Err(reply) => outbox.answers.push((work.requester, reply.to_reply())),
+        }
+    }
+
+    /// Fails with a reply that need not wait.
+    fn run_move(&mut self, request: &MoveRequest, now: Now, outbox: &Outbox) -> Result<MoveReply, MoveReply> {
+        if !self.is_serving() || self.splits.is_proposed() {
+            return Err(MoveReply::NotYet);
+        }
+        if let MoveVerb::Measure { scope, rules, from } = &request.verb {
+            return Err(measure(
+                &View::new(self.state.table(), None, self.clock_ms(now)),
+                (scope, *rules),
+                *from,
+            ));
+        }
+        let (known, new_id) = ((&*outbox.locations, self.state.seal()), self.next_seed());
+        if let Some(reply) = Session::admit(&mut self.keyspace_move.session, request, known, new_id)? {
+            return Ok(reply);
+        }
+        let reply = match &request.verb {
+            MoveVerb::Read { is_sealed } => self.read_moving_keys(*is_sealed, now),
+            _ if self.must_delay_writes(now) => None,
+            MoveVerb::Open => self.propose_seal(request.attempt, now),
+            MoveVerb::Seal(count) => self.propose_seal(*count, now),
+            verb => self.write_moving_keys(verb, now, outbox),
+        };
+        let reply = reply.ok_or(MoveReply::NotYet)?;
+        self.keyspace_move.session.iter_mut().for_each(|session| session.record(request, &reply));
+        Ok(reply)
+    }
+
+    fn propose_payload(&mut self, payload: Payload, now: Now) -> Option<u64> {
+        let time_ms = self.clock_ms(now);
+        self.state.observe(time_ms, now.time);
+        self.raft.propose(Payload { time_ms, ..payload }.encode(), now.time).ok()
+    }
+
+    /// The seal holds here at once, so that no write follows it in the log.
+    fn propose_seal(&mut self, count: u16, now: Now) -> Option<MoveReply> {
+        self.propose_payload(Payload { seal: Some(count), ..Payload::default() }, now)?;
+        self.state.raise_seal(count);
+        Some(MoveReply::Sealed { session: self.keyspace_move.session.as_ref()?.id, vector: Vec::new() })
+    }
+
+    fn read_moving_keys(&mut self, is_sealed: bool, now: Now) -> Option<MoveReply> {
+        let (max_bytes, clock_ms) = (batch_bytes(self.options.snapshot_log_bytes), self.clock_ms(now));
+        // Keys that have expired by this time are not copied, so they must not reappear.
+        self.state.observe(clock_ms, now.time);
+        let mut view = View::new(self.state.table(), None, clock_ms);
+        view.ahead_ms = self.state.clock().ahead_ms(now);
+        let KeyspaceMove { session, reader, tokens, .. } = &mut self.keyspace_move;
+        let session = session.as_ref()?;
+        if reader.is_none() && !session.moving.rules.to_merged {
+            tokens.extend(self.state.tokens().all());
+        }
+        let mut batch = match Session::read(
+            reader.get_or_insert_with(|| session.new_reader(max_bytes)),
+            &view,
+            is_sealed,
+        ) {
+            Ok(batch) => batch,
+            Err(reason) => return Some(MoveReply::Failed(reason)),
+        };
+        let mut bytes = 0;
+        while let Some((token, reply)) = tokens.pop_front_if(|_| bytes < max_bytes) {
+            bytes += token.len() + reply.len();
+            batch.tokens.push((token, reply));
+        }
+        batch.is_current &= tokens.is_empty();
+        Some(MoveReply::Batch(batch))
+    }
+
+    /// Always proposes an entry, whose commit proves that no other leader has written meanwhile.
+    fn write_moving_keys(&mut self, verb: &MoveVerb, now: Now, outbox: &Outbox) -> Option<MoveReply> {
+        if let MoveVerb::Load { operations, tokens } = verb {
+            if let Some(refusal) = self.oom_refusal(outbox).filter(|_| operations.is_some()) {
+                return (!self.awaits_eviction(now.time, outbox)).then_some(MoveReply::Failed(refusal));
+            }
+            self.propose_tokens(tokens, now)?;
+        }
+        let mut view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
+        view.ahead_ms = self.state.clock().ahead_ms(now);
+        let max_bytes = batch_bytes(self.options.snapshot_log_bytes);
+        let (mutation, reply) = self.keyspace_move.session.as_ref()?.prepare(verb, &view, max_bytes);
+        match mutation {
+            Some(mutation) => self.propose_own(mutation, Vec::new(), now)?,
+            None => self.propose_payload(Payload::default(), now)?,
+        };
+        Some(reply)
+    }
+
+    fn propose_tokens(&mut self, tokens: &[(Bytes, Bytes)], now: Now) -> Option<()> {
+        for token in tokens {
+            if self.state.tokens().reply(&token.0).is_none()
+                && !planted!(self.options.raft, Bug::MoveDropsTokens)
+            {
+                self.propose_payload(Payload { token: Some(token.clone()), ..Payload::default() }, now)?;
+            }
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,86 @@
+//! The shard's part in a [keyspace move](crate::model::keyspace_move): requests that address this node, and
+//! the lost writes of retired groups.
+
+use consort_core::{Now, PartitionId, Write};
+
+use super::Shard;
+use super::replica::Replica;
+use crate::contract::outbox::Work;
+use crate::merged;
+use crate::model::keyspace_move::{MoveReply, MoveRequest, MoveVerb};
+use crate::model::placement::Placement;
+
+impl Shard {
+    pub(super) fn on_move_for_node(&mut self, group: PartitionId, work: &Work, request: &MoveRequest) {
+        let done_if = |is_done| if is_done { MoveReply::Done } else { MoveReply::NotYet };
+        let reply = match request.verb {
+            MoveVerb::Drain => done_if(!self.has_requests_for_moving_keys(group)),
+            MoveVerb::AwaitHints => done_if(
+                self.replicas.hints(group.hints_id()).is_none_or(|hints| hints.is_empty())
+                    && !self.reconciler.recovered_hint_groups().contains(&group),
+            ),
+            MoveVerb::FreeMemory => {
+                let limit = Some(self.memory.limit_bytes).filter(|limit| *limit > 0);
+                MoveReply::FreeMemory(limit.map(|limit| limit.saturating_sub(self.memory.used_bytes)))
+            }
+            _ if self.replicas.merged(group).is_none() => MoveReply::NotYet,
+            _ => {
+                return self.with_merged(group, |replica| {
+                    replica.on_move(work.requester, work.deadline, request.clone())
+                });
+            }
+        };
+        self.outbox.answers.push((work.requester, reply.to_reply()));
+    }
+
+    fn has_requests_for_moving_keys(&self, group: PartitionId) -> bool {
+        let Some(moving) = &self.placement.moving else { return false };
+        // Groups that hold other keys too are never idle, but they are not dropped either.
+        let is_dropped = self.placement.prefixes.contains_key(&moving.scope.prefix);
+        self.forwards.requests(group).any(|work| moving.concerns(&work.call))
+            || match self.replicas.get(group) {
+                Some(Replica::Ordered(replica)) => replica.has_requests_for(moving),
+                Some(Replica::Merged(replica)) => {
+                    replica.has_requests_for(moving) || (is_dropped && replica.has_unsent_replies())
+                }
+                Some(Replica::Hints(_)) | None => false,
+            }
+    }
+
+    /// The highest seal of any replica.
+    pub(super) fn highest_seal(&self) -> u16 {
+        let merged = self.replicas.all_merged().map(|(_, replica)| replica.seal());
+        self.replicas.all_ordered().map(|(_, replica)| replica.seal()).chain(merged).max().unwrap_or(0)
+    }
+
+    /// Lists the writes that a forced move has left behind. Runs before their replicas are dropped.
+    pub(super) fn list_late_writes(&mut self, placement: &Placement, now: Now) {
+        for (&group, retired) in &placement.retired {
+            let Some((replica_set, moved)) = &retired.forced else { continue };
+            if self.reconciler.was_dropped(group) && !self.replicas.contains(group) {
+                let found = self.reconciler.take_recovered(group);
+                let replica =
+                    merged::Replica::new(self.options.clone(), found, replica_set, self.own_clock_at);
+                self.insert_replica(group, Replica::Merged(Box::new(replica)));
+            }
+            let late = self.replicas.merged_mut(group).map(|replica| replica.late_writes(moved, now));
+            if let Some(late) = late.filter(|late| !late.is_empty()) {
+                self.outbox.record_lost(group, late);
+            }
+        }
+    }
+
+    /// Deletes a group's stored state. If a move has retired it, its lost writes stay.
+    pub(super) fn forget_group(&mut self, partition: PartitionId) {
+        if !self.placement.retired.contains_key(&partition) {
+            self.lost.remove(&partition);
+        }
+        let kept =
+            self.lost.get(&partition).map(|lost| Write::Lost { partition, entries: lost.writes.clone() });
+        self.outbox.persist(
+            partition,
+            &mut [Write::Forget { partition }].into_iter().chain(kept).collect(),
+            None,
+        );
+    }
+}

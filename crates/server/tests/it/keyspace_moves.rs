@@ -1,0 +1,331 @@
+//! Keyspaces change their strategy and their groups while clients use them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use consort_resp::Value;
+use consort_server::StartMode;
+
+use crate::support::client::{Client, bulk, elements, error_of, field, is_error, text_of};
+use crate::support::{Cluster, eventually, request};
+
+const PARTITIONS: &str = "partitions = 2";
+const PRIMARY: &str = "primary-replica ACK sync";
+
+fn ok(client: &mut Client, command: &str) {
+    assert_eq!(client.call(command), Value::OK, "{command}");
+}
+
+fn info(client: &mut Client, prefix: &str, name: &str) -> Option<Value> {
+    let Value::Array(fields) = client.call(&format!("KEYSPACE INFO {prefix}")) else { return None };
+    fields.chunks(2).find(|pair| pair[0] == bulk(name)).map(|pair| pair[1].clone())
+}
+
+fn await_info(client: &mut Client, prefix: &str, name: &str, expected: Option<Value>) {
+    eventually(&format!("{name} of {prefix} is {expected:?}"), || {
+        (info(client, prefix, name) == expected).then_some(())
+    });
+}
+
+fn await_strategy(cluster: &Cluster, prefix: &str, strategy: &str) {
+    for mut client in cluster.nodes.iter().map(|node| node.client()) {
+        await_info(&mut client, prefix, "strategy", strategy.split(' ').next().map(bulk));
+        await_info(&mut client, prefix, "move", None);
+    }
+}
+
+fn alter(cluster: &Cluster, strategy: &str) {
+    ok(&mut cluster.client(0), &format!("KEYSPACE ALTER k: STRATEGY {strategy}"));
+    await_strategy(cluster, "k:", strategy);
+}
+
+fn fill(client: &mut Client, keys: usize) {
+    let commands: Vec<_> = (0..keys).map(|number| format!("SET k:{number} {number:0>200}")).collect();
+    eventually("all keys", || {
+        client.pipeline(&commands).iter().all(|reply| *reply == Value::OK).then_some(())
+    });
+}
+
+/// Makes a copy last until the limit is lifted.
+fn throttle(client: &mut Client, bytes_per_second: u64) {
+    ok(client, &format!("NODE SETTING move-bytes-per-second {bytes_per_second}"));
+}
+
+/// Clients that increment one counter, alone and in transactions.
+struct Load {
+    stop: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<Vec<Value>>>,
+}
+
+impl Load {
+    fn start(cluster: &Cluster, nodes: &[usize]) -> Load {
+        let stop = Arc::new(AtomicBool::new(false));
+        let spawn = |node: &usize| {
+            let (mut client, stop) = (cluster.client(*node), stop.clone());
+            thread::spawn(move || {
+                let mut replies = Vec::new();
+                while !stop.load(Ordering::Relaxed) {
+                    let round = client.pipeline(&["INCR k:n", "MULTI", "INCR k:n", "EXEC"].map(String::from));
+                    replies.extend([round[0].clone(), round[3].clone()]);
+                    thread::sleep(Duration::from_millis(5));
+                }
+                replies
+            })
+        };
+        Load { threads: nodes.iter().map(spawn).collect(), stop }
+    }
+
+    /// Checks the counter, and returns the errors.
+    fn finish(self, cluster: &Cluster) -> Vec<Value> {
+        self.stop.store(true, Ordering::Relaxed);
+        let replies = self.threads.into_iter().flat_map(|thread| thread.join().unwrap());
+        let (errors, done): (Vec<_>, Vec<_>) = replies.partition(Value::is_error);
+        let unknown = errors.iter().filter(|error| is_error(error, "UNKNOWN")).count();
+        let count: usize = text_of(&cluster.client(0).call_until_success("GET k:n")).parse().unwrap();
+        assert!(
+            (done.len()..=done.len() + unknown).contains(&count),
+            "{count} after {} and {errors:?}",
+            done.len()
+        );
+        errors
+    }
+}
+
+#[test]
+fn all_twelve_directions_keep_every_write() {
+    let cluster = Cluster::start(3, PARTITIONS);
+    let mut client = cluster.client(0);
+    let members: Vec<_> = (0..4000).map(|number| number.to_string()).collect();
+    for write in [
+        "SET k:string v PXAT 4000000000000",
+        "HSET k:hash a 1 b 2",
+        "HPEXPIREAT k:hash 4000000000000 FIELDS 1 a",
+        "ZADD k:sorted 1.5 a",
+        "PFADD k:sketch a b c",
+        &format!("RPUSH k:list {}", members.join(" ")),
+        "PEXPIREAT k:list 4000000000000",
+        "COPY k:string k:string DB 3",
+        "SET other v",
+    ] {
+        assert!(!client.call(write).is_error(), "{write}");
+    }
+    let reads = "GET k:string,PEXPIRETIME k:string,HMGET k:hash a b,HPEXPIRETIME k:hash FIELDS 2 a b,ZSCORE k:sorted a,\
+        PFCOUNT k:sketch,LRANGE k:list 0 -1,PEXPIRETIME k:list,SELECT 3,GET k:string,SELECT 0,GET other";
+    let mut read = || Vec::from_iter(reads.split(',').map(|read| client.call_until_success(read)));
+    let before = read();
+    ok(&mut cluster.client(1), "KEYSPACE CREATE k: STRATEGY raft ADOPT");
+
+    let load = Load::start(&cluster, &[0, 1, 2]);
+    let strategies = ["raft", PRIMARY, "multi-primary", "leaderless"];
+    for next in [1, 2, 3, 0, 2, 0, 3, 1, 3, 2, 1, 0] {
+        alter(&cluster, strategies[next]);
+        assert_eq!(read(), before, "in {}", strategies[next]);
+    }
+    // An overloaded machine may outlast a pause. Without pauses, most of the 12 switches would refuse several.
+    let errors = load.finish(&cluster);
+    assert!(errors.len() < 12, "{errors:?}");
+    assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(7));
+}
+
+#[test]
+fn keys_are_adopted_regrouped_and_handed_back() {
+    let cluster = Cluster::start(3, PARTITIONS);
+    let mut client = cluster.client(0);
+    fill(&mut client, 300);
+    assert!(error_of(&client.call("KEYSPACE CREATE k: STRATEGY multi-primary")).contains("ADOPT"));
+    let all_are_there = |client: &mut Client| {
+        eventually("one copy of each key", || (client.call("DBSIZE") == Value::Integer(300)).then_some(()));
+        let reads = client.pipeline(&Vec::from_iter((0..300).map(|number| format!("GET k:{number}"))));
+        assert_eq!(reads, Vec::from_iter((0..300).map(|number| bulk(&format!("{number:0>200}")))));
+    };
+    // The second move waits for the first, and then takes its keys from the first one's keyspace.
+    ok(&mut client, "KEYSPACE CREATE k: STRATEGY multi-primary ADOPT");
+    ok(&mut client, &format!("KEYSPACE CREATE k:1 STRATEGY {PRIMARY} ADOPT"));
+    await_strategy(&cluster, "k:1", PRIMARY);
+    all_are_there(&mut client);
+    for groups in [1, 3] {
+        ok(&mut client, &format!("KEYSPACE ALTER k:1 GROUPS {groups}"));
+        await_info(&mut client, "k:1", "groups", Some(Value::Integer(groups)));
+        all_are_there(&mut client);
+        assert_eq!(is_error(&client.call("SINTER k:1a k:1b"), "CROSSSLOT"), groups > 1);
+    }
+    for (options, name, value) in [
+        ("STRATEGY raft", "groups", Some(Value::Integer(3))),
+        ("GROUPS default", "groups", None),
+        ("STRATEGY leaderless GROUPS 1", "replicas", Some(Value::Integer(3))),
+        ("REPLICAS 2", "replicas", Some(Value::Integer(2))),
+    ] {
+        ok(&mut client, &format!("KEYSPACE ALTER k:1 {options}"));
+        await_info(&mut client, "k:1", "move", None);
+        assert_eq!(info(&mut client, "k:1", name), value, "{options}");
+        all_are_there(&mut client);
+    }
+    for prefix in ["k:1", "k:"] {
+        ok(&mut client, &format!("KEYSPACE DROP {prefix} {prefix} KEEP-KEYS"));
+        await_info(&mut client, prefix, "strategy", None);
+        all_are_there(&mut client);
+    }
+}
+
+#[test]
+fn keyspaces_without_groups_follow_splits() {
+    let cluster = Cluster::start(1, "partitions = \"auto\"");
+    let mut client = cluster.client(0);
+    ok(&mut client, &format!("KEYSPACE CREATE fixed: STRATEGY {PRIMARY} GROUPS 1"));
+    ok(&mut client, &format!("KEYSPACE CREATE k: STRATEGY {PRIMARY}"));
+    fill(&mut client, 100);
+    // Only the keyspace that a split would affect is recorded.
+    client.call_until_success("SUNION fixed:a fixed:b");
+    client.call_until_success("SINTER k:a k:b");
+    let explained = format!("{:?}", client.call("CONSORT CATALOGUE")).to_lowercase();
+    assert!(explained.contains("sinter") && !explained.contains("sunion"), "{explained}");
+    for partitions in [2, 3] {
+        ok(&mut client, &format!("NODE SETTING partitions {partitions}"));
+        await_info(&mut client, "k:", "groups", Some(Value::Integer(partitions)));
+        assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(100));
+    }
+    assert_eq!(info(&mut client, "fixed:", "groups"), Some(Value::Integer(1)));
+}
+
+#[test]
+fn tokens_waiters_and_transactions_carry_on() {
+    let cluster = Cluster::start(3, PARTITIONS);
+    let [mut client, mut blocked, mut queued, mut watching] = [0, 1, 2, 1].map(|node| cluster.client(node));
+    ok(&mut client, "KEYSPACE CREATE k: STRATEGY raft");
+    assert_eq!(client.call_until_success("IDEMPOTENT once INCR k:n"), Value::Integer(1));
+    let session = text_of(&client.call("CLIENT SESSION TOKEN"));
+    blocked.send(&request("BLPOP k:queue 0")).unwrap();
+    queued.pipeline(&["MULTI", "INCR k:n"].map(String::from));
+    watching.pipeline(&["WATCH k:n", "MULTI", "SET k:n 0"].map(String::from));
+
+    let mut caching = cluster.client(2);
+    caching.pipeline(&["HELLO 3", "CLIENT TRACKING ON", "GET k:n"].map(String::from));
+    alter(&cluster, PRIMARY);
+    assert_eq!(client.call("IDEMPOTENT once INCR k:n"), Value::Integer(1));
+    assert_eq!(queued.call("EXEC"), Value::Array(vec![Value::Integer(2)]));
+    assert!(matches!(watching.call("EXEC"), Value::Null | Value::NullArray));
+    assert!(matches!(caching.read(), Ok(Value::Push(words)) if words[0] == bulk("invalidate")));
+    ok(&mut watching, &format!("CLIENT SESSION RESUME {session}"));
+    client.call("RPUSH k:queue job");
+    assert_eq!(blocked.read().unwrap(), Value::Array(vec![bulk("k:queue"), bulk("job")]));
+
+    blocked.send(&request("BLPOP k:queue 0")).unwrap();
+    alter(&cluster, "multi-primary");
+    assert!(error_of(&blocked.read().unwrap()).contains("blocking commands"));
+}
+
+#[test]
+fn a_move_is_checked_first_and_can_be_undone() {
+    let cluster = Cluster::start(1, PARTITIONS);
+    let mut client = cluster.client(0);
+    ok(&mut client, &format!("KEYSPACE CREATE k: STRATEGY {PRIMARY}"));
+    fill(&mut client, 2000);
+    client.call("XADD k:events * f v");
+    for (options, reason) in [
+        ("multi-primary", "'k:events' is a stream"),
+        ("leaderless DRY-RUN", "'k:events' is a stream"),
+        ("raft MAXMEMORY 1kb", "more than MAXMEMORY"),
+        ("multi-primary READ strong", "no strong reads"),
+    ] {
+        let error = error_of(&client.call(&format!("KEYSPACE ALTER k: STRATEGY {options}")));
+        assert!(error.contains(reason), "{options}: {error}");
+    }
+    ok(&mut client, "CONFIG SET maxmemory 1");
+    assert!(is_error(&client.call("KEYSPACE ALTER k: STRATEGY raft"), "OOM node"));
+    ok(&mut client, "CONFIG SET maxmemory 0");
+    client.call("DEL k:events");
+    let plan = client.call("KEYSPACE ALTER k: STRATEGY multi-primary DRY-RUN");
+    assert_eq!(field(&plan, "keys_to_copy"), &Value::Integer(2000));
+    assert!(text_of(field(&plan, "promise")).starts_with("causal"));
+    assert_eq!(info(&mut client, "k:", "move"), None);
+
+    let begin = |client: &mut Client, strategy: &str| {
+        throttle(client, 1024);
+        ok(client, &format!("KEYSPACE ALTER k: STRATEGY {strategy}"));
+        eventually("progress", || info(client, "k:", "move_keys").filter(|keys| *keys != Value::Integer(0)));
+        assert_eq!(info(client, "k:", "strategy"), Some(bulk("primary-replica")));
+    };
+    begin(&mut client, "raft");
+    assert_eq!(elements(&client.call("KEYS *")).len(), 2000, "copies are hidden");
+    for rival in ["ALTER k: READ eventual", "DROP k: k:", "CREATE k:x STRATEGY raft"] {
+        assert!(error_of(&client.call(&format!("KEYSPACE {rival}"))).contains("moving"), "{rival}");
+    }
+    ok(&mut client, "KEYSPACE ALTER k: CANCEL");
+    await_info(&mut client, "k:", "move", Some(bulk("rolled-back")));
+    assert_eq!(client.call("DBSIZE"), Value::Integer(2000));
+
+    begin(&mut client, "multi-primary");
+    client.call("XADD k:late * f v");
+    throttle(&mut client, 0);
+    await_info(&mut client, "k:", "move", Some(bulk("rolled-back")));
+    assert!(text_of(&info(&mut client, "k:", "move_error").unwrap()).contains("'k:late' is a stream"));
+
+    begin(&mut client, "raft");
+    ok(&mut client, "FLUSHALL");
+    ok(&mut client, "SET k:after v");
+    throttle(&mut client, 0);
+    await_strategy(&cluster, "k:", "raft");
+    assert_eq!(client.call("KEYS *"), Value::Array(vec![bulk("k:after")]));
+}
+
+#[test]
+fn a_move_survives_the_death_of_each_node() {
+    let mut cluster = Cluster::start(3, PARTITIONS);
+    ok(&mut cluster.client(0), "KEYSPACE CREATE k: STRATEGY raft");
+    fill(&mut cluster.client(0), 1000);
+    for (victim, strategy) in [PRIMARY, "leaderless", "raft"].into_iter().enumerate() {
+        let survivor = (victim + 1) % 3;
+        let mut client = cluster.client(survivor);
+        client.call_until_ok("SET k:n 0");
+        let load = Load::start(&cluster, &[survivor]);
+        client.call_until_ok("NODE SETTING move-bytes-per-second 1024");
+        ok(&mut client, &format!("KEYSPACE ALTER k: STRATEGY {strategy}"));
+        eventually("progress", || {
+            info(&mut client, "k:", "move_keys").filter(|keys| *keys != Value::Integer(0))
+        });
+        cluster.nodes[victim].kill();
+        client.call_until_ok("NODE SETTING move-bytes-per-second 0");
+        cluster.nodes[victim].start(StartMode::Normal);
+        cluster.wait_until_serving(victim);
+        await_strategy(&cluster, "k:", strategy);
+        load.finish(&cluster);
+        assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(1001));
+    }
+}
+
+#[test]
+fn a_cut_off_replica_is_awaited_or_lists_its_writes() {
+    let mut cluster = Cluster::start(3, "partitions = 2\ndevelopment.faults = true");
+    let [mut client, mut apart] = [0, 2].map(|node| cluster.client(node));
+    ok(&mut client, "KEYSPACE CREATE k: STRATEGY multi-primary");
+    await_info(&mut apart, "k:", "take_part", Some(Value::Integer(3)));
+    eventually("no moves", || elements(&client.call("NODE MOVES")).is_empty().then_some(()));
+    apart.call_until_ok("SET k:old v");
+    assert_eq!(apart.call("WAIT 2 0"), Value::Integer(2));
+    ok(&mut apart, "CONSORT FAULT CUT n0 n1");
+    client.call_until_ok("NODE SETTING move-bytes-per-second 0");
+    ok(&mut client, "KEYSPACE ALTER k: STRATEGY raft");
+    await_info(&mut client, "k:", "move_waits_for", Some(bulk("node n2")));
+
+    ok(&mut client, "KEYSPACE ALTER k: CANCEL");
+    ok(&mut client, "KEYSPACE ALTER k: STRATEGY raft FORCE");
+    await_info(&mut client, "k:", "strategy", Some(bulk("raft")));
+    ok(&mut apart, "SET k:late v");
+    assert_eq!(apart.call("DEL k:old"), Value::Integer(1));
+    // The first start lists the writes, and the second must still have the list.
+    for _ in 0..2 {
+        cluster.nodes[2].kill();
+        cluster.nodes[2].start(StartMode::Normal);
+        cluster.wait_until_serving(2);
+        let lost = eventually("the list", || {
+            Some(client.call("KEYSPACE LOST k:")).filter(|lost| elements(lost).len() == 2)
+        });
+        let commands =
+            elements(&lost).iter().flat_map(|write| elements(&elements(field(write, "commands"))[0]));
+        assert_eq!(Vec::from_iter(commands.map(text_of)), ["SET", "k:late", "v", "DEL", "k:old"]);
+    }
+    assert_eq!(client.call_until_success("KEYS k:*"), Value::Array(vec![bulk("k:old")]));
+    assert_eq!(client.call("KEYSPACE LOST k: DISCARD"), Value::Integer(2));
+}
