@@ -66,8 +66,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let arguments =
-        Arguments::try_parse().unwrap_or_else(|error| tips::add(terminal::redact_arguments(error)).exit());
+    let arguments = Arguments::try_parse()
+        .unwrap_or_else(|error| tips::add(terminal::redact_arguments(error), &Arguments::command()).exit());
     let result = match arguments.command {
         Command::Dev(options) => in_runtime(dev::run(options)),
         Command::Server(options) => in_runtime(serve::run(options)),

@@ -128,6 +128,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     let Loaded { mut config, warnings } = read_sources(&options.from)?;
     consort_server::log::start(&config.node, &config.log, config.log_format);
     warnings.iter().for_each(terminal::warning);
+    let started_with = config.clone();
     consort_server::cap_max_clients(&mut config.limits.max_clients);
     let start = match (options.bootstrap, options.rebuild, options.join) {
         (true, ..) => StartMode::Bootstrap,
@@ -141,17 +142,22 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     notify_systemd(&[NotifyState::Status("opening the data folder, or waiting for the other nodes")]);
     let on_ready = |node| {
         notify_systemd(&[NotifyState::Ready, NotifyState::Status("running")]);
-        tokio::spawn(reload_on_hangup(hangups, node, options.from));
+        tokio::spawn(reload_on_hangup(hangups, node, options.from, started_with));
     };
     let outcome = consort_server::run(config, start, WRITE_BACKUP, on_ready, stop).await;
     outcome.map(|()| ExitCode::SUCCESS).map_err(|failure| failure.to_string())
 }
 
-async fn reload_on_hangup(mut hangups: Signal, node: Node, sources: ConfigArgs) {
+async fn reload_on_hangup(mut hangups: Signal, node: Node, sources: ConfigArgs, started_with: Config) {
     while hangups.recv().await.is_some() {
         tracing::info!(signal = "SIGHUP", "reloading");
-        let reloaded =
-            configuration(&sources).and_then(|config| node.reload(&config).map_err(|error| error.0));
+        let reloaded = configuration(&sources).and_then(|config| {
+            let settings = started_with.changes_needing_restart(&config).join(", ");
+            if !settings.is_empty() {
+                tracing::warn!(settings, "changed settings take effect only after a restart");
+            }
+            node.reload(&config).map_err(|error| error.0)
+        });
         let status = match reloaded {
             Ok(()) => "running",
             Err(error) => {

@@ -39,3 +39,12 @@ pub fn redact_arguments(mut error: clap::Error) -> clap::Error {
     }
     error
 }
+
+pub fn shell_quote(text: &str) -> String {
+    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+=:@%,".contains(&byte);
+    if !text.is_empty() && text.bytes().all(plain) {
+        text.to_string()
+    } else {
+        format!("'{}'", text.replace('\'', "'\\''"))
+    }
+}

@@ -1,9 +1,9 @@
-//! Tips for arguments in the style of `redis-server` and `redis-cli`.
+//! Tips for mistyped subcommands, and for arguments in the style of `redis-server` and `redis-cli`.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use consort_server::config::{is_field, redis_advice};
+use consort_server::config::{edit_distance, is_field, redis_advice};
 
-pub fn add(mut error: clap::Error) -> clap::Error {
+pub fn add(mut error: clap::Error, root: &clap::Command) -> clap::Error {
     let command = std::env::args_os().nth(1).unwrap_or_default();
     if let (ErrorKind::UnknownArgument, Some(ContextValue::String(argument))) =
         (error.kind(), error.get(ContextKind::InvalidArg))
@@ -11,7 +11,24 @@ pub fn add(mut error: clap::Error) -> clap::Error {
     {
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
+    if let (ErrorKind::InvalidSubcommand, Some(ContextValue::String(typed))) =
+        (error.kind(), error.get(ContextKind::InvalidSubcommand))
+        && let Some(name) = similar_subcommand(root, typed)
+    {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(name.into()));
+    }
     error
+}
+
+fn similar_subcommand<'c>(root: &'c clap::Command, typed: &str) -> Option<&'c str> {
+    let before = std::env::args_os().skip(1).take_while(|word| word != typed);
+    let parent = before.fold(root, |command, word| command.find_subcommand(word).unwrap_or(command));
+    let typed = typed.to_ascii_lowercase();
+    let names =
+        parent.get_subcommands().filter(|command| !command.is_hide_set()).map(clap::Command::get_name);
+    let near =
+        names.filter(|name| name.starts_with(&typed) || edit_distance(&typed, name) <= 1 + name.len() / 4);
+    near.min_by_key(|name| edit_distance(&typed, name))
 }
 
 fn tip(command: &str, argument: &str) -> Option<String> {

@@ -9,6 +9,7 @@ mod keyspace_move;
 mod moves;
 mod node;
 mod output;
+mod prefixes;
 mod recover;
 mod request;
 mod shortage;
@@ -63,6 +64,12 @@ enum CtlCommand {
         #[command(subcommand)]
         command: Option<keyspace::Command>,
     },
+    /// Show the heaviest key prefixes, the commands in use, and the strategies that would accept them
+    Prefixes {
+        /// The number of prefixes to show
+        #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
+        count: u32,
+    },
     /// Transfer the leadership of a partition to a node
     Transfer {
         /// The partition number
@@ -114,6 +121,7 @@ async fn execute(mut options: Options, output: Output) -> Result<ExitCode, Failu
             Catalogue::fetch(&mut connection, REQUEST_TIMEOUT).await?.lines().iter().for_each(terminal::line);
             Ok(ExitCode::SUCCESS)
         }
+        CtlCommand::Prefixes { count } => prefixes::run(&mut connection, count, output).await,
         CtlCommand::Moves(wait) => moves::run(&mut connection, wait, output).await,
         CtlCommand::Recover(command) => Ok(recover::run(command, &address, connection, login, output).await?),
     }

@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::output::Output;
 use super::{ADMIN_TIMEOUT, REQUEST_TIMEOUT, table};
+use crate::terminal::shell_quote;
 
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
 /// `apply` gives up when nothing has changed for this long.
@@ -193,7 +194,8 @@ pub async fn run(
         let dead =
             if dead_names.is_empty() { String::new() } else { format!(" --dead {}", dead_names.join(",")) };
         output.text("Make sure that the dead nodes are stopped and stay stopped. Then run:");
-        let apply = format!("consort ctl recover apply --addr {address}{dead} --plan {:016x}", plan.id);
+        let tls = tls_flags(login);
+        let apply = format!("consort ctl recover apply --addr {address}{tls}{dead} --plan {:016x}", plan.id);
         output.text(&apply);
         output.json(&members.document(&plan, &apply));
         return Ok(ExitCode::SUCCESS);
@@ -247,5 +249,27 @@ async fn apply(
         last = step;
         tokio::time::sleep(STEP_INTERVAL).await;
         surveys = members.survey().await.map_err(interrupted)?;
+    }
+}
+
+/// The flags that another command needs to connect in the same way, each after a space.
+fn tls_flags(Login { tls, .. }: &Login) -> String {
+    let files = [("cacert", &tls.cacert), ("cert", &tls.cert), ("key", &tls.cert_key)];
+    let files = files.map(|(name, path)| (name, path.as_ref().map(|path| path.display().to_string())));
+    let values = files.into_iter().chain([("sni", tls.sni.clone())]);
+    let values = values.filter_map(|(name, value)| Some(format!(" --{name} {}", shell_quote(&value?))));
+    tls.tls.then(|| " --tls".to_owned()).into_iter().chain(values).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hint_repeats_the_tls_flags_and_no_password() {
+        let mut login = Login { password: Some("secret".into()), ..Login::default() };
+        assert_eq!(tls_flags(&login), "");
+        (login.tls.tls, login.tls.cacert) = (true, Some("my ca.pem".into()));
+        assert_eq!(tls_flags(&login), " --tls --cacert 'my ca.pem'");
     }
 }

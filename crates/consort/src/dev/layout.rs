@@ -25,6 +25,7 @@ use serde::Serialize;
 
 use super::watch::Watch;
 use crate::cert;
+use crate::terminal::shell_quote;
 
 #[derive(Clone, Debug)]
 pub struct NodeLayout {
@@ -332,15 +333,6 @@ fn toml_quote(text: &str) -> String {
         }
     }
     out + "\""
-}
-
-fn shell_quote(text: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+=:@%,".contains(&byte);
-    if !text.is_empty() && text.bytes().all(plain) {
-        text.to_string()
-    } else {
-        format!("'{}'", text.replace('\'', "'\\''"))
-    }
 }
 
 #[cfg(test)]

@@ -95,6 +95,10 @@ pub enum Action {
     Save {
         in_background: bool,
     },
+    /// `KEYSPACE PREFIXES`: sample every node and group.
+    Prefixes {
+        count: usize,
+    },
     /// `KEYSPACE LOST`: query every node.
     Lost {
         groups: Vec<PartitionId>,

@@ -26,6 +26,7 @@ mod print;
 pub(crate) mod profile;
 pub(crate) mod redact;
 mod redis_names;
+mod reload;
 pub(crate) mod runtime;
 mod secret;
 pub mod tls;
@@ -35,7 +36,7 @@ mod validate;
 
 pub use consort_parse::Address;
 pub use file::decode;
-pub use load::{ConfigError, Loaded, Sources, is_field, load};
+pub use load::{ConfigError, Loaded, Sources, edit_distance, is_field, load};
 pub use max_memory::MaxMemory;
 pub(crate) use nodes::MAX_WEIGHT;
 pub use redis_names::advice as redis_advice;

@@ -11,6 +11,7 @@ pub mod keyspace_move;
 pub mod lost_writes;
 pub mod migrate;
 pub mod prefix_scan;
+pub mod prefixes;
 pub mod recover;
 pub mod save;
 pub mod session_token;

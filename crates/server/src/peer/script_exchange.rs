@@ -7,6 +7,7 @@
 //! | `Fetch` | when a command names a script that the node lacks | all peers | those that it has |
 //! | `Page` | after a start | a few peers | the next loaded scripts |
 //! | `Kill` | for `SCRIPT KILL` or `FUNCTION KILL` | all peers | one empty script if any was killed |
+//! | `Prefixes` | for `KEYSPACE PREFIXES` | all peers | its encoded samples, in place of a script |
 //!
 //! A script's name is the hash of its text, so copies cannot disagree and need neither order nor a majority.
 //! The worst outcome of a lost message is `NOSCRIPT`, or a script that outlives a flush.
@@ -23,10 +24,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::base::clock::monotonic_ms;
 use crate::base::sync::Mutex;
 use crate::peer::Sink;
 use crate::state::Context;
 use crate::state::long_scripts::ScriptKind;
+use crate::state::prefixes::Sample;
 use crate::state::scripts::{Name, Origin, Scripts};
 
 /// The first byte of a peer frame that holds a [`Message`].
@@ -57,6 +60,7 @@ pub enum Request {
     },
     Unpause,
     Kill(ScriptKind),
+    Prefixes,
 }
 
 type Response = Vec<(Vec<u8>, Origin)>;
@@ -96,6 +100,25 @@ pub async fn kill(sink: &impl Sink, kind: ScriptKind) -> bool {
     };
     call(sink, peers(context), Request::Kill(kind), deadline(context), on_response).await;
     was_killed
+}
+
+/// Returns the samples of all nodes, and the number of nodes that did not send theirs.
+pub async fn prefix_samples(sink: &impl Sink) -> (Vec<Sample>, usize) {
+    let context = &sink.node().context;
+    let (mut samples, peers) = (context.prefixes.samples(monotonic_ms()), peers(context));
+    let mut missing = peers.len();
+    let on_response = |response: Response| {
+        if let Some(Ok(more)) = response.first().map(|(bytes, _)| postcard::from_bytes::<Vec<Sample>>(bytes))
+        {
+            samples.extend(more);
+            missing -= 1;
+        }
+        false
+    };
+    if is_enabled(context) {
+        call(sink, peers, Request::Prefixes, deadline(context), on_response).await;
+    }
+    (samples, missing)
 }
 
 /// Copies the scripts that this node lacks from any peer that has them.
@@ -182,6 +205,10 @@ fn respond(context: &Context, request: Request) -> Response {
         Request::Pause { duration_ms, is_all } => {
             context.pause.begin(duration_ms, is_all);
             Response::new()
+        }
+        Request::Prefixes => {
+            let samples = postcard::to_extend(&context.prefixes.samples(monotonic_ms()), Vec::new());
+            vec![(samples.expect("numbers and bytes always encode"), Origin::Eval)]
         }
         Request::Unpause => {
             context.pause.end();

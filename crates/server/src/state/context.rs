@@ -27,6 +27,7 @@ use crate::state::long_scripts::LongScripts;
 use crate::state::memory::Memory;
 use crate::state::names::KeyspaceNames;
 use crate::state::pause::Pause;
+use crate::state::prefixes::PrefixUsage;
 use crate::state::pubsub::{ChannelKind, Channels, Topic};
 use crate::state::rewrite::Rewrite;
 use crate::state::saves::Saves;
@@ -47,6 +48,7 @@ pub struct Context {
     pub lag: Arc<LagHistory>,
     pub history: Arc<History>,
     pub keyspace_names: Arc<KeyspaceNames>,
+    pub prefixes: Arc<PrefixUsage>,
     pub pause: Arc<Pause>,
     pub memory: Arc<Memory>,
     pub cluster: Arc<ClusterView>,
@@ -105,6 +107,7 @@ impl Context {
             stats: Arc::default(),
             diagnostics: Arc::default(),
             pause: Arc::default(),
+            prefixes: Arc::default(),
             cluster,
             started: std::time::Instant::now(),
             incarnation,

@@ -17,6 +17,7 @@ pub mod memory;
 pub mod monitor;
 pub mod names;
 pub mod pause;
+pub mod prefixes;
 pub mod publish;
 pub mod pubsub;
 pub mod replication_lag;

@@ -47,6 +47,7 @@ mod read_replicas;
 mod rebuild;
 mod refusals;
 mod regions;
+mod sampling;
 mod scan;
 mod scripts;
 mod secrets;

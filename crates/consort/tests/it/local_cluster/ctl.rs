@@ -47,6 +47,13 @@ fn manages_keyspaces_and_prints_json() {
     assert!(ctl(&folder, "keyspaces").1.lines().any(|row| row.starts_with("cart:") && row.contains("async")));
     assert_eq!(json(&folder, "keyspace explain cart: --node-fails n1", 0)["fault"], "node n1 fails");
     assert_eq!(json(&folder, "keyspace lost cart:", 0), json!([]));
+    assert_eq!(json(&folder, "prefixes --count 5", 0)["missing_nodes"], 0);
+    assert!(ctl(&folder, "prefixes").1.starts_with("PREFIX"));
+    let mistyped = std::process::Command::new(env!("CARGO_BIN_EXE_consort"))
+        .args(["ctl", "keyspace", "craete"])
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&mistyped.stderr).contains("similar subcommand exists: 'create'"));
     assert_eq!(ctl(&folder, "keyspace drop cart:").0, 2);
     assert_eq!(ctl(&folder, "keyspace drop cart: --yes").0, 0);
     assert_eq!(json(&folder, "catalogue", 0)["keyspaces"].as_array().map(Vec::len), Some(1));

@@ -150,6 +150,7 @@ fn the_level_and_the_format_change_at_run_time() {
         eventually(outcome, || log().contains(outcome));
     };
     reload("log = 'debug'\nlog_format = 'json'", r#""message":"reloaded""#);
+    reload("log = 'debug'\nlog_format = 'json'\ndatabases = 3", r#""settings":"databases""#);
     let json_start = log().len();
     assert_eq!(logged_levels(), 3);
     reload("log = 'loud'", "reload failed");

@@ -311,6 +311,7 @@ const KEYSPACE: &[Command] = &[
     row("keyspace|list", 2, ADMIN, "", "0.1.0", "Lists the keyspaces."),
     row("keyspace|lost", -3, ADMIN, "", "0.1.0", "Lists, replays or discards writes lost in failovers."),
     row("keyspace|of", 3, ADMIN, "", "0.1.0", "Returns the keyspace of a key."),
+    row("keyspace|prefixes", -2, ADMIN, "", "0.1.0", "Returns the heaviest key prefixes, from sampling."),
 ];
 
 const NODE: &[Command] = &[

@@ -3,3 +3,5 @@
 pub mod hints;
 pub(crate) mod quorum;
 pub(crate) mod sloppy;
+
+pub use quorum::is_conditional_write;

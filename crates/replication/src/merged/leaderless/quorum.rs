@@ -114,7 +114,7 @@ impl Rounds {
 }
 
 /// A write's condition may hold on several replicas at once.
-fn is_conditional_write(command: &Command, arguments: &[bytes::Bytes]) -> bool {
+pub fn is_conditional_write(command: &Command, arguments: &[bytes::Bytes]) -> bool {
     const CONDITIONS: [&str; 8] = ["nx", "xx", "ifeq", "ifne", "ifdeq", "ifdne", "lbound", "ubound"];
     let is_condition = |word: &bytes::Bytes| {
         CONDITIONS.iter().any(|condition| word.eq_ignore_ascii_case(condition.as_bytes()))

@@ -73,6 +73,7 @@ impl Dispatch {
             | Action::Lost { .. }
             | Action::Force { .. }
             | Action::Upgrade(_)
+            | Action::Prefixes { .. }
             | Action::BackupStart
             | Action::BackupNext
             | Action::Save { .. }
@@ -159,6 +160,11 @@ impl Dispatch {
                     crate::ops::force_failover::run(&worker, &prefix, node).await.map(|()| Value::OK),
                 )
             }),
+            Action::Prefixes { count } => {
+                self.reply_with(
+                    async move { change_reply(crate::ops::prefixes::report(&worker, count).await) },
+                );
+            }
             Action::Upgrade(upgrade) => {
                 self.reply_with(async move { change_reply(upgrade.run(&worker).await) });
             }

@@ -14,6 +14,7 @@ mod migrate;
 mod multi;
 mod pause;
 mod route;
+mod sampling;
 mod scan;
 mod scope;
 mod scripts;
@@ -395,6 +396,7 @@ impl Dispatch {
         if let Err(error) = self.qualify(command, &mut arguments) {
             return self.fail(error);
         }
+        self.sample(command, &arguments, now_ms);
         match command.name {
             "multi" => self.on_multi(),
             "exec" => self.on_exec(),

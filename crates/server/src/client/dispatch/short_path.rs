@@ -57,6 +57,7 @@ impl Dispatch {
             };
             let (count, bytes) = (taken.count, taken.requests.len() + taken.count * SET_CHARGE_BYTES);
             self.may_coalesce = true;
+            self.sample_taken(command, &taken, limits, now_ms);
             self.account(command, taken, first_row.unwrap_or_default(), now_ms);
             self.submit_one(group, call, Finisher::Sets(count as u32), true, bytes);
         } else {
@@ -66,6 +67,7 @@ impl Dispatch {
                 self.worker.read_shard(|shard| path.answer_gets(input, shard, &mut session.router, output));
             drop(pipeline);
             let Some(taken) = taken else { return false };
+            self.sample_taken(command, &taken, limits, now_ms);
             self.account(command, taken, first_row.unwrap_or_default(), now_ms);
             self.pipeline.borrow_mut().record_reads();
         }

@@ -104,6 +104,14 @@ pub(super) const KEYSPACE: Container = Container {
             about: "Return the keyspace that a key belongs to.",
             run: of,
         },
+        Subcommand {
+            name: "prefixes",
+            arity: -2,
+            usage: "PREFIXES [COUNT <count>]",
+            about: "Estimate the heaviest key prefixes: size, rates, commands in use, and the strategies that \
+                 would accept those commands.",
+            run: prefixes,
+        },
     ],
     unsupported: &[],
 };
@@ -273,6 +281,18 @@ fn lost(call: &mut Call<'_>) -> Action {
     }
     let key = key.map(|name| consort_data::database::stored(call.session.database(), &name));
     Action::Lost { groups, key, verb }
+}
+
+fn prefixes(call: &mut Call<'_>) -> Action {
+    let count = match call.arguments.len() {
+        2 => Some(20),
+        4 if call.is(2, "count") => consort_parse::number(&call.text(3)),
+        _ => None,
+    };
+    match count {
+        Some(count @ 1..) => Action::Prefixes { count },
+        _ => error("ERR syntax error: KEYSPACE PREFIXES [COUNT <positive number>]").into(),
+    }
 }
 
 fn prefix(call: &Call<'_>) -> Bytes {
