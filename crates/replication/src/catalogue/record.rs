@@ -69,7 +69,9 @@ impl Record {
             | KeyspacesNumbered | NotificationFilter | ReplicaSet(_) | ReadReplicas(_) => {
                 crate::model::version::Version::V1
             }
-            Passwords | LastBackup | KeyspaceMoves | Regions | MemoryLimit(_) => crate::model::version::Version::V2,
+            Passwords | LastBackup | KeyspaceMoves | Regions | MemoryLimit(_) => {
+                crate::model::version::Version::V2
+            }
             Growth | RaftGroup(_) => crate::model::version::Version::V2,
             Version => crate::model::version::Version::V2,
         }

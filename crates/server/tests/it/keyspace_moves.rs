@@ -238,6 +238,13 @@ fn a_move_is_checked_first_and_can_be_undone() {
     client.call("DEL k:events");
     let plan = client.call("KEYSPACE ALTER k: STRATEGY multi-primary DRY-RUN");
     assert_eq!(field(&plan, "keys_to_copy"), &Value::Integer(2000));
+    assert_eq!(
+        elements(field(&plan, "refused_commands"))
+            .iter()
+            .map(|name| text_of(name).to_uppercase())
+            .collect::<Vec<_>>(),
+        ["XADD"]
+    );
     assert!(text_of(field(&plan, "promise")).starts_with("causal"));
     assert_eq!(info(&mut client, "k:", "move"), None);
 

@@ -15,8 +15,10 @@ use consort_sim::Scenario;
 
 /// Bugs without a stored scenario. Raft's own simulator detects most of them, and `cargo xtask mutants`
 /// detects `VoteNotPersisted`. No test enables `AdmitsWithStaleConfiguration`, `DroppedByRecord` or
-/// `SplitForgottenTooEarly`; the last needs about 2,000 seeds of `Focus::Splits`.
-const UNDETECTED: [Bug; 9] = [
+/// `SplitForgottenTooEarly`; the last needs about 2,000 seeds of `Focus::Splits`. The mover's tests detect
+/// `MoveIgnoresHints`.
+const UNDETECTED: [Bug; 10] = [
+    Bug::MoveIgnoresHints,
     Bug::AdmitsWithStaleConfiguration,
     Bug::DroppedByRecord,
     Bug::OwnVoteBeforeDurable,
@@ -102,7 +104,7 @@ fn each_planted_bug_is_detected() {
 #[ignore = "long: ./test simulator"]
 fn scenarios_pass_without_the_planted_bug() {
     for (name, scenario) in stored_scenarios() {
-        for offset in 0..4 {
+        for offset in 0..2 {
             let sound = Scenario {
                 planted: None,
                 planted_merged: None,

@@ -12,6 +12,7 @@ use super::describe::entry;
 use crate::command::{Action, Call, ChangeBuilder, bulk, integer, map};
 use crate::ops::catalogue::confirmed_catalogue;
 use crate::ops::keyspace_move::preflight::{self, Size};
+use crate::ops::prefixes::RecentCommands;
 use crate::worker::Worker;
 
 /// Removes a word without a value from the options. Returns true if it was there.
@@ -69,6 +70,12 @@ pub async fn dry_run(worker: &Rc<Worker>, builder: &ChangeBuilder) -> Result<Val
     let mut fields: Vec<_> =
         names.into_iter().flatten().zip(from.into_iter().zip(to).flat_map(<[Value; 2]>::from)).collect();
     fields.extend([("keys_to_copy", integer(size.keys)), ("bytes_to_copy", integer(size.bytes))]);
+    if let Some(order) = change.move_order() {
+        let recent = RecentCommands::collect(worker).await;
+        let refused = recent.refused(&before, prefix, before.ends_of(order).1);
+        fields.push(("refused_commands", Value::Array(refused.into_iter().map(bulk).collect())));
+        fields.push(("missing_nodes", integer(recent.missing_nodes as u64)));
+    }
     Ok(map(fields))
 }
 
