@@ -233,7 +233,7 @@ impl Catalogue {
         }
     }
 
-    /// Every policy in force or being moved to, with its prefix. Each group belongs to the one with its number.
+    /// Every policy in force or being moved to, with its prefix. Groups have their policy's number.
     pub fn policies(&self) -> impl Iterator<Item = (&Bytes, &Policy)> {
         let staged = self
             .keyspace_moves

@@ -63,8 +63,8 @@ pub(super) struct Attempt {
     /// The last batch of each source, without its contents.
     batches: BTreeMap<PartitionId, MoveBatch>,
     bytes: u64,
-    /// When the last read of the first pass began, and its size. Later reads are not throttled, or a low limit
-    /// would keep the copy from catching up.
+    /// When the last read of the first pass began, and its size. Later reads are not throttled, or a low
+    /// limit would keep the copy from catching up.
     throttled: (Time, u64),
     catch_up_rounds: u32,
     has_probed: bool,

@@ -30,7 +30,10 @@ fn moving_from_sloppy() -> Catalogue {
 
 /// Whether the move begins to switch while `holder` keeps a hint.
 fn pauses(holder: Option<NodeId>, planted: Option<Bug>) -> bool {
-    let catalogue = moving_from_sloppy();
+    let mut catalogue = moving_from_sloppy();
+    for (node, member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
+        member.origin = node.0;
+    }
     let (placement, active) = (catalogue.placement(), catalogue.keyspace_moves.active.as_ref().unwrap());
     let cluster =
         Cluster { node: NodeId(1), catalogue: &catalogue, placement: &placement, is_alive: &|_| true };

@@ -29,7 +29,7 @@ pub fn partition_name(partition: PartitionId) -> String {
     match partition.hinted_group() {
         Some(group) => format!("{} (hints)", partition_name(group)),
         None if partition == CATALOGUE => "catalogue".into(),
-        None => (partition.0 as u16).to_string(),
+        None => partition.position().to_string(),
     }
 }
 

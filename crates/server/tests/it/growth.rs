@@ -120,7 +120,7 @@ fn uses_are_listed_by_command_and_keyspace() {
     let cluster = Cluster::start(1, DEFAULT);
     let mut client = cluster.client(0);
     client.call_until_ok("KEYSPACE CREATE rq: STRATEGY raft");
-    client.call_until_ok("KEYSPACE CREATE own: STRATEGY primary-replica ACK async");
+    client.call_until_ok("KEYSPACE CREATE own: STRATEGY primary-replica ACK async GROUPS 1");
     client.call_until_success("MSETNX own:a 1 own:b 2");
     assert_eq!(recorded(&mut client), [""; 0], "a keyspace's own group never splits");
 

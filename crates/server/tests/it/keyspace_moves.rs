@@ -123,7 +123,7 @@ fn all_twelve_directions_keep_every_write() {
         alter(&cluster, strategies[next]);
         assert_eq!(read(), before, "in {}", strategies[next]);
     }
-    // An overloaded machine may outlast a pause. Without pauses, most of the 12 switches would refuse several.
+    // An overloaded machine may outlast a pause. Without pauses, most switches would refuse several.
     let errors = load.finish(&cluster);
     assert!(errors.len() < 12, "{errors:?}");
     assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(7));
@@ -232,6 +232,9 @@ fn a_move_is_checked_first_and_can_be_undone() {
         let error = error_of(&client.call(&format!("KEYSPACE ALTER k: STRATEGY {options}")));
         assert!(error.contains(reason), "{options}: {error}");
     }
+    ok(&mut client, "KEYSPACE CREATE k STRATEGY raft MAXMEMORY 1kb EVICT allkeys-lru");
+    assert!(error_of(&client.call("KEYSPACE DROP k: KEEP-KEYS")).contains("more than MAXMEMORY"));
+    ok(&mut client, "KEYSPACE DROP k k");
     ok(&mut client, "CONFIG SET maxmemory 1");
     assert!(is_error(&client.call("KEYSPACE ALTER k: STRATEGY raft"), "OOM node"));
     ok(&mut client, "CONFIG SET maxmemory 0");

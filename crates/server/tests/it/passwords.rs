@@ -180,9 +180,7 @@ fn upgraded_cluster_is_protected_before_and_after_finalization() {
     let mut cluster = Cluster::start_unfinalized(3, SMALL);
     let mut anonymous = cluster.client(2);
     assert!(!anonymous.call("PING").is_error());
-    for node in 0..2 {
-        cluster.client(node).call_until_ok("CONFIG SET requirepass secret");
-    }
+    cluster.client(0).call_until_ok("CONFIG SET requirepass secret");
     let joined = cluster.add(SMALL);
     cluster.join(joined, 0);
     assert_protected(&cluster, joined);

@@ -295,7 +295,7 @@ const CONSORT: &[Command] = &[
 const KEYSPACE: &[Command] = &[
     row("keyspace|alter", -4, ADMIN, "", "0.1.0", "Changes the options of a keyspace."),
     row("keyspace|create", -5, ADMIN, "", "0.1.0", "Creates a keyspace for all keys with a prefix."),
-    row("keyspace|drop", 4, ADMIN, "", "0.1.0", "Drops a keyspace and the keys in it."),
+    row("keyspace|drop", -4, ADMIN, "", "0.1.0", "Drops a keyspace and the keys in it."),
     row("keyspace|explain", -3, ADMIN, "", "0.1.0", "Explains the effect of a fault on a keyspace."),
     row("keyspace|failover", -3, ADMIN, "", "0.1.0", "Switches a keyspace over to other primaries."),
     row("keyspace|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),

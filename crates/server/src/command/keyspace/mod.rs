@@ -144,6 +144,9 @@ fn create(call: &mut Call<'_>) -> Action {
     if take_flag(&mut call.arguments[3..].to_vec(), "adopt") {
         return moves::action(call, build_adoption);
     }
+    if take_flag(&mut call.arguments[3..].to_vec(), "dry-run") {
+        return error("ERR DRY-RUN needs ADOPT").into();
+    }
     build_create(call.arguments).map_or_else(Action::Reply, Action::Change)
 }
 

@@ -83,7 +83,7 @@ fn awaits_founder(state: &ClusterState) -> bool {
 }
 
 fn has_majority(state: &ClusterState) -> bool {
-    let is_reachable = |id| state.is_alive(id) && state.unreachable().all(|(silent, _)| silent != id);
+    let is_reachable = |id| state.is_reachable(id);
     state.catalogue.as_ref().is_some_and(|catalogue| {
         2 * catalogue.voters.iter().filter(|voter| is_reachable(**voter)).count() > catalogue.voters.len()
     })

@@ -30,7 +30,7 @@ pub async fn run(worker: Rc<Worker>) {
             log_delay(&mut logged_delay, &catalogue.keyspace_moves);
             if state.catalogue_leader == Some(node) {
                 for (ticket, group, call) in
-                    mover.poll((catalogue, &state.placement), &|node| state.is_alive(node), clock.time())
+                    mover.poll((catalogue, &state.placement), &|node| state.is_reachable(node), clock.time())
                 {
                     let worker = worker.clone();
                     requests.spawn_local(async move {

@@ -26,7 +26,15 @@ pub async fn check(worker: &Worker, catalogue: &Catalogue, order: &MoveOrder) ->
     let (before, placed) = (catalogue.placement(), after.placement());
     let (source, target) = (before.keyspace_of(&order.prefix), placed.keyspace_of(&order.prefix));
     let (mut size, (scope, rules)) = (Size::default(), catalogue.keys_of(order));
-    for group in before.all().filter(|group| group.keyspace() == source && source != target) {
+    // Eviction is accepted only where the command itself asks for it.
+    let limit = match order.policy {
+        Some(_) => order.limit.filter(|limit| !limit.eviction.may_evict(true)),
+        None => after.keyspace_of(&order.prefix).map(|(enclosing, _)| after.memory_limit(enclosing)),
+    };
+    let limit = limit.filter(|limit| limit.max_bytes > 0);
+    for group in
+        before.all().filter(|group| group.keyspace() == source && (source != target || limit.is_some()))
+    {
         let mut cursor = Some(0);
         while let Some(from) = cursor.take() {
             let verb = MoveVerb::Measure { scope: scope.clone(), rules, from };
@@ -36,18 +44,19 @@ pub async fn check(worker: &Worker, catalogue: &Catalogue, order: &MoveOrder) ->
         }
     }
     let needed = size.bytes + size.keys * KEY_OVERHEAD_BYTES;
-    if let Some(limit) =
-        order.limit.filter(|limit| (1..needed).contains(&limit.max_bytes) && !limit.eviction.may_evict(true))
-    {
+    if let Some(limit) = limit.filter(|limit| limit.max_bytes < needed) {
         return Err(format!(
             "ERR the keys take about {needed} bytes, more than MAXMEMORY {}; nothing was moved",
             limit.max_bytes
         ));
     }
+    if source == target {
+        return Ok(Size::default());
+    }
     for (&node, member) in &catalogue.members {
         let needed = (u128::from(needed) * slots_on(node, &placed, target) / u128::from(SLOTS)) as u64;
         if needed > 0
-            && worker.node.context.cluster.state().is_alive(node)
+            && worker.node.context.cluster.state().is_reachable(node)
             && let Ok(MoveReply::FreeMemory(Some(free))) =
                 ask(worker, CATALOGUE, Some(node), MoveVerb::FreeMemory).await
             && free < needed

@@ -111,6 +111,11 @@ impl ClusterState {
         id == self.myself || self.node(id).is_some_and(|node| node.alive)
     }
 
+    /// Whether the node is connected, and its messages arrive.
+    pub fn is_reachable(&self, id: NodeId) -> bool {
+        self.is_alive(id) && self.unreachable().all(|(silent, _)| silent != id)
+    }
+
     /// The nodes that are silent for every worker, with the duration of the silence.
     pub fn unreachable(&self) -> impl Iterator<Item = (NodeId, Duration)> {
         let all = self.silent.values().next().into_iter().flatten();
