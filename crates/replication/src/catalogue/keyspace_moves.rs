@@ -41,7 +41,7 @@ pub struct KeyspaceMoves {
     pub switched_at: u16,
 }
 
-/// What a keyspace should become. If it does not exist, it adopts keys of the enclosing keyspace.
+/// The requested state of a keyspace. A new keyspace adopts keys of the enclosing one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveOrder {
     pub prefix: Bytes,

@@ -58,7 +58,7 @@ pub(super) struct Attempt {
     number: u16,
     step: Step,
     sessions: BTreeMap<Address, u64>,
-    /// What the replicas of each merged group held when they were last sealed.
+    /// The combined version vector of each merged group's replicas at their last seal.
     sealed_at: BTreeMap<PartitionId, VersionVector>,
     /// The last batch of each source, without its contents.
     batches: BTreeMap<PartitionId, MoveBatch>,

@@ -23,7 +23,7 @@ pub(super) struct Layout {
     pub targets: Vec<Group>,
 }
 
-/// What a node knows of the cluster.
+/// One node's view of the cluster.
 pub(super) struct Cluster<'a> {
     pub node: NodeId,
     pub catalogue: &'a Catalogue,

@@ -44,7 +44,7 @@ impl RecentCommands {
         samples.map(|sample| &sample.used).collect()
     }
 
-    /// Those of them that the policy would refuse.
+    /// The recent commands under the prefix that the policy would refuse.
     pub fn refused(&self, catalogue: &Catalogue, prefix: &[u8], policy: &Policy) -> Vec<String> {
         let (uses, partitions) = (self.under(catalogue, prefix), catalogue.partitions.len() as u32);
         uses.into_iter().filter(|used| used.is_refused_by(policy, partitions)).map(Use::to_string).collect()
