@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::field::{Draft, FIELDS, Field, env_name};
+use super::field::{Draft, Field, env_name, fields};
 use super::units::with_reason;
 use super::{
     Address, Config, Hints, Limits, Membership, NodeConfig, Storage, Timing, Tokens, file, nodes, redact,
@@ -187,8 +187,7 @@ fn read_table(prefix: &str, table: &toml::Table, draft: &mut Draft, problems: &m
         {
             problems.push(format!("{path} is an alias of {standard}; set only one of them"));
         }
-        let is_section =
-            FIELDS.iter().any(|field| field.path.split_once('.').is_some_and(|(s, _)| s == path));
+        let is_section = fields().any(|field| field.path.split_once('.').is_some_and(|(s, _)| s == path));
         let is_secret = find(&path).is_some_and(|field| field.secret);
         let found = if is_secret { redact::HIDDEN.into() } else { redact::toml_value(value) };
         let typed = typed(key);
@@ -219,12 +218,12 @@ fn read_environment(
         if name == "CONSORT_NODES" {
             set_named("nodes", value, name, draft, problems);
         } else if let Some(field) =
-            FIELDS.iter().find(|field| [field.name(), field.path].map(env_name).contains(name))
+            fields().find(|field| [field.name(), field.path].map(env_name).contains(name))
         {
             set(field, value, name, draft, problems);
         } else if !OTHER_VARIABLES.contains(&name.as_str()) && !is_service_link(name, environment) {
             // Not an error, because other programs may use this prefix too.
-            let names: Vec<String> = FIELDS.iter().map(|field| env_name(field.name())).collect();
+            let names: Vec<String> = fields().map(|field| env_name(field.name())).collect();
             let advice = match redis_names::advice(&name["CONSORT_".len()..]) {
                 Some(advice) => Some(format!("; it is named like a Redis setting: {advice}")),
                 None => similar(name, names.iter().map(String::as_str))
@@ -272,7 +271,7 @@ fn set(field: &Field, value: &str, shown: &str, draft: &mut Draft, problems: &mu
 }
 
 fn find(path: &str) -> Option<&'static Field> {
-    FIELDS.iter().find(|field| field.path == CONFIG_FIELDS.released(path))
+    fields().find(|field| field.path == CONFIG_FIELDS.released(path))
 }
 
 /// Names may be typed in any letter case, and with `-` for `_`.
@@ -285,7 +284,7 @@ pub fn is_field(name: &str) -> bool {
 }
 
 fn unknown_field(path: &str, shown: &str) -> String {
-    let paths = FIELDS.iter().map(Field::name).chain(["nodes"]);
+    let paths = fields().map(Field::name).chain(["nodes"]);
     format!("unknown field {shown}; {}", advice(path, paths))
 }
 

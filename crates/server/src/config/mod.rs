@@ -89,7 +89,7 @@ pub struct Development {
     pub region_round_trip: Duration,
 }
 
-/// A node's configuration. Each field is documented for operators in [`field::FIELDS`].
+/// A node's configuration. Each field is documented for operators in [`field::fields`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     pub cluster: String,

@@ -5,12 +5,12 @@ use std::fmt::Write as _;
 use super::Config;
 #[cfg(test)]
 use super::field::env_name;
-use super::field::{FIELDS, quoted};
+use super::field::{fields, quoted};
 
 pub(super) fn print(config: &Config, explained: bool, secrets: bool) -> String {
     let mut out = String::new();
     let mut section = "";
-    for field in FIELDS {
+    for field in fields() {
         let (in_section, key) = field.path.split_once('.').unwrap_or(("", field.path));
         if in_section != section {
             section = in_section;
@@ -47,7 +47,7 @@ pub(super) fn print(config: &Config, explained: bool, secrets: bool) -> String {
 #[cfg(test)]
 pub(super) fn reference(defaults: &Config) -> String {
     let mut out = String::from(INTRODUCTION);
-    for field in FIELDS {
+    for field in fields() {
         let default = match (field.get)(defaults).as_str() {
             "\"\"" => "empty".to_string(),
             _ if DERIVED_DEFAULTS.contains(&field.path) => "see above".to_string(),
@@ -73,7 +73,7 @@ const DERIVED_DEFAULTS: [&str; 4] = ["name", "replication_factor", "listen.clien
 const INTRODUCTION: &str = "\
 # Configuration
 
-<!-- Generated from the table of fields in crates/server/src/config/field.rs. After changing it, run
+<!-- Generated from the table of fields in crates/server/src/config/field. After changing it, run
      CONSORT_WRITE_DOCS=1 cargo test -p consort-server reference -->
 
 A node is configured by a TOML file (`--config FILE`), environment variables, which override the file, and

@@ -153,12 +153,12 @@ pub(super) fn explain_file(text: &str) -> Option<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::field::FIELDS;
+    use crate::config::field::fields;
 
     #[test]
     fn advice_names_only_existing_settings() {
         for setting in ADVICE.iter().flat_map(|(_, advice)| advice.split('`').skip(1).step_by(2)) {
-            assert!(FIELDS.iter().any(|field| field.name() == setting), "{setting}");
+            assert!(fields().any(|field| field.name() == setting), "{setting}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of configuration error messages and of the print-and-load round trip.
 
-use crate::config::field::FIELDS;
+use crate::config::field::fields;
 use crate::config::{Address, Config, ConfigError, Loaded, Sources, load};
 
 const THREE_NODES: &str = r#"
@@ -306,7 +306,7 @@ fn printed_configuration_round_trips() {
 #[test]
 fn every_field_is_documented_and_printable() {
     let config: Config = load_with("").expect("valid").config;
-    for field in FIELDS {
+    for field in fields() {
         assert!(field.about.ends_with('.') && field.about.len() > 40, "{}", field.path);
         assert!(!(field.get)(&config).is_empty(), "{}", field.path);
     }
@@ -372,7 +372,7 @@ fn values_and_names_may_be_spelled_as_people_type_them() {
 #[test]
 fn every_word_ignores_case_and_every_switch_takes_a_boolean() {
     let defaults = load(Sources::default()).expect("valid").config;
-    for field in FIELDS {
+    for field in fields() {
         let default = (field.get)(&defaults).trim_matches('"').to_owned();
         let is_word = field.accepts.split([' ', ',']).any(|word| word == default && !word.is_empty());
         let boolean = [("yes", "TRUE"), ("no", "False")].into_iter().find(|(word, _)| *word == default);
