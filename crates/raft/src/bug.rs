@@ -174,5 +174,13 @@ consort_core::enum_with_all! {
         LoggedReplyIgnored,
         /// A leader answers `GET`s in place although its lease has ended.
         ShortPathWithoutLease,
+        /// Two copies in one region count as two regions.
+        RegionCountedTwice,
+        /// Hints go to fallback nodes outside the keyspace's regions.
+        HintsLeaveRegions,
+        /// A dead node's copies are repaired outside the keyspace's regions.
+        RepairLeavesRegions,
+        /// The nodes of a region that is out are replaced like any others.
+        RegionOutageReplaced,
     }
 }

@@ -15,6 +15,8 @@ use std::collections::BTreeSet;
 use consort_core::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
+use crate::regions::RegionQuorum;
+
 /// The replicas that must hold a write before it is acknowledged. The write is always durable on the primary
 /// by then, unless durability is relaxed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -220,6 +222,7 @@ pub struct Group {
     pub policy: PrimaryReplica,
     /// Read replicas receive the log but are never in sync.
     pub read_replicas: Vec<NodeId>,
+    pub regions: RegionQuorum,
 }
 
 impl Group {

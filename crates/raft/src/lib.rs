@@ -33,6 +33,7 @@ mod progress;
 mod quiescence;
 pub mod quorum;
 mod read;
+pub mod regions;
 mod repair;
 #[cfg(test)]
 mod tests;

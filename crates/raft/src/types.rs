@@ -336,6 +336,11 @@ pub enum ProposeRefused {
         have: u32,
         need: u32,
     },
+    /// The in-sync members span fewer regions than the keyspace requires.
+    TooFewRegions {
+        have: u32,
+        need: u32,
+    },
     /// In-sync members lag too far and could not be removed from the set.
     Lagging {
         /// The size of the unstable entries.

@@ -129,7 +129,10 @@ impl Search<'_> {
         }
         self.try_with(|scenario| scenario.partitions = 1);
         for nodes in [3, 4] {
-            if nodes < self.best.nodes && self.try_with(|scenario| scenario.limit_nodes(nodes)) {
+            if nodes < self.best.nodes
+                && self.best.regions.is_none()
+                && self.try_with(|scenario| scenario.limit_nodes(nodes))
+            {
                 break;
             }
         }

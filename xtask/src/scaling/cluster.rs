@@ -122,8 +122,12 @@ impl Cluster {
     }
 
     pub fn create_keyspace(&mut self, prefix: String) {
-        let change =
-            Change::CreateKeyspace { prefix: prefix.into(), policy: self.policy.clone(), read: None };
+        let change = Change::CreateKeyspace {
+            prefix: prefix.into(),
+            policy: self.policy.clone(),
+            read: None,
+            regions: None,
+        };
         let call = change.call(self.catalogue()).expect("the policy is valid").expect("the prefix is new");
         self.submit_to(0, CATALOGUE, 0, call);
     }

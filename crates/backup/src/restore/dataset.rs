@@ -10,6 +10,7 @@ use consort_replication::backup::{Replay, ReplayError};
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::memory_limit::MemoryLimit;
 use consort_replication::model::policy::Policy;
+use consort_replication::model::regions::RegionPolicy;
 
 #[derive(Debug, Default)]
 pub struct Dataset {
@@ -31,6 +32,7 @@ pub struct Keyspace {
     pub policy: Policy,
     pub read: Option<Consistency>,
     pub memory_limit: MemoryLimit,
+    pub regions: RegionPolicy,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +59,8 @@ impl Dataset {
         let metadata = replay.metadata();
         let keyspaces = metadata.keyspaces.iter().map(|(prefix, keyspace)| {
             let (read, memory_limit) = (metadata.reads.get(prefix).copied(), metadata.memory_limit(prefix));
-            (prefix.clone(), Keyspace { policy: keyspace.policy.clone(), read, memory_limit })
+            let regions = metadata.region_policy(&keyspace.policy);
+            (prefix.clone(), Keyspace { policy: keyspace.policy.clone(), read, memory_limit, regions })
         });
         let mut dataset = Dataset {
             keyspaces: keyspaces.collect(),

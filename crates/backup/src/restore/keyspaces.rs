@@ -54,6 +54,8 @@ pub struct Existing {
     pub copies: u32,
     /// Whether database 0 has keys.
     pub has_keys: bool,
+    /// The number of active nodes in each region.
+    pub regions: BTreeMap<String, u32>,
 }
 
 impl Existing {
@@ -70,7 +72,15 @@ impl Existing {
         let copies = factor.map_or(nodes, |factor| nodes.min(factor as u32));
         // Unlike DBSIZE, RANDOMKEY covers all nodes whatever their scan scope.
         let has_keys = link.call(&["RANDOMKEY"]).await? != Value::Null;
-        Ok(Existing { keyspaces, nodes, partitions, copies, has_keys })
+        let mut regions = BTreeMap::new();
+        let region_of = |node: &Value| {
+            let is_active = field(node, "state").and_then(text).is_some_and(|state| state == "active");
+            Some(field(node, "region").and_then(text).filter(|_| is_active))
+        };
+        for region in list(&link.call(&["NODE", "LIST"]).await?, region_of).into_iter().flatten().flatten() {
+            *regions.entry(region).or_default() += 1;
+        }
+        Ok(Existing { keyspaces, nodes, partitions, copies, has_keys, regions })
     }
 }
 
@@ -175,8 +185,22 @@ impl Plan {
             command.insert(2, prefix.clone());
             command
         };
+        let regions = &keyspace.regions;
+        let listed_regions = |(_, entry): &(Strategy, Value)| field(entry, "regions").and_then(text);
         let is_moved = prefix.is_empty() && !existing.has_keys && keyspace.policy != Policy::Raft;
         if let Some((present, entry)) = existing.keyspaces.get(prefix).filter(|_| !is_moved) {
+            let here = existing.keyspaces.get(prefix).and_then(listed_regions).unwrap_or("any".into());
+            if regions.is_set() && here != regions.describe() {
+                let there = regions.describe();
+                let text = format!(
+                    "the keyspace '{name}' has REGIONS {here} in the cluster, but {there} in the backup"
+                );
+                findings.weakening(
+                    adapt,
+                    text,
+                    "alter it first, or pass --adapt to restore into it as it is",
+                );
+            }
             settings.retain(|setting| setting.0 != "GROUPS" && !is_listed(entry, setting));
             if settings.is_empty() || *present != strategy {
                 return;
@@ -192,8 +216,12 @@ impl Plan {
             }
             return;
         }
+        let fits_regions = (regions.copies.iter())
+            .all(|(region, copies)| existing.regions.get(region).is_some_and(|nodes| nodes >= copies));
         let original = settings.clone();
-        fit(&mut settings, existing);
+        if !regions.is_set() || !fits_regions {
+            fit(&mut settings, existing);
+        }
         let (before, after): (Vec<_>, Vec<_>) = original
             .into_iter()
             .zip(settings.clone())
@@ -204,6 +232,21 @@ impl Plan {
             let text =
                 format!("the cluster is too small for {before} of the keyspace '{name}'; {after} fits");
             findings.weakening(adapt, text, "add nodes, or pass --adapt to create it that way");
+        }
+        if fits_regions && regions.is_set() {
+            settings.push(("REGIONS", regions.describe()));
+            settings.extend(regions.leader.clone().map(|region| ("LEADER-REGION", region)));
+            settings.push(("ACK-REGIONS", regions.acknowledging.max(1).to_string()));
+        } else if existing.regions.keys().any(|region| !region.is_empty()) {
+            // The enclosing keyspace may have regions, which this one does not share.
+            settings.push(("REGIONS", "any".into()));
+        }
+        if !fits_regions {
+            let text = format!(
+                "the cluster lacks the nodes for REGIONS {} of the keyspace '{name}'",
+                regions.describe()
+            );
+            findings.weakening(adapt, text, "add nodes there, or pass --adapt to place it anywhere");
         }
         let verb = if is_moved { "ALTER" } else { "CREATE" };
         let mut create = command(&["KEYSPACE", verb, "STRATEGY", strategy.kind.name()], &settings);

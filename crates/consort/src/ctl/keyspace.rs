@@ -164,6 +164,15 @@ pub struct Policy {
     /// The number of copies, or all-zones for multi-primary. With raft it needs --groups
     #[arg(long, value_name = "N")]
     replicas: Option<String>,
+    /// The copies in each region, such as eu=2,us=1, or any
+    #[arg(long, value_name = "NAME=COPIES,...")]
+    regions: Option<String>,
+    /// raft and primary-replica: the region that leads, or any
+    #[arg(long, value_name = "NAME")]
+    leader_region: Option<String>,
+    /// The regions that must hold a write before it is acknowledged. Not for raft
+    #[arg(long, value_name = "N")]
+    ack_regions: Option<String>,
     /// primary-replica: async, semi-sync N or sync. Required at creation
     #[arg(long, value_name = "LEVEL", num_args = 1..=2)]
     ack: Vec<String>,
@@ -206,6 +215,9 @@ impl Policy {
             ("MAXMEMORY", self.maxmemory.as_slice()),
             ("EVICT", self.evict.as_slice()),
             ("REPLICAS", self.replicas.as_slice()),
+            ("REGIONS", self.regions.as_slice()),
+            ("LEADER-REGION", self.leader_region.as_slice()),
+            ("ACK-REGIONS", self.ack_regions.as_slice()),
             ("ACK", self.ack.as_slice()),
             ("DURABILITY", self.durability.as_slice()),
             ("MIN-IN-SYNC", self.min_in_sync.as_slice()),

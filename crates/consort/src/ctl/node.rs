@@ -84,7 +84,7 @@ pub enum Upgrade {
     Finalize,
 }
 
-const COLUMNS: [&str; 13] = [
+const COLUMNS: [&str; 14] = [
     "name",
     "id",
     "state",
@@ -97,6 +97,7 @@ const COLUMNS: [&str; 13] = [
     "client",
     "peer",
     "region",
+    "witness",
     "round_trip_us",
 ];
 

@@ -32,6 +32,7 @@ pub struct NodeLayout {
     /// `n1`, `n2`, ...
     pub name: String,
     pub region: Option<String>,
+    pub is_witness: bool,
     pub client_port: u16,
     pub peer_port: u16,
     /// The HTTP port.
@@ -88,7 +89,7 @@ impl Layout {
         count: u16,
         base_port: u16,
         settings: &[String],
-        regions: &[String],
+        (regions, witness): (&[String], Option<&str>),
         with_tls: bool,
     ) -> Result<Layout, String> {
         if base_port > u16::MAX - 2000 - count {
@@ -120,9 +121,15 @@ impl Layout {
         let nodes: Vec<NodeLayout> = (1..=count)
             .map(|number| NodeLayout {
                 region: regions.get(usize::from(number) - 1).cloned(),
+                is_witness: witness == Some(&format!("n{number}")),
                 ..node(number, base_port, &folder, &program)
             })
             .collect();
+        if let Some(name) = witness.filter(|_| count == 1 || !nodes.iter().any(|node| node.is_witness)) {
+            return Err(format!(
+                "--witness is {name:?}; accepted: one of several nodes, from n1 to n{count}"
+            ));
+        }
         let control_port = base_port + 2000;
         check_ports(&nodes, control_port)?;
         let (mut password, mut tls) = (Secret::default(), Tls::default());
@@ -267,6 +274,7 @@ fn node(number: u16, base_port: u16, folder: &Path, program: &Path) -> NodeLayou
     NodeLayout {
         name,
         region: None,
+        is_witness: false,
         client_port: base_port + number,
         peer_port: base_port + 1000 + number,
         admin_port: base_port + 2000 + number,
@@ -286,6 +294,9 @@ fn configuration(
     let top = [("cluster", "dev"), ("name", node.name.as_str()), ("data", &data.to_string_lossy())];
     for (field, value) in top.into_iter().chain(node.region.as_deref().map(|region| ("region", region))) {
         let _ = writeln!(text, "{field} = {}", toml_quote(value));
+    }
+    if node.is_witness {
+        text.push_str("witness = \"yes\"\n");
     }
     let _ = writeln!(text, "admin.listen = \"127.0.0.1:{}\"", node.admin_port);
     let _ =
@@ -371,17 +382,20 @@ mod tests {
     fn running_cluster_keeps_its_files() {
         let data = std::env::temp_dir().join(format!("consort-dev-layout-{}", std::process::id()));
         let _ = fs::remove_dir_all(&data);
-        let running = Layout::prepare(&data, 1, 28_100, &[], &[], false).expect("the folder is empty");
+        let running =
+            Layout::prepare(&data, 1, 28_100, &[], (&[], None), false).expect("the folder is empty");
         running.write_nodes_json("[]").expect("a file");
         let files = || ["n1/consort.toml", "nodes.json"].map(|name| fs::read_to_string(data.join(name)).ok());
         let before = files();
-        let refused = Layout::prepare(&data, 1, 28_200, &[], &[], false).expect_err("the folder is locked");
+        let refused =
+            Layout::prepare(&data, 1, 28_200, &[], (&[], None), false).expect_err("the folder is locked");
         assert!(refused.contains("choose another --data"), "{refused}");
         assert_eq!(files(), before);
         drop(running);
         // Nodes may outlive `consort dev`.
         let _node = TcpListener::bind(("127.0.0.1", 28_101)).expect("the port is free");
-        let refused = Layout::prepare(&data, 1, 28_100, &[], &[], false).expect_err("a port is taken");
+        let refused =
+            Layout::prepare(&data, 1, 28_100, &[], (&[], None), false).expect_err("a port is taken");
         assert!(refused.contains("ports are taken: 28101 (clients of n1)"), "{refused}");
         assert_eq!(files(), before);
         let _ = fs::remove_dir_all(&data);
@@ -389,8 +403,8 @@ mod tests {
 
     #[test]
     fn base_port_must_be_in_range() {
-        let error =
-            Layout::prepare(Path::new("/nonexistent"), 3, 65_000, &[], &[], false).expect_err("too high");
+        let error = Layout::prepare(Path::new("/nonexistent"), 3, 65_000, &[], (&[], None), false)
+            .expect_err("too high");
         assert!(error.starts_with("--base-port is 65000; accepted: 1 to 63532"), "{error}");
     }
 }

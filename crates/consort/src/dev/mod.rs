@@ -48,6 +48,9 @@ pub struct Options {
     /// Simulated round trip between regions, such as 80ms
     #[arg(long, value_name = "DURATION", requires = "regions")]
     rtt: Option<String>,
+    /// Make this node a witness, such as n5
+    #[arg(long, value_name = "NODE")]
+    witness: Option<String>,
     /// Use TLS on all ports of the nodes, with a CA at DIR/tls/ca.pem
     #[arg(long)]
     tls: bool,
@@ -64,8 +67,14 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
         options.regions.map(|text| regions::deal(&text, options.nodes)).transpose()?.unwrap_or_default();
     let mut settings = options.set;
     settings.extend(options.rtt.map(|rtt| format!("development.region_round_trip={rtt}")));
-    let layout =
-        Layout::prepare(&options.data, options.nodes, options.base_port, &settings, &regions, options.tls)?;
+    let layout = Layout::prepare(
+        &options.data,
+        options.nodes,
+        options.base_port,
+        &settings,
+        (&regions, options.witness.as_deref()),
+        options.tls,
+    )?;
     let mut children = Children::start(&layout)?;
     let (control, mut commands) = Control::start(&layout).await?;
     let mut watch = Watch::new(&layout);

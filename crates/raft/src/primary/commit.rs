@@ -5,7 +5,7 @@ use std::time::Duration;
 use consort_core::{NodeId, Time, planted};
 
 use super::{Appended, Lag};
-use crate::group::Acknowledgement;
+use crate::group::{Acknowledgement, Group};
 use crate::{Bug, Message, ProposeRefused, Raft};
 
 /// Writes are refused once unstable entries exceed this multiple of `max_lag_bytes`. Lagging members leave
@@ -51,6 +51,7 @@ impl Raft {
             Acknowledgement::SemiSync(wanted) => held_by(min_copies.max(wanted as usize)),
             Acknowledgement::Async => held_by(0),
         };
+        let enough = enough.min(self.held_in_regions());
         // If others are in sync, only the lease proves that this replica is still the primary.
         let has_others = configuration.in_sync.len() > 1 || !appointed.admitting.is_empty();
         let alone = wanted == Acknowledgement::Async && has_others;
@@ -91,6 +92,17 @@ impl Raft {
             // The term can be confirmed now, without waiting for the next heartbeat.
             leading.heartbeat_at = now.min(leading.heartbeat_at);
         }
+    }
+
+    /// On the primary: the highest index that the required number of regions hold.
+    fn held_in_regions(&self) -> u64 {
+        let Some(appointed) = &self.appointed else { return 0 };
+        let members = appointed.acknowledging_members(self.id).chain([self.id]);
+        let indexes = members.map(|node| (node, self.held_at(node)));
+        if planted!(self.options, Bug::RegionCountedTwice) {
+            return appointed.group.regions.counting_nodes().held(indexes);
+        }
+        appointed.group.regions.held(indexes)
     }
 
     /// The highest index that satisfies `acknowledgement`. Only meaningful on the primary.
@@ -231,6 +243,10 @@ impl Raft {
         };
         if have < need {
             return Err(ProposeRefused::NotInSync { have, need });
+        }
+        let Group { configuration, regions, .. } = &appointed.group;
+        if let Some(have) = regions.shortfall(configuration.in_sync.iter().copied()) {
+            return Err(ProposeRefused::TooFewRegions { have, need: regions.needed });
         }
         if appointed.unstable_bytes() > policy.max_lag_bytes.saturating_mul(REFUSE_AT_LAGS) {
             return Err(ProposeRefused::Lagging { bytes: appointed.unstable_bytes() });

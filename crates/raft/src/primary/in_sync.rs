@@ -97,7 +97,12 @@ impl Raft {
             remaining.sort_unstable_by(|a, b| b.cmp(a));
             let copies = configuration.guaranteed.copies(remaining.len()).min(remaining.len());
             let safe = copies == 0 || remaining[copies - 1] >= self.commit;
-            if safe {
+            // They must also hold them in as many regions as they can.
+            let staying = || others.iter().copied().filter(|node| !leaving.contains(node));
+            let holding = staying().filter(|node| held(node) >= self.commit).chain([self.id]);
+            let is_spread = (group.regions.shortfall(holding))
+                .is_none_or(|regions| regions == group.regions.count(staying().chain([self.id])));
+            if safe && is_spread {
                 appointed.removing.extend(&leaving);
                 return self.request_reconfiguration(Reconfiguration::Remove(leaving), now);
             }

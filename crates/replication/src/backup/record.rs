@@ -84,7 +84,8 @@ impl Record {
         let describes_cluster = |record: &catalogue::Record| {
             matches!(record, Epoch | Settings | Version | Voters | Member(_) | Removed(_) | Passwords)
                 || matches!(record, Partition(_) | PartitionsWanted | Split | Parents)
-                || matches!(record, Group(_) | ReplicaSet(_) | ReadReplicas(_) | LastBackup | Regions)
+                || matches!(record, Group(_) | ReplicaSet(_) | ReadReplicas(_) | LastBackup)
+                || matches!(record, Regions | WitnessNodes)
         };
         let records =
             catalogue::Record::all(catalogue).into_iter().filter(|record| !describes_cluster(record));

@@ -14,13 +14,15 @@ use super::keyspaces::{
     set_memory_limit, set_read_level, update_replica_set,
 };
 use super::{
-    Catalogue, Member, MemberState, Record, Report, Settings, libraries, read_replicas, rebuild, upgrade,
+    Catalogue, Member, MemberState, Record, Report, Settings, libraries, read_replicas, rebuild, regions,
+    upgrade,
 };
 use crate::model::consistency::Consistency;
 use crate::model::cross_slot::CrossSlotUses;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, ReadReplica, Split};
 use crate::model::policy::Policy;
+use crate::model::regions::RegionPolicy;
 use crate::model::replica_set::ReplicaSet;
 use crate::model::request::Call;
 use crate::model::version::Version;
@@ -85,12 +87,16 @@ pub enum Change {
         policy: Policy,
         /// The default consistency level; `None` uses the strategy's default.
         read: Option<Consistency>,
+        /// `None` places it anywhere, but is refused inside a keyspace with regions.
+        regions: Option<RegionPolicy>,
     },
     AlterKeyspace {
         prefix: Bytes,
         policy: Policy,
         /// The default consistency level; `None` uses the strategy's default.
         read: Option<Consistency>,
+        /// `None` keeps the current regions.
+        regions: Option<RegionPolicy>,
     },
     LimitMemory {
         prefix: Bytes,
@@ -122,6 +128,7 @@ pub enum Change {
     Region {
         node: NodeId,
         region: String,
+        is_witness: bool,
     },
     /// Activates cluster version `to`; `supported` is the newest version that each member has reported.
     Finalize {
@@ -235,11 +242,15 @@ impl Change {
                 if *state == MemberState::Active || *state == MemberState::Silent {
                     Ok(())
                 } else {
+                    check_enough_in_region(catalogue, *node)?;
                     check_enough_nodes(catalogue)
                 }
             }
             Change::Weight { node, weight } => {
                 edit_member(catalogue, touched, *node)?.weight = *weight;
+                if *weight == 0 {
+                    check_enough_in_region(catalogue, *node)?;
+                }
                 check_enough_nodes(catalogue)
             }
             Change::Remove { node } => remove(catalogue, touched, *node),
@@ -253,9 +264,12 @@ impl Change {
                 touched.insert(Record::Voters);
                 Ok(())
             }
-            Change::Place(placements) => {
-                placements.iter().try_for_each(|(partition, to)| place(catalogue, touched, *partition, to))
-            }
+            Change::Place(placements) => placements.iter().try_for_each(|(partition, to)| {
+                if !to.iter().all(|node| catalogue.is_in_regions(partition.keyspace(), *node)) {
+                    return refuse("a node is outside the keyspace's REGIONS");
+                }
+                place(catalogue, touched, *partition, to)
+            }),
             Change::Settle(report) => settle(catalogue, touched, report),
             Change::Partitions(wanted) => {
                 let present = catalogue.partitions.len() as u32 + u32::from(catalogue.split.is_some());
@@ -288,7 +302,9 @@ impl Change {
                 let is_lowered = settings.replication_factor < former;
                 for (prefix, policy) in catalogue.policies().filter(|_| is_lowered) {
                     let checked = match policy {
-                        Policy::PrimaryReplica { options, .. } => check_options(catalogue, options),
+                        Policy::PrimaryReplica { options, .. } => {
+                            check_options(catalogue, options, &catalogue.region_policy(policy))
+                        }
                         Policy::Leaderless { options, .. } => check_quorums(catalogue, options),
                         _ => Ok(()),
                     };
@@ -318,12 +334,8 @@ impl Change {
                 touched.insert(Record::NotificationFilter);
                 Ok(())
             }
-            Change::Region { node, region } => {
-                catalogue.regions.insert(*node, region.clone());
-                catalogue
-                    .regions
-                    .retain(|node, region| !region.is_empty() && catalogue.members.contains_key(node));
-                touched.insert(Record::Regions);
+            Change::Region { node, region, is_witness } => {
+                regions::set_member(catalogue, touched, *node, (region, *is_witness));
                 Ok(())
             }
             Change::LastBackup(last) => {
@@ -333,17 +345,17 @@ impl Change {
             }
             Change::Finalize { to, supported } => upgrade::finalize(catalogue, touched, *to, supported),
             Change::ReadReplicas(decided) => read_replicas::set(catalogue, touched, decided),
-            Change::CreateKeyspace { prefix, policy, read } => {
+            Change::CreateKeyspace { prefix, policy, read, regions } => {
                 catalogue.keyspace_moves.check_unrelated(prefix)?;
                 catalogue.keyspace_moves.forget_failure(touched, prefix);
-                create_keyspace(catalogue, touched, prefix, policy)?;
+                create_keyspace(catalogue, touched, prefix, policy, regions.as_ref())?;
                 set_read_level(catalogue, touched, prefix, policy, *read)
             }
-            Change::AlterKeyspace { prefix, policy, read } => {
+            Change::AlterKeyspace { prefix, policy, read, regions } => {
                 catalogue.keyspace_moves.check_not_moving(prefix)?;
                 catalogue.keyspace_moves.forget_failure(touched, prefix);
                 set_read_level(catalogue, touched, prefix, policy, *read)?;
-                alter_keyspace(catalogue, touched, prefix, policy)
+                alter_keyspace(catalogue, touched, prefix, policy, regions.as_ref())
             }
             Change::LimitMemory { prefix, limit } => set_memory_limit(catalogue, touched, prefix, *limit),
             Change::SetEviction(eviction) => {
@@ -430,6 +442,20 @@ fn with_keyspace_context(prefix: &[u8], Refusal(reason): Refusal) -> Refusal {
     Refusal(format!("keyspace '{}': {reason}", consort_resp::Escaped(prefix)))
 }
 
+/// Checks that the region of a node that gives up its replicas can still hold its copies.
+fn check_enough_in_region(catalogue: &Catalogue, node: NodeId) -> Result<(), Refusal> {
+    let Some(region) = catalogue.region_of(node) else { return Ok(()) };
+    for (prefix, policy) in catalogue.policies() {
+        let copies =
+            catalogue.region_policies.get(&policy.number()).and_then(|regions| regions.copies.get(region));
+        if let Some(shortage) = copies.and_then(|copies| catalogue.shortage_in(region, *copies)) {
+            let reason = format!("without this node, {shortage}: add a node there, or alter REGIONS first");
+            return Err(with_keyspace_context(prefix, Refusal(reason)));
+        }
+    }
+    Ok(())
+}
+
 /// Checks that enough active nodes remain for the required replicas. Silent nodes do not count.
 fn check_enough_nodes(catalogue: &Catalogue) -> Result<(), Refusal> {
     let eligible = |member: &&Member| member.weight > 0 && member.state == MemberState::Active;
@@ -505,7 +531,7 @@ fn remove(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, node: NodeI
     Ok(())
 }
 
-fn place(
+pub(super) fn place(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
     partition: PartitionId,

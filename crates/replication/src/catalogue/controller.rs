@@ -29,6 +29,8 @@ pub struct ControllerInput<'a> {
     pub catalogue: &'a Catalogue,
     /// The time since a node's last message, capped at the time for which this process has known the node.
     pub silent_for: &'a dyn Fn(NodeId) -> Duration,
+    /// The time since all nodes of a node's region were last silent at once.
+    pub since_region_outage: &'a dyn Fn(NodeId) -> Duration,
     /// Whether this process has ever received a message from a node.
     pub has_contact: &'a dyn Fn(NodeId) -> bool,
     /// Unprocessed membership reports from partition leaders.
@@ -369,7 +371,8 @@ fn next_state(input: &ControllerInput<'_>) -> Option<Change> {
     let reachable = in_state(MemberState::Active).filter(|&node| silent_for(node) < LIVENESS_WINDOW).count();
     let enough = reachable >= catalogue.settings.replication_factor as usize
         && reachable * 2 > catalogue.members.len();
-    let node = in_state(MemberState::Active).filter(|&node| silent_for(node) >= limit);
+    let is_due = |node: &NodeId| silent_for(*node).min((input.since_region_outage)(*node)) >= limit;
+    let node = in_state(MemberState::Active).filter(is_due);
     let node = node.max_by_key(|&node| silent_for(node)).filter(|_| enough)?;
     Some(Change::State { node, state: MemberState::Silent })
 }
@@ -531,6 +534,7 @@ mod tests {
             let input = ControllerInput {
                 catalogue,
                 silent_for: &silent_for,
+                since_region_outage: &|_| Duration::MAX,
                 has_contact: &|_| true,
                 reports: &reports,
                 requests: &[],
@@ -590,12 +594,14 @@ mod tests {
             let options = Leaderless { replicas: 3, read, write, conflict: Conflict::Lww, sloppy, groups: 0 };
             Policy::Leaderless { number: 0, options }
         };
-        let create = Change::CreateKeyspace { prefix: "p:".into(), policy: policy(true), read: None };
+        let create =
+            Change::CreateKeyspace { prefix: "p:".into(), policy: policy(true), read: None, regions: None };
         catalogue = create.apply(&catalogue).expect("there are four nodes").0;
         for (node, set_member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
             (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
         }
-        let alter = Change::AlterKeyspace { prefix: "p:".into(), policy: policy(false), read: None };
+        let alter =
+            Change::AlterKeyspace { prefix: "p:".into(), policy: policy(false), read: None, regions: None };
         catalogue = alter.apply(&catalogue).expect("the change is valid").0;
         let (&partition, record) =
             catalogue.replica_sets.first_key_value().expect("the keyspace has one group");
@@ -614,6 +620,7 @@ mod tests {
             let input = ControllerInput {
                 catalogue: &catalogue,
                 silent_for: &silent_for,
+                since_region_outage: &|_| Duration::MAX,
                 has_contact: &|_| true,
                 reports: &[],
                 requests: &requests,
@@ -638,7 +645,7 @@ mod tests {
             groups: 0,
         };
         let policy = Policy::MultiPrimary { number: 0, options };
-        let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None };
+        let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None, regions: None };
         catalogue = create.apply(&catalogue).expect("there are three nodes").0;
         for (node, set_member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
             (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
@@ -657,6 +664,7 @@ mod tests {
             let change = next_change(&ControllerInput {
                 catalogue: &catalogue,
                 silent_for: &|_| Duration::ZERO,
+                since_region_outage: &|_| Duration::MAX,
                 has_contact: &|_| true,
                 reports: &[],
                 requests: &requests,
@@ -675,6 +683,7 @@ mod tests {
         next_change(&ControllerInput {
             catalogue,
             silent_for: &|_| Duration::ZERO,
+            since_region_outage: &|_| Duration::MAX,
             has_contact: &|node| heard.contains(&node.0),
             reports: &[],
             requests: &[],
@@ -727,7 +736,7 @@ mod tests {
             groups: 0,
         };
         let policy = Policy::MultiPrimary { number: 0, options };
-        let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None };
+        let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None, regions: None };
         catalogue = create.apply(&catalogue).expect("there are four nodes").0;
         for (node, set_member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
             (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);

@@ -44,13 +44,17 @@ pub(super) fn failover(
             keyspace.policy.strategy().name()
         ));
     }
+    let is_witness = |node: &NodeId| catalogue.witness_nodes.contains(node);
+    if matches!(target, Target::Node(node) if is_witness(node)) {
+        return refuse("the node is a witness, which never stays primary");
+    }
     let (mut is_held, members) = (false, &catalogue.members);
     for (partition, group) in catalogue.groups.range_mut(PartitionId::all_of_keyspace(number)) {
         let before = group.clone();
         match target {
             Target::Back => group.pinned = None,
             Target::Another => {
-                let others = group.replicas.iter().copied();
+                let others = group.replicas.iter().copied().filter(|node| !is_witness(node));
                 let mut others = others.filter(|node| *node != group.primary && group.in_sync.contains(node));
                 let Some(other) = others.next() else {
                     return refuse(format!("group {:08x} has no other in-sync replica", partition.0));
@@ -150,7 +154,8 @@ mod tests {
         };
         let options = PrimaryReplica::new(Acknowledgement::SemiSync(1));
         let policy = Policy::PrimaryReplica { number: 0, options };
-        let create = Change::CreateKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None };
+        let create =
+            Change::CreateKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None, regions: None };
         let (mut catalogue, _) =
             create.apply(&Catalogue::genesis(members, 1, settings)).expect("the keyspace is valid");
         let group = catalogue.groups.get_mut(&GROUP).expect("the group exists");

@@ -19,6 +19,7 @@ use crate::model::consistency::Consistency;
 use crate::model::keyspace_move::{MovingKeys, RetiredGroup, Stage, Vector};
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::policy::{Keyspace, Policy};
+use crate::model::regions::RegionPolicy;
 use crate::model::replica_set::{Conflict, Counters};
 use crate::model::version::Version;
 
@@ -53,6 +54,8 @@ pub struct MoveOrder {
     pub limit: Option<MemoryLimit>,
     /// Whether to go on without unreachable replicas of the source.
     pub is_forced: bool,
+    /// `None` keeps the current regions.
+    pub regions: Option<RegionPolicy>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -274,9 +277,13 @@ fn plan(
         (false, Some(_)) => check_new_keyspace(catalogue, &order.prefix)?,
     }
     if let Some(policy) = &mut order.policy {
-        create_groups_for(catalogue, touched, policy)?;
+        let regions = catalogue.regions_for(&order.prefix, order.regions.as_ref())?;
+        create_groups_for(catalogue, touched, policy, &regions)?;
     }
     let (source, target) = catalogue.ends_of(&order);
+    if order.policy.is_none() {
+        catalogue.check_hand_back(source, target)?;
+    }
     let (source, target, progress) = (source.number(), target.number(), MoveProgress::default());
     Ok(KeyspaceMove {
         order,

@@ -8,11 +8,12 @@ use consort_data::Eviction;
 use consort_raft::group::{Acknowledgement, Configuration, PrimaryReplica};
 
 use super::change::{Refusal, no_keyspace, refuse};
-use super::{Catalogue, DEFAULT_PARTITIONS, Record, plan};
+use super::{Catalogue, DEFAULT_PARTITIONS, Record, plan, regions};
 use crate::model::consistency::Consistency;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, Placement, RaftGroup};
 use crate::model::policy::{Keyspace, Policy};
+use crate::model::regions::RegionPolicy;
 use crate::model::replica_set::{Leaderless, Level, MultiPrimary, ReplicaSet, Replicas};
 use crate::model::version::Version;
 
@@ -43,10 +44,11 @@ pub(super) fn create_keyspace(
     touched: &mut BTreeSet<Record>,
     prefix: &Bytes,
     policy: &Policy,
+    regions: Option<&RegionPolicy>,
 ) -> Result<(), Refusal> {
     check_new_keyspace(catalogue, prefix)?;
-    let mut policy = policy.clone();
-    create_groups_for(catalogue, touched, &mut policy)?;
+    let (mut policy, regions) = (policy.clone(), catalogue.regions_for(prefix, regions)?);
+    create_groups_for(catalogue, touched, &mut policy, &regions)?;
     let keyspace = Keyspace { policy, created_epoch: catalogue.epoch + 1 };
     catalogue.keyspaces.insert(prefix.clone(), keyspace);
     touched.insert(Record::Keyspace(prefix.clone()));
@@ -58,38 +60,31 @@ pub(super) fn alter_keyspace(
     touched: &mut BTreeSet<Record>,
     prefix: &Bytes,
     policy: &Policy,
+    regions: Option<&RegionPolicy>,
 ) -> Result<(), Refusal> {
-    let Some(keyspace) = catalogue.keyspaces.get_mut(prefix) else { return no_keyspace(prefix) };
-    if keyspace.policy.needs_move_to(policy) {
+    let Some(former) = catalogue.keyspaces.get(prefix).cloned() else { return no_keyspace(prefix) };
+    if former.policy.needs_move_to(policy) {
         return refuse("this change needs the keys to be moved");
     }
-    let mut policy = policy.clone();
-    if let (Policy::PrimaryReplica { number, options }, former) = (&mut policy, &keyspace.policy) {
-        *number = former.number();
-        let (number, options) = (*number, *options);
-        keyspace.policy = policy;
-        touched.insert(Record::Keyspace(prefix.clone()));
-        return alter_groups(catalogue, touched, number, &options);
-    }
-    if let (Policy::MultiPrimary { number, options }, former) = (&mut policy, &keyspace.policy) {
-        *number = former.number();
-        check_replicas(catalogue.members.len(), options)?;
-    }
-    if let (Policy::RaftGroups { number, options }, former) = (&mut policy, &keyspace.policy) {
-        *number = former.number();
-        // After a forced recovery, an unchanged REPLICAS may exceed the number of nodes.
-        if !matches!(former, Policy::RaftGroups { options: previous, .. } if previous == options) {
-            check_replica_count(catalogue.members.len(), options.replicas)?;
+    let (mut policy, regions) = (policy.clone(), catalogue.regions_for(prefix, regions)?);
+    policy.set_number(former.policy.number());
+    regions::set_policy(catalogue, touched, &policy, &regions)?;
+    match &policy {
+        Policy::PrimaryReplica { number, options } => {
+            check_options(catalogue, options, &regions)?;
+            alter_groups(catalogue, touched, *number, options);
         }
+        Policy::Leaderless { number, options } => {
+            alter_leaderless_sets(catalogue, touched, *number, options)?
+        }
+        Policy::MultiPrimary { options, .. } => check_replicas(catalogue.members.len(), options)?,
+        // After a forced recovery, an unchanged REPLICAS may exceed the number of nodes.
+        Policy::RaftGroups { options, .. } if policy != former.policy => {
+            check_replica_count(catalogue.members.len(), options.replicas)?
+        }
+        Policy::RaftGroups { .. } | Policy::Raft => {}
     }
-    if let (Policy::Leaderless { number, options }, former) = (&mut policy, &keyspace.policy) {
-        *number = former.number();
-        let (number, options) = (*number, *options);
-        keyspace.policy = policy;
-        touched.insert(Record::Keyspace(prefix.clone()));
-        return alter_leaderless_sets(catalogue, touched, number, &options);
-    }
-    keyspace.policy = policy;
+    catalogue.keyspaces.insert(prefix.clone(), Keyspace { policy, ..former });
     touched.insert(Record::Keyspace(prefix.clone()));
     Ok(())
 }
@@ -187,11 +182,14 @@ pub(super) fn create_groups_for(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
     policy: &mut Policy,
+    regions: &RegionPolicy,
 ) -> Result<(), Refusal> {
+    policy.set_number(next_free_number(catalogue));
+    regions::set_policy(catalogue, touched, policy, regions)?;
     match &*policy {
         Policy::Raft => return Ok(()),
         Policy::RaftGroups { options, .. } => check_replica_count(catalogue.members.len(), options.replicas)?,
-        Policy::PrimaryReplica { options, .. } => check_options(catalogue, options)?,
+        Policy::PrimaryReplica { options, .. } => check_options(catalogue, options, regions)?,
         Policy::MultiPrimary { options, .. } => check_replicas(catalogue.members.len(), options)?,
         Policy::Leaderless { options, .. } => check_quorums(catalogue, options)?,
     }
@@ -199,7 +197,7 @@ pub(super) fn create_groups_for(
     if catalogue.version < Version::V2 {
         policy.set_groups(0);
     }
-    policy.set_number(next_number(catalogue, touched)?);
+    use_number(catalogue, touched)?;
     let mut spread = catalogue.spread(policy, ranges.len()).into_iter();
     for (position, slots) in (0..).zip(ranges) {
         let partition = group_id(catalogue, policy.number(), position);
@@ -282,6 +280,7 @@ fn create_group(
 
 /// Removes the groups that have this keyspace number. Their nodes then delete the data.
 pub(super) fn drop_groups(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, number: u16) {
+    touched.extend(catalogue.region_policies.remove(&number).map(|_| Record::RegionPolicy(number)));
     for id in Vec::from_iter(catalogue.group_ids(number)) {
         touched.extend(catalogue.raft_groups.remove(&id).map(|_| Record::RaftGroup(id)));
         touched.extend(catalogue.groups.remove(&id).map(|_| Record::Group(id)));
@@ -290,7 +289,11 @@ pub(super) fn drop_groups(catalogue: &mut Catalogue, touched: &mut BTreeSet<Reco
     }
 }
 
-fn next_number(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Result<u16, Refusal> {
+fn next_free_number(catalogue: &Catalogue) -> u16 {
+    catalogue.keyspaces_numbered + 1
+}
+
+fn use_number(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Result<(), Refusal> {
     if catalogue.keyspaces_numbered >= MAX_KEYSPACE_NUMBER {
         return refuse(format!(
             "the lifetime limit of {MAX_KEYSPACE_NUMBER} keyspaces with their own groups has been reached"
@@ -298,7 +301,7 @@ fn next_number(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Res
     }
     catalogue.keyspaces_numbered += 1;
     touched.insert(Record::KeyspacesNumbered);
-    Ok(catalogue.keyspaces_numbered)
+    Ok(())
 }
 
 fn alter_leaderless_sets(
@@ -373,9 +376,13 @@ pub(super) fn update_replica_set(
     Ok(())
 }
 
-pub(super) fn check_options(catalogue: &Catalogue, options: &PrimaryReplica) -> Result<(), Refusal> {
+pub(super) fn check_options(
+    catalogue: &Catalogue,
+    options: &PrimaryReplica,
+    regions: &RegionPolicy,
+) -> Result<(), Refusal> {
     let copies = catalogue.settings.replication_factor;
-    if options.replicas > copies {
+    if options.replicas > copies && !regions.is_set() {
         return refuse(format!(
             "REPLICAS {} exceeds the replication factor of {copies}; change it with NODE SETTING \
              replication-factor",
@@ -407,8 +414,7 @@ fn alter_groups(
     touched: &mut BTreeSet<Record>,
     number: u16,
     options: &PrimaryReplica,
-) -> Result<(), Refusal> {
-    check_options(catalogue, options)?;
+) {
     for (partition, configuration) in catalogue.groups.range_mut(PartitionId::all_of_keyspace(number)) {
         if options.acknowledgement.rank() < configuration.guaranteed.rank() {
             configuration.guaranteed = options.acknowledgement;
@@ -416,7 +422,6 @@ fn alter_groups(
             touched.insert(Record::Group(*partition));
         }
     }
-    Ok(())
 }
 
 pub(super) fn configure(

@@ -34,6 +34,7 @@ mod raft_groups;
 mod read_replicas;
 mod rebuild;
 mod record;
+mod regions;
 mod regrouping;
 mod repair;
 mod spread;
@@ -41,7 +42,7 @@ mod spread;
 mod tests;
 mod upgrade;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 pub use change::{Change, RETIRED_ID, Refusal, unchanged};
@@ -67,6 +68,7 @@ use crate::model::consistency::Consistency;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, Placement, RaftGroup, ReadReplica, Split};
 use crate::model::policy::{Keyspace, Policy};
+use crate::model::regions::{RegionPolicy, Regions};
 use crate::model::replica_set::ReplicaSet;
 use crate::model::version::Version;
 
@@ -106,6 +108,10 @@ pub struct Catalogue {
     pub last_backup: LastBackup,
     /// The region of each member that has one. A former member stays until the next change of a region.
     pub regions: BTreeMap<NodeId, String>,
+    /// The members that vote, but serve no clients and never stay leader.
+    pub witness_nodes: BTreeSet<NodeId>,
+    /// By keyspace number, for the keyspaces with `REGIONS`.
+    pub region_policies: BTreeMap<u16, RegionPolicy>,
     /// Indexed by partition id.
     pub partitions: Vec<PartitionPlacement>,
     /// The target partition count, reached by splitting one partition at a time; 0 keeps the current count.
@@ -202,6 +208,7 @@ impl Catalogue {
 
     /// Returns the part of the catalogue that shards need.
     pub fn placement(&self) -> Placement {
+        let regions = self.numbered_regions();
         Placement {
             epoch: self.epoch,
             version: self.version,
@@ -210,7 +217,8 @@ impl Catalogue {
             move_bytes_per_second: self.settings.move_bytes_per_second,
             split: self.split,
             parents: self.parents.clone(),
-            groups: self.placed_groups(),
+            groups: self.placed_groups(&regions),
+            regions,
             raft_groups: self.raft_groups.clone(),
             replica_sets: self.replica_sets.clone(),
             read_replicas: self.read_replicas.clone(),
@@ -258,7 +266,7 @@ impl Catalogue {
         self.members.iter().map(|(node, member)| (*node, number(member))).collect()
     }
 
-    fn placed_groups(&self) -> BTreeMap<PartitionId, Group> {
+    fn placed_groups(&self, regions: &Regions) -> BTreeMap<PartitionId, Group> {
         let mut groups = BTreeMap::new();
         for (_, policy) in self.policies() {
             let Policy::PrimaryReplica { number, options } = *policy else { continue };
@@ -266,7 +274,8 @@ impl Catalogue {
                 let read_replicas =
                     self.read_replicas.get(&partition).into_iter().flatten().map(|reader| reader.node);
                 let (configuration, read_replicas) = (configuration.clone(), read_replicas.collect());
-                groups.insert(partition, Group { configuration, policy: options, read_replicas });
+                let regions = regions.quorum(number);
+                groups.insert(partition, Group { configuration, policy: options, read_replicas, regions });
             }
         }
         groups

@@ -6,7 +6,8 @@
 //! balanced the same way among each partition's replicas ([`balance_leaders`]).
 //!
 //! A partition's replicas are in different zones if there are enough zones, and otherwise spread evenly over
-//! them. This takes priority over balance.
+//! them. This takes priority over balance. With three or more regions they are spread over the regions
+//! instead, so that no region holds a majority.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,7 +18,7 @@ use crate::model::replica_set::Replicas;
 
 /// Returns the desired nodes of each partition, preferred leader first.
 pub fn plan(catalogue: &Catalogue) -> Vec<Vec<NodeId>> {
-    let nodes = Nodes::eligible(catalogue, catalogue.settings.replication_factor as usize);
+    let nodes = Nodes::eligible(catalogue, catalogue.settings.replication_factor as usize, &|_| true);
     let present: Vec<Vec<NodeId>> =
         catalogue.partitions.iter().map(|record| record.wanted().to_vec()).collect();
     if nodes.ids.is_empty() {
@@ -30,11 +31,11 @@ pub fn plan(catalogue: &Catalogue) -> Vec<Vec<NodeId>> {
 /// Places each of `groups` on its lowest-ranking nodes, as far as balance allows. Empty without nodes.
 pub(super) fn by_rank(
     catalogue: &Catalogue,
-    groups: usize,
-    copies: usize,
+    (groups, copies): (usize, usize),
+    is_allowed: &dyn Fn(NodeId) -> bool,
     rank: &dyn Fn(usize, NodeId) -> u64,
 ) -> Vec<Vec<NodeId>> {
-    let nodes = Nodes::eligible(catalogue, copies);
+    let nodes = Nodes::eligible(catalogue, copies, is_allowed);
     let copies = copies.min(nodes.ids.len());
     if copies == 0 {
         return Vec::new();
@@ -55,7 +56,7 @@ fn balanced(nodes: &Nodes, present: &[Vec<NodeId>], copies: usize) -> Vec<Vec<No
     balance_leaders(nodes, assignment.lists)
 }
 
-/// Chooses the catalogue voters, covering as many zones and keeping as many current voters as possible.
+/// Chooses the catalogue voters, covering as many regions and zones and keeping as many current voters as possible.
 pub fn catalogue_voters(catalogue: &Catalogue) -> Vec<NodeId> {
     catalogue_voters_among(catalogue, &|_| true)
 }
@@ -85,7 +86,9 @@ pub(super) fn catalogue_voters_among(
         let in_zone = |id: &NodeId| chosen.iter().filter(|other| zone(other) == zone(id)).count();
         let next = candidates.iter().filter(|id| !chosen.contains(id)).min_by_key(|id| {
             let (leaves, ..) = preference(id);
-            (leaves, in_zone(id))
+            let region = catalogue.region_of(**id);
+            let in_region = chosen.iter().filter(|other| catalogue.region_of(**other) == region).count();
+            (leaves, in_region, in_zone(id))
         });
         match next.copied() {
             Some(next) => chosen.push(next),
@@ -130,20 +133,24 @@ pub fn leaderless_nodes(catalogue: &Catalogue, first_slot: u16, replicas: u32) -
 }
 
 /// The nodes eligible to hold partitions. The planner identifies them by their index in these lists.
+#[derive(Default)]
 struct Nodes {
     ids: Vec<NodeId>,
     weights: Vec<u64>,
+    /// False for witnesses.
+    may_lead: Vec<bool>,
+    /// The failure domain of each node: its zone, or its region.
     zones: Vec<usize>,
     zone_count: usize,
 }
 
 impl Nodes {
-    fn eligible(catalogue: &Catalogue, copies: usize) -> Nodes {
+    fn eligible(catalogue: &Catalogue, copies: usize, is_allowed: &dyn Fn(NodeId) -> bool) -> Nodes {
         let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
-        let mut nodes = Nodes { ids: Vec::new(), weights: Vec::new(), zones: Vec::new(), zone_count: 0 };
+        let mut nodes = Nodes::default();
         let in_states = |states: &[MemberState]| -> Vec<_> {
             let eligible = |member: &Member| member.weight > 0 && states.contains(&member.state);
-            catalogue.members.iter().filter(|(_, member)| eligible(member)).collect()
+            catalogue.members.iter().filter(|(id, member)| eligible(member) && is_allowed(**id)).collect()
         };
         // If too few active nodes remain, a replica stays where it is rather than being dropped.
         let tiers: [&[MemberState]; 3] = [
@@ -159,11 +166,17 @@ impl Nodes {
             }
         }
         eligible.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+        // With two regions one holds a majority anyway, and zones protect better.
+        let regions: Option<BTreeSet<&str>> =
+            eligible.iter().map(|(id, _)| catalogue.region_of(**id)).collect();
+        let by_region = regions.is_some_and(|regions| regions.len() >= 3);
         for (id, member) in eligible {
+            let domain = catalogue.region_of(*id).filter(|_| by_region).unwrap_or(&member.zone);
+            nodes.may_lead.push(!catalogue.witness_nodes.contains(id));
             let next = zones.len();
             nodes.ids.push(*id);
             nodes.weights.push(u64::from(member.weight));
-            nodes.zones.push(*zones.entry(&member.zone).or_insert(next));
+            nodes.zones.push(*zones.entry(domain).or_insert(next));
         }
         nodes.zone_count = zones.len();
         nodes
@@ -472,8 +485,9 @@ fn balance_leaders(nodes: &Nodes, mut lists: Vec<Vec<usize>>) -> Vec<Vec<NodeId>
     let count = nodes.ids.len();
     let mut leads: Vec<BTreeSet<usize>> = vec![BTreeSet::new(); count];
     let mut holds = vec![0u64; count];
-    for (partition, list) in lists.iter().enumerate() {
-        list.iter().for_each(|&index| holds[index] += 1);
+    for (partition, list) in lists.iter_mut().enumerate() {
+        list.sort_by_key(|&index| !nodes.may_lead[index]);
+        list.iter().for_each(|&index| holds[index] += u64::from(nodes.may_lead[index]));
         if let Some(&first) = list.first() {
             leads[first].insert(partition);
         }
@@ -484,7 +498,7 @@ fn balance_leaders(nodes: &Nodes, mut lists: Vec<Vec<usize>>) -> Vec<Vec<NodeId>
     let mut pass = |enough: &[u64], takes: &dyn Fn(usize, u64) -> bool| {
         for (from, &enough) in enough.iter().enumerate() {
             while leads[from].len() as u64 > enough {
-                let Some(path) = leadership_path(&lists, &leads, from, takes) else { break };
+                let Some(path) = leadership_path(nodes, &lists, &leads, from, takes) else { break };
                 for (source, target, partition) in path {
                     leads[source].remove(&partition);
                     leads[target].insert(partition);
@@ -505,6 +519,7 @@ fn balance_leaders(nodes: &Nodes, mut lists: Vec<Vec<usize>>) -> Vec<Vec<NodeId>
 }
 
 fn leadership_path(
+    nodes: &Nodes,
     lists: &[Vec<usize>],
     leads: &[BTreeSet<usize>],
     from: usize,
@@ -515,7 +530,7 @@ fn leadership_path(
     while let Some(source) = queue.pop_front() {
         for &partition in &leads[source] {
             for &target in &lists[partition][1..] {
-                if target == from || predecessors[target].is_some() {
+                if target == from || !nodes.may_lead[target] || predecessors[target].is_some() {
                     continue;
                 }
                 predecessors[target] = Some((source, partition));

@@ -35,7 +35,10 @@ impl Catalogue {
     ) -> impl Iterator<Item = (PartitionId, &PartitionPlacement, Vec<NodeId>)> {
         self.spread_groups().into_iter().filter_map(|(partition, to)| {
             let record = self.raft_record(partition)?;
-            (record.wanted() != to).then_some((partition, record, to))
+            // A group that was left outside its regions has nowhere to go.
+            let is_inside = |node: &NodeId| self.is_in_regions(partition.keyspace(), *node);
+            (record.wanted() != to && !to.is_empty() && to.iter().all(is_inside))
+                .then_some((partition, record, to))
         })
     }
 }

@@ -93,7 +93,7 @@ fn wanted(
         };
         replica.ready || reports_ready(replica.node)
     };
-    let stays = |node: NodeId| may_host(input, node) && !holders.contains(&node);
+    let stays = |node: NodeId| may_host(input, partition, node) && !holders.contains(&node);
     let mut next: Vec<ReadReplica> = current
         .iter()
         .filter(|replica| stays(replica.node))
@@ -123,9 +123,11 @@ fn wanted(
     next
 }
 
-fn may_host(input: &ControllerInput<'_>, node: NodeId) -> bool {
+fn may_host(input: &ControllerInput<'_>, partition: PartitionId, node: NodeId) -> bool {
     let member = input.catalogue.members.get(&node);
     member.is_some_and(|member| member.weight > 0 && member.state == MemberState::Active)
+        && input.catalogue.is_in_regions(partition.keyspace(), node)
+        && !input.catalogue.witness_nodes.contains(&node)
 }
 
 #[cfg(test)]
@@ -171,6 +173,7 @@ mod tests {
             let input = ControllerInput {
                 catalogue,
                 silent_for: &|_| Duration::ZERO,
+                since_region_outage: &|_| Duration::MAX,
                 has_contact: &|_| true,
                 reports: &[],
                 requests: &requests,
@@ -248,6 +251,7 @@ mod tests {
         let input = ControllerInput {
             catalogue: &catalogue,
             silent_for: &|_| Duration::ZERO,
+            since_region_outage: &|_| Duration::MAX,
             has_contact: &|_| true,
             reports: &[],
             requests: &[],

@@ -28,6 +28,8 @@ pub(super) fn replace_member(
     catalogue.removed.insert(old, former.name);
     touched.insert(Record::Removed(old));
     let groups = catalogue.raft_groups.iter_mut().map(|(partition, group)| (*partition, &mut group.placed));
+    // The new node may be in another region, so the controller places these once the node has named it.
+    let groups = groups.filter(|(group, _)| !catalogue.region_policies.contains_key(&group.keyspace()));
     for (partition, record) in (0..).map(PartitionId).zip(&mut catalogue.partitions).chain(groups) {
         if record.wanted().contains(&old) {
             let replaced = record.wanted().iter().map(|&id| if id == old { node } else { id });
@@ -145,7 +147,8 @@ mod tests {
 
     #[test]
     fn node_is_needed_while_other_keyspace_replicas_are_behind() {
-        let create = |policy| Change::CreateKeyspace { prefix: "p:".into(), policy, read: None };
+        let create =
+            |policy| Change::CreateKeyspace { prefix: "p:".into(), policy, read: None, regions: None };
         let options = PrimaryReplica::new(Acknowledgement::SemiSync(1));
         let founded = founded(5, 3);
         let mut catalogue = after(&founded, create(Policy::PrimaryReplica { number: 0, options }));

@@ -38,6 +38,8 @@ pub enum Record {
     Passwords,
     LastBackup,
     Regions,
+    WitnessNodes,
+    RegionPolicy(u16),
     Library(Bytes),
     Partition(u32),
     PartitionsWanted,
@@ -72,7 +74,7 @@ impl Record {
             Passwords | LastBackup | KeyspaceMoves | Regions | MemoryLimit(_) => {
                 crate::model::version::Version::V2
             }
-            Growth | RaftGroup(_) => crate::model::version::Version::V2,
+            Growth | RaftGroup(_) | WitnessNodes | RegionPolicy(_) => crate::model::version::Version::V2,
             Version => crate::model::version::Version::V2,
         }
     }
@@ -92,6 +94,8 @@ impl Record {
             Record::KeyspaceMoves => key.put_slice(b"keyspace-moves"),
             Record::Passwords => key.put_slice(b"passwords"),
             Record::Regions => key.put_slice(b"regions"),
+            Record::WitnessNodes => key.put_slice(b"witnesses"),
+            Record::RegionPolicy(number) => key.put_slice(format!("regions/{number:04x}").as_bytes()),
             Record::LastBackup => key.put_slice(b"last-backup"),
             Record::Version => key.put_slice(b"version"),
             Record::Group(PartitionId(number)) => key.put_slice(format!("group/{number:08x}").as_bytes()),
@@ -144,6 +148,7 @@ impl Record {
             b"keyspace-moves" => Record::KeyspaceMoves,
             b"passwords" => Record::Passwords,
             b"regions" => Record::Regions,
+            b"witnesses" => Record::WitnessNodes,
             b"last-backup" => Record::LastBackup,
             b"version" => Record::Version,
             _ => {
@@ -156,6 +161,7 @@ impl Record {
                     b"memory/" => Record::MemoryLimit(Bytes::copy_from_slice(rest)),
                     b"user/" => Record::User(Bytes::copy_from_slice(rest)),
                     b"library/" => Record::Library(Bytes::copy_from_slice(rest)),
+                    b"regions/" => Record::RegionPolicy(hexadecimal(rest)?.try_into().ok()?),
                     b"group/" => Record::Group(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
                     b"raft/" => Record::RaftGroup(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
                     b"primaries/" => Record::ReplicaSet(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
@@ -202,6 +208,10 @@ impl Record {
                 (!catalogue.notification_filter.is_empty()).then(|| encode(&catalogue.notification_filter))
             }
             Record::Regions => (!catalogue.regions.is_empty()).then(|| encode(&catalogue.regions)),
+            Record::WitnessNodes => {
+                (!catalogue.witness_nodes.is_empty()).then(|| encode(&catalogue.witness_nodes))
+            }
+            Record::RegionPolicy(number) => catalogue.region_policies.get(number).map(encode),
             Record::LastBackup => {
                 (catalogue.last_backup != Default::default()).then(|| encode(&catalogue.last_backup))
             }
@@ -234,6 +244,7 @@ impl Record {
             Record::Passwords,
             Record::LastBackup,
             Record::Regions,
+            Record::WitnessNodes,
             Record::Version,
         ];
         let optional = optional.into_iter().filter(|record| record.value(catalogue).is_some());
@@ -245,6 +256,7 @@ impl Record {
             .chain(keyspaces)
             .chain(reads)
             .chain(memory_limits)
+            .chain(catalogue.region_policies.keys().copied().map(Record::RegionPolicy))
             .chain(users)
             .chain(libraries)
             .chain(partitions)
@@ -406,6 +418,10 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,
             Record::Regions => catalogue.regions = decode(&record, bytes)?,
+            Record::WitnessNodes => catalogue.witness_nodes = decode(&record, bytes)?,
+            Record::RegionPolicy(number) => {
+                catalogue.region_policies.insert(*number, decode(&record, bytes)?);
+            }
             Record::LastBackup => catalogue.last_backup = decode(&record, bytes)?,
             Record::Version => catalogue.version = decode(&record, bytes)?,
             Record::RaftGroup(number) => {

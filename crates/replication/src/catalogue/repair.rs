@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use consort_core::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
-use super::change::{end_split, refuse};
-use super::{Catalogue, Change, Record, Refusal, plan};
+use super::change::{end_split, place, refuse};
+use super::{Catalogue, Record, Refusal, plan};
 use crate::model::placement::Split;
 
 const GENERATION_STEP: u64 = 1_000_000_000_000;
@@ -57,9 +57,7 @@ pub(super) fn repair(
         Repair::Splits(first_slots) => {
             first_slots.iter().try_for_each(|first_slot| record_split(catalogue, touched, *first_slot))
         }
-        Repair::Open(partition, node) => {
-            Change::Place(vec![(*partition, vec![*node])]).edit(catalogue, touched)
-        }
+        Repair::Open(partition, node) => place(catalogue, touched, *partition, &[*node]),
         Repair::Finish(finish) => {
             touched.extend(Record::all(catalogue));
             finish.edit(catalogue)?;
@@ -132,7 +130,11 @@ impl Finish {
                 group.replicas.insert(0, *primary);
             }
         }
-        for set in catalogue.replica_sets.values_mut() {
+        let inside = |number: u16| survivors.iter().find(|node| catalogue.is_in_regions(number, **node));
+        let homes: Vec<NodeId> = Vec::from_iter(
+            catalogue.replica_sets.keys().map(|group| *inside(group.keyspace()).unwrap_or(&survivors[0])),
+        );
+        for (set, home) in catalogue.replica_sets.values_mut().zip(homes) {
             set.version = self.epoch;
             set.last_origin += REPLICA_ID_STEP;
             if set.members.keys().all(survives) {
@@ -146,7 +148,7 @@ impl Finish {
                 member.joined |= !has_complete && member.origin != 0;
             }
             if set.members.is_empty() {
-                set.members.entry(survivors[0]).or_default();
+                set.members.entry(home).or_default();
             }
         }
         Ok(())

@@ -1,5 +1,5 @@
 //! The desired nodes of groups that are placed independently of the partitions: those of `raft` keyspaces,
-//! and of other keyspaces with `GROUPS` above 1.
+//! and of other keyspaces with `REGIONS`, or with `GROUPS` above 1.
 //!
 //! Rendezvous hashing proposes each group's nodes, and the planner corrects them for zones, weights and
 //! balance. The result depends only on the members, so it holds still while the groups move towards it.
@@ -19,7 +19,11 @@ impl Catalogue {
             let ids = || self.group_ids(policy.number());
             ids().zip(self.spread(policy, ids().count()))
         };
-        self.policies().filter(|(_, policy)| is_spread(policy)).flat_map(of_policy).collect()
+        let is_placed = |policy: &Policy| self.region_policies.contains_key(&policy.number());
+        self.policies()
+            .filter(|(_, policy)| is_spread(policy) || is_placed(policy))
+            .flat_map(of_policy)
+            .collect()
     }
 
     /// The desired nodes of each of a policy's groups. Empty if they are not placed this way.
@@ -41,7 +45,10 @@ impl Catalogue {
             let group = PartitionId::of_keyspace(policy.number(), position as u16);
             xxhash_rust::xxh3::xxh3_64_with_seed(self.members[&node].name.as_bytes(), group.0.into())
         };
-        plan::by_rank(self, groups, copies, &rank)
+        match self.region_policies.get(&policy.number()) {
+            Some(regions) => self.spread_in_regions((policy.number(), regions), groups, &rank),
+            None => plan::by_rank(self, (groups, copies), &|_| true, &rank),
+        }
     }
 }
 

@@ -19,6 +19,7 @@ mod keyspace_move;
 pub mod leaderless;
 mod memory;
 mod memory_limit;
+mod regions;
 mod serve;
 mod snapshot;
 mod tap;
@@ -105,6 +106,7 @@ pub(crate) struct Replica {
     expiry: ExpiryState,
     sloppy: FallbackSelection,
     zones: BTreeMap<NodeId, u16>,
+    regions: consort_raft::regions::RegionQuorum,
     escrow_waits: EscrowWaits,
     snapshots: Snapshots,
     tap: Option<Box<Tap>>,
@@ -167,6 +169,7 @@ impl Replica {
             expiry: ExpiryState::default(),
             sloppy: FallbackSelection::default(),
             zones: BTreeMap::new(),
+            regions: Default::default(),
             escrow_waits: EscrowWaits::default(),
             tap: None,
             writes: Vec::new(),
@@ -183,7 +186,16 @@ impl Replica {
     pub fn set_replica_set(&mut self, replica_set: &ReplicaSet, placement: &Placement) {
         self.follow_keyspace_move(placement);
         let zones = &placement.zones;
-        self.sloppy.set_active(&placement.active);
+        let (regions, keyspace) = (&placement.regions, self.partition.keyspace());
+        let may_hold_hints = |node: &NodeId| {
+            regions.allows(keyspace, *node)
+                || planted!(self.options.raft, consort_raft::Bug::HintsLeaveRegions)
+        };
+        self.sloppy.set_eligible(placement.active.iter().copied().filter(may_hold_hints).collect());
+        self.regions = regions.quorum(keyspace);
+        if planted!(self.options.raft, consort_raft::Bug::RegionCountedTwice) {
+            self.regions = self.regions.counting_nodes();
+        }
         self.completion.active.clone_from(&placement.active);
         if self.zones != *zones {
             self.zones.clone_from(zones);

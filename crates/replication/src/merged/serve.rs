@@ -25,7 +25,7 @@ use super::escrow::{EscrowShortfall, counter_loader, has_earlier_loads};
 use super::flush::{Flushes, large_flush, parts_of};
 use crate::contract::Output;
 use crate::contract::event::Event;
-use crate::contract::outbox::{Outbox, Requester, Work};
+use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::memory::{must_refuse, padding_bytes};
 use crate::model::replica_set::Level;
@@ -410,6 +410,9 @@ impl Replica {
 
     /// Returns the write unexecuted if it exceeds this replica's escrow for a counter.
     pub(super) fn try_write(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<EscrowShortfall> {
+        if let Some(refusal) = self.region_refusal(now).filter(|_| !is_read_only(&work.call)) {
+            return refuse(work, refusal, outbox);
+        }
         let oom = self.oom_refusal(outbox);
         if let Some(refusal) = &oom
             && (work.call.may_grow() || planted!(self.options.raft, Bug::DeletesRefused))
@@ -573,7 +576,9 @@ impl Replica {
             }
             for waiting in entry.remove() {
                 match waiting.written {
-                    Some((dot, requirement)) if requirement.needs_peers(causal.peer_count()) => {
+                    Some((dot, requirement))
+                        if requirement.needs_peers(causal.peer_count()) || self.regions.needed > 0 =>
+                    {
                         replies.awaiting_peers.push((dot, requirement, waiting));
                     }
                     _ => done.push(waiting),
@@ -587,6 +592,7 @@ impl Replica {
                 .ack_level
                 .is_none_or(|ack_level| causal.copies_of(dot) > ack_level.copies(causal.peer_count()));
             meets_ack_level
+                && super::regions::has_reached_regions(&self.regions, (causal, replica_set), me, dot)
                 && requirement.level.is_none_or(|level| {
                     let needed = super::leaderless::quorum::needed(replica_set, zones, me, level);
                     let counts =

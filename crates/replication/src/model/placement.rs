@@ -18,6 +18,7 @@ use crate::model::cross_slot::CrossSlotPolicy;
 use crate::model::keyspace_move::{MovingKeys, RetiredGroup};
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::policy::StrategyKind;
+use crate::model::regions::Regions;
 use crate::model::replica_set::ReplicaSet;
 use crate::model::version::Version;
 
@@ -59,6 +60,8 @@ pub struct Placement {
     /// The zone number of each member.
     #[serde(skip)]
     pub zones: BTreeMap<NodeId, u16>,
+    #[serde(skip)]
+    pub regions: Regions,
     /// The members that may be assigned new data.
     #[serde(skip)]
     pub active: Vec<NodeId>,

@@ -131,6 +131,10 @@ impl Mover {
         }
         let layout =
             cluster.layout(active, active.order.is_forced || planted!(self, Bug::MoveSkipsSilentReplica));
+        let layout = match cluster.placement.may_run_move(self.node) {
+            true => layout,
+            false => Err("a catalogue leader within the keyspace's regions".into()),
+        };
         let mut replies = self.attempt.iter().flat_map(|attempt| attempt.round.replies());
         let is_lost = match replies.find(|(_, reply)| matches!(reply, MoveReply::Gone | MoveReply::Failed(_)))
         {

@@ -22,6 +22,7 @@ fn moving_from_sloppy() -> Catalogue {
             prefix: "k:".into(),
             policy: Policy::Leaderless { number: 0, options },
             read: None,
+            regions: None,
         },
         Change::KeyspaceMove(Box::new(MoveChange::Order(order))),
     ]);

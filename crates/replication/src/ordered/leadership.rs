@@ -1,12 +1,17 @@
-//! Steers leadership to the preferred node, and away from a node that is slow or shutting down.
+//! Steers leadership to the preferred node, and away from a node that is unsuitable, slow or shutting down.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_core::{NodeId, Time};
 use consort_raft::{Message, Raft};
 
+use crate::model::regions::Unsuitable;
+
 /// How often a leader that is not the preferred one tries to transfer leadership.
 const TRANSFER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The same for a leader that must not stay one.
+const URGENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The preferred leader of a new partition campaigns at this interval and for this long, because the other
 /// replicas may start slightly later.
 const EAGER_CAMPAIGN_INTERVAL: Duration = Duration::from_millis(20);
@@ -16,6 +21,7 @@ const EAGER_CAMPAIGN_PERIOD: Duration = Duration::from_secs(1);
 pub(super) struct Leadership {
     node: NodeId,
     preferred: Option<NodeId>,
+    unsuitable: BTreeMap<NodeId, Unsuitable>,
     /// While this replica leads: when it took over or last tried a transfer.
     checked_at: Option<Time>,
     /// Until this time the replica keeps campaigning while there is no leader.
@@ -31,6 +37,7 @@ impl Leadership {
         Leadership {
             node,
             preferred,
+            unsuitable: BTreeMap::new(),
             checked_at: None,
             eager_until: Time::default(),
             retiring: false,
@@ -44,6 +51,15 @@ impl Leadership {
             self.checked_at = self.checked_at.and(Some(Time::default()));
         }
         self.preferred = preferred;
+    }
+
+    pub fn set_unsuitable(&mut self, unsuitable: BTreeMap<NodeId, Unsuitable>) {
+        self.unsuitable = unsuitable;
+    }
+
+    /// Lower is better.
+    fn rank(&self, node: NodeId) -> Option<Unsuitable> {
+        self.unsuitable.get(&node).copied()
     }
 
     pub fn take_over(&mut self, now: Time) {
@@ -63,7 +79,8 @@ impl Leadership {
         raft.campaign(now);
     }
 
-    /// The preferred node unless it is slow, or else a faster one if this node has been slow twice in a row.
+    /// Among the most suitable nodes: the preferred one unless it is slow, or else any if this node is not
+    /// among them, or else a faster one if this node has been slow twice in a row.
     fn successor(&mut self, raft: &Raft, alive: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
         let is_ready = |node: &NodeId| {
             let caught_up = raft.match_index(*node).is_some_and(|matched| {
@@ -73,11 +90,15 @@ impl Leadership {
             });
             *node != self.node && alive(*node) && caught_up && raft.membership().voters.contains(node)
         };
-        let preferred =
-            self.preferred.filter(|node| is_ready(node) && raft.faster_leader(*node, alive).is_none());
-        let faster = raft.faster_leader(self.node, alive).filter(is_ready);
+        let voters = || raft.membership().voters.iter().copied();
+        let best = voters().filter(is_ready).chain([self.node]).map(|node| self.rank(node)).min().flatten();
+        let is_candidate = |node: &NodeId| is_ready(node) && self.rank(*node) == best;
+        let faster_than = |node| raft.faster_leader(node, alive).filter(|other| self.rank(*other) <= best);
+        let preferred = self.preferred.filter(|node| is_candidate(node) && faster_than(*node).is_none());
+        let suitable = voters().find(is_candidate).filter(|_| self.rank(self.node) > best);
+        let faster = faster_than(self.node).filter(is_ready);
         let was_slow = std::mem::replace(&mut self.was_slow, faster.is_some());
-        preferred.or(faster.filter(|_| was_slow))
+        preferred.or(suitable).or(faster.filter(|_| was_slow))
     }
 
     /// Transfers leadership to a better node once that is up and nearly caught up.
@@ -102,9 +123,12 @@ impl Leadership {
 
     fn transfer_at(&self, raft: &Raft) -> Time {
         let prefers_other = self.preferred.is_some_and(|preferred| preferred != self.node);
-        self.checked_at
-            .filter(|_| prefers_other || raft.may_be_slow())
-            .map_or(Time::NEVER, |at| at + TRANSFER_CHECK_INTERVAL)
+        let Some(checked_at) = self.checked_at else { return Time::NEVER };
+        match self.rank(self.node) {
+            Some(Unsuitable::Witness | Unsuitable::OutsideMove) => checked_at + URGENT_CHECK_INTERVAL,
+            None if !prefers_other && !raft.may_be_slow() => Time::NEVER,
+            _ => checked_at + TRANSFER_CHECK_INTERVAL,
+        }
     }
 
     /// Transfers leadership to the most up-to-date live voter and declines it from now on.
@@ -115,7 +139,9 @@ impl Leadership {
         }
         let others =
             raft.membership().voters.iter().copied().filter(|&node| node != self.node && alive(node));
-        if let Some(best) = others.max_by_key(|&node| raft.match_index(node)) {
+        if let Some(best) =
+            others.max_by_key(|&node| (raft.match_index(node), std::cmp::Reverse(self.rank(node))))
+        {
             let _ = raft.transfer(best, now);
         }
     }

@@ -41,6 +41,7 @@ mod undo;
 mod watch;
 mod write;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,6 +78,7 @@ use crate::contract::recovered::Recovered;
 use crate::contract::status::{FamilyStatus, OrderedStatus, PartitionStatus};
 use crate::model::consistency::SessionPosition;
 use crate::model::placement::PartitionPlacement;
+use crate::model::regions::Unsuitable;
 use crate::model::request::{Call, Reply};
 
 #[derive(Debug)]
@@ -266,6 +268,10 @@ impl Replica {
         self.leadership.prefer(placement.and_then(|placement| placement.wanted().first().copied()), false);
         self.state.assign_slots(placement.map(|placement| (placement.first_slot, placement.last_slot)));
         self.reconfiguration.set_placement(placement.filter(|_| reconcile).cloned());
+    }
+
+    pub fn set_unsuitable_leaders(&mut self, unsuitable: BTreeMap<NodeId, Unsuitable>) {
+        self.leadership.set_unsuitable(unsuitable);
     }
 
     pub fn set_group(&mut self, group: &Group, now: Now) {

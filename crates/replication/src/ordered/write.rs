@@ -339,6 +339,13 @@ impl Replica {
                 );
                 outbox.answers.push((work.requester, Reply::Refused(text)));
             }
+            Err(ProposeRefused::TooFewRegions { have, need }) => {
+                let text = format!(
+                    "NOREPLICAS the replicas in sync are in {have} regions, but ACK-REGIONS requires {need}; \
+                     nothing was written"
+                );
+                outbox.answers.push((work.requester, Reply::Refused(text)));
+            }
             Err(ProposeRefused::Lagging { bytes }) => {
                 let text = format!(
                     "NOREPLICAS the replicas in sync are {bytes} bytes behind and do not catch up; nothing was written"

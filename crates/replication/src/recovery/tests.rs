@@ -164,7 +164,7 @@ fn the_plan_changes_with_the_choice_and_shows_no_secrets() {
 fn the_plan_names_an_asynchronous_group_whose_primary_is_dead() {
     let is_named = |acknowledgement| {
         let policy = Policy::PrimaryReplica { number: 0, options: PrimaryReplica::new(acknowledgement) };
-        let create = Change::CreateKeyspace { prefix: "p:".into(), policy, read: None };
+        let create = Change::CreateKeyspace { prefix: "p:".into(), policy, read: None, regions: None };
         let (mut catalogue, _) = create.apply(&catalogue()).unwrap();
         let (&partition, group) = catalogue.groups.iter_mut().next().unwrap();
         (group.primary, group.in_sync) = (NodeId(3), nodes(&[1, 2, 3]));

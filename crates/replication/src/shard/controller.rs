@@ -12,6 +12,7 @@ use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
 use super::Shard;
 use super::liveness::Peers;
+use super::region_outages::RegionOutages;
 use crate::catalogue::{Catalogue, Change, ControllerInput, MemberState, Report};
 use crate::contract::event::Event;
 use crate::contract::options::Options;
@@ -44,6 +45,7 @@ pub(super) struct Controller {
     read_rates: BTreeMap<(PartitionId, NodeId), (u32, Time)>,
     leads_since: Option<Time>,
     settled_epoch: Option<u64>,
+    outages: RegionOutages,
 }
 
 impl Controller {
@@ -58,6 +60,7 @@ impl Controller {
             read_rates: BTreeMap::new(),
             leads_since: None,
             settled_epoch: None,
+            outages: RegionOutages::default(),
         }
     }
 
@@ -147,11 +150,22 @@ impl Controller {
             return Some(Change::Partitions(catalogue::DEFAULT_PARTITIONS));
         }
         let read_load = self.read_load(now);
+        let silent_for =
+            |node| if node == options.node { Duration::ZERO } else { peers.silent_for(node, now) };
+        if !planted!(options.raft, raft::Bug::RegionOutageReplaced) {
+            self.outages.observe(catalogue, &silent_for, now);
+        }
+        let unplaced;
+        let mut catalogue = catalogue;
+        let has_silent = || catalogue.members.values().any(|member| member.state == MemberState::Silent);
+        if planted!(options.raft, raft::Bug::RepairLeavesRegions) && has_silent() {
+            unplaced = Catalogue { region_policies: BTreeMap::new(), ..catalogue.clone() };
+            catalogue = &unplaced;
+        }
         let input = ControllerInput {
             catalogue,
-            silent_for: &|node| {
-                if node == options.node { Duration::ZERO } else { peers.silent_for(node, now) }
-            },
+            silent_for: &silent_for,
+            since_region_outage: &|node| self.outages.since(node, now),
             has_contact: &|node| node == options.node || peers.has_been_heard(node),
             reports: &self.reports,
             requests: &self.requests,

@@ -27,6 +27,7 @@ mod reads;
 mod reclaim;
 mod reconcile;
 mod recovery;
+mod region_outages;
 mod replica;
 mod replica_sets;
 mod routing;

@@ -356,6 +356,7 @@ fn entry(id: NodeId, member: &Member, state: &ClusterState, catalogue: &Catalogu
         ("client", bulk(member.client.as_str())),
         ("peer", bulk(member.peer.as_str())),
         ("region", bulk(catalogue.regions.get(&id).map_or("", String::as_str))),
+        ("witness", Value::Boolean(catalogue.witness_nodes.contains(&id))),
         ("round_trip_us", state.round_trip(id).map_or(Value::Null, |time| integer(time.as_micros() as u64))),
     ])
 }

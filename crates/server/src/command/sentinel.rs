@@ -186,7 +186,12 @@ impl<'a> Service<'a> {
             ];
             self.describe(node.client.to_string(), node, node.client.port, flags("slave", is_up), more)
         };
-        Value::Array(self.others(self.master.id).map(describe).collect())
+        Value::Array(
+            self.others(self.master.id)
+                .filter(|node| !self.state.is_witness(node.id))
+                .map(describe)
+                .collect(),
+        )
     }
 
     fn describe_sentinels(&self) -> Value {

@@ -82,6 +82,7 @@ fn defaults() -> Config {
         node: String::new(),
         zone: String::new(),
         region: String::new(),
+        witness: false,
         peer_compression: true,
         nodes: Vec::new(),
         unlisted: None,

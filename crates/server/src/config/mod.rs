@@ -34,6 +34,7 @@ pub(crate) mod tuning;
 pub(crate) mod units;
 mod validate;
 
+pub(crate) use self::nodes::is_valid_zone;
 pub use consort_parse::Address;
 pub use file::decode;
 pub use load::{ConfigError, Loaded, Sources, edit_distance, is_field, load};
@@ -97,6 +98,7 @@ pub struct Config {
     pub node: String,
     /// Empty if the node has none.
     pub region: String,
+    pub witness: bool,
     pub peer_compression: bool,
     /// Empty unless it overrides the zone in `nodes`; see [`Config::own_zone`].
     pub zone: String,

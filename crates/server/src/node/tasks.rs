@@ -204,10 +204,11 @@ async fn introduce(worker: Rc<Worker>) {
             continue;
         };
         let same = member.client == client && member.peer == peer && member.zone == zone;
-        let region = &node.context.config.region;
+        let (region, is_witness) = (&node.context.config.region, node.context.config.witness);
         let has_new_region = catalogue.is_some_and(|catalogue| {
             catalogue.version >= Version::V2
-                && catalogue.regions.get(&id).map_or("", String::as_str) != region
+                && (catalogue.region_of(id).unwrap_or_default() != region
+                    || catalogue.witness_nodes.contains(&id) != is_witness)
         });
         if same && member.format == format && !has_new_region {
             continue;
@@ -215,7 +216,10 @@ async fn introduce(worker: Rc<Worker>) {
         let (client, peer, zone) = (client.clone(), peer.clone(), zone.to_owned());
         let mut change = Change::Introduce { node: id, client, peer, zone, format };
         if has_new_region {
-            change = Change::Sequence(vec![change, Change::Region { node: id, region: region.clone() }]);
+            change = Change::Sequence(vec![
+                change,
+                Change::Region { node: id, region: region.clone(), is_witness },
+            ]);
         }
         if let Err(reason) = change_catalogue(&worker, &|_| Ok(change.clone())).await {
             tracing::warn!(reason, "cannot register this node's addresses in the catalogue yet");

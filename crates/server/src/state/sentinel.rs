@@ -39,7 +39,7 @@ pub fn master(state: &ClusterState) -> Option<&NodeView> {
     let first = *available.peek()?;
     available.nth(count / 2)?;
     let leader = state.known_leader(first).filter(|leader| reachable.contains(leader));
-    state.node(leader.or_else(|| reachable_voters(first).next())?)
+    state.node(leader.into_iter().chain(reachable_voters(first)).find(|node| !state.is_witness(*node))?)
 }
 
 /// The master's address, if this node reports itself as its replica (`sentinel.replica_role`).

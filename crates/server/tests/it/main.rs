@@ -39,6 +39,7 @@ mod partial;
 mod passwords;
 mod patterns;
 mod pause;
+mod placement;
 mod prefixes;
 mod primary;
 mod pubsub;

@@ -124,6 +124,7 @@ impl Scenario {
             reclaims: false,
             renames: false,
             sites: None,
+            regions: None,
             hot_reads: 0,
             clients: random.between(4, 9) as usize,
             workload: Workload::draw(random),
@@ -215,6 +216,8 @@ consort_core::enum_with_all! {
         Groups,
         /// Two or three sites are far apart, with narrow links that stall.
         Sites,
+        /// A keyspace of any strategy is placed by region, while regions fail and its placement changes.
+        Regions,
     }
 }
 
@@ -282,6 +285,7 @@ impl Scenario {
             Focus::Growth => scenario = Scenario::draw_with_growth(random),
             Focus::Groups => scenario = Scenario::draw_with_groups(random),
             Focus::Sites => scenario = Scenario::draw_with_sites(random),
+            Focus::Regions => scenario = Scenario::draw_with_regions(random),
             Focus::Busy => scenario = Scenario::draw_with_busy_workers(random),
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
             Focus::Fields => {

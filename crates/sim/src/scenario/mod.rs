@@ -14,6 +14,7 @@ mod growth;
 mod keyspace_moves;
 mod memory;
 mod recovery;
+mod regions;
 mod sites;
 mod text;
 
@@ -21,6 +22,7 @@ pub(crate) use busy::{BUSY_LIMIT, FAILOVER_TIME};
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::replica_set::Leaderless;
 pub use draw::Focus;
+pub use regions::Regions;
 use serde::{Deserialize, Serialize};
 pub use text::ParseError;
 pub(crate) use text::milliseconds;
@@ -111,6 +113,11 @@ pub enum Fault {
     Busy,
     /// The same, but the worker is blocked.
     Stuck,
+    /// All nodes of a region crash, and later return together.
+    CrashRegion,
+    CutRegion,
+    /// An operator changes the keyspace's `REGIONS` and `LEADER-REGION`.
+    AlterRegions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -255,6 +262,8 @@ pub struct Scenario {
     pub network: Profile,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sites: Option<Sites>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub regions: Option<Regions>,
     pub consensus: RaftSettings,
     #[serde(default)]
     pub faults: Vec<PlannedFault>,

@@ -56,6 +56,7 @@ pub(super) fn with_cache(founding: Catalogue, limit: MemoryLimit, has_maxmemory:
         prefix: prefix.into(),
         policy: policy.clone(),
         read: None,
+        regions: None,
     };
     let mut changes =
         vec![create(PREFIX), create(NESTED), Change::LimitMemory { prefix: PREFIX.into(), limit }];

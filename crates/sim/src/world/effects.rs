@@ -261,6 +261,8 @@ impl World {
     /// An append at or below the last index is a truncation.
     pub(super) fn observe_writes(&mut self, node: usize, batch: &Batch) {
         self.observe_cache_writes(node, batch);
+        self.check_residency(node, batch);
+        let counts_regions = self.scenario.regions.is_some() && !self.scenario.merged;
         let id = self.nodes[node].id;
         let Some(process) = &mut self.nodes[node].process else { return };
         for write in &batch.writes {
@@ -270,7 +272,8 @@ impl World {
                         let result = self.merged.on_logged(*partition, &entry.payload);
                         self.pending_violation = self.pending_violation.take().or(result.err());
                     }
-                    if !partition.is_raft() && (self.scenario.relaxed || self.scenario.has_forced_failover())
+                    if !partition.is_raft()
+                        && (self.scenario.relaxed || self.scenario.has_forced_failover() || counts_regions)
                     {
                         self.copies.on_written(id, *partition, entry);
                     }

@@ -45,6 +45,7 @@ impl World {
             | Fault::CrashLeader
             | Fault::CrashSeveral
             | Fault::CrashAll
+            | Fault::CrashRegion
             | Fault::CrashOthers => {
                 self.crash(number, lasts, fault);
             }
@@ -53,6 +54,19 @@ impl World {
                 self.log(|| format!("#{number} {fault:?} for {} ms: {links:?}", lasts / MILLISECOND));
                 self.network.add(number, Effect::Cut(links));
                 self.schedule_fault_end(number, lasts, FaultEnd::Network);
+            }
+            Fault::CutRegion => {
+                let region = self.pick_region();
+                let others: Vec<usize> =
+                    (0..self.nodes.len()).filter(|node| !region.contains(node)).collect();
+                let links = region.iter().flat_map(|a| others.iter().flat_map(move |b| [(*a, *b), (*b, *a)]));
+                self.log(|| format!("#{number} cuts off {region:?} for {} ms", lasts / MILLISECOND));
+                self.network.add(number, Effect::Cut(links.collect()));
+                self.schedule_fault_end(number, lasts, FaultEnd::Network);
+            }
+            Fault::AlterRegions => {
+                let change = self.region_change();
+                self.operator.request(change);
             }
             Fault::LinkBad => self.degrade_links(number, lasts),
             Fault::CrashNewLeader => self.crash_next_leader = Some(lasts),
@@ -267,6 +281,7 @@ impl World {
             }
             Fault::CrashSeveral => victims.truncate(self.random.between(2, count as u64 - 1) as usize),
             Fault::CrashAll => {}
+            Fault::CrashRegion => victims = self.pick_region(),
             _ => victims.truncate(1),
         }
         self.counters.add(match fault {
@@ -276,7 +291,7 @@ impl World {
             _ => "fault.crash",
         });
         self.log(|| format!("#{number} {fault:?} for {} ms", lasts / MILLISECOND));
-        let together = self.random.chance(500);
+        let together = self.random.chance(500) || fault == Fault::CrashRegion;
         for &node in &victims {
             let power_lost = self.random.chance(800);
             self.kill_node(node, power_lost);

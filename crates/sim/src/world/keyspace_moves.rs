@@ -96,8 +96,12 @@ fn unrelated_change(catalogue: &Catalogue) -> Change {
     let options = PrimaryReplica { groups: 1, ..PrimaryReplica::new(Acknowledgement::Sync) };
     let drop =
         catalogue.keyspaces.contains_key(&prefix).then(|| Change::DropKeyspace { prefix: prefix.clone() });
-    let create =
-        Change::CreateKeyspace { prefix, policy: Policy::PrimaryReplica { number: 0, options }, read: None };
+    let create = Change::CreateKeyspace {
+        prefix,
+        policy: Policy::PrimaryReplica { number: 0, options },
+        read: None,
+        regions: None,
+    };
     Change::Sequence(drop.into_iter().chain([create]).collect())
 }
 

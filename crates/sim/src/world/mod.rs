@@ -25,6 +25,7 @@ mod operator;
 mod promises;
 mod reclaim;
 mod recovery;
+mod regions;
 mod renames;
 mod rolling;
 mod sites;

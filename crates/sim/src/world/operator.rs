@@ -12,6 +12,7 @@ use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, Set
 use consort_replication::contract::Input;
 use consort_replication::model::placement::Family;
 use consort_replication::model::policy::{Policy, RaftGroups};
+use consort_replication::model::regions::RegionPolicy;
 use consort_replication::model::replica_set::{
     Conflict, Counters, Leaderless, Level, MultiPrimary, ReplicaSetMember, Replicas,
 };
@@ -58,31 +59,33 @@ fn member(id: NodeId, nodes: usize) -> Member {
 /// The policy of the default keyspace, unless its keys are in the partitions.
 fn policy_of(scenario: &Scenario) -> Option<Policy> {
     let (number, groups) = (0, scenario.groups.map_or(0, u32::from));
+    let replicas = if scenario.regions.is_some() { 3 } else { 0 };
     if let Some(options) = scenario.leaderless {
         return Some(Policy::Leaderless { number, options: Leaderless { groups, ..options } });
     }
     if scenario.merged {
         let counters = if scenario.bounded { Counters::Bounded } else { Counters::Sum };
         let options =
-            MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(0), counters, groups };
+            MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(replicas), counters, groups };
         return Some(Policy::MultiPrimary { number, options });
     }
     if let Some(level) = scenario.acknowledgement {
         let options = PrimaryReplica {
             max_lag_ms: 2_000,
             relaxed: scenario.relaxed,
+            replicas,
             groups,
             ..PrimaryReplica::new(level)
         };
         return Some(Policy::PrimaryReplica { number, options });
     }
-    scenario.groups.map(|_| Policy::RaftGroups { number, options: RaftGroups { groups, replicas: 0 } })
+    scenario.groups.map(|_| Policy::RaftGroups { number, options: RaftGroups { groups, replicas } })
 }
 
-fn with_policy(mut founding: Catalogue, policy: Policy) -> Catalogue {
+fn with_policy(mut founding: Catalogue, policy: Policy, regions: Option<RegionPolicy>) -> Catalogue {
     let prefix = bytes::Bytes::new();
     founding.keyspaces.remove(&prefix);
-    let (after, _) = Change::CreateKeyspace { prefix, policy, read: None }
+    let (after, _) = Change::CreateKeyspace { prefix, policy, read: None, regions }
         .apply(&founding)
         .expect("the default keyspace can be created");
     Catalogue { epoch: founding.epoch, ..after }
@@ -105,14 +108,35 @@ impl Operator {
         if scenario.upgrades {
             founding.version = consort_replication::Version::OLDEST;
         }
+        if let Some(regions) = scenario.regions {
+            let all =
+                ids.iter().enumerate().map(|(node, id)| super::regions::registration(regions, node, *id));
+            let (after, _) = Change::Sequence(all.collect()).apply(&founding).expect("the nodes are members");
+            founding = Catalogue { epoch: founding.epoch, ..after };
+        }
         if let Some(policy) = policy_of(scenario) {
-            founding = with_policy(founding, policy);
+            founding =
+                with_policy(founding, policy, super::regions::region_policy(scenario, scenario.chance));
         }
         if let Some(limit) = scenario.cache {
             founding = super::cache::with_cache(founding, limit, scenario.memory);
         }
         let founding = Arc::new(founding);
         Operator { founding, catalogues: BTreeMap::new(), pending: Vec::new() }
+    }
+
+    pub fn request(&mut self, changes: impl IntoIterator<Item = Change>) {
+        for change in changes {
+            if !self.pending.contains(&change) {
+                self.pending.push(change);
+            }
+        }
+    }
+
+    /// Whether a node has ever had a replica of a merged group.
+    pub fn was_member(&self, group: PartitionId, node: NodeId) -> bool {
+        let mut sets = self.catalogues.values().filter_map(|catalogue| catalogue.replica_sets.get(&group));
+        sets.any(|set| set.members.contains_key(&node))
     }
 
     /// The controller would keep reverting them, moving partitions back and forth through an idle period.
@@ -340,6 +364,7 @@ impl World {
                 },
             },
             read: None,
+            regions: None,
         }
     }
 
@@ -362,7 +387,7 @@ impl World {
                 let fewer = self.scenario.relaxed && self.random.chance(300);
                 let options = PrimaryReplica {
                     relaxed,
-                    replicas: if fewer { 2 } else { 0 },
+                    replicas: self.scenario.regions.map_or(if fewer { 2 } else { 0 }, |_| 3),
                     min_in_sync: self.random.between(1, 2) as u32,
                     max_lag_ms: *self.random.pick(&[150, 2_000]),
                     max_lag_bytes: *self.random.pick(&[2_000, 64 << 20]),
@@ -378,6 +403,7 @@ impl World {
                         },
                     },
                     read: None,
+                    regions: None,
                 }
             }
         }
@@ -478,6 +504,7 @@ impl World {
     }
 
     pub(super) fn submit_changes(&mut self) {
+        self.operator.request(self.registrations());
         let operator = &mut self.operator;
         let newest = operator.newest().clone();
         // Drop changes that have taken effect or become invalid.
@@ -489,11 +516,11 @@ impl World {
         if operator.catalogues.is_empty() {
             return;
         }
-        // After the fault phase only joins are kept, and the controller decides everything else.
+        // After the fault phase only joins and registrations are kept, and the controller decides everything else.
         let is_healed = self.stage != super::Stage::Break;
-        operator
-            .pending
-            .retain(|change| is_open(change) && (!is_healed || matches!(change, Change::Join { .. })));
+        operator.pending.retain(|change| {
+            is_open(change) && (!is_healed || matches!(change, Change::Join { .. } | Change::Region { .. }))
+        });
         let Some(change) = operator.pending.first().cloned() else { return };
         operator.pending.rotate_left(1);
         let running: Vec<usize> =
@@ -514,6 +541,7 @@ impl World {
     pub(super) fn on_catalogue(&mut self, node: usize, catalogue: Arc<Catalogue>) -> Result<(), Violation> {
         let id = self.nodes[node].id;
         self.counters.add("catalogue.read");
+        self.check_region_outage(&catalogue)?;
         // The founders of a group are not in its log.
         for (group, record) in catalogue.raft_groups.iter().filter(|_| self.scenario.keyspace_moves) {
             let mut voters = record.founders.clone();
@@ -602,7 +630,7 @@ impl World {
                 }
             }
         }
-        None
+        self.unsuitable_leader()
     }
 }
 

@@ -57,7 +57,7 @@ impl Cluster {
         };
         let members = (1..=nodes).map(|number| (NodeId(number), member(number))).collect();
         let mut cluster = Cluster { catalogue: Catalogue::genesis(members, 1, settings), down: Vec::new() };
-        cluster.apply(Change::CreateKeyspace { prefix: "k:".into(), policy, read: None });
+        cluster.apply(Change::CreateKeyspace { prefix: "k:".into(), policy, read: None, regions: None });
         for group in cluster.catalogue.replica_sets.values_mut() {
             for node in group.members.keys().copied().collect::<Vec<_>>() {
                 group.claim(node, node.0);
@@ -87,6 +87,7 @@ impl Cluster {
             let change = next_change(&ControllerInput {
                 catalogue: &self.catalogue,
                 silent_for: &silent_for,
+                since_region_outage: &|_| Duration::MAX,
                 has_contact: &|_| true,
                 reports: &reports,
                 requests,
@@ -242,7 +243,12 @@ fn multi_primary_replica_leaves_only_after_its_replacement_is_complete() {
 fn lowering_replica_count_waits_until_remaining_replicas_are_complete() {
     let mut cluster = Cluster::new(3, multi_primary(0));
     cluster.request(1, Reconfiguration::Claim(99));
-    cluster.apply(Change::AlterKeyspace { prefix: "k:".into(), policy: multi_primary(1), read: None });
+    cluster.apply(Change::AlterKeyspace {
+        prefix: "k:".into(),
+        policy: multi_primary(1),
+        read: None,
+        regions: None,
+    });
     cluster.run(&[]);
     assert!(cluster.set_member(2).is_some_and(|member| !member.leaving));
     cluster.request(1, Reconfiguration::Join);

@@ -31,7 +31,8 @@ fn cluster(nodes: u64, copies: u32) -> Catalogue {
 
 /// Adds a keyspace `k:` whose replicas have all joined.
 fn with_keyspace(catalogue: &Catalogue, policy: Policy) -> Catalogue {
-    let change = Change::CreateKeyspace { prefix: Bytes::from_static(b"k:"), policy, read: None };
+    let change =
+        Change::CreateKeyspace { prefix: Bytes::from_static(b"k:"), policy, read: None, regions: None };
     let (mut after, _) = change.apply(catalogue).expect("the change is valid");
     for group in after.replica_sets.values_mut() {
         for (number, member) in group.members.values_mut().enumerate() {

@@ -157,7 +157,7 @@ fn only_the_primary_changes_the_in_sync_set_at_the_current_version() {
 fn weaker_ack_level_applies_immediately_and_stronger_once_confirmed() {
     let alter = |acknowledgement| {
         let policy = Policy::PrimaryReplica { number: 0, options: PrimaryReplica::new(acknowledgement) };
-        Change::AlterKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None }
+        Change::AlterKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None, regions: None }
     };
     let catalogue = with_groups(Acknowledgement::SemiSync(1));
     let primary = catalogue.groups[&GROUP].primary.0;
@@ -274,8 +274,10 @@ fn dismissed_replica_is_consulted_until_the_primary_confirms() {
     assert!(durable.groups[&GROUP].dismissed.is_empty(), "its acknowledged writes are on its disk");
     let options = PrimaryReplica { relaxed: true, ..PrimaryReplica::new(Acknowledgement::Sync) };
     let policy = Policy::PrimaryReplica { number: 0, options };
-    let relaxed =
-        changed(&catalogue, &Change::AlterKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None });
+    let relaxed = changed(
+        &catalogue,
+        &Change::AlterKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None, regions: None },
+    );
     let removed = after_requests(&relaxed, &[], &remove).unwrap();
     let group = &removed.groups[&GROUP];
     assert_eq!((group.dismissed.as_slice(), group.in_sync.len()), (&[NodeId(other)][..], 2));
@@ -305,7 +307,8 @@ fn node_with_hints_is_not_removed() {
     };
     let policy = Policy::Leaderless { number: 0, options };
     let prefix = Bytes::from_static(b"p:");
-    let mut catalogue = changed(&catalogue, &Change::CreateKeyspace { prefix, policy, read: None });
+    let mut catalogue =
+        changed(&catalogue, &Change::CreateKeyspace { prefix, policy, read: None, regions: None });
     let idle = catalogue
         .members
         .keys()

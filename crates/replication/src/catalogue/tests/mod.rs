@@ -14,6 +14,7 @@ use crate::model::request::Call;
 
 mod groups;
 mod options;
+mod regions;
 mod splits;
 mod spread;
 
@@ -58,6 +59,7 @@ fn controller_input<'a>(
     ControllerInput {
         catalogue,
         silent_for,
+        since_region_outage: &|_| Duration::MAX,
         has_contact: &|_| true,
         reports,
         requests,
@@ -345,7 +347,8 @@ fn change_commits_only_against_its_epoch() {
         );
     }
     let drop = Change::DropKeyspace { prefix: "x:".into() };
-    let create = Change::CreateKeyspace { prefix: "x:".into(), policy: Policy::Raft, read: None };
+    let create =
+        Change::CreateKeyspace { prefix: "x:".into(), policy: Policy::Raft, read: None, regions: None };
     assert!(commit(&mut table, create.call(&second).unwrap().unwrap()));
     let third = record::load(&table).unwrap();
     assert!(commit(&mut table, drop.call(&third).unwrap().unwrap()));
@@ -502,7 +505,12 @@ fn version_1_record_encoding_is_stable() {
 
 fn create(prefix: &str, options: PrimaryReplica) -> Change {
     let policy = Policy::PrimaryReplica { number: 0, options };
-    Change::CreateKeyspace { prefix: Bytes::copy_from_slice(prefix.as_bytes()), policy, read: None }
+    Change::CreateKeyspace {
+        prefix: Bytes::copy_from_slice(prefix.as_bytes()),
+        policy,
+        read: None,
+        regions: None,
+    }
 }
 
 fn with_keyspace(catalogue: &Catalogue, prefix: &str, options: PrimaryReplica) -> Catalogue {

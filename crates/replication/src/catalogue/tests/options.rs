@@ -22,7 +22,10 @@ fn unsatisfiable_options_are_refused() {
     }
     let catalogue = with_groups(Acknowledgement::Sync);
     let policy = Policy::PrimaryReplica { number: 0, options: PrimaryReplica { min_in_sync: 9, ..sync } };
-    refused(&catalogue, &Change::AlterKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None });
+    refused(
+        &catalogue,
+        &Change::AlterKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None, regions: None },
+    );
     let inner = with_keyspace(&catalogue, "p:q:", sync);
     let location = |key: &[u8]| KeyLocator::location_of(&inner.placement(), key).keyspace;
     assert_eq!((location(b"p:q:x"), location(b"p:q"), location(b"p:x")), (2, 1, 1));

@@ -22,7 +22,7 @@ fn cluster(partitions: u32) -> Catalogue {
 }
 
 fn creation(policy: Policy) -> Change {
-    Change::CreateKeyspace { prefix: "g:".into(), policy, read: None }
+    Change::CreateKeyspace { prefix: "g:".into(), policy, read: None, regions: None }
 }
 
 #[test]

@@ -33,7 +33,7 @@ use crate::model::request::{Call, Reply};
 
 /// The interval at which a query is repeated to peers that have not replied or hold mutations missing here.
 const QUERY_RETRY: Duration = Duration::from_millis(25);
-const REACHABLE_FOR: Duration = Duration::from_millis(1500);
+pub(crate) const REACHABLE_FOR: Duration = Duration::from_millis(1500);
 
 /// A required number of replicas, including this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -36,10 +36,8 @@ pub(crate) struct FallbackSelection {
 }
 
 impl FallbackSelection {
-    pub fn set_active(&mut self, active: &[NodeId]) {
-        if self.active != active {
-            self.active = active.to_vec();
-        }
+    pub fn set_eligible(&mut self, nodes: Vec<NodeId>) {
+        self.active = nodes;
     }
 
     pub fn wake_at(&self) -> Time {

@@ -135,6 +135,7 @@ pub(super) fn placement_of(placement: &Placement, partition: PartitionId) -> Opt
 fn concerns_all_groups(former: &Placement, next: &Placement) -> bool {
     former.version != next.version
         || former.members != next.members
+        || former.regions != next.regions
         || former.read_replicas != next.read_replicas
         || former.memory_limits != next.memory_limits
         || former.switched_at != next.switched_at
@@ -185,8 +186,15 @@ impl Shard {
             placement.replica_sets.values().filter(|replica_set| replica_set.members.contains_key(&node));
         near.extend(replica_set.flat_map(|replica_set| replica_set.members.keys()));
         // Other `primary-replica` groups are on the nodes of a partition.
-        let spread =
-            placement.groups.values().filter(|group| group.policy.groups > 1 && group.involves(node));
+        let is_spread = |(id, group): &(&PartitionId, &Group)| {
+            group.policy.groups > 1 || placement.regions.keyspaces.contains_key(&id.keyspace())
+        };
+        let spread = placement
+            .groups
+            .iter()
+            .filter(is_spread)
+            .map(|(_, group)| group)
+            .filter(|group| group.involves(node));
         near.extend(
             spread.flat_map(|group| group.configuration.replicas.iter().chain(&group.configuration.in_sync)),
         );
@@ -218,6 +226,7 @@ impl Shard {
         }
         for (partition, replica) in self.replicas.all_ordered_mut() {
             replica.follow_keyspace_move(&self.placement, &mut self.outbox);
+            replica.set_unsuitable_leaders(self.placement.unsuitable_leaders(partition));
             let group = self.placement.groups.get(&partition);
             if concerns_all
                 || group.is_none()
@@ -379,8 +388,10 @@ impl Shard {
         group: Option<&Group>,
         now: Now,
     ) -> Box<ordered::Replica> {
+        let unsuitable = self.placement.unsuitable_leaders(recovered.partition);
         let mut replica =
             ordered::Replica::new(self.options.clone(), recovered, placed, group, now, &mut self.outbox);
+        replica.set_unsuitable_leaders(unsuitable);
         replica.set_disk_full(self.disk_full);
         replica.set_grace_period(self.peers.grace_period());
         replica.follow_keyspace_move(&self.placement, &mut self.outbox);

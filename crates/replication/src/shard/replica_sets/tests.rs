@@ -113,7 +113,10 @@ impl Node {
         placement.catalogue = vec![CONTROLLER];
         placement.members = vec![HERE, OTHER, CONTROLLER];
         placement.keyspaces_numbered = 1;
-        placement.groups.insert(GROUP, Group { configuration, policy, read_replicas: Vec::new() });
+        placement.groups.insert(
+            GROUP,
+            Group { regions: Default::default(), configuration, policy, read_replicas: Vec::new() },
+        );
         self.step(Input::Placement(Arc::new(placement)))
     }
 

@@ -23,6 +23,7 @@ use crate::state::session::ResumedAt;
 
 const LOCKED: &str = "NOAUTH other members require a password and this node has none: set it in this node's configuration, \
      or run NODE UPGRADE FINALIZE";
+const WITNESS: &str = "ERR this node is a witness and serves no keys: connect to another node";
 const BEHIND_SESSION: &str =
     "TRYAGAIN this node's catalogue is older than the resumed session's, nothing was done";
 
@@ -99,6 +100,10 @@ impl Dispatch {
         };
         if !routes {
             return Ok(());
+        }
+        // A cluster client may come here while the node briefly leads, and needs `MOVED` to leave again.
+        if self.context().config.witness && !self.redirects() {
+            return Err(Value::error(WITNESS));
         }
         if !self.worker.is_catalogue_loaded() {
             return Err(NO_CATALOGUE);

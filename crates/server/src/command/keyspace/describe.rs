@@ -189,6 +189,7 @@ pub(super) fn entry(
     let level = level.map_or_else(|| "quorum".to_owned(), Consistency::name);
     fields.push(("read", bulk(level)));
     fields.push(("since_epoch", integer(keyspace.created_epoch)));
+    fields.extend(super::regions::fields(&keyspace.policy, catalogue));
     fields.extend(memory_limit::fields(prefix, catalogue, state));
     fields.extend(super::moves::fields(prefix, catalogue));
     map(fields)

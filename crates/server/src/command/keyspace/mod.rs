@@ -4,6 +4,7 @@ mod describe;
 mod import;
 mod moves;
 mod options;
+mod regions;
 
 use bytes::Bytes;
 use consort_replication::catalogue::{Catalogue, Change, MoveChange, MoveOrder, Target};
@@ -15,7 +16,8 @@ use describe::{info, list, of};
 use import::import;
 pub use moves::dry_run;
 use moves::take_flag;
-use options::{policy, read_level};
+use options::read_level;
+use regions::placed_policy;
 
 use super::node::no_catalogue;
 use super::prefix::{check_new_prefix, pattern_error};
@@ -158,9 +160,11 @@ fn build_adoption(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, 
     let (mut rest, read) = read_level(&check_new_prefix(&prefix, &arguments[3..])?)?;
     let [_, _, is_forced] = ["adopt", "dry-run", "force"].map(|flag| take_flag(&mut rest, flag));
     let (rest, limit) = memory_limit::parse(&rest, MemoryLimit::default())?;
+    let (policy, regions) = placed_policy(&rest, None)?;
     Ok(moves::order(MoveOrder {
         prefix,
-        policy: Some(policy(&rest, None)?),
+        regions,
+        policy: Some(policy),
         read: read.flatten(),
         limit,
         is_forced,
@@ -171,9 +175,9 @@ fn build_create(arguments: &[Bytes]) -> Result<Change, Value> {
     let prefix = &arguments[2];
     let (rest, read) = read_level(&check_new_prefix(prefix, &arguments[3..])?)?;
     let (rest, limit) = memory_limit::parse(&rest, MemoryLimit::default())?;
-    let (policy, read) = (policy(&rest, None)?, read.unwrap_or_default());
+    let ((policy, regions), read) = (placed_policy(&rest, None)?, read.unwrap_or_default());
     Ok(memory_limit::with_limit(
-        Change::CreateKeyspace { prefix: prefix.clone(), policy, read },
+        Change::CreateKeyspace { prefix: prefix.clone(), policy, read, regions },
         prefix,
         limit,
     ))
@@ -193,12 +197,13 @@ fn build_alter(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Val
     let [_, is_forced] = ["dry-run", "force"].map(|flag| take_flag(&mut rest, flag));
     let read = read.unwrap_or_else(|| catalogue.reads.get(&prefix).copied());
     let (rest, limit) = memory_limit::parse(&rest, catalogue.memory_limit(&prefix))?;
-    let policy = policy(&rest, Some(&keyspace.policy))?;
+    let (policy, regions) =
+        placed_policy(&rest, Some((&keyspace.policy, catalogue.region_policy(&keyspace.policy))))?;
     if keyspace.policy.needs_move_to(&policy) {
-        return Ok(moves::order(MoveOrder { prefix, policy: Some(policy), read, limit, is_forced }));
+        return Ok(moves::order(MoveOrder { prefix, policy: Some(policy), read, limit, is_forced, regions }));
     }
     Ok(memory_limit::with_limit(
-        Change::AlterKeyspace { policy, prefix: prefix.clone(), read },
+        Change::AlterKeyspace { policy, prefix: prefix.clone(), read, regions },
         &prefix,
         limit,
     ))

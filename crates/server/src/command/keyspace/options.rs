@@ -85,6 +85,24 @@ const OPTIONS: &[KeyspaceOption] = &[
     row("r", QUORUM, LEADERLESS, "The replicas that a read waits for."),
     row("w", QUORUM, LEADERLESS, "The replicas that a write waits for."),
     row("sloppy", "yes|no", LEADERLESS, "Whether fallback nodes count towards a quorum."),
+    row(
+        "regions",
+        "<region>=<copies>[,...]|ANY",
+        ALL,
+        "The copies in each region. No other node holds the keys. Implies GROUPS 1 in raft.",
+    ),
+    row(
+        "leader-region",
+        "<region>|ANY",
+        &[StrategyKind::Raft, StrategyKind::PrimaryReplica],
+        "The region that leads the groups while it can. Needs REGIONS.",
+    ),
+    row(
+        "ack-regions",
+        "<count>",
+        &[StrategyKind::PrimaryReplica, StrategyKind::MultiPrimary, StrategyKind::Leaderless],
+        "A write also waits until this many regions hold it. Needs REGIONS.",
+    ),
     row("maxmemory", "<size>", ALL, "The limit on one copy of the keyspace; 0 means none."),
     row(
         "evict",
@@ -129,18 +147,22 @@ fn parse_strategy(name: &[u8]) -> Result<StrategyKind, Value> {
     found.ok_or_else(|| error(format!("ERR no strategy '{}'; accepted: {}", lossy(name), names(ALL))))
 }
 
+/// The strategy that the options name or keep, and the number of words that name it.
+pub(super) fn strategy_of(
+    arguments: &[Bytes],
+    current: Option<&Policy>,
+) -> Result<(StrategyKind, usize), Value> {
+    match (arguments, current) {
+        ([word, name, ..], _) if word.eq_ignore_ascii_case(b"strategy") => Ok((parse_strategy(name)?, 2)),
+        (_, Some(current)) => Ok((current.strategy(), 0)),
+        _ => Err(error("ERR STRATEGY must come first: KEYSPACE CREATE <prefix> STRATEGY <strategy>")),
+    }
+}
+
 /// Omitted options keep their values from `current`.
 pub(super) fn policy(arguments: &[Bytes], current: Option<&Policy>) -> Result<Policy, Value> {
-    let mut rest = arguments;
-    let mut strategy = current.map(Policy::strategy);
-    if let [word, name, after @ ..] = arguments
-        && word.eq_ignore_ascii_case(b"strategy")
-    {
-        strategy = Some(parse_strategy(name)?);
-        rest = after;
-    }
-    let strategy = strategy
-        .ok_or_else(|| error("ERR STRATEGY must come first: KEYSPACE CREATE <prefix> STRATEGY <strategy>"))?;
+    let (strategy, start) = strategy_of(arguments, current)?;
+    let rest = &arguments[start..];
     check_option(rest.first(), strategy)?;
     // Multi-key commands depend on GROUPS, so it outlasts a change of strategy.
     let groups = current.map(Policy::groups).filter(|groups| *groups > 0);

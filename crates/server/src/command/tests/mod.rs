@@ -560,7 +560,12 @@ fn node_commands_resolve_and_change_members() {
 fn create_multi_primary(conflict: Conflict, replicas: Replicas, counters: Counters) -> Action {
     let options = MultiPrimary { conflict, replicas, counters, groups: 0 };
     let policy = Policy::MultiPrimary { number: 0, options };
-    Action::Change(Change::CreateKeyspace { prefix: Bytes::from_static(b"m:"), policy, read: None })
+    Action::Change(Change::CreateKeyspace {
+        prefix: Bytes::from_static(b"m:"),
+        policy,
+        read: None,
+        regions: None,
+    })
 }
 
 #[test]
@@ -571,7 +576,8 @@ fn keyspace_create_validates_options() {
         fixture.context.cluster.state().nodes.clone(),
     );
     let prefix = Bytes::from_static(b"cart:");
-    let create = Change::CreateKeyspace { prefix: prefix.clone(), policy: Policy::Raft, read: None };
+    let create =
+        Change::CreateKeyspace { prefix: prefix.clone(), policy: Policy::Raft, read: None, regions: None };
     assert_eq!(fixture.action("KEYSPACE CREATE cart: STRATEGY Raft"), Action::Change(create));
     let options = Leaderless {
         replicas: 5,
@@ -582,7 +588,7 @@ fn keyspace_create_validates_options() {
         groups: 0,
     };
     let policy = Policy::Leaderless { number: 0, options };
-    let create = Change::CreateKeyspace { prefix: prefix.clone(), policy, read: None };
+    let create = Change::CreateKeyspace { prefix: prefix.clone(), policy, read: None, regions: None };
     let words = "KEYSPACE CREATE cart: STRATEGY leaderless REPLICAS 5 R 2 W all SLOPPY yes CONFLICT siblings";
     assert_eq!(fixture.action(words), Action::Change(create));
     for (option, expected) in [
@@ -646,7 +652,12 @@ fn keyspace_create_validates_options() {
     assert_eq!(fixture.error("KEYSPACE ALTER cart: STRATEGY raft"), "ERR no keyspace with prefix 'cart:'");
     let create = |options: PrimaryReplica| {
         let policy = Policy::PrimaryReplica { number: 0, options };
-        Action::Change(Change::CreateKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None })
+        Action::Change(Change::CreateKeyspace {
+            prefix: Bytes::from_static(b"p:"),
+            policy,
+            read: None,
+            regions: None,
+        })
     };
     let with_ack = PrimaryReplica::new;
     for (words, options) in [

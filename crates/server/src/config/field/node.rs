@@ -42,10 +42,19 @@ pub(super) const NODE: &[Field] = &[
     Field {
         path: "region",
         about: "The site of this node. Links to other regions are treated as distant whatever their round \
-             trip. It does not affect where replicas are placed; zones do.",
+             trip. The option REGIONS places a keyspace by it.",
         accepts: "up to 64 letters, digits, '.', '_' or '-', empty for none",
         set: |draft, text| put(&mut draft.config.region, is_valid_zone(text).then(|| text.into())?),
         get: |config| quoted(&config.region),
+        secret: false,
+    },
+    Field {
+        path: "witness",
+        about: "A witness holds copies and votes like any node, but serves no keys and hands every leadership \
+             on. In a third region, it lets two regions survive the loss of either.",
+        accepts: "no or yes",
+        set: |draft, text| put(&mut draft.config.witness, yes_or_no(text)?),
+        get: |config| quoted(if config.witness { "yes" } else { "no" }),
         secret: false,
     },
     Field {

@@ -114,7 +114,7 @@ fn health_ready(context: &Context) -> Response {
     let Some(catalogue) = copies::catalogue(&state) else {
         return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not loaded yet\n").into_response();
     };
-    let serving = health_serving(context);
+    let serving = health_of_partitions(context);
     let incomplete = copies::incomplete_at(state.myself, &copies::moves(&state, catalogue), catalogue);
     if incomplete.is_empty() || serving.status() != StatusCode::OK {
         return serving;
@@ -123,8 +123,16 @@ fn health_ready(context: &Context) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }
 
-/// Succeeds if the node has loaded the catalogue and knows a leader for each partition that it holds.
+/// Tells load balancers whether to send clients here.
 fn health_serving(context: &Context) -> Response {
+    match context.config.witness {
+        true => (StatusCode::SERVICE_UNAVAILABLE, "this node is a witness\n").into_response(),
+        false => health_of_partitions(context),
+    }
+}
+
+/// Succeeds if the node has loaded the catalogue and knows a leader for each partition that it holds.
+fn health_of_partitions(context: &Context) -> Response {
     let state = context.cluster.state();
     if state.catalogue.is_none() {
         return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not loaded yet\n").into_response();

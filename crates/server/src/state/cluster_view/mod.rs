@@ -232,7 +232,7 @@ impl ClusterState {
             let owner = self.leader(partition).unwrap_or(self.myself);
             let mut replicas = self.members(partition).to_vec();
             replicas.extend(self.read_replicas(partition));
-            replicas.retain(|node| *node != owner);
+            replicas.retain(|node| *node != owner && !self.is_witness(*node));
             replicas.sort_unstable();
             replicas.dedup();
             let (first, last) = (placed.first_slot, placed.last_slot);
@@ -253,6 +253,10 @@ impl ClusterState {
             ranges.push(SlotRange { first: 0, last: SLOTS - 1, owner, replicas, has_majority: true });
         }
         ranges
+    }
+
+    pub fn is_witness(&self, node: NodeId) -> bool {
+        self.placement.regions.witness_nodes.contains(&node)
     }
 
     /// The eviction policy of the default keyspace.
