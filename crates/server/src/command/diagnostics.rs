@@ -71,10 +71,10 @@ pub(super) const SLOWLOG: Container = Container {
             slow_entries,
         ),
         row("len", 2, "LEN", "Return the length of the slow log.", |call| {
-            integer(call.context.diagnostics.slow_log.lock().entries.len()).into()
+            integer(call.context.diagnostics.slow_log.lock().count()).into()
         }),
         row("reset", 2, "RESET", "Empty the slow log.", |call| {
-            call.context.diagnostics.slow_log.lock().entries.clear();
+            call.context.diagnostics.slow_log.lock().clear();
             Value::OK.into()
         }),
     ],
@@ -94,18 +94,17 @@ fn slow_entries(call: &mut Call<'_>) -> Action {
         },
         _ => return wrong_arity("slowlog|get").into(),
     };
-    let row = |entry: &SlowEntry| {
+    let row = |entry: SlowEntry| {
         Value::Array(vec![
             integer(entry.id),
             integer(entry.time_seconds),
             integer(entry.duration.as_micros()),
-            Value::Array(entry.arguments.iter().cloned().map(Value::Bulk).collect()),
-            bulk(&entry.address),
+            Value::Array(entry.arguments.into_iter().map(Value::Bulk).collect()),
+            bulk(entry.address.to_string()),
             bulk(&entry.client_name),
         ])
     };
-    Value::Array(call.context.diagnostics.slow_log.lock().entries.iter().take(count).map(row).collect())
-        .into()
+    Value::Array(call.context.diagnostics.slow_log.lock().entries().take(count).map(row).collect()).into()
 }
 
 const NO_MODULES: &str = "Consort has no modules";

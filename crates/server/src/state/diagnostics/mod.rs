@@ -9,7 +9,7 @@ mod slow_log;
 
 pub use command_stats::{CommandId, CommandStats, CommandTotals, Completion};
 pub use latency_events::{LatencyEvents, LatencyHistory};
-pub use slow_log::{SlowEntry, SlowLog};
+pub use slow_log::{SlowCall, SlowEntry, SlowLog};
 
 use crate::base::sync::Mutex;
 

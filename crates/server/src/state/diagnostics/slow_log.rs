@@ -1,10 +1,12 @@
 //! The entries of `SLOWLOG`. Arguments are truncated as in Redis, and passwords are left out.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
 use consort_data::Command;
+use consort_resp::{Limits, RequestDecoder};
 
 use crate::base::clock::wall_clock_ms;
 use crate::state::clients::Client;
@@ -12,6 +14,8 @@ use crate::state::monitor;
 
 const MAX_ARGUMENT_BYTES: usize = 128;
 const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
+/// Longer pipelines are decoded at once, which truncates their arguments.
+const MAX_PIPELINE_BYTES: usize = 16 << 10;
 
 #[derive(Clone, Debug)]
 pub struct SlowEntry {
@@ -19,40 +23,104 @@ pub struct SlowEntry {
     pub time_seconds: u64,
     pub duration: Duration,
     pub arguments: Vec<Bytes>,
-    pub address: String,
+    pub address: SocketAddr,
     pub client_name: String,
+}
+
+#[derive(Debug)]
+struct Record {
+    entry: SlowEntry,
+    /// If set, the record stands for the last `count` of these requests, and `entry` has the last one's id.
+    pipeline: Option<(&'static Command, Bytes)>,
+    count: usize,
+}
+
+impl Record {
+    /// Newest first.
+    fn entries(&self) -> Vec<SlowEntry> {
+        let Some((command, requests)) = &self.pipeline else { return vec![self.entry.clone()] };
+        let entry = |(age, arguments): (u64, &Vec<Bytes>)| SlowEntry {
+            id: self.entry.id - age,
+            arguments: shown(command, arguments, arguments.len()),
+            ..self.entry.clone()
+        };
+        (0..).zip(decode(requests).iter().rev().take(self.count)).map(entry).collect()
+    }
+}
+
+/// Commands that were slow, with what they have in common.
+#[derive(Clone, Copy, Debug)]
+pub struct SlowCall<'a> {
+    pub command: &'static Command,
+    pub duration: Duration,
+    pub client: &'a Client,
+    pub max_entries: usize,
 }
 
 #[derive(Debug, Default)]
 pub struct SlowLog {
     next_id: u64,
     /// Newest first.
-    pub entries: VecDeque<SlowEntry>,
+    records: VecDeque<Record>,
+    count: usize,
 }
 
 impl SlowLog {
     pub const MAX_ARGUMENTS: usize = 32;
 
     /// `first` holds up to [`Self::MAX_ARGUMENTS`] of the command's `count` arguments.
-    pub fn add(
-        &mut self,
-        command: &Command,
-        (first, count): (&[Bytes], usize),
-        duration: Duration,
-        client: &Client,
-        max_entries: usize,
-    ) {
-        self.entries.push_front(SlowEntry {
-            id: self.next_id,
-            time_seconds: wall_clock_ms() / 1000,
-            duration,
-            arguments: shown(command, first, count),
-            address: client.peer.to_string(),
-            client_name: client.names().name,
-        });
-        self.next_id += 1;
-        self.entries.truncate(max_entries);
+    pub fn add(&mut self, call: SlowCall<'_>, first: &[Bytes], count: usize) {
+        self.push(call, shown(call.command, first, count), None, 1);
     }
+
+    /// Adds `count` commands of the short path. They are decoded only if the log is read: an overloaded node
+    /// logs every command, and decoding one costs more than running it.
+    pub fn add_pipeline(&mut self, call: SlowCall<'_>, requests: &[u8], count: usize) {
+        if requests.len() <= MAX_PIPELINE_BYTES {
+            return self.push(call, Vec::new(), Some(Bytes::copy_from_slice(requests)), count);
+        }
+        decode(requests).iter().for_each(|arguments| self.add(call, arguments, arguments.len()));
+    }
+
+    fn push(&mut self, call: SlowCall<'_>, arguments: Vec<Bytes>, requests: Option<Bytes>, count: usize) {
+        self.next_id += count as u64;
+        self.count += count;
+        let entry = SlowEntry {
+            id: self.next_id - 1,
+            time_seconds: wall_clock_ms() / 1000,
+            duration: call.duration,
+            arguments,
+            address: call.client.peer,
+            client_name: call.client.names().name,
+        };
+        let pipeline = requests.map(|requests| (call.command, requests));
+        self.records.push_front(Record { entry, pipeline, count });
+        while self.count > call.max_entries
+            && let Some(oldest) = self.records.back_mut()
+        {
+            let dropped = oldest.count.min(self.count - call.max_entries);
+            (oldest.count, self.count) = (oldest.count - dropped, self.count - dropped);
+            self.records.pop_back_if(|oldest| oldest.count == 0);
+        }
+    }
+
+    /// Newest first.
+    pub fn entries(&self) -> impl Iterator<Item = SlowEntry> {
+        self.records.iter().flat_map(Record::entries)
+    }
+
+    pub fn count(&self) -> usize {
+        self.count
+    }
+
+    pub fn clear(&mut self) {
+        *self = SlowLog { next_id: self.next_id, ..SlowLog::default() };
+    }
+}
+
+fn decode(requests: &[u8]) -> Vec<Vec<Bytes>> {
+    let (mut decoder, mut requests) = (RequestDecoder::new(Limits::default()), requests.into());
+    std::iter::from_fn(|| decoder.decode(&mut requests).ok().flatten()).collect()
 }
 
 /// Copies the arguments, since they are slices of a read buffer.

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use consort_data::script::{CallCounts, Denial, ScriptReport};
 use consort_data::{Command, KeyLocator};
 use consort_replication::client::short_path::Taken;
-use consort_resp::{Limits, RequestDecoder, Value};
+use consort_resp::Value;
 
 use crate::base::clock::wall_clock_ms;
 use crate::state::clients::Client;
-use crate::state::diagnostics::{CommandId, Completion, LatencyEvents, SlowLog};
+use crate::state::diagnostics::{CommandId, Completion, LatencyEvents, SlowCall, SlowLog};
 use crate::state::tracking::{self, ChangeMark};
 use crate::state::traffic::{Class, Row};
 use crate::state::{Context, monitor};
@@ -88,18 +88,11 @@ impl Invocation {
         }
     }
 
-    /// Passes each command's retained arguments and argument count to `each`.
-    fn for_each_call(&self, mut each: impl FnMut((&[Bytes], usize))) {
+    fn add_to(&self, log: &mut SlowLog, call: SlowCall<'_>) {
         match &self.arguments[..] {
             [] => {}
-            [requests] if self.argument_count == 0 => {
-                let (mut decoder, mut requests) =
-                    (RequestDecoder::new(Limits::default()), requests[..].into());
-                while let Ok(Some(arguments)) = decoder.decode(&mut requests) {
-                    each((&arguments, arguments.len()));
-                }
-            }
-            arguments => each((arguments, self.argument_count as usize)),
+            [requests] if self.argument_count == 0 => log.add_pipeline(call, requests, self.calls as usize),
+            arguments => log.add(call, arguments, self.argument_count as usize),
         }
     }
 
@@ -230,11 +223,10 @@ impl Recorder {
                 continue;
             }
             if slow.is_some_and(|slow| duration >= slow) {
-                let (command, limit) =
+                let (command, max_entries) =
                     (invocation.command.command(), settings.slow_log_entries.get() as usize);
-                let mut log = diagnostics.slow_log.lock();
-                invocation
-                    .for_each_call(|arguments| log.add(command, arguments, duration, &self.client, limit));
+                let call = SlowCall { command, duration, client: &self.client, max_entries };
+                invocation.add_to(&mut diagnostics.slow_log.lock(), call);
             }
             if LatencyEvents::is_spike(duration, spike_ms) {
                 let is_fast = invocation.command.command().has_flag("fast");
