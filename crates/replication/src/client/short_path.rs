@@ -1,10 +1,12 @@
 //! Takes consecutive plain `GET`s or `SET`s from a connection's input as one unit.
 //!
-//! `GET`s are answered in place under the leader's lease. `SET`s for one group become one request.
+//! `GET`s are answered under the leader's lease, in place or by the worker that holds their group. `SET`s for
+//! one group become one request.
 //! Both stop at the first command that needs the general path. The caller has checked that the connection
 //! may run these commands on any key, and that its decoder is between requests.
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use consort_core::{Now, PartitionId};
@@ -19,6 +21,9 @@ use crate::shard::Shard;
 
 /// Coalesced `SET`s are admitted or refused together, so they must be small beside any memory or lag limit.
 const MAX_SET_BYTES: usize = 16 << 10;
+/// The limits on [`RemoteGets`], whose replies may be 16 KiB each.
+const MAX_REMOTE_GETS: usize = 4 * Table::PREFETCH_BATCH;
+const MAX_REMOTE_GET_BYTES: usize = 16 << 10;
 
 /// A connection's settings.
 #[derive(Debug)]
@@ -37,6 +42,59 @@ pub struct Taken {
     pub count: usize,
     /// As the client sent them.
     pub requests: Bytes,
+}
+
+/// `GET`s for a group on another worker. They stay in the connection's input until they are answered, so that
+/// any that the worker declines can take the general path.
+#[derive(Debug)]
+pub struct RemoteGets {
+    pub group: PartitionId,
+    protocol: Protocol,
+    keys: Vec<u8>,
+    /// Where each key lies in `keys`, and where its request ends in the input.
+    spans: Vec<(Range<usize>, usize)>,
+    answered: usize,
+    replies: BytesMut,
+}
+
+impl RemoteGets {
+    /// Runs on the group's worker. Read `now` after receiving the `GET`s. `routed` chose the group.
+    pub fn answer(&mut self, shard: &mut Shard, now: Now, routed: &Placement) {
+        let keys: Vec<_> = self.spans.iter().map(|(key, _)| Cow::Borrowed(&self.keys[key.clone()])).collect();
+        for keys in keys.chunks(Table::PREFETCH_BATCH) {
+            let encode = |value: Option<&[u8]>| encode_value(value, self.protocol, &mut self.replies);
+            let answered = shard.get_leased(now, self.group, routed, keys, encode);
+            self.answered += answered;
+            if answered < keys.len() {
+                break;
+            }
+        }
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.answered == self.spans.len()
+    }
+
+    /// Takes the answered `GET`s from the connection's input, and appends their replies to its output.
+    pub fn take(
+        &self,
+        input: &mut BytesMut,
+        router: &mut SessionRouter,
+        output: &mut BytesMut,
+    ) -> Option<Taken> {
+        let (_, end) = self.spans[..self.answered].last()?;
+        router.record_untracked(self.group);
+        output.extend_from_slice(&self.replies);
+        Some(Taken { count: self.answered, requests: input.split_to(*end).freeze() })
+    }
+}
+
+#[inline]
+fn encode_value(value: Option<&[u8]>, protocol: Protocol, output: &mut BytesMut) {
+    match value {
+        Some(value) => consort_resp::encode_bulk(value, output),
+        None => consort_resp::encode(&Value::Null, protocol, output),
+    }
 }
 
 impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
@@ -72,10 +130,8 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
                 break;
             }
             let keys = &keys[count..count + same.len()];
-            let answered = shard.get_leased(now, same[0], self.placement, keys, |value| match value {
-                Some(value) => consort_resp::encode_bulk(value, output),
-                None => consort_resp::encode(&Value::Null, protocol, output),
-            });
+            let encode = |value: Option<&[u8]>| encode_value(value, protocol, output);
+            let answered = shard.get_leased(now, same[0], self.placement, keys, encode);
             if answered > 0 {
                 router.record_untracked(same[0]);
             }
@@ -85,6 +141,38 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
             }
         }
         (count > 0).then(|| Taken { count, requests: input.split_to(ends[count]).freeze() })
+    }
+
+    /// Collects `GET`s if `is_remote` accepts their group, under the conditions of [`Self::answer_gets`]. The
+    /// connection then waits, so `GET`s for several groups are left to the general path, which overlaps them.
+    pub fn collect_gets(
+        &mut self,
+        input: &[u8],
+        router: &SessionRouter,
+        protocol: Protocol,
+        is_remote: impl FnOnce(PartitionId) -> bool,
+    ) -> Option<RemoteGets> {
+        let ([first], length) = peek_request(input, b"GET", &self.limits)?;
+        let (group, _) = self.locate(first)?;
+        if !router.is_plain(self.placement, None, group) || !is_remote(group) {
+            return None;
+        }
+        let expected = (input.len() / length).min(MAX_REMOTE_GETS);
+        let keys_bytes = (expected * first.len()).min(MAX_REMOTE_GET_BYTES);
+        let (mut keys, mut spans, mut end) =
+            (Vec::with_capacity(keys_bytes), Vec::with_capacity(expected), 0);
+        while spans.len() < self.max_commands.min(MAX_REMOTE_GETS)
+            && let Some(([name], length)) = peek_request(&input[end..], b"GET", &self.limits)
+            && end + length <= MAX_REMOTE_GET_BYTES
+        {
+            let (_, key) = self.locate(name).filter(|(other, _)| *other == group)?;
+            end += length;
+            spans.push((keys.len()..keys.len() + key.len(), end));
+            keys.extend_from_slice(&key);
+        }
+        // Allocating here takes that work, and the freeing, off the group's worker.
+        let replies = BytesMut::with_capacity(spans.len() * 128);
+        (end > 0).then_some(RemoteGets { group, protocol, keys, spans, answered: 0, replies })
     }
 
     /// Coalesces two or more `SET`s, for a request with the option `is_coalesced`. The connection must have

@@ -172,6 +172,18 @@ impl Worker {
                     self.reply(state, id, reply, position);
                 }
             }
+            Delivery::Gets { worker, client, routed, mut gets } => {
+                gets.answer(&mut state.shard, self.node.clock.now(), &routed);
+                self.node.context.stats.add_counts(state.shard.take_counts());
+                state.for_workers[worker].other.push(Delivery::GetsAnswered { client, gets });
+            }
+            Delivery::GetsAnswered { client, gets } => {
+                if let Some(pipeline) = self.connections.borrow().get(&client) {
+                    let mut pipeline = pipeline.borrow_mut();
+                    pipeline.answered_gets = Some(gets);
+                    pipeline.wake();
+                }
+            }
             Delivery::KeysInSlot { worker, id, query } => {
                 let partition = self.placement().partition_of(query.slot);
                 let answer = keys_in_slot(&state.shard, partition, query);

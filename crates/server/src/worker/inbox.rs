@@ -7,6 +7,8 @@ use std::net::TcpStream;
 use std::sync::Arc;
 
 use consort_core::PartitionId;
+use consort_replication::Placement;
+use consort_replication::client::short_path::RemoteGets;
 use consort_replication::contract::Input;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Reply, Request};
@@ -52,6 +54,18 @@ pub enum Delivery {
     Input(Input),
     Requests(Vec<RemoteRequest>),
     Replies(Vec<RemoteReply>),
+    /// `GET`s of another worker's connection, and the placement that routed them.
+    Gets {
+        worker: usize,
+        client: u64,
+        routed: Arc<Placement>,
+        gets: Box<RemoteGets>,
+    },
+    /// The same on their way back, with the replies that the group's worker could give at once.
+    GetsAnswered {
+        client: u64,
+        gets: Box<RemoteGets>,
+    },
     /// A query from another worker's connection; that worker assigned `id`.
     KeysInSlot {
         worker: usize,

@@ -24,6 +24,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use consort_core::{Now, PartitionId, Time};
+use consort_replication::client::short_path::RemoteGets;
 use consort_replication::contract::{Input, Output};
 use consort_replication::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 use consort_replication::{Placement, Shard};
@@ -356,6 +357,21 @@ impl Worker {
         let result = read((shard, self.node.clock.now()));
         self.node.context.stats.add_counts(shard.take_counts());
         result
+    }
+
+    /// Whether another worker of this node probably leads the group.
+    pub fn is_led_by_other_worker(&self, group: PartitionId) -> bool {
+        let workers = self.bus.inboxes.len() as u8;
+        usize::from(self.placement.borrow().shard_of(group, workers)) != self.index
+            && self.node.context.cluster.state().known_leader(group) == Some(self.node.identity.node())
+    }
+
+    /// Passes a connection's `GET`s to their group's worker. They return in [`Pipeline::answered_gets`].
+    pub fn send_gets(&self, client: u64, routed: Arc<Placement>, gets: RemoteGets) {
+        let owner = usize::from(routed.shard_of(gets.group, self.bus.inboxes.len() as u8));
+        let delivery = Delivery::Gets { worker: self.index, client, routed, gets: Box::new(gets) };
+        self.state.borrow_mut().for_workers[owner].other.push(delivery);
+        self.schedule();
     }
 
     pub fn has_room(&self, requests: usize) -> bool {

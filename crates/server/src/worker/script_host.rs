@@ -69,7 +69,8 @@ impl Worker {
     fn answer_busy(self: &Rc<Self>, error: &'static str) {
         let must_answer = |delivery: &Delivery| match delivery {
             Delivery::Input(Input::Message { message: Message::Forward { .. }, .. }) => true,
-            other => matches!(other, Delivery::Requests(_) | Delivery::Connection(Accepted::Client(..))),
+            Delivery::Requests(_) | Delivery::Gets { .. } => true,
+            other => matches!(other, Delivery::Connection(Accepted::Client(..))),
         };
         for delivery in self.inbox.take_matching(must_answer) {
             match delivery {
@@ -84,6 +85,10 @@ impl Worker {
                         let reply = (remote.request.id.0, Reply::Refused(error.into()), None);
                         self.bus.inboxes[remote.worker].push(Delivery::Replies(vec![reply]));
                     }
+                }
+                // They return as requests, which are refused.
+                Delivery::Gets { worker, client, gets, .. } => {
+                    self.bus.inboxes[worker].push(Delivery::GetsAnswered { client, gets });
                 }
                 Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
                 _ => {}

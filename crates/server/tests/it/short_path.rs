@@ -11,7 +11,24 @@ fn pipeline(client: &mut Client, commands: &str) -> Vec<Value> {
 
 #[test]
 fn replies_match_those_of_the_general_path() {
-    let cluster = Cluster::start(3, "partitions = 1");
+    compare_paths(&Cluster::start(3, "partitions = 1"));
+}
+
+/// With three workers, connections are never on the group's worker.
+#[test]
+fn gets_cross_to_the_worker_of_their_group() {
+    let start = || Cluster::start(1, "partitions = 1\nworkers = 3");
+    check_accounting(&start());
+    let cluster = start();
+    compare_paths(&cluster);
+    let mut client = cluster.client(0);
+    let commands = |verb: fn(usize) -> String| (0..1000).map(verb).collect::<Vec<_>>();
+    client.pipeline(&commands(|number| format!("SET k{number} {number}")));
+    let expected: Vec<Value> = (0..1000).map(|number| bulk(&number.to_string())).collect();
+    assert_eq!(client.pipeline(&commands(|number| format!("GET k{number}"))), expected);
+}
+
+fn compare_paths(cluster: &Cluster) {
     let mut admin = cluster.client(0);
     admin.call_until_ok("KEYSPACE CREATE p: STRATEGY primary-replica ACK async GROUPS 1");
     admin.call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary");
@@ -25,7 +42,9 @@ fn replies_match_those_of_the_general_path() {
          MULTI; GET #a; SET #a 8; SET #b 9; DISCARD\nGET #a; GET #b; GET; SET #a",
         "x".repeat(20_000)
     );
-    for (node, prefix) in (0..3).flat_map(|node| ["", "p:", "m:"].map(|prefix| (node, prefix))) {
+    for (node, prefix) in
+        (0..cluster.nodes.len()).flat_map(|node| ["", "p:", "m:"].map(|prefix| (node, prefix)))
+    {
         let [fast, slow] = ["default", "slow"].map(|user| {
             let mut client = cluster.client(node);
             client.call_until_ok(&format!("AUTH {user} x"));
@@ -44,7 +63,10 @@ fn replies_match_those_of_the_general_path() {
 
 #[test]
 fn each_command_is_counted_logged_and_refused() {
-    let cluster = Cluster::start(1, "partitions = 1");
+    check_accounting(&Cluster::start(1, "partitions = 1"));
+}
+
+fn check_accounting(cluster: &Cluster) {
     let mut client = cluster.client(0);
     let log_end = |client: &mut Client| {
         let info = text_of(&client.call("INFO consort"));
@@ -63,11 +85,21 @@ fn each_command_is_counted_logged_and_refused() {
     assert_eq!(logged.join("; "), "SET a 1; SET b 2; SET c 3; GET a; GET b; GET none");
     assert_eq!(log_end(&mut client), before + 1, "the writes share an entry");
 
+    pipeline(&mut client, "CONFIG SET slowlog-max-len 4");
+    pipeline(&mut client, "SET d 1; SET e 2; SET f 3");
+    pipeline(&mut client, "SET g 1; SET h 2; SET i 3");
+    let slow = client.call("SLOWLOG GET -1");
+    let logged: Vec<String> = elements(&slow).iter().rev().map(words).collect();
+    assert_eq!(logged.join("; "), "SET f 3; SET g 1; SET h 2; SET i 3");
+    let ids: Vec<Value> = elements(&slow).iter().map(|entry| elements(entry)[0].clone()).collect();
+    let Value::Integer(newest) = ids[0] else { panic!("{ids:?}") };
+    assert_eq!(ids, [0, 1, 2, 3].map(|age| Value::Integer(newest - age)));
+
     assert_eq!(client.call("CONFIG SET maxmemory 1"), Value::OK);
     assert!(pipeline(&mut client, "SET a 4; SET b 5").iter().all(|reply| is_error(reply, "OOM")));
     let info = text_of(&client.call("INFO everything"));
     for expected in [
-        "cmdstat_set:calls=3,",
+        "cmdstat_set:calls=9,",
         "cmdstat_get:calls=3,",
         "keyspace_hits:2\r",
         "keyspace_misses:1\r",

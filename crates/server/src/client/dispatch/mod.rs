@@ -104,6 +104,10 @@ pub struct Dispatch {
     has_more_input: bool,
     /// Whether to try to coalesce `SET`s in this turn.
     may_coalesce: bool,
+    /// The row and start of the `GET`s that another worker is answering. They are still in the input.
+    awaited_gets: Option<(Row, Instant)>,
+    /// No `GET`s are sent to another worker before this monotonic time.
+    sends_gets_from_ms: u64,
     /// A read that any replica may serve, or a blocking command, is in flight. Later commands must not
     /// overtake it.
     exclusive: bool,
@@ -151,6 +155,8 @@ impl Dispatch {
             deferred: VecDeque::new(),
             has_more_input: false,
             may_coalesce: true,
+            awaited_gets: None,
+            sends_gets_from_ms: 0,
             exclusive: false,
             max_reply_bytes: REPLY_BYTES,
             blocked: false,
@@ -198,7 +204,7 @@ impl Dispatch {
     }
 
     pub fn has_deferred(&self) -> bool {
-        !self.deferred.is_empty()
+        !self.deferred.is_empty() || self.awaited_gets.is_some()
     }
 
     /// The client may disconnect long before a blocking command ends.
@@ -215,6 +221,9 @@ impl Dispatch {
     pub fn accepts_more(&mut self) -> bool {
         if self.closing {
             return false;
+        }
+        if self.awaited_gets.is_some() {
+            return self.pipeline.borrow().answered_gets.is_some();
         }
         if self.worker.busy_error().is_some() {
             return self.accepts_during_script();

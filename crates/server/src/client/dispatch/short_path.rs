@@ -1,6 +1,8 @@
 //! Decides whether a connection may use the [short path](consort_replication::client::short_path), and
 //! accounts for the commands that take it.
 
+use std::time::Instant;
+
 use bytes::BytesMut;
 use consort_data::Command;
 use consort_replication::client::short_path::{ShortPath, Taken};
@@ -14,10 +16,18 @@ use crate::worker::replies::{Finisher, Invocation};
 
 /// Coalesced `SET`s are one request, so each is charged this much against the limits on bytes in flight.
 const SET_CHARGE_BYTES: usize = 4 << 10;
+/// After another worker has declined a `GET`, the connection takes the general path for this long. The cause,
+/// such as long values or eviction, usually lasts.
+const DECLINED_PAUSE_MS: u64 = 100;
 
 impl Dispatch {
-    /// Runs the plain `GET`s or `SET`s at the start of `input`. Returns false if it took none.
+    /// Runs the plain `GET`s or `SET`s at the start of `input`. Returns false if the next command must take
+    /// the general path.
     pub fn try_short_path(&mut self, input: &mut BytesMut, limits: &Limits) -> bool {
+        if let Some(awaited) = self.awaited_gets.take() {
+            self.take_answered_gets(awaited, input, limits);
+            return true;
+        }
         let is_set = |input| peek_request::<2>(input, b"SET", limits).map(|(_, length)| length);
         let is_write =
             self.may_coalesce && is_set(input).is_some_and(|length| is_set(&input[length..]).is_some());
@@ -60,6 +70,15 @@ impl Dispatch {
             self.sample_taken(command, &taken, limits, now_ms);
             self.account(command, taken, first_row.unwrap_or_default(), now_ms);
             self.submit_one(group, call, Finisher::Sets(count as u32), true, bytes);
+        } else if self.worker.bus.inboxes.len() > 1
+            && now_ms >= self.sends_gets_from_ms
+            && let Some(gets) =
+                path.collect_gets(input, &self.session.router, self.session.protocol, |group| {
+                    self.worker.is_led_by_other_worker(group)
+                })
+        {
+            self.awaited_gets = Some((first_row.unwrap_or_default(), self.command_started));
+            self.worker.send_gets(self.session.client.id, placement, gets);
         } else {
             let (mut pipeline, session) = (self.pipeline.borrow_mut(), &mut self.session);
             let output = (pipeline.output(), session.protocol);
@@ -72,6 +91,24 @@ impl Dispatch {
             self.pipeline.borrow_mut().record_reads();
         }
         true
+    }
+
+    fn take_answered_gets(&mut self, (row, started): (Row, Instant), input: &mut BytesMut, limits: &Limits) {
+        let now_ms = self.begin_turn();
+        let mut pipeline = self.pipeline.borrow_mut();
+        let gets = pipeline.answered_gets.take().expect("no command is accepted until they are answered");
+        let taken = gets.take(input, &mut self.session.router, pipeline.output());
+        drop(pipeline);
+        if !gets.is_complete() {
+            self.sends_gets_from_ms = now_ms + DECLINED_PAUSE_MS;
+        }
+        let Some(taken) = taken else { return };
+        let command = Command::lookup(b"get").expect("known command");
+        self.sample_taken(command, &taken, limits, now_ms);
+        let turn_started = std::mem::replace(&mut self.command_started, started);
+        self.account(command, taken, row, now_ms);
+        self.command_started = turn_started;
+        self.pipeline.borrow_mut().record_reads();
     }
 
     /// Whether the general path would do nothing but route the command, whatever its key.

@@ -26,7 +26,7 @@ use std::time::Instant;
 use bytes::{Buf, Bytes, BytesMut};
 use consort_core::PartitionId;
 use consort_data::route::Gather;
-use consort_replication::client::short_path::replies_of;
+use consort_replication::client::short_path::{RemoteGets, replies_of};
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::Reply;
 use consort_resp::{Protocol, Value};
@@ -163,6 +163,8 @@ pub struct Pipeline {
     pub has_aborted_exec: bool,
     /// Session positions reported by replies since the field was last drained.
     pub session_positions: Vec<(PartitionId, SessionPosition)>,
+    /// `GET`s that have returned from another worker. They take no slot, since nothing else is queued.
+    pub answered_gets: Option<Box<RemoteGets>>,
     waker: Option<Waker>,
     /// The client's socket, while it is connected.
     client: Option<WriteHalf>,
