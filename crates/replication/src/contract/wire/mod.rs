@@ -99,6 +99,9 @@ pub enum Message {
     },
 }
 
+/// Covers the replies to most writes. Longer ones could fill the link and delay heartbeats.
+const MAX_CONTROL_REPLY_BYTES: usize = 32;
+
 impl Message {
     /// Whether it should overtake the data that is queued for a distant peer.
     pub fn is_control(&self) -> bool {
@@ -106,6 +109,12 @@ impl Message {
             Message::Raft { message, .. } => message.is_control(),
             Message::Many(messages) => messages.iter().all(|(_, message)| message.is_control()),
             Message::NodeHeartbeat { .. } | Message::Busy { .. } | Message::SnapshotAck(_) => true,
+            // Clients wait for these before they write more, so queueing them leaves the link idle later.
+            Message::Forwarded { value, .. } => value.len() <= MAX_CONTROL_REPLY_BYTES,
+            Message::Causal { message, .. } => matches!(
+                **message,
+                crate::causal::Message::QuorumQuery { .. } | crate::causal::Message::QuorumReply { .. }
+            ),
             _ => false,
         }
     }
