@@ -19,6 +19,7 @@ use crate::contract::options::Options;
 use crate::contract::outbox::{Requester, Work};
 use crate::contract::wire::Message;
 use crate::model::cross_slot::CrossSlotUses;
+use crate::model::replica_set::ReplicaSet;
 use crate::model::request::{Call, RequestOptions};
 use crate::{catalogue, ordered};
 
@@ -46,6 +47,8 @@ pub(super) struct Controller {
     leads_since: Option<Time>,
     settled_epoch: Option<u64>,
     outages: RegionOutages,
+    /// When the controller began to hold back the requests of new groups.
+    gathers_since: Option<Time>,
 }
 
 impl Controller {
@@ -61,6 +64,7 @@ impl Controller {
             leads_since: None,
             settled_epoch: None,
             outages: RegionOutages::default(),
+            gathers_since: None,
         }
     }
 
@@ -129,6 +133,38 @@ impl Controller {
         (now.since(since) >= WARM_UP).then_some(totals)
     }
 
+    /// Whether to hold back claims and joins until all members of the new merged groups have asked. A change
+    /// outdates the requests in flight, so distant members would otherwise start one after another.
+    fn gathers(
+        &mut self,
+        catalogue: &Catalogue,
+        is_alive: impl Fn(NodeId) -> bool,
+        limit: Duration,
+        now: Time,
+    ) -> bool {
+        if limit.is_zero() {
+            return false;
+        }
+        let asked: BTreeSet<_> =
+            self.requests.iter().map(|request| (request.partition, request.from)).collect();
+        let awaits_others = |request: &ReconfigurationRequest| {
+            let is_new = |set: &&ReplicaSet| set.version == request.version && set.counted().next().is_none();
+            let mut members = catalogue
+                .replica_sets
+                .get(&request.partition)
+                .filter(is_new)
+                .into_iter()
+                .flat_map(|set| &set.members);
+            members.any(|(node, member)| {
+                let will_ask = member.origin == 0 || request.reconfiguration == Reconfiguration::Join;
+                will_ask && is_alive(*node) && !asked.contains(&(request.partition, *node))
+            })
+        };
+        let is_incomplete = self.requests.iter().filter(|request| starts_replica(request)).any(awaits_others);
+        self.gathers_since = is_incomplete.then(|| self.gathers_since.unwrap_or(now));
+        self.gathers_since.is_some_and(|since| now < since + limit)
+    }
+
     fn next_change(
         &mut self,
         catalogue: &Catalogue,
@@ -162,13 +198,17 @@ impl Controller {
             unplaced = Catalogue { region_policies: BTreeMap::new(), ..catalogue.clone() };
             catalogue = &unplaced;
         }
+        let is_alive = |node| node == options.node || peers.is_alive(node, now);
+        let others: Option<Vec<_>> = self
+            .gathers(catalogue, is_alive, allowance / 2, now)
+            .then(|| self.requests.iter().filter(|request| !starts_replica(request)).cloned().collect());
         let input = ControllerInput {
             catalogue,
             silent_for: &silent_for,
             since_region_outage: &|node| self.outages.since(node, now),
             has_contact: &|node| node == options.node || peers.has_been_heard(node),
             reports: &self.reports,
-            requests: &self.requests,
+            requests: others.as_deref().unwrap_or(&self.requests),
             read_load: read_load.as_ref(),
             hot_read_rate: options.hot_reads,
         };
@@ -199,6 +239,10 @@ impl Controller {
             is_new || known.is_some_and(|record| report.index > record.settled_at)
         });
     }
+}
+
+fn starts_replica(request: &ReconfigurationRequest) -> bool {
+    matches!(request.reconfiguration, Reconfiguration::Claim(_) | Reconfiguration::Join)
 }
 
 impl Shard {
@@ -351,6 +395,28 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn claims_wait_for_the_other_live_members_of_a_distant_group() {
+        let (partition, nodes) = (PartitionId(1 << 16), [1, 2, 3].map(NodeId));
+        let mut catalogue = Catalogue::default();
+        catalogue.replica_sets.insert(partition, ReplicaSet::founding(&nodes, Default::default()));
+        let (mut controller, start, limit) = (Controller::new(), Time(0), Duration::from_millis(500));
+        let claim = |from| ReconfigurationRequest {
+            partition,
+            version: 1,
+            from,
+            reconfiguration: Reconfiguration::Claim(7),
+        };
+        controller.on_request(claim(nodes[0]), start);
+        controller.on_request(claim(nodes[1]), start);
+        assert!(!controller.gathers(&catalogue, |_| true, Duration::ZERO, start), "a local network");
+        assert!(controller.gathers(&catalogue, |_| true, limit, start));
+        assert!(!controller.gathers(&catalogue, |_| true, limit, start + limit), "the wait is bounded");
+        assert!(!controller.gathers(&catalogue, |node| node != nodes[2], limit, start), "a dead member");
+        controller.on_request(claim(nodes[2]), start);
+        assert!(!controller.gathers(&catalogue, |_| true, limit, start));
+    }
 
     #[test]
     fn suspicion_expires_unless_repeated() {

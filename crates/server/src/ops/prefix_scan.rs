@@ -53,12 +53,26 @@ pub async fn change(
     if let Some(order) = change.move_order() {
         preflight::check(worker, &*confirmed_catalogue(worker).await?, order).await?;
     }
+    let state = || worker.node.context.cluster.state();
+    let local_epoch = || state().catalogue.as_ref().map(|catalogue| catalogue.epoch);
+    let find_enclosing = || KeyLocator::keyspace_of(&*state().placement, prefix_of(change));
+    let mut early_scan = None;
     if !prefix_of(change).is_empty() {
-        await_cleaning(worker, prefix_of(change)).await?;
+        // A creation only scans, so it need not wait a round trip for the catalogue unless that has changed.
+        let epoch = local_epoch();
+        let scan = async {
+            let is_creation = matches!(change, Change::CreateKeyspace { .. });
+            Ok(is_creation && prepare(worker, change, find_enclosing(), &mut 0).await.is_ok())
+        };
+        let ((), is_clear) = tokio::try_join!(await_cleaning(worker, prefix_of(change)), scan)?;
+        early_scan = is_clear.then_some(epoch);
     }
-    let enclosing =
-        KeyLocator::keyspace_of(&*worker.node.context.cluster.state().placement, prefix_of(change));
-    let done = match prepare(worker, change, enclosing, &mut deleted).await {
+    let enclosing = find_enclosing();
+    let prepared = match early_scan == Some(local_epoch()) {
+        true => Ok(()),
+        false => prepare(worker, change, enclosing, &mut deleted).await,
+    };
+    let done = match prepared {
         Ok(()) => change_catalogue(worker, build_change).await,
         Err(reason) => Err(reason),
     };
