@@ -113,13 +113,17 @@ impl Raft {
 
     /// Whether this replica is so far from a member that it could be a slow leader.
     pub fn may_be_slow(&self) -> bool {
-        !self.is_appointed() && self.farthest_member() > SLOW_MARGIN
+        !self.is_pinned() && self.farthest_member() > SLOW_MARGIN
     }
 
-    /// A voter that should lead instead of `node`, because `node` is far from a majority. An appointed
-    /// primary is the operator's choice and has none.
+    /// Whether the operator has chosen the group's primary.
+    fn is_pinned(&self) -> bool {
+        self.group().is_some_and(|group| group.configuration.pinned.is_some())
+    }
+
+    /// A voter that should lead instead of `node`, because `node` is far from a majority.
     pub fn faster_leader(&self, node: NodeId, alive: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
-        if self.is_appointed() {
+        if self.is_pinned() {
             return None;
         }
         // Regaining a leadership takes more than keeping it, so that it does not flap.

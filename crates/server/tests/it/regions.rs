@@ -26,17 +26,21 @@ fn listed(cluster: &Cluster, node: usize, name: &str) -> Vec<Value> {
     members.iter().map(|member| field(member, name).clone()).collect()
 }
 
-fn leads(cluster: &Cluster, node: usize) -> bool {
-    cluster.roles_and_terms(node).iter().any(|[role, _]| *role == bulk("leader"))
+fn leaderships(cluster: &Cluster, node: usize) -> usize {
+    cluster.roles_and_terms(node).iter().filter(|[role, _]| *role == bulk("leader")).count()
 }
 
 #[test]
 fn distant_member_gives_up_its_leaderships_and_answers_bounded_reads() {
     let mut cluster = start(["eu", "eu", "us"], "development.region_round_trip = \"150ms\"");
+    cluster.client(0).call_until_ok("KEYSPACE CREATE p: STRATEGY primary-replica ACK async GROUPS 3");
     eventually("a measured round trip", || {
         matches!(listed(&cluster, 2, "round_trip_us")[0], Value::Integer(150_000..)).then_some(())
     });
-    eventually("the leaderships to leave", || (!leads(&cluster, 2)).then_some(()));
+    let counts = || [0, 1, 2].map(|node| leaderships(&cluster, node));
+    eventually("the leaderships to leave", || {
+        matches!(counts(), [one, two, 0] if one + two == 6).then_some(())
+    });
     cluster.client(0).call_until_ok("SET k v");
     let mut client = cluster.client(2);
     assert_eq!(client.call("CLIENT CONSISTENCY bounded 100"), Value::OK);
@@ -46,7 +50,7 @@ fn distant_member_gives_up_its_leaderships_and_answers_bounded_reads() {
     cluster.nodes[2].reconfigure("\"us\"", "\"eu\"");
     cluster.nodes[2].start(StartMode::Normal);
     cluster.wait_until_serving(2);
-    eventually("a leadership to return", || leads(&cluster, 2).then_some(()));
+    eventually("a partition and a group to return", || (leaderships(&cluster, 2) == 2).then_some(()));
 }
 
 #[test]
