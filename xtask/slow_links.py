@@ -13,12 +13,14 @@ import multiprocessing
 import os
 import random
 import select
+import shutil
 import socket
 import statistics
 import struct
 import subprocess
 import tempfile
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -29,6 +31,7 @@ IFF_TUN_NO_PI = 0x1001
 LIBC = ctypes.CDLL(None, use_errno=True)
 NODES = (1, 2, 3)
 MIB = 1 << 20
+VALUE_BYTES = MIB // 4
 STRATEGIES = ("raft", "primary-replica ACK sync", "multi-primary", "leaderless R 2 W 2")
 
 
@@ -83,13 +86,27 @@ class Client:
         return f"{statistics.median(durations) / unit:.1f}"
 
 
-def start(options: argparse.Namespace, stack: ExitStack) -> list[int]:
-    """Returns the nodes' namespaces."""
+def start(options: argparse.Namespace, stack: ExitStack) -> tuple[list[int], Callable[[], None]]:
+    """Returns the nodes' namespaces, and a function that restarts the last node with an empty disk."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     members = "".join(
         f'[[nodes]]\nname = "n{n}"\nclient = "10.0.0.{n}:7000"\npeer = "10.0.0.{n}:8000"\n' for n in NODES
     )
     devices, namespaces = {}, []
+
+    def run(node: int, flag: str) -> subprocess.Popen[bytes]:
+        checked(LIBC.setns(namespaces[node - 1], CLONE_NEWNET))
+        process = subprocess.Popen([options.binary, "server", flag, "--config", folder / f"n{node}.toml"])
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        return process
+
+    def wipe_last() -> None:
+        process.kill()
+        process.wait()
+        shutil.rmtree(folder / f"n{NODES[-1]}")
+        run(NODES[-1], "--rebuild")
+
     for node in NODES:
         checked(LIBC.unshare(CLONE_NEWNET))
         namespaces.append(os.open("/proc/thread-self/ns/net", os.O_RDONLY))
@@ -104,11 +121,9 @@ def start(options: argparse.Namespace, stack: ExitStack) -> list[int]:
         config.write_text(
             f'cluster = "links"\nname = "n{node}"\ndata = "{folder}/n{node}"\nlog = "error"\n'
             f'partitions = {options.partitions}\npeer_secret = "{folder.name * 4}"\n'
-            f'listen.client = "127.0.0.1:7000"\ntiming.request_timeout = "60s"\n{members}'
+            f'listen.client = "127.0.0.1:7000"\ntiming.request_timeout = "{options.timeout}s"\n{members}'
         )
-        process = subprocess.Popen([options.binary, "server", "--bootstrap", "--config", config])
-        stack.enter_context(process)
-        stack.callback(process.kill)
+        process = run(node, "--bootstrap")
     forwarder = multiprocessing.get_context("fork").Process(target=relay, args=(devices, options))
     forwarder.start()
     stack.callback(forwarder.kill)
@@ -116,15 +131,30 @@ def start(options: argparse.Namespace, stack: ExitStack) -> list[int]:
         time.sleep(0.5)
         with suppress(ConnectionError):
             if all(Client(namespace).call("SET ready 1") == b"+OK" for namespace in namespaces):
-                return namespaces
+                return namespaces, wipe_last
     raise SystemExit("the cluster did not start")
 
 
-def burst(namespaces: list[int], prefix: str, mebibytes: int) -> str:
-    """Writes random values to one slot, 16 MiB at a time. Returns the rate until another node has them."""
-    value, count, began = os.urandom(MIB // 4), mebibytes * 4, time.monotonic()
+def rate(size: int, began: float) -> str:
+    return f"{size / MIB / (time.monotonic() - began):.1f}"
+
+
+def plain_tcp(namespaces: list[int], size: int) -> str:
+    """The rate of one bare connection over the same link, which pays for slow start and losses too."""
+    checked(LIBC.setns(namespaces[1], CLONE_NEWNET))
+    listener = socket.create_server(("10.0.0.2", 9000))
+    checked(LIBC.setns(namespaces[0], CLONE_NEWNET))
+    with listener, socket.create_connection(("10.0.0.2", 9000)) as sender, ThreadPoolExecutor(1) as pool:
+        receiver, began = listener.accept()[0].makefile("rb"), time.monotonic()
+        pool.submit(sender.sendall, bytes(size))
+        return rate(len(receiver.read(size)), began)
+
+
+def burst(namespaces: list[int], prefix: str, size: int, clients: int) -> str:
+    """Writes random values to one slot through the first node. Returns the rate until the second has them."""
+    value, count, began = os.urandom(VALUE_BYTES), size // VALUE_BYTES, time.monotonic()
     keys = [f"{prefix}{{a}}{number}" for number in range(count)]
-    with ThreadPoolExecutor(64) as pool:
+    with ThreadPoolExecutor(clients) as pool:
         done = list(pool.map(lambda key: Client(namespaces[0]).call(f"SET {key}", value), keys)).count(b"+OK")
     if done < count:
         return f"{count - done} of {count} failed"
@@ -134,14 +164,36 @@ def burst(namespaces: list[int], prefix: str, mebibytes: int) -> str:
         if time.monotonic() > began + 300:
             return "not replicated"
         time.sleep(0.05)
-    return f"{mebibytes / (time.monotonic() - began):.1f}"
+    return rate(size, began)
+
+
+def rebuild(namespaces: list[int], wipe_last: Callable[[], None]) -> str:
+    """The rate at which the last node regains its data without a throttle, from its first MiB on."""
+    first = Client(namespaces[0])
+    first.call("NODE SETTING move-bytes-per-second 0")
+    size, restarted = first.counter("used_memory_dataset"), time.monotonic()
+    began = restarted
+    wipe_last()
+    while time.monotonic() < restarted + 300:
+        time.sleep(0.05)
+        with suppress(ConnectionError, IndexError):
+            last = Client(namespaces[-1])
+            if last.counter("used_memory_dataset") >= size * 0.99:
+                return f"{rate(size - MIB, began)}, after {began - restarted:.1f} s to join"
+            if last.counter("peer_bytes_in") < MIB:
+                began = time.monotonic()
+    return "not rebuilt"
 
 
 def measure(namespaces: list[int], options: argparse.Namespace) -> None:
     clients, rtt = [Client(namespace) for namespace in namespaces], options.rtt / 1e3
+    size = options.burst * MIB
+
+    def total(name: str) -> int:
+        return sum(client.counter(name) for client in clients)
 
     def changes() -> int:
-        return sum(client.counter("leader_changes") for client in clients)
+        return total("leader_changes")
 
     # Leaderships settle after the founding.
     time.sleep(8)
@@ -149,20 +201,23 @@ def measure(namespaces: list[int], options: argparse.Namespace) -> None:
     while time.monotonic() < until:
         clients[0].call("MSET " + " ".join(f"k{number} v" for number in range(50)))
     print(f"Leader changes in {options.seconds} s of writes: {changes() - before}\n")
-    print("| Strategy | Creation, s | SET, round trips | GET | Burst, MiB/s | Leader changes |")
-    print("|---|---|---|---|---|---|")
+    print("| Strategy | Creation, s | SET, round trips | GET | Burst, MiB/s | Copies sent | Leader changes |")
+    print("|---|---|---|---|---|---|---|")
+    print(f"| Plain TCP | | | | {plain_tcp(namespaces, size)} | | |", flush=True)
     for number, strategy in enumerate(options.strategy or STRATEGIES):
         created = clients[1].time(f"KEYSPACE CREATE {number}: STRATEGY {strategy}", times=1)
         time.sleep(10 * rtt)
         commands = (f"SET {number}:{{a}} v", f"GET {number}:{{a}}")
         write, read = (", ".join(client.time(command, 3, rtt) for client in clients) for command in commands)
-        before = changes()
-        rate = burst(namespaces, f"{number}:", options.burst)
-        print(f"| {strategy} | {created} | {write} | {read} | {rate} | {changes() - before} |", flush=True)
+        before, sent = changes(), total("peer_bytes_out")
+        speed = burst(namespaces, f"{number}:", size, options.clients)
+        copies = (total("peer_bytes_out") - sent) / size
+        cells = f"{strategy} | {created} | {write} | {read} | {speed} | {copies:.1f} | {changes() - before}"
+        print(f"| {cells} |", flush=True)
         if strategy.startswith("leaderless"):
             writer = Client(namespaces[0])
             writer.call("CLIENT QUORUM R ONE")
-            print(f"| The same with CLIENT QUORUM R ONE | | {writer.time(commands[0], 9, rtt)} | | | |")
+            print(f"| The same with CLIENT QUORUM R ONE | | {writer.time(commands[0], 9, rtt)} | | | | |")
 
 
 def main() -> None:
@@ -175,12 +230,19 @@ def main() -> None:
     parser.add_argument("--partitions", type=int, default=12)
     parser.add_argument("--seconds", type=int, default=40, help="duration of the small writes")
     parser.add_argument("--burst", type=int, default=16, help="MiB to write to each keyspace")
+    parser.add_argument("--clients", type=int, default=64, help="connections that write 256 KiB each")
+    parser.add_argument("--timeout", type=int, default=60, help="the nodes' timing.request_timeout in seconds")
+    parser.add_argument("--rebuild", action="store_true", help="finally, rebuild one node")
     parser.add_argument("--strategy", action="append", help="measure only this one; may be repeated")
     options = parser.parse_args()
-    if min(options.rtt, options.rate, options.burst) <= 0 or not 0 <= options.loss < 100:
-        parser.error("--rtt, --rate and --burst must be positive, and --loss from 0 to below 100")
+    amounts = (options.rtt, options.rate, options.burst, options.clients, options.timeout)
+    if min(amounts) <= 0 or not 0 <= options.loss < 100:
+        parser.error("--rtt, --rate, --burst, --clients and --timeout must be positive, and --loss below 100")
     with ExitStack() as stack:
-        measure(start(options, stack), options)
+        namespaces, wipe_last = start(options, stack)
+        measure(namespaces, options)
+        if options.rebuild:
+            print(f"| Rebuild of a node | | | | {rebuild(namespaces, wipe_last)} | | |")
 
 
 if __name__ == "__main__":
