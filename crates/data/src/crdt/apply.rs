@@ -10,7 +10,8 @@ use crate::entry::ValueRef;
 use crate::table::position_of;
 
 impl MergedTable {
-    /// Everything in the mutation's vector must have been applied, and the mutation itself must not.
+    /// Everything in the mutation's vector must have been applied, and the mutation itself must not. The
+    /// table must hold the base of each of its [edits](CrdtMutation::edits).
     pub fn apply(&mut self, mutation: &CrdtMutation) {
         self.apply_where(mutation, |_, _| true);
     }
@@ -37,6 +38,7 @@ impl MergedTable {
                 Change::Put { key, crdt_kind, .. }
                 | Change::Remove { key, crdt_kind, .. }
                 | Change::Add { key, crdt_kind, .. }
+                | Change::Edit { key, crdt_kind, .. }
                     if !is_new(*crdt_kind, key.as_ref()) => {}
                 Change::Put { key, crdt_kind, name, .. } => {
                     let (key, name) = (key.as_ref(), name.as_ref());
@@ -45,6 +47,14 @@ impl MergedTable {
                     self.conflicts.record(key, *crdt_kind, name, element.versions(), dot);
                     self.store(key, *crdt_kind, name, &element);
                 }
+                Change::Edit { key, base, ranges, observed, .. } => {
+                    self.apply_edit(key.as_ref(), (*base, ranges.as_ref()), observed, context, time)
+                }
+                // A delta has one for each replaced edit, and decoding a large string for each would be slow.
+                Change::Remove { key, crdt_kind: CrdtKind::String, observed, .. }
+                    if observed.is_empty()
+                        && !element::versions_in(self.string_bytes(key.as_ref()))
+                            .any(|(dot, _)| context.covers(dot)) => {}
                 Change::Add { key, crdt_kind: CrdtKind::String, addition, .. } => {
                     self.add_to_string(key.as_ref(), dot, addition)
                 }

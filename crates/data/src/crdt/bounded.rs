@@ -75,7 +75,9 @@ pub fn escrow(key: &[u8], table: &MergedTable) -> Vec<(u64, i128)> {
 
 /// Checks that the changes stay within the escrow of the replica `origin`.
 pub fn check(changes: &[Change], table: &MergedTable, origin: u64) -> Result<(), EscrowError> {
-    let is_put = |change: &&Change| matches!(change, Change::Put { crdt_kind: CrdtKind::String, .. });
+    let is_put = |change: &&Change| {
+        matches!(change, Change::Put { crdt_kind: CrdtKind::String, .. } | Change::Edit { .. })
+    };
     if changes.iter().any(|change| is_put(&change)) {
         return Err(EscrowError::Unsupported(
             "ERR a string in a keyspace with COUNTERS bounded can only be changed by INCR, INCRBY, DECR \

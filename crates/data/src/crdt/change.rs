@@ -6,6 +6,7 @@
 //! 2 Remove  key block, kind (1 byte), name block, observed
 //! 3 Clear   key block, count, for each: kind (1 byte), name block, observed
 //! 4 Add     key block, kind (1 byte), name block, first, before, amount, total
+//! 5 Edit    key block, kind (1 byte), name block, base origin, base counter, ranges block, observed
 //! observed  count, for each: origin, last, total
 //! vector    count, for each: origin, counter
 //! ```
@@ -28,6 +29,7 @@ const PUT: u8 = 1;
 const REMOVE: u8 = 2;
 const CLEAR: u8 = 3;
 const ADD: u8 = 4;
+const EDIT: u8 = 5;
 
 /// `observed` records how much of each origin's increments the writer had observed. Borrowed bytes
 /// (`Change<&[u8]>`) halve the time to scan hundreds of thousands of changes.
@@ -56,6 +58,16 @@ pub enum Change<B = Bytes> {
         crdt_kind: CrdtKind,
         name: B,
         addition: CounterIncrement,
+    },
+    /// A `Put` of a string, whose value is that of the version `base` with `ranges` overwritten (see `edit`).
+    /// Needs cluster version 2.
+    Edit {
+        key: B,
+        crdt_kind: CrdtKind,
+        name: B,
+        base: Dot,
+        ranges: B,
+        observed: Vec<ObservedContribution>,
     },
 }
 
@@ -92,7 +104,9 @@ impl Change {
 
     fn encoded_len_hint(&self) -> usize {
         let payload = match self {
-            Change::Put { name, value, .. } => name.len() + value.len(),
+            Change::Put { name, value, .. } | Change::Edit { name, ranges: value, .. } => {
+                name.len() + value.len()
+            }
             Change::Remove { name, .. } | Change::Add { name, .. } => name.len(),
             Change::Clear { .. } => 0,
         };
@@ -102,7 +116,8 @@ impl Change {
     /// The approximate size, including observed contributions.
     pub fn weight(&self) -> usize {
         match self {
-            Change::Put { key, name, value, observed, .. } => {
+            Change::Put { key, name, value, observed, .. }
+            | Change::Edit { key, name, ranges: value, observed, .. } => {
                 key.len() + name.len() + value.len() + 32 * observed.len()
             }
             Change::Remove { key, name, observed, .. } => key.len() + name.len() + 32 * observed.len(),
@@ -143,6 +158,14 @@ impl<B> Change<B> {
                 name: convert(name),
                 addition: *addition,
             },
+            Change::Edit { key, crdt_kind, name, base, ranges, observed } => Change::Edit {
+                key: convert(key),
+                crdt_kind: *crdt_kind,
+                name: convert(name),
+                base: *base,
+                ranges: convert(ranges),
+                observed: observed.clone(),
+            },
         }
     }
 
@@ -151,6 +174,7 @@ impl<B> Change<B> {
         match self {
             Change::Put { crdt_kind, name, .. }
             | Change::Remove { crdt_kind, name, .. }
+            | Change::Edit { crdt_kind, name, .. }
             | Change::Add { crdt_kind, name, .. } => Some((*crdt_kind, name)),
             Change::Clear { .. } => None,
         }
@@ -171,6 +195,7 @@ impl<B> Change<B> {
             Change::Put { key, .. }
             | Change::Remove { key, .. }
             | Change::Clear { key, .. }
+            | Change::Edit { key, .. }
             | Change::Add { key, .. } => key,
         }
     }
@@ -224,6 +249,7 @@ pub(super) fn write_change<B: AsRef<[u8]>>(change: &Change<B>, with_key: bool, o
         Change::Remove { .. } => REMOVE,
         Change::Clear { .. } => CLEAR,
         Change::Add { .. } => ADD,
+        Change::Edit { .. } => EDIT,
     });
     if with_key {
         block(change.key().as_ref(), out);
@@ -251,6 +277,13 @@ pub(super) fn write_change<B: AsRef<[u8]>>(change: &Change<B>, with_key: bool, o
             varint::put(out, addition.before);
             put_amount(out, addition.amount);
             put_amount(out, addition.total);
+        }
+        Change::Edit { crdt_kind, name, base, ranges, observed, .. } => {
+            write_element(*crdt_kind, name.as_ref(), out);
+            varint::put(out, base.origin);
+            varint::put(out, base.counter);
+            block(ranges.as_ref(), out);
+            write_observed(observed, out);
         }
     }
 }
@@ -319,6 +352,13 @@ pub(super) fn read_change<'a, B: Block<'a>>(
                 name,
                 addition: CounterIncrement { first, before, amount, total },
             })
+        }
+        EDIT if crdt_kind == CrdtKind::String => {
+            let (base, ranges) =
+                (Dot { origin: reader.varint()?, counter: reader.varint()? }, reader.block()?);
+            super::edit::check_ranges(ranges)?;
+            let ranges = B::from_slice(ranges, buffer);
+            Ok(Change::Edit { key, crdt_kind, name, base, ranges, observed: read_observed(reader)? })
         }
         _ => Err(Malformed("a change of an unknown kind")),
     }

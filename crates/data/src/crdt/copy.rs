@@ -6,6 +6,7 @@
 //!
 //! ```text
 //! change  CRDT kind (1), key, element name, encoded element (empty if absent); each with a varint length
+//!     or  0x80, key, offset (a varint), bytes: a range of a string's encoded element; each with a length
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -17,11 +18,15 @@ use crate::collection::{CollectionRef, Field};
 use crate::commands::hyperloglog;
 use crate::entry::ValueRef;
 use crate::item::{Item, ItemValue};
+use crate::mutation::MAX_STRING_BYTES;
 use crate::table::{Cursor, Malformed};
 use crate::varint::{self, Reader};
 
 /// A chunk of changes ends once it has this size.
 const CHUNK_BYTES: usize = 64 << 10;
+
+/// In place of a CRDT kind.
+const RANGE: u8 = 0x80;
 
 /// The changes since they were last taken.
 #[derive(Debug, Default)]
@@ -53,9 +58,23 @@ impl MergedTable {
             reader.record_element(key, crdt_kind, name);
         }
         if let Some(mut recorded) = self.recorded.take() {
-            recorded
-                .push(crdt_kind, [key, name, self.element_bytes(key, crdt_kind, name).unwrap_or_default()]);
+            recorded.push(
+                crdt_kind as u8,
+                [key, name, self.element_bytes(key, crdt_kind, name).unwrap_or_default()],
+            );
             self.recorded = Some(recorded);
+        }
+    }
+
+    /// Records a write to a string's encoded element.
+    pub(super) fn record_range(&mut self, key: &[u8], offset: usize, bytes: &[u8]) {
+        if let Some(reader) = &mut self.reader {
+            reader.mark(key);
+        }
+        if let Some(recorded) = &mut self.recorded {
+            let mut encoded_offset = Vec::new();
+            varint::put(&mut encoded_offset, offset as u64);
+            recorded.push(RANGE, [key, &encoded_offset, bytes]);
         }
     }
 
@@ -67,9 +86,11 @@ impl MergedTable {
         let Some(mut recorded) = self.recorded.take() else { return };
         match self.table_of(crdt_kind).get(key).map(|entry| entry.value) {
             Some(ValueRef::Collection(collection)) => {
-                collection.elements().for_each(|element| recorded.push(crdt_kind, [key, element.name, b""]));
+                collection
+                    .elements()
+                    .for_each(|element| recorded.push(crdt_kind as u8, [key, element.name, b""]));
             }
-            Some(ValueRef::String(_)) => recorded.push(crdt_kind, [key, b"", b""]),
+            Some(ValueRef::String(_)) => recorded.push(crdt_kind as u8, [key, b"", b""]),
             None => {}
         }
         self.recorded = Some(recorded);
@@ -79,8 +100,17 @@ impl MergedTable {
     pub fn load_changes(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
         let mut reader = Reader::new(chunk);
         while !reader.is_empty() {
-            let crdt_kind = CrdtKind::from_number(reader.byte()?)?;
-            let (key, name, bytes) = (reader.block()?, reader.block()?, reader.block()?);
+            let (tag, key, name, bytes) = (reader.byte()?, reader.block()?, reader.block()?, reader.block()?);
+            if tag == RANGE {
+                // The string may be incomplete until its slices have been loaded.
+                let offset = Reader::new(name).varint()?;
+                if offset.saturating_add(bytes.len() as u64) > MAX_STRING_BYTES {
+                    return Err(Malformed("a range beyond the maximum string length"));
+                }
+                self.strings_mut(key).set_range(key, offset as usize, bytes);
+                continue;
+            }
+            let crdt_kind = CrdtKind::from_number(tag)?;
             crdt_kind.check_name(name)?;
             let element = if bytes.is_empty() { Element::default() } else { Element::read(bytes)? };
             element.versions().iter().try_for_each(|version| crdt_kind.check_value(&version.value))?;
@@ -164,13 +194,13 @@ fn visible_item_value(
 
 impl RecordedChanges {
     #[cold]
-    fn push(&mut self, crdt_kind: CrdtKind, blocks: [&[u8]; 3]) {
+    fn push(&mut self, tag: u8, blocks: [&[u8]; 3]) {
         if self.chunks.last().is_none_or(|chunk| chunk.len() >= CHUNK_BYTES) {
             self.chunks.push(Vec::new());
         }
         let chunk = self.chunks.last_mut().expect("a chunk is open");
         let before = chunk.len();
-        chunk.put_u8(crdt_kind as u8);
+        chunk.put_u8(tag);
         for block in blocks {
             varint::put(chunk, block.len() as u64);
             chunk.put_slice(block);

@@ -135,7 +135,9 @@ impl<B> DeltaEntry<B> {
 
     pub fn has_observed(&self) -> bool {
         match &self.change {
-            Change::Put { observed, .. } | Change::Remove { observed, .. } => !observed.is_empty(),
+            Change::Put { observed, .. }
+            | Change::Edit { observed, .. }
+            | Change::Remove { observed, .. } => !observed.is_empty(),
             Change::Clear { observed, .. } => !observed.is_empty(),
             Change::Add { .. } => false,
         }
@@ -151,6 +153,7 @@ impl<B> DeltaEntry<B> {
         };
         let change = match &self.change {
             Change::Put { key, crdt_kind, name, observed, .. }
+            | Change::Edit { key, crdt_kind, name, observed, .. }
             | Change::Remove { key, crdt_kind, name, observed } => {
                 let observed = select(observed);
                 let (key, crdt_kind, name) = (key.clone(), *crdt_kind, name.clone());
@@ -172,7 +175,7 @@ impl<B> DeltaEntry<B> {
         CausalContext { dot: self.dot, vector: &self.vector }
     }
 
-    fn with<C>(&self, change: Change<C>) -> DeltaEntry<C> {
+    pub(super) fn with<C>(&self, change: Change<C>) -> DeltaEntry<C> {
         let DeltaEntry { dot, time, ref vector, begin, .. } = *self;
         DeltaEntry { dot, time, vector: vector.clone(), begin, change }
     }
@@ -228,17 +231,22 @@ impl DeltaEntry {
         match (&mut self.change, &earlier.change) {
             (
                 Change::Put { crdt_kind, name, observed, .. }
+                | Change::Edit { crdt_kind, name, observed, .. }
                 | Change::Remove { crdt_kind, name, observed, .. },
                 Change::Put { crdt_kind: earlier_kind, name: earlier_name, observed: previous, .. }
+                | Change::Edit { crdt_kind: earlier_kind, name: earlier_name, observed: previous, .. }
                 | Change::Remove { crdt_kind: earlier_kind, name: earlier_name, observed: previous, .. },
             ) if (&*crdt_kind, &*name) == (earlier_kind, earlier_name) => absorb(observed, previous),
             (
-                Change::Put { crdt_kind, name, .. } | Change::Remove { crdt_kind, name, .. },
+                Change::Put { crdt_kind, name, .. }
+                | Change::Edit { crdt_kind, name, .. }
+                | Change::Remove { crdt_kind, name, .. },
                 Change::Add { crdt_kind: earlier_kind, name: earlier_name, .. },
             ) if (&*crdt_kind, &*name) == (earlier_kind, earlier_name) => {}
             (
                 Change::Clear { observed, .. },
                 Change::Put { crdt_kind, name, observed: previous, .. }
+                | Change::Edit { crdt_kind, name, observed: previous, .. }
                 | Change::Remove { crdt_kind, name, observed: previous, .. },
             ) if !previous.is_empty() => observed.push((*crdt_kind, name.clone(), previous.clone())),
             (Change::Clear { observed, .. }, Change::Clear { observed: previous, .. }) => {
@@ -253,6 +261,7 @@ impl DeltaEntry {
     pub(super) fn all_observed(&self) -> Vec<(CrdtKind, &Bytes, &[ObservedContribution])> {
         match &self.change {
             Change::Put { crdt_kind, name, observed, .. }
+            | Change::Edit { crdt_kind, name, observed, .. }
             | Change::Remove { crdt_kind, name, observed, .. } => {
                 vec![(*crdt_kind, name, observed)]
             }
@@ -446,9 +455,9 @@ fn add(entries: &mut Vec<DeltaEntry>, mut entry: DeltaEntry) {
     let is_depended_on = |index: usize, earlier: &DeltaEntry| match &earlier.change {
         Change::Add { .. } => false,
         Change::Clear { .. } => last_unobserved > Some(&index),
-        Change::Put { crdt_kind, name, .. } | Change::Remove { crdt_kind, name, .. } => {
-            unobserved.get(&(*crdt_kind, name)) > Some(&index)
-        }
+        Change::Put { crdt_kind, name, .. }
+        | Change::Edit { crdt_kind, name, .. }
+        | Change::Remove { crdt_kind, name, .. } => unobserved.get(&(*crdt_kind, name)) > Some(&index),
     };
     let was_observed = |earlier: &DeltaEntry| {
         #[cfg(test)]
@@ -552,9 +561,12 @@ impl Delta {
                     self.keys.entry((map_key.0, copy(&map_key.1))).or_insert(key_entries)
                 }
             };
-            key_entries.period = key_entries.period.min(period);
+            let mut has_edit = false;
             let same_key = std::iter::from_fn(|| entries.next_if(|entry| *entry.change.key() == map_key.1));
+            let same_key = same_key.inspect(|entry| has_edit |= entry.is_edit());
             key_entries.append(same_key, &mut self.size, &mut self.out);
+            // An edit must be decoded to be resolved.
+            key_entries.period = key_entries.period.min(if has_edit { ANY_PERIOD } else { period });
         }
     }
 }

@@ -110,6 +110,8 @@ impl DeltaChunk {
 #[derive(Debug)]
 pub struct ChunkWriter<'a> {
     known: &'a VersionVector,
+    table: Option<&'a MergedTable>,
+    has_resolved_edits: bool,
     chunk_bytes: usize,
     chunks: Vec<Bytes>,
     chunk: BytesMut,
@@ -119,13 +121,34 @@ pub struct ChunkWriter<'a> {
 impl<'a> ChunkWriter<'a> {
     pub fn new(known: &'a VersionVector, chunk_bytes: usize) -> ChunkWriter<'a> {
         let chunk = BytesMut::from(&[DeltaChunk::TAG][..]);
-        ChunkWriter { known, chunk_bytes, chunks: Vec::new(), chunk, writer: DeltaEntryWriter::default() }
+        let (chunks, writer) = (Vec::new(), DeltaEntryWriter::default());
+        ChunkWriter { known, table: None, has_resolved_edits: false, chunk_bytes, chunks, chunk, writer }
+    }
+
+    /// For chunks that another replica applies: [resolves](DeltaEntry::resolve_edit) edits with `table`.
+    pub fn resolving_edits(self, table: &'a MergedTable) -> ChunkWriter<'a> {
+        #[cfg(test)]
+        if super::element::fault::is(super::element::Fault::DeltaKeepsEdit) {
+            return self;
+        }
+        ChunkWriter { table: Some(table), ..self }
+    }
+
+    /// If so, the chunks must include all mutations that the table has applied.
+    pub fn has_resolved_edits(&self) -> bool {
+        self.has_resolved_edits
     }
 
     /// Appends an entry if the peer needs it.
     pub fn push<B: AsRef<[u8]>>(&mut self, entry: &DeltaEntry<B>) {
         if !self.known.covers(entry.dot) || entry.has_observed() {
-            self.writer.write(entry, &mut self.chunk);
+            match self.table.filter(|_| entry.is_edit()) {
+                Some(table) => {
+                    self.writer.write(&entry.resolve_edit(table), &mut self.chunk);
+                    self.has_resolved_edits = true;
+                }
+                None => self.writer.write(entry, &mut self.chunk),
+            }
             self.cut_if_full();
         }
     }
@@ -252,9 +275,9 @@ fn unapplied_part<'a, 'b>(
     let Change::Add { key, crdt_kind, name, addition } = &entry.change else {
         // The entry is new if it is unapplied for any affected kind.
         let crdt_kinds: &[CrdtKind] = match &entry.change {
-            Change::Put { crdt_kind, .. } | Change::Remove { crdt_kind, .. } => {
-                std::slice::from_ref(crdt_kind)
-            }
+            Change::Put { crdt_kind, .. }
+            | Change::Edit { crdt_kind, .. }
+            | Change::Remove { crdt_kind, .. } => std::slice::from_ref(crdt_kind),
             _ => &CrdtKind::ALL,
         };
         let is_new =

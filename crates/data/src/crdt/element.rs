@@ -265,7 +265,7 @@ impl Element {
             }
             Change::Remove { observed, .. } => self.remove(context, observed),
             Change::Add { addition: increment, .. } => self.add(context.dot, increment),
-            Change::Clear { .. } => {}
+            Change::Clear { .. } | Change::Edit { .. } => {}
         }
     }
 
@@ -319,11 +319,38 @@ pub(super) fn write_single_version(dot: Dot, time: HybridTime, value: &[u8], out
     write_version(dot, time, value, out);
 }
 
+/// What precedes the value in an element that has only this version.
+pub(super) fn single_version_header(dot: Dot, time: HybridTime, value_len: usize) -> Vec<u8> {
+    let mut header = Vec::with_capacity(1 + VERSION_BYTES);
+    varint::put(&mut header, 1);
+    write_version_header(dot, time, value_len, &mut header);
+    header
+}
+
 fn write_version(dot: Dot, time: HybridTime, value: &[u8], out: &mut Vec<u8>) {
-    for number in [dot.origin, dot.counter, time.ms, u64::from(time.logical), value.len() as u64] {
+    write_version_header(dot, time, value.len(), out);
+    out.put_slice(value);
+}
+
+fn write_version_header(dot: Dot, time: HybridTime, value_len: usize, out: &mut Vec<u8>) {
+    for number in [dot.origin, dot.counter, time.ms, u64::from(time.logical), value_len as u64] {
         varint::put(out, number);
     }
-    out.put_slice(value);
+}
+
+/// The dot and value of each version of an encoded element.
+pub(super) fn versions_in(bytes: &[u8]) -> impl Iterator<Item = (Dot, &[u8])> {
+    let mut reader = Reader::new(bytes);
+    (0..reader.varint().unwrap_or_default()).map_while(move |_| {
+        let dot = Dot { origin: reader.varint().ok()?, counter: reader.varint().ok()? };
+        reader.varint().and(reader.varint()).ok()?;
+        Some((dot, reader.block().ok()?))
+    })
+}
+
+/// The version of an encoded element that has neither siblings nor increments.
+pub(super) fn only_version(bytes: &[u8]) -> Option<(Dot, &[u8])> {
+    versions_in(bytes).next().filter(|_| version_count(bytes) == 1 && is_covered(bytes, |_| true))
 }
 
 /// Finds the time and value of the visible version without decoding the element.
@@ -416,6 +443,10 @@ pub(super) enum Fault {
     DeltaDropsIncrementBase,
     /// A delta loses the observed contributions of an entry that it omits.
     DeltaLosesObserved,
+    /// A delta is sent with an edit in it.
+    DeltaKeepsEdit,
+    /// A string is edited in place although its header changes length.
+    EditMisaligned,
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use consort_resp::Value;
 
 use super::element::{CausalContext, Element, HybridTime, ObservedContribution, Version};
 use super::table::{MergedTable, NEVER, created_after, deadline, effective_deadline, is_deadline};
-use super::{Change, CrdtKind, Dot, VersionVector, field_expiry};
+use super::{Change, CrdtKind, Dot, Edits, VersionVector, field_expiry};
 use crate::collection::{Field, Kind, block};
 use crate::context::REMOVAL_BYTES;
 use crate::events::{self, KeyspaceEvent, NotificationFilter};
@@ -36,7 +36,18 @@ pub struct Prepared {
 impl Prepared {
     /// `prepared` must come from a [view of this table](crate::View::from_merged).
     pub fn new(prepared: crate::Prepared, table: &MergedTable, dot: Dot, now_ms: u64) -> Prepared {
-        let mut draft = Draft { now_ms, counts: prepared.counts, ..Draft::new(table, dot) };
+        Prepared::with_edits(prepared, Edits::default(), table, dot, now_ms)
+    }
+
+    /// `edits` must have been [planned](super::EditPlanner::plan) for this mutation and table.
+    pub fn with_edits(
+        prepared: crate::Prepared,
+        edits: Edits,
+        table: &MergedTable,
+        dot: Dot,
+        now_ms: u64,
+    ) -> Prepared {
+        let mut draft = Draft { now_ms, edits, counts: prepared.counts, ..Draft::new(table, dot) };
         let mut operations = prepared.mutation.iter().flat_map(|mutation| mutation.operations()).peekable();
         while let Some(operation) = operations.next() {
             draft.is_last = operations.peek().is_none();
@@ -138,7 +149,8 @@ struct Draft<'a> {
     /// The current operation is the last, so nothing needs to see its effect.
     is_last: bool,
     refusal: Option<Value>,
-    /// The bytes copied for range writes, each of which stores the whole string, and for repeated keys.
+    edits: Edits,
+    /// The bytes copied for range writes that store the whole string, and for repeated keys.
     copied_bytes: usize,
     /// Whether this mutation has set the expiry of a field.
     sets_field_expiry: bool,
@@ -157,6 +169,7 @@ impl Draft<'_> {
             expired: BTreeSet::new(),
             is_last: false,
             refusal: None,
+            edits: Edits::default(),
             copied_bytes: 0,
             sets_field_expiry: false,
             counts: Counts::default(),
@@ -195,6 +208,13 @@ impl Draft<'_> {
                 let previous = self.clear_for_replace(key);
                 self.put(key, CrdtKind::String, Bytes::new(), copy(value));
                 self.put_expiry(key, expire_at_ms.or(previous));
+            }
+            Operation::SetRange { key, .. } if self.edits.contains(key) => {
+                self.drop_stale_expiry(key);
+                self.changes.extend(self.edits.take(key));
+                // No other operation reads the value of an edited string.
+                self.overwrite(key, CrdtKind::String, &Bytes::new(), Some(Bytes::new()));
+                self.preserve_expiry(key);
             }
             Operation::SetRange { key, offset, bytes } => {
                 self.drop_stale_expiry(key);

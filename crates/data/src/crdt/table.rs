@@ -68,6 +68,12 @@ impl MergedTable {
         &mut self.tables[crdt_kind as usize]
     }
 
+    /// For changing the string of `key`. The caller must record the change.
+    pub(super) fn strings_mut(&mut self, key: &[u8]) -> &mut Table {
+        self.forget_outlived(key);
+        &mut self.tables[CrdtKind::String as usize]
+    }
+
     pub fn conflicts(&self) -> &Conflicts {
         &self.conflicts
     }

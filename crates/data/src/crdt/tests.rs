@@ -29,6 +29,8 @@ enum Action {
     Expire(u8, u64),
     /// Puts, clears, then puts another element, in one mutation.
     Undone(u8, CrdtKind, u8),
+    /// Overwrites one of the string's versions, if it has any, at an offset.
+    Edit(u8, u8),
 }
 
 #[derive(Clone, Debug)]
@@ -70,6 +72,8 @@ impl Applied {
 struct World {
     replicas: [Replica; REPLICAS],
     originated: [Vec<CrdtMutation>; REPLICAS],
+    /// The value that each mutation has written to a string.
+    strings: BTreeMap<Dot, Bytes>,
 }
 
 fn origin(replica: usize) -> u64 {
@@ -123,6 +127,19 @@ impl World {
             observed: observed(k, crdt_kind, n),
         };
         let changes = match *perform {
+            Action::Edit(k, offset) => {
+                let element = replica.table.element(&key(k), CrdtKind::String, b"");
+                let Some(base) = element.winner() else { return };
+                let (offset, mut ranges) = (usize::from(offset), Vec::new());
+                edit::put_range(&mut ranges, offset as u64, &[dot.counter as u8]);
+                let mut value = self.strings[&base.dot].to_vec();
+                value.resize(value.len().max(offset + 1), 0);
+                value[offset] = dot.counter as u8;
+                self.strings.insert(dot, value.into());
+                let (key, crdt_kind, name, observed) =
+                    (key(k), CrdtKind::String, Bytes::new(), element.observed());
+                vec![Change::Edit { key, crdt_kind, name, base: base.dot, ranges: ranges.into(), observed }]
+            }
             Action::Put(k, crdt_kind, n) => vec![put(k, crdt_kind, n, value(crdt_kind, dot))],
             Action::Remove(k, crdt_kind, n) => {
                 let observed = observed(k, crdt_kind, n);
@@ -163,6 +180,7 @@ impl World {
                 vec![put(k, CrdtKind::Expiry, 0, Bytes::copy_from_slice(&at_ms.to_le_bytes()))]
             }
         };
+        self.strings.entry(dot).or_insert_with(|| value(CrdtKind::String, dot));
         let mutation = CrdtMutation { dot, time, vector: replica.vector.clone(), changes };
         assert_eq!(CrdtMutation::decode(&mutation.encode()), Ok(mutation.clone()));
         replica.apply(&mutation);
@@ -176,6 +194,10 @@ impl World {
         let Some(mutation) = self.originated[from].get(replica.received[from]) else { return false };
         if !replica.vector.includes(&mutation.vector) {
             return false;
+        }
+        if mutation.edits().any(|(key, base)| replica.table.version_of(key, base).is_none()) {
+            self.repair(from, to, 0);
+            return true;
         }
         replica.apply(mutation);
         replica.received[from] += 1;
@@ -202,7 +224,7 @@ impl World {
         }
         let recent: Vec<delta::DeltaEntry> =
             recent.iter().flat_map(|(applied, _)| applied.entries()).collect();
-        let mut chunks = ChunkWriter::new(&receiver.vector, 100);
+        let mut chunks = ChunkWriter::new(&receiver.vector, 100).resolving_edits(&sender.table);
         chunks.push_delta(&delta);
         recent.iter().for_each(|entry| chunks.push(entry));
         let chunks = chunks.finish().into_iter().map(|chunk| DeltaChunk::read(chunk).expect("well formed"));
@@ -212,7 +234,13 @@ impl World {
         delta.for_each(|entry| missing.push(entry.to_owned_entry()));
         missing.extend(recent);
         missing.retain(|entry| !receiver.vector.covers(entry.dot()) || entry.has_observed());
-        assert_eq!(entries, missing, "the entries copied without decoding are exactly the missing ones");
+        let resolve = |entry: &delta::DeltaEntry| entry.resolve_edit(&sender.table).to_owned_entry();
+        let missing: Vec<_> = missing.iter().map(resolve).collect();
+        let is_planted = fault::is(Fault::DeltaKeepsEdit);
+        assert!(
+            is_planted || entries == missing,
+            "the entries copied without decoding are exactly the missing ones"
+        );
         let vector = sender.vector.clone();
         let receiver = &mut self.replicas[to];
         let known = receiver.vector.clone();
@@ -264,13 +292,15 @@ impl World {
         let mut specified: BTreeMap<_, (Vec<Dot>, i128)> = BTreeMap::new();
         for mutation in &all {
             for (index, change) in mutation.changes.iter().enumerate() {
-                let (Change::Put { key, crdt_kind, name, .. } | Change::Add { key, crdt_kind, name, .. }) =
-                    change
+                let (Change::Put { key, crdt_kind, name, .. }
+                | Change::Edit { key, crdt_kind, name, .. }
+                | Change::Add { key, crdt_kind, name, .. }) = change
                 else {
                     continue;
                 };
                 let removes = |other: &Change| match other {
                     Change::Put { key: other_key, crdt_kind: other_kind, name: other_name, .. }
+                    | Change::Edit { key: other_key, crdt_kind: other_kind, name: other_name, .. }
                     | Change::Remove { key: other_key, crdt_kind: other_kind, name: other_name, .. } => {
                         (other_key, other_kind, other_name) == (key, crdt_kind, name)
                     }
@@ -305,6 +335,9 @@ impl World {
         for key in keys {
             for (crdt_kind, name, element) in replica.table.elements(&key) {
                 assert!(!element.is_absent());
+                for version in element.versions().iter().filter(|_| crdt_kind == CrdtKind::String) {
+                    assert_eq!(version.value, self.strings[&version.dot]);
+                }
                 let dots: Vec<Dot> = element.versions().iter().map(|version| version.dot).collect();
                 actual.insert((key.clone(), crdt_kind, name), (dots, element.sum()));
             }
@@ -351,6 +384,7 @@ fn actions() -> impl Strategy<Value = Action> {
         6 => (0..3u8, crdt_kind(), 0..2u8, -5..50i64).prop_map(|(k, f, n, a)| Action::Add(k, f, n, a)),
         1 => (0..3u8, crdt_kind(), 0..2u8, -5..50i64).prop_map(|(k, f, n, a)| Action::Several(k, f, n, a)),
         2 => (0..3u8).prop_map(Action::Set),
+        3 => (0..3u8, any::<u8>()).prop_map(|(k, offset)| Action::Edit(k, offset)),
         1 => (0..3u8, crdt_kind(), 0..3u8).prop_map(|(k, f, n)| Action::Undone(k, f, n)),
         1 => (0..3u8, prop_oneof![1..100u64, Just(table::NEVER)]).prop_map(|(k, at)| Action::Expire(k, at)),
     ]
@@ -607,6 +641,8 @@ fn every_planted_bug_is_detected() {
         Fault::FloorForgotten,
         Fault::AddedTwice,
         Fault::SummaryStale,
+        Fault::DeltaKeepsEdit,
+        Fault::EditMisaligned,
     ] {
         let found = detects(planted, steps());
         fault::plant(None);

@@ -153,7 +153,7 @@ impl Table {
         }
     }
 
-    pub(super) fn set_range(&mut self, key: &[u8], offset: usize, bytes: &[u8]) {
+    pub(crate) fn set_range(&mut self, key: &[u8], offset: usize, bytes: &[u8]) {
         let position = position_of(key);
         let leaf_index = self.leaves.find(position);
         let leaf = self.leaves.leaf_mut(leaf_index);

@@ -68,5 +68,9 @@ consort_core::enum_with_all! {
         CompleteWhileEmpty,
         /// A node takes writes although its request to be rebuilt may still be admitted.
         WritesWhileRebuildPending,
+        /// An edit is applied although a concurrent write has replaced its base.
+        EditAppliedWithoutBase,
+        /// A delta ends before the mutation that replaced an edit in it.
+        DeltaEndsBeforeReplacement,
     }
 }

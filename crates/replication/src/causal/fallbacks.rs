@@ -6,7 +6,7 @@
 //! counts towards a write once that vector covers the write.
 //!
 //! Compacted mutations cannot be sent individually, so a fallback node that lacks one does not count until
-//! the members have it.
+//! the members have it. The same holds for an edit, which no member might be able to apply.
 
 use std::time::Duration;
 
@@ -71,14 +71,16 @@ impl Causal {
         self.fallbacks.get(&node).is_some_and(|fallback| fallback.has_reported && fallback.accepts_more)
     }
 
-    /// Whether new writes can be sent to a fallback node: it must lack no compacted mutation.
+    /// Whether new writes can be sent to a fallback node: it must lack no compacted mutation or edit.
     pub fn can_hold_writes(&self, node: NodeId) -> bool {
         let Some(fallback) = self.fallbacks.get(&node) else { return false };
         // Every message carries the base.
-        self.retained
-            .compacted
-            .iter()
-            .all(|dot| fallback.durable.covers(dot) || self.retained.base.covers(dot))
+        self.edits.are_all_in(&self.retained.base)
+            && self
+                .retained
+                .compacted
+                .iter()
+                .all(|dot| fallback.durable.covers(dot) || self.retained.base.covers(dot))
     }
 
     /// How many fallback nodes that `counts` accepts are known to hold a mutation durably.
@@ -95,6 +97,7 @@ impl Causal {
             }
             let has_dependencies = fallback.has_reported
                 && fallback.accepts_more
+                && self.edits.are_all_in(&self.retained.base)
                 && fallback.durable.includes(&self.retained.compacted);
             let mut batches: Vec<Vec<Bytes>> = Vec::new();
             if has_dependencies && fallback.sent_index < self.persisted {

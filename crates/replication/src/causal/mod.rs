@@ -29,6 +29,7 @@
 mod anti_entropy;
 mod bug;
 mod copies;
+mod edits;
 mod escrow;
 mod fallbacks;
 mod flow_control;
@@ -59,6 +60,7 @@ use consort_raft::distance::{allowance, extra_window_bytes};
 use self::anti_entropy::AntiEntropy;
 pub use self::anti_entropy::DigestRange;
 pub use self::bug::Bug;
+use self::edits::EditState;
 use self::fallbacks::Fallback;
 pub use self::message::{Message, PieceBody, RepairKind, RepairRequest, ReplicaProgress, Round};
 use self::quorum_round::QuorumRounds;
@@ -302,6 +304,7 @@ pub struct Causal {
     buffered_count: usize,
     /// When to retry the buffered mutations if no message arrives.
     retry_at: Time,
+    edits: EditState,
     peers: BTreeMap<NodeId, Peer>,
     fallbacks: BTreeMap<NodeId, Fallback>,
     outgoing: BTreeMap<NodeId, OutgoingRepair>,
@@ -372,6 +375,7 @@ impl Causal {
             buffered: BTreeMap::new(),
             buffered_count: 0,
             retry_at: now.time,
+            edits: EditState::default(),
             peers: BTreeMap::new(),
             fallbacks: BTreeMap::new(),
             outgoing: BTreeMap::new(),
@@ -639,6 +643,7 @@ impl Causal {
             }
             last_key = Some(key);
         }
+        self.edits.on_logged(&mutation);
         self.retained.push(LoggedMutation { index, dot: mutation.dot, bytes, at: now.time });
     }
 

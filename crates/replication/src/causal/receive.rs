@@ -57,7 +57,7 @@ impl Causal {
         }
         if can_be_applied && !self.waits_for_clock(&mutation, now) {
             // Copy it, so that the retained log does not pin the larger receive buffer.
-            self.apply(mutation, Bytes::copy_from_slice(&bytes), now);
+            self.apply_remote(mutation, Bytes::copy_from_slice(&bytes), now);
         } else {
             let origin_buffer = self.buffered.entry(mutation.dot.origin).or_default();
             match origin_buffer.insert(mutation.dot.counter, mutation) {
@@ -87,7 +87,7 @@ impl Causal {
     pub(super) fn retry_buffered(&mut self, now: Now) {
         while let Some(mutation) = self.next_ready(now) {
             let bytes = mutation.encode();
-            self.apply(mutation, bytes, now);
+            self.apply_remote(mutation, bytes, now);
         }
         self.buffered.retain(|_, origin_buffer| !origin_buffer.is_empty());
     }

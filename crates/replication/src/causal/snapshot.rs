@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use consort_core::Now;
-use consort_data::crdt::{ChunkWriter, CrdtMutation, DeltaChunk, VersionVector};
+use consort_data::crdt::{ChunkWriter, CrdtKind, CrdtMutation, DeltaChunk, VersionVector};
 
 use super::repair::DeltaEnd;
 use super::retention::{LoggedMutation, RetainedCursor, RetainedLog};
@@ -168,9 +168,16 @@ impl Causal {
             return Err("a mutation precedes its dependencies in the log");
         }
         let dot = mutation.dot;
-        self.table.apply_where(&mutation, |crdt_kind, key| {
-            !slices.vector_of(crdt_kind, key).is_some_and(|known| known.covers(dot))
-        });
+        let is_new =
+            |crdt_kind, key: &[u8]| !slices.vector_of(crdt_kind, key).is_some_and(|known| known.covers(dot));
+        if mutation
+            .edits()
+            .any(|(key, base)| is_new(CrdtKind::String, key) && self.table.version_of(key, base).is_none())
+        {
+            return Err("the log has an edit of a string without its base");
+        }
+        self.table.apply_where(&mutation, is_new);
+        self.edits.on_logged(&mutation);
         self.vector.raise(dot.origin, dot.counter);
         self.clock.observe(mutation.time);
         let index = self.append(Coverage::Mutation(dot), Bytes::new());

@@ -40,6 +40,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 const FORWARD_MARGIN: Duration = Duration::from_millis(500);
 /// A write with more changes than this does not wait for other replicas' escrow.
 const MAX_CHANGES_FOR_ESCROW: usize = 64;
+/// More than a log entry needs besides its key and value.
+const ENTRY_OVERHEAD_BYTES: usize = 1024;
 pub(super) const DISK_FULL: &str = "DISKFULL the disk of this replica is full, nothing was written";
 
 #[derive(Debug, Default)]
@@ -445,8 +447,18 @@ impl Replica {
         if let Some(refusal) = oom.filter(|_| must_refuse(&prepared, reported)) {
             return refuse(work, refusal, outbox);
         }
-        // A merged string is rewritten whole, and at once.
-        if let Some(bytes) = padding_bytes(&work.call, &prepared, |_| 0)
+        // A fallback node must not hold edits (decision 0063).
+        let is_sloppy = self.replica_set.leaderless.is_some_and(|options| options.sloppy);
+        let edits = match &prepared.mutation {
+            Some(mutation) if outbox.locations.version >= Version::V2 && !is_sloppy => causal.plan_edits(
+                mutation,
+                time_ms,
+                self.options.max_payload_bytes.saturating_sub(ENTRY_OVERHEAD_BYTES),
+            ),
+            _ => crdt::Edits::default(),
+        };
+        // A string that is not edited is rewritten whole, and at once.
+        if let Some(bytes) = padding_bytes(&work.call, &prepared, |key| edits.base_len(key))
             && let Some(refusal) = outbox.memory.padding_refusal(self.options.node, bytes, now.time)
         {
             return refuse(work, refusal, outbox);
@@ -467,7 +479,7 @@ impl Replica {
                 return None;
             }
         }
-        let prepared = crdt::Prepared::new(prepared, causal.table(), dot, time_ms);
+        let prepared = crdt::Prepared::with_edits(prepared, edits, causal.table(), dot, time_ms);
         if prepared.changes.is_empty() {
             outbox.count(self.partition, prepared.counts.lookups());
             let minimum = self.barrier_for(&work.call);

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
-use consort_data::crdt::{Change, CrdtKind, CrdtMutation, Dot, MergedTable, VersionVector};
+use consort_data::crdt::{Change, CrdtKind, CrdtMutation, Dot, MergedTable, VersionVector, edited_value};
 use consort_data::table::Digest;
 use consort_replication::causal::Causal;
 
@@ -49,6 +49,24 @@ struct OnDisk {
 
 /// The time after a start in which a process may not have opened all its data.
 const OPEN_DELAY: TrueTime = 5 * SECOND;
+
+/// Turns edits into the writes that they stand for. `strings` collects every version that was ever written.
+fn expand_edits(
+    mutation: &mut CrdtMutation,
+    strings: &mut BTreeMap<(Dot, Bytes), Bytes>,
+) -> Result<(), String> {
+    for change in &mut mutation.changes {
+        if let Change::Edit { key, crdt_kind, name, base, ranges, observed } = change.clone() {
+            let base =
+                strings.get(&(base, key.clone())).ok_or(format!("{:?} edits no version", mutation.dot))?;
+            *change = Change::Put { key, crdt_kind, name, value: edited_value(base, &ranges), observed };
+        }
+        if let Change::Put { key, crdt_kind: CrdtKind::String, value, .. } = change {
+            strings.insert((mutation.dot, key.clone()), value.clone());
+        }
+    }
+    Ok(())
+}
 
 impl MergedOracle {
     /// `has_more` means that the node has not opened all its data because it lacks the catalogue.
@@ -203,11 +221,13 @@ impl MergedOracle {
         }
         all.sort_by_key(|mutation| (mutation.time, mutation.dot));
         let (mut table, mut applied) = (MergedTable::new(), VersionVector::new());
-        for mutation in &all {
+        let mut strings = BTreeMap::new();
+        for mutation in &mut all {
             if !applied.includes(&mutation.vector) {
                 return Err(format!("{:?} has an earlier timestamp than its dependencies", mutation.dot));
             }
             applied.raise(mutation.dot.origin, mutation.dot.counter);
+            expand_edits(mutation, &mut strings)?;
             table.apply(mutation);
         }
         Ok((table, all))

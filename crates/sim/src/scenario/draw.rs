@@ -123,6 +123,7 @@ impl Scenario {
             groups: None,
             reclaims: false,
             renames: false,
+            edits: false,
             sites: None,
             regions: None,
             hot_reads: 0,
@@ -187,6 +188,8 @@ consort_core::enum_with_all! {
         Eviction,
         /// Large values are renamed during snapshots, transfers, backups and failovers.
         Renames,
+        /// Large strings of a merged keyspace are edited concurrently, among its usual faults.
+        Edits,
         /// Keyspaces are adopted, altered and dropped with their keys, between all strategies.
         Keyspaces,
         /// A backup is cut again and again, in any strategy and among its usual faults.
@@ -250,6 +253,16 @@ impl Scenario {
                 scenario = Scenario::draw_focused(base, random);
                 scenario.renames = !scenario.merged;
                 scenario.backups = !scenario.upgrades && random.chance(300);
+            }
+            Focus::Edits => {
+                use Focus::{Leaderless, Memory, Merged, Rebuilds, Upgrades};
+                let base =
+                    *random.pick(&[Merged, Merged, Leaderless, Leaderless, Memory, Rebuilds, Upgrades]);
+                while !scenario.merged || scenario.bounded {
+                    scenario = Scenario::draw_focused(base, random);
+                }
+                scenario.edits = true;
+                scenario.backups = matches!(base, Merged | Leaderless) && random.chance(400);
             }
             Focus::Backups => {
                 use Focus::{

@@ -239,6 +239,9 @@ pub struct Scenario {
     /// Large values are written and renamed beside the other keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renames: bool,
+    /// Large strings are edited beside the other keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub edits: bool,
     /// The reads per second and replica at which a read replica is added.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hot_reads: u32,

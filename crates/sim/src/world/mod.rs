@@ -11,6 +11,7 @@ mod busy;
 mod cache;
 mod clients;
 mod clocks;
+mod edits;
 mod effects;
 mod export;
 mod faults;
@@ -137,6 +138,7 @@ enum Event {
     ExportTurn,
     CacheTurn,
     RenameTurn,
+    EditTurn,
     BackupTurn,
     MoverTurn,
     MovingClientsTurn,
@@ -351,6 +353,9 @@ impl World {
         if self.scenario.renames {
             self.queue.push(MILLISECOND, Event::RenameTurn);
         }
+        if self.scenario.edits {
+            self.queue.push(MILLISECOND, Event::EditTurn);
+        }
         if self.scenario.cache.is_some() {
             self.queue.push(MILLISECOND, Event::CacheTurn);
         }
@@ -431,6 +436,10 @@ impl World {
             Event::ExportTurn => self.on_export_turn(),
             Event::RenameTurn => {
                 self.on_rename_turn();
+                Ok(())
+            }
+            Event::EditTurn => {
+                self.on_edit_turn();
                 Ok(())
             }
             Event::CacheTurn => {

@@ -97,6 +97,8 @@ struct OutgoingDelta {
     /// The number of pieces acknowledged by the last request.
     received: usize,
     vector: VersionVector,
+    /// The log index that must be durable before the first piece is sent; `None` once it is.
+    awaited_index: Option<u64>,
 }
 
 impl Causal {
@@ -122,6 +124,15 @@ impl Causal {
                 flow.on_send(read.sent as u64, now.time);
                 self.effects.send.push((node, Message::Piece { id: *id, body }));
             }
+        }
+        let durable = self.outgoing.iter_mut().filter_map(|(node, outgoing)| {
+            let delta = outgoing.delta.as_mut()?;
+            delta.awaited_index.take_if(|index| *index <= persisted)?;
+            outgoing.flow.begin(now.time);
+            Some((*node, delta.number))
+        });
+        for (node, number) in durable.collect::<Vec<_>>() {
+            self.send_delta(node, number, 0, now);
         }
         if self.build_delta_at() <= now.time {
             let requests = self.outgoing.iter_mut();
@@ -260,15 +271,26 @@ impl Causal {
         requests.retain(|(_, request)| request.vector.includes(&self.retained.base));
         let Some(mut known) = requests.first().map(|(_, request)| request.vector.clone()) else { return };
         requests.iter().for_each(|(_, request)| known.meet(&request.vector));
-        let mut pieces = ChunkWriter::new(&known, self.options.slice_bytes.min(PIECE_BYTES));
+        let mut pieces =
+            ChunkWriter::new(&known, self.options.slice_bytes.min(PIECE_BYTES)).resolving_edits(&self.table);
         self.retained.write_to(&mut pieces, self.persisted);
+        let (mut vector, mut awaited_index) = (self.durable.clone(), None);
+        // A mutation that is not durable yet may have replaced the version of an edit.
+        if pieces.has_resolved_edits()
+            && self.last_index > self.persisted
+            && !planted!(self.options, Bug::DeltaEndsBeforeReplacement)
+        {
+            self.retained.for_recent(self.persisted, u64::MAX, &mut |entry| pieces.push(entry));
+            (vector, awaited_index) = (self.vector.clone(), Some(self.last_index));
+        }
         let pieces = pieces.finish();
         self.next_request_id += 1;
         let number = unique_id(self.options.incarnation, self.next_request_id);
         for (to, _) in requests {
             let Some(outgoing) = self.outgoing.get_mut(&to) else { continue };
-            let (pieces, vector) = (pieces.clone(), self.durable.clone());
-            outgoing.delta = Some(OutgoingDelta { number, pieces, sent: 0, received: 0, vector });
+            let (pieces, vector) = (pieces.clone(), vector.clone());
+            outgoing.delta =
+                Some(OutgoingDelta { number, pieces, sent: 0, received: 0, vector, awaited_index });
             outgoing.flow.begin(now.time);
             self.send_delta(to, number, 0, now);
         }
@@ -278,6 +300,9 @@ impl Causal {
         let Some(OutgoingRepair { id, delta: Some(delta), flow, .. }) = self.outgoing.get_mut(&to) else {
             return;
         };
+        if delta.awaited_index.is_some() {
+            return;
+        }
         let number = &delta.number;
         let delta_id = if planted!(self.options, Bug::DeltasMixed) { *number } else { delta_id };
         let received = if delta_id == *number { received as usize } else { 0 };

@@ -69,7 +69,10 @@ impl Causal {
         // After a restart the whole log may be retained. Entries that the donor has matter only as context.
         let mut own = Vec::new();
         self.retained.for_all(u64::MAX, &mut |entry| {
-            own.extend((!vector.covers(entry.dot()) || entry.has_observed()).then(|| entry.to_owned_entry()))
+            own.extend(
+                (!vector.covers(entry.dot()) || entry.has_observed())
+                    .then(|| entry.resolve_edit(&self.table).to_owned_entry()),
+            )
         });
         let own = if planted!(self.options, Bug::LocalWritesNotReapplied) { Vec::new() } else { own };
         let Ok(own) = resolve(own, &state.table, |_, _| &vector, &|| removal_context.clone()) else { return };
@@ -130,6 +133,10 @@ impl Causal {
     /// Whether the log holds delta pieces without their end marker, which no snapshot may cover.
     pub(in crate::causal) fn is_logging_delta(&self) -> bool {
         self.incoming.as_ref().is_some_and(|incoming| incoming.stage == Stage::Logged)
+    }
+
+    pub(in crate::causal) fn is_installing_state(&self) -> bool {
+        self.incoming.as_ref().is_some_and(|incoming| incoming.stage == Stage::Written)
     }
 
     fn state_file(&self, repair: u64, state: &mut IncomingState, delta: &[DeltaEntry]) -> StateFile {

@@ -55,10 +55,11 @@ impl Causal {
     /// Starts, continues or applies a repair.
     pub(super) fn advance_incoming(&mut self, now: Now) {
         for peer in self.peers.values_mut() {
-            let lacks = peer.has_reported && !self.vector.includes(&peer.compacted);
+            let lacks_edit = self.edits.needs_delta_from(&peer.durable, &self.vector);
+            let lacks = peer.has_reported && (lacks_edit || !self.vector.includes(&peer.compacted));
             // If the peer was unreachable until now, none of the missing mutations are in flight.
             let is_back = peer.returned_at + IN_FLIGHT_GRACE > now.time;
-            let since = if is_back { now.time - IN_FLIGHT_GRACE } else { now.time };
+            let since = if is_back || lacks_edit { now.time - IN_FLIGHT_GRACE } else { now.time };
             peer.lacking_since = lacks.then(|| peer.lacking_since.unwrap_or(since));
         }
         self.needs_full_state &= self.peers.values().any(|peer| peer.lacking_since.is_some());
@@ -141,6 +142,7 @@ impl Causal {
     pub fn drop_table(&mut self) {
         let mut table = std::mem::take(&mut self.table);
         self.table.take_conflicts(&mut table);
+        self.keep_edited_strings(&table);
         self.has_table = false;
     }
 
