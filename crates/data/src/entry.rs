@@ -161,12 +161,29 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// The entry's contribution to the table digest.
+    /// The entry's contribution to the table digest. It differs from [`Entry::digest_v1`] only for a long
+    /// entry, whose value is hashed without its key, so that a rename need not read it.
+    pub(crate) fn digest(&self) -> Digest {
+        match self.value {
+            _ if !self.is_long() => self.digest_v1(),
+            ValueRef::Collection(collection) => self.long_digest(collection.content_digest()),
+            ValueRef::String(value) => {
+                self.long_digest(chunk_digest(b"", value, 0..chunk_count(value.len())))
+            }
+        }
+    }
+
+    /// `content` is the sum of the hashes of the value's chunks or elements, seeded with the empty key.
+    pub(crate) fn long_digest(&self, content: Digest) -> Digest {
+        xxh3_128([self.head_digest().to_le_bytes(), content.to_le_bytes()].as_flattened())
+    }
+
+    /// The entry's contribution to the table digest of cluster version 1.
     ///
     /// A short string contributes the hash of its encoding. A long string contributes the hash of its header
     /// and key plus one hash per chunk, so that a partial write rehashes only the chunks it touches. A
     /// collection contributes the hash of its header and key plus one hash per element.
-    pub(crate) fn digest(&self) -> Digest {
+    pub(crate) fn digest_v1(&self) -> Digest {
         match self.value {
             ValueRef::Collection(collection) => {
                 self.head_digest().wrapping_add(collection.summary(self.key).0)

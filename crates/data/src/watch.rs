@@ -66,7 +66,7 @@ fn fingerprint_at(key: &[u8], view: &View<'_>, now_ms: u64) -> u128 {
         Found::Collection(collection) => {
             let content = collection.content();
             let value = ValueRef::Collection(CollectionRef::packed(collection.kind, &content));
-            Entry { key: b"", value, expire_at_ms }.digest().max(1)
+            Entry { key: b"", value, expire_at_ms }.digest_v1().max(1)
         }
     }
 }

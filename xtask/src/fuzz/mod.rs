@@ -320,7 +320,12 @@ fn messages() -> Vec<Message> {
             bytes: slice,
         })),
         Message::SnapshotAck(SnapshotAck { partition, term: 2, index: 7, next: None }),
-        Message::Digest { partition, index: 7, digest: 1 << 100 },
+        Message::Digest {
+            version: consort_replication::model::version::Version::V2,
+            partition,
+            index: 7,
+            digest: 1 << 100,
+        },
     ]
 }
 

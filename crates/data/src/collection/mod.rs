@@ -201,12 +201,26 @@ impl<'a> CollectionRef<'a> {
         }
     }
 
-    /// The elements' total contribution to the table's digest under this key, and the earliest expiry of a
-    /// field. Every write needs both, so they are computed in one pass.
+    /// The elements' total contribution to the digest of cluster version 1 under this key, and the earliest
+    /// expiry of a field. Every write needs both, so they are computed in one pass.
     pub(crate) fn summary(&self, key: &[u8]) -> (Digest, Option<u64>) {
         match self.content {
             Content::Packed(bytes) => summary_of_packed(digest_seed(key), bytes),
-            Content::Tree(collection) => (collection.digest, self.first_field_expiry_ms()),
+            Content::Tree(collection) => {
+                let digests =
+                    collection.elements.blocks().map(|run| summary_of_packed(digest_seed(key), run).0);
+                let digest =
+                    collection.keyed_digest().unwrap_or_else(|| digests.fold(0, Digest::wrapping_add));
+                (digest, self.first_field_expiry_ms())
+            }
+        }
+    }
+
+    /// The sum of the elements' hashes, which does not depend on the key.
+    pub(crate) fn content_digest(&self) -> Digest {
+        match self.content {
+            Content::Packed(bytes) => summary_of_packed(CONTENT_SEED, bytes).0,
+            Content::Tree(collection) => collection.content_digest,
         }
     }
 }
@@ -223,6 +237,8 @@ impl PartialEq for CollectionRef<'_> {
 }
 
 impl Eq for CollectionRef<'_> {}
+
+const CONTENT_SEED: u64 = 0;
 
 /// Seeded per key, so that equal elements of different keys have different digests.
 fn digest_seed(key: &[u8]) -> u64 {
@@ -246,8 +262,10 @@ pub(crate) struct Collection {
     by_score: Option<Tree>,
     /// A hash's expiring fields by time (see [`expiry::index_name`]); `None` if there are none.
     by_expiry: Option<Box<Tree>>,
-    seed: u64,
+    /// The seed of `digest`; `None` after a rename, which leaves `digest` invalid.
+    seed: Option<u64>,
     digest: Digest,
+    content_digest: Digest,
 }
 
 impl Collection {
@@ -257,8 +275,9 @@ impl Collection {
             elements: Tree::new(kind.order()),
             by_score: None,
             by_expiry: None,
-            seed: digest_seed(key),
+            seed: Some(digest_seed(key)),
             digest: 0,
+            content_digest: 0,
         };
         for field in content.fields() {
             collection.elements.push(field);
@@ -276,11 +295,13 @@ impl Collection {
         collection
     }
 
-    /// Hashes all elements again, because their digests depend on the key.
-    pub fn rename(&mut self, key: &[u8]) {
-        self.seed = digest_seed(key);
-        let digests = self.elements.blocks().map(|run| summary_of_packed(self.seed, run).0);
-        self.digest = digests.fold(0, Digest::wrapping_add);
+    /// The sum of the elements' hashes under the key; `None` if it would have to be computed again.
+    pub fn keyed_digest(&self) -> Option<Digest> {
+        self.seed.map(|_| self.digest)
+    }
+
+    pub fn forget_key(&mut self) {
+        self.seed = None;
     }
 
     pub fn as_ref(&self) -> CollectionRef<'_> {
@@ -315,7 +336,7 @@ impl Collection {
             let by_expiry = self.by_expiry.get_or_insert_with(|| Box::new(Tree::new(Order::ByName)));
             by_expiry.set(&expiry::index_name(at_ms, field.name), b"");
         }
-        self.digest = self.digest.wrapping_add(self.element_digest(field));
+        self.update_digests(field, Digest::wrapping_add);
     }
 
     fn unindex_element(&mut self, old: Field<'_>) {
@@ -326,7 +347,7 @@ impl Collection {
             by_expiry.remove(&expiry::index_name(at_ms, old.name));
             self.by_expiry.take_if(|by_expiry| by_expiry.len() == 0);
         }
-        self.digest = self.digest.wrapping_sub(self.element_digest(old));
+        self.update_digests(old, Digest::wrapping_sub);
     }
 
     pub fn remove(&mut self, name: &[u8]) {
@@ -351,10 +372,13 @@ impl Collection {
             + self.by_expiry.as_deref().map_or(0, Tree::memory_bytes)
     }
 
-    fn element_digest(&self, field: Field<'_>) -> Digest {
+    fn update_digests(&mut self, field: Field<'_>, combine: impl Fn(Digest, Digest) -> Digest) {
         let mut piece = Vec::with_capacity(field.encoded_bytes());
         field.write(&mut piece);
-        xxh3_128_with_seed(&piece, self.seed)
+        self.content_digest = combine(self.content_digest, xxh3_128_with_seed(&piece, CONTENT_SEED));
+        if let Some(seed) = self.seed {
+            self.digest = combine(self.digest, xxh3_128_with_seed(&piece, seed));
+        }
     }
 }
 

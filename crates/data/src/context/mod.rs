@@ -30,8 +30,8 @@ pub(crate) const MAX_BYTES: usize = if cfg!(test) { 4 << 20 } else { MAX_STRING_
 /// fits. Refusing a reply therefore never allocates it.
 pub(crate) const UNMEASURED_BYTES: usize = MAX_BYTES / 32;
 
-/// Applying a rename hashes the value, so a short transaction that renames one value over and over could
-/// otherwise occupy every replica for hours. Copies count towards the size limits.
+/// A lookup follows the unapplied renames of a value, so their number is bounded. Copies count towards the
+/// size limits.
 const MAX_PENDING_RENAMES: usize = 16;
 
 #[derive(Clone, Copy, Debug)]

@@ -84,12 +84,12 @@ impl MergedTable {
 
     /// Equal on replicas that applied the same mutations.
     pub fn digest(&self) -> Digest {
-        self.digest_by(Table::digest)
+        self.digest_by(|table| table.digest_v1().expect("a merged table renames nothing"))
     }
 
     /// For tests, and to verify the incremental digest.
     pub fn recompute_digest(&self) -> Digest {
-        self.digest_by(Table::recompute_digest)
+        self.digest_by(Table::recompute_digest_v1)
     }
 
     /// `None` means the end. Skips collections above [`MAX_RANGE_DIGEST_ELEMENTS`], too slow for one step.
@@ -97,7 +97,7 @@ impl MergedTable {
         self.digest_by(|table| {
             let entries = table.entries_from(from).take_while(|(at, _)| to.is_none_or(|to| *at < to));
             let small = entries.filter(|(_, entry)| elements_in(entry) <= MAX_RANGE_DIGEST_ELEMENTS);
-            small.fold(0, |sum: Digest, (_, entry)| sum.wrapping_add(entry.digest()))
+            small.fold(0, |sum: Digest, (_, entry)| sum.wrapping_add(entry.digest_v1()))
         })
     }
 

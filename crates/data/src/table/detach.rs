@@ -35,26 +35,24 @@ impl Table {
 
     /// Has no effect on the entries if `from` is missing.
     pub(super) fn rename(&mut self, from: &[u8], to: &[u8]) {
-        let detached = self.detach(from);
-        let renamed_bytes = self.renamed_bytes.get_or_insert(0);
-        if let Some(mut detached) = detached {
-            *renamed_bytes += detached.entry().value.bytes() as u64;
+        self.has_renamed = true;
+        if let Some(mut detached) = self.detach(from) {
             detached.rename(to);
             self.attach(detached);
         }
     }
 
-    /// The size of the values renamed since the last call; `None` if no rename was applied.
+    /// Whether a rename was applied since the last call.
     #[inline]
-    pub fn take_renamed_bytes(&mut self) -> Option<u64> {
-        self.renamed_bytes.take()
+    pub fn take_has_renamed(&mut self) -> bool {
+        std::mem::take(&mut self.has_renamed)
     }
 
     /// Returns all entries with their accounts, and leaves the table empty.
     pub(super) fn take_all(&mut self) -> Table {
         let mut empty = Table::with_slots(self.slots.0, self.slots.1);
         empty.accounting = self.accounting.as_mut().map(|accounting| Box::new(accounting.emptied(None)));
-        empty.renamed_bytes = self.renamed_bytes.take();
+        empty.has_renamed = self.take_has_renamed();
         std::mem::replace(self, empty)
     }
 }

@@ -154,12 +154,17 @@ impl Leaf {
         let number = self.out_of_line_index(index);
         let (entry, length) =
             number.map_or_else(|| self.packed(index), |at| (self.out_of_line(at).entry(), 0));
+        let mut v1_difference = Some(0);
         let (digest, field_expiry_ms) = match (entry.value, number) {
-            (ValueRef::Collection(collection), _) => {
+            (_, Some(number)) => {
+                let (digest, v1) = self.out_of_line(number).digests();
+                v1_difference = v1.map(|v1| v1.wrapping_sub(digest));
+                (digest, entry.field_expiry_ms())
+            }
+            (ValueRef::Collection(collection), None) => {
                 let (digest, field_expiry_ms) = collection.summary(entry.key);
                 (entry.head_digest().wrapping_add(digest), field_expiry_ms)
             }
-            (ValueRef::String(_), Some(number)) => (self.out_of_line(number).digest(), None),
             (ValueRef::String(_), None) => {
                 (crate::entry::encoding_digest(&self.arena.tail(self.start(index))[..length]), None)
             }
@@ -171,6 +176,7 @@ impl Leaf {
             expire_at_ms: entry.expire_at_ms,
             field_expiry_ms,
             digest,
+            v1_difference,
         }
     }
 
@@ -242,6 +248,7 @@ impl Leaf {
             expire_at_ms,
             field_expiry_ms: None,
             digest: crate::entry::encoding_digest(encoding),
+            v1_difference: Some(0),
         };
         let before = weigh(old.expire_at_ms, &buffer[..length]);
         entry.write(&mut &mut buffer[..length]);

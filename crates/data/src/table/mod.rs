@@ -77,8 +77,8 @@ pub struct Table {
     slots: (u16, u16),
     totals: Totals,
     accounting: Option<Box<Accounting>>,
-    /// See [`Table::take_renamed_bytes`].
-    renamed_bytes: Option<u64>,
+    /// See [`Table::take_has_renamed`].
+    has_renamed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -91,6 +91,9 @@ struct Totals {
     databases: DatabaseCounts,
     bytes: u64,
     digest: Digest,
+    /// The sum of the entries' known [`Weight::v1_difference`]s, and the number of unknown ones.
+    v1_difference: Digest,
+    without_v1_digest: usize,
 }
 
 /// One entry's contribution to the aggregates.
@@ -101,6 +104,8 @@ struct Weight {
     expire_at_ms: Option<u64>,
     field_expiry_ms: Option<u64>,
     digest: Digest,
+    /// The digest of cluster version 1 minus `digest`; `None` for a renamed long value.
+    v1_difference: Option<Digest>,
 }
 
 impl Totals {
@@ -109,6 +114,10 @@ impl Totals {
         self.databases.add(&weight);
         self.bytes += weight.bytes as u64;
         self.digest = self.digest.wrapping_add(weight.digest);
+        match weight.v1_difference {
+            Some(difference) => self.v1_difference = self.v1_difference.wrapping_add(difference),
+            None => self.without_v1_digest += 1,
+        }
     }
 
     fn add(&mut self, position: Position, weight: Weight) {
@@ -127,6 +136,10 @@ impl Totals {
         self.databases.subtract(&weight);
         self.bytes -= weight.bytes as u64;
         self.digest = self.digest.wrapping_sub(weight.digest);
+        match weight.v1_difference {
+            Some(difference) => self.v1_difference = self.v1_difference.wrapping_sub(difference),
+            None => self.without_v1_digest -= 1,
+        }
     }
 }
 
@@ -157,7 +170,7 @@ impl Table {
             slots: (first, last),
             totals: Totals::default(),
             accounting: None,
-            renamed_bytes: None,
+            has_renamed: false,
         }
     }
 
@@ -207,6 +220,16 @@ impl Table {
     /// Equal states have equal digests, regardless of history.
     pub fn digest(&self) -> Digest {
         self.totals.digest
+    }
+
+    /// The digest that cluster version 1 compares. `None` while the table holds a long value that was moved
+    /// by a rename, which needs version 2.
+    pub fn digest_v1(&self) -> Option<Digest> {
+        (self.totals.without_v1_digest == 0).then(|| self.digest().wrapping_add(self.totals.v1_difference))
+    }
+
+    pub fn recompute_digest_v1(&self) -> Digest {
+        self.entries_from(0).fold(0, |sum: Digest, (_, entry)| sum.wrapping_add(entry.digest_v1()))
     }
 
     /// The key's part of the digest; 0 if it is absent. It is stored for a large value.

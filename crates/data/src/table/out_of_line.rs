@@ -1,6 +1,8 @@
 //! A large entry stored outside its leaf, with room to grow. The cost of a range write, an append or an
 //! element change depends on the data touched, not on the size of the value.
 
+use std::ops::Range;
+
 use crate::collection::{Collection, Kind};
 use crate::entry::{DIGEST_CHUNK_BYTES, Entry, ValueRef, chunk_count, chunk_digest};
 use crate::table::Digest;
@@ -14,12 +16,31 @@ pub(super) struct OutOfLine {
 
 #[derive(Debug)]
 enum LargeValue {
-    String {
-        bytes: Vec<u8>,
-        /// The string's part of the digest, used if the entry is digested in chunks.
-        digest: Digest,
-    },
+    String { bytes: Vec<u8>, digests: ChunkDigests },
     Collection(Box<Collection>),
+}
+
+/// The sums of the hashes of a string's chunks, used if the entry is long.
+#[derive(Debug)]
+struct ChunkDigests {
+    content: Digest,
+    /// Seeded with the key, for cluster version 1; `None` after a rename.
+    keyed: Option<Digest>,
+}
+
+impl ChunkDigests {
+    const EMPTY: ChunkDigests = ChunkDigests { content: 0, keyed: Some(0) };
+
+    fn update(
+        &mut self,
+        key: &[u8],
+        bytes: &[u8],
+        chunks: Range<usize>,
+        combine: fn(Digest, Digest) -> Digest,
+    ) {
+        self.content = combine(self.content, chunk_digest(b"", bytes, chunks.clone()));
+        self.keyed = self.keyed.map(|keyed| combine(keyed, chunk_digest(key, bytes, chunks)));
+    }
 }
 
 impl OutOfLine {
@@ -27,7 +48,7 @@ impl OutOfLine {
         let mut out_of_line = OutOfLine {
             expire_at_ms: None,
             key: entry.key.into(),
-            value: LargeValue::String { bytes: Vec::new(), digest: 0 },
+            value: LargeValue::String { bytes: Vec::new(), digests: ChunkDigests::EMPTY },
         };
         out_of_line.replace(entry);
         out_of_line
@@ -41,12 +62,20 @@ impl OutOfLine {
         Entry { key: &self.key, value, expire_at_ms: self.expire_at_ms }
     }
 
-    pub fn digest(&self) -> Digest {
+    /// [`Entry::digest`] and [`Entry::digest_v1`], in constant time. The latter is unknown after a rename.
+    pub fn digests(&self) -> (Digest, Option<Digest>) {
         let entry = self.entry();
-        match &self.value {
-            LargeValue::String { digest, .. } if entry.is_long() => entry.head_digest().wrapping_add(*digest),
-            _ => entry.digest(),
+        if !entry.is_long() {
+            let digest = entry.digest_v1();
+            return (digest, Some(digest));
         }
+        let (content, keyed) = match &self.value {
+            LargeValue::String { digests, .. } => (digests.content, digests.keyed),
+            LargeValue::Collection(collection) => {
+                (collection.as_ref().as_ref().content_digest(), collection.keyed_digest())
+            }
+        };
+        (entry.long_digest(content), keyed.map(|keyed| entry.head_digest().wrapping_add(keyed)))
     }
 
     /// `entry` must have the same key.
@@ -67,17 +96,16 @@ impl OutOfLine {
         bytes.clear();
         bytes.reserve_exact(value.len());
         bytes.extend_from_slice(value);
-        let digest = chunk_digest(&self.key, &bytes, 0..chunk_count(bytes.len()));
-        self.value = LargeValue::String { bytes, digest };
+        let mut digests = ChunkDigests::EMPTY;
+        digests.update(&self.key, &bytes, 0..chunk_count(bytes.len()), Digest::wrapping_add);
+        self.value = LargeValue::String { bytes, digests };
     }
 
     pub fn rename(&mut self, key: &[u8]) {
         self.key = key.into();
         match &mut self.value {
-            LargeValue::String { bytes, digest } => {
-                *digest = chunk_digest(key, bytes, 0..chunk_count(bytes.len()))
-            }
-            LargeValue::Collection(collection) => collection.rename(key),
+            LargeValue::String { digests, .. } => digests.keyed = None,
+            LargeValue::Collection(collection) => collection.forget_key(),
         }
     }
 
@@ -88,25 +116,23 @@ impl OutOfLine {
     }
 
     pub fn truncate(&mut self, length: usize) {
-        let LargeValue::String { bytes, digest } = &mut self.value else { return };
+        let LargeValue::String { bytes, digests } = &mut self.value else { return };
         let touched = length / DIGEST_CHUNK_BYTES..chunk_count(bytes.len());
-        let before = chunk_digest(&self.key, bytes, touched.clone());
+        digests.update(&self.key, bytes, touched.clone(), Digest::wrapping_sub);
         bytes.truncate(length);
-        let change = chunk_digest(&self.key, bytes, touched).wrapping_sub(before);
-        *digest = digest.wrapping_add(change);
+        digests.update(&self.key, bytes, touched, Digest::wrapping_add);
     }
 
     /// Pads any gap with zeros; does nothing for a collection.
     pub fn write_range(&mut self, offset: usize, written: &[u8]) {
-        let LargeValue::String { bytes, digest } = &mut self.value else { return };
+        let LargeValue::String { bytes, digests } = &mut self.value else { return };
         let (length, end) = (bytes.len(), offset + written.len());
         let first = offset.min(length) / DIGEST_CHUNK_BYTES;
         let touched = first..chunk_count(end).max(first);
-        let before = chunk_digest(&self.key, bytes, touched.clone());
+        digests.update(&self.key, bytes, touched.clone(), Digest::wrapping_sub);
         bytes.resize(length.max(end), 0);
         bytes[offset..end].copy_from_slice(written);
-        let change = chunk_digest(&self.key, bytes, touched).wrapping_sub(before);
-        *digest = digest.wrapping_add(change);
+        digests.update(&self.key, bytes, touched, Digest::wrapping_add);
     }
 
     pub fn collection_mut(&mut self, kind: Kind) -> Option<&mut Collection> {

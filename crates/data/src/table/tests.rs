@@ -295,6 +295,7 @@ fn check(table: &Table, model: &Model) {
     let bytes: usize = model.iter().map(|(key, (stored, _))| key.len() + stored.content().len()).sum();
     assert_eq!(table.bytes(), bytes as u64);
     assert_eq!(table.digest(), table.recompute_digest());
+    assert!(table.digest_v1().is_none_or(|digest| digest == table.recompute_digest_v1()));
     assert_eq!(table.digest(), table_of(model).digest(), "digest depends only on the state");
     let expiries = model.iter().filter_map(|(key, (_, expiry))| Some((expiry.as_ref()?, position_of(key))));
     assert_eq!(table.expiring(), expiries.collect::<std::collections::BTreeSet<_>>().len());
@@ -817,4 +818,22 @@ fn flush_keeps_the_slots() {
     let flush = MutationBuilder::from_iter([Operation::Flush]).finish().expect("an operation");
     table.apply(&flush).expect("well formed");
     assert_eq!((table.len(), table.slots(), table.digest(), table.next_expiry_ms()), (0, (3, 9), 0, None));
+}
+
+#[test]
+fn rename_reads_no_elements_and_keeps_the_digest_exact() {
+    let [mut renamed, mut expected] = [Table::new(), Table::new()];
+    for (table, key) in [(&mut renamed, &b"from"[..]), (&mut expected, b"to")] {
+        (0..2000u32)
+            .for_each(|member| table.change_element(key, Kind::Set, &member.to_le_bytes(), Some(b"")));
+    }
+    assert_ne!(renamed.digest(), expected.digest());
+    assert_eq!(crate::collection::looked_at::count_during(|| renamed.rename(b"from", b"to")), 0);
+    assert_eq!((renamed.digest(), renamed.digest_v1()), (expected.digest(), None));
+    assert_eq!(expected.digest_v1(), Some(expected.recompute_digest_v1()));
+    // Both digests of a short value are seeded with its key.
+    for table in [&mut renamed, &mut expected] {
+        (400..2000u32).for_each(|member| table.change_element(b"to", Kind::Set, &member.to_le_bytes(), None));
+    }
+    assert_eq!((renamed.digest(), renamed.digest_v1()), (expected.digest(), Some(expected.digest())));
 }

@@ -96,7 +96,7 @@ proptest! {
     }
 }
 
-/// Each logged rename makes every replica hash the value.
+/// Each unapplied rename lengthens the lookups of the value.
 #[test]
 fn repeated_renames_count_towards_the_size_of_the_entry() {
     let lines = std::iter::once("SETRANGE a 9999 x").chain(["RENAME a b", "RENAME b a"].repeat(100));

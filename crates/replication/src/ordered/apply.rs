@@ -72,9 +72,7 @@ impl Replica {
             });
         }
         self.state.advance(index, term);
-        if let Some(bytes) = self.state.note_renames() {
-            self.snapshots.count_renamed(bytes);
-        }
+        self.state.note_renames();
         self.apply_restores(index);
         let leads = term == self.raft.term() && self.raft.is_leader();
         self.proposals.resolve((index, term), leads, outbox, |proposal, outbox| {

@@ -9,6 +9,7 @@ use super::Replica;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::contract::wire::Message;
+use crate::model::version::Version;
 
 const DIGEST_INTERVAL: u64 = 256;
 const MAX_DIGESTS: usize = 16;
@@ -23,6 +24,8 @@ struct Mismatch {
 
 #[derive(Debug, Default)]
 pub(crate) struct Digests {
+    /// The cluster version that defines all digests here.
+    version: Version,
     own: VecDeque<(u64, u128)>,
     /// The leader's digest for an index that is not applied here yet.
     expected: Option<(u64, u128, NodeId)>,
@@ -97,6 +100,14 @@ impl Digests {
         self.unsent.clear();
     }
 
+    /// Digests of different versions are not comparable.
+    fn set_version(&mut self, version: Version) {
+        if self.version != version {
+            self.roll_back();
+            (self.version, self.deferred) = (version, None);
+        }
+    }
+
     pub fn mismatches(&self) -> u64 {
         self.mismatches
     }
@@ -111,8 +122,19 @@ impl Digests {
 }
 
 impl Replica {
+    /// `None` if the log already uses a later cluster version.
+    pub(super) fn digest_in(&self, version: Version) -> Option<u128> {
+        let table = self.state.table();
+        if version >= Version::V2 { Some(table.digest()) } else { table.digest_v1() }
+    }
+
+    fn current_digest(&mut self, outbox: &Outbox) -> Option<u128> {
+        self.digests.set_version(outbox.locations.version);
+        self.digest_in(self.digests.version)
+    }
+
     pub(super) fn check_digest(&mut self, index: u64, outbox: &mut Outbox) {
-        let digest = self.state.table().digest();
+        let Some(digest) = self.current_digest(outbox) else { return };
         if let Some(mismatch) = self.digests.record(index, digest) {
             self.report_mismatch(mismatch, outbox);
         }
@@ -137,30 +159,47 @@ impl Replica {
         if let Some((index, digest, from)) = self.digests.take_deferred(stable)
             && self.raft.leader() == Some(from)
         {
-            self.on_digest(from, index, digest, outbox);
+            self.on_digest(from, index, (self.digests.version, digest), outbox);
         }
     }
 
     fn send_digest(&self, index: u64, digest: u128, outbox: &mut Outbox) {
         for node in self.raft.membership().members().into_iter().filter(|&node| node != self.options.node) {
-            outbox.send(node, Message::Digest { partition: self.partition, index, digest });
+            outbox.send(
+                node,
+                Message::Digest { version: self.digests.version, partition: self.partition, index, digest },
+            );
         }
     }
 
     /// Compares digests when the group quiesces, since no other comparison will happen for a while.
     pub(super) fn compare_on_quiesce(&mut self, outbox: &mut Outbox) {
         let quiesced = self.raft.is_quiesced();
-        if quiesced && !self.digests.was_quiesced && self.raft.is_leader() && self.state.is_exact() {
-            self.send_digest(self.state.applied(), self.state.table().digest(), outbox);
+        if quiesced
+            && !self.digests.was_quiesced
+            && self.raft.is_leader()
+            && self.state.is_exact()
+            && let Some(digest) = self.current_digest(outbox)
+        {
+            self.send_digest(self.state.applied(), digest, outbox);
         }
         self.digests.was_quiesced = quiesced;
     }
 
-    pub fn on_digest(&mut self, from: NodeId, index: u64, digest: u128, outbox: &mut Outbox) {
+    pub fn on_digest(
+        &mut self,
+        from: NodeId,
+        index: u64,
+        (version, digest): (Version, u128),
+        outbox: &mut Outbox,
+    ) {
         if !self.state.is_exact() || !self.raft.matches_leader_up_to(index) {
             return;
         }
-        let present = (self.state.applied(), self.state.table().digest());
+        let Some(ours) = self.current_digest(outbox).filter(|_| version == self.digests.version) else {
+            return;
+        };
+        let present = (self.state.applied(), ours);
         let stable = if self.raft.is_appointed() { self.raft.stable() } else { u64::MAX };
         if let Some(mismatch) = self.digests.on_peer_digest(index, digest, from, present, stable) {
             self.report_mismatch(mismatch, outbox);

@@ -80,6 +80,7 @@ use crate::model::consistency::SessionPosition;
 use crate::model::placement::PartitionPlacement;
 use crate::model::regions::Unsuitable;
 use crate::model::request::{Call, Reply};
+use crate::model::version::Version;
 
 #[derive(Debug)]
 pub(crate) struct Replica {
@@ -601,7 +602,7 @@ impl Replica {
             if waiting { sweep_at(first.unwrap_or(Time::NEVER), now.time) } else { Time::NEVER };
     }
 
-    pub fn status(&self) -> PartitionStatus {
+    pub fn status(&self, version: Version) -> PartitionStatus {
         PartitionStatus {
             partition: self.partition,
             role: self.raft.role(),
@@ -616,7 +617,7 @@ impl Replica {
             expiring: self.state.table().expiring() as u64,
             databases: self.state.table().databases().collect(),
             bytes: self.state.table().bytes(),
-            digest: self.state.table().digest(),
+            digest: self.digest_in(version).unwrap_or_else(|| self.state.table().digest()),
             digest_mismatches: self.digests.mismatches(),
             quiesced: self.raft.is_quiesced(),
             caught_up: self.has_been_fresh(),

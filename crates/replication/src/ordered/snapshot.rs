@@ -173,13 +173,6 @@ impl Snapshots {
         self.footprint.grow_log(bytes);
     }
 
-    /// Replay hashes renamed values again, so they bring the next snapshot closer.
-    pub fn count_renamed(&mut self, bytes: u64) {
-        /// Roughly how much faster hashing is than applying a log of the same size.
-        const SPEEDUP: u64 = 16;
-        self.log_bytes += bytes / SPEEDUP;
-    }
-
     pub fn request(&mut self) {
         self.wanted = true;
     }

@@ -264,9 +264,11 @@ impl StateMachine {
         self.renamed_at
     }
 
-    /// Must follow the application of entries. Returns the size of the values that they renamed, if any.
-    pub fn note_renames(&mut self) -> Option<u64> {
-        self.table.take_renamed_bytes().inspect(|_| self.renamed_at = self.applied)
+    /// Must follow the application of entries.
+    pub fn note_renames(&mut self) {
+        if self.table.take_has_renamed() {
+            self.renamed_at = self.applied;
+        }
     }
 
     /// The table's accounts are local to this replica, and not part of the replicated state.

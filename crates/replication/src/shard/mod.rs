@@ -316,9 +316,9 @@ impl Shard {
                     replica.on_snapshot_ack(from, ack, now, outbox)
                 });
             }
-            Message::Digest { partition, index, digest } => {
+            Message::Digest { version, partition, index, digest } => {
                 self.with_ordered(partition, |replica, outbox| {
-                    replica.on_digest(from, index, digest, outbox)
+                    replica.on_digest(from, index, (version, digest), outbox)
                 });
             }
             Message::Usage(report) => self.limits.on_report(from, *report, now.time),

@@ -303,7 +303,7 @@ impl Shard {
         let partitions = self.replicas.0.range(..PartitionId::of_keyspace(1, 0)).map(|(_, replica)| replica);
         let others = std::mem::take(&mut self.changed_groups).into_iter().chain([CATALOGUE]);
         let status = |replica: &Replica| match replica {
-            Replica::Ordered(replica) => Some(replica.status()),
+            Replica::Ordered(replica) => Some(replica.status(self.placement.version)),
             Replica::Merged(replica) => Some(replica.status()),
             Replica::Hints(_) => None,
         };
@@ -316,6 +316,10 @@ impl Shard {
     /// The status of each replica, the ordered ones first.
     pub fn status(&self) -> Vec<PartitionStatus> {
         let merged = self.replicas.all_merged().map(|(_, replica)| replica.status());
-        self.replicas.all_ordered().map(|(_, replica)| replica.status()).chain(merged).collect()
+        self.replicas
+            .all_ordered()
+            .map(|(_, replica)| replica.status(self.placement.version))
+            .chain(merged)
+            .collect()
     }
 }

@@ -24,6 +24,7 @@ use fields::{Reader, put_bytes, put_cursor, put_number, put_option};
 
 use crate::model::cross_slot::CrossSlotUses;
 use crate::model::memory::MemoryUsage;
+use crate::model::version::Version;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Message {
@@ -72,6 +73,8 @@ pub enum Message {
     SnapshotAck(SnapshotAck),
     /// The sender's digest of a partition at this index, for the receiver to compare with its own.
     Digest {
+        /// The cluster version that defines the digest.
+        version: Version,
         partition: PartitionId,
         index: u64,
         digest: u128,
@@ -158,6 +161,7 @@ mod tag {
     pub const SNAPSHOT_CHUNK: u8 = 6;
     pub const SNAPSHOT_ACK: u8 = 7;
     pub const DIGEST: u8 = 9;
+    pub const DIGEST_V2: u8 = 64;
     pub const MEMBERS: u8 = 10;
     pub const FORWARD: u8 = 11;
     pub const RECONFIGURE: u8 = 12;
@@ -237,8 +241,8 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
             put_number(out, ack.index);
             put_option(out, ack.next.as_ref(), put_cursor);
         }
-        Message::Digest { partition, index, digest } => {
-            out.put_u8(tag::DIGEST);
+        Message::Digest { version, partition, index, digest } => {
+            out.put_u8(if *version >= Version::V2 { tag::DIGEST_V2 } else { tag::DIGEST });
             put_number(out, u64::from(partition.0));
             put_number(out, *index);
             out.put_u128_le(*digest);
@@ -356,7 +360,8 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
             index: reader.number()?,
             next: reader.option(Reader::cursor)?,
         }),
-        tag::DIGEST => Message::Digest {
+        kind @ (tag::DIGEST | tag::DIGEST_V2) => Message::Digest {
+            version: if kind == tag::DIGEST { Version::V1 } else { Version::V2 },
             partition: reader.partition()?,
             index: reader.number()?,
             digest: reader.long_word()?,

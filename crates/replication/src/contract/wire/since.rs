@@ -22,11 +22,11 @@ impl Message {
             Message::Forward { call, .. } => super::call::options_since(call),
             Message::Memory(_) | Message::CrossSlotUses(_) | Message::Busy { .. } => Version::V2,
             Message::Usage(_) | Message::KeysRead { .. } => Version::V2,
+            Message::Digest { version, .. } => *version,
             Message::NodeHeartbeat { .. }
             | Message::Forwarded { .. }
             | Message::SnapshotChunk(_)
             | Message::SnapshotAck(_)
-            | Message::Digest { .. }
             | Message::Members(_) => Version::V1,
         }
     }

@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use super::{Message, SnapshotAck, SnapshotChunk, decode, encode};
 use crate::causal;
 use crate::causal::{Round, state};
+use crate::model::version::Version;
 
 fn encoded(message: &Message) -> Bytes {
     let mut out = BytesMut::new();
@@ -268,10 +269,8 @@ fn message() -> impl Strategy<Value = Message> {
                 Message::SnapshotAck(SnapshotAck { partition, term, index, next })
             }
         ),
-        (partition(), number(), any::<u128>()).prop_map(|(partition, index, digest)| Message::Digest {
-            partition,
-            index,
-            digest
+        (1..=2u16, partition(), number(), any::<u128>()).prop_map(|(version, partition, index, digest)| {
+            Message::Digest { version: Version(version), partition, index, digest }
         }),
         (partition(), number(), any::<u64>(), reconfiguration()).prop_map(
             |(partition, version, from, reconfiguration)| {
@@ -487,7 +486,7 @@ fn fixtures() -> Vec<(Message, &'static str)> {
             "010701030900",
         ),
         (
-            Message::Digest { partition: PartitionId(1), index: 9, digest: 3 },
+            Message::Digest { version: Version::V1, partition: PartitionId(1), index: 9, digest: 3 },
             "0109010903000000000000000000000000000000",
         ),
         (request(Reconfiguration::Suspect), "010c8180040907000000000000000000"),
