@@ -30,10 +30,6 @@ pub(crate) const MAX_BYTES: usize = if cfg!(test) { 4 << 20 } else { MAX_STRING_
 /// fits. Refusing a reply therefore never allocates it.
 pub(crate) const UNMEASURED_BYTES: usize = MAX_BYTES / 32;
 
-/// A lookup follows the unapplied renames of a value, so their number is bounded. Copies count towards the
-/// size limits.
-const MAX_PENDING_RENAMES: usize = 16;
-
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Key<'a> {
     pub key: &'a [u8],
@@ -368,10 +364,7 @@ impl<'a> Context<'a> {
             Found::String(string) => string.len() as usize,
             Found::Collection(collection) => collection.bytes(),
         };
-        let mut layers = self.view.pending.into_iter().chain(self.transaction);
-        if bytes < self.view.min_rename_bytes
-            || layers.any(|layer| layer.rename_count(from) >= MAX_PENDING_RENAMES)
-        {
+        if bytes < self.view.min_rename_bytes {
             return false;
         }
         self.change(&Operation::Rename { key: to, from });

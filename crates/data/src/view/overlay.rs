@@ -23,7 +23,7 @@ pub(super) struct Overlay {
     expiry: Option<(u64, Option<u64>)>,
     /// Log position and former key of each rename since the base was set. The lower layers hold the value
     /// under the first of these keys.
-    renames: Vec<(u64, Bytes)>,
+    renames: VecDeque<(u64, Bytes)>,
     pub last_position: u64,
 }
 
@@ -74,7 +74,7 @@ impl Overlay {
             end: 0,
             changes: None,
             expiry: None,
-            renames: Vec::new(),
+            renames: VecDeque::new(),
             last_position: 0,
         }
     }
@@ -140,17 +140,13 @@ impl Overlay {
 
     /// Turns the overlay of `from` into that of its new key.
     pub fn rename(&mut self, position: u64, from: Bytes) {
-        self.renames.push((position, from));
+        self.renames.push_back((position, from));
         self.last_position = position;
-    }
-
-    pub fn rename_count(&self) -> usize {
-        self.renames.len()
     }
 
     /// The key under which the lower layers hold the value, if it is another one.
     pub fn key_below(&self) -> Option<&[u8]> {
-        self.renames.first().map(|(_, key)| &key[..])
+        self.renames.front().map(|(_, key)| &key[..])
     }
 
     pub fn expire(&mut self, position: u64, expire_at_ms: Option<u64>) {
@@ -168,7 +164,7 @@ impl Overlay {
         {
             self.base = Base::Below;
         }
-        self.renames.retain(|(at, _)| *at > position);
+        while self.renames.pop_front_if(|(at, _)| *at <= position).is_some() {}
         while self.patches.front().is_some_and(|patch| patch.position <= position) {
             self.patches.pop_front();
         }

@@ -122,11 +122,6 @@ impl Pending {
         self.by_key().into_iter().flat_map(|by_key| &by_key.overlays).map(|written| &written.key[..])
     }
 
-    /// The number of pending renames of the value that is now at `key`.
-    pub(crate) fn rename_count(&self, key: &[u8]) -> usize {
-        self.by_key().and_then(|by_key| by_key.find(key)).map_or(0, Overlay::rename_count)
-    }
-
     pub(crate) fn has_flush(&self) -> bool {
         self.by_key().is_some_and(|by_key| by_key.flushed.is_some() || !by_key.flushed_databases.is_empty())
     }

@@ -96,14 +96,13 @@ proptest! {
     }
 }
 
-/// Each unapplied rename lengthens the lookups of the value.
 #[test]
-fn repeated_renames_count_towards_the_size_of_the_entry() {
+fn repeated_renames_never_copy_the_value() {
     let lines = std::iter::once("SETRANGE a 9999 x").chain(["RENAME a b", "RENAME b a"].repeat(100));
     let calls: Vec<_> = lines.map(|line| parse(0, line.split(' ').map(String::from))).collect();
     let table = Table::new();
     let mut view = View::new(&table, None, 0);
     view.min_rename_bytes = 0;
     let mutation = prepare(&calls, &view).mutation.expect("a write");
-    assert!((100_000..200_000).contains(&mutation.0.len()), "{} bytes", mutation.0.len());
+    assert!(mutation.0.len() < 2000, "{} bytes", mutation.0.len());
 }
