@@ -33,7 +33,7 @@ pub struct Arguments {
     scenario: Option<PathBuf>,
     /// Focus the scenarios on one area: members, pauses, busy, elections, moves, splits, primary, forced,
     /// relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, backups, rebuilds, upgrades, hours,
-    /// clocks, recovery, disk, memory, renames, edits, sites, regions.
+    /// clocks, recovery, disk, memory, renames, edits, sites, regions, apart, fresh.
     #[arg(long)]
     focus: Option<Focus>,
     /// Print the first seed's scenario without running it.

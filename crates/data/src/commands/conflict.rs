@@ -191,7 +191,31 @@ fn log(context: &mut Context<'_>, selected: u16, rest: &[Bytes]) -> Result<Value
         let (number, name) = database::split(&conflict.key);
         number == selected && name.starts_with(&prefix)
     });
-    Ok(Value::Array(matching.take(count).map(|conflict| entry(table, conflict)).collect()))
+    let mut matching: Vec<&Conflict> = matching.collect();
+    matching.sort_by_key(|conflict| std::cmp::Reverse(conflict.won_by.1));
+    Ok(Value::Array(matching.into_iter().take(count).map(|conflict| entry(table, conflict)).collect()))
+}
+
+/// The number of entries that a `CONFLICTS LOG` asks for. Each group refuses invalid arguments itself.
+pub(crate) fn log_count(arguments: &[Bytes]) -> usize {
+    let parsed = arguments.get(2..).and_then(|rest| parse_log(rest).ok());
+    parsed.and_then(|(_, count)| count.try_into().ok()).unwrap_or(0)
+}
+
+/// Joins the entries of several groups' logs, ordered by the time of the winning write.
+pub(crate) fn newest(mut entries: Vec<Value>, count: usize) -> Value {
+    fn field<'a>(map: &'a Value, name: &'static str) -> Option<&'a Value> {
+        let Value::Map(fields) = map else { return None };
+        fields.iter().find(|(key, _)| *key == Value::bulk(name)).map(|(_, value)| value)
+    }
+    entries.sort_by_cached_key(|entry| {
+        std::cmp::Reverse(["time-ms", "logical"].map(|name| match field(field(entry, "by")?, name)? {
+            Value::Integer(number) => Some(*number),
+            _ => None,
+        }))
+    });
+    entries.truncate(count);
+    Value::Array(entries)
 }
 
 fn entry(table: &MergedTable, conflict: &Conflict) -> Value {

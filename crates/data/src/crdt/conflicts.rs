@@ -2,23 +2,30 @@
 //! restore them.
 //!
 //! A replica records a conflict when the second of two versions arrives, so each replica records it once, in
-//! its own order. The log is not part of the replicated state: it is bounded in count, bytes and age, and
-//! after a restart it holds only the conflicts found by replaying the write-ahead log.
+//! its own order. The log is not part of the replicated state, and is bounded in count, bytes and age.
+//! Snapshots and full states carry it; replaying the write-ahead log finds the later conflicts again.
+//!
+//! ```text
+//! conflict  CRDT kind (1), key, element name, lost value (each with a varint length), then as varints the
+//!           origin, counter, milliseconds and logical time of the lost and of the winning write
+//! ```
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 
 use super::element::Version;
 use super::{CrdtKind, Dot, HybridTime};
 use crate::commands::hyperloglog;
 use crate::database::name_of;
+use crate::table::Malformed;
+use crate::varint::{self, Reader};
 
 const MAX_CONFLICTS: usize = 10_000;
 const MAX_BYTES: usize = 16 << 20;
 /// Conflicts this much older than the newest are discarded.
 const RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
-const OVERHEAD_BYTES: usize = 200;
+const OVERHEAD_BYTES: usize = 300;
 
 /// A value that is hidden by a concurrent write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,9 +38,13 @@ pub struct Conflict {
     pub won_by: (Dot, HybridTime),
 }
 
+type Identity = (Dot, CrdtKind, Bytes, Bytes);
+
 #[derive(Debug, Default)]
 pub struct Conflicts {
     retained: VecDeque<Conflict>,
+    /// A conflict may be found again, by replay or in a peer's log.
+    identities: BTreeSet<Identity>,
     bytes: usize,
     /// Includes conflicts that are no longer retained.
     pub recorded: u64,
@@ -60,6 +71,43 @@ impl Conflict {
         rest.starts_with(b"@").then_some(key)
     }
 
+    fn new(crdt_kind: CrdtKind, blocks: [&[u8]; 3], stamps: [(Dot, HybridTime); 2]) -> Conflict {
+        // Use one allocation: thousands of conflicts can arrive at once.
+        let mut value = Bytes::from(blocks.concat());
+        let (key, name) = (value.split_to(blocks[0].len()), value.split_to(blocks[1].len()));
+        let [(dot, time), won_by] = stamps;
+        Conflict { key, crdt_kind, name, lost: Version { dot, time, value }, won_by }
+    }
+
+    fn identity(&self) -> Identity {
+        (self.lost.dot, self.crdt_kind, self.key.clone(), self.name.clone())
+    }
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_u8(self.crdt_kind as u8);
+        for block in [&self.key, &self.name, &self.lost.value] {
+            varint::put(out, block.len() as u64);
+            out.put_slice(block);
+        }
+        for (dot, time) in [(self.lost.dot, self.lost.time), self.won_by] {
+            for number in [dot.origin, dot.counter, time.ms, u64::from(time.logical)] {
+                varint::put(out, number);
+            }
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Conflict, Malformed> {
+        let crdt_kind = CrdtKind::from_number(reader.byte()?)?;
+        let blocks = [reader.block()?, reader.block()?, reader.block()?];
+        crdt_kind.check_value(blocks[2])?;
+        let mut stamp = || {
+            let (dot, ms) = (Dot { origin: reader.varint()?, counter: reader.varint()? }, reader.varint()?);
+            let logical = u32::try_from(reader.varint()?).map_err(|_| Malformed("varint is too long"))?;
+            Ok::<_, Malformed>((dot, HybridTime { ms, logical }))
+        };
+        Ok(Conflict::new(crdt_kind, blocks, [stamp()?, stamp()?]))
+    }
+
     fn size(&self) -> usize {
         self.key.len() + self.name.len() + self.lost.value.len() + OVERHEAD_BYTES
     }
@@ -69,6 +117,32 @@ impl Conflicts {
     /// Oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Conflict> {
         self.retained.iter()
+    }
+
+    /// Encodes the log in chunks of about `chunk_bytes`, each beginning with `tag`.
+    pub fn chunks(&self, tag: u8, chunk_bytes: usize) -> Vec<Bytes> {
+        let (mut chunks, mut rest) = (Vec::new(), self.retained.iter().peekable());
+        while rest.peek().is_some() {
+            let mut chunk = vec![tag];
+            while let Some(conflict) = rest.next_if(|_| chunk.len() <= chunk_bytes) {
+                conflict.write(&mut chunk);
+            }
+            chunks.push(chunk.into_boxed_slice().into());
+        }
+        chunks
+    }
+
+    /// Adds the conflicts of a chunk without its tag.
+    pub fn load(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
+        let mut reader = Reader::new(chunk);
+        while !reader.is_empty() {
+            self.push(Conflict::read(&mut reader)?);
+        }
+        Ok(())
+    }
+
+    pub(super) fn append(&mut self, newer: Conflicts) {
+        newer.retained.into_iter().for_each(|conflict| self.push(conflict));
     }
 
     pub(super) fn record(
@@ -94,22 +168,26 @@ impl Conflicts {
         let is_joined = crdt_kind == CrdtKind::String
             && versions.iter().all(|version| hyperloglog::is_hyperloglog(&version.value));
         let Some(lost) = lost.filter(|lost| lost.value != winner.value && !is_joined) else { return };
-        // Use one allocation: thousands of conflicts can arrive at once.
-        let all = Bytes::from([key, name, &lost.value].concat());
-        let (key, name) = (all.slice(..key.len()), all.slice(key.len()..key.len() + name.len()));
-        let lost = Version { value: all.slice(key.len() + name.len()..), ..*lost };
-        let conflict = Conflict { key, crdt_kind, name, lost, won_by: (winner.dot, winner.time) };
-        let latest_ms = winner.time.ms;
+        let stamps = [(lost.dot, lost.time), (winner.dot, winner.time)];
+        self.push(Conflict::new(crdt_kind, [key, name, &lost.value], stamps));
+    }
+
+    fn push(&mut self, conflict: Conflict) {
+        if !self.identities.insert(conflict.identity()) {
+            return;
+        }
+        let latest_ms = conflict.won_by.1.ms;
         self.bytes += conflict.size();
         self.recorded += 1;
         self.retained.push_back(conflict);
-        let is_old = |conflict: &Conflict| conflict.won_by.1.ms + RETENTION_MS < latest_ms;
+        let is_old = |conflict: &Conflict| conflict.won_by.1.ms.saturating_add(RETENTION_MS) < latest_ms;
         while self.retained.len() > MAX_CONFLICTS
             || self.bytes > MAX_BYTES
             || self.retained.front().is_some_and(is_old)
         {
             let Some(oldest) = self.retained.pop_front() else { break };
             self.bytes -= oldest.size();
+            self.identities.remove(&oldest.identity());
         }
     }
 }
@@ -117,6 +195,21 @@ impl Conflicts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stored_log_is_bounded_and_loads_each_conflict_once() {
+        let mut log = Conflicts::default();
+        for counter in 1..=MAX_CONFLICTS as u64 + 5 {
+            let stamps =
+                [1, 2].map(|origin| (Dot { origin, counter }, HybridTime { ms: origin, logical: 3 }));
+            log.push(Conflict::new(CrdtKind::Hash, [b"key", b"field", b"lost"], stamps));
+        }
+        let (chunks, mut loaded) = (log.chunks(7, 4096), Conflicts::default());
+        chunks.iter().chain(&chunks).for_each(|chunk| loaded.load(&chunk[1..]).unwrap());
+        assert!(chunks.len() > 1 && loaded.iter().eq(log.iter()));
+        assert_eq!((loaded.retained.len(), log.identities.len()), (MAX_CONFLICTS, MAX_CONFLICTS));
+        assert!(loaded.load(&chunks[0][1..chunks[0].len() - 1]).is_err());
+    }
 
     #[test]
     fn key_is_recoverable_from_any_conflict_id() {

@@ -48,8 +48,7 @@ impl MergedTable {
 
     /// Takes the recorded changes, in chunks for [`MergedTable::load_changes`].
     pub fn take_changes(&mut self) -> Vec<Bytes> {
-        let recorded = self.recorded.as_deref_mut().map(std::mem::take).unwrap_or_default();
-        recorded.chunks.into_iter().map(|chunk| chunk.into_boxed_slice().into()).collect()
+        self.recorded.as_deref_mut().map(std::mem::take).unwrap_or_default().into_chunks()
     }
 
     #[inline]
@@ -193,8 +192,12 @@ fn visible_item_value(
 }
 
 impl RecordedChanges {
+    pub fn into_chunks(self) -> Vec<Bytes> {
+        self.chunks.into_iter().map(|chunk| chunk.into_boxed_slice().into()).collect()
+    }
+
     #[cold]
-    fn push(&mut self, tag: u8, blocks: [&[u8]; 3]) {
+    pub fn push(&mut self, tag: u8, blocks: [&[u8]; 3]) {
         if self.chunks.last().is_none_or(|chunk| chunk.len() >= CHUNK_BYTES) {
             self.chunks.push(Vec::new());
         }

@@ -196,7 +196,7 @@ impl<'a> ChunkWriter<'a> {
 /// Key, kind and name.
 type ElementKey = (Bytes, CrdtKind, Bytes);
 
-fn observed_by_element<'a>(
+pub(super) fn observed_by_element<'a>(
     entries: impl Iterator<Item = &'a DeltaEntry>,
 ) -> BTreeMap<ElementKey, Vec<ObservedContribution>> {
     let mut all: BTreeMap<ElementKey, Vec<ObservedContribution>> = BTreeMap::new();

@@ -249,6 +249,45 @@ impl Element {
         }
     }
 
+    /// The first increment of each contribution.
+    pub(super) fn first_increments(&self) -> impl Iterator<Item = Dot> {
+        self.contributions.iter().map(|one| Dot { origin: one.origin, counter: one.first })
+    }
+
+    /// The result of the mutations of two states, each given with its vector. `observed` is from their
+    /// removals.
+    pub(super) fn merge(
+        sides: [(&Element, &VersionVector); 2],
+        observed: &[ObservedContribution],
+    ) -> Element {
+        let mut merged = Element::default();
+        for side in 0..2 {
+            let ((one, vector), (other, other_vector)) = (sides[side], sides[1 - side]);
+            let is_shared = |dot: Dot| side == 0 && other.versions.iter().any(|version| version.dot == dot);
+            let survives = |version: &&Version| !other_vector.covers(version.dot) || is_shared(version.dot);
+            merged.versions.extend(one.versions.iter().filter(survives).cloned());
+            for mut contribution in one.contributions.iter().copied() {
+                let Contribution { origin, first, last, .. } = contribution;
+                // The side that has more of the origin's mutations has the total.
+                if (vector.get(origin), side) < (other_vector.get(origin), 1 - side) {
+                    continue;
+                }
+                match other.contributions.iter().find(|same| (same.origin, same.first) == (origin, first)) {
+                    Some(same) if same.floor_at > contribution.floor_at => {
+                        (contribution.floor_at, contribution.floor) = (same.floor_at, same.floor);
+                    }
+                    None if last <= other_vector.get(origin) => continue,
+                    _ => {}
+                }
+                merged.contributions.push(contribution);
+            }
+        }
+        merged.versions.sort_by_key(|version| version.dot);
+        merged.contributions.sort_by_key(|contribution| contribution.origin);
+        merged.remove(CausalContext { dot: Dot::default(), vector: &VersionVector::new() }, observed);
+        merged
+    }
+
     pub(super) fn apply_change<'b>(
         &mut self,
         context: CausalContext<'_>,

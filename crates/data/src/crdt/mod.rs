@@ -36,6 +36,7 @@ mod delta_codec;
 mod edit;
 pub mod element;
 pub(crate) mod field_expiry;
+mod merge;
 mod prepare;
 mod summary;
 mod table;

@@ -78,8 +78,14 @@ impl MergedTable {
         &self.conflicts
     }
 
+    pub fn conflicts_mut(&mut self) -> &mut Conflicts {
+        &mut self.conflicts
+    }
+
+    /// Continues the conflict log of the table that this one replaces.
     pub fn take_conflicts(&mut self, other: &mut MergedTable) {
-        self.conflicts = std::mem::take(&mut other.conflicts);
+        let newer = std::mem::replace(&mut self.conflicts, std::mem::take(&mut other.conflicts));
+        self.conflicts.append(newer);
     }
 
     /// Equal on replicas that applied the same mutations.

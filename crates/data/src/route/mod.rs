@@ -13,7 +13,7 @@ use bytes::Bytes;
 use consort_resp::Value;
 use smallvec::SmallVec;
 
-use crate::commands::{scan, sort, stream};
+use crate::commands::{conflict, scan, sort, stream};
 use crate::crdt::Conflict;
 use crate::number::parse_integer;
 use crate::registry::{Join, Keys, Kind, Spread};
@@ -95,6 +95,10 @@ pub enum Gather {
     PickOne {
         seed: u64,
     },
+    /// `CONFLICTS LOG`: the newest entries of all groups.
+    NewestConflicts {
+        count: usize,
+    },
 }
 
 impl Gather {
@@ -114,6 +118,9 @@ impl Gather {
                     cell.map_or(Value::Null, |cell| std::mem::replace(cell, Value::Null))
                 };
                 Value::Array(order.iter().map(element).collect())
+            }
+            Gather::NewestConflicts { count } => {
+                conflict::newest(replies.into_iter().flat_map(elements_of).collect(), *count)
             }
             Gather::PickOne { seed } => pick_one(replies, *seed),
         }
@@ -164,6 +171,9 @@ pub fn route(
         return Ok(Route::Server);
     }
     match command.resolve(arguments).spread {
+        Spread::Everywhere(_) if command.name.starts_with("conflicts") => {
+            Ok(Route::Every { gather: Gather::NewestConflicts { count: conflict::log_count(arguments) } })
+        }
         Spread::Everywhere(join) => Ok(Route::Every { gather: gather(join, Vec::new(), seed) }),
         Spread::Cursor => {
             let cursor = arguments

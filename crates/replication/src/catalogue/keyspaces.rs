@@ -154,7 +154,8 @@ pub(super) fn set_read_level(
     read: Option<Consistency>,
 ) -> Result<(), Refusal> {
     let is_sloppy = matches!(policy, Policy::Leaderless { options, .. } if options.sloppy);
-    if let Some(text) = read.and_then(|level| level.refusal(policy.strategy(), is_sloppy)) {
+    if let Some(text) = read.and_then(|level| level.refusal(policy.strategy(), is_sloppy, catalogue.version))
+    {
         return refuse(text.trim_start_matches("ERR "));
     }
     let former = match read {

@@ -72,5 +72,13 @@ consort_core::enum_with_all! {
         EditAppliedWithoutBase,
         /// A delta ends before the mutation that replaced an edit in it.
         DeltaEndsBeforeReplacement,
+        /// Mutations are retained for absent peers without limit.
+        AbsentPeersAwaited,
+        /// A received state replaces the local one, although local mutations are no longer retained.
+        StatesNotMerged,
+        /// Snapshots and full states omit the conflict log.
+        ConflictsNotStored,
+        /// A bounded read does not wait for the last replica.
+        PollSkipsReplica,
     }
 }

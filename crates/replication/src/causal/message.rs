@@ -1,6 +1,7 @@
 //! Messages between merged replicas.
 
 use bytes::Bytes;
+use consort_core::NodeId;
 use consort_data::crdt::{HybridTime, VersionVector};
 
 use super::DigestRange;
@@ -50,6 +51,24 @@ pub enum Message {
         key: Bytes,
         amount: i128,
     },
+    Poll {
+        round: Round,
+    },
+    PollReply {
+        round: Round,
+        reply: PollReply,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct PollReply {
+    /// The sender's replica id, and the newest that it knows.
+    pub origin: u64,
+    pub last_origin: u64,
+    /// The durable mutations.
+    pub vector: VersionVector,
+    /// For each silent peer, an upper bound on the mutations that it can have from the sender.
+    pub exposed: Vec<(NodeId, VersionVector)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

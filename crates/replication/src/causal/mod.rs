@@ -17,7 +17,7 @@
 //! - A mutation is *stable* once it is durable on all members that are not *excluded*, and is then no longer
 //!   retained. Recent unstable mutations are retained individually and older ones as a delta, which a lagging
 //!   member applies atomically. A member that is too far behind for that, or is empty, fetches a full state
-//!   and reapplies its own writes on top.
+//!   and reapplies its own writes on top, or merges the two states (`absence`).
 //! - Timestamps never delay a mutation, however far ahead they are, because all later mutations would wait
 //!   behind it. Wrong clocks are corrected before a write is stamped.
 //!
@@ -26,6 +26,7 @@
 //!
 //! Start reading at `write`, then `receive`, `ship` and `repair`.
 
+mod absence;
 mod anti_entropy;
 mod bug;
 mod copies;
@@ -36,6 +37,7 @@ mod flow_control;
 pub mod hlc;
 mod membership;
 mod message;
+mod poll;
 mod quorum_round;
 mod receive;
 mod repair;
@@ -57,12 +59,15 @@ use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable, VersionVect
 use consort_data::table::position_of;
 use consort_raft::distance::{allowance, extra_window_bytes};
 
+use self::absence::Absence;
 use self::anti_entropy::AntiEntropy;
 pub use self::anti_entropy::DigestRange;
 pub use self::bug::Bug;
 use self::edits::EditState;
 use self::fallbacks::Fallback;
-pub use self::message::{Message, PieceBody, RepairKind, RepairRequest, ReplicaProgress, Round};
+pub use self::message::{Message, PieceBody, PollReply, RepairKind, RepairRequest, ReplicaProgress, Round};
+pub use self::poll::PollReplies;
+use self::poll::Polls;
 use self::quorum_round::QuorumRounds;
 use self::repair::{IncomingRepair, OutgoingRepair};
 use self::retention::{LoggedMutation, RetainedLog};
@@ -228,6 +233,10 @@ struct Peer {
     last_report_version: u64,
     last_report_at: Option<Time>,
     relay_at: Time,
+    /// While it is silent, an upper bound on the mutations that it can have from this replica.
+    exposed: Option<VersionVector>,
+    /// Whether its membership is not yet durably recorded here.
+    unrecorded: bool,
 }
 
 /// A peer that has sent nothing for this long may be down.
@@ -319,6 +328,10 @@ pub struct Causal {
     next_request_id: u64,
     anti_entropy: AntiEntropy,
     quorum_rounds: QuorumRounds,
+    polls: Polls,
+    absence: Absence,
+    /// Whether snapshots and full states carry the conflict log.
+    stores_conflicts: bool,
     applied_version: u64,
     /// While false, some members may be unknown, so nothing is discarded from the retained log.
     knows_all_members: bool,
@@ -388,6 +401,9 @@ impl Causal {
             next_request_id: now.wall_ms << 20,
             anti_entropy: AntiEntropy::default(),
             quorum_rounds: QuorumRounds::default(),
+            polls: Polls::default(),
+            absence: Absence::new(now),
+            stores_conflicts: false,
             applied_version: 0,
             knows_all_members: true,
             awaited_version: 0,
@@ -415,7 +431,12 @@ impl Causal {
     pub fn set_members(&mut self, members: &[(NodeId, u64)]) {
         let own_origin = self.options.origin;
         self.awaited_version = 0;
+        let count = self.peers.len();
         self.peers.retain(|node, peer| members.contains(&(*node, peer.origin)));
+        if self.peers.len() < count {
+            // A former member may have passed mutations on.
+            self.peers.values_mut().for_each(|peer| peer.exposed = None);
+        }
         self.buffered.retain(|origin, _| members.iter().any(|(_, other)| other == origin));
         self.buffered_count = self.buffered.values().map(BTreeMap::len).sum();
         for &(node, origin) in members.iter().filter(|(_, origin)| *origin != own_origin) {
@@ -472,6 +493,11 @@ impl Causal {
 
     pub fn table(&self) -> &MergedTable {
         &self.table
+    }
+
+    /// Needs cluster version 2.
+    pub fn store_conflicts(&mut self) {
+        self.stores_conflicts = !planted!(self.options, Bug::ConflictsNotStored);
     }
 
     /// See [`MergedTable::record_changes`].
@@ -610,6 +636,9 @@ impl Causal {
         self.repair(now);
         self.clock.advance(now.time);
         self.run_anti_entropy(now);
+        if self.merges_states() {
+            self.track_exposure(now);
+        }
         self.ship(now);
         self.send_hints(now);
         self.trim_retained(now);
@@ -657,7 +686,9 @@ impl Causal {
 
     fn trim_retained(&mut self, now: Now) {
         let forgets = planted!(self.options, Bug::TrimmedDuringTransfer);
-        if !self.knows_all_members || self.retention_pin.is_pinned() {
+        let without_absent = self.stable_without_absent(now);
+        let skips_absent = without_absent.is_some();
+        if !(self.knows_all_members || skips_absent) || self.retention_pin.is_pinned() {
             return;
         }
         // Mutations in the first slice are an exception to the rule below, as if they had been discarded
@@ -669,7 +700,7 @@ impl Causal {
             // have read its delta before the entries needed to resolve it became stable (test seed 889).
             return;
         }
-        let mut stable = self.stable();
+        let mut stable = without_absent.unwrap_or_else(|| self.stable());
         if let Some(received) = received {
             stable.meet(received);
         }
@@ -682,13 +713,7 @@ impl Causal {
             }
         }
         self.outgoing.values().filter_map(OutgoingRepair::since).for_each(|since| stable.meet(since));
-        let counted = self.peers.values().filter(|peer| !peer.excluded).map(|peer| peer.origin);
-        let counted: Vec<u64> = counted.chain([self.options.origin]).collect();
-        let is_awaited = |origin: u64| !counted.contains(&origin);
-        let any_excluded = self.peers.values().any(|peer| peer.excluded);
-        let any_excluded = any_excluded && !planted!(self.options, Bug::RemovalContextDropped);
-        self.retained.discard_stable(&stable, self.persisted, any_excluded.then_some(&is_awaited));
-        self.trim_removal_context(any_excluded);
+        self.discard(&stable, skips_absent);
         self.retained.shrink(COMPACTION_BATCH);
         while self.retained.oldest().is_some_and(|entry| entry.index <= self.persisted)
             && self.retained.recent_bytes() > self.recent_bytes_limit(now)
@@ -718,23 +743,6 @@ impl Causal {
         let in_flight =
             extra_window_bytes(self.options.round_trip).min(self.options.recent_bytes_during_repair);
         if is_for_silent { self.options.recent_bytes / 16 } else { self.options.recent_bytes + in_flight }
-    }
-
-    /// Discards the context of old removals once no member is excluded, and all have reported since then and
-    /// those mutations are applied here. No more additions to removed values can arrive after that.
-    fn trim_removal_context(&mut self, any_excluded: bool) {
-        if any_excluded || !self.retained.has_removal_context() {
-            self.all_active_since = None;
-            return;
-        }
-        let since = self.all_active_since.get_or_insert_with(|| self.vector.clone());
-        let is_in_step = |peer: &Peer| {
-            peer.has_reported && peer.durable.includes(since) && self.vector.includes(&peer.durable)
-        };
-        if self.peers.values().all(is_in_step) {
-            self.retained.drop_removal_context();
-            self.all_active_since = None;
-        }
     }
 
     /// The recent replication delay of remote mutations, measured between the two nodes' clocks.

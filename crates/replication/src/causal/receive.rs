@@ -12,6 +12,9 @@ impl Causal {
     pub fn receive(&mut self, from: NodeId, message: Message, now: Now) {
         // The sender may be given any key from now on.
         self.unshared_keys.clear();
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.exposed = None;
+        }
         match message {
             Message::Mutations(mutations) => {
                 for bytes in mutations {
@@ -26,6 +29,8 @@ impl Causal {
             Message::Rebuild { round } => self.on_rebuild(from, round),
             Message::QuorumQuery { round, vector } => self.on_quorum_query(from, round, &vector, now),
             Message::QuorumReply { round, vector } => self.on_quorum_reply(from, round, vector, now),
+            Message::Poll { round } => self.on_poll(from, round),
+            Message::PollReply { round, reply } => self.on_poll_reply(from, round, reply),
             // Only fallback nodes store hints.
             Message::Hint { .. } => {}
             Message::HintAck { vector, accepts_more } => self.on_hint_ack(from, vector, accepts_more, now),

@@ -15,6 +15,9 @@
 //! ([`consort_data::crdt::resolve`]). This context is therefore kept after the removal is discarded
 //! (`removal_context`), but only for the origin replicas that are not counted, so it is bounded by their
 //! contributions at the time of exclusion.
+//!
+//! A `multi-primary` replica may also move `base` past members that are absent but not excluded
+//! ([`absence`](super::absence)).
 
 use std::collections::VecDeque;
 use std::vec::IntoIter;
@@ -28,6 +31,10 @@ use consort_data::crdt::{
 use super::state::ChunkKind;
 
 const READ_BATCH: usize = 64;
+
+/// Accepts an origin replica and a removal if increments of that origin may arrive that the removal had not
+/// seen.
+pub(super) type IsAwaited<'a> = &'a dyn Fn(u64, Dot) -> bool;
 
 #[derive(Debug)]
 pub(super) struct LoggedMutation {
@@ -64,6 +71,8 @@ impl Uncompacted {
 pub(super) struct RetainedLog {
     /// A peer that holds this vector can catch up from the retained log.
     pub base: VersionVector,
+    /// While active members may lack part of `base`: its value before that.
+    pub truncated_from: Option<VersionVector>,
     pub delta: Delta,
     uncompacted: VecDeque<Uncompacted>,
     uncompacted_len: usize,
@@ -150,7 +159,7 @@ impl RetainedLog {
         }
         removal_context
             .iter()
-            .for_each(|delta_entry| retained.add_removal_context(&delta_entry.as_borrowed(), &|_| true));
+            .for_each(|delta_entry| retained.add_removal_context(&delta_entry.as_borrowed(), &|_, _| true));
         retained
     }
 
@@ -222,6 +231,20 @@ impl RetainedLog {
         };
     }
 
+    /// The mutations known to be on other members before any has reported.
+    pub fn replicated_base(&self) -> &VersionVector {
+        self.truncated_from.as_ref().unwrap_or(&self.base)
+    }
+
+    pub fn removal_context_bytes(&self) -> usize {
+        self.removal_context.bytes()
+    }
+
+    pub fn prune_removal_context(&mut self, is_awaited: IsAwaited<'_>) {
+        let before = std::mem::take(&mut self.removal_context);
+        before.for_each(|delta_entry| self.add_removal_context(delta_entry, is_awaited));
+    }
+
     pub fn has_removal_context(&self) -> bool {
         !self.removal_context.is_empty()
     }
@@ -241,14 +264,8 @@ impl RetainedLog {
     }
 
     /// The delta is discarded whole and before anything later, so that `base` always covers a prefix of the
-    /// log and no removal goes before the additions it removed. `awaited` accepts the origin replicas whose
-    /// mutations may still arrive from excluded members.
-    pub fn discard_stable(
-        &mut self,
-        stable: &VersionVector,
-        persisted: u64,
-        awaited: Option<&dyn Fn(u64) -> bool>,
-    ) {
+    /// log and no removal goes before the additions it removed.
+    pub fn discard_stable(&mut self, stable: &VersionVector, persisted: u64, awaited: Option<IsAwaited<'_>>) {
         if !self.delta.is_empty() || !self.uncompacted.is_empty() {
             if !stable.includes(&self.compacted) {
                 return;
@@ -280,8 +297,8 @@ impl RetainedLog {
         }
     }
 
-    fn add_removal_context(&mut self, delta_entry: &DeltaEntry<&[u8]>, is_awaited: &dyn Fn(u64) -> bool) {
-        if let Some(delta_entry) = delta_entry.observed_only(is_awaited) {
+    fn add_removal_context(&mut self, delta_entry: &DeltaEntry<&[u8]>, is_awaited: IsAwaited<'_>) {
+        if let Some(delta_entry) = delta_entry.observed_only(|origin| is_awaited(origin, delta_entry.dot())) {
             self.removal_context.push_entries([delta_entry.to_owned_entry()]);
         }
     }

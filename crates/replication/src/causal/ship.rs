@@ -39,7 +39,7 @@ impl Causal {
         let peers = self.peers.iter();
         peers
             .map(|(node, peer)| {
-                (*node, lag(if peer.has_reported { &peer.durable } else { &self.retained.base }))
+                (*node, lag(if peer.has_reported { &peer.durable } else { self.retained.replicated_base() }))
             })
             .collect()
     }
@@ -48,7 +48,7 @@ impl Causal {
     pub fn wake_at(&self) -> Time {
         let has_more = self.buffered_count > 0 || self.retained.is_shrinking();
         let mut at = if has_more { self.retry_at } else { Time::NEVER };
-        for peer in self.peers.values().filter(|peer| !peer.quiesced) {
+        for peer in self.peers.values().filter(|peer| !peer.quiesced && !peer.unrecorded) {
             let report_at = peer
                 .last_report_at
                 .map_or(Time::default(), |reported_at| reported_at + self.options.report_interval);
@@ -61,7 +61,8 @@ impl Causal {
     }
 
     pub(super) fn ship(&mut self, now: Now) {
-        let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
+        let nodes: Vec<NodeId> =
+            self.peers.iter().filter(|(_, peer)| !peer.unrecorded).map(|(node, _)| *node).collect();
         for node in nodes {
             self.report_progress(node, now);
             self.send_own(node, now);
@@ -157,6 +158,7 @@ impl Causal {
             self.effects.send.push((node, Message::Mutations(batch)));
         }
         peer.sent = up_to;
+        peer.exposed.iter_mut().for_each(|exposed| exposed.raise(own_origin, up_to));
         peer.waiting_since.get_or_insert(now.time + timeout);
     }
 
@@ -173,6 +175,10 @@ impl Causal {
         }
         // Delay the next scan even if this one finds nothing, so that it does not run on every batch.
         peer.relay_at = now.time + if peer.is_silent(now) { relay_after * 8 } else { relay_after / 4 };
+        if peer.exposed.is_some() && !peer.durable.includes(&self.retained.repair_only) {
+            // The peer is silent and needs a repair first.
+            return;
+        }
         let late = self.retained.mutations().take_while(|entry| entry.at + relay_after <= now.time);
         let entries = late.filter(|entry| {
             entry.dot.origin != own_origin
@@ -182,6 +188,7 @@ impl Causal {
         });
         let batch = first_batch(entries, self.options.batch_bytes);
         if !batch.is_empty() {
+            peer.exposed.iter_mut().for_each(|exposed| exposed.merge(&self.vector));
             peer.relay_at = peer.relay_at.max(now.time + relay_after);
             self.effects.send.push((node, Message::Mutations(batch)));
         }

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use consort_core::Now;
-use consort_data::crdt::{ChunkWriter, CrdtKind, CrdtMutation, DeltaChunk, VersionVector};
+use consort_data::crdt::{ChunkWriter, CrdtKind, CrdtMutation, DeltaChunk, MergedTable, VersionVector};
 
 use super::repair::DeltaEnd;
 use super::retention::{LoggedMutation, RetainedCursor, RetainedLog};
-use super::state::{ChunkKind, Cursor, Meta, START, Slices, State, delta_chunk, slice_chunk};
+use super::state::{
+    CONFLICTS, ChunkKind, Cursor, Meta, START, Slices, State, delta_chunk, slice_chunk, truncation_chunk,
+};
 use super::{Causal, Coverage, Recovered};
 use crate::causal::hlc::HybridClock;
 
@@ -61,7 +63,7 @@ impl Causal {
                 slices: Slices::default(),
             },
             retained: Some((self.retained.start(), self.retention_pin.acquire())),
-            retained_chunks: Vec::new(),
+            retained_chunks: self.retained.truncated_from.iter().map(truncation_chunk).collect(),
             next: Some(START),
             last_index: self.last_index,
         })
@@ -84,7 +86,16 @@ impl Causal {
         snapshot.next = self.table.slice(cursor, self.options.slice_bytes, &mut slice);
         snapshot.meta.slices.0.push((cursor, self.vector.clone()));
         snapshot.last_index = self.last_index;
+        if snapshot.next.is_none() {
+            // Read last, because replay skips the mutations that the slices contain.
+            snapshot.retained_chunks = self.conflict_chunks(&self.table, self.options.slice_bytes);
+            snapshot.retained_chunks.reverse();
+        }
         Some(slice_chunk(cursor.0, &slice))
+    }
+
+    pub(super) fn conflict_chunks(&self, table: &MergedTable, chunk_bytes: usize) -> Vec<Bytes> {
+        if self.stores_conflicts { table.conflicts().chunks(CONFLICTS, chunk_bytes) } else { Vec::new() }
     }
 
     /// Reads only about one chunk, because reading blocks the worker. Returns chunks in reverse order.
@@ -142,11 +153,17 @@ impl Causal {
 
     fn recover_state(&mut self, state: State, meta: Meta) -> Result<Slices, &'static str> {
         let Meta { base, from, donor_vector, to, index, latest, slices } = meta;
-        let State { mut table, retained: steps, own, removal_context } = state;
+        let State { mut table, retained: steps, own, removal_context, merged, truncated_from } = state;
         let known = |crdt_kind, key: &[u8]| slices.vector_of(crdt_kind, key).unwrap_or(&from);
         // These entries were resolved on arrival. In a local snapshot, the slices already contain them.
         table.apply_entries(&steps, known);
-        table.apply_entries(&own, |_, _| &donor_vector);
+        match merged {
+            Some(changes) => changes
+                .iter()
+                .try_for_each(|chunk| table.load_changes(chunk))
+                .map_err(|malformed| malformed.0)?,
+            None => table.apply_entries(&own, |_, _| &donor_vector),
+        }
         // In a received state, `base` covers everything except the local mutations.
         let steps = steps.into_iter().filter(|step| !base.covers(step.dot()));
         let retained = steps.chain(own).collect();
@@ -156,6 +173,7 @@ impl Causal {
         self.last_index = index;
         self.retained =
             RetainedLog::from_entries(base, retained, self.vector.clone(), index, removal_context);
+        self.retained.truncated_from = truncated_from;
         let mut slices = slices;
         // All slices now contain the delta; in a local snapshot they already did.
         slices.merge(&self.vector.clone());

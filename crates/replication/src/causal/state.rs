@@ -9,6 +9,9 @@
 //!        or  0xE8, delta entries (the retained log; in a received state also the changes after its slices)
 //!        or  0xE9, delta entries (in a received state: local mutations that the donor lacked)
 //!        or  0xEA, delta entries (the context of discarded removals)
+//!        or  0xEB, changed elements (in a merged state: the difference from the donor's; since version 2)
+//!        or  0xEC, vector (the base before the retained log was truncated; since version 2)
+//!        or  0xED, conflicts (the conflict log; since version 2)
 //! meta   version (2), base, from, donor vector, to, index (8), milliseconds (8), logical (4),
 //!        then for each slice: CRDT kind, position (8), vector
 //! ```
@@ -23,6 +26,9 @@ const SLICE: u8 = 0xe0;
 const RETAINED_DELTA: u8 = 0xe8;
 const LOCAL_DELTA: u8 = 0xe9;
 const REMOVAL_CONTEXT: u8 = 0xea;
+const MERGED: u8 = 0xeb;
+const TRUNCATED_FROM: u8 = 0xec;
+pub(super) const CONFLICTS: u8 = 0xed;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ChunkKind {
@@ -43,6 +49,9 @@ pub struct State {
     /// Local mutations that the slices lack.
     pub own: Vec<DeltaEntry>,
     pub removal_context: Vec<DeltaEntry>,
+    /// Set if the state was merged with the local one. These changes then contain the effects of `own`.
+    pub merged: Option<Vec<Bytes>>,
+    pub truncated_from: Option<VersionVector>,
 }
 
 /// Whether a chunk belongs to a merged state rather than to an ordered table.
@@ -68,6 +77,16 @@ pub(super) fn delta_chunk(entries: &[u8], kind: ChunkKind) -> Bytes {
     out.freeze()
 }
 
+pub(super) fn merged_chunk(changes: &[u8]) -> Bytes {
+    [&[MERGED], changes].concat().into()
+}
+
+pub(super) fn truncation_chunk(from: &VersionVector) -> Bytes {
+    let mut out = BytesMut::from(&[TRUNCATED_FROM][..]);
+    from.encode(&mut out);
+    out.freeze()
+}
+
 impl State {
     /// The approximate size of the table and the entries.
     pub fn bytes(&self) -> u64 {
@@ -78,11 +97,14 @@ impl State {
     pub fn load(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
         let (&kind, rest) = chunk.split_first().ok_or(Malformed("an empty chunk"))?;
         if kind >= RETAINED_DELTA {
-            let entries = DeltaEntry::read_all(&Bytes::copy_from_slice(rest))?;
+            let mut rest = Bytes::copy_from_slice(rest);
             match kind {
-                RETAINED_DELTA => self.retained.extend(entries),
-                LOCAL_DELTA => self.own.extend(entries),
-                REMOVAL_CONTEXT => self.removal_context.extend(entries),
+                RETAINED_DELTA => self.retained.extend(DeltaEntry::read_all(&rest)?),
+                LOCAL_DELTA => self.own.extend(DeltaEntry::read_all(&rest)?),
+                REMOVAL_CONTEXT => self.removal_context.extend(DeltaEntry::read_all(&rest)?),
+                MERGED => self.merged.get_or_insert_default().push(rest),
+                TRUNCATED_FROM => self.truncated_from = Some(VersionVector::decode(&mut rest)?),
+                CONFLICTS => self.table.conflicts_mut().load(&rest)?,
                 _ => return Err(Malformed("a chunk of an unknown kind")),
             }
             return Ok(());

@@ -61,6 +61,9 @@ pub struct Options {
     /// Whether a follower that has not caught up repeats a failed read index request. Most simulator
     /// scenarios were recorded without this.
     pub retries_catch_up: bool,
+    /// Whether merged replicas truncate their retained logs, store their conflict logs and answer polls, from
+    /// cluster version 2 on. Most simulator scenarios were recorded without this.
+    pub outlasts_partitions: bool,
     /// Whether to report every applied entry, for the simulator's oracles.
     pub announce_applied: bool,
     pub planted: Option<crate::causal::Bug>,
@@ -95,6 +98,7 @@ impl Options {
             trim_step: Arc::default(),
             rebuild_pending: false,
             retries_catch_up: true,
+            outlasts_partitions: true,
             announce_applied: false,
             planted: None,
             founding: None,

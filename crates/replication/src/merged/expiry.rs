@@ -5,7 +5,8 @@
 //! majority held after the expiry time. One round covers all keys that had expired when it started, since an
 //! expired key cannot be extended. Nothing is deleted while a peer is known to hold mutations that this
 //! replica lacks, because they may affect such a key. A replica that is cut off from the majority deletes
-//! only keys that no other node can have seen.
+//! only keys that the unreachable replicas cannot have seen: it polls the reachable ones for what they have
+//! sent to those.
 //!
 //! Expiry follows the median clock, so a single wrong clock deletes nothing.
 //!
@@ -22,6 +23,7 @@ use consort_data::table::ExpiryCursor;
 use consort_data::{Counts, events};
 
 use super::Replica;
+use crate::causal::{Causal, PollReplies, PollReply};
 use crate::contract::outbox::Outbox;
 
 const EXPIRY_BATCH: usize = 512;
@@ -31,6 +33,8 @@ const EXPIRE_FOR_OTHERS_MS: u64 = 5_000;
 /// it are durable.
 const MARGIN_MS: u64 = 1_000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval of polls while a quorum round finds no majority.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct ExpiryState {
@@ -38,6 +42,10 @@ pub(super) struct ExpiryState {
     settled_ms: u64,
     round: Option<ExpiryRound>,
     round_started_at: Option<Time>,
+    poll: Option<ExpiryPoll>,
+    poll_started_at: Option<Time>,
+    /// Keys that are newer than this vector and expired by this time were known only to polled replicas.
+    unexposed: Option<(VersionVector, u64)>,
     /// The scan position: keys up to here were examined and are waiting. `None` restarts the scan.
     scan_position: Option<ExpiryCursor>,
     scan_at: Time,
@@ -51,7 +59,40 @@ struct ExpiryRound {
     replies: BTreeMap<NodeId, VersionVector>,
 }
 
+#[derive(Debug)]
+struct ExpiryPoll {
+    number: u64,
+    until_ms: u64,
+    replies: PollReplies,
+}
+
 impl ExpiryState {
+    pub fn on_poll_replies(&mut self, replies: &[(NodeId, u64, PollReply)]) {
+        let Some(poll) = &mut self.poll else { return };
+        for (node, _, reply) in replies.iter().filter(|(_, number, _)| *number >= poll.number) {
+            poll.replies.entry(*node).or_insert_with(|| reply.clone());
+        }
+    }
+
+    pub fn discard_poll(&mut self) {
+        self.poll = None;
+    }
+
+    fn poll_without_majority(&mut self, causal: &mut Causal, now_ms: u64, now: Now) {
+        if let Some(poll) = &self.poll
+            && let Some(exposed) = causal.exposed_to_absent(&poll.replies)
+        {
+            (self.unexposed, self.poll) = (Some((exposed, poll.until_ms)), None);
+        }
+        let is_old = |at: Time| at + POLL_INTERVAL + causal.round_trip() <= now.time;
+        let is_stuck = self.round.is_some() && self.round_started_at.is_some_and(is_old);
+        if is_stuck && self.poll_started_at.is_none_or(is_old) && causal.tracks_absent_peer() {
+            self.poll_started_at = Some(now.time);
+            let number = causal.start_poll();
+            self.poll = Some(ExpiryPoll { number, until_ms: now_ms, replies: PollReplies::new() });
+        }
+    }
+
     pub fn on_replies(&mut self, replies: &[(NodeId, u64, VersionVector)]) {
         let Some(round) = &mut self.round else { return };
         for (node, number, vector) in replies {
@@ -66,7 +107,9 @@ impl ExpiryState {
     /// Returns true if a pending or finished round covers expiry times after `now_ms`.
     fn is_ahead_of(&self, now_ms: u64) -> bool {
         let asked_ms = self.round.as_ref().map_or(0, |round| round.until_ms);
-        self.settled_ms.max(asked_ms) > now_ms
+        let polled_ms = self.poll.as_ref().map_or(0, |poll| poll.until_ms);
+        let unexposed_ms = self.unexposed.as_ref().map_or(0, |(_, until_ms)| *until_ms);
+        self.settled_ms.max(asked_ms).max(polled_ms).max(unexposed_ms) > now_ms
     }
 }
 
@@ -113,6 +156,7 @@ impl Replica {
         let asked = strict.map_or(0, |_| self.replica_set.needed(self.replica_set.covering_quorum()));
         let others_needed = asked.max(members / 2 + 1) - 1;
         let Some(causal) = &mut self.causal else { return };
+        self.expiry.poll_without_majority(causal, now_ms, now);
         let table = causal.table();
         if let Some(round) = &self.expiry.round {
             let is_applied = |(node, vector): &(&NodeId, &VersionVector)| {
@@ -141,7 +185,14 @@ impl Replica {
         });
         let settled_ms = |key: &Bytes| match others_needed == 0 || causal.is_unshared(key) {
             true => now_ms,
-            false => self.expiry.settled_ms.min(now_ms),
+            false => match &self.expiry.unexposed {
+                Some((exposed, until_ms))
+                    if *until_ms > self.expiry.settled_ms && table.is_newer_than(key, exposed) =>
+                {
+                    *until_ms
+                }
+                _ => self.expiry.settled_ms.min(now_ms),
+            },
         };
         let is_settled = |((at_ms, _), key): &(ExpiryCursor, Bytes)| *at_ms <= settled_ms(key);
         let (settled, open): (Vec<_>, Vec<_>) = due.into_iter().partition(is_settled);

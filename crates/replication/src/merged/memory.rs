@@ -2,9 +2,11 @@
 //!
 //! The writes retained for an absent replica are copied whole when it returns, by the donor and by the
 //! receiver. So that both have room, an absent replica is excluded early and fetches a full state instead,
-//! for which it gives up its old table.
+//! for which it gives up its old table. If it cannot be excluded, a `multi-primary` replica truncates the
+//! retained log a little later.
 
 use consort_core::{NodeId, planted};
+use consort_data::crdt::MergedTable;
 use consort_raft::Bug;
 
 use super::Replica;
@@ -14,7 +16,18 @@ use crate::model::memory::{MemoryUsage, oom_refusal};
 const RETAINS_TOO_MUCH: &str = "OOM command not allowed when used memory > 'maxmemory'. A quarter of it holds \
     writes that another replica lacks; nothing was written";
 
+/// This multiple of `snapshot_log_bytes` is always retained for a silent replica, because catching up from it
+/// is faster than fetching a full state.
+const RETENTION_FACTOR: u64 = 4;
+
 impl Replica {
+    /// The size of the retained log at which a silent replica should be excluded.
+    pub(super) fn max_retained_bytes(&self, outbox: &Outbox) -> u64 {
+        let table_bytes = self.merged_table().map_or(0, MergedTable::bytes);
+        let bytes = (RETENTION_FACTOR * self.options.snapshot_log_bytes).max(table_bytes);
+        outbox.memory.max_retained_bytes.map_or(bytes, |limit| limit.min(bytes))
+    }
+
     /// The error for writes that grow data, if a replica of this set is full.
     pub(super) fn oom_refusal(&self, outbox: &Outbox) -> Option<String> {
         if outbox.memory.retains_too_much {
@@ -44,10 +57,13 @@ impl Replica {
     /// requests in progress are answered. Only excluded replicas do so, which leaves a majority with tables.
     pub(super) fn make_room_for_state(&mut self, outbox: &mut Outbox) {
         let is_excluded = self.member().is_some_and(|member| member.excluded);
+        let is_idle = self.is_idle();
         let Some(causal) = &mut self.causal else { return };
-        let is_short = is_excluded && causal.state_repair().is_some() && outbox.memory.own.excess_bytes() > 0;
+        let is_short = is_excluded
+            && !causal.is_truncated()
+            && causal.state_repair().is_some()
+            && outbox.memory.own.excess_bytes() > 0;
         self.yields_table = is_short || !causal.has_table();
-        let is_idle = self.replies.is_empty() && self.escrow_waits.is_empty() && self.rounds.is_empty();
         if is_short && is_idle && causal.has_table() {
             self.snapshots.abort_local(self.partition, outbox);
             causal.drop_table();

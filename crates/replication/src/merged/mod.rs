@@ -4,7 +4,7 @@
 //! It starts serving once the replica set has assigned it a replica id, it has recorded that id durably, and
 //! it has data: its own from before, or a peer's. A request runs immediately against the local state
 //! ([`serve`]), and the reply is sent once everything it depends on is locally durable. A `multi-primary`
-//! replica consults no peer, so reachability does not matter; a `leaderless` one consults as many as the
+//! replica consults peers only for bounded reads (`freshness`); a `leaderless` one consults as many as the
 //! keyspace or the client requires (`leaderless`).
 //!
 //! [`snapshot`] persists states and trims the log before them.
@@ -15,6 +15,7 @@ mod complete;
 mod escrow;
 mod expiry;
 mod flush;
+mod freshness;
 mod keyspace_move;
 pub mod leaderless;
 mod memory;
@@ -34,6 +35,7 @@ use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 use self::complete::Completion;
 use self::escrow::EscrowWaits;
 use self::expiry::ExpiryState;
+use self::freshness::Freshness;
 use self::keyspace_move::KeyspaceMove;
 use self::leaderless::quorum::Rounds;
 use self::leaderless::sloppy::FallbackSelection;
@@ -53,13 +55,11 @@ use crate::contract::wire;
 use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;
 use crate::model::replica_set::{ReplicaSet, ReplicaSetMember};
+use crate::model::version::Version;
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// A replica that is silent for this long may be excluded if much is retained for it.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
-/// This multiple of `snapshot_log_bytes` is always retained for a silent replica, because catching up from it
-/// is faster than fetching a full state.
-const RETENTION_FACTOR: u64 = 4;
 const ESCROW_HANDOVER_BATCH: usize = 512;
 /// The token of a state record with a new replica id.
 const STATE_TOKEN: PersistToken = PersistToken(u64::MAX);
@@ -103,6 +103,7 @@ pub(crate) struct Replica {
     yields_table: bool,
     replies: PendingReplies,
     rounds: Rounds,
+    freshness: Freshness,
     expiry: ExpiryState,
     sloppy: FallbackSelection,
     zones: BTreeMap<NodeId, u16>,
@@ -166,6 +167,7 @@ impl Replica {
             yields_table: false,
             replies: PendingReplies::default(),
             rounds: Rounds::default(),
+            freshness: Freshness::default(),
             expiry: ExpiryState::default(),
             sloppy: FallbackSelection::default(),
             zones: BTreeMap::new(),
@@ -205,6 +207,8 @@ impl Replica {
         }
         if !self.replica_set.origins().eq(replica_set.origins()) {
             self.members_since = replica_set.version;
+            self.freshness.discard_polls();
+            self.expiry.discard_poll();
         }
         self.rounds.invalidate_reachability();
         if self
@@ -275,6 +279,45 @@ impl Replica {
             && self.replica_set.version >= self.durable_version
     }
 
+    /// Whether no request is in progress.
+    fn is_idle(&self) -> bool {
+        self.replies.is_empty()
+            && self.escrow_waits.is_empty()
+            && self.rounds.is_empty()
+            && self.freshness.is_empty()
+    }
+
+    fn outlasts_partitions(&self, outbox: &Outbox) -> bool {
+        self.options.outlasts_partitions && outbox.locations.version >= Version::V2
+    }
+
+    /// Enables and configures the parts of [`Causal`] that need cluster version 2.
+    fn configure_causal(&mut self, outbox: &Outbox) {
+        if !self.outlasts_partitions(outbox) {
+            return;
+        }
+        // Exclusion comes first where it is possible, because it needs no merge.
+        let limit_bytes = self.max_retained_bytes(outbox) / 2 * 3;
+        let (Some(causal), replica_set) = (&mut self.causal, &self.replica_set) else { return };
+        causal.store_conflicts();
+        if replica_set.leaderless.is_none() {
+            causal.limit_retained(limit_bytes);
+            let last_origin =
+                (replica_set.version >= self.durable_version).then_some(replica_set.last_origin);
+            let is_recorded = self.durable_version >= self.members_since;
+            let is_new = |node| replica_set.members.get(&node).is_some_and(|member| !member.joined);
+            causal.set_known_members(last_origin, |node| !is_recorded && is_new(node));
+        }
+    }
+
+    /// Whether an established member knows of this replica, so that its bounded reads wait for it. New
+    /// replicas that reach only each other must not take the group for empty.
+    fn is_known_to_group(&self, causal: &Causal) -> bool {
+        let mut counted = self.replica_set.counted().peekable();
+        counted.peek().is_none()
+            || counted.any(|node| node == self.options.node || causal.held_by(node).is_some())
+    }
+
     fn persist_state(&mut self, origin: u64, version: u64, token: PersistToken, outbox: &mut Outbox) {
         let mut state = vec![STATE_VERSION];
         state.extend_from_slice(&origin.to_le_bytes());
@@ -332,7 +375,11 @@ impl Replica {
         let Some(causal) = &self.causal else { return };
         let member_count = self.replica_set.members.len();
         self.is_filled |= match self.replica_set.leaderless {
-            None => !causal.is_blank() || causal.has_caught_up(member_count),
+            None if !causal.is_blank() => true,
+            None => {
+                causal.has_caught_up(member_count)
+                    && (!self.outlasts_partitions(outbox) || self.is_known_to_group(causal))
+            }
             Some(_) => {
                 let needed = self.replica_set.needed_to_join(self.options.node);
                 let counts = |node: NodeId| self.replica_set.counted().any(|other| other == node);
@@ -351,7 +398,7 @@ impl Replica {
         let stays = |node: NodeId| {
             self.replica_set.members.get(&node).is_some_and(|member| !member.leaving && !member.excluded)
         };
-        let is_idle = self.replies.is_empty() && self.escrow_waits.is_empty() && self.rounds.is_empty();
+        let is_idle = self.is_idle();
         let leaves_early = planted!(self.options, causal::Bug::LeavesAtOnce);
         let me = self.options.node;
         // All staying active replicas must hold the data, because a read that started before this replica
@@ -418,9 +465,7 @@ impl Replica {
         if member.excluded && causal.has_table() && causal.can_catch_up_from_logs(now) {
             return self.request_reconfiguration(Reconfiguration::Reactivate, now, outbox);
         }
-        let max_retained = (RETENTION_FACTOR * self.options.snapshot_log_bytes).max(causal.table().bytes());
-        let max_retained =
-            outbox.memory.max_retained_bytes.map_or(max_retained, |bytes| bytes.min(max_retained));
+        let max_retained = self.max_retained_bytes(outbox);
         // Leaving replicas report no progress. Two of them would spend every request on excluding each other,
         // and neither would request to leave.
         let both_leave = |node: &NodeId| {
@@ -508,6 +553,11 @@ impl Replica {
         {
             return;
         }
+        // A replica that is no longer a member under its id answers for nobody.
+        if matches!(message, Message::Poll { .. }) && self.member().map(|member| member.origin) != self.origin
+        {
+            return;
+        }
         // A replica that has not caught up cannot answer for the data it should hold.
         if matches!(message, Message::QuorumQuery { .. }) && !self.is_filled {
             return;
@@ -562,6 +612,7 @@ impl Replica {
             .min(self.replies.flushes.wake_at(now))
             .min(self.escrow_waits.wake_at())
             .min(self.rounds.wake_at())
+            .min(self.freshness.wake_at())
             .min(self.sloppy.wake_at())
             .min(self.keyspace_move.wake_at())
             .min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at));
@@ -580,11 +631,13 @@ impl Replica {
         self.make_room_for_state(outbox);
         self.write_slices(now, outbox);
         self.drive_membership(now, outbox);
+        self.configure_causal(outbox);
         // Clear the timer of a request that was not repeated.
         self.requested_at = self.requested_at.filter(|at| *at + REQUEST_INTERVAL > now.time);
         self.retry_escrow_waits(now, outbox);
         self.choose_fallbacks(now);
         self.run_rounds(now, outbox);
+        self.run_polls(now, outbox);
         self.continue_flush(now, outbox);
         if self.tap.is_some() {
             self.finish_tap(now, outbox);
@@ -632,6 +685,7 @@ impl Replica {
     pub fn fail_pending(&mut self, outbox: &mut Outbox) {
         self.replies.fail_pending(outbox);
         self.rounds.fail_pending(outbox);
+        self.freshness.fail_pending(outbox);
         self.escrow_waits.fail_pending(outbox);
         self.keyspace_move.fail_pending(outbox);
         if let Some(tap) = self.tap.take() {

@@ -205,7 +205,8 @@ impl Replica {
             Some(options) if !matches!(work.call, Call::Admin(_)) => {
                 self.handle_leaderless(options, work, now, outbox);
             }
-            _ => self.run(work, now, outbox),
+            Some(_) => self.run(work, now, outbox),
+            None => self.run_when_fresh(work, now, outbox),
         }
     }
 

@@ -21,6 +21,7 @@ use consort_data::crdt::VersionVector;
 use serde::{Deserialize, Serialize};
 
 use crate::model::policy::StrategyKind;
+use crate::model::version::Version;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consistency {
@@ -60,15 +61,15 @@ impl Consistency {
         }
     }
 
-    pub fn refusal(self, strategy: StrategyKind, is_sloppy: bool) -> Option<&'static str> {
+    pub fn refusal(self, strategy: StrategyKind, is_sloppy: bool, version: Version) -> Option<&'static str> {
         match (strategy, self) {
             (StrategyKind::MultiPrimary, Consistency::Strong) => Some(
                 "ERR a multi-primary keyspace has no strong reads, because every replica accepts writes; \
-                 it supports session, eventual",
+                 it supports bounded <ms>, session, eventual",
             ),
-            (StrategyKind::MultiPrimary, Consistency::Bounded(_)) => Some(
-                "ERR a multi-primary keyspace has no bounded reads, because unreachable replicas also \
-                 accept writes; it supports session, eventual",
+            (StrategyKind::MultiPrimary, Consistency::Bounded(_)) if version < Version::V2 => Some(
+                "ERR a multi-primary keyspace has no bounded reads before cluster version 2: upgrade every \
+                 node, then run NODE UPGRADE FINALIZE; until then it supports session, eventual",
             ),
             (StrategyKind::Leaderless, Consistency::Strong) => Some(
                 "ERR a leaderless keyspace has no strong reads: with R + W > N it is regular, not \

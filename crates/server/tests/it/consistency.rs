@@ -197,7 +197,6 @@ fn keyspace_sets_the_read_level_and_refuses_unsupported_ones() {
     }
     for (level, prefix, refusal) in [
         ("strong", "m:", "ERR a multi-primary keyspace has no strong reads"),
-        ("bounded 50", "m:", "ERR a multi-primary keyspace has no bound"),
         ("strong", "l:", "ERR a leaderless keyspace has no strong reads"),
         ("bounded 50", "h:", "ERR a leaderless keyspace with SLOPPY yes has no bound"),
     ] {

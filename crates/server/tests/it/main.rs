@@ -61,6 +61,7 @@ mod streams;
 mod support;
 mod tracking;
 mod transactions;
+mod two_sites;
 mod upgrade;
 mod workers;
 

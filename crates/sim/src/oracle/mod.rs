@@ -13,6 +13,7 @@ pub mod leases;
 pub mod logs;
 pub mod merged;
 pub mod moving_counters;
+pub mod separation;
 
 use std::fmt;
 

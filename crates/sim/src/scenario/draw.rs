@@ -112,6 +112,7 @@ impl Scenario {
             merged: false,
             leaderless: None,
             bounded: false,
+            outlasts_partitions: false,
             alters: false,
             exports: false,
             cache: None,
@@ -221,6 +222,10 @@ consort_core::enum_with_all! {
         Sites,
         /// A keyspace of any strategy is placed by region, while regions fail and its placement changes.
         Regions,
+        /// The replicas of a `multi-primary` keyspace are apart for long, while nodes restart and lag.
+        Apart,
+        /// Bounded reads in a `multi-primary` keyspace.
+        Fresh,
     }
 }
 
@@ -299,6 +304,8 @@ impl Scenario {
             Focus::Groups => scenario = Scenario::draw_with_groups(random),
             Focus::Sites => scenario = Scenario::draw_with_sites(random),
             Focus::Regions => scenario = Scenario::draw_with_regions(random),
+            Focus::Apart => scenario = Scenario::draw_apart(random),
+            Focus::Fresh => scenario = Scenario::draw_fresh(random),
             Focus::Busy => scenario = Scenario::draw_with_busy_workers(random),
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
             Focus::Fields => {

@@ -5,6 +5,7 @@
 //! operations, derive from its `chance` seed. Each node, link, client and fault has its own random stream, so
 //! removing one fault does not disturb the others' draws.
 
+mod apart;
 mod busy;
 mod cache;
 mod clocks;
@@ -206,6 +207,9 @@ pub struct Scenario {
     /// All keys are in a `leaderless` keyspace with these options. `merged` is then set too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaderless: Option<Leaderless>,
+    /// See [`Options::outlasts_partitions`](consort_replication::contract::options::Options).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub outlasts_partitions: bool,
     /// Occasionally alters that keyspace to other options with the same guarantees.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub alters: bool,

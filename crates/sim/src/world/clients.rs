@@ -128,7 +128,9 @@ impl World {
     /// In a `multi-primary` keyspace, half of the clients set no level and carry no session token. Their
     /// session is their connection, or all their connections to one node with a replica.
     fn is_plain(&self, client: usize) -> bool {
-        self.scenario.merged && self.scenario.leaderless.is_none() && client % 2 == 1
+        // The checker expects a bounded read to be one.
+        let has_bound = self.scenario.workload.levels.iter().any(|level| level.max_staleness(0).is_some());
+        self.scenario.merged && self.scenario.leaderless.is_none() && !has_bound && client % 2 == 1
     }
 
     fn disconnect(&mut self, client: usize) {

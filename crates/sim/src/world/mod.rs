@@ -59,6 +59,7 @@ use crate::oracle::leaders::Leaders;
 use crate::oracle::leases::Leases;
 use crate::oracle::logs::Logs;
 use crate::oracle::merged::MergedOracle;
+use crate::oracle::separation::SeparationOracle;
 use crate::queue::Queue;
 use crate::random::Random;
 use crate::scenario::{RATE_ERROR_PPM, Scenario};
@@ -207,6 +208,7 @@ pub struct World {
     /// The sum of the partitions' terms, once distant sites have settled.
     settled_terms: Option<u64>,
     merged: MergedOracle,
+    separation: SeparationOracle,
     /// By group, index and term.
     acknowledged: BTreeMap<(PartitionId, u64, u64), Option<Acknowledgement>>,
     /// Term and index.
@@ -294,6 +296,7 @@ impl World {
             leaders: Leaders::default(),
             settled_terms: None,
             merged: MergedOracle::default(),
+            separation: SeparationOracle::default(),
             acknowledged: BTreeMap::new(),
             last_acknowledged: BTreeMap::new(),
             listed_lost: BTreeMap::new(),

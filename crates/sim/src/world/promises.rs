@@ -139,6 +139,13 @@ impl World {
                 if let Some(replica) = replica {
                     self.merged.check_replica(node.id, partition, self.scenario.bounded, replica)?;
                     self.counters.add("check.merged_states");
+                    if self.scenario.outlasts_partitions {
+                        let log_bytes = self.scenario.snapshot_log_bytes;
+                        let kept =
+                            self.separation.check((node.id, partition), replica, log_bytes, self.at)?;
+                        self.counters.add_many("check.conflicts_kept", kept as u64);
+                        self.counters.add_many("merged.truncated", u64::from(replica.is_truncated()));
+                    }
                 }
             }
         }

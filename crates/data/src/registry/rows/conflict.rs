@@ -46,7 +46,11 @@ const CONFLICTS: &[Command] = &[
         .flags("readonly", "keyspace")
         .spread(Spread::Everywhere(Join::Concatenate))
         .group("generic")
-        .docs("0.1.0", "O(N) with N logged conflicts", "Returns the conflicts logged by the local replica.")
+        .docs(
+            "0.1.0",
+            "O(N) with N logged conflicts",
+            "Returns the newest values that lost to concurrent writes.",
+        )
         .arguments(&[
             A::new("prefix", ArgumentKind::String).optional(),
             A::new("count", ArgumentKind::Integer).token("COUNT").optional(),

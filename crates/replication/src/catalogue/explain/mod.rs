@@ -336,9 +336,10 @@ fn multi_primary(group: &ReplicaSet, side: &BTreeSet<NodeId>) -> GroupAvailabili
     if here == 0 {
         let reason = Some("no replica is here".to_owned());
         let refused = Some(Answer::Refused);
-        let levels = [None, None, refused, refused];
+        let levels = [None, refused, refused, refused];
         return GroupAvailability { writes: Answer::Refused, reads: Answer::Refused, levels, reason };
     }
+    let bounded = if here == members.len() { Answer::Accepted } else { Answer::Refused };
     let (reads, reason) = match here == members.len() {
         true => (Answer::Accepted, None),
         false => (
@@ -353,7 +354,7 @@ fn multi_primary(group: &ReplicaSet, side: &BTreeSet<NodeId>) -> GroupAvailabili
     GroupAvailability {
         writes: Answer::Accepted,
         reads,
-        levels: [None, None, Some(reads), Some(reads)],
+        levels: [None, Some(bounded), Some(reads), Some(reads)],
         reason,
     }
 }

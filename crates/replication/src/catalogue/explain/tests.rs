@@ -142,8 +142,8 @@ fn multi_primary_accepts_writes_on_every_side_with_a_replica() {
         catalogue.replica_sets.values().next().unwrap().members.keys().map(|node| node.0).collect();
     let without: Vec<u64> = (1..=4).filter(|number| !holders.contains(number)).collect();
     let partitioned = Fault::Partitioned(nodes(&holders[..1]), nodes(&without));
-    let stale = "session possibly stale; eventual possibly stale";
-    let refused = "session refused; eventual refused";
+    let stale = "bounded refused; session possibly stale; eventual possibly stale";
+    let refused = "bounded refused; session refused; eventual refused";
     let alone = (ACCEPTED, STALE, stale.to_owned());
     assert_eq!(
         outcomes(&catalogue, &partitioned),

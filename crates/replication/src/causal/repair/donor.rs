@@ -287,8 +287,12 @@ impl Causal {
         self.next_request_id += 1;
         let number = unique_id(self.options.incarnation, self.next_request_id);
         for (to, _) in requests {
+            let (mut pieces, vector) = (pieces.clone(), vector.clone());
+            if self.outgoing.get(&to).is_some_and(|outgoing| outgoing.since.is_some()) {
+                // The receiver of a full state does not see the writes that conflicted.
+                pieces.extend(self.conflict_chunks(&self.table, self.options.slice_bytes.min(PIECE_BYTES)));
+            }
             let Some(outgoing) = self.outgoing.get_mut(&to) else { continue };
-            let (pieces, vector) = (pieces.clone(), vector.clone());
             outgoing.delta =
                 Some(OutgoingDelta { number, pieces, sent: 0, received: 0, vector, awaited_index });
             outgoing.flow.begin(now.time);

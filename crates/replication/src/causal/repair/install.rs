@@ -2,13 +2,15 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::{Now, planted};
-use consort_data::crdt::{ChunkWriter, DeltaChunk, DeltaEntry, VersionVector, resolve, resolve_chunks};
+use consort_data::crdt::{
+    AmbiguousIncrement, ChunkWriter, DeltaChunk, DeltaEntry, VersionVector, resolve, resolve_chunks,
+};
 use consort_data::table::Malformed;
 
 use super::receiver::REQUEST_RETRY;
 use super::{IncomingRepair, IncomingState, Stage};
 use crate::causal::retention::RetainedLog;
-use crate::causal::state::{ChunkKind, Meta, delta_chunk};
+use crate::causal::state::{ChunkKind, Meta, delta_chunk, merged_chunk, truncation_chunk};
 use crate::causal::{Bug, Causal, Coverage, Event, StateFile};
 
 /// The log entry that commits a delta. The delta's pieces precede it as separate entries, possibly
@@ -53,8 +55,10 @@ impl Causal {
             return;
         };
         let vector = std::mem::take(&mut incoming.vector);
-        // The new state must cover everything that is no longer retained locally.
-        if !vector.includes(&state.slices.all()) || !vector.includes(&self.retained.base) {
+        // What is no longer retained locally must be in the new state, or be taken from the local table.
+        let must_merge = !vector.includes(&self.retained.base);
+        if !vector.includes(&state.slices.all()) || (must_merge && !(self.merges_states() && self.has_table))
+        {
             return;
         }
         let slices = &state.slices;
@@ -66,6 +70,26 @@ impl Causal {
             steps.iter().filter(|step| step.has_observed()).cloned().collect();
         let Ok(steps) = resolve(steps, &state.table, known, &Vec::new) else { return };
         state.table.apply_entries(&steps, known);
+        state.latest = steps.iter().map(DeltaEntry::time).fold(state.latest, Ord::max);
+        (state.removal_context, state.donor_vector, state.base) =
+            (removal_context, vector.clone(), vector.clone());
+        let mut merged = Vec::new();
+        if must_merge {
+            merged = self.merge_local_state(&mut state);
+        } else if self.reapply_local_writes(&mut state).is_err() {
+            return;
+        }
+        state.vector = vector;
+        state.vector.merge(&self.vector);
+        state.index = self.last_index;
+        self.effects.state = Some(self.state_file(incoming.id, &mut state, &steps, merged));
+        incoming.state = Some(state);
+        incoming.stage = Stage::Written;
+        self.incoming = Some(incoming);
+    }
+
+    fn reapply_local_writes(&self, state: &mut IncomingState) -> Result<(), AmbiguousIncrement> {
+        let vector = &state.donor_vector;
         // After a restart the whole log may be retained. Entries that the donor has matter only as context.
         let mut own = Vec::new();
         self.retained.for_all(u64::MAX, &mut |entry| {
@@ -75,17 +99,28 @@ impl Causal {
             )
         });
         let own = if planted!(self.options, Bug::LocalWritesNotReapplied) { Vec::new() } else { own };
-        let Ok(own) = resolve(own, &state.table, |_, _| &vector, &|| removal_context.clone()) else { return };
-        state.table.apply_entries(&own, |_, _| &vector);
-        state.latest = steps.iter().map(DeltaEntry::time).fold(state.latest, Ord::max);
-        (state.removal_context, state.donor_vector) = (removal_context, vector.clone());
-        (state.own, state.vector) = (own, vector);
-        state.vector.merge(&self.vector);
-        state.index = self.last_index;
-        self.effects.state = Some(self.state_file(incoming.id, &mut state, &steps));
-        incoming.state = Some(state);
-        incoming.stage = Stage::Written;
-        self.incoming = Some(incoming);
+        state.own = resolve(own, &state.table, |_, _| vector, &|| state.removal_context.clone())?;
+        state.table.apply_entries(&state.own, |_, _| vector);
+        Ok(())
+    }
+
+    /// Returns the chunks that record the merge in the state's file; there is at least one.
+    fn merge_local_state(&self, state: &mut IncomingState) -> Vec<Bytes> {
+        state.base.merge(&self.retained.base);
+        state.truncated_from = Some(self.retained.replicated_base().clone());
+        self.retained.for_all(u64::MAX, &mut |entry| {
+            state.removal_context.extend(entry.observed_only(|_| true).map(|entry| entry.to_owned_entry()));
+            state.own.extend(
+                (!state.base.covers(entry.dot())).then(|| entry.resolve_edit(&self.table).to_owned_entry()),
+            );
+        });
+        let changes = match planted!(self.options, Bug::StatesNotMerged) {
+            true => Vec::new(),
+            false => {
+                state.table.merge(&state.donor_vector, (&self.table, &self.vector), &state.removal_context)
+            }
+        };
+        changes.into_iter().chain([Bytes::new()]).map(|chunk| merged_chunk(&chunk)).collect()
     }
 
     fn log_pieces(&mut self, pieces: &[DeltaChunk]) {
@@ -139,7 +174,13 @@ impl Causal {
         self.incoming.as_ref().is_some_and(|incoming| incoming.stage == Stage::Written)
     }
 
-    fn state_file(&self, repair: u64, state: &mut IncomingState, delta: &[DeltaEntry]) -> StateFile {
+    fn state_file(
+        &self,
+        repair: u64,
+        state: &mut IncomingState,
+        delta: &[DeltaEntry],
+        merged: Vec<Bytes>,
+    ) -> StateFile {
         let from = state.slices.0.first().map_or_else(VersionVector::new, |(_, vector)| vector.clone());
         let mut latest = self.clock;
         latest.observe(state.latest);
@@ -154,8 +195,12 @@ impl Causal {
             let pieces = encode_pieces(steps, self.options.slice_bytes);
             chunks.extend(pieces.into_iter().map(|piece| delta_chunk(&piece[1..], kind)));
         }
+        chunks.extend(merged.into_iter().chain(state.truncated_from.iter().map(truncation_chunk)));
+        for table in [&self.table, &state.table] {
+            chunks.extend(self.conflict_chunks(table, self.options.slice_bytes));
+        }
         let meta = Meta {
-            base: state.donor_vector.clone(),
+            base: state.base.clone(),
             from,
             donor_vector: state.donor_vector.clone(),
             to: state.vector.clone(),
@@ -178,7 +223,8 @@ impl Causal {
         let others = || state.removal_context.iter().chain(&state.own).cloned().collect();
         let Ok(late) = resolve(late, &state.table, |_, _| &state.vector, &others) else { return };
         state.table.apply_entries(&late, |_, _| &state.vector);
-        let IncomingState { table, donor_vector, own, vector, latest, mut removal_context, .. } = state;
+        let IncomingState { table, base, truncated_from, own, vector, latest, mut removal_context, .. } =
+            state;
         // The local removal context is as valid as the donor's.
         self.retained.for_all(u64::MAX, &mut |entry| {
             removal_context.extend(entry.has_observed().then(|| entry.to_owned_entry()))
@@ -190,13 +236,11 @@ impl Causal {
         self.table.take_conflicts(&mut table_before);
         (self.needs_full_state, self.has_table) = (false, true);
         self.anti_entropy.mark_rebuilt();
-        self.retained = RetainedLog::from_entries(
-            donor_vector,
-            own,
-            self.vector.clone(),
-            self.last_index,
-            removal_context,
-        );
+        self.retained =
+            RetainedLog::from_entries(base, own, self.vector.clone(), self.last_index, removal_context);
+        self.retained.truncated_from = truncated_from;
+        // Peers must first have the removals that came with the state.
+        self.all_active_since.take_if(|_| self.absence.is_limited());
         self.durable.merge(&vector);
         self.repairs += 1;
         self.effects.events.push(Event::Repaired { from: incoming.from, with_state: true });

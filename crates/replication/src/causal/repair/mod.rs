@@ -5,9 +5,9 @@
 //!   may depend on each other in any order.
 //! - A *full state* consists of slices, each read at a different time, followed by a delta of everything
 //!   since the first slice. A slice holds whole values of any size and is sent in as many pieces as needed.
-//!   Writes that the donor lacks are reapplied from the receiver's own retained log. The new state is made
-//!   durable before it is used; until then the replica serves from its old state, unless it has
-//!   dropped that for lack of memory.
+//!   Writes that the donor lacks are reapplied from the receiver's own retained log; if that no
+//!   longer has them all, the two states are merged. The new state is made durable before it is used; until
+//!   then the replica serves from its old state, unless it has dropped that for lack of memory.
 //!
 //! A donor sends only durable mutations, because it could otherwise crash and reuse their dots. It keeps a
 //! list of pieces for each receiver, and compacts little during a repair, so that the delta after a full
@@ -72,7 +72,11 @@ struct IncomingState {
     removal_context: Vec<DeltaEntry>,
     /// The mutations that the slices and the delta cover.
     donor_vector: VersionVector,
-    /// Local mutations that the donor lacked.
+    /// The start of the new retained log: `donor_vector`, and in a merged state also the local base.
+    base: VersionVector,
+    /// Set in a merged state.
+    truncated_from: Option<VersionVector>,
+    /// Retained local mutations that the donor lacked.
     own: Vec<DeltaEntry>,
     /// The mutations that the combined state covers, and the last local log index included.
     vector: VersionVector,

@@ -9,7 +9,7 @@ use consort_data::crdt::{DeltaChunk, VersionVector};
 
 use super::{IncomingRepair, IncomingState, Stage};
 use crate::causal::message::{PieceBody, RepairKind, RepairRequest};
-use crate::causal::state::{START, slice_chunk};
+use crate::causal::state::{CONFLICTS, START, slice_chunk};
 use crate::causal::{Bug, Causal, Event, Message, Peer, flow_control};
 
 pub(super) const REQUEST_RETRY: Duration = Duration::from_millis(300);
@@ -54,9 +54,13 @@ impl Causal {
 
     /// Starts, continues or applies a repair.
     pub(super) fn advance_incoming(&mut self, now: Now) {
+        // Nothing is discarded during a repair, so one from an absent donor must not last for ever.
+        let skips_silent = self.merges_states();
         for peer in self.peers.values_mut() {
+            let is_skipped = skips_silent && peer.is_silent(now);
             let lacks_edit = self.edits.needs_delta_from(&peer.durable, &self.vector);
-            let lacks = peer.has_reported && (lacks_edit || !self.vector.includes(&peer.compacted));
+            let lacks =
+                peer.has_reported && !is_skipped && (lacks_edit || !self.vector.includes(&peer.compacted));
             // If the peer was unreachable until now, none of the missing mutations are in flight.
             let is_back = peer.returned_at + IN_FLIGHT_GRACE > now.time;
             let since = if is_back || lacks_edit { now.time - IN_FLIGHT_GRACE } else { now.time };
@@ -74,7 +78,10 @@ impl Causal {
             }
             Some(incoming) if self.has_timed_out(incoming, now) => {
                 self.incoming = None;
-                self.begin_repair(now);
+                match skips_silent {
+                    true => self.repair_retry_at = now.time + REQUEST_RETRY,
+                    false => self.begin_repair(now),
+                }
             }
             Some(incoming) if incoming.requested_at + REQUEST_RETRY <= now.time => {
                 self.send_repair_request(now)
@@ -106,6 +113,7 @@ impl Causal {
                 // Another peer may still retain what this one discarded, possibly uncompacted.
                 let still_retains = |other: &Peer| {
                     other.has_reported
+                        && !(self.merges_states() && other.is_silent(now))
                         && can_use_delta(&other.base)
                         && other.durable.includes(&peer.compacted)
                 };
@@ -242,7 +250,15 @@ impl Causal {
                 }
                 incoming.out_of_order.insert(number, bytes);
                 while let Some(next) = incoming.out_of_order.remove(&(incoming.pieces.len() as u32)) {
-                    let Ok(piece) = DeltaChunk::read(next) else {
+                    let piece = match (&next[..], &mut incoming.state) {
+                        // An empty chunk keeps the count of pieces.
+                        ([CONFLICTS, conflicts @ ..], Some(state)) => {
+                            (state.table.conflicts_mut().load(conflicts))
+                                .and_then(|()| DeltaChunk::read(Bytes::from_static(&[DeltaChunk::TAG])))
+                        }
+                        _ => DeltaChunk::read(next),
+                    };
+                    let Ok(piece) = piece else {
                         self.incoming = None;
                         return self.effects.events.push(Event::Malformed { from });
                     };

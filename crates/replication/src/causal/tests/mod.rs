@@ -42,6 +42,29 @@ fn replicas_stay_causal_and_converge() {
     sum.require_not_idle();
 }
 
+/// Counters are deleted and incremented on both sides, which is the hard part of merging states.
+fn run_apart(seed: u64, bug: Option<Bug>) -> Counters {
+    let mut world = World::new(seed, bug);
+    world.retained_limit = Some(if seed.is_multiple_of(2) { 0 } else { 2000 });
+    world.break_things();
+    world.separate();
+    world.break_things();
+    world.heal_and_require_progress();
+    world.counters
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn truncated_replicas_merge_their_states() {
+    let run =
+        |seed| std::panic::catch_unwind(|| run_apart(seed, None)).unwrap_or_else(|_| panic!("seed {seed}"));
+    assert!(seeds(0..30).map(|seed| run(seed).truncated).sum::<u64>() > 10);
+    for bug in [Bug::StatesNotMerged, Bug::RemovalContextDropped] {
+        let is_found = |seed| std::panic::catch_unwind(|| run_apart(seed, Some(bug))).is_err();
+        assert!((0..50).any(is_found), "{bug:?} was not found");
+    }
+}
+
 fn first_failing_seed(bug: Bug) -> Option<u64> {
     (0..500).find(|&seed| std::panic::catch_unwind(|| run(seed, Some(bug))).is_err())
 }

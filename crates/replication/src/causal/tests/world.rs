@@ -37,6 +37,7 @@ pub struct Counters {
     pub excluded: u64,
     pub returned: u64,
     pub expired: u64,
+    pub truncated: u64,
     pub simulated_ms: u64,
 }
 
@@ -126,6 +127,8 @@ pub struct World {
     broken: bool,
     loss_one_in: u64,
     recent_bytes: usize,
+    /// If set, replicas truncate their retained logs at this size.
+    pub retained_limit: Option<u64>,
     pub counters: Counters,
 }
 
@@ -149,6 +152,7 @@ impl World {
             broken: true,
             loss_one_in: 10,
             recent_bytes,
+            retained_limit: None,
             counters: Counters::default(),
         };
         for node in 0..count {
@@ -242,6 +246,27 @@ impl World {
                 _ => {}
             }
         }
+    }
+
+    /// Cuts the first two nodes off from the others for seconds, during writes, snapshots and crashes.
+    pub fn separate(&mut self) {
+        let count = self.nodes.len();
+        self.cut
+            .extend((0..2).flat_map(|one| (2..count).flat_map(move |other| [(one, other), (other, one)])));
+        let end = self.now_ns + (3000 + self.random.below(5000)) * MILLISECOND;
+        while self.now_ns < end {
+            self.now_ns += self.random.below(20 * MILLISECOND);
+            self.step();
+            match self.random.below(300) {
+                0 => self.crash(),
+                1..4 => self.begin_snapshot(),
+                4..90 => self.write(),
+                90..110 => self.suspect(),
+                _ => {}
+            }
+        }
+        self.counters.truncated += self.living().filter(|replica| replica.is_truncated()).count() as u64;
+        self.cut.clear();
     }
 
     /// A node may notice that a peer's heartbeats have stopped.
@@ -429,6 +454,10 @@ impl World {
     fn finish_batch(&mut self, node: usize) {
         let now = self.now(node);
         let Some(replica) = &mut self.nodes[node].replica else { return };
+        if let Some(bytes) = self.retained_limit {
+            replica.limit_retained(bytes);
+            replica.store_conflicts();
+        }
         let Effects { persist, send, events, state } = replica.finish(now);
         let buffered = replica.buffered();
         self.counters.buffered += u64::from(buffered > 0);

@@ -1,12 +1,13 @@
 //! Encoding of the messages between merged replicas.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use consort_core::NodeId;
 use consort_data::crdt::{CrdtKind, HybridTime, VersionVector};
 
 use super::Malformed;
 use super::fields::{Reader, put_bytes, put_flag, put_number, put_option, put_position};
 use crate::causal::{
-    DigestRange, Message, PieceBody, RepairKind, RepairRequest, ReplicaProgress, Round, state,
+    DigestRange, Message, PieceBody, PollReply, RepairKind, RepairRequest, ReplicaProgress, Round, state,
 };
 
 mod kind {
@@ -25,6 +26,8 @@ mod kind {
     pub const QUORUM_REPLY: u8 = 12;
     pub const HINT: u8 = 13;
     pub const HINT_ACK: u8 = 14;
+    pub const POLL: u8 = 15;
+    pub const POLL_REPLY: u8 = 16;
 }
 
 fn put_vector(out: &mut BytesMut, vector: &VersionVector) {
@@ -142,6 +145,21 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
         }
         Message::QuorumQuery { round, vector } => put_round(out, kind::QUORUM_REQUEST, *round, vector),
         Message::QuorumReply { round, vector } => put_round(out, kind::QUORUM_REPLY, *round, vector),
+        Message::Poll { round } => {
+            out.put_u8(kind::POLL);
+            out.put_u64_le(round.incarnation);
+            out.put_u64_le(round.number);
+        }
+        Message::PollReply { round, reply: PollReply { origin, last_origin, vector, exposed } } => {
+            put_round(out, kind::POLL_REPLY, *round, vector);
+            [*origin, *last_origin, exposed.len() as u64]
+                .into_iter()
+                .for_each(|number| put_number(out, number));
+            for (node, vector) in exposed {
+                out.put_u64_le(node.0);
+                put_vector(out, vector);
+            }
+        }
         Message::EscrowRequest { key, amount } => {
             out.put_u8(kind::ESCROW);
             put_bytes(out, key);
@@ -166,6 +184,15 @@ fn mutations(reader: &mut Reader) -> Result<Vec<Bytes>, Malformed> {
 
 fn round(reader: &mut Reader) -> Result<Round, Malformed> {
     Ok(Round { incarnation: reader.word()?, number: reader.word()? })
+}
+
+fn poll_reply(reader: &mut Reader) -> Result<PollReply, Malformed> {
+    let (held, origin, last_origin) = (vector(reader)?, reader.number()?, reader.number()?);
+    let mut exposed = Vec::new();
+    for _ in 0..reader.number()? {
+        exposed.push((NodeId(reader.word()?), vector(reader)?));
+    }
+    Ok(PollReply { origin, last_origin, vector: held, exposed })
 }
 
 fn cursor(reader: &mut Reader) -> Result<state::Cursor, Malformed> {
@@ -240,6 +267,8 @@ pub(super) fn message(reader: &mut Reader) -> Result<Message, Malformed> {
         kind::REBUILD => Message::Rebuild { round: reader.word()? },
         kind::QUORUM_REQUEST => Message::QuorumQuery { round: round(reader)?, vector: vector(reader)? },
         kind::QUORUM_REPLY => Message::QuorumReply { round: round(reader)?, vector: vector(reader)? },
+        kind::POLL => Message::Poll { round: round(reader)? },
+        kind::POLL_REPLY => Message::PollReply { round: round(reader)?, reply: poll_reply(reader)? },
         kind::ESCROW => Message::EscrowRequest { key: reader.bytes()?, amount: reader.long_word()? as i128 },
         kind::GONE => Message::Piece { body: PieceBody::NotRetained, id: reader.word()? },
         _ => return Err(Malformed("unknown message kind")),

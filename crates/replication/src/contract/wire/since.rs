@@ -74,6 +74,7 @@ fn causal_since(message: &causal::Message) -> Version {
         | Hint { .. }
         | HintAck { .. }
         | EscrowRequest { .. } => Version::V1,
+        Poll { .. } | PollReply { .. } => Version::V2,
     }
 }
 

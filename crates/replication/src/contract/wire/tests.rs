@@ -215,6 +215,15 @@ fn causal() -> impl Strategy<Value = causal::Message> {
         any::<u64>().prop_map(|round| M::Rebuild { round }),
         (round(), vector()).prop_map(|(round, vector)| M::QuorumQuery { round, vector }),
         (round(), vector()).prop_map(|(round, vector)| M::QuorumReply { round, vector }),
+        round().prop_map(|round| M::Poll { round }),
+        (round(), any::<(u64, u64)>(), vector(), prop::collection::vec((any::<u64>(), vector()), 0..3))
+            .prop_map(|(round, (origin, last_origin), vector, exposed)| {
+                let exposed = exposed.into_iter().map(|(node, vector)| (NodeId(node), vector)).collect();
+                M::PollReply {
+                    round,
+                    reply: crate::causal::PollReply { origin, last_origin, vector, exposed },
+                }
+            }),
         (payload(), any::<i128>()).prop_map(|(key, amount)| M::EscrowRequest { key, amount }),
         (vector(), prop::collection::vec(payload(), 0..4))
             .prop_map(|(base, mutations)| M::Hint { base, mutations }),

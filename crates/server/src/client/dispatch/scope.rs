@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consort_core::PartitionId;
-use consort_data::{Command, KeyLocator};
+use consort_data::Command;
 use consort_replication::Placement;
 use consort_resp::Value;
 
@@ -26,19 +26,20 @@ impl Dispatch {
         placement: &Placement,
     ) -> Result<Vec<PartitionId>, Value> {
         let prefix = consort_data::conflicts_prefix(command.resolve(arguments).name, arguments);
-        let pattern =
-            prefix.filter(|prefix| prefix.ends_with(b"*") && !placement.prefixes.contains_key(prefix));
-        if let Some(error) = pattern.and_then(|pattern| pattern_error(&pattern, "")) {
+        let pattern = prefix
+            .as_ref()
+            .filter(|prefix| prefix.ends_with(b"*") && !placement.prefixes.contains_key(*prefix));
+        if let Some(error) = pattern.and_then(|pattern| pattern_error(pattern, "")) {
             return Err(error);
         }
         let all = placement.all();
         Ok(match command.name {
             "dbsize" | "keys" => all.filter(self.scan_filter(placement, arguments.get(1))).collect(),
             // Only merged keyspaces have conflicts, and they answer even while other partitions are down.
-            "conflicts" => match arguments.get(2).map_or(0, |prefix| placement.keyspace_of(prefix)) {
-                0 => all.filter(|partition| placement.is_merged(*partition)).collect(),
-                keyspace => all.filter(|partition| partition.keyspace() == keyspace).collect(),
-            },
+            "conflicts" => {
+                let keyspaces = keyspaces_under(placement, &prefix.unwrap_or_default());
+                all.filter(|one| placement.is_merged(*one) && keyspaces.contains(&one.keyspace())).collect()
+            }
             _ => all.collect(),
         })
     }
@@ -67,7 +68,11 @@ impl Dispatch {
 
 /// The keyspaces whose keys may match a pattern. The others are not asked, and so may be unavailable.
 fn keyspaces_matching(placement: &Placement, pattern: &[u8]) -> BTreeSet<u16> {
-    let literal = pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default();
+    keyspaces_under(placement, pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default())
+}
+
+/// The keyspaces whose keys may begin with `literal`.
+fn keyspaces_under(placement: &Placement, literal: &[u8]) -> BTreeSet<u16> {
     let enclosing = placement.prefixes.iter().rfind(|(prefix, _)| literal.starts_with(prefix));
     let nested = placement.prefixes.iter().filter(|(prefix, _)| prefix.starts_with(literal));
     nested.map(|(_, number)| *number).chain([enclosing.map_or(0, |(_, number)| *number)]).collect()

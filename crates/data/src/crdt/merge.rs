@@ -1,0 +1,93 @@
+//! Merges two whole states, for replicas that no longer retain the mutations that the other lacks.
+//!
+//! No tombstones are needed: a version that one state lacks was removed if that state's vector covers it, and
+//! is new otherwise. A contribution that one state has removed and the other has increased needs the total
+//! that the removal observed. The caller supplies those removals.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::copy::RecordedChanges;
+use super::delta_apply::observed_by_element;
+use super::table::read;
+use super::{CrdtKind, DeltaEntry, Dot, Element, MergedTable, VersionVector};
+use crate::entry::ValueRef;
+
+impl MergedTable {
+    /// Turns this state, the result of the mutations in `vector`, into the result of those and of
+    /// `other_vector`. Returns the changed elements, in chunks for [`MergedTable::load_changes`].
+    pub fn merge(
+        &mut self,
+        vector: &VersionVector,
+        (other, other_vector): (&MergedTable, &VersionVector),
+        removals: &[DeltaEntry],
+    ) -> Vec<Bytes> {
+        let observed = observed_by_element(removals.iter());
+        let (mut changes, mut conflicts) = (RecordedChanges::default(), std::mem::take(&mut self.conflicts));
+        for kind in CrdtKind::ALL {
+            let (ours, theirs) = (self.table_of(kind), other.table_of(kind));
+            let differing =
+                ours.entries_from(0).filter(|(_, one)| ours.digest_of(one.key) != theirs.digest_of(one.key));
+            let missing = theirs.entries_from(0).filter(|(at, one)| ours.get_at(*at, one.key).is_none());
+            for (at, entry) in differing.chain(missing) {
+                let mut pairs: BTreeMap<Bytes, [Element; 2]> = BTreeMap::new();
+                for (side, table) in [&*self, other].into_iter().enumerate() {
+                    for (name, element) in table.elements_at(at, entry.key, kind) {
+                        pairs.entry(name).or_default()[side] = element;
+                    }
+                }
+                let key = entry.key_bytes();
+                for (name, [before, theirs]) in pairs.into_iter().filter(|(_, [one, other])| one != other) {
+                    let observed = observed.get(&(key.clone(), kind, name.clone()));
+                    let observed = observed.map_or(&[][..], Vec::as_slice);
+                    let merged = Element::merge([(&before, vector), (&theirs, other_vector)], observed);
+                    if merged == before {
+                        continue;
+                    }
+                    for version in merged.versions() {
+                        conflicts.record(&key, kind, &name, merged.versions(), version.dot);
+                    }
+                    let mut bytes = Vec::new();
+                    if !merged.is_absent() {
+                        merged.write(&mut bytes);
+                    }
+                    changes.push(kind as u8, [&key, &name, &bytes]);
+                }
+            }
+        }
+        self.conflicts = conflicts;
+        let chunks = changes.into_chunks();
+        chunks.iter().for_each(|chunk| self.load_changes(chunk).expect("merged elements are well formed"));
+        chunks
+    }
+
+    /// Whether none of the key's state stems from the mutations in `vector`.
+    pub fn is_newer_than(&self, key: &[u8], vector: &VersionVector) -> bool {
+        let is_newer = |bytes: &[u8]| {
+            let element = read(bytes);
+            let mut dots =
+                element.versions().iter().map(|version| version.dot).chain(element.first_increments());
+            dots.all(|dot| !vector.covers(dot))
+        };
+        self.kinds_in_use().all(|kind| match self.table_of(kind).get(key).map(|entry| entry.value) {
+            Some(ValueRef::String(bytes)) => is_newer(bytes),
+            Some(ValueRef::Collection(all)) => all.elements().all(|one| is_newer(kind.bytes_in(one.value))),
+            None => true,
+        })
+    }
+
+    /// One of the key's writes that `vector` does not cover. Removals leave no trace.
+    pub fn write_after(&self, key: &[u8], vector: &VersionVector) -> Option<Dot> {
+        self.elements(key).iter().find_map(|(.., element)| {
+            let increments = element.observed().into_iter();
+            let increments = increments.map(|last| Dot { origin: last.origin, counter: last.last });
+            element
+                .versions()
+                .iter()
+                .map(|version| version.dot)
+                .chain(increments)
+                .find(|dot| !vector.covers(*dot))
+        })
+    }
+}
