@@ -83,12 +83,14 @@ impl Causal {
         self.peers.values().any(|peer| peer.exposed.is_some())
     }
 
-    /// An upper bound on the mutations that the members who did not reply can have from those who did.
+    /// An upper bound on the mutations that the members who did not reply can have, so far.
     /// `None` unless all of the latter find all of the former silent, and their mutations are applied here.
     pub fn exposed_to_absent(&self, replies: &PollReplies) -> Option<VersionVector> {
         let mut all = VersionVector::new();
         for (node, peer) in self.peers.iter().filter(|(node, _)| !replies.contains_key(node)) {
             all.merge(peer.exposed.as_ref()?);
+            // It knows its own writes, which may arrive here later.
+            all.raise(peer.origin, u64::MAX);
             for reply in replies.values() {
                 all.merge(&reply.exposed.iter().find(|(other, _)| other == node)?.1);
             }

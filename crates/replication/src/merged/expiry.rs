@@ -75,7 +75,7 @@ impl ExpiryState {
     }
 
     pub fn discard_poll(&mut self) {
-        self.poll = None;
+        (self.poll, self.unexposed) = (None, None);
     }
 
     fn poll_without_majority(&mut self, causal: &mut Causal, now_ms: u64, now: Now) {
