@@ -51,7 +51,7 @@ pub async fn change(
     };
     let mut deleted = 0;
     if let Some(order) = change.move_order() {
-        preflight::check(worker, &*confirmed_catalogue(worker).await?, order).await?;
+        preflight::check(worker, &*confirmed_catalogue(worker).await?, order, false).await?;
     }
     let state = || worker.node.context.cluster.state();
     let local_epoch = || state().catalogue.as_ref().map(|catalogue| catalogue.epoch);

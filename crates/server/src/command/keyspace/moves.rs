@@ -44,8 +44,10 @@ pub async fn dry_run(worker: &Rc<Worker>, builder: &ChangeBuilder) -> Result<Val
     let refused = |Refusal(reason)| format!("ERR {reason}");
     let (mut after, mut size) = (change.apply(&before).map_err(refused)?.0, Size::default());
     if let Some(order) = change.move_order() {
-        (after, size) =
-            (before.after_move(order).map_err(refused)?, preflight::check(worker, &before, order).await?);
+        (after, size) = (
+            before.after_move(order).map_err(refused)?,
+            preflight::check(worker, &before, order, true).await?,
+        );
     }
     let state = worker.node.context.cluster.state();
     let [from, to] = [&*before, &after].map(|catalogue| {

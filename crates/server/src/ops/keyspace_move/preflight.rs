@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_data::KeyLocator;
+use consort_data::moving::{Rules, Scope};
 use consort_data::slot::SLOTS;
 use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_replication::Placement;
@@ -20,21 +22,80 @@ pub struct Size {
     pub bytes: u64,
 }
 
-/// Fails with the prefixed error for the client.
-pub async fn check(worker: &Worker, catalogue: &Catalogue, order: &MoveOrder) -> Result<Size, String> {
+impl Size {
+    fn memory(self) -> u64 {
+        self.bytes + self.keys * KEY_OVERHEAD_BYTES
+    }
+}
+
+/// Fails with the prefixed error for the client. Reads the keys only if `wants_size`, or if something could
+/// refuse them.
+pub async fn check(
+    worker: &Worker,
+    catalogue: &Catalogue,
+    order: &MoveOrder,
+    wants_size: bool,
+) -> Result<Size, String> {
     let after = catalogue.after_move(order).map_err(|Refusal(reason)| format!("ERR {reason}"))?;
     let (before, placed) = (catalogue.placement(), after.placement());
     let (source, target) = (before.keyspace_of(&order.prefix), placed.keyspace_of(&order.prefix));
-    let (mut size, (scope, rules)) = (Size::default(), catalogue.keys_of(order));
+    let enclosing =
+        after.keyspace_of(&order.prefix).map(|(prefix, _)| prefix).filter(|_| order.policy.is_none());
     // Eviction is accepted only where the command itself asks for it.
-    let limit = match order.policy {
-        Some(_) => order.limit.filter(|limit| !limit.eviction.may_evict(true)),
-        None => after.keyspace_of(&order.prefix).map(|(enclosing, _)| after.memory_limit(enclosing)),
+    let limit = match enclosing {
+        Some(enclosing) => Some(after.memory_limit(enclosing)),
+        None => order.limit.filter(|limit| !limit.eviction.may_evict(true)),
     };
     let limit = limit.filter(|limit| limit.max_bytes > 0);
-    for group in
-        before.all().filter(|group| group.keyspace() == source && (source != target || limit.is_some()))
-    {
+    let mut free_memory = Vec::new();
+    for (&node, member) in catalogue.members.iter().filter(|_| source != target) {
+        let slots = slots_on(node, &placed, target);
+        if slots > 0
+            && worker.node.context.cluster.state().is_reachable(node)
+            && let Ok(MoveReply::FreeMemory(Some(free))) =
+                ask(worker, CATALOGUE, Some(node), MoveVerb::FreeMemory).await
+        {
+            free_memory.push((&member.name, slots, free));
+        }
+    }
+    let (scope, rules) = catalogue.keys_of(order);
+    let needs_size = wants_size || rules != Rules::default() || !free_memory.is_empty();
+    if limit.is_none() && (source == target || !needs_size) {
+        return Ok(Size::default());
+    }
+    let size = measure(worker, &before, (scope, rules)).await?;
+    if let Some(limit) = limit {
+        let (mut needed, mut keys) = (size.memory(), "the keys");
+        if let Some(enclosing) = enclosing {
+            needed += used_memory(worker, catalogue, &before, enclosing).await?;
+            keys = "the keys and those of the enclosing keyspace";
+        }
+        if limit.max_bytes < needed {
+            let limit = limit.max_bytes;
+            return Err(format!(
+                "ERR {keys} take about {needed} bytes, more than MAXMEMORY {limit}; nothing was moved"
+            ));
+        }
+    }
+    for (name, slots, free) in free_memory {
+        let needed = (u128::from(size.memory()) * slots / u128::from(SLOTS)) as u64;
+        if free < needed {
+            return Err(format!(
+                "OOM node {name} needs about {needed} bytes for a second copy of the keys, and has {free} left \
+                 below its maxmemory; nothing was moved"
+            ));
+        }
+    }
+    Ok(if source == target { Size::default() } else { size })
+}
+
+async fn measure(
+    worker: &Worker,
+    placement: &Placement,
+    (scope, rules): (Scope, Rules),
+) -> Result<Size, String> {
+    let (mut size, keyspace) = (Size::default(), placement.keyspace_of(&scope.prefix));
+    for group in placement.all().filter(|group| group.keyspace() == keyspace) {
         let mut cursor = Some(0);
         while let Some(from) = cursor.take() {
             let verb = MoveVerb::Measure { scope: scope.clone(), rules, from };
@@ -43,32 +104,20 @@ pub async fn check(worker: &Worker, catalogue: &Catalogue, order: &MoveOrder) ->
             }
         }
     }
-    let needed = size.bytes + size.keys * KEY_OVERHEAD_BYTES;
-    if let Some(limit) = limit.filter(|limit| limit.max_bytes < needed) {
-        return Err(format!(
-            "ERR the keys take about {needed} bytes, more than MAXMEMORY {}; nothing was moved",
-            limit.max_bytes
-        ));
-    }
-    if source == target {
-        return Ok(Size::default());
-    }
-    for (&node, member) in &catalogue.members {
-        let needed = (u128::from(needed) * slots_on(node, &placed, target) / u128::from(SLOTS)) as u64;
-        if needed > 0
-            && worker.node.context.cluster.state().is_reachable(node)
-            && let Ok(MoveReply::FreeMemory(Some(free))) =
-                ask(worker, CATALOGUE, Some(node), MoveVerb::FreeMemory).await
-            && free < needed
-        {
-            return Err(format!(
-                "OOM node {} needs about {needed} bytes for a second copy of the keys, and has {free} left below \
-                 its maxmemory; nothing was moved",
-                member.name
-            ));
-        }
-    }
     Ok(size)
+}
+
+/// The reported usage lags behind writes, and the measured size lacks a merged keyspace's metadata.
+async fn used_memory(
+    worker: &Worker,
+    catalogue: &Catalogue,
+    placement: &Placement,
+    prefix: &Bytes,
+) -> Result<u64, String> {
+    let (scope, _) = catalogue.keys_of(&MoveOrder { prefix: prefix.clone(), ..MoveOrder::default() });
+    let measured = measure(worker, placement, (scope, Rules::default())).await?.memory();
+    let reported = worker.node.context.cluster.state().keyspace_usage.get(prefix).map(|usage| usage.bytes);
+    Ok(measured.max(reported.unwrap_or(0)))
 }
 
 /// The number of a keyspace's slots that a node holds.
