@@ -142,6 +142,8 @@ consort_core::enum_with_all! {
         CounterLoadedTwice,
         /// A keyspace move does not wait for hints.
         MoveIgnoresHints,
+        /// A new `multi-primary` replica serves while it has only some of the keys that a move has loaded.
+        ServesWithoutMovedKeys,
         /// A keyspace move goes on without a silent merged replica, although it was not forced.
         MoveSkipsSilentReplica,
         /// A keyspace move switches although another change has ended its seals.

@@ -16,6 +16,8 @@ pub struct Catalogue {
     members: Vec<Member>,
     /// The cells of each keyspace, in the order of [`KEYSPACE_COLUMNS`].
     keyspaces: Vec<Vec<String>>,
+    /// One line for each keyspace that is moving or queued.
+    keyspace_moves: Vec<String>,
     partitions: Vec<Partition>,
     read_replicas: Vec<ReadReplica>,
     partitions_wanted: u64,
@@ -81,6 +83,19 @@ fn keyspace_row(keyspace: &Value) -> Option<Vec<String>> {
     ])
 }
 
+fn move_line(keyspace: &Value) -> Option<String> {
+    let get = |name| field(keyspace, name).and_then(text);
+    let (prefix, stage) = (consort_client::status::name(field(keyspace, "prefix")?)?, get("move")?);
+    let progress = match (stage.as_str(), field(keyspace, "move_percent").and_then(number)) {
+        ("rolled-back", _) => return None,
+        ("copying", Some(percent)) => format!("copying, {percent}%"),
+        _ => stage,
+    };
+    let to = get("move_to").map_or(String::new(), |to| format!(" -> {to}"));
+    let waits = get("move_waits_for").map_or(String::new(), |reason| format!(", waiting for {reason}"));
+    Some(format!("keyspace '{prefix}': {}{to} ({progress}{waits})", get("strategy")?))
+}
+
 impl Catalogue {
     pub async fn fetch(connection: &mut Connection, timeout: Duration) -> Result<Catalogue, String> {
         query(connection, "CATALOGUE", timeout, Catalogue::parse).await
@@ -91,6 +106,10 @@ impl Catalogue {
             epoch: number(field(reply, "epoch")?)?,
             members: list(field(reply, "members")?, Member::parse)?,
             keyspaces: list(field(reply, "keyspaces")?, keyspace_row)?,
+            keyspace_moves: list(field(reply, "keyspaces")?, |keyspace| Some(move_line(keyspace)))?
+                .into_iter()
+                .flatten()
+                .collect(),
             partitions: list(field(reply, "partitions")?, Partition::parse)?,
             read_replicas: list(field(reply, "readers")?, ReadReplica::parse)?,
             partitions_wanted: number(field(reply, "partitions_wanted")?)?,
@@ -160,6 +179,7 @@ impl Catalogue {
         if present < self.partitions_wanted {
             lines.push(format!("{present} of {} partitions", self.partitions_wanted));
         }
+        lines.extend_from_slice(&self.keyspace_moves);
         lines
     }
 

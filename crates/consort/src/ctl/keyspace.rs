@@ -42,6 +42,9 @@ pub enum Command {
         /// Take over the keys that already have the prefix
         #[arg(long)]
         adopt: bool,
+        /// Go on without unreachable replicas of the enclosing keyspace, whose late writes are then lost
+        #[arg(long, requires = "adopt")]
+        force: bool,
         #[command(flatten)]
         moving: MoveFlags,
         #[command(flatten)]
@@ -320,10 +323,15 @@ impl Command {
             Command::List => words.push("LIST"),
             Command::Info { prefix } => words.extend(["INFO", prefix]),
             Command::Of { key } => words.extend(["OF", key]),
-            Command::Create { prefix, strategy, literal, adopt, moving, policy } => {
+            Command::Create { prefix, strategy, literal, adopt, force, moving, policy } => {
                 words.extend(["CREATE", prefix]);
                 words.extend(named("STRATEGY", strategy.as_ref()).chain(policy.arguments()));
-                words.extend(flags([(literal, "LITERAL"), (adopt, "ADOPT"), (&moving.dry_run, "DRY-RUN")]));
+                words.extend(flags([
+                    (literal, "LITERAL"),
+                    (adopt, "ADOPT"),
+                    (force, "FORCE"),
+                    (&moving.dry_run, "DRY-RUN"),
+                ]));
             }
             Command::Alter { prefix, cancel: true, .. } => words.extend(["ALTER", prefix, "CANCEL"]),
             Command::Alter { prefix, strategy, force, moving, policy, .. } => {
@@ -403,7 +411,7 @@ mod tests {
             ("alter a: --read bounded:1s --max-lag-bytes 1mb", "ALTER a: READ bounded 1s MAX-LAG-BYTES 1mb"),
             ("drop a: --yes", "DROP a: a:"),
             ("drop a: --keep-keys --force", "DROP a: a: KEEP-KEYS FORCE"),
-            ("create a: --strategy x --adopt", "CREATE a: STRATEGY x ADOPT"),
+            ("create a: --strategy x --adopt --force", "CREATE a: STRATEGY x ADOPT FORCE"),
             ("alter a: --strategy x --groups 2 --dry-run", "ALTER a: STRATEGY x GROUPS 2 DRY-RUN"),
             ("alter a: --cancel", "ALTER a: CANCEL"),
             ("explain a: --zone-fails z", "EXPLAIN a: IF ZONE z FAILS"),

@@ -125,6 +125,11 @@ impl<B> DeltaEntry<B> {
         self.dot
     }
 
+    /// The first increment that was merged into this entry; otherwise [`DeltaEntry::dot`].
+    pub fn first_dot(&self) -> Dot {
+        Dot { counter: self.begin, ..self.dot }
+    }
+
     pub fn time(&self) -> HybridTime {
         self.time
     }

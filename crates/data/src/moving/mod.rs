@@ -3,18 +3,22 @@
 //! A [`Reader`] turns the source's visible values into absolute operations, and [`load`] turns those into a
 //! mutation of the target. Applied in order, they leave the target with the source's current values.
 
+mod late;
 mod load;
 mod reader;
 #[cfg(test)]
 mod tests;
 
 use bytes::Bytes;
+pub use late::{LateWrite, Replay, commands_of, late_values, late_writes};
 pub use load::load;
-pub use reader::{Batch, Reader, current_values};
+pub use reader::{Batch, Reader};
 
+use self::reader::current_values;
 use crate::collection::Kind;
 use crate::commands::hyperloglog;
 use crate::crdt::{CrdtKind, Element};
+use crate::entry::Entry;
 use crate::load::Packed;
 use crate::view::Found;
 use crate::{Mutation, MutationBuilder, Operation, Position, View, database};
@@ -93,24 +97,28 @@ fn has_siblings(element: &Element) -> bool {
 }
 
 /// Visits the keys in `scope` from `from` on until `visit` returns false or the page is full. Returns the
-/// start of the next page.
+/// start of the next page. `visit` also gets the key's entry if that spares it a lookup.
 fn page<'a>(
     view: &View<'a>,
     scope: &Scope,
     (from, max_bytes): (Position, usize),
-    mut visit: impl FnMut(&'a [u8]) -> bool,
+    mut visit: impl FnMut(&'a [u8], Option<Entry<'a>>) -> bool,
 ) -> Option<Position> {
-    let keys: Box<dyn Iterator<Item = (Position, &'a [u8])>> = match view.merged() {
-        Some(table) => Box::new(table.all_keys_from(from)),
-        None => Box::new(view.table.entries_from(from).map(|(position, entry)| (position, entry.key))),
+    let keys: Box<dyn Iterator<Item = (Position, &'a [u8], Option<Entry<'a>>)>> = match view.merged() {
+        Some(table) => Box::new(table.all_keys_from(from).map(|(position, key)| (position, key, None))),
+        None => Box::new(
+            view.table
+                .entries_from(from)
+                .map(|(position, entry)| (position, entry.key, view.pending.is_none().then_some(entry))),
+        ),
     };
     let (mut has_room, mut last) = (true, None);
-    for (visited, (position, key)) in keys.enumerate() {
+    for (visited, (position, key, entry)) in keys.enumerate() {
         // Keys that share a position belong to one page.
         if last.replace(position) != Some(position) && (!has_room || visited > max_bytes / BYTES_PER_VISIT) {
             return Some(position);
         }
-        has_room &= !scope.contains(key) || visit(key);
+        has_room &= !scope.contains(key) || visit(key, entry);
     }
     None
 }
@@ -123,7 +131,7 @@ pub fn purge(
     max_bytes: usize,
 ) -> (Option<Mutation>, Option<Position>) {
     let mut deletions = MutationBuilder::new();
-    let next = page(view, scope, (from, max_bytes), |key| {
+    let next = page(view, scope, (from, max_bytes), |key, _| {
         deletions.push(&Operation::Delete { key });
         deletions.len() < max_bytes
     });
@@ -138,8 +146,8 @@ pub fn measure(
     max_bytes: usize,
 ) -> Result<(u64, u64, Option<Position>), String> {
     let (mut keys, mut bytes, mut problem) = (0, 0, None);
-    let next = page(view, scope, (from, max_bytes), |key| {
-        if let Some(found) = live(view, key) {
+    let next = page(view, scope, (from, max_bytes), |key, entry| {
+        if let Some(found) = live_in_page(view, key, entry) {
             problem = problem.take().or_else(|| rules.check(key, &found, view).err());
             keys += 1;
             bytes += key.len() as u64
@@ -151,6 +159,10 @@ pub fn measure(
         problem.is_none()
     });
     problem.map_or(Ok((keys, bytes, next)), Err)
+}
+
+fn live_in_page<'v>(view: &'v View<'_>, key: &[u8], entry: Option<Entry<'v>>) -> Option<Found<'v>> {
+    entry.map_or_else(|| live(view, key), |entry| Found::from_entry(&entry).at(view.now_ms))
 }
 
 fn live<'v>(view: &'v View<'_>, key: &[u8]) -> Option<Found<'v>> {

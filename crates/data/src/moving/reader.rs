@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::{Rules, Scope, has_siblings, live, page, values_of};
+use super::{Rules, Scope, has_siblings, live, live_in_page, page, values_of};
 use crate::collection::{Field, Kind, block};
 use crate::commands::hyperloglog;
 use crate::crdt::CrdtKind;
@@ -144,7 +144,7 @@ impl Reader {
         {
             let has_parts = names.as_mut().is_some_and(|names| self.read_parts(&key, names, view, out));
             if !has_parts {
-                self.read_value(&key, view, out)?;
+                self.read_value(&key, live(view, &key), view, out)?;
             } else if names.as_ref().is_some_and(|names| !names.is_empty()) {
                 self.changed.insert(key, names);
             }
@@ -155,17 +155,24 @@ impl Reader {
     fn read_page(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
         let Some(from) = self.cursor else { return Ok(()) };
         let (mut problem, limit, pieces) = (None, out.len() + self.max_bytes, self.pieces.len());
-        self.cursor = page(view, &self.scope.clone(), (from, self.max_bytes), |key| {
+        self.cursor = page(view, &self.scope.clone(), (from, self.max_bytes), |key, entry| {
             self.keys += 1;
-            problem = problem.take().or_else(|| self.read_value(key, view, out).err());
+            let found = live_in_page(view, key, entry);
+            problem = problem.take().or_else(|| self.read_value(key, found, view, out).err());
             problem.is_none() && out.len() < limit && self.pieces.len() == pieces
         });
         problem.map_or(Ok(()), Err)
     }
 
-    fn read_value(&mut self, key: &[u8], view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
+    fn read_value(
+        &mut self,
+        key: &[u8],
+        found: Option<Found<'_>>,
+        view: &View<'_>,
+        out: &mut MutationBuilder,
+    ) -> Result<(), String> {
         self.large.remove(key);
-        let Some(found) = live(view, key) else {
+        let Some(found) = found else {
             out.push(&Operation::Delete { key });
             return Ok(());
         };
@@ -271,7 +278,7 @@ impl Piece {
 }
 
 /// The operations that give these keys their current values.
-pub fn current_values(keys: &[Bytes], view: &View<'_>) -> Option<Mutation> {
+pub(super) fn current_values(keys: &[Bytes], view: &View<'_>) -> Option<Mutation> {
     let mut out = MutationBuilder::new();
     for key in keys {
         match live(view, key) {

@@ -83,6 +83,20 @@ impl Raft {
         self.record_lost(self.commit + 1, &is_lost);
     }
 
+    /// For a group that no longer exists, whose last log had these `terms`. Returns the first index at which
+    /// a deposed primary's entries begin here, and those of them that are in memory.
+    pub fn take_superseded(&mut self, terms: &[(u64, u64)]) -> Option<(u64, Vec<(Entry, Option<bool>)>)> {
+        let (_, last_term) = *terms.last()?;
+        let conflicts = |index: &u64| match (self.log.term_at(*index), term_in(terms, *index)) {
+            (Some(ours), Some(theirs)) => ours != theirs && ours < last_term,
+            _ => false,
+        };
+        let ours = self.log.terms_up_to(self.log.last_index());
+        let from = ours.iter().chain(terms).map(|(first, _)| *first).filter(conflicts).min()?;
+        self.record_lost(from, &|_| true);
+        Some((from, std::mem::take(&mut self.appointed.as_mut()?.lost)))
+    }
+
     fn record_lost(&mut self, from: u64, is_lost: &dyn Fn(&Entry) -> bool) {
         if planted!(self.options, Bug::SuffixNotSaved) {
             return;

@@ -16,7 +16,7 @@ use super::keyspaces::{
 };
 use super::{Catalogue, Record};
 use crate::model::consistency::Consistency;
-use crate::model::keyspace_move::{MovingKeys, RetiredGroup, Stage, Vector};
+use crate::model::keyspace_move::{Forced, MovingKeys, RetiredGroup, Stage, Vector};
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::policy::{Keyspace, Policy};
 use crate::model::regions::RegionPolicy;
@@ -40,6 +40,9 @@ pub struct KeyspaceMoves {
     pub retired: BTreeMap<PartitionId, RetiredGroup>,
     /// [`Catalogue::keyspaces_numbered`] after the last switch.
     pub switched_at: u16,
+    /// Moves that have cleaned a merged keyspace without one of its replicas, which may hold keys that the
+    /// others lacked. They clean it again when that replica is back.
+    pub deferred: Vec<KeyspaceMove>,
 }
 
 /// The requested state of a keyspace. A new keyspace adopts keys of the enclosing one.
@@ -81,11 +84,13 @@ pub struct MoveProgress {
     pub waits_for: String,
 }
 
-/// All but the first two are steps of the mover, which apply to the active move.
+/// All but the first three are steps of the mover, which apply to the active move.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MoveChange {
     Order(MoveOrder),
     Cancel(Bytes),
+    /// Makes the deferred move at this position the active one.
+    CleanAgain(usize),
     Begin {
         mover: u64,
     },
@@ -96,6 +101,12 @@ pub enum MoveChange {
     Switch(BTreeMap<PartitionId, Vector>),
     Fail(String),
     Finish,
+    /// Like `Finish`, but see [`KeyspaceMoves::deferred`].
+    Defer,
+    /// Starts again with new groups. A dead node has no replica id in them, so it holds no part of a copy.
+    ReplaceTarget,
+    /// Rolls back and returns to the end of the queue. This order runs next.
+    Yield(MoveOrder),
 }
 
 impl KeyspaceMove {
@@ -141,6 +152,11 @@ impl KeyspaceMoves {
     /// Creating or dropping a keyspace around or within the moving one would change which keys move.
     pub fn check_unrelated(&self, prefix: &[u8]) -> Result<(), Refusal> {
         self.check_not_moving(prefix)?;
+        if self.deferred.iter().any(|deferred| deferred.order.prefix == prefix) {
+            return refuse(
+                "an unreachable node may hold old copies of the keys: wait until it is back, or remove it",
+            );
+        }
         let moving = self.active.as_ref().map(|active| &active.order.prefix);
         match moving.filter(|moving| moving.starts_with(prefix) || prefix.starts_with(moving)) {
             Some(moving) => refuse(format!(
@@ -153,6 +169,15 @@ impl KeyspaceMoves {
 }
 
 impl Catalogue {
+    /// Every keyspace, and each prefix that is being adopted with the keyspace that still holds its keys.
+    pub fn listed_keyspaces(&self) -> impl Iterator<Item = (&Bytes, &Keyspace)> {
+        let moves = &self.keyspace_moves;
+        let active = moves.active.iter().filter(|active| active.is_undecided()).map(|active| &active.order);
+        let ordered = active.chain(&moves.queue).map(|order| &order.prefix);
+        let prefixes: BTreeSet<&Bytes> = self.keyspaces.keys().chain(ordered).collect();
+        prefixes.into_iter().filter_map(|prefix| Some((prefix, self.keyspace_of(prefix)?.1)))
+    }
+
     /// The policies from which and to which an order moves keys.
     pub fn ends_of<'a>(&'a self, order: &'a MoveOrder) -> (&'a Policy, &'a Policy) {
         let policy_at =
@@ -228,6 +253,15 @@ pub(super) fn apply(
     match change {
         MoveChange::Order(order) => enqueue(catalogue, order)?,
         MoveChange::Cancel(prefix) => cancel(catalogue, touched, prefix)?,
+        MoveChange::CleanAgain(position) => {
+            let moves = &mut catalogue.keyspace_moves;
+            if moves.active.is_none() && *position < moves.deferred.len() {
+                let deferred = moves.deferred.remove(*position);
+                // The groups may own the keys again by now.
+                let owner = Stage::Cleaning { keyspace: catalogue.ends_of(&deferred.order).0.number() };
+                catalogue.keyspace_moves.active = Some(deferred).filter(|deferred| deferred.stage != owner);
+            }
+        }
         step => {
             let Some(active) = catalogue.keyspace_moves.active.take() else {
                 return refuse("no keyspace is moving");
@@ -258,6 +292,11 @@ fn enqueue(catalogue: &mut Catalogue, order: &MoveOrder) -> Result<(), Refusal> 
     }
     moves.failures.remove(&order.prefix);
     moves.queue.push(order.clone());
+    // A forced `ADOPT` may have to move the enclosing keyspace, and gives up once that has failed.
+    if let Some((enclosing, _)) = catalogue.keyspace_of(&order.prefix).filter(|_| order.is_forced) {
+        let enclosing = enclosing.clone();
+        catalogue.keyspace_moves.failures.remove(&enclosing);
+    }
     Ok(())
 }
 
@@ -273,7 +312,6 @@ fn plan(
     match (catalogue.keyspaces.contains_key(&order.prefix), &order.policy) {
         (true, _) => {}
         (false, None) => no_keyspace(&order.prefix)?,
-        (false, Some(_)) if order.is_forced => return refuse("ADOPT does not accept FORCE"),
         (false, Some(_)) => check_new_keyspace(catalogue, &order.prefix)?,
     }
     if let Some(policy) = &mut order.policy {
@@ -357,6 +395,25 @@ fn advance(
             return Ok(roll_back(catalogue, touched, active));
         }
         (MoveChange::Finish, Stage::Cleaning { .. }) => return Ok(None),
+        (MoveChange::Defer, Stage::Cleaning { keyspace }) => {
+            let deferred = &mut catalogue.keyspace_moves.deferred;
+            deferred
+                .retain(|other| (&other.order.prefix, other.stage) != (&active.order.prefix, active.stage));
+            deferred.push(cleaning(active, keyspace));
+            return Ok(None);
+        }
+        (MoveChange::ReplaceTarget, _) if active.staged_policy().is_some() => {
+            let (order, retries) = (active.order.clone(), active.retries + 1);
+            roll_back(catalogue, touched, active);
+            return Ok(Some(KeyspaceMove { retries, ..plan(catalogue, touched, order)? }));
+        }
+        (MoveChange::Yield(first), Stage::Copying) => {
+            let queue = &mut catalogue.keyspace_moves.queue;
+            queue.retain(|order| order.prefix != first.prefix);
+            queue.insert(0, first.clone());
+            queue.push(active.order.clone());
+            return Ok(roll_back(catalogue, touched, active));
+        }
         _ => {}
     }
     Ok(Some(active))
@@ -390,11 +447,14 @@ fn switch(
     let (source, prefix) = (active.source, &active.order.prefix);
     let is_shared = source == 0 || !catalogue.keyspaces.contains_key(prefix);
     if !is_shared {
-        let sets = catalogue.replica_sets_of(source).filter(|_| active.order.is_forced);
-        let sets =
-            sets.filter_map(|(group, set)| Some((group, Some((set.clone(), moved.get(&group)?.clone())))));
-        let groups: Vec<_> =
-            catalogue.groups_of(source).map(|(group, _)| (group, None)).chain(sets).collect();
+        let moved = |group| moved.get(&group).filter(|_| active.order.is_forced).cloned();
+        let sets = catalogue
+            .replica_sets_of(source)
+            .filter_map(|(group, set)| Some((group, Some(Forced::Merged(set.clone(), moved(group)?)))));
+        let groups = catalogue.groups_of(source).map(|(group, configuration)| {
+            (group, moved(group).map(|terms| Forced::PrimaryReplica(configuration.clone(), terms)))
+        });
+        let groups: Vec<_> = groups.chain(sets).collect();
         let retired = &mut catalogue.keyspace_moves.retired;
         retired.extend(
             groups

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use consort_core::NodeId;
-use consort_data::crdt::{Dot, VersionVector};
+use consort_data::crdt::{DeltaEntry, Dot, VersionVector};
 
 use super::Causal;
 
@@ -14,15 +14,19 @@ impl Causal {
         self.peers.get(&node).filter(|peer| peer.has_reported).map(|peer| &peer.durable)
     }
 
-    /// The keys of the retained mutations that a member with this vector lacks, each with the last of them.
-    /// For mutations that were truncated, the table shows the keys that still exist.
-    pub fn keys_written_after(&self, vector: &VersionVector) -> BTreeMap<Bytes, Dot> {
-        let entries =
-            self.retained.all_entries(u64::MAX).into_iter().filter(|entry| !vector.covers(entry.dot()));
-        let stored = self.is_truncated().then(|| self.table.all_keys_from(0)).into_iter().flatten();
+    /// The retained changes that a member with this vector lacks.
+    pub fn retained_after(&self, vector: &VersionVector) -> Vec<DeltaEntry> {
+        self.retained.all_entries(u64::MAX).into_iter().filter(|entry| !vector.covers(entry.dot())).collect()
+    }
+
+    /// If the retained log was truncated: the keys that a member with this vector lacks, each with its last
+    /// write. For truncated mutations, the table shows the keys that still exist.
+    pub fn truncated_keys_after(&self, vector: &VersionVector) -> Option<BTreeMap<Bytes, Dot>> {
+        let stored = self.is_truncated().then(|| self.table.all_keys_from(0))?;
         let stored = stored
             .filter_map(|(_, key)| Some((Bytes::copy_from_slice(key), self.table.write_after(key, vector)?)));
-        stored.chain(entries.map(|entry| (entry.change().key().clone(), entry.dot()))).collect()
+        let retained = self.retained_after(vector).into_iter();
+        Some(stored.chain(retained.map(|entry| (entry.change().key().clone(), entry.dot()))).collect())
     }
 
     /// Returns the number of local writes, and how many of them a peer is known to hold.

@@ -2,23 +2,20 @@
 //! seal, because each accepts writes. One replica per group reads, loads or purges, once it has applied what
 //! all of them had when they were sealed.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use bytes::Bytes;
-use consort_core::{Lost, Now, Time, planted};
+use consort_core::{Lost, NodeId, Now, Time, Watch, planted};
 use consort_data::crdt::{self, VersionVector};
-use consort_data::moving::current_values;
+use consort_data::moving::{self, LateWrite, Replay};
 use consort_data::{Mutation, Prepared, View};
 use consort_raft::Bug;
 use consort_resp::Value;
 
-use super::{Replica, SEAL_TOKEN};
+use super::{Replica, SEAL_TOKEN, SILENT_AFTER};
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::keyspace_move::{
-    Admission, KEYS_MOVED, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Vector, batch_bytes,
+    Admission, KEYS_MOVED, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Stage, Vector, batch_bytes,
     measure,
 };
-use crate::model::payload::Payload;
+use crate::model::payload::{Payload, keys_written};
 use crate::model::placement::Placement;
 use crate::model::request::Reply;
 
@@ -30,6 +27,8 @@ pub(super) struct KeyspaceMove {
     durable_seal: u16,
     /// [`Placement::keyspaces_numbered`].
     known_count: u16,
+    /// Whether a move has switched since this group was created, so that it may hold moved keys.
+    may_hold_moved_keys: bool,
     session: Option<Session>,
     is_reading: bool,
     /// The seal under which the mover has read everything.
@@ -92,10 +91,26 @@ impl Replica {
     pub(super) fn follow_keyspace_move(&mut self, placement: &Placement) {
         let state = &mut self.keyspace_move;
         state.known_count = placement.keyspaces_numbered;
+        state.may_hold_moved_keys = placement.switched_at > self.partition.keyspace();
         if state.session.take_if(|session| !session.is_current(placement)).is_some() {
             state.is_reading = false;
             self.causal.iter_mut().for_each(|causal| *causal.move_reader() = None);
         }
+    }
+
+    /// Whether a new replica may lack keys that a move has loaded. No session position covers them, so it
+    /// must not serve with a part of the data, as it otherwise may. Every joined replica has them.
+    pub(super) fn may_lack_moved_keys(&self) -> bool {
+        let set = &self.replica_set;
+        let has_joined = |node: NodeId| set.counted().any(|other| other == node);
+        self.keyspace_move.may_hold_moved_keys
+            && !planted!(self.options.raft, Bug::ServesWithoutMovedKeys)
+            && !has_joined(self.options.node)
+            && set.counted().next().is_some()
+            && !self
+                .causal
+                .as_ref()
+                .is_some_and(|causal| causal.has_caught_up_with(1, has_joined, set.members.len()))
     }
 
     pub fn seal(&self) -> u16 {
@@ -158,7 +173,17 @@ impl Replica {
         }
         let (causal, (reply, written)) = (self.causal.as_ref()?, waiting.done.as_ref()?);
         let is_local = matches!(reply, MoveReply::Sealed { .. } | MoveReply::Batch(_));
-        let is_held = is_local || causal.copies_of_all(written) > causal.peer_count();
+        // A silent replica gets the deletions of old copies when it returns.
+        let session = self.keyspace_move.session.as_ref();
+        let is_cleaning =
+            session.is_some_and(|session| matches!(session.moving.stage, Stage::Cleaning { .. }));
+        let is_awaited = |node: NodeId| {
+            causal.is_peer_live(node, SILENT_AFTER, now)
+                && causal.held_by(node).is_none_or(|held| !held.includes(written))
+        };
+        let is_held = is_local
+            || causal.copies_of_all(written) > causal.peer_count()
+            || (is_cleaning && !self.other_members().into_iter().any(|(node, _)| is_awaited(node)));
         (is_held && causal.durable().includes(written)).then(|| reply.clone())
     }
 
@@ -264,21 +289,36 @@ impl Replica {
         }
     }
 
-    /// The keys that were written beyond `moved`, with their values here, by the mutation that wrote last.
+    /// The writes beyond `moved`. One that commutes has an empty list of fingerprints.
     pub fn late_writes(&mut self, moved: &Vector, now: Now) -> Vec<Lost> {
         if let Some(origin) = self.origin {
             self.begin(origin, now);
         }
         let Some(causal) = &self.causal else { return Vec::new() };
-        let mut writes: BTreeMap<(u64, u64), BTreeSet<Bytes>> = BTreeMap::new();
-        for (key, dot) in causal.keys_written_after(&moved.iter().copied().collect()) {
-            writes.entry((dot.origin, dot.counter)).or_default().insert(key);
-        }
+        let moved = moved.iter().copied().collect();
         let view = View::from_merged(causal.table(), causal.next_dot(), now.wall_ms);
-        let lost = |((term, index), keys): (_, BTreeSet<Bytes>)| {
-            let mutation = current_values(&Vec::from_iter(keys), &view);
+        let lost = |LateWrite { dot, mutation, replay }| {
             let payload = Payload { time_ms: now.wall_ms, mutation, ..Payload::default() }.encode();
-            Lost { index, term, acknowledged: None, found_ms: now.wall_ms, payload, before: None }
+            let absent = |key| Watch { key, fingerprint: 0 };
+            let before = match replay {
+                Replay::Commutes => Some(Vec::new()),
+                Replay::IfAbsent => Some(keys_written(&payload).into_iter().map(absent).collect()),
+                Replay::Never => None,
+            };
+            Lost {
+                index: dot.counter,
+                term: dot.origin,
+                acknowledged: None,
+                found_ms: now.wall_ms,
+                payload,
+                before,
+            }
+        };
+        let writes = match causal.truncated_keys_after(&moved) {
+            Some(keys) => moving::late_values(keys, &view),
+            None => {
+                moving::late_writes(&causal.retained_after(&moved), &moved, causal.next_dot().origin, &view)
+            }
         };
         writes.into_iter().map(lost).collect()
     }

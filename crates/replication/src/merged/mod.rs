@@ -375,6 +375,7 @@ impl Replica {
         let Some(causal) = &self.causal else { return };
         let member_count = self.replica_set.members.len();
         self.is_filled |= match self.replica_set.leaderless {
+            None if !self.is_filled && self.may_lack_moved_keys() => false,
             None if !causal.is_blank() => true,
             None => {
                 causal.has_caught_up(member_count)

@@ -4,6 +4,8 @@
 //! Open, Purge, (Read, Load)*, Probe, (Read, Load)*, Pause, Announce, Drain, Seal, (Read, Load)*, Switch
 //! ```
 //!
+//! During the first pass, each `Load` shares its round with the next `Read`.
+//!
 //! A switch that takes too long is called off, and the attempt returns to copying. A `Read` or `Load` round
 //! is never abandoned, because the source reports each change only once.
 
@@ -63,7 +65,7 @@ pub(super) struct Attempt {
     /// The last batch of each source, without its contents.
     batches: BTreeMap<PartitionId, MoveBatch>,
     bytes: u64,
-    /// When the last read of the first pass began, and its size. Later reads are not throttled, or a low
+    /// When the last batch of the first pass arrived, and its size. Later reads are not throttled, or a low
     /// limit would keep the copy from catching up.
     throttled: (Time, u64),
     catch_up_rounds: u32,
@@ -182,7 +184,6 @@ impl Attempt {
         let is_current =
             sources.iter().all(|group| self.batches.get(&group.id).is_some_and(|batch| batch.is_current));
         let is_ready = is_current || self.catch_up_rounds > MAX_CATCH_UP_ROUNDS;
-        let live = || cluster.catalogue.members.keys().copied().filter(|node| (cluster.is_alive)(*node));
         match (self.step, active.stage) {
             (Step::Open, _) => {
                 self.begin(
@@ -192,7 +193,11 @@ impl Attempt {
                 );
             }
             (Step::Purge, _) if !purges.is_empty() => self.begin(Step::Purge, purges, now),
-            (_, Stage::Cleaning { .. }) => return Some(MoveChange::Finish),
+            (_, Stage::Cleaning { keyspace }) => {
+                return Some(
+                    cluster.absent_replica(keyspace).map_or(MoveChange::Finish, |_| MoveChange::Defer),
+                );
+            }
             (Step::Purge | Step::Probe, _) => self.read(false, now),
             (Step::Read { is_sealed }, _) => self.load(is_sealed, now),
             (Step::Load { is_sealed: true }, _) if is_current => {
@@ -206,7 +211,7 @@ impl Attempt {
             (Step::Load { .. }, _) if !self.has_probed => self.probe(cluster, active, now),
             (Step::Load { .. }, _) => self.begin(Step::Pause, Vec::new(), now),
             (_, Stage::Copying) => return Some(MoveChange::Pause),
-            (Step::Pause, _) => self.announce(live(), cluster.catalogue.epoch, now),
+            (Step::Pause, _) => self.announce(cluster.live(), cluster.catalogue.epoch, now),
             (Step::Announce, _) => {
                 let paused = || self.round.replies().map(|((_, node), _)| node);
                 let drains =
@@ -251,19 +256,26 @@ impl Attempt {
         self.batches.get(&group.id).is_none_or(|batch| batch.cursor.is_some())
     }
 
-    fn read(&mut self, is_sealed: bool, now: Time) {
+    fn is_in_first_pass(&self) -> bool {
+        self.layout.sources.iter().any(|group| self.is_scanning(group))
+    }
+
+    fn reads(&self, is_sealed: bool) -> Vec<(Address, MoveVerb)> {
         let (scanning, scanned): (Vec<_>, Vec<_>) =
             self.layout.sources.iter().partition(|group| self.is_scanning(group));
-        self.catch_up_rounds += u32::from(scanning.is_empty());
         let groups = scanning.into_iter().take(MAX_SCANS).chain(scanned);
-        let reads = groups.map(|group| (first_of(group), MoveVerb::Read { is_sealed })).collect();
-        self.begin(Step::Read { is_sealed }, reads, now);
+        groups.map(|group| (first_of(group), MoveVerb::Read { is_sealed })).collect()
+    }
+
+    fn read(&mut self, is_sealed: bool, now: Time) {
+        self.catch_up_rounds += u32::from(!self.is_in_first_pass());
+        self.begin(Step::Read { is_sealed }, self.reads(is_sealed), now);
     }
 
     /// Deals the operations that were read to the groups that own their slots.
     fn load(&mut self, is_sealed: bool, now: Time) {
         let Layout { sources, targets } = &self.layout;
-        let was_scanning = sources.iter().any(|group| self.is_scanning(group));
+        let was_scanning = self.is_in_first_pass();
         let target_of = |slot: u16| targets.partition_point(|group| group.slots.1 < slot);
         let mut loads: Vec<(MutationBuilder, Vec<Token>)> =
             targets.iter().map(|_| Default::default()).collect();
@@ -276,8 +288,11 @@ impl Attempt {
             };
             if let Some(operations) = batch.operations.take().map(Mutation) {
                 bytes += operations.0.len() as u64;
+                let (first, last) = (target_of(source.slots.0), target_of(source.slots.1));
                 for operation in operations.operations().flatten() {
-                    loads[target_of(operation.key().map_or(0, key_slot))].0.push(&operation);
+                    let target =
+                        if first == last { first } else { target_of(operation.key().map_or(0, key_slot)) };
+                    loads[target].0.push(&operation);
                 }
             }
             // A token does not name its keys.
@@ -288,7 +303,7 @@ impl Attempt {
             self.batches.insert(id, batch);
         }
         self.bytes += bytes;
-        self.throttled = (self.round.began, if was_scanning { bytes } else { 0 });
+        self.throttled = (now, if was_scanning { bytes } else { 0 });
         let mut verbs = Vec::new();
         let empty = MoveVerb::Load { operations: None, tokens: Vec::new() };
         for (group, (operations, tokens)) in targets.iter().zip(loads) {
@@ -303,6 +318,10 @@ impl Attempt {
                     load = empty.clone();
                 }
             }
+        }
+        if self.is_in_first_pass() {
+            verbs.extend(self.reads(is_sealed));
+            return self.begin(Step::Read { is_sealed }, verbs, now);
         }
         self.begin(Step::Load { is_sealed }, verbs, now);
     }

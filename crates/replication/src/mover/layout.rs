@@ -39,23 +39,46 @@ impl Cluster<'_> {
             .map_or_else(|| format!("node {:016x}", node.0), |member| format!("node {}", member.name))
     }
 
+    pub fn live(&self) -> impl Iterator<Item = NodeId> {
+        self.catalogue.members.keys().copied().filter(|node| (self.is_alive)(*node))
+    }
+
+    /// An unreachable node that has opened a merged replica of the keyspace.
+    pub fn absent_replica(&self, keyspace: u16) -> Option<NodeId> {
+        let replicas = self.catalogue.replica_sets_of(keyspace).flat_map(|(_, set)| set.origins());
+        replicas.map(|(node, _)| node).find(|node| !(self.is_alive)(*node))
+    }
+
+    /// An unreachable node without which a merged target cannot take the keys. Groups that serve other keys
+    /// cannot be replaced, and their replicas would serve the moved keys before they have them.
+    pub fn missing_target_replica(&self, active: &KeyspaceMove) -> Option<NodeId> {
+        let without_quorum = self.catalogue.replica_sets_of(active.target).find_map(|(_, set)| {
+            let (live, dead): (Vec<NodeId>, Vec<NodeId>) =
+                set.members.keys().partition(|node| (self.is_alive)(**node));
+            let levels = set.leaderless.into_iter().flat_map(|options| [options.read, options.write]);
+            let needed = levels.map(|level| set.needed(level)).fold(set.members.len() / 2 + 1, usize::max);
+            dead.first().copied().filter(|_| live.len() < needed)
+        });
+        without_quorum
+            .or_else(|| self.absent_replica(active.target).filter(|_| active.staged_policy().is_none()))
+    }
+
     /// Fails with what the move must wait for.
     pub fn layout(&self, active: &KeyspaceMove, is_forced: bool) -> Result<Layout, String> {
         if let Stage::Cleaning { keyspace } = active.stage {
-            return Ok(Layout { sources: Vec::new(), targets: self.groups(keyspace, false)? });
+            return Ok(Layout { sources: Vec::new(), targets: self.groups(keyspace, true)? });
         }
-        for (_, set) in self.catalogue.replica_sets_of(active.target) {
-            let may_lack = |node: NodeId| {
-                is_forced && !(self.is_alive)(node) && 2 * set.counted().count() > set.members.len()
-            };
-            if let Some((node, _)) =
-                set.members.iter().find(|(node, member)| !member.joined && !may_lack(**node))
-            {
-                return Err(format!("{} to open its new replica", self.name_of(*node)));
-            }
+        // A node without a replica id holds nothing, and does not serve until it has caught up.
+        let members = self.catalogue.replica_sets_of(active.target).flat_map(|(_, set)| &set.members);
+        let mut opening = members
+            .filter(|(node, member)| !member.joined && (member.origin != 0 || (self.is_alive)(**node)));
+        if let Some(node) = self.missing_target_replica(active).or(opening.next().map(|(node, _)| *node)) {
+            return Err(format!("{} to open its new replica", self.name_of(node)));
         }
+        // The groups of an enclosing keyspace stay, so none of their replicas may be left unsealed.
+        let skips_silent = is_forced && self.catalogue.keyspaces.contains_key(&active.order.prefix);
         Ok(Layout {
-            sources: self.groups(active.source, is_forced)?,
+            sources: self.groups(active.source, skips_silent)?,
             targets: self.groups(active.target, false)?,
         })
     }

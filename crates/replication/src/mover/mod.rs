@@ -8,6 +8,7 @@
 mod attempt;
 mod layout;
 mod round;
+mod stall;
 #[cfg(test)]
 mod tests;
 
@@ -19,6 +20,7 @@ pub use round::Ticket;
 
 use self::attempt::Attempt;
 use self::layout::Cluster;
+use self::stall::Stalls;
 use crate::catalogue::{Catalogue, Change, KeyspaceMove, MAX_RETRIES, MoveChange, MoveProgress, Refusal};
 use crate::model::keyspace_move::{MoveReply, Stage};
 use crate::model::placement::Placement;
@@ -40,6 +42,7 @@ pub struct Mover {
     /// Names this mover's current or next attempt in the catalogue.
     id: u64,
     attempt: Option<Attempt>,
+    stalls: Stalls,
     begin_at: Time,
     /// The epoch on which the last change was based, and until when it is awaited.
     proposed: (u64, Time),
@@ -57,6 +60,7 @@ impl Mover {
             id: random.draw() | 1,
             random,
             attempt: None,
+            stalls: Stalls::default(),
             begin_at,
             proposed,
             report_at,
@@ -85,7 +89,10 @@ impl Mover {
         let cluster = Cluster { node: self.node, catalogue, placement, is_alive };
         let change = match active {
             Some(active) => self.decide(&cluster, active, now),
-            None => catalogue.next_regrouping().map(MoveChange::Order),
+            None => {
+                self.stalls.end_wait();
+                next_cleaning(&cluster).or_else(|| catalogue.next_regrouping().map(MoveChange::Order))
+            }
         };
         if active.is_none() && change.is_none() {
             (self.wake_at, self.report_at) = (Time::NEVER, now);
@@ -159,6 +166,7 @@ impl Mover {
                     .attempt
                     .get_or_insert_with(|| Attempt::new(layout, active.attempt, self.planted, now));
                 if let Some(change) = attempt.advance(cluster, active, now) {
+                    self.stalls.end_wait();
                     return Some(change);
                 }
                 let progress =
@@ -169,9 +177,20 @@ impl Mover {
                 }
             }
         };
+        if is_switching || progress.waits_for.is_empty() {
+            self.stalls.end_wait();
+        } else if let Some(change) = self.stalls.on_wait(cluster, active, now) {
+            return Some(change);
+        }
         (!is_switching && self.report_at <= now && progress != active.progress)
             .then_some(MoveChange::Report(progress))
     }
+}
+
+fn next_cleaning(cluster: &Cluster<'_>) -> Option<MoveChange> {
+    let deferred = &cluster.catalogue.keyspace_moves.deferred;
+    let is_due = |one: &KeyspaceMove| matches!(one.stage, Stage::Cleaning { keyspace } if cluster.absent_replica(keyspace).is_none());
+    deferred.iter().position(is_due).map(MoveChange::CleanAgain)
 }
 
 fn awaited(attempt: &Attempt, cluster: &Cluster<'_>, active: &KeyspaceMove, now: Time) -> Option<String> {

@@ -4,17 +4,19 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use consort_core::{Now, Time, planted};
+use consort_core::{Entry, EntryKind, Lost, Now, Time, Watch, planted};
 use consort_data::moving::{Reader, Scope};
 use consort_data::{Mutation, View};
 use consort_raft::Bug;
 
 use super::Replica;
+use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work, is_read};
 use crate::model::keyspace_move::{
-    Admission, KEYS_MOVED, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Token, batch_bytes, measure,
+    Admission, KEYS_MOVED, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Token, Vector, batch_bytes,
+    measure,
 };
-use crate::model::payload::Payload;
+use crate::model::payload::{Payload, keys_written};
 use crate::model::placement::Placement;
 use crate::model::request::Reply;
 
@@ -67,6 +69,10 @@ impl KeyspaceMove {
                 .push((requester, if index <= stable { reply } else { MoveReply::NotYet.to_reply() }));
         }
     }
+}
+
+fn mutation_of(entry: &Entry) -> Option<Mutation> {
+    Payload::decode((entry.kind == EntryKind::Normal).then(|| entry.payload.clone())?)?.mutation
 }
 
 impl Replica {
@@ -208,6 +214,9 @@ impl Replica {
             batch.tokens.push((token, reply));
         }
         batch.is_current &= tokens.is_empty();
+        if is_sealed && session.moving.is_forced {
+            batch.vector = self.raft.terms_up_to(self.raft.last_index());
+        }
         Some(MoveReply::Batch(batch))
     }
 
@@ -228,6 +237,43 @@ impl Replica {
             None => self.propose_payload(Payload::default(), now)?,
         };
         Some(reply)
+    }
+
+    /// Lists the writes that the moved log, which had these `terms`, lacks. Leaves the table as it was before
+    /// them, so the replica must be dropped next.
+    pub fn list_late_writes(&mut self, terms: &Vector, now: Now, outbox: &mut Outbox) {
+        let Some((first, entries)) = self.raft.take_superseded(terms) else { return };
+        let in_memory = (first..=self.raft.last_index()).find(|index| self.raft.entry_at(*index).is_some());
+        let unlisted = in_memory.unwrap_or(self.raft.last_index() + 1) - first;
+        if unlisted > 0 {
+            outbox.event(Event::LostUnlisted { partition: self.partition, entries: unlisted });
+        }
+        let is_before = self.set_table_to(first - 1).is_some();
+        let view = View::new(self.state.table(), None, self.state.clock().at(now));
+        let lost = |(Entry { index, term, payload, .. }, acknowledged)| {
+            let to_watch = |key: Bytes| Watch { fingerprint: consort_data::fingerprint(&key, &view), key };
+            let before = is_before.then(|| keys_written(&payload).into_iter().map(to_watch).collect());
+            Lost { index, term, acknowledged, found_ms: now.wall_ms, payload, before }
+        };
+        let lost: Vec<Lost> =
+            entries.into_iter().filter(|(entry, _)| mutation_of(entry).is_some()).map(lost).collect();
+        if !lost.is_empty() {
+            outbox.record_lost(self.partition, lost);
+        }
+    }
+
+    /// Undoes or applies entries until the table is the one after `index`. `None` if that is impossible.
+    fn set_table_to(&mut self, index: u64) -> Option<()> {
+        self.undo.roll_back(index, &mut self.state);
+        if !self.state.is_exact() || self.state.applied() > index {
+            return None;
+        }
+        for next in self.state.applied() + 1..=index {
+            if let Some(mutation) = mutation_of(self.raft.entry_at(next)?) {
+                self.state.apply(&mutation, None).ok()?;
+            }
+        }
+        Some(())
     }
 
     fn propose_tokens(&mut self, tokens: &[(Bytes, Bytes)], now: Now) -> Option<()> {

@@ -2,12 +2,13 @@
 //! the lost writes of retired groups.
 
 use consort_core::{Now, PartitionId, Write};
+use consort_raft::group::{Group, PrimaryReplica};
 
 use super::Shard;
 use super::replica::Replica;
 use crate::contract::outbox::Work;
 use crate::merged;
-use crate::model::keyspace_move::{MoveReply, MoveRequest, MoveVerb};
+use crate::model::keyspace_move::{Forced, MoveReply, MoveRequest, MoveVerb};
 use crate::model::placement::Placement;
 
 impl Shard {
@@ -56,18 +57,41 @@ impl Shard {
     /// Lists the writes that a forced move has left behind. Runs before their replicas are dropped.
     pub(super) fn list_late_writes(&mut self, placement: &Placement, now: Now) {
         for (&group, retired) in &placement.retired {
-            let Some((replica_set, moved)) = &retired.forced else { continue };
+            let Some(forced) = &retired.forced else { continue };
             if self.reconciler.was_dropped(group) && !self.replicas.contains(group) {
-                let found = self.reconciler.take_recovered(group);
-                let replica =
-                    merged::Replica::new(self.options.clone(), found, replica_set, self.own_clock_at);
-                self.insert_replica(group, Replica::Merged(Box::new(replica)));
+                self.open_retired(group, forced, now);
             }
-            let late = self.replicas.merged_mut(group).map(|replica| replica.late_writes(moved, now));
-            if let Some(late) = late.filter(|late| !late.is_empty()) {
-                self.outbox.record_lost(group, late);
+            match (self.replicas.get_mut(group), forced) {
+                (Some(Replica::Merged(replica)), Forced::Merged(_, moved)) => {
+                    let late = replica.late_writes(moved, now);
+                    if !late.is_empty() {
+                        self.outbox.record_lost(group, late);
+                    }
+                }
+                (Some(Replica::Ordered(replica)), Forced::PrimaryReplica(_, terms)) => {
+                    replica.list_late_writes(terms, now, &mut self.outbox);
+                }
+                _ => {}
             }
         }
+    }
+
+    fn open_retired(&mut self, id: PartitionId, forced: &Forced, now: Now) {
+        let found = self.reconciler.take_recovered(id);
+        let replica = match forced {
+            Forced::Merged(set, _) => Replica::Merged(Box::new(merged::Replica::new(
+                self.options.clone(),
+                found,
+                set,
+                self.own_clock_at,
+            ))),
+            Forced::PrimaryReplica(configuration, _) => {
+                let policy = PrimaryReplica::new(configuration.guaranteed);
+                let group = Group { configuration: configuration.clone(), policy, read_replicas: Vec::new() };
+                Replica::Ordered(self.new_ordered(found, None, Some(&group), now))
+            }
+        };
+        self.insert_replica(id, replica);
     }
 
     /// Deletes a group's stored state. If a move has retired it, its lost writes stay.

@@ -8,7 +8,7 @@
 //! The reply to [`Admin::Lost`] has one array per write: index, term, acknowledged (1, 0, or null if
 //! unknown), time of discovery in milliseconds, keys, the commands that would redo it (each an array of
 //! strings), and the keys' previous state. The last is an array of alternating keys and fingerprints (16
-//! bytes, little endian), or null if unknown.
+//! bytes, little endian), or null if unknown. It is empty for a write that commutes with all others.
 
 use std::collections::BTreeSet;
 
@@ -124,7 +124,7 @@ fn describe(lost: &Lost) -> Value {
             .flat_map(|watch| [watch.key.clone(), Bytes::copy_from_slice(&watch.fingerprint.to_le_bytes())]);
         strings(parts.collect())
     });
-    let commands = operations_of(&lost.payload, |operation| operation.as_commands());
+    let commands = operations_of(&lost.payload, |operation| consort_data::moving::commands_of(&operation));
     Value::Array(vec![
         Value::Integer(lost.index as i64),
         Value::Integer(lost.term as i64),

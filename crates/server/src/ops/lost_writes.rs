@@ -2,7 +2,8 @@
 //!
 //! Every node is queried, because lost writes are kept by the deposed primary. Unreachable nodes are listed
 //! as such. Writes of one group that share keys are replayed together and in order, and only if each key
-//! still has the value it had before the first of them.
+//! still has the value it had before the first of them. Increments and additions to sets that a forced move left
+//! behind need no such check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -283,6 +284,22 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable
     writes.retain(|write| !refused.contains(&(write.partition, write.term, write.index)));
     let (mut replayed, mut changed, mut unclear, mut failed) = (0i64, 0i64, 0i64, Vec::new());
     let mut done = Vec::new();
+    let commutes =
+        |write: &&ReportedWrite| !write.keys.is_empty() && write.before.as_ref().is_some_and(Vec::is_empty);
+    let position = |write: &ReportedWrite| (write.partition, write.term, write.index);
+    let commuting: BTreeMap<_, _> =
+        writes.iter().filter(commutes).map(|write| (position(write), write.clone())).collect();
+    let mut redone = BTreeSet::new();
+    for (at, write) in &commuting {
+        match replay_commuting(worker, write).await {
+            Ok(true) => replayed += i64::from(redone.insert(*at)),
+            Ok(false) => unclear += 1,
+            Err(text) => failed.push(text),
+        }
+    }
+    let listed = writes.extract_if(.., |write| commuting.contains_key(&position(write)));
+    done.extend(listed.filter(|write| redone.contains(&position(write))));
+    failed.extend(discard_replayed(worker, &mut done).await);
     for (partition, (keys, writes)) in group_by_keys(writes) {
         let mut distinct = writes.clone();
         distinct.dedup_by_key(|write| (write.term, write.index));
@@ -311,11 +328,7 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable
         };
         let placement = worker.placement();
         let group_of = |key: &Bytes| placement.group_at(placement.location_of(key));
-        // A move keeps the fingerprints only between ordered groups.
-        let moved_to = keys
-            .first()
-            .map(group_of)
-            .filter(|to| placement.retired.contains_key(&partition) && !placement.is_merged(*to));
+        let moved_to = keys.first().map(group_of).filter(|_| placement.retired.contains_key(&partition));
         let partition = moved_to.unwrap_or(partition);
         if keys.iter().any(|key| group_of(key) != partition) {
             failed
@@ -353,6 +366,31 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable
         ("unreachable_nodes", Value::Integer(unreachable.len() as i64)),
     ];
     Reply::Done(map(fields))
+}
+
+/// Sends each command with an idempotency token, so that a repeated replay counts no increment twice. Returns
+/// false if that is impossible, because merged keyspaces have no tokens.
+async fn replay_commuting(worker: &Rc<Worker>, write: &ReportedWrite) -> Result<bool, String> {
+    let (placement, routed) = (worker.placement(), worker.routed());
+    let call = |(number, arguments): (usize, &Vec<Bytes>)| {
+        let group = placement.group_at(placement.location_of(arguments.get(1)?));
+        let command = Command::lookup(&arguments[0])?;
+        let token = format!("lost:{:x}:{:x}:{:x}:{number:x}", write.partition.0, write.term, write.index);
+        let token = (command.name != "sadd").then(|| Bytes::from(token));
+        let is_safe = token.is_none() || !placement.is_merged(group);
+        is_safe.then(|| (group, Call::Command { command, arguments: arguments.clone(), token }))
+    };
+    let Some(calls) = write.commands.iter().enumerate().map(call).collect::<Option<Vec<_>>>() else {
+        return Ok(false);
+    };
+    for (group, call) in calls {
+        match worker.request_with((group, routed), call, None, worker.deadline()).await {
+            Reply::Done(answer) => error_in(&answer).map_or(Ok(()), |error| Err(error.to_owned()))?,
+            Reply::Refused(text) => return Err(text),
+            Reply::Unknown(text) => return Err(format!("UNKNOWN {text}")),
+        }
+    }
+    Ok(true)
 }
 
 /// Returns the first error in an `EXEC` reply. The transaction is *done* even if its commands fail.

@@ -97,7 +97,7 @@ impl Load {
 fn all_twelve_directions_keep_every_write() {
     let cluster = Cluster::start(3, PARTITIONS);
     let mut client = cluster.client(0);
-    let members: Vec<_> = (0..4000).map(|number| number.to_string()).collect();
+    let members: Vec<_> = (0..8000).map(|number| number.to_string()).collect();
     for write in [
         "SET k:string v PXAT 4000000000000",
         "HSET k:hash a 1 b 2",
@@ -234,6 +234,11 @@ fn a_move_is_checked_first_and_can_be_undone() {
     }
     ok(&mut client, "KEYSPACE CREATE k STRATEGY raft MAXMEMORY 1kb EVICT allkeys-lru");
     assert!(error_of(&client.call("KEYSPACE DROP k: KEEP-KEYS")).contains("more than MAXMEMORY"));
+    // Either set of keys fits alone.
+    ok(&mut client, "KEYSPACE ALTER k MAXMEMORY 700kb");
+    assert!(!client.call("KEYSPACE DROP k: KEEP-KEYS DRY-RUN").is_error());
+    client.call("SETRANGE kept 400000 v");
+    assert!(error_of(&client.call("KEYSPACE DROP k: KEEP-KEYS")).contains("more than MAXMEMORY"));
     ok(&mut client, "KEYSPACE DROP k k");
     ok(&mut client, "CONFIG SET maxmemory 1");
     assert!(is_error(&client.call("KEYSPACE ALTER k: STRATEGY raft"), "OOM node"));
@@ -259,6 +264,14 @@ fn a_move_is_checked_first_and_can_be_undone() {
     };
     begin(&mut client, "raft");
     assert_eq!(elements(&client.call("KEYS *")).len(), 2000, "copies are hidden");
+    ok(&mut client, "KEYSPACE CREATE new: STRATEGY leaderless ADOPT");
+    let listed = client.call("KEYSPACE LIST");
+    let adopting = &elements(&listed)[2];
+    assert_eq!(
+        ["prefix", "move", "move_to"].map(|name| text_of(field(adopting, name))),
+        ["new:", "queued", "leaderless"]
+    );
+    ok(&mut client, "KEYSPACE ALTER new: CANCEL");
     for rival in ["ALTER k: READ eventual", "DROP k: k:", "CREATE k:x STRATEGY raft"] {
         assert!(error_of(&client.call(&format!("KEYSPACE {rival}"))).contains("moving"), "{rival}");
     }
@@ -313,10 +326,16 @@ fn a_cut_off_replica_is_awaited_or_lists_its_writes() {
     await_info(&mut apart, "k:", "take_part", Some(Value::Integer(3)));
     eventually("no moves", || elements(&client.call("NODE MOVES")).is_empty().then_some(()));
     apart.call_until_ok("SET k:old v");
+    assert_eq!(apart.call("INCRBY k:n 10"), Value::Integer(10));
     assert_eq!(apart.call("WAIT 2 0"), Value::Integer(2));
     ok(&mut apart, "CONSORT FAULT CUT n0 n1");
     client.call_until_ok("NODE SETTING move-bytes-per-second 0");
     ok(&mut client, "KEYSPACE ALTER k: STRATEGY raft");
+    await_info(&mut client, "k:", "move_waits_for", Some(bulk("node n2")));
+
+    // A queued move overtakes the waiting one, and goes on without the absent node.
+    ok(&mut client, "KEYSPACE CREATE other: STRATEGY multi-primary ADOPT");
+    await_info(&mut client, "other:", "strategy", Some(bulk("multi-primary")));
     await_info(&mut client, "k:", "move_waits_for", Some(bulk("node n2")));
 
     ok(&mut client, "KEYSPACE ALTER k: CANCEL");
@@ -324,18 +343,103 @@ fn a_cut_off_replica_is_awaited_or_lists_its_writes() {
     await_info(&mut client, "k:", "strategy", Some(bulk("raft")));
     ok(&mut apart, "SET k:late v");
     assert_eq!(apart.call("DEL k:old"), Value::Integer(1));
+    apart.pipeline(&["INCR k:n", "INCR k:n", "SADD k:set a", "SET k:both late"].map(String::from));
+    client.call_until_ok("SET k:both new");
+    assert_eq!(client.call("INCRBY k:n 100"), Value::Integer(110));
     // The first start lists the writes, and the second must still have the list.
     for _ in 0..2 {
         cluster.nodes[2].kill();
         cluster.nodes[2].start(StartMode::Normal);
         cluster.wait_until_serving(2);
-        let lost = eventually("the list", || {
-            Some(client.call("KEYSPACE LOST k:")).filter(|lost| elements(lost).len() == 2)
-        });
-        let commands =
-            elements(&lost).iter().flat_map(|write| elements(&elements(field(write, "commands"))[0]));
-        assert_eq!(Vec::from_iter(commands.map(text_of)), ["SET", "k:late", "v", "DEL", "k:old"]);
+        await_lost(
+            &mut client,
+            &["SET k:late v", "DEL k:old", "INCRBY k:n 2", "SADD k:set a", "SET k:both late"],
+        );
     }
-    assert_eq!(client.call_until_success("KEYS k:*"), Value::Array(vec![bulk("k:old")]));
+    assert_eq!(client.call_until_success("EXISTS k:late"), Value::Integer(0));
+    assert_eq!(replay(&mut client), [3, 1, 1]);
+    let values = ["v", "v", "112", "new"].map(bulk).to_vec();
+    assert_eq!(client.pipeline(&["late", "old", "n", "both"].map(|key| format!("GET k:{key}"))), values);
+    assert_eq!(client.call("SISMEMBER k:set a"), Value::Integer(1));
     assert_eq!(client.call("KEYSPACE LOST k: DISCARD"), Value::Integer(2));
+}
+
+/// Waits until `KEYSPACE LOST k:` lists writes with exactly these first commands.
+fn await_lost(client: &mut Client, expected: &[&str]) {
+    eventually(&format!("the lost writes are {expected:?}"), || {
+        let lost = client.call("KEYSPACE LOST k:");
+        let listed = elements(&lost).iter().filter(|write| !elements(write).contains(&bulk("unreachable")));
+        let first = |write| {
+            Vec::from_iter(elements(&elements(field(write, "commands"))[0]).iter().map(text_of)).join(" ")
+        };
+        (Vec::from_iter(listed.map(first)) == expected).then_some(())
+    });
+}
+
+fn replay(client: &mut Client) -> [i64; 3] {
+    let reply = client.call("KEYSPACE LOST k: REPLAY");
+    assert_eq!(elements(field(&reply, "failed")), []);
+    ["replayed", "changed_since", "cannot_tell"].map(|name| match field(&reply, name) {
+        Value::Integer(count) => *count,
+        other => panic!("{other:?}"),
+    })
+}
+
+#[test]
+fn an_absent_former_primary_lists_its_writes() {
+    for (restarts, strategy) in [(false, "raft"), (true, "multi-primary")] {
+        let mut cluster = Cluster::start(3, "partitions = 1\ndevelopment.faults = true");
+        let [mut client, mut apart] = [0, 2].map(|node| cluster.client(node));
+        ok(&mut client, "KEYSPACE CREATE k: STRATEGY primary-replica ACK async");
+        client.call_until_ok("KEYSPACE FAILOVER k: TO n2");
+        eventually("n2 is the primary", || {
+            text_of(&apart.call("INFO everything")).contains("groups_led=1").then_some(())
+        });
+        apart.call_until_ok("SET k:a old");
+        apart.call_until_ok("SET k:b old");
+        assert_eq!(apart.call("WAIT 2 0"), Value::Integer(2));
+        let writes = ["CONSORT FAULT CUT n0 n1", "SET k:a late", "SET k:b late"];
+        assert_eq!(apart.pipeline(&writes.map(String::from)), [Value::OK; 3]);
+        client.call_until_ok("SET k:b new");
+        client.call_until_ok(&format!("KEYSPACE ALTER k: STRATEGY {strategy} FORCE"));
+        await_info(&mut client, "k:", "strategy", Some(bulk(strategy)));
+        if restarts {
+            cluster.nodes[2].kill();
+            cluster.nodes[2].start(StartMode::Normal);
+        } else {
+            ok(&mut apart, "CONSORT FAULT HEAL");
+        }
+        await_lost(&mut client, &writes[1..]);
+        assert_eq!(replay(&mut client), [1, 1, 0], "in {strategy}");
+        assert_eq!(["a", "b"].map(|key| client.call(&format!("GET k:{key}"))), ["late", "new"].map(bulk));
+    }
+}
+
+#[test]
+fn moves_go_on_without_a_dead_node() {
+    let mut cluster = Cluster::start(3, PARTITIONS);
+    let mut client = cluster.client(0);
+    ok(&mut client, "KEYSPACE CREATE k: STRATEGY raft");
+    fill(&mut client, 1000);
+    throttle(&mut client, 1024);
+    ok(&mut client, "KEYSPACE ALTER k: STRATEGY multi-primary");
+    eventually("progress", || info(&mut client, "k:", "move_keys").filter(|keys| *keys != Value::Integer(0)));
+    cluster.nodes[2].kill();
+    client.call_until_ok("NODE SETTING move-bytes-per-second 0");
+    await_info(&mut client, "k:", "strategy", Some(bulk("multi-primary")));
+    for strategy in ["leaderless GROUPS 2", PRIMARY, "multi-primary"] {
+        client.call_until_ok(&format!("KEYSPACE ALTER k: STRATEGY {strategy}"));
+        await_info(&mut client, "k:", "strategy", strategy.split(' ').next().map(bulk));
+    }
+    cluster.nodes[2].start(StartMode::Normal);
+    cluster.wait_until_serving(2);
+    assert_eq!(cluster.client(2).call_until_success("GET k:999"), bulk(&format!("{:0>200}", 999)));
+
+    // The node now has a replica of the enclosing keyspace.
+    await_info(&mut client, "k:", "take_part", Some(Value::Integer(3)));
+    cluster.nodes[2].kill();
+    client.call_until_ok("KEYSPACE CREATE k:1 STRATEGY raft ADOPT FORCE");
+    await_info(&mut client, "k:1", "strategy", Some(bulk("raft")));
+    await_info(&mut client, "k:1", "move", None);
+    assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(1000));
 }

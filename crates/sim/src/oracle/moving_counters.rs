@@ -39,6 +39,10 @@ impl MovingCounters {
         }
     }
 
+    pub fn forget_acknowledged(&mut self) {
+        self.0.values_mut().for_each(|counter| counter.acknowledged.clear());
+    }
+
     /// The least that a read may return. A weak read may miss the increments of its own keyspace, but none
     /// that a move has brought there.
     pub fn least(&self, name: &Name, weak_in: Option<u16>) -> u64 {

@@ -1,7 +1,8 @@
 //! Scenarios of [`Focus::Keyspaces`](super::Focus::Keyspaces): keyspaces are created, altered and dropped.
 
+use super::draw::planned;
 use super::{Fault, Scenario};
-use crate::clock::SECOND;
+use crate::clock::{MILLISECOND, SECOND};
 use crate::random::Random;
 
 impl Scenario {
@@ -16,6 +17,20 @@ impl Scenario {
         let share = *random.pick(&[100, 300, 600]);
         scenario.faults.retain(|planned| !loses_disk(planned.fault) && random.chance(share));
         scenario.faults.iter_mut().for_each(|planned| planned.lasts = planned.lasts.min(4 * SECOND));
+        let at = random.between(1000, 5000) * MILLISECOND;
+        match random.below(4) {
+            // Moves must go on without this node, or make way for others.
+            0 => scenario.faults.push(planned(Fault::Crash, at, random.between(4, 16) * SECOND, random)),
+            1 => {
+                scenario.breaks_until = at + 10 * SECOND;
+                // A pipeline's write may be lost before it is read back.
+                scenario.workload.weights[7] = 0;
+                scenario.faults.retain(|planned| planned.at < at);
+                scenario.faults.push(planned(Fault::LoseQuorum, at, 4 * SECOND, random));
+            }
+            _ => {}
+        }
+        scenario.faults.sort_by_key(|planned| planned.at);
         scenario
     }
 }

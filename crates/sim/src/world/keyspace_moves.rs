@@ -20,6 +20,7 @@ use super::stages::Stage;
 use super::{Event, World};
 use crate::clock::{MILLISECOND, TrueTime};
 use crate::random::Random;
+use crate::scenario::Fault;
 
 pub(super) const PREFIXES: [&str; 2] = ["v:", "v:n:"];
 const UNRELATED_PREFIX: &str = "w:";
@@ -120,10 +121,27 @@ impl World {
         self.keyspace_moves.turn_at = TrueTime::MAX;
         self.schedule_mover_turn(self.at + 100 * MILLISECOND);
         if self.stage == Stage::Break {
+            self.lose_quorum_during_move();
             self.plan_keyspace_change();
             self.submit_keyspace_change();
         }
         (0..self.nodes.len()).for_each(|node| self.poll_mover(node));
+    }
+
+    /// A turn follows every reply to the mover, so this reaches each step of a switch.
+    fn lose_quorum_during_move(&mut self) {
+        let active = self.operator.newest().keyspace_moves.active.as_ref();
+        let (counter, per_mille) = match active.filter(|_| self.disaster.is_due()).map(|active| active.stage)
+        {
+            Some(MoveStage::Copying) => ("keyspace.quorum_lost_copying", 5),
+            Some(MoveStage::Switching { .. }) => ("keyspace.quorum_lost_switching", 80),
+            Some(MoveStage::Cleaning { .. }) => ("keyspace.quorum_lost_cleaning", 150),
+            None => return,
+        };
+        if self.keyspace_moves.random.chance(per_mille) {
+            self.counters.add(counter);
+            self.lose_quorum(None);
+        }
     }
 
     fn plan_keyspace_change(&mut self) {
@@ -131,9 +149,16 @@ impl World {
         let (moves, random) = (&catalogue.keyspace_moves, &mut state.random);
         if std::mem::replace(&mut state.seen_switch, moves.switched_at) != moves.switched_at {
             self.counters.add("keyspace.switched");
+            let mut members = catalogue.replica_sets.values().flat_map(|set| set.members.values());
+            if members.any(|member| member.origin == 0) {
+                self.counters.add("keyspace.switched_without_replica");
+            }
         }
         let stage = moves.active.as_ref().map(|active| active.stage);
         let is_new = std::mem::replace(&mut state.seen_stage, stage) != stage;
+        if is_new && !moves.deferred.is_empty() {
+            self.counters.add("keyspace.cleaning_deferred");
+        }
         let soon = self.at + random.below(60 * MILLISECOND);
         match (&moves.active, random.below(10)) {
             (None, _) if state.change.is_none() => {
@@ -152,7 +177,10 @@ impl World {
                 if draw < 4 {
                     state.change = Some((soon, unrelated_change(catalogue)));
                 } else if draw < 8 && soon < self.scenario.breaks_until && !self.scenario.faults.is_empty() {
-                    self.queue.push(soon, Event::Fault { index: random.index(self.scenario.faults.len()) });
+                    let index = random.index(self.scenario.faults.len());
+                    if self.scenario.faults[index].fault != Fault::LoseQuorum {
+                        self.queue.push(soon, Event::Fault { index });
+                    }
                 }
             }
             _ => {}

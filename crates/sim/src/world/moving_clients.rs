@@ -71,6 +71,9 @@ impl World {
         let (members, newest) = (self.member_nodes(), self.operator.newest());
         let MovingClients { random, counters, in_flight, tokens } = &mut self.moving_clients;
         self.queue.push(self.at + random.between(1, 15) * MILLISECOND, Event::MovingClientsTurn);
+        if self.disaster.is_in_progress() {
+            return;
+        }
         let is_merged = |(key, _): &Name| {
             let number =
                 newest.keyspace_of(key.as_bytes()).map_or(0, |(_, keyspace)| keyspace.policy.number());
@@ -136,6 +139,14 @@ impl World {
             (Expected::Read { .. }, _) => {}
         }
         Ok(())
+    }
+
+    /// A lost quorum may lose any increment so far, and its token. None may count twice.
+    pub(super) fn forget_moving_increments(&mut self) {
+        let MovingClients { counters, in_flight, tokens, .. } = &mut self.moving_clients;
+        counters.forget_acknowledged();
+        in_flight.clear();
+        tokens.clear();
     }
 
     /// Once the cluster has converged, every replica of a counter's group has it, and no other.

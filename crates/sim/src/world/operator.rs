@@ -195,7 +195,9 @@ impl Operator {
         if let Some(change) = self.pending.first() {
             return Some(format!("the operator's change is still pending: {change:?}"));
         }
-        if let Some(active) = &catalogue.keyspace_moves.active {
+        if let Some(active) =
+            catalogue.keyspace_moves.active.iter().chain(&catalogue.keyspace_moves.deferred).next()
+        {
             return Some(format!("{active:?} is in progress"));
         }
         if catalogue.split.is_some() || catalogue.partitions.len() < catalogue.partitions_wanted as usize {

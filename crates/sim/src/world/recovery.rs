@@ -16,6 +16,7 @@ use consort_replication::model::request::Call;
 use consort_replication::recovery::{Action, Obstacle, Order, Recovery, Step, Survey};
 use consort_replication::shard::Shard;
 
+use super::keyspace_moves::PREFIXES;
 use super::{Stage, World};
 use crate::clock::{SECOND, TrueTime};
 use crate::oracle::Violation;
@@ -61,6 +62,10 @@ impl Disaster {
         self.phase != Phase::Intact
     }
 
+    pub fn is_due(&self) -> bool {
+        self.due_at.is_some()
+    }
+
     pub fn is_in_progress(&self) -> bool {
         !matches!(self.phase, Phase::Intact | Phase::Rebuilt)
     }
@@ -89,16 +94,19 @@ impl Disaster {
     }
 }
 
-fn marker(side: &str, number: u64) -> Bytes {
-    format!("{side} marker {number}").into()
-}
-
 fn holds(shard: &Shard, partition: PartitionId, key: &[u8]) -> bool {
     shard.table(partition).is_some_and(|table| table.get(key).is_some())
         || shard.causal(partition).is_some_and(|causal| causal.table().holds(key))
 }
 
 impl World {
+    /// If keyspaces move, the markers move with them.
+    fn marker(&self, side: &str, number: u64) -> Bytes {
+        let prefix =
+            if self.scenario.keyspace_moves { PREFIXES[number as usize % PREFIXES.len()] } else { "" };
+        format!("{prefix}{side} marker {number}").into()
+    }
+
     /// Waits up to `patience` for a replica with an inexact snapshot, which is too brief a state to hit by
     /// chance.
     pub(super) fn plan_loss_of_quorum(&mut self, patience: TrueTime) {
@@ -115,7 +123,8 @@ impl World {
         }
     }
 
-    fn lose_quorum(&mut self, survivor: Option<usize>) {
+    pub(super) fn lose_quorum(&mut self, survivor: Option<usize>) {
+        self.forget_moving_increments();
         let catalogue = self.operator.newest().clone();
         let mut members = self.member_nodes();
         self.random.shuffle(&mut members);
@@ -230,7 +239,7 @@ impl World {
 
     fn write_marker(&mut self, side: &str, nodes: Vec<usize>) {
         self.disaster.markers += 1;
-        let key = marker(side, self.disaster.markers);
+        let key = self.marker(side, self.disaster.markers);
         let turn = (self.disaster.markers as usize).checked_rem(nodes.len());
         let Some(node) = turn.map(|turn| nodes[turn]) else { return };
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
@@ -248,7 +257,8 @@ impl World {
     }
 
     fn collect_markers(&mut self) {
-        let markers: Vec<Bytes> = (1..=self.disaster.markers).map(|number| marker("live", number)).collect();
+        let markers: Vec<Bytes> =
+            (1..=self.disaster.markers).map(|number| self.marker("live", number)).collect();
         for node in self.nodes.iter().filter(|node| self.disaster.fenced.contains(&node.id)) {
             let is_durable = |process: &&crate::node::Process| {
                 process.synced == process.store.written && !process.store.is_full()
@@ -394,9 +404,10 @@ impl World {
                 format!("node {} held {key:?}, which is lost", holder.0),
             ));
         }
-        if let Some(key) = (1..=self.disaster.markers).map(|number| marker("old", number)).find(exists) {
+        if let Some(key) = (1..=self.disaster.markers).map(|number| self.marker("old", number)).find(exists) {
             return Err(Violation::new("old majority", format!("{key:?} has reached the recovered cluster")));
         }
+        self.check_moved_counters()?;
         self.counters.add_many("check.markers_kept", self.disaster.held.len() as u64);
         match self.scenario.merged {
             true => self.check_merged_replicas(),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::request::{Admin, Call, Reply};
 
-/// The last mutation of each replica id. It is empty for an ordered group.
+/// The last mutation of each replica id. In a batch of an ordered group, the first index of each term.
 pub type Vector = Vec<(u64, u64)>;
 /// An idempotency token and its encoded reply.
 pub type Token = (Bytes, Bytes);

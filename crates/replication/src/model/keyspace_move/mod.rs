@@ -14,6 +14,7 @@ use consort_core::{CATALOGUE, PartitionId};
 use consort_data::moving::{Rules, Scope};
 use consort_data::route::{key_at, keys_of, keys_read};
 use consort_data::{Command, KeyLocator};
+use consort_raft::group::Configuration;
 pub use message::{MoveBatch, MoveReply, MoveRequest, MoveVerb, Token, Vector};
 use serde::{Deserialize, Serialize};
 pub(crate) use session::{Session, batch_bytes, measure};
@@ -56,8 +57,16 @@ pub struct MovingKeys {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetiredGroup {
     pub prefix: Bytes,
-    /// For a merged group that was left by force: its replicas, and the mutations that were moved.
-    pub forced: Option<(ReplicaSet, Vector)>,
+    pub forced: Option<Forced>,
+}
+
+/// What a replica needs to list its late writes, if its group was left by force.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Forced {
+    /// With the mutations that were moved.
+    Merged(ReplicaSet, Vector),
+    /// With the first index of each term in the log that was moved.
+    PrimaryReplica(Configuration, Vector),
 }
 
 impl MovingKeys {

@@ -11,7 +11,7 @@ use crate::model::placement::Placement;
 
 /// Scales with the snapshot threshold, so that the simulator's small states span several batches.
 pub(crate) fn batch_bytes(snapshot_log_bytes: u64) -> usize {
-    (snapshot_log_bytes / 16).clamp(1 << 10, 128 << 10) as usize
+    (snapshot_log_bytes / 16).clamp(1 << 10, 256 << 10) as usize
 }
 
 pub(crate) fn measure(view: &View<'_>, keys: (&Scope, Rules), from: Position) -> MoveReply {

@@ -74,8 +74,7 @@ pub(super) fn list(call: &mut Call<'_>) -> Action {
 pub(crate) fn keyspaces(catalogue: &Catalogue, state: &ClusterState) -> Value {
     Value::Array(
         catalogue
-            .keyspaces
-            .iter()
+            .listed_keyspaces()
             .map(|(prefix, keyspace)| entry(prefix, keyspace, catalogue, state))
             .collect(),
     )
@@ -185,7 +184,8 @@ pub(super) fn entry(
             ("promise", bulk(MULTI_PRIMARY_PROMISE.to_owned() + scope + bound)),
         ]);
     }
-    let level = catalogue.reads.get(prefix).copied().or_else(|| default_read_level(&keyspace.policy));
+    let owner = catalogue.keyspace_of(prefix).map_or(prefix, |(owner, _)| owner);
+    let level = catalogue.reads.get(owner).copied().or_else(|| default_read_level(&keyspace.policy));
     let level = level.map_or_else(|| "quorum".to_owned(), Consistency::name);
     fields.push(("read", bulk(level)));
     fields.push(("since_epoch", integer(keyspace.created_epoch)));

@@ -40,7 +40,7 @@ pub(super) const KEYSPACE: Container = Container {
             name: "create",
             arity: -5,
             usage: "CREATE <prefix> STRATEGY raft|primary-replica|multi-primary|leaderless [<option> ...] \
-                    [LITERAL] [ADOPT [DRY-RUN]]",
+                    [LITERAL] [ADOPT [FORCE] [DRY-RUN]]",
             about: "Create a keyspace for all keys with this prefix. A key belongs to the longest matching \
                  prefix. LITERAL allows a * in the prefix. ADOPT takes over existing keys.",
             run: create,

@@ -202,8 +202,7 @@ fn state(context: &Context) -> Value {
         .collect();
     let (fault, fault_text) = current_fault(catalogue, &state);
     let keyspaces: Vec<Value> = catalogue
-        .keyspaces
-        .iter()
+        .listed_keyspaces()
         .filter_map(|(prefix, keyspace)| keyspace_json(&state, catalogue, &fault, prefix, keyspace))
         .collect();
     let events: Vec<Value> = context
@@ -254,7 +253,7 @@ fn keyspace_json(
     prefix: &bytes::Bytes,
     keyspace: &consort_replication::model::policy::Keyspace,
 ) -> Option<Value> {
-    let explained = explain(catalogue, state, prefix, fault)?;
+    let explained = explain(catalogue, state, catalogue.keyspace_of(prefix)?.0, fault)?;
     let side = explained.sides.first()?;
     let number = keyspace.policy.number();
     let groups = || state.statuses_of(number);

@@ -65,6 +65,9 @@ fn log_progress(logged: &mut Option<(bytes::Bytes, u16)>, moves: &KeyspaceMoves)
         let keyspace = Escaped(&prefix);
         match moves.failures.get(&prefix) {
             Some(reason) => tracing::warn!(%keyspace, reason, "a keyspace move was rolled back"),
+            None if moves.order_of(&prefix).is_some() => {
+                tracing::info!(%keyspace, "a keyspace move that was waiting has returned to the queue");
+            }
             None => tracing::info!(%keyspace, "a keyspace has moved"),
         }
     }
