@@ -87,7 +87,8 @@ impl Shard {
             ))),
             Forced::PrimaryReplica(configuration, _) => {
                 let policy = PrimaryReplica::new(configuration.guaranteed);
-                let group = Group { configuration: configuration.clone(), policy, read_replicas: Vec::new() };
+                let (read_replicas, regions) = Default::default();
+                let group = Group { configuration: configuration.clone(), policy, read_replicas, regions };
                 Replica::Ordered(self.new_ordered(found, None, Some(&group), now))
             }
         };
