@@ -16,8 +16,9 @@ use consort_sim::Scenario;
 /// Bugs without a stored scenario. Raft's own simulator detects most of them, and `cargo xtask mutants`
 /// detects `VoteNotPersisted`. No test enables `AdmitsWithStaleConfiguration`, `DroppedByRecord` or
 /// `SplitForgottenTooEarly`; the last needs about 2,000 seeds of `Focus::Splits`. The mover's tests detect
-/// `MoveIgnoresHints`.
-const UNDETECTED: [Bug; 10] = [
+/// `MoveIgnoresHints`, and the shard's detect `ServesWithoutMovedKeys`.
+const UNDETECTED: [Bug; 11] = [
+    Bug::ServesWithoutMovedKeys,
     Bug::MoveIgnoresHints,
     Bug::AdmitsWithStaleConfiguration,
     Bug::DroppedByRecord,

@@ -30,6 +30,7 @@ const REPLICA_ID: u64 = 1;
 struct Node {
     shard: Shard,
     epoch: u64,
+    switched_at: u16,
     requests: u64,
     policy: PrimaryReplica,
 }
@@ -43,7 +44,13 @@ impl Node {
             Vec::new(),
             Now { time: Time(1_000_000_000), wall_ms: 1000 },
         );
-        Node { shard, epoch: 1, requests: 0, policy: PrimaryReplica::new(Acknowledgement::Async) }
+        Node {
+            shard,
+            epoch: 1,
+            switched_at: 0,
+            requests: 0,
+            policy: PrimaryReplica::new(Acknowledgement::Async),
+        }
     }
 
     /// Runs one input and completes the log batches that it causes.
@@ -76,13 +83,18 @@ impl Node {
         placement.catalogue = vec![CONTROLLER];
         placement.members = vec![HERE, OTHER, CONTROLLER];
         placement.keyspaces_numbered = 1;
+        placement.switched_at = self.switched_at;
         placement.replica_sets.insert(GROUP, replica_set);
         self.step(Input::Placement(Arc::new(placement)))
     }
 
     /// Opens the group with a single, local replica.
     fn open(&mut self) -> ReplicaSetMember {
-        let outputs = self.place(&[(HERE, ReplicaSetMember::default())]);
+        self.open_beside(&[])
+    }
+
+    fn open_beside(&mut self, others: &[(NodeId, ReplicaSetMember)]) -> ReplicaSetMember {
+        let outputs = self.place(&[&[(HERE, ReplicaSetMember::default())], others].concat());
         let claim = outputs.iter().find_map(|output| match output {
             Output::Send {
                 message:
@@ -99,7 +111,7 @@ impl Node {
             claim: claim.expect("replica claims a replica id"),
             ..ReplicaSetMember::default()
         };
-        self.place(&[(HERE, member)]);
+        self.place(&[&[(HERE, member)], others].concat());
         member
     }
 
@@ -301,4 +313,49 @@ fn replica_is_not_dropped_by_a_record_older_than_its_membership() {
         node.place(&[(OTHER, ReplicaSetMember::default())]);
         assert_eq!(node.shard.replicas.contains(GROUP), planted.is_none());
     }
+}
+
+/// The replies of a new replica to a read of the second of two moved keys: once it has the first, and once it
+/// has caught up. `None` if it forwards the read.
+fn reads_while_joining(planted: Option<consort_raft::Bug>) -> [Option<Reply>; 2] {
+    use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable};
+    let origin = REPLICA_ID + 1;
+    let vector = |counter| VersionVector::from_iter((counter > 0).then_some((origin, counter)));
+    let load = |counter: u64| {
+        let words = ["SET".to_owned(), format!("k{counter}"), "v".to_owned()].map(Bytes::from);
+        let (command, dot) = (Command::lookup(b"set").expect("a command"), Dot { origin, counter });
+        let changes =
+            consort_data::prepare_merged(command, &words, &MergedTable::new(), dot, &Default::default())
+                .changes;
+        let mutation =
+            CrdtMutation { dot, time: HybridTime::default(), vector: vector(counter - 1), changes };
+        causal::Message::Mutations(vec![mutation.encode()])
+    };
+    let report = causal::Message::Progress(causal::ReplicaProgress {
+        vector: vector(2),
+        base: vector(0),
+        compacted: vector(0),
+        digest: None,
+        applied_version: 0,
+        wants_report: false,
+    });
+    let mut node = Node { switched_at: 2, ..Node::new() };
+    node.shard.options.raft.planted = planted;
+    node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000 });
+    node.open_beside(&[(OTHER, ReplicaSetMember { origin, joined: true, ..ReplicaSetMember::default() })]);
+    [1, 2].map(|counter| {
+        for message in [report.clone(), load(counter), report.clone()] {
+            node.receive(OTHER, Message::Causal { partition: GROUP, message: Box::new(message) });
+        }
+        let Input::Request(read) = node.request(&["GET", "k2"]) else { unreachable!("a request") };
+        let outputs = node.step(Input::Request(Request { connection: counter, ..read }));
+        reply(&outputs).map(|(reply, _)| reply.clone())
+    })
+}
+
+#[test]
+fn new_replica_does_not_serve_a_part_of_the_moved_keys() {
+    assert_eq!(reads_while_joining(None), [None, Some(Reply::Done(Value::bulk("v")))]);
+    let planted = Some(consort_raft::Bug::ServesWithoutMovedKeys);
+    assert_eq!(reads_while_joining(planted)[0], Some(Reply::Done(Value::Null)));
 }
