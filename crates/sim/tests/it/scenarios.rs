@@ -41,7 +41,8 @@ const UNDETECTED: [Bug; 11] = [
 ///
 /// `OldCatalogueTaken` is masked because starting nodes wait for the current catalogue; the shard's tests
 /// detect it.
-const UNDETECTED_MERGED: [MergedBug; 11] = [
+const UNDETECTED_MERGED: [MergedBug; 12] = [
+    MergedBug::DeltaEndsBeforeReplacement,
     MergedBug::CountsItself,
     MergedBug::OldCatalogueTaken,
     MergedBug::NothingRelayed,

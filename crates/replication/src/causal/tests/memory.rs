@@ -98,3 +98,15 @@ fn donor_retains_nothing_once_the_receiver_has_caught_up() {
     assert_eq!(replicas[0].table().digest(), replicas[1].table().digest());
     assert!(replicas[0].outgoing.is_empty() && replicas[0].retained.recent().count() == 0);
 }
+
+#[test]
+fn dropped_table_leaves_the_strings_of_edits_that_the_donor_lacks() {
+    let mut now = clock();
+    let mut replicas = returning(&mut now);
+    write(&mut replicas[1], "SETRANGE k 4999 x", now());
+    let dot = super::edits::edit(&mut replicas[1], now());
+    replicas[1].drop_table();
+    complete(&mut replicas, &mut now);
+    replicas[1].state_is_durable();
+    assert_eq!(replicas[1].table().version_of(b"k", dot).map(<[u8]>::len), Some(5001));
+}

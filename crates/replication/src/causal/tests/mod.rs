@@ -7,6 +7,7 @@
 //! their arrival order, so a cause must have an earlier timestamp than its effects. After healing, every
 //! replica has all acknowledged writes and all replicas are byte-identical.
 
+mod edits;
 mod line;
 mod memory;
 mod world;
