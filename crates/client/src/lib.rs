@@ -1,4 +1,4 @@
-//! A small RESP client and the parsed node status, shared by the command line and `consort verify`.
+//! A small RESP client, the parsed node status and options, shared by the command line and `consort verify`.
 #![allow(clippy::disallowed_methods)]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
@@ -7,3 +7,4 @@ mod password;
 pub mod status;
 pub mod target;
 pub mod terminal;
+pub mod topology;

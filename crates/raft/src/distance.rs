@@ -18,7 +18,7 @@ const MAX_ALLOWANCE: Duration = Duration::from_secs(3);
 const WINDOW_BYTES_PER_MS: usize = 100 << 10;
 const MAX_WINDOW_BYTES: usize = 32 << 20;
 /// A leader is slow if its commits take this much more than twice as long as another voter's would.
-const SLOW_MARGIN: Duration = Duration::from_millis(50);
+pub const SLOW_MARGIN: Duration = Duration::from_millis(50);
 
 /// The round trips from each node to its peers. A local link is zero, and an unmeasured one is absent. So is
 /// a node whose links are all local.

@@ -245,7 +245,7 @@ impl Process {
         let (from, node) = (self.now(), self.client.node);
         let outcome = self.client.request(command).await;
         let to = self.now();
-        self.recorder.sample((from, to), node, is_write, &outcome);
+        self.recorder.sample((from, to), node, command, is_write, &outcome);
         TimedOutcome { from, to, outcome }
     }
 
@@ -258,7 +258,7 @@ impl Process {
         let (from, node) = (self.now(), client.node);
         let outcome = client.request(command).await;
         let to = self.now();
-        self.recorder.sample((from, to), node, is_write, &outcome);
+        self.recorder.sample((from, to), node, command, is_write, &outcome);
         TimedOutcome { from, to, outcome }
     }
 
@@ -274,7 +274,7 @@ impl Process {
         let (from, node) = (self.now(), self.client.node);
         let outcome = self.run_transaction(commands).await;
         let to = self.now();
-        self.recorder.sample((from, to), node, is_write, &outcome);
+        self.recorder.sample((from, to), node, &commands[0], is_write, &outcome);
         TimedOutcome { from, to, outcome }
     }
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 use consort_client::connection::{Connection, Login};
 use consort_client::status::Status;
 use tokio::process::{Child, Command};
+use tokio::sync::watch;
 
 use crate::faultfile::{FaultFile, HostFault};
 use crate::machine::Machine;
@@ -36,6 +37,8 @@ pub enum StartMode {
 
 pub struct Node {
     pub name: String,
+    /// Also its zone. Empty for none.
+    pub region: String,
     /// The client address.
     pub client: String,
     /// Whether the node is started with the previous release's binary.
@@ -48,9 +51,18 @@ pub struct Node {
     paused: bool,
 }
 
+/// A node, as tasks that cannot borrow the cluster know it.
+#[derive(Clone, Debug)]
+pub struct Member {
+    pub name: String,
+    pub region: String,
+    pub client: String,
+}
+
 pub struct Cluster {
     /// The founders, followed by any nodes that joined temporarily.
     pub nodes: Vec<Node>,
+    pub members: watch::Sender<Vec<Member>>,
     pub proxies: Proxies,
     framing: crate::PeerFraming,
     binary: PathBuf,
@@ -87,6 +99,8 @@ pub struct ClusterSpec<'a> {
     pub folder: &'a Path,
     /// The number of founders.
     pub nodes: u16,
+    /// The region of each founder, or empty.
+    pub regions: Vec<String>,
     /// The port from which to search for free ports.
     pub base_port: u16,
     /// Configuration overrides, as `field=value`.
@@ -103,6 +117,7 @@ impl Cluster {
     pub fn start(spec: ClusterSpec<'_>) -> Result<Cluster, String> {
         let mut cluster = Cluster {
             nodes: Vec::new(),
+            members: watch::Sender::default(),
             proxies: Proxies::start(spec.framing)?,
             framing: spec.framing,
             binary: spec.binary,
@@ -117,7 +132,8 @@ impl Cluster {
         };
         let mut nodes = Vec::new();
         for number in 1..=spec.nodes {
-            nodes.push(cluster.allocate(format!("n{number}"))?);
+            let region = spec.regions.get(usize::from(number) - 1).cloned().unwrap_or_default();
+            nodes.push(cluster.allocate(format!("n{number}"), region)?);
         }
         for node in &nodes {
             cluster.configure(node, &nodes)?;
@@ -139,6 +155,7 @@ impl Cluster {
             previous: None,
             folder: &self.folder.join(subfolder),
             nodes: 1,
+            regions: Vec::new(),
             base_port: self.ports.0,
             settings: vec!["partitions=2".into(), "workers=1".into()],
             environment: Vec::new(),
@@ -156,8 +173,8 @@ impl Cluster {
     }
 
     /// Returns the new node's index.
-    pub fn join(&mut self, name: String) -> Result<usize, String> {
-        let node = self.allocate(name)?;
+    pub fn join(&mut self, name: String, region: String) -> Result<usize, String> {
+        let node = self.allocate(name, region)?;
         self.configure(&node, std::slice::from_ref(&node))?;
         self.add(node)?;
         let index = self.nodes.len() - 1;
@@ -165,12 +182,12 @@ impl Cluster {
         Ok(index)
     }
 
-    fn allocate(&mut self, name: String) -> Result<NodeSpec, String> {
+    fn allocate(&mut self, name: String, region: String) -> Result<NodeSpec, String> {
         let (client, peer) = (self.ports.next()?, self.ports.next()?);
         let proxy = self.ports.next()?;
         let folder = self.folder.join(&name);
         fs::create_dir_all(&folder).map_err(|error| format!("cannot write {}: {error}", folder.display()))?;
-        Ok(NodeSpec { name, client, peer, proxy, folder })
+        Ok(NodeSpec { name, region, client, peer, proxy, folder })
     }
 
     fn add(&mut self, spec: NodeSpec) -> Result<(), String> {
@@ -178,11 +195,14 @@ impl Cluster {
         let machine = if self.machines { Some(Machine::new(&spec.folder)?) } else { None };
         self.proxies.listen(Backend { name: spec.name.clone(), listen: spec.proxy, to: spec.peer })?;
         let client = format!("127.0.0.1:{}", spec.client);
-        let NodeSpec { name, folder, .. } = spec;
+        let NodeSpec { name, region, folder, .. } = spec;
+        let member = Member { name: name.clone(), region: region.clone(), client: client.clone() };
+        self.members.send_modify(|members| members.push(member));
         // A node that joins during an upgrade runs the same binary as the first founder.
         let runs_previous = self.nodes.first().map_or(self.previous.is_some(), |first| first.runs_previous);
         self.nodes.push(Node {
             name,
+            region,
             client,
             runs_previous,
             folder,
@@ -201,6 +221,9 @@ impl Cluster {
             self.data(&spec.folder).display().to_string(),
             spec.peer
         );
+        if !spec.region.is_empty() {
+            let _ = writeln!(text, "region = {:?}", spec.region);
+        }
         for setting in &self.settings {
             let (field, value) = setting.split_once('=').ok_or_else(|| {
                 format!("--set is \"{}\"; accepted: field=value", consort_resp::redact::value(setting))
@@ -213,6 +236,9 @@ impl Cluster {
                 "[[nodes]]\nname = {:?}\nclient = \"127.0.0.1:{}\"\npeer = \"127.0.0.1:{}\"",
                 node.name, node.client, node.proxy
             );
+            if !node.region.is_empty() {
+                let _ = writeln!(text, "zone = {:?}", node.region);
+            }
         }
         let path = spec.folder.join("consort.toml");
         fs::write(&path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
@@ -275,6 +301,21 @@ impl Cluster {
         self.preload.is_some()
     }
 
+    /// The distinct regions, in the order of their nodes.
+    pub fn regions(&self) -> Vec<String> {
+        let mut regions: Vec<String> = Vec::new();
+        for node in &self.nodes {
+            if !node.region.is_empty() && !regions.contains(&node.region) {
+                regions.push(node.region.clone());
+            }
+        }
+        regions
+    }
+
+    pub fn nodes_in(&self, region: &str) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|index| self.nodes[*index].region == region).collect()
+    }
+
     pub fn index_of(&self, name: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.name == name)
     }
@@ -320,6 +361,7 @@ impl Cluster {
         if let Some(mut node) = self.nodes.pop() {
             node.kill().await;
             self.departed_panics.extend(node.panics());
+            self.members.send_modify(|members| members.truncate(self.nodes.len()));
             self.proxies.remove(&node.name);
             // Unmount the disk before renaming the folder.
             drop(node.machine.take());
@@ -330,6 +372,7 @@ impl Cluster {
 
 struct NodeSpec {
     name: String,
+    region: String,
     client: u16,
     peer: u16,
     proxy: u16,

@@ -225,15 +225,20 @@ pub const LOCAL_KEYSPACES: &[(&str, &[&str])] = &[
 pub const SLOPPY: &str = "sloppy:";
 
 pub async fn create(address: &str, wanted: &dyn Fn(&str) -> bool) -> Result<(), String> {
-    let mut connection = Connection::open(address, &Login::default(), REQUEST_TIMEOUT).await?;
     for (prefix, settings) in LOCAL_KEYSPACES.iter().filter(|(prefix, _)| wanted(prefix)) {
-        let mut command = vec!["KEYSPACE", "CREATE", prefix, "STRATEGY"];
-        command.extend_from_slice(settings);
-        if let Value::Error(text) = connection.request(&command, REQUEST_TIMEOUT).await? {
-            return Err(format!("{}: {text}", command.join(" ")));
-        }
+        create_one(address, prefix, settings).await?;
     }
     Ok(())
+}
+
+/// `settings` begin with the strategy.
+pub async fn create_one(address: &str, prefix: &str, settings: &[&str]) -> Result<(), String> {
+    let mut connection = Connection::open(address, &Login::default(), REQUEST_TIMEOUT).await?;
+    let command = [&["KEYSPACE", "CREATE", prefix, "STRATEGY"], settings].concat();
+    match connection.request(&command, REQUEST_TIMEOUT).await? {
+        Value::Error(text) => Err(format!("{}: {text}", command.join(" "))),
+        _ => Ok(()),
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

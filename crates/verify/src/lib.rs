@@ -24,6 +24,7 @@ mod prediction;
 mod proxy;
 mod record;
 mod report;
+mod residency;
 mod shown;
 mod signals;
 mod staleness;
@@ -45,6 +46,7 @@ use cluster::{Cluster, ClusterSpec};
 use consort_client::connection::{Connection, Login};
 use consort_client::status::Status;
 use consort_client::terminal;
+use consort_client::topology::Topology;
 use consort_resp::redact;
 use faults::FaultInjector;
 use keyspaces::{Keyspace, LostWrite};
@@ -64,18 +66,18 @@ pub struct Options {
     /// Test an existing cluster, given its nodes' client addresses (missing nodes are discovered). In each
     /// keyspace, only keys that begin with verify-<seed>: are written, and they are deleted at the end
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = consort_client::target::address)]
+    #[arg(conflicts_with = "regions")]
     cluster: Vec<String>,
     #[command(flatten)]
     login: Login,
-    /// Number of nodes in the local cluster
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
-    nodes: u16,
+    #[command(flatten)]
+    topology: Topology,
     /// The binary that the local cluster runs (default: this one)
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
     /// Create the local cluster with this older binary, then upgrade it node by node, roll back, upgrade
     /// again and finalize, all under load
-    #[arg(long, value_name = "BINARY", conflicts_with = "cluster")]
+    #[arg(long, value_name = "BINARY", conflicts_with_all = ["cluster", "regions"])]
     upgrade_from: Option<PathBuf>,
     /// Override a setting on every local node
     #[arg(long = "set", value_name = "FIELD=VALUE")]
@@ -257,6 +259,7 @@ async fn start_local(
             .to_vec();
     // Two workers exercise the case where one has newer state than the other.
     settings.push(format!("workers={}", 1 + seed % 2));
+    settings.extend(options.topology.setting());
     let field = |setting: &str| consort_parse::word(setting.split('=').next().unwrap_or_default());
     settings.retain(|default| options.set.iter().all(|custom| field(custom) != field(default)));
     settings.extend(options.set.iter().cloned());
@@ -271,14 +274,15 @@ async fn start_local(
         binary,
         previous: options.upgrade_from.clone(),
         folder: &folder,
-        nodes: options.nodes,
+        nodes: options.topology.nodes(),
+        regions: options.topology.regions()?,
         base_port: options.base_port,
         settings,
         environment: pairs.collect::<Result<_, String>>()?,
         preload,
         machines: options.power_cuts,
     };
-    screen.print(&format!("starting {} nodes in {}", options.nodes, folder.display()));
+    screen.print(&format!("starting {} nodes in {}", options.topology.nodes(), folder.display()));
     let mut cluster = Cluster::start(spec)?;
     match prepare(options, &mut cluster).await {
         Ok(()) => Ok(cluster),
@@ -294,12 +298,32 @@ async fn prepare(options: &Options, cluster: &mut Cluster) -> Result<(), String>
     convergence::wait(cluster.nodes.len(), || cluster.statuses()).await?;
     // A single node has no replica to acknowledge a write.
     let possible = |prefix: &str| {
-        (options.nodes > 1 || !["semi:", "relaxed:"].contains(&prefix))
-            && (options.nodes > 3 || prefix != keyspaces::SLOPPY)
+        (options.topology.nodes() > 1 || !["semi:", "relaxed:"].contains(&prefix))
+            && (options.topology.nodes() > 3 || prefix != keyspaces::SLOPPY)
     };
     let wanted = |prefix: &str| is_wanted(&options.keyspaces, prefix) && possible(prefix);
     keyspaces::create(&cluster.nodes[0].client, &wanted).await?;
     convergence::wait(cluster.nodes.len(), || cluster.statuses()).await.map(|_| ())
+}
+
+/// Creates the keyspaces with `REGIONS`, if there are regions, and starts to watch their replicas.
+async fn place_keyspaces(
+    options: &Options,
+    seed: u64,
+    cluster: &Cluster,
+    left_out: &mut Vec<String>,
+) -> Result<Option<residency::Watcher>, String> {
+    let regions = options.topology.regions()?;
+    let mut placed = residency::plan(&regions, seed);
+    if placed.is_empty() && !regions.is_empty() {
+        left_out.push("keyspaces with REGIONS: they need three nodes and two regions".into());
+    }
+    placed.retain(|keyspace| is_wanted(&options.keyspaces, keyspace.prefix));
+    for keyspace in &mut placed {
+        keyspace.create(cluster).await?;
+        convergence::wait(cluster.nodes.len(), || cluster.statuses()).await?;
+    }
+    Ok((!placed.is_empty()).then(|| residency::Watcher::start(placed, cluster.members.subscribe())))
 }
 
 fn is_wanted(chosen: &[String], prefix: &str) -> bool {
@@ -325,6 +349,10 @@ async fn test(
         Some(cluster) => cluster.clients(),
         None => options.cluster.clone(),
     };
+    let residency = match cluster.as_deref() {
+        Some(cluster) => place_keyspaces(options, seed, cluster, &mut left_out).await?,
+        None => None,
+    };
     let discovered = keyspaces::fetch(&addresses[0], &login).await?;
     let is_consort = discovered.is_some();
     if is_consort && !local {
@@ -336,7 +364,7 @@ async fn test(
     // Moves need the newest cluster version, and their check needs a second copy of each write.
     let has_moves = local
         && options.upgrade_from.is_none()
-        && options.nodes >= 3
+        && options.topology.nodes() >= 3
         && is_wanted(&options.keyspaces, keyspace_moves::PREFIX);
     if keyspaces.is_empty() && !has_moves {
         return Err("no such keyspace; --keyspaces accepts prefixes and 'default'".into());
@@ -375,6 +403,7 @@ async fn test(
         None => None,
     };
     let mut injector = FaultInjector::new(cluster.as_deref_mut(), target.started, primaries, all, alter);
+    injector.round_trip = options.topology.rtt.unwrap_or_default();
     let mut last_progress = Instant::now();
     while !target.is_over() || upgrade::is_pending(&plan) {
         // An upgrade must complete under load, however long its steps take.
@@ -460,6 +489,7 @@ async fn test(
         (transient_count > 0).then(|| checker::transient_verdict(&transient_violations, transient_count)),
     );
     verdicts.extend(move_verdict);
+    verdicts.extend(residency.and_then(residency::Watcher::verdict));
     match restored {
         Some(backup::Outcome::Skipped(reason)) => {
             screen.print(&format!("the backup is not checked: {reason}"));
@@ -534,11 +564,17 @@ fn load_plan(
     length: Duration,
     cluster: Option<&Cluster>,
 ) -> Result<Vec<Planned>, String> {
+    let regions = cluster.map(Cluster::regions).unwrap_or_default();
     if let Some(path) = &options.plan {
         let text = std::fs::read_to_string(path)
             .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        return serde_json::from_str(text.trim_start_matches('\u{feff}'))
-            .map_err(|error| format!("{} is not a valid plan: {error}", path.display()));
+        let plan: Vec<Planned> = serde_json::from_str(text.trim_start_matches('\u{feff}'))
+            .map_err(|error| format!("{} is not a valid plan: {error}", path.display()))?;
+        let mut named = plan.iter().filter_map(|planned| planned.fault.region());
+        return match named.find(|name| !regions.iter().any(|region| region == name)) {
+            Some(name) => Err(format!("{} needs the region {name:?}, which --regions lacks", path.display())),
+            None => Ok(plan),
+        };
     }
     let pair = |text: &String| {
         let (name, command) = text
@@ -562,6 +598,7 @@ fn load_plan(
         preload: cluster.is_some_and(Cluster::has_preload),
         machines: cluster.is_some_and(Cluster::has_machines),
         local: cluster.is_some(),
+        regions: &regions,
     };
     if options.upgrade_from.is_none() {
         return plan::generate(seed, length, capabilities, &user, &options.faults);
@@ -736,7 +773,7 @@ async fn clean_up(target: &Arc<Target>, loads: &[RunningLoad], seed: u64, screen
 fn repro_command(options: &Options, seed: u64) -> String {
     let mut words = vec!["consort verify".to_owned()];
     match options.cluster.is_empty() {
-        true => words.push(format!("--local --nodes {}", options.nodes)),
+        true => words.push(format!("--local {}", options.topology.arguments())),
         false => words.push(format!("--cluster {}", options.cluster.join(","))),
     }
     words.push(format!("--minutes {} --seed {seed} --rate {}", options.minutes, options.rate));

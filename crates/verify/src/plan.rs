@@ -105,6 +105,14 @@ pub enum Fault {
         node: usize,
         size: usize,
     },
+    /// The links between a region and all others are cut.
+    CutRegion {
+        region: String,
+    },
+    /// `kill -9` of all nodes of a region, with a restart at the end.
+    KillRegion {
+        region: String,
+    },
     /// Each node can reach only its neighbours in a ring.
     Ring,
     CutPair {
@@ -230,6 +238,8 @@ impl Fault {
             Fault::Mute { .. } => "mute",
             Fault::Deaf { .. } => "deaf",
             Fault::Halves { .. } => "halves",
+            Fault::CutRegion { .. } => "cut region",
+            Fault::KillRegion { .. } => "kill region",
             Fault::Ring => "ring",
             Fault::CutPair { .. } => "cut pair",
             Fault::Delay { .. } => "delay",
@@ -259,6 +269,13 @@ impl Fault {
         }
     }
 
+    pub fn region(&self) -> Option<&str> {
+        match self {
+            Fault::CutRegion { region } | Fault::KillRegion { region } => Some(region),
+            _ => None,
+        }
+    }
+
     /// Whether the fault affects processes or membership. Two such faults never overlap: one could kill a
     /// node that the other must restart, and losing a disk while another node is down may exceed the
     /// guaranteed fault tolerance.
@@ -268,6 +285,7 @@ impl Fault {
             Fault::Kill { .. }
                 | Fault::KillAhead { .. }
                 | Fault::KillAll
+                | Fault::KillRegion { .. }
                 | Fault::PowerCut { .. }
                 | Fault::PowerCutAll
                 | Fault::Pause { .. }
@@ -306,6 +324,8 @@ impl Fault {
                 | Fault::LateEars { .. }
                 | Fault::LateFailover { .. }
                 | Fault::ClocksApart { .. }
+                | Fault::CutRegion { .. }
+                | Fault::KillRegion { .. }
         )
     }
 
@@ -315,6 +335,7 @@ impl Fault {
             Fault::LateEars { .. } => 6_800,
             Fault::Overlap { .. } | Fault::CutMove { .. } | Fault::WipeOverlap { .. } => 6_000,
             Fault::KillGiver { .. } | Fault::MoveBack { .. } => 12_000,
+            Fault::CutRegion { .. } | Fault::KillRegion { .. } => 9_000,
             _ => 0,
         }
     }
@@ -384,6 +405,8 @@ impl fmt::Display for Fault {
             Fault::Halves { node, size } => {
                 write!(f, "network partition: {size} nodes starting at {} are cut off from the rest", n(node))
             }
+            Fault::CutRegion { region } => write!(f, "region {region} is cut off"),
+            Fault::KillRegion { region } => write!(f, "all nodes of region {region} are killed"),
             Fault::Ring => f.write_str("nodes can reach only their neighbours in a ring"),
             Fault::CutPair { node, other } => {
                 write!(f, "the link between {} and {} is cut", n(node), n(other))
@@ -477,13 +500,14 @@ impl Planned {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Capabilities {
+pub struct Capabilities<'a> {
     pub nodes: usize,
     /// Whether disk and clock faults can be injected.
     pub preload: bool,
     pub machines: bool,
     /// Whether the nodes are local processes behind proxies.
     pub local: bool,
+    pub regions: &'a [String],
 }
 
 /// Released names of fault kinds, which reports keep, and the standard names that `--faults` also accepts.
@@ -495,7 +519,7 @@ const KIND_ALIASES: [(&str, &str); 3] =
 pub fn generate(
     seed: u64,
     length: Duration,
-    capabilities: Capabilities,
+    capabilities: Capabilities<'_>,
     user: &[Fault],
     only: &[String],
 ) -> Result<Vec<Planned>, String> {
@@ -532,7 +556,7 @@ pub fn generate(
 fn schedule(
     seed: u64,
     length: Duration,
-    capabilities: Capabilities,
+    capabilities: Capabilities<'_>,
     user: &[Fault],
     kinds: &[u64],
 ) -> Vec<Planned> {
@@ -547,11 +571,17 @@ fn schedule(
             for index in (1..deck.len()).rev() {
                 deck.swap(index, rng.below(index as u64 + 1) as usize);
             }
+            // The faults of regions come first, so that even a short run has them.
+            deck.sort_by_key(|kind| REGION_KINDS.contains(kind));
         }
         let Some(fault) = deck.pop().and_then(|kind| fault(kind, &mut rng, capabilities, user)) else {
             continue;
         };
         let lasts = rng.between(1_500, 7_000).max(fault.min_duration_ms());
+        // A prediction is checked only if the cluster has recovered from the previous fault.
+        if fault.region().is_some() && !plan.is_empty() {
+            at += 3_000;
+        }
         // Leave time for healing at the end of the run.
         if at + lasts + 2_000 > length {
             return plan;
@@ -578,9 +608,10 @@ fn schedule(
     }
 }
 
-const KINDS: usize = 42;
+const KINDS: usize = 44;
+const REGION_KINDS: [u64; 2] = [42, 43];
 
-fn fault(kind: u64, rng: &mut Random, capabilities: Capabilities, user: &[Fault]) -> Option<Fault> {
+fn fault(kind: u64, rng: &mut Random, capabilities: Capabilities<'_>, user: &[Fault]) -> Option<Fault> {
     if kind as usize >= KINDS {
         return user.get(kind as usize - KINDS).cloned();
     }
@@ -648,6 +679,11 @@ fn fault(kind: u64, rng: &mut Random, capabilities: Capabilities, user: &[Fault]
         39 => Fault::MoveBack { node, late_ms: rng.between(60, 140) },
         40 => Fault::Drain { node, other },
         41 => Fault::Keyspaces,
+        42 | 43 if capabilities.regions.len() < 2 => return None,
+        42 | 43 => {
+            let region = capabilities.regions[rng.below(capabilities.regions.len() as u64) as usize].clone();
+            if kind == 42 { Fault::CutRegion { region } } else { Fault::KillRegion { region } }
+        }
         27 => Fault::SyncSlowAll { milliseconds: rng.between(10, 200) },
         25 => Fault::PowerCut { node },
         26 => Fault::PowerCutAll,
@@ -687,7 +723,8 @@ fn fault(kind: u64, rng: &mut Random, capabilities: Capabilities, user: &[Fault]
 mod tests {
     use super::*;
 
-    const CAPABILITIES: Capabilities = Capabilities { nodes: 3, preload: true, machines: false, local: true };
+    const CAPABILITIES: Capabilities<'_> =
+        Capabilities { nodes: 3, preload: true, machines: false, local: true, regions: &[] };
 
     #[test]
     fn plan_is_deterministic_and_round_trips() {
@@ -734,13 +771,26 @@ mod tests {
     }
 
     #[test]
+    fn faults_of_regions_come_first_and_alone() {
+        let regions = ["eu".to_owned(), "us".to_owned()];
+        for seed in 0..50 {
+            let capabilities = Capabilities { regions: &regions, ..CAPABILITIES };
+            let plan = generate(seed, Duration::from_secs(60), capabilities, &[], &[]).expect("a plan");
+            assert!(plan[..2].iter().all(|planned| planned.fault.region().is_some()), "{plan:?}");
+            assert!(plan[1].at_ms >= plan[0].end_ms() + 5_000, "{plan:?}");
+        }
+        assert!(generate(1, Duration::from_secs(60), CAPABILITIES, &[], &["cut region".into()]).is_err());
+    }
+
+    #[test]
     fn impossible_faults_are_skipped() {
-        let capabilities = Capabilities { nodes: 1, preload: false, machines: false, local: true };
+        let capabilities =
+            Capabilities { nodes: 1, preload: false, machines: false, local: true, regions: &[] };
         for planned in generate(3, Duration::from_secs(300), capabilities, &[], &[]).expect("a plan") {
             let kind = planned.fault.kind().to_owned();
             assert!(["kill", "kill all", "pause", "stutter", "stop"].contains(&kind.as_str()), "{kind}");
         }
-        let external = Capabilities { nodes: 3, preload: false, machines: false, local: false };
+        let external = Capabilities { nodes: 3, preload: false, machines: false, local: false, regions: &[] };
         assert!(generate(3, Duration::from_secs(60), external, &[], &[]).expect("a plan").is_empty());
         let own = Fault::User { name: "mine".into(), begin: "true".into(), end: None };
         let plan =

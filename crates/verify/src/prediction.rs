@@ -19,6 +19,8 @@ use crate::record::{Sample, SampleOutcome};
 
 /// How long after the start of a fault behaviour is steady.
 const SETTLE_TIME_US: u64 = 3_000_000;
+/// Failure detection waits five round trips longer, and a failover takes several more.
+const SETTLE_ROUND_TRIPS: u64 = 15;
 /// How long the cluster may need to recover from an earlier fault.
 const RECOVERY_TIME_US: u64 = 4_000_000;
 pub const EXPLAIN_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -52,6 +54,35 @@ pub struct Side {
     pub writes: PredictedOutcome,
     /// Reads at the keyspace's default consistency level.
     pub reads: PredictedOutcome,
+    /// The slot ranges that refuse writes. `None` if the slot does not decide the outcome.
+    pub refused_writes: Option<SlotRanges>,
+    pub refused_reads: Option<SlotRanges>,
+}
+
+type SlotRanges = Vec<(u16, u16)>;
+
+impl Side {
+    fn outcome(&self, sample: &Sample) -> PredictedOutcome {
+        let (all, refused) = match sample.is_write {
+            true => (self.writes, &self.refused_writes),
+            false => (self.reads, &self.refused_reads),
+        };
+        let Some(refused) = refused.as_ref().filter(|_| all == PredictedOutcome::Mixed) else { return all };
+        match refused.iter().any(|(first, last)| (*first..=*last).contains(&sample.slot)) {
+            true => PredictedOutcome::Refused,
+            false => PredictedOutcome::Answered,
+        }
+    }
+}
+
+/// The ranges in a text such as `accepted for slots 0-5; refused for slots 6-7, 9-12`.
+fn refused_slots(text: &str) -> Option<SlotRanges> {
+    let ranges = text.split("; ").find_map(|part| part.strip_prefix("refused for slots "))?;
+    let range = |range: &str| {
+        let (first, last) = range.split_once('-')?;
+        Some((first.parse().ok()?, last.parse().ok()?))
+    };
+    ranges.split(", ").map(range).collect()
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -63,7 +94,7 @@ pub struct Prediction {
 
 /// The `KEYSPACE EXPLAIN` arguments that follow the prefix, or `None` if the command cannot describe this
 /// fault.
-pub fn explain_args(fault: &Fault, names: &[String]) -> Option<Vec<String>> {
+pub fn explain_args(fault: &Fault, names: &[String], regions: &[String]) -> Option<Vec<String>> {
     let partitioned = |on_first_side: &dyn Fn(usize) -> bool| {
         let side = |wanted: bool| -> Vec<String> {
             let named = names.iter().enumerate().filter(|(node, _)| on_first_side(*node) == wanted);
@@ -81,6 +112,12 @@ pub fn explain_args(fault: &Fault, names: &[String]) -> Option<Vec<String>> {
         Fault::Halves { node, size } => {
             Some(partitioned(&|other| (other + names.len() - node) % names.len() < *size))
         }
+        Fault::KillRegion { region } => Some(["IF", "REGION", region, "FAILS"].map(str::to_owned).to_vec()),
+        Fault::CutRegion { region } => {
+            let others: Vec<&str> =
+                regions.iter().filter(|other| *other != region).map(String::as_str).collect();
+            Some(["IF", region, "|", &others.join(","), "PARTITIONED"].map(str::to_owned).to_vec())
+        }
         _ => None,
     }
 }
@@ -93,10 +130,12 @@ pub fn parse(keyspace: &str, sessions_move: bool, reply: &Value, names: &[String
         let number = |name: &Value| text(name).and_then(|name| names.iter().position(|known| *known == name));
         let nodes = named.iter().map(number).collect::<Option<_>>()?;
         let [writes, reads] = ["writes", "reads"].map(|name| field(side, name).and_then(text));
-        let reads = reads?;
+        let (writes, reads) = (writes?, reads?);
         let depends = sessions_move && reads.contains("possibly stale");
+        let (refused_writes, refused_reads) =
+            (refused_slots(&writes), refused_slots(&reads).filter(|_| !depends));
         let reads = if depends { PredictedOutcome::Mixed } else { PredictedOutcome::parse(&reads) };
-        Some(Side { nodes, writes: PredictedOutcome::parse(&writes?), reads })
+        Some(Side { nodes, writes: PredictedOutcome::parse(&writes), reads, refused_writes, refused_reads })
     };
     let Value::Array(sides) = field(reply, "sides")? else { return None };
     let sides = sides.iter().map(side).collect::<Option<_>>()?;
@@ -115,27 +154,33 @@ pub fn check(keyspace: &str, records: &[FaultRecord], samples: &[Sample]) -> Opt
         let alone = records.iter().enumerate().all(|(other, record)| {
             other == index || record.to + RECOVERY_TIME_US < fault.from || record.from > fault.until
         });
-        let from = fault.from + SETTLE_TIME_US;
+        let from = fault.from + SETTLE_TIME_US + SETTLE_ROUND_TRIPS * fault.round_trip_us;
         if !alone || fault.note.is_some() || from >= fault.until {
             continue;
         }
         let mut compared = false;
         for side in &prediction.sides {
-            for (writes, predicted) in [(true, side.writes), (false, side.reads)] {
+            let outcomes = [PredictedOutcome::Answered, PredictedOutcome::Refused];
+            for (writes, predicted) in
+                [true, false].into_iter().flat_map(|writes| outcomes.map(|outcome| (writes, outcome)))
+            {
                 let mut total = 0;
                 let mut done = 0;
                 let within = |sample: &&Sample| sample.from >= from && sample.to <= fault.until;
-                let here = |sample: &&Sample| sample.is_write == writes && side.nodes.contains(&sample.node);
+                let here = |sample: &&Sample| {
+                    sample.is_write == writes
+                        && side.nodes.contains(&sample.node)
+                        && side.outcome(sample) == predicted
+                };
                 for sample in samples.iter().filter(within).filter(here) {
                     total += 1;
                     done += usize::from(sample.outcome == SampleOutcome::Done);
                 }
-                let is_wrong = match predicted {
-                    _ if total < MIN_SAMPLES => continue,
-                    PredictedOutcome::Mixed => continue,
-                    PredictedOutcome::Refused => done > 0,
-                    PredictedOutcome::Answered => done * 2 < total,
-                };
+                if total < MIN_SAMPLES {
+                    continue;
+                }
+                let is_wrong =
+                    if predicted == PredictedOutcome::Refused { done > 0 } else { done * 2 < total };
                 (compared, operations) = (true, operations + total);
                 if is_wrong && violation.is_none() {
                     let kind = if writes { "writes" } else { "reads" };
@@ -180,8 +225,13 @@ mod tests {
     }
 
     fn cut() -> Vec<Prediction> {
-        let side =
-            |nodes: &[usize], writes, reads| Side { nodes: nodes.iter().copied().collect(), writes, reads };
+        let side = |nodes: &[usize], writes, reads| Side {
+            nodes: nodes.iter().copied().collect(),
+            writes,
+            reads,
+            refused_writes: None,
+            refused_reads: None,
+        };
         let sides = vec![
             side(&[0], PredictedOutcome::Refused, PredictedOutcome::Answered),
             side(&[1, 2], PredictedOutcome::Answered, PredictedOutcome::Answered),
@@ -194,7 +244,7 @@ mod tests {
         let sample = |number: usize| {
             let from = 5_000_000 + number as u64 * 1000;
             let ended = if number < done { SampleOutcome::Done } else { SampleOutcome::Refused };
-            Sample { from, to: from + 500, node, is_write: writes, outcome: ended }
+            Sample { from, to: from + 500, node, slot: 0, is_write: writes, outcome: ended }
         };
         (0..10).map(sample).collect()
     }
@@ -214,6 +264,21 @@ mod tests {
     }
 
     #[test]
+    fn mixed_predictions_are_compared_by_slot() {
+        let mut foretold = cut();
+        foretold[0].sides[0].writes = PredictedOutcome::Mixed;
+        foretold[0].sides[0].refused_writes =
+            refused_slots("accepted for slots 0-5, 8-8; refused for slots 6-7, 9-12");
+        let faults = [fault(1_000_000, 9_000_000, foretold)];
+        for (slot, done, is_valid) in [(8, 10, true), (8, 0, false), (9, 0, true), (12, 1, false)] {
+            let samples: Vec<Sample> =
+                operations(0, true, done).into_iter().map(|sample| Sample { slot, ..sample }).collect();
+            let verdict = check("k:", &faults, &samples).expect("the fault is comparable");
+            assert_eq!(verdict.finding.is_valid(), is_valid, "slot {slot}, {done} done");
+        }
+    }
+
+    #[test]
     fn short_or_overlapping_faults_are_not_compared() {
         let bad = operations(0, true, 10);
         let short = [fault(1_000_000, 3_900_000, cut())];
@@ -230,10 +295,15 @@ mod tests {
 
     #[test]
     fn builds_arguments_and_parses_replies() {
-        let words = |fault: &Fault| explain_args(fault, &names()).map(|words| words.join(" "));
+        let regions = ["eu", "us", "ap"].map(str::to_owned);
+        let words = |fault: &Fault| explain_args(fault, &names(), &regions).map(|words| words.join(" "));
         assert_eq!(words(&Fault::Isolate { node: 1 }).as_deref(), Some("IF n2 | n1 n3 PARTED"));
         assert_eq!(words(&Fault::Halves { node: 2, size: 2 }).as_deref(), Some("IF n1 n3 | n2 PARTED"));
         assert_eq!(words(&Fault::Kill { node: 0 }).as_deref(), Some("IF NODE n1 FAILS"));
+        assert_eq!(
+            words(&Fault::CutRegion { region: "us".into() }).as_deref(),
+            Some("IF us | eu,ap PARTITIONED")
+        );
         assert_eq!(words(&Fault::Ring), None);
         assert_eq!(PredictedOutcome::parse("accepted"), PredictedOutcome::Answered);
         assert_eq!(

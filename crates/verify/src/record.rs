@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use crc::{CRC_16_XMODEM, Crc};
+
 use crate::client::CommandOutcome;
+use crate::workload::split_hash_tag;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SampleOutcome {
@@ -20,8 +23,18 @@ pub struct Sample {
     pub to: u64,
     /// The index of the node that received the request.
     pub node: usize,
+    /// The hash slot of its keys.
+    pub slot: u16,
     pub is_write: bool,
     pub outcome: SampleOutcome,
+}
+
+/// The slot of a workload's command, whose first argument is a key.
+fn slot_of(command: &[&str]) -> u16 {
+    static CRC16: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
+    let (["IDEMPOTENT", _, _, key, ..] | [_, key, ..]) = command else { return 0 };
+    let tag = split_hash_tag(key).map(|(_, tag)| tag).filter(|tag| !tag.is_empty());
+    CRC16.checksum(tag.unwrap_or(key).as_bytes()) % 16384
 }
 
 #[derive(Debug, Default)]
@@ -39,7 +52,15 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    pub fn sample(&self, (from, to): (u64, u64), node: usize, is_write: bool, result: &CommandOutcome) {
+    pub fn sample(
+        &self,
+        (from, to): (u64, u64),
+        node: usize,
+        command: &[&str],
+        is_write: bool,
+        result: &CommandOutcome,
+    ) {
+        let slot = slot_of(command);
         let mut samples = self.lock();
         let outcome = match result {
             CommandOutcome::Done(_) => SampleOutcome::Done,
@@ -57,7 +78,7 @@ impl Recorder {
         if outcome == SampleOutcome::Done {
             self.done.fetch_add(1, Ordering::Relaxed);
         }
-        samples.all.push(Sample { from, to, node, is_write, outcome });
+        samples.all.push(Sample { from, to, node, slot, is_write, outcome });
     }
 
     pub fn done(&self) -> u64 {

@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn steps_are_in_order_and_overlap_no_fault() {
-        let capabilities = Capabilities { nodes: 3, preload: true, machines: false, local: true };
+        let capabilities =
+            Capabilities { nodes: 3, preload: true, machines: false, local: true, regions: &[] };
         for (seed, seconds) in (0..200).zip([10, 60, 180].into_iter().cycle()) {
             let length = time_for_faults(Duration::from_secs(seconds), 3);
             let faults = generate(seed, length, capabilities, &[], &[]).unwrap();
@@ -115,7 +116,7 @@ mod tests {
 
     #[test]
     fn a_pause_is_a_slow_operation_or_a_gap_between_writes() {
-        let write = |from, to, ended| Sample { from, to, node: 0, is_write: true, outcome: ended };
+        let write = |from, to, ended| Sample { from, to, node: 0, slot: 0, is_write: true, outcome: ended };
         let steady: Vec<Sample> =
             (1..10).map(|step| write(step * 10 - 1, step * 10, SampleOutcome::Done)).collect();
         assert_eq!(longest_pause(&steady, 0, 100), 10);

@@ -95,7 +95,10 @@ pub enum Command {
         /// If these zones fail
         #[arg(long, group = "fault", value_name = "ZONE,...")]
         zone_fails: Option<String>,
-        /// If the network separates two sides, each a list of nodes or zones: n1 n2,n3
+        /// If these regions fail
+        #[arg(long, group = "fault", value_name = "REGION,...")]
+        region_fails: Option<String>,
+        /// If the network separates two sides, each a list of nodes, zones or regions: n1 n2,n3
         #[arg(long, group = "fault", num_args = 2, value_name = "SIDE", action = clap::ArgAction::Set)]
         partitioned: Vec<String>,
     },
@@ -350,11 +353,12 @@ impl Command {
                     (&moving.dry_run, "DRY-RUN"),
                 ]));
             }
-            Command::Explain { prefix, node_fails, zone_fails, partitioned } => {
+            Command::Explain { prefix, node_fails, zone_fails, region_fails, partitioned } => {
                 words.extend(["EXPLAIN", prefix]);
-                match (node_fails, zone_fails, &partitioned[..]) {
+                match (node_fails, zone_fails, region_fails, &partitioned[..]) {
                     (Some(nodes), ..) => words.extend(["IF", "NODE", nodes, "FAILS"]),
-                    (_, Some(zones), _) => words.extend(["IF", "ZONE", zones, "FAILS"]),
+                    (_, Some(zones), ..) => words.extend(["IF", "ZONE", zones, "FAILS"]),
+                    (.., Some(regions), _) => words.extend(["IF", "REGION", regions, "FAILS"]),
                     (.., [one, other]) => words.extend(["IF", one, "|", other, "PARTITIONED"]),
                     _ => {}
                 }
@@ -415,6 +419,7 @@ mod tests {
             ("alter a: --strategy x --groups 2 --dry-run", "ALTER a: STRATEGY x GROUPS 2 DRY-RUN"),
             ("alter a: --cancel", "ALTER a: CANCEL"),
             ("explain a: --zone-fails z", "EXPLAIN a: IF ZONE z FAILS"),
+            ("explain a: --region-fails eu", "EXPLAIN a: IF REGION eu FAILS"),
             ("explain a: --partitioned n1 n2,n3", "EXPLAIN a: IF n1 | n2,n3 PARTITIONED"),
             ("failover a: --to n2 --force", "FAILOVER a: TO n2 FORCE"),
             ("lost a: a:1 --replay", "LOST a: a:1 REPLAY"),

@@ -13,12 +13,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use consort_client::topology::Topology;
 use tokio::signal::unix::{SignalKind, signal};
 
 mod children;
 mod control;
 mod layout;
-mod regions;
 mod screen;
 mod watch;
 
@@ -30,9 +30,8 @@ use watch::Watch;
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Number of nodes
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
-    nodes: u16,
+    #[command(flatten)]
+    topology: Topology,
     /// Node i (from 1) serves clients on port P + i, peers on P + 1000 + i and HTTP on P + 2000 + i
     #[arg(long, value_name = "P", default_value_t = 7000)]
     base_port: u16,
@@ -42,12 +41,6 @@ pub struct Options {
     /// Override a setting on every node, such as partitions=24
     #[arg(long = "set", value_name = "FIELD=VALUE")]
     set: Vec<String>,
-    /// Deal the nodes to regions in order, such as eu=3,us=2; each region is also a zone
-    #[arg(long, value_name = "NAME=COUNT,...")]
-    regions: Option<String>,
-    /// Simulated round trip between regions, such as 80ms
-    #[arg(long, value_name = "DURATION", requires = "regions")]
-    rtt: Option<String>,
     /// Make this node a witness, such as n5
     #[arg(long, value_name = "NODE")]
     witness: Option<String>,
@@ -63,13 +56,12 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     let failed = |error: std::io::Error| format!("cannot listen for signals: {error}");
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let regions =
-        options.regions.map(|text| regions::deal(&text, options.nodes)).transpose()?.unwrap_or_default();
+    let regions = options.topology.regions()?;
     let mut settings = options.set;
-    settings.extend(options.rtt.map(|rtt| format!("development.region_round_trip={rtt}")));
+    settings.extend(options.topology.setting());
     let layout = Layout::prepare(
         &options.data,
-        options.nodes,
+        options.topology.nodes(),
         options.base_port,
         &settings,
         (&regions, options.witness.as_deref()),

@@ -123,6 +123,24 @@ fn network_partition_matches_the_prediction() {
 }
 
 #[test]
+#[ignore = "long: ./test verify"]
+fn loss_of_a_region_matches_the_prediction() {
+    let folder = Folder::new("regions");
+    fs::create_dir_all(&folder.0).expect("a folder");
+    let (out, plan) = (folder.0.to_str().expect("a path"), folder.0.join("given.json"));
+    let given = r#"[{"at_ms": 1000, "lasts_ms": 9000, "fault": "cut-region", "region": "us"}]"#;
+    fs::write(&plan, given).expect("a plan");
+    let options = "verify --regions eu=3,us=1 --rtt 80ms --minutes 12s --seed 4 --rate 300 --base-port 27200 \
+                   --keyspaces default,placed,spanning";
+    let files = ["--plan", plan.to_str().expect("a path"), "--out", out];
+    let output = consort(&Vec::from_iter(options.split_whitespace().chain(files)));
+    let text = output_text(&output);
+    assert!(output.status.success(), "{text}");
+    assert_eq!(text.matches("predicted (over 1 faults)").count(), 3, "{text}");
+    assert!(text.contains("no node outside its regions"), "{text}");
+}
+
+#[test]
 fn invalid_history_fails_the_check() {
     let folder = Folder::new("check");
     fs::create_dir_all(&folder.0).expect("a folder");

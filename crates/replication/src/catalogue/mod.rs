@@ -52,6 +52,7 @@ use consort_raft::group::{Configuration, Group};
 pub(crate) use controller::next_change_after;
 pub use controller::{ControllerInput, LIVENESS_WINDOW, next_change};
 pub use copies::Move;
+pub use explain::latency::{Estimate, Network, RegionLatency, latencies};
 pub use explain::{Answer, Answers, Explanation, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
 pub use growth::Growth;

@@ -2,18 +2,20 @@
 //! keyspace.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use consort_core::NodeId;
-use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, Side};
+use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, RegionLatency, Side};
 use consort_resp::Value;
 
 use super::node::no_catalogue;
 use super::{Action, Call, bulk, error, integer, lossy, map, memory_limit};
 use crate::base::clock::monotonic_ms;
-use crate::state::availability::{current_fault, explain, local_availability, name};
+use crate::config::Config;
+use crate::state::availability::{current_fault, explain, latency, local_availability, name};
 use crate::state::cluster_view::ClusterState;
 
-const SYNTAX: &str = "ERR syntax error: KEYSPACE EXPLAIN <prefix> [IF NODE <node> [<node> ...] FAILS | IF ZONE <zone> [<zone> ...] FAILS | IF <node or zone> [...] | <node or zone> [...] PARTITIONED], with a | between the two sides";
+const SYNTAX: &str = "ERR syntax error: KEYSPACE EXPLAIN <prefix> [IF NODE|ZONE|REGION <name> [<name> ...] FAILS | IF <name> [...] | <name> [...] PARTITIONED], with a | between the two sides";
 
 pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
@@ -22,7 +24,9 @@ pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
     let prefix = &call.arguments[2];
     match parse_fault(&words, catalogue, &state) {
         Ok((fault, text)) => match explain(catalogue, &state, prefix, &fault) {
-            Some(explained) => reply(catalogue, &state, prefix, &explained, text).into(),
+            Some(explained) => {
+                reply(catalogue, &state, &call.context.config, prefix, &explained, text).into()
+            }
             None => error(format!("ERR no keyspace with prefix '{}'", lossy(prefix))).into(),
         },
         Err(text) => error(text).into(),
@@ -39,16 +43,18 @@ fn parse_fault(
     let lower: Vec<&str> = lower.iter().map(String::as_str).collect();
     match &lower[..] {
         [] => Ok(current_fault(catalogue, state)),
-        ["if", kind @ ("node" | "zone"), .., "fails"] if words.len() > 3 => {
+        ["if", kind @ ("node" | "zone" | "region"), .., "fails"] if words.len() > 3 => {
             let named = &words[2..words.len() - 1];
-            let down = resolve_nodes(named, catalogue, Some(*kind == "zone"))?;
+            let unit = Unit::ALL.into_iter().find(|unit| unit.word() == *kind);
+            let down = resolve_nodes(named, catalogue, unit.as_slice())?;
             Ok((Fault::Down(down), format!("{kind} {} fails", named.join(" "))))
         }
         ["if", .., keyword @ ("partitioned" | "parted")] => {
             let named = &words[1..words.len() - 1];
             let at = named.iter().position(|word| word == "|").ok_or(SYNTAX)?;
             let (one, other) = (&named[..at], &named[at + 1..]);
-            let sides = (resolve_nodes(one, catalogue, None)?, resolve_nodes(other, catalogue, None)?);
+            let sides =
+                (resolve_nodes(one, catalogue, &Unit::ALL)?, resolve_nodes(other, catalogue, &Unit::ALL)?);
             if sides.0.is_empty() || sides.1.is_empty() {
                 return Err(SYNTAX.into());
             }
@@ -62,39 +68,61 @@ fn parse_fault(
     }
 }
 
-/// Resolves node and zone names to nodes. `zones` restricts the names to zones (`Some(true)`) or nodes
-/// (`Some(false)`).
+/// A kind of name that selects nodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Unit {
+    Node,
+    Zone,
+    Region,
+}
+
+impl Unit {
+    /// In order of precedence, for a name that has several meanings.
+    const ALL: [Unit; 3] = [Unit::Node, Unit::Zone, Unit::Region];
+
+    fn word(self) -> &'static str {
+        match self {
+            Unit::Node => "node",
+            Unit::Zone => "zone",
+            Unit::Region => "region",
+        }
+    }
+
+    /// The members that have a name of this kind, with that name.
+    fn names(self, catalogue: &Catalogue) -> impl Iterator<Item = (NodeId, &str)> {
+        let names = catalogue.members.iter().map(move |(node, member)| match self {
+            Unit::Node => (*node, member.name.as_str()),
+            Unit::Zone => (*node, member.zone.as_str()),
+            Unit::Region => (*node, catalogue.regions.get(node).map_or("", String::as_str)),
+        });
+        names.filter(|(_, name)| !name.is_empty())
+    }
+
+    fn select(self, catalogue: &Catalogue, name: &str) -> Vec<NodeId> {
+        match self {
+            Unit::Node => catalogue.member_named(name).map(|(node, _)| node).into_iter().collect(),
+            _ => self.names(catalogue).filter(|(_, known)| *known == name).map(|(node, _)| node).collect(),
+        }
+    }
+}
+
 fn resolve_nodes(
     names: &[String],
     catalogue: &Catalogue,
-    zones: Option<bool>,
+    units: &[Unit],
 ) -> Result<BTreeSet<NodeId>, String> {
     let mut found = BTreeSet::new();
     for name in names.iter().flat_map(|word| word.split(',')).filter(|name| !name.is_empty()) {
-        let node = catalogue.member_named(name).map(|(node, _)| node).filter(|_| zones != Some(true));
-        let in_zone =
-            catalogue.members.iter().filter(|(_, member)| member.zone == name && zones != Some(false));
-        let before = found.len();
-        match node {
-            Some(node) => drop(found.insert(node)),
-            None => found.extend(in_zone.map(|(node, _)| *node)),
-        }
-        if found.len() == before && node.is_none() {
-            let mut accepted: BTreeSet<&str> = BTreeSet::new();
-            for member in catalogue.members.values() {
-                accepted.extend((zones != Some(true)).then_some(member.name.as_str()));
-                accepted.extend(
-                    (zones != Some(false)).then_some(member.zone.as_str()).filter(|zone| !zone.is_empty()),
-                );
+        let selected = units.iter().map(|unit| unit.select(catalogue, name)).find(|nodes| !nodes.is_empty());
+        found.extend(selected.ok_or_else(|| {
+            let known = units.iter().flat_map(|unit| unit.names(catalogue)).map(|(_, name)| name);
+            let known: Vec<&str> = known.collect::<BTreeSet<_>>().into_iter().collect();
+            let kind = if let [unit] = units { unit.word() } else { "node, zone or region" };
+            match known.is_empty() {
+                true => format!("ERR no {kind} '{name}'; no node has a {kind}"),
+                false => format!("ERR no {kind} '{name}'; accepted: {}", known.join(", ")),
             }
-            let accepted: Vec<&str> = accepted.into_iter().collect();
-            let kind = match zones {
-                Some(true) => "zone",
-                Some(false) => "node",
-                None => "node or zone",
-            };
-            return Err(format!("ERR no {kind} '{name}'; accepted: {}", accepted.join(", ")));
-        }
+        })?);
     }
     Ok(found)
 }
@@ -102,12 +130,14 @@ fn resolve_nodes(
 fn reply(
     catalogue: &Catalogue,
     state: &ClusterState,
+    config: &Config,
     prefix: &[u8],
     explained: &Explanation,
     description: String,
 ) -> Value {
     let keyspace = &catalogue.keyspaces[prefix];
-    let sides = explained.sides.iter().map(|side| side_reply(catalogue, side)).collect();
+    let side = |side: &Side| side_reply(catalogue, side, latency(catalogue, state, config, prefix, side));
+    let sides = explained.sides.iter().map(side).collect();
     let mut fields = vec![
         ("prefix", Value::Bulk(bytes::Bytes::copy_from_slice(prefix))),
         ("strategy", bulk(keyspace.policy.strategy().name())),
@@ -122,7 +152,7 @@ fn reply(
     map(fields)
 }
 
-fn side_reply(catalogue: &Catalogue, side: &Side) -> Value {
+fn side_reply(catalogue: &Catalogue, side: &Side, latency: Vec<RegionLatency>) -> Value {
     let names = side.nodes.iter().map(|node| bulk(name(catalogue, *node).to_owned())).collect();
     let levels = side.levels.iter().map(|(level, answers)| (bulk(*level), bulk(answers.text()))).collect();
     map([
@@ -132,6 +162,20 @@ fn side_reply(catalogue: &Catalogue, side: &Side) -> Value {
         ("reads_by_level", Value::Map(levels)),
         ("changes_of_keyspaces_and_members", bulk(if side.catalogue { "accepted" } else { "refused" })),
         ("why", Value::Array(side.reasons.iter().map(|reason| bulk(reason.clone())).collect())),
+        ("latency", Value::Array(latency.into_iter().map(latency_reply).collect())),
+    ])
+}
+
+fn latency_reply(RegionLatency { region, read, write }: RegionLatency) -> Value {
+    let ms = |time: Option<Duration>| {
+        time.map_or(Value::Null, |time| integer((time.as_micros() as u64 + 500) / 1000))
+    };
+    map([
+        ("region", bulk(region)),
+        ("read_ms", ms(read.map(|read| read.mean))),
+        ("read_max_ms", ms(read.map(|read| read.max))),
+        ("write_ms", ms(write.map(|write| write.mean))),
+        ("write_max_ms", ms(write.map(|write| write.max))),
     ])
 }
 

@@ -5,9 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
-use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, Side, explain_with_leaders};
+use consort_replication::catalogue::{
+    Answer, Catalogue, Explanation, Fault, Network, RegionLatency, Side, explain_with_leaders, latencies,
+};
 
 use crate::base::sync::Mutex;
+use crate::config::Config;
 use crate::state::cluster_view::ClusterState;
 use crate::state::names::node_name;
 
@@ -153,6 +156,25 @@ pub fn explain(
     fault: &Fault,
 ) -> Option<Explanation> {
     explain_with_leaders(catalogue, prefix, fault, &|partition| state.observed_leader(partition))
+}
+
+/// The expected latency of a keyspace from each region of `side`, assuming that all nodes have this `config`.
+pub fn latency(
+    catalogue: &Catalogue,
+    state: &ClusterState,
+    config: &Config,
+    prefix: &[u8],
+    side: &Side,
+) -> Vec<RegionLatency> {
+    let round_trip = |from, to| {
+        let links = state.links.lock();
+        links.round_trip(from, to).or_else(|| links.round_trip(to, from))
+    };
+    let drift = f64::from(consort_raft::Options::default().clock_drift_ppm) / 1e6;
+    let lease = config.timing.election_timeout.mul_f64(1.0 - drift);
+    let lease_reach = lease.checked_sub(config.timing.heartbeat).filter(|_| config.lease_reads);
+    let network = Network { round_trip: &round_trip, lease_reach };
+    latencies(catalogue, prefix, side, &|partition| state.observed_leader(partition), &network)
 }
 
 /// The current fault as seen from this node, and its description.

@@ -12,6 +12,7 @@ pub mod history;
 pub mod imports;
 pub mod lag_history;
 pub mod link_faults;
+pub mod links;
 pub mod long_scripts;
 pub mod memory;
 pub mod monitor;

@@ -36,7 +36,7 @@ fn listed(key: &str) -> LostWrite {
 
 fn checked(writes: &[UniqueWrite], held: &[&str], lost: &[&str], faults: &[FaultRecord]) -> CheckedKeyspace {
     let (recorder, histories) = (Recorder::default(), SharedHistories::default());
-    recorder.sample((0, 1), 0, true, &CommandOutcome::Done(Value::Null));
+    recorder.sample((0, 1), 0, &[], true, &CommandOutcome::Done(Value::Null));
     histories.lock().unique_writes = writes.to_vec();
     let held: BTreeMap<String, String> = held.iter().map(|key| ((*key).into(), "1".into())).collect();
     let settled = Ok(FinalState { values: held, ..FinalState::default() });
@@ -71,8 +71,8 @@ fn fully_replicated_write_must_survive_even_if_listed() {
 #[test]
 fn verdict_is_unknown_without_acknowledged_writes() {
     let (recorder, histories) = (Recorder::default(), SharedHistories::default());
-    recorder.sample((0, 1), 0, true, &CommandOutcome::Refused("NOPERM no rights".into()));
-    recorder.sample((0, 1), 0, false, &CommandOutcome::Done(Value::Null));
+    recorder.sample((0, 1), 0, &[], true, &CommandOutcome::Refused("NOPERM no rights".into()));
+    recorder.sample((0, 1), 0, &[], false, &CommandOutcome::Done(Value::Null));
     let refused = UniqueWrite { durable_outcome: WriteOutcome::Refused, ..write("a", 10, false) };
     histories.lock().unique_writes = vec![refused];
     let settled = Ok(FinalState::default());

@@ -39,6 +39,8 @@ pub struct FaultRecord {
     pub until: u64,
     /// The predictions of `KEYSPACE EXPLAIN`, made before the fault.
     pub foretold: Vec<Prediction>,
+    /// The simulated round trip between regions, which delays failovers.
+    pub round_trip_us: u64,
 }
 
 /// How long a node may take to recover, or a member to be removed.
@@ -76,6 +78,8 @@ pub struct FaultInjector<'a> {
     partitioned: Option<(u64, Vec<usize>)>,
     transient: Option<TransientKeyspaces>,
     pub transient_violations: Vec<String>,
+    /// The simulated round trip between regions.
+    pub round_trip: Duration,
 }
 
 struct ActiveFault {
@@ -112,6 +116,7 @@ impl<'a> FaultInjector<'a> {
             partitioned: None,
             transient: None,
             transient_violations: Vec::new(),
+            round_trip: Duration::ZERO,
         }
     }
 
@@ -236,15 +241,28 @@ impl<'a> FaultInjector<'a> {
             Fault::Drift { millionths, .. } => millionths.unsigned_abs() * (to - from) / 1_000_000,
             _ => 0,
         };
-        self.records.push(FaultRecord { from, to, kind, what, note, jumped_us, drifted_us, until, foretold });
+        let round_trip_us = self.round_trip.as_micros() as u64;
+        self.records.push(FaultRecord {
+            from,
+            to,
+            kind,
+            what,
+            note,
+            jumped_us,
+            drifted_us,
+            until,
+            foretold,
+            round_trip_us,
+        });
     }
 
     async fn predict(&self, fault: &Fault) -> Vec<Prediction> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
         let names: Vec<String> = cluster.nodes.iter().map(|node| node.name.clone()).collect();
-        let (Some(words), Some(node)) =
-            (prediction::explain_args(fault, &names), cluster.nodes.iter().find(|node| node.is_running()))
-        else {
+        let (Some(words), Some(node)) = (
+            prediction::explain_args(fault, &names, &cluster.regions()),
+            cluster.nodes.iter().find(|node| node.is_running()),
+        ) else {
             return Vec::new();
         };
         let login = Login::default();
@@ -272,6 +290,7 @@ impl<'a> FaultInjector<'a> {
                 Fault::Kill { node } | Fault::Stop { node } | Fault::SyncFails { node } => vec![node],
                 Fault::PowerCut { node } | Fault::KillAhead { node, .. } => vec![node],
                 Fault::Wipe { node } => vec![node],
+                Fault::KillRegion { ref region } => self.nodes_in(region),
                 Fault::KillAll | Fault::PowerCutAll => (0..64).collect(),
                 _ => Vec::new(),
             })
@@ -300,6 +319,10 @@ impl<'a> FaultInjector<'a> {
                 ..FaultRecord::default()
             });
         }
+    }
+
+    fn nodes_in(&self, region: &str) -> Vec<usize> {
+        self.cluster.as_ref().map(|cluster| cluster.nodes_in(region)).unwrap_or_default()
     }
 
     fn change_links(&mut self, node: usize, outbound: bool, inbound: bool, change: &dyn Fn(&mut LinkFault)) {
@@ -382,6 +405,13 @@ impl<'a> FaultInjector<'a> {
             }
             Fault::KillAll => {
                 for node in self.cluster.iter_mut().flat_map(|cluster| &mut cluster.nodes) {
+                    node.kill().await;
+                }
+                Ok(())
+            }
+            Fault::KillRegion { ref region } => {
+                let nodes = self.cluster.iter_mut().flat_map(|cluster| &mut cluster.nodes);
+                for node in nodes.filter(|node| node.region == *region) {
                     node.kill().await;
                 }
                 Ok(())
@@ -508,6 +538,12 @@ impl<'a> FaultInjector<'a> {
                 }
                 Ok(())
             }
+            Fault::KillRegion { ref region } => {
+                for node in self.nodes_in(region) {
+                    self.start(node, StartMode::Normal).await?;
+                }
+                Ok(())
+            }
             Fault::Pause { node } | Fault::Stutter { node, .. } => {
                 if let Some(cluster) = &mut self.cluster {
                     cluster.nodes[node].resume().await;
@@ -619,6 +655,10 @@ impl<'a> FaultInjector<'a> {
             Fault::Halves { node, size } => {
                 let first = move |which: usize| (which + nodes - node) % nodes.max(1) < size;
                 self.cut(&|a, b| first(a) != first(b), on);
+            }
+            Fault::CutRegion { ref region } => {
+                let side = self.nodes_in(region);
+                self.cut(&|a, b| side.contains(&a) != side.contains(&b), on);
             }
             Fault::Ring => {
                 let apart = move |a: usize, b: usize| {
@@ -736,7 +776,8 @@ impl<'a> FaultInjector<'a> {
     async fn add_member(&mut self) -> Result<(), String> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         self.joined += 1;
-        cluster.join(format!("x{}", self.joined)).map(|_| ())
+        let region = cluster.regions().into_iter().cycle().nth(self.joined).unwrap_or_default();
+        cluster.join(format!("x{}", self.joined), region).map(|_| ())
     }
 
     /// Removes the node that joined last. It exits on its own once it is no longer needed.

@@ -102,6 +102,7 @@ mod tests {
             from: to - 10,
             to,
             node: 0,
+            slot: 0,
             is_write: writes,
             outcome: ended,
         };

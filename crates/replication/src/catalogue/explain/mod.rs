@@ -8,6 +8,8 @@
 //! Computer 2012): under a network partition (P), availability (A) or consistency (C); else (E), latency (L)
 //! or consistency (C).
 
+pub(super) mod latency;
+
 use std::collections::BTreeSet;
 
 use consort_core::{NodeId, PartitionId};
@@ -58,6 +60,10 @@ impl Answers {
             Some(((_, last), same)) if *same == answer && last.wrapping_add(1) == slots.0 => *last = slots.1,
             _ => self.0.push((slots, answer)),
         }
+    }
+
+    fn at(&self, slot: u16) -> Option<Answer> {
+        self.0.iter().find(|((first, last), _)| (*first..=*last).contains(&slot)).map(|(_, answer)| *answer)
     }
 
     pub fn worst(&self) -> Option<Answer> {
@@ -132,6 +138,28 @@ struct GroupAvailability {
     reason: Option<String>,
 }
 
+impl GroupAvailability {
+    fn on_witnesses(self) -> GroupAvailability {
+        GroupAvailability {
+            writes: Answer::Refused,
+            reads: Answer::Refused,
+            levels: self.levels.map(|level| level.map(|_| Answer::Refused)),
+            reason: Some("only witnesses are here, and they serve no clients".into()),
+        }
+    }
+
+    fn refuse_writes(self, reason: Option<String>) -> GroupAvailability {
+        let Some(reason) = reason.filter(|_| self.writes != Answer::Refused) else { return self };
+        // The former reason may still explain the reads.
+        let former = self.reason.filter(|_| self.reads == Answer::Refused).map(|former| former + ". ");
+        GroupAvailability {
+            writes: Answer::Refused,
+            reason: Some(former.unwrap_or_default() + &reason),
+            ..self
+        }
+    }
+}
+
 const LEVELS: [&str; 4] = ["strong", "bounded", "session", "eventual"];
 
 /// Returns the current leader of a `raft` partition; `None` during an election.
@@ -183,7 +211,9 @@ fn on_side(
         Side { nodes: side.iter().copied().collect(), catalogue: catalogue_changes, ..Side::default() };
     let mut levels: [Answers; 4] = Default::default();
     let mut reasons: Vec<((u16, u16), String)> = Vec::new();
+    let has_clients = side.iter().any(|node| !catalogue.witness_nodes.contains(node));
     let mut add = |slots: (u16, u16), availability: GroupAvailability| {
+        let availability = if has_clients { availability } else { availability.on_witnesses() };
         found.writes.push(slots, availability.writes);
         found.reads.push(slots, availability.reads);
         for (answers, availability) in levels.iter_mut().zip(availability.levels) {
@@ -207,18 +237,25 @@ fn on_side(
             for (partition, group) in catalogue.groups_of(*number) {
                 let has_read_replica = has_read_replica_on(catalogue, partition, side);
                 let availability = primary_replica(group, options, has_read_replica, side, catalogue_changes);
-                add((group.first_slot, group.last_slot), availability);
+                let shortfall = region_shortfall(catalogue, *number, group.in_sync.iter().copied(), side);
+                add((group.first_slot, group.last_slot), availability.refuse_writes(shortfall));
             }
         }
         Policy::MultiPrimary { number, .. } => {
             for (_, group) in catalogue.replica_sets_of(*number) {
-                add(group.slots, multi_primary(group, side));
+                let shortfall = region_shortfall(catalogue, *number, group.members.keys().copied(), side);
+                add(group.slots, multi_primary(group, side).refuse_writes(shortfall));
             }
         }
         Policy::Leaderless { number, options } => {
             for (_, group) in catalogue.replica_sets_of(*number) {
                 let in_force = group.effective_options().unwrap_or(*options);
-                add(group.slots, leaderless(group, &in_force, side));
+                let shortfall = region_shortfall(catalogue, *number, group.members.keys().copied(), side);
+                let may_hold_hints = |node| catalogue.is_in_regions(*number, node);
+                add(
+                    group.slots,
+                    leaderless(group, &in_force, side, &may_hold_hints).refuse_writes(shortfall),
+                );
             }
         }
     }
@@ -234,6 +271,27 @@ fn on_side(
         found.reads = answers.clone();
     }
     found
+}
+
+/// The value of `ACK-REGIONS`, or 0.
+fn regions_needed(catalogue: &Catalogue, keyspace: u16) -> usize {
+    catalogue.region_policies.get(&keyspace).map_or(0, |regions| regions.acknowledging as usize)
+}
+
+fn count_regions(catalogue: &Catalogue, nodes: impl Iterator<Item = NodeId>) -> usize {
+    nodes.filter_map(|node| catalogue.region_of(node)).collect::<BTreeSet<_>>().len()
+}
+
+/// Why the `replicas` on a side cannot meet `ACK-REGIONS`, if they cannot.
+fn region_shortfall(
+    catalogue: &Catalogue,
+    keyspace: u16,
+    replicas: impl Iterator<Item = NodeId>,
+    side: &BTreeSet<NodeId>,
+) -> Option<String> {
+    let needed = regions_needed(catalogue, keyspace);
+    let here = count_regions(catalogue, replicas.filter(|node| side.contains(node)));
+    (here < needed).then(|| format!("ACK-REGIONS is {needed}, and the replicas here span only {here}"))
 }
 
 fn count_on_side(replicas: &[NodeId], side: &BTreeSet<NodeId>) -> usize {
@@ -319,6 +377,14 @@ fn primary_replica(
             (Answer::Refused, Some(text))
         }
         Some(leads) => (leads, reason),
+        // Such a write needs no lease: the other side lacks a member that a new primary must consult.
+        None if has_primary
+            && here >= needed
+            && matches!(options.acknowledgement, Acknowledgement::SemiSync(_)) =>
+        {
+            let limit = "; writes are refused once those members lag by four times MAX-LAG-BYTES";
+            (Answer::Accepted, reason.map(|reason| reason + limit))
+        }
         None => (Answer::Refused, reason),
     };
     let any_here = has_read_replica || count_on_side(&group.replicas, side) > 0;
@@ -359,12 +425,18 @@ fn multi_primary(group: &ReplicaSet, side: &BTreeSet<NodeId>) -> GroupAvailabili
     }
 }
 
-fn leaderless(group: &ReplicaSet, options: &Leaderless, side: &BTreeSet<NodeId>) -> GroupAvailability {
+fn leaderless(
+    group: &ReplicaSet,
+    options: &Leaderless,
+    side: &BTreeSet<NodeId>,
+    may_hold_hints: &dyn Fn(NodeId) -> bool,
+) -> GroupAvailability {
     let counted: Vec<NodeId> = group.counted().collect();
     let here = count_on_side(&counted, side);
     let fallbacks = match options.sloppy && here > 0 {
         true => {
-            side.iter().filter(|node| !group.members.contains_key(node)).count().min(counted.len() - here)
+            let is_spare = |node: &&NodeId| !group.members.contains_key(node) && may_hold_hints(**node);
+            side.iter().filter(is_spare).count().min(counted.len() - here)
         }
         false => 0,
     };
@@ -420,6 +492,16 @@ fn leaderless(group: &ReplicaSet, options: &Leaderless, side: &BTreeSet<NodeId>)
 }
 
 fn pacelc(catalogue: &Catalogue, keyspace: &Keyspace) -> String {
+    let text = pacelc_of_strategy(catalogue, keyspace);
+    match regions_needed(catalogue, keyspace.policy.number()) {
+        0 => text,
+        needed => {
+            format!("{text}. A write also waits for {needed} regions, and is refused on a side with fewer")
+        }
+    }
+}
+
+fn pacelc_of_strategy(catalogue: &Catalogue, keyspace: &Keyspace) -> String {
     match &keyspace.policy {
         Policy::Raft | Policy::RaftGroups { .. } => {
             "PC/EC: in a network partition the majority side continues and the other side refuses \
@@ -488,6 +570,11 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
             _ => "nothing acknowledged".into(),
         };
     };
+    // With `ACK-REGIONS`, a write is lost only with copies in that many regions.
+    let spans_regions = |replicas: &mut dyn Iterator<Item = NodeId>| {
+        count_regions(catalogue, replicas.filter(|node| down.contains(node)))
+            >= regions_needed(catalogue, keyspace.policy.number())
+    };
     let all_down =
         |replicas: &[NodeId]| !replicas.is_empty() && replicas.iter().all(|node| down.contains(node));
     match &keyspace.policy {
@@ -514,6 +601,7 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
                 let others =
                     group.in_sync.iter().filter(|node| **node != group.primary && down.contains(node));
                 down.contains(&group.primary)
+                    && spans_regions(&mut group.replicas.iter().copied())
                     && match options.acknowledgement {
                         Acknowledgement::Async => true,
                         Acknowledgement::SemiSync(copies) => others.count() >= copies as usize,
@@ -532,7 +620,11 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
         }
         Policy::MultiPrimary { number, .. } => {
             let mut groups = catalogue.replica_sets_of(*number);
-            match groups.any(|(_, group)| group.origins().any(|(node, _)| down.contains(&node))) {
+            let loses = |group: &ReplicaSet| {
+                group.origins().any(|(node, _)| down.contains(&node))
+                    && spans_regions(&mut group.members.keys().copied())
+            };
+            match groups.any(|(_, group)| loses(group)) {
                 true => {
                     "writes that a failed replica acknowledged but had not replicated, if its disk is lost"
                         .into()
@@ -544,6 +636,7 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
             let loses = |group: &ReplicaSet| {
                 let here = group.counted().filter(|node| down.contains(node)).count();
                 here >= group.needed(group.min_write_quorum().unwrap_or(options.write)).max(1)
+                    && spans_regions(&mut group.members.keys().copied())
             };
             match catalogue.replica_sets_of(*number).any(|(_, group)| loses(group)) {
                 true => format!(

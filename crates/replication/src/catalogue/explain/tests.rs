@@ -1,11 +1,15 @@
 //! Tests the prediction for each strategy under each fault.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::super::{Change, Member, MemberState, Settings};
+use super::latency::{Network, latencies};
 use super::*;
+use crate::model::consistency::Consistency;
+use crate::model::regions::RegionPolicy;
 use crate::model::replica_set::{Conflict, Counters, MultiPrimary, ReplicaSetMember, Replicas};
 
 fn cluster(nodes: u64, copies: u32) -> Catalogue {
@@ -185,4 +189,114 @@ fn leaderless_availability_follows_r_and_w() {
     assert_eq!(explained.sides[0].reads.text(), "possibly stale");
     assert!(explained.sides[0].reasons[0].contains("1 of 3 replicas and 2 fallback nodes are here"));
     assert!(explained.pacelc.starts_with("PA/EL"));
+}
+
+#[test]
+fn semi_sync_primary_with_its_replica_accepts_writes_without_the_catalogue() {
+    let options = PrimaryReplica::new(Acknowledgement::SemiSync(1));
+    let catalogue = with_keyspace(&cluster(5, 3), Policy::PrimaryReplica { number: 0, options });
+    let group = catalogue.groups.values().next().unwrap();
+    let replica = group.in_sync.iter().find(|node| **node != group.primary).unwrap();
+    let (side, rest) = catalogue.members.keys().partition(|node| [&group.primary, replica].contains(node));
+    let (writes, reads, _) = outcomes(&catalogue, &Fault::Partitioned(side, rest))[0];
+    assert_eq!((writes, reads), (ACCEPTED, REFUSED));
+}
+
+/// n1 and n2 are in `eu`, and n3 is in `us`. n1 leads.
+fn two_regions(policy: Policy) -> Catalogue {
+    let mut catalogue = with_keyspace(&cluster(3, 3), policy);
+    catalogue.regions = (1..).map(NodeId).zip(["eu", "eu", "us"].map(String::from)).collect();
+    catalogue.groups.values_mut().for_each(|group| group.primary = NodeId(1));
+    catalogue
+}
+
+/// The mean read and write latency from each region in milliseconds, if n3 is `far_ms` from the others.
+fn latency(catalogue: &Catalogue, down: &[u64], far_ms: u64) -> String {
+    let round_trip =
+        |a: NodeId, b: NodeId| Some(Duration::from_millis(if a.max(b).0 == 3 { far_ms } else { 2 }));
+    let network = Network { round_trip: &round_trip, lease_reach: Some(Duration::from_millis(220)) };
+    let side = &explain(catalogue, b"k:", &Fault::Down(nodes(down))).unwrap().sides[0];
+    let ms =
+        |time: Option<latency::Estimate>| time.map_or("-".into(), |time| time.mean.as_millis().to_string());
+    let rows = latencies(catalogue, b"k:", side, &|_| Some(NodeId(1)), &network).into_iter();
+    Vec::from_iter(rows.map(|row| format!("{} {}/{}", row.region, ms(row.read), ms(row.write)))).join(", ")
+}
+
+#[test]
+fn latency_adds_the_way_to_a_replica_and_its_wait_for_others() {
+    let primary = |ack| Policy::PrimaryReplica { number: 0, options: PrimaryReplica::new(ack) };
+    let quorums = |read, write| leaderless_policy(read, write, false);
+    for (policy, down, far_ms, expected) in [
+        (Policy::Raft, &[][..], 80, "eu 1/3, us 80/82"),
+        (Policy::Raft, &[2], 80, "eu 0/80, us 80/160"),
+        // Either survivor may be elected.
+        (Policy::Raft, &[1], 80, "eu 40/120, us 40/120"),
+        (Policy::Raft, &[2], 300, "eu 300/300, us 600/600"),
+        (Policy::Raft, &[1, 2], 80, "us -/-"),
+        (primary(Acknowledgement::Sync), &[], 80, "eu 1/81, us 80/160"),
+        (primary(Acknowledgement::Sync), &[3], 80, "eu 1/3"),
+        (primary(Acknowledgement::SemiSync(1)), &[], 80, "eu 1/3, us 80/82"),
+        (primary(Acknowledgement::Async), &[], 80, "eu 1/1, us 80/80"),
+        (quorums(Level::Quorum, Level::Quorum), &[], 80, "eu 2/4, us 80/160"),
+        (quorums(Level::Count(1), Level::All), &[], 80, "eu 0/80, us 0/80"),
+    ] {
+        assert_eq!(
+            latency(&two_regions(policy.clone()), down, far_ms),
+            expected,
+            "{policy:?} without {down:?}"
+        );
+    }
+    let mut catalogue = two_regions(Policy::Raft);
+    for (level, expected) in [
+        (Consistency::Session, "eu 0/3, us 0/82"),
+        (Consistency::Bounded(200), "eu 0/3, us 0/82"),
+        (Consistency::Bounded(50), "eu 0/3, us 80/82"),
+    ] {
+        catalogue.reads.insert("k:".into(), level);
+        assert_eq!(latency(&catalogue, &[], 80), expected, "{level:?}");
+    }
+    catalogue.regions.clear();
+    assert_eq!(latency(&catalogue, &[], 80), "");
+}
+
+#[test]
+fn acknowledgement_in_two_regions_costs_a_round_trip_and_availability_but_loses_nothing() {
+    let options = PrimaryReplica::new(Acknowledgement::SemiSync(1));
+    for (policy, expected) in [
+        (Policy::PrimaryReplica { number: 0, options }, "eu 1/81, us 80/160"),
+        (leaderless_policy(Level::Count(1), Level::Count(1), false), "eu 0/80, us 0/80"),
+    ] {
+        let mut catalogue = two_regions(policy);
+        let without =
+            |catalogue: &Catalogue, down| explain(catalogue, b"k:", &Fault::Down(nodes(down))).unwrap();
+        assert_eq!(without(&catalogue, &[3]).sides[0].writes.worst(), Some(ACCEPTED));
+        assert_ne!(without(&catalogue, &[1, 2]).lost, "nothing acknowledged");
+        catalogue
+            .region_policies
+            .insert(1, RegionPolicy { copies: copies(), leader: None, acknowledging: 2 });
+        let side = &without(&catalogue, &[3]).sides[0];
+        assert!(side.writes.worst() == Some(REFUSED) && side.reads.worst() != Some(REFUSED), "{side:?}");
+        assert_eq!(without(&catalogue, &[2]).sides[0].writes.worst(), Some(ACCEPTED));
+        assert_eq!(without(&catalogue, &[1, 2]).lost, "nothing acknowledged");
+        assert_ne!(without(&catalogue, &[1, 2, 3]).lost, "nothing acknowledged");
+        assert_eq!(latency(&catalogue, &[], 80), expected);
+    }
+}
+
+fn copies() -> BTreeMap<String, u32> {
+    [("eu".into(), 2), ("us".into(), 1)].into()
+}
+
+#[test]
+fn leadership_passes_to_the_leader_region_and_not_to_a_witness() {
+    let mut catalogue = two_regions(Policy::Raft);
+    catalogue
+        .region_policies
+        .insert(0, RegionPolicy { copies: copies(), leader: Some("us".into()), acknowledging: 0 });
+    assert_eq!(latency(&catalogue, &[1], 80), "eu 80/160, us 0/80");
+    catalogue.region_policies.clear();
+    catalogue.witness_nodes.insert(NodeId(3));
+    assert_eq!(latency(&catalogue, &[1], 80), "eu 0/80");
+    let alone = &outcomes(&catalogue, &Fault::Down(nodes(&[1, 2])))[0];
+    assert!(!alone.2.contains("stale"), "a witness serves no weak reads either: {alone:?}");
 }

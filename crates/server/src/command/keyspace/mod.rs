@@ -56,9 +56,9 @@ pub(super) const KEYSPACE: Container = Container {
         Subcommand {
             name: "explain",
             arity: -3,
-            usage: "EXPLAIN <prefix> [IF NODE|ZONE <name> [...] FAILS | IF <name> [...] | <name> [...] PARTITIONED]",
-            about: "Report what each side of a fault accepts, refuses or may serve stale, and what could be \
-                 lost. Without IF, explain the current state.",
+            usage: "EXPLAIN <prefix> [IF NODE|ZONE|REGION <name> [...] FAILS | IF <name> [...] | <name> [...] PARTITIONED]",
+            about: "Report what each side of a fault accepts, refuses or may serve stale, what could be \
+                 lost, and the expected latency from each region. Without IF, explain the current state.",
             run: super::explain::keyspace,
         },
         Subcommand {

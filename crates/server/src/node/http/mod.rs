@@ -8,6 +8,7 @@
 mod auth;
 mod listener;
 
+use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::thread::JoinHandle;
 
@@ -17,7 +18,7 @@ use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use consort_core::histogram::Histogram;
-use consort_replication::catalogue::{Answer, Answers, Catalogue, Fault};
+use consort_replication::catalogue::{Answer, Answers, Catalogue, Estimate, Fault};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
@@ -25,8 +26,9 @@ use self::listener::LimitedListener;
 use crate::base::clock::{monotonic_ms, wall_clock_ms};
 use crate::config::Config;
 use crate::node::metrics;
-use crate::state::availability::{current_fault, explain};
+use crate::state::availability::{current_fault, explain, latency};
 use crate::state::cluster_view::ClusterState;
+use crate::state::lag_history::ReplicaLag;
 use crate::state::{Context, copies, names};
 
 /// The dashboard needs no build step and loads nothing from other hosts.
@@ -159,23 +161,33 @@ fn lag_entries(status: &consort_replication::contract::status::PartitionStatus) 
 fn state(context: &Context) -> Value {
     let state = context.cluster.state();
     let (rates, stats) = (context.stats.rates(), &context.stats);
-    let silent: std::collections::BTreeMap<_, _> = state.unreachable().collect();
+    let silent: BTreeMap<_, _> = state.unreachable().collect();
     let control = context.config.development.control.as_ref().map(ToString::to_string);
     let Some(catalogue) = &state.catalogue else {
         return json!({ "node": context.config.node, "cluster": context.config.cluster, "ready": false, "control": control });
     };
     let mut members: Vec<_> = catalogue.members.iter().collect();
     members.sort_by_key(|(_, member)| &member.name);
+    let mut lags = BTreeMap::<_, ReplicaLag>::new();
+    for ((_, node), lag) in context.lag.current() {
+        let total = lags.entry(node).or_default();
+        (total.entries, total.age) = (total.entries + lag.entries, total.age.max(lag.age));
+    }
     let nodes: Vec<Value> = members
         .into_iter()
         .map(|(id, member)| {
             let led = (0..state.partitions.len() as u32)
                 .filter(|number| state.observed_leader(consort_core::PartitionId(*number)) == Some(*id));
+            let (traffic, lag) = (state.links.lock().bytes_per_second(*id), lags.get(id));
             json!({
                 "name": member.name, "client": member.client, "zone": member.zone,
                 "state": names::state_name(member.state),
                 "region": catalogue.regions.get(id),
                 "round_trip_us": state.round_trip(*id).map(|time| time.as_micros() as u64),
+                "sent_bytes_per_second": traffic.map(|rate| rate.sent),
+                "received_bytes_per_second": traffic.map(|rate| rate.received),
+                "lag_entries": lag.map(|lag| lag.entries), "lag_ms": lag.map(|lag| lag.age.as_millis() as u64),
+                "witness": catalogue.witness_nodes.contains(id),
                 "here": *id == state.myself,
                 "silent_ms": silent.get(id).map(|silent| silent.as_millis() as u64),
                 "votes_on_catalogue": catalogue.voters.contains(id),
@@ -203,7 +215,9 @@ fn state(context: &Context) -> Value {
     let (fault, fault_text) = current_fault(catalogue, &state);
     let keyspaces: Vec<Value> = catalogue
         .listed_keyspaces()
-        .filter_map(|(prefix, keyspace)| keyspace_json(&state, catalogue, &fault, prefix, keyspace))
+        .filter_map(|(prefix, keyspace)| {
+            keyspace_json(&context.config, &state, catalogue, &fault, prefix, keyspace)
+        })
         .collect();
     let events: Vec<Value> = context
         .availability
@@ -247,6 +261,7 @@ fn summarize_answers(answers: &Answers) -> String {
 }
 
 fn keyspace_json(
+    config: &Config,
     state: &ClusterState,
     catalogue: &Catalogue,
     fault: &Fault,
@@ -273,13 +288,25 @@ fn keyspace_json(
         let to = catalogue.ends_of(order).1.strategy().name();
         json!({ "to": to, "percent": progress.percent, "waits_for": progress.waits_for })
     });
+    let regions = catalogue.region_policy(&keyspace.policy);
+    let times = |estimate: Option<Estimate>| {
+        estimate.map(
+            |times| json!({ "mean": times.mean.as_secs_f64() * 1e3, "max": times.max.as_secs_f64() * 1e3 }),
+        )
+    };
+    let latency: Vec<Value> = latency(catalogue, state, config, prefix, side)
+        .into_iter()
+        .map(|row| json!({ "region": row.region, "read_ms": times(row.read), "write_ms": times(row.write) }))
+        .collect();
     Some(json!({
         "prefix": consort_resp::Escaped(prefix).to_string(), "strategy": keyspace.policy.strategy().name(),
         "pacelc": explained.pacelc, "writes": summarize_answers(&side.writes), "reads": summarize_answers(&side.reads),
         "levels": side.levels.iter().map(|(level, answers)| json!([level, answers.text()])).collect::<Vec<_>>(),
         "staleness": latency_summary(&state.staleness(number)),
         "why": side.reasons, "could_be_lost": explained.lost,
-        "keys": keys, "lag": lag, "conflicts": conflicts, "move": keyspace_move,
+        "keys": keys, "lag": lag, "conflicts": conflicts, "move": keyspace_move, "latency": latency,
+        "regions": regions.is_set().then(|| regions.describe()), "leader_region": regions.leader,
+        "ack_regions": regions.acknowledging.max(1),
     }))
 }
 

@@ -194,6 +194,7 @@ impl<S: Sink> Inbound<S> {
         let node = self.sink.node();
         node.version.admits(&self.hello.identity.name, self.hello.newest).map_err(io::Error::other)?;
         node.context.stats.peer_bytes_in.add(count as u64);
+        self.link.iter().for_each(|link| link.received_bytes.add(count as u64));
         if let (Some(link), Some(_)) = (&self.link, &self.control) {
             link.received_ms.store(monotonic_ms(), Ordering::Relaxed);
         }

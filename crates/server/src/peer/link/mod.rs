@@ -30,7 +30,7 @@ use tokio::sync::Notify;
 pub use self::inbound::receive;
 pub use self::outbound::{probe_version, run_links};
 pub use self::ping::measure_links;
-use crate::base::stats::Stats;
+use crate::base::stats::{Counter, Stats};
 use crate::base::sync::{Mutex, RwLock};
 use crate::config::Address;
 use crate::config::tls::{Port, Tls};
@@ -81,6 +81,8 @@ pub struct Link {
     compresses: AtomicBool,
     /// When the last byte arrived on the peer's data lane.
     received_ms: AtomicU64,
+    sent_bytes: Counter,
+    received_bytes: Counter,
     measurements: Mutex<ping::Measurements>,
 }
 
@@ -112,12 +114,19 @@ impl Link {
             separates_control: AtomicBool::new(false),
             compresses: AtomicBool::new(false),
             received_ms: AtomicU64::new(0),
+            sent_bytes: Counter::default(),
+            received_bytes: Counter::default(),
             measurements: Mutex::default(),
         }
     }
 
     fn is_usable(&self) -> bool {
         self.connected.load(Ordering::Acquire) && !self.fault.drops_outgoing()
+    }
+
+    fn count_sent(&self, bytes: usize, stats: &Stats) {
+        self.sent_bytes.add(bytes as u64);
+        stats.peer_bytes_out.add(bytes as u64);
     }
 
     fn compress(&self, frames: &mut BytesMut) {
@@ -150,7 +159,7 @@ impl Link {
             // Write directly: the link's task would only run after all client replies are sent. The task gets
             // any remainder, and will hit any error again.
             let sent = queue.idle.as_ref().and_then(|idle| idle.try_write(frames).ok()).unwrap_or(0);
-            stats.peer_bytes_out.add(sent as u64);
+            self.count_sent(sent, stats);
             if sent == frames.len() {
                 recycle(frames);
                 return true;
@@ -458,7 +467,7 @@ impl Batch {
         let Batch { link, data, control } = self;
         if !control.is_empty() {
             match link.push_control(control) {
-                true => stats.peer_bytes_out.add(control.len() as u64),
+                true => link.count_sent(control.len(), stats),
                 false => data.extend_from_slice(control),
             }
             recycle(control);

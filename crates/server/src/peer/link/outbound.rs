@@ -149,7 +149,7 @@ pub(super) async fn send(mut writer: WriteHalf, link: &Link, stats: &Stats) -> i
                 if let Err(error) = writer.write_all(bytes).await {
                     return error;
                 }
-                stats.peer_bytes_out.add(bytes.len() as u64);
+                link.count_sent(bytes.len(), stats);
             }
             recycle(&mut frames);
             if low_priority.is_none() {

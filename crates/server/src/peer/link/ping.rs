@@ -19,11 +19,14 @@ use crate::base::clock::{monotonic, monotonic_ms};
 use crate::peer::Sink;
 use crate::peer::frame::header;
 use crate::state::Shared;
+use crate::state::links::{LinkBytes, RoundTrips};
 
 pub const TAG: u8 = 0xd1;
 const INTERVAL: Duration = Duration::from_millis(250);
 /// In a larger cluster, the peers take turns.
 const PINGS_PER_INTERVAL: usize = 16;
+/// Every so many pings are followed by [`Frame::RoundTrips`], if the cluster has regions.
+const PINGS_PER_ROW: usize = 4;
 /// Heartbeats return to a data lane that has delivered nothing for this long. Otherwise they would keep a
 /// leader in office that cannot replicate.
 const STALLED_AFTER: Duration = Duration::from_secs(3);
@@ -45,6 +48,9 @@ pub enum Frame {
     },
     /// Shows that an idle data lane works.
     KeepAlive,
+    /// The sender's measured round trips in microseconds, for estimates of latency. Unlike distances, they
+    /// include short links.
+    RoundTrips(Vec<(NodeId, u32)>),
 }
 
 impl Frame {
@@ -101,6 +107,10 @@ pub fn on_frame(sink: &impl Sink, link: &Link, frame: Frame) {
             measurements.distances = distances.into_iter().map(|(node, ms)| (node, millis(ms))).collect();
         }
         Frame::KeepAlive => {}
+        Frame::RoundTrips(row) => {
+            let row = row.into_iter().map(|(node, us)| (node, Duration::from_micros(us.into()))).collect();
+            sink.node().context.cluster.state().links.lock().set_round_trips(link.id, row);
+        }
     }
 }
 
@@ -114,10 +124,11 @@ pub async fn measure_links<S: Sink>(sink: Rc<S>) {
         let mut report = peers.report.lock();
         let overdue = report.overdue();
         report.lateness.add(overdue);
+        let links = peers.links();
+        let round_trips = publish(node, &links);
         if node.version.get() < Version::V2 {
             continue;
         }
-        let links = peers.links();
         let turns = links.len().div_ceil(PINGS_PER_INTERVAL).max(1);
         let stalled_after = STALLED_AFTER + INTERVAL * 2 * (turns as u32 - 1);
         let distance = |link: &Arc<Link>| Some((link.id, classify(node, link, stalled_after)?));
@@ -125,11 +136,25 @@ pub async fn measure_links<S: Sink>(sink: Rc<S>) {
         if own.values().all(Duration::is_zero) {
             own.clear();
         }
+        let has_regions = node
+            .context
+            .cluster
+            .state()
+            .catalogue
+            .as_ref()
+            .is_some_and(|catalogue| !catalogue.regions.is_empty());
+        let row = (has_regions && (round / turns).is_multiple_of(PINGS_PER_ROW)).then(|| {
+            let row = round_trips.iter().map(|(node, time)| (*node, time.as_micros() as u32));
+            Frame::RoundTrips(row.collect()).encode()
+        });
         for link in links.iter().skip(round % turns).step_by(turns).filter(|link| link.is_usable()) {
             if own.get(&link.id).is_some_and(|distance| !distance.is_zero()) {
                 link.push(&mut Frame::KeepAlive.encode(), &node.context.stats);
             }
             link.push_control(&Frame::Ping { sent_us: monotonic().as_micros() as u64 }.encode());
+            if let Some(row) = &row {
+                link.push_control(row);
+            }
         }
         report.distances = own.iter().map(|(node, time)| (*node, time.as_millis() as u32)).collect();
         let rows = links.iter().map(|link| (link.id, link.measurements.lock().distances.clone()));
@@ -139,9 +164,21 @@ pub async fn measure_links<S: Sink>(sink: Rc<S>) {
             reported = Arc::new(distances);
             sink.on_distances(&reported);
         }
-        let measured = |link: &Arc<Link>| Some((link.id, link.measurements.lock().round_trip.measured()?));
-        *node.context.cluster.state().round_trips.lock() = links.iter().filter_map(measured).collect();
     }
+}
+
+/// Makes the measurements visible to commands and the dashboard, and returns the round trips.
+fn publish(node: &Shared, links: &[Arc<Link>]) -> RoundTrips {
+    let measured = |link: &Arc<Link>| Some((link.id, link.measurements.lock().round_trip.measured()?));
+    let round_trips: RoundTrips = links.iter().filter_map(measured).collect();
+    let totals = |link: &Arc<Link>| {
+        (link.id, LinkBytes { sent: link.sent_bytes.get(), received: link.received_bytes.get() })
+    };
+    let state = node.context.cluster.state();
+    let mut published = state.links.lock();
+    published.sample(monotonic(), links.iter().map(totals).collect());
+    published.set_round_trips(node.identity.node(), round_trips.clone());
+    round_trips
 }
 
 /// Sets how a link is used, and returns its distance.

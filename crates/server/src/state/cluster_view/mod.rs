@@ -24,6 +24,7 @@ use consort_replication::model::cluster_clock::ClockStatus;
 
 use crate::base::sync::Mutex;
 use crate::config::Address;
+use crate::state::links::Links;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
@@ -60,8 +61,8 @@ pub struct ClusterState {
     pub clocks: BTreeMap<usize, ClockStatus>,
     /// The memory of the keyspaces that have a limit, by prefix and over the whole cluster.
     pub keyspace_usage: BTreeMap<Bytes, Usage>,
-    /// The measured round trips to peers. They change too often to copy the state each time.
-    pub round_trips: Arc<Mutex<BTreeMap<NodeId, Duration>>>,
+    /// The measurements change too often to copy the state each time.
+    pub links: Arc<Mutex<Links>>,
     /// The time of the last update of the replica statuses.
     pub updated_at: Time,
     /// Rises when the `replica_lag` of any status may have changed.
@@ -87,7 +88,7 @@ pub struct SlotRange {
 impl ClusterState {
     /// `None` unless the node is a connected peer that has answered a ping.
     pub fn round_trip(&self, id: NodeId) -> Option<Duration> {
-        self.round_trips.lock().get(&id).copied().filter(|_| self.is_alive(id))
+        self.links.lock().round_trip(self.myself, id).filter(|_| self.is_alive(id))
     }
 
     pub fn node(&self, id: NodeId) -> Option<&NodeView> {
@@ -314,7 +315,7 @@ impl ClusterView {
             silent: BTreeMap::new(),
             clocks: BTreeMap::new(),
             keyspace_usage: BTreeMap::new(),
-            round_trips: Arc::default(),
+            links: Arc::default(),
             updated_at: Time::default(),
             lag_version: 0,
             version: 1,
