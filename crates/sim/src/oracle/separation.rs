@@ -13,12 +13,15 @@ use crate::clock::{SECOND, TrueTime};
 
 /// Longer than a repair takes to time out, during which nothing is discarded.
 const EXCESS_ALLOWED_FOR: TrueTime = 27 * SECOND;
+/// A replica that was not checked for this long has not been running.
+const MAX_CHECK_GAP: TrueTime = 7 * SECOND;
 
 #[derive(Debug, Default)]
 pub struct SeparationOracle(BTreeMap<(NodeId, PartitionId, u64), Observed>);
 
 #[derive(Debug, Default)]
 struct Observed {
+    checked_at: TrueTime,
     excess_since: Option<TrueTime>,
     /// The ids of the logged conflicts between durable writes.
     conflicts: BTreeSet<Bytes>,
@@ -36,6 +39,9 @@ impl SeparationOracle {
         let observed = self.0.entry((node, partition, replica.next_dot().origin)).or_default();
         let (table, retained) = (replica.table(), replica.retained_log_bytes());
         let is_excess = retained > 2 * table.bytes().max(4 * snapshot_log_bytes);
+        if std::mem::replace(&mut observed.checked_at, at) + MAX_CHECK_GAP < at {
+            observed.excess_since = None;
+        }
         observed.excess_since = is_excess.then(|| observed.excess_since.unwrap_or(at));
         if observed.excess_since.is_some_and(|since| since + EXCESS_ALLOWED_FOR <= at) {
             let text =
