@@ -1,5 +1,5 @@
-//! Bounds the retained log while peers are absent and the catalogue cannot exclude them, as when two sites are
-//! apart.
+//! Bounds the retained log while peers are absent and the catalogue cannot exclude them, as when two sites
+//! are apart.
 //!
 //! Beyond a limit the replica *truncates* the log: it discards what only absent peers lack. Those then need
 //! its full state, and it may need theirs, so a received state is merged with the local one
