@@ -101,8 +101,12 @@ impl Cluster {
         let ids: Vec<NodeId> = (1..=size).map(NodeId).collect();
         let configuration =
             Configuration::initial((0, consort_data::slot::SLOTS - 1), ids.clone(), acknowledgement);
-        let group =
-            Group { configuration, policy: PrimaryReplica::new(acknowledgement), read_replicas: Vec::new() };
+        let group = Group {
+            regions: Default::default(),
+            configuration,
+            policy: PrimaryReplica::new(acknowledgement),
+            read_replicas: Vec::new(),
+        };
         let mut placement = Placement::round_robin(&[CONTROLLER], 1, 1);
         placement.catalogue = vec![CONTROLLER];
         placement.members = ids.iter().copied().chain([CONTROLLER]).collect();
