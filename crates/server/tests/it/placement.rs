@@ -17,7 +17,6 @@ fn start(regions: &[&str]) -> Cluster {
         node.start(StartMode::Bootstrap);
     }
     cluster.wait_until_serving(0);
-    (0..regions.len()).for_each(|node| cluster.wait_until_member(node));
     let mut client = cluster.client(0);
     eventually("all regions", || {
         let members = client.call_until_success("NODE LIST");
