@@ -399,7 +399,9 @@ fn an_absent_former_primary_lists_its_writes() {
         apart.call_until_ok("SET k:b old");
         assert_eq!(apart.call("WAIT 2 0"), Value::Integer(2));
         let writes = ["CONSORT FAULT CUT n0 n1", "SET k:a late", "SET k:b late"];
-        assert_eq!(apart.pipeline(&writes.map(String::from)), [Value::OK; 3]);
+        let replies = apart.pipeline(&writes.map(String::from));
+        // On a slow machine the lease ends first. Until it restarts, the node knows such a write as failed.
+        let [a, b] = [1, 2].map(|write| restarts || replies[write] == Value::OK);
         client.call_until_ok("SET k:b new");
         client.call_until_ok(&format!("KEYSPACE ALTER k: STRATEGY {strategy} FORCE"));
         await_info(&mut client, "k:", "strategy", Some(bulk(strategy)));
@@ -410,8 +412,9 @@ fn an_absent_former_primary_lists_its_writes() {
             ok(&mut apart, "CONSORT FAULT HEAL");
         }
         await_lost(&mut client, &writes[1..]);
-        assert_eq!(replay(&mut client), [1, 1, 0], "in {strategy}");
-        assert_eq!(["a", "b"].map(|key| client.call(&format!("GET k:{key}"))), ["late", "new"].map(bulk));
+        assert_eq!(replay(&mut client), [a.into(), b.into(), 0], "in {strategy}");
+        let values = [if a { "late" } else { "old" }, "new"];
+        assert_eq!(["a", "b"].map(|key| client.call(&format!("GET k:{key}"))), values.map(bulk));
     }
 }
 
@@ -437,9 +440,15 @@ fn moves_go_on_without_a_dead_node() {
 
     // The node now has a replica of the enclosing keyspace.
     await_info(&mut client, "k:", "take_part", Some(Value::Integer(3)));
+    ok(&mut client, "KEYSPACE CREATE k:x STRATEGY raft");
     cluster.nodes[2].kill();
+    client.call_until_ok("KEYSPACE DROP k:x KEEP-KEYS");
+    client.call_until_ok("KEYSPACE ALTER k:x CANCEL");
+    await_info(&mut client, "k:x", "move", Some(bulk("rolled-back")));
+    assert!(error_of(&client.call("KEYSPACE DROP k:x k:x")).contains("old copies"));
     client.call_until_ok("KEYSPACE CREATE k:1 STRATEGY raft ADOPT FORCE");
     await_info(&mut client, "k:1", "strategy", Some(bulk("raft")));
     await_info(&mut client, "k:1", "move", None);
     assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(1000));
+    eventually("the deferred cleaning", || (client.call("KEYSPACE DROP k:x k:x") == Value::OK).then_some(()));
 }

@@ -55,6 +55,8 @@ pub(super) struct Disaster {
     markers: u64,
     /// The markers that must survive, and a survivor that held each.
     held: BTreeMap<Bytes, NodeId>,
+    /// The last switch of a keyspace move when they were collected.
+    switched_at: u16,
 }
 
 impl Disaster {
@@ -259,6 +261,14 @@ impl World {
     fn collect_markers(&mut self) {
         let markers: Vec<Bytes> =
             (1..=self.disaster.markers).map(|number| self.marker("live", number)).collect();
+        // Of a moving key, recovery keeps only the copy in the group that owns it.
+        let placement = self.operator.newest().placement();
+        if std::mem::replace(&mut self.disaster.switched_at, placement.switched_at) != placement.switched_at {
+            self.disaster.held.clear();
+        }
+        let is_owned =
+            |key: &Bytes, partition: PartitionId| placement.keyspace_of(key) == partition.keyspace();
+        let has_copies = self.scenario.keyspace_moves;
         for node in self.nodes.iter().filter(|node| self.disaster.fenced.contains(&node.id)) {
             let is_durable = |process: &&crate::node::Process| {
                 process.synced == process.store.written && !process.store.is_full()
@@ -269,7 +279,8 @@ impl World {
             for status in
                 statuses.filter(|status| status.merged().is_some() || status.applied <= status.stable)
             {
-                for key in markers.iter().filter(|key| holds(&process.shard, status.partition, key)) {
+                let owned = markers.iter().filter(|key| !has_copies || is_owned(key, status.partition));
+                for key in owned.filter(|key| holds(&process.shard, status.partition, key)) {
                     self.disaster.held.entry(key.clone()).or_insert(node.id);
                 }
             }
