@@ -66,7 +66,9 @@ fn sites_that_are_apart_retain_little_and_merge_afterwards() {
     for command in ["INCRBY m:count 5", "SADD m:set old", "SET m:gone 1", "SET m:kept 1 EX 3600"] {
         client.call_until_success(command);
     }
-    expect(&cluster, 2, "WAIT 3 100", &Value::Integer(3));
+    eventually("all replicas to have these", || {
+        (client.call("WAIT 3 100") == Value::Integer(3)).then_some(())
+    });
     // The second site is never restarted, so its cut persists.
     fault(&cluster, &SITES[1], "CUT n0 n1");
     fault(&cluster, &SITES[0], "CUT n2 n3");
@@ -130,7 +132,7 @@ fn conflict_log_covers_all_groups_from_any_node_after_restarts() {
     });
     fault(&cluster, &[0, 1, 2], "HEAL");
     let log = |cluster: &Cluster, node: usize, options: &str| -> Vec<Value> {
-        let reply = cluster.client(node).call_until_success(&format!("CONFLICTS LOG m: {options}"));
+        let reply = cluster.client(node).call_until_success(format!("CONFLICTS LOG m: {options}").trim_end());
         elements(&reply).to_vec()
     };
     for node in 0..3 {
