@@ -56,7 +56,7 @@ fn balanced(nodes: &Nodes, present: &[Vec<NodeId>], copies: usize) -> Vec<Vec<No
     balance_leaders(nodes, assignment.lists)
 }
 
-/// Chooses the catalogue voters, covering as many regions and zones and keeping as many current voters as possible.
+/// Chooses the catalogue voters, covering the most regions and zones, and keeping the most current voters.
 pub fn catalogue_voters(catalogue: &Catalogue) -> Vec<NodeId> {
     catalogue_voters_among(catalogue, &|_| true)
 }

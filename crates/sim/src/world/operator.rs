@@ -518,7 +518,7 @@ impl World {
         if operator.catalogues.is_empty() {
             return;
         }
-        // After the fault phase only joins and registrations are kept, and the controller decides everything else.
+        // After the fault phase only joins and registrations are kept, and the controller decides the rest.
         let is_healed = self.stage != super::Stage::Break;
         operator.pending.retain(|change| {
             is_open(change) && (!is_healed || matches!(change, Change::Join { .. } | Change::Region { .. }))
