@@ -139,7 +139,7 @@ impl Shared {
     pub fn checkpoint_fallback_epoch(&self, applied_epoch: u64) -> Option<u64> {
         let state = self.context.cluster.state();
         let voters = &state.catalogue.as_ref()?.voters;
-        let present = voters.iter().filter(|voter| state.is_alive(**voter)).count();
+        let present = voters.iter().filter(|voter| state.is_reachable(**voter)).count();
         self.checkpoint.epoch().filter(|epoch| applied_epoch >= *epoch && 2 * present <= voters.len())
     }
 
@@ -150,12 +150,12 @@ impl Shared {
         !own.is_empty() && theirs.is_some_and(|theirs| theirs != own)
     }
 
-    /// Whether this node is connected to all members of its region, and to none of the others.
+    /// Whether this node reaches all members of its region, and none of the others.
     pub fn is_region_isolated(&self) -> bool {
         let state = self.context.cluster.state();
         let mut peers = state.nodes.iter().filter(|node| node.id != state.myself);
-        peers.clone().any(|node| !node.alive)
-            && peers.all(|node| node.alive != self.is_in_other_region(node.id))
+        peers.clone().any(|node| !state.is_reachable(node.id))
+            && peers.all(|node| state.is_reachable(node.id) != self.is_in_other_region(node.id))
     }
 
     /// This node's copy of the catalogue, once it is no older than when the node joined or last stopped.
