@@ -152,9 +152,9 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
         }
         Message::PollReply { round, reply: PollReply { origin, last_origin, vector, exposed } } => {
             put_round(out, kind::POLL_REPLY, *round, vector);
-            [*origin, *last_origin, exposed.len() as u64]
-                .into_iter()
-                .for_each(|number| put_number(out, number));
+            out.put_u64_le(*origin);
+            out.put_u64_le(*last_origin);
+            put_number(out, exposed.len() as u64);
             for (node, vector) in exposed {
                 out.put_u64_le(node.0);
                 put_vector(out, vector);
@@ -187,7 +187,7 @@ fn round(reader: &mut Reader) -> Result<Round, Malformed> {
 }
 
 fn poll_reply(reader: &mut Reader) -> Result<PollReply, Malformed> {
-    let (held, origin, last_origin) = (vector(reader)?, reader.number()?, reader.number()?);
+    let (held, origin, last_origin) = (vector(reader)?, reader.word()?, reader.word()?);
     let mut exposed = Vec::new();
     for _ in 0..reader.number()? {
         exposed.push((NodeId(reader.word()?), vector(reader)?));
