@@ -151,19 +151,19 @@ def plain_tcp(namespaces: list[int], size: int) -> str:
 
 
 def burst(namespaces: list[int], prefix: str, size: int, clients: int) -> str:
-    """Writes random values to one slot through the first node. Returns the rate until the second has them."""
+    """Writes random values to one slot through the first node. Returns the rate until all nodes have them."""
     value, count, began = os.urandom(VALUE_BYTES), size // VALUE_BYTES, time.monotonic()
     keys = [f"{prefix}{{a}}{number}" for number in range(count)]
     with ThreadPoolExecutor(clients) as pool:
         done = list(pool.map(lambda key: Client(namespaces[0]).call(f"SET {key}", value), keys)).count(b"+OK")
     if done < count:
         return f"{count - done} of {count} failed"
-    reader = Client(namespaces[1])
-    reader.call("CLIENT CONSISTENCY eventual")
-    while reader.call("EXISTS " + " ".join(keys)) != b":%d" % count:
-        if time.monotonic() > began + 300:
-            return "not replicated"
-        time.sleep(0.05)
+    for reader in map(Client, namespaces):
+        reader.call("CLIENT CONSISTENCY eventual")
+        while reader.call("EXISTS " + " ".join(keys)) != b":%d" % count:
+            if time.monotonic() > began + 300:
+                return "not replicated"
+            time.sleep(0.05)
     return rate(size, began)
 
 
