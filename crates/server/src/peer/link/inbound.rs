@@ -197,6 +197,7 @@ impl<S: Sink> Inbound<S> {
         self.link.iter().for_each(|link| link.received_bytes.add(count as u64));
         if let (Some(link), Some(_)) = (&self.link, &self.control) {
             link.received_ms.store(monotonic_ms(), Ordering::Relaxed);
+            link.traffic_bytes.fetch_add(count as u64, Ordering::Relaxed);
         }
         while let Some(frame) = next_frame(&mut self.buffer)? {
             if let [compression::TAG, body @ ..] = &frame[..] {

@@ -81,6 +81,8 @@ pub struct Link {
     compresses: AtomicBool,
     /// When the last byte arrived on the peer's data lane.
     received_ms: AtomicU64,
+    /// The bytes queued and received on the data lanes since the last pong.
+    traffic_bytes: AtomicU64,
     sent_bytes: Counter,
     received_bytes: Counter,
     measurements: Mutex<ping::Measurements>,
@@ -114,6 +116,7 @@ impl Link {
             separates_control: AtomicBool::new(false),
             compresses: AtomicBool::new(false),
             received_ms: AtomicU64::new(0),
+            traffic_bytes: AtomicU64::new(0),
             sent_bytes: Counter::default(),
             received_bytes: Counter::default(),
             measurements: Mutex::default(),
@@ -154,6 +157,7 @@ impl Link {
 
     /// Sends or queues `frames`, leaving it empty. Returns false if the queue was full.
     fn push(&self, frames: &mut BytesMut, stats: &Stats) -> bool {
+        self.traffic_bytes.fetch_add(frames.len() as u64, Ordering::Relaxed);
         let mut queue = self.queue.lock();
         if queue.frames.is_empty() {
             // Write directly: the link's task would only run after all client replies are sent. The task gets
@@ -199,6 +203,7 @@ impl Link {
         if queued > 0 && queued + frame.len() > max_queued_bytes.min(LOW_PRIORITY_QUEUE_BYTES) {
             return false;
         }
+        self.traffic_bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
         queue.low_priority.push_back(frame);
         drop(queue);
         self.notify.notify_one();

@@ -102,6 +102,7 @@ pub fn on_frame(sink: &impl Sink, link: &Link, frame: Frame) {
             let (now, millis) = (monotonic(), |ms: u32| Duration::from_millis(ms.into()));
             let Some(sample) = now.checked_sub(Duration::from_micros(sent_us)) else { return };
             let mut measurements = link.measurements.lock();
+            measurements.round_trip.add_traffic(link.traffic_bytes.swap(0, Ordering::Relaxed), now);
             measurements.round_trip.add(sample, lateness + millis(lateness_ms));
             measurements.delivered_at = now.checked_sub(Duration::from_millis(idle_ms));
             measurements.distances = distances.into_iter().map(|(node, ms)| (node, millis(ms))).collect();

@@ -1,7 +1,8 @@
 //! Estimates a link's round trip from pings.
 //!
-//! The estimate is the minimum of the recent samples, so queues and retransmissions do not count. Neither
-//! does overload: the estimate rises only by more than the lateness of both nodes' timers can explain.
+//! The estimate is the minimum of the recent samples, so brief queues and retransmissions do not count.
+//! Neither does overload: the estimate rises only by more than the lateness of both nodes' timers can
+//! explain, and the queues that bulk data keeps filled.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,6 +11,9 @@ use std::time::Duration;
 const DISTANT_FROM: Duration = Duration::from_millis(20);
 const MIN_SAMPLES: usize = 3;
 const MAX_SAMPLES: usize = 12;
+/// A link is loaded while it would need this long for its recent bytes, at one byte per microsecond.
+const LOADED_FROM: Duration = Duration::from_millis(100);
+const MAX_BACKLOG: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub struct Recent(VecDeque<Duration>);
@@ -29,15 +33,25 @@ impl Recent {
 pub struct RoundTrip {
     samples: Recent,
     distance: Option<Duration>,
+    backlog: Duration,
+    backlog_at: Duration,
 }
 
 impl RoundTrip {
+    /// Records the bytes sent and received since the last call. Those sent may wait in the kernel for long.
+    pub fn add_traffic(&mut self, bytes: u64, now: Duration) {
+        let elapsed = now.saturating_sub(std::mem::replace(&mut self.backlog_at, now));
+        self.backlog = (self.backlog + Duration::from_micros(bytes)).saturating_sub(elapsed).min(MAX_BACKLOG);
+    }
+
     /// `lateness` is the sum of the longest recent delays of both nodes' timers.
     pub fn add(&mut self, sample: Duration, lateness: Duration) {
         self.samples.add(sample);
         let (measured, before) = (self.measured().unwrap_or(sample), self.distance.unwrap_or_default());
+        // Routers typically buffer one round trip of data in each direction.
+        let queueing = if self.backlog >= LOADED_FROM { before * 2 } else { Duration::ZERO };
         let has_risen = self.samples.0.len() >= MIN_SAMPLES
-            && measured.saturating_sub(lateness * 2) >= DISTANT_FROM.max(before + before / 8);
+            && measured.saturating_sub(lateness * 2 + queueing) >= DISTANT_FROM.max(before + before / 8);
         if measured < DISTANT_FROM * 3 / 4 || (measured < DISTANT_FROM && before.is_zero()) {
             self.distance = Some(Duration::ZERO);
         } else if has_risen || measured < before - before / 8 {
@@ -58,6 +72,21 @@ impl RoundTrip {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn queues_of_bulk_data_are_not_distance() {
+        let (mut link, mut now) = (RoundTrip::default(), Duration::ZERO);
+        for (sample, bytes, expected) in
+            [(1, 0, 0), (200, 1 << 20, 200), (560, 1 << 20, 200), (200, 0, 200), (350, 10_000, 350)]
+        {
+            for _ in 0..200 {
+                now += Duration::from_millis(250);
+                link.add_traffic(bytes, now);
+                link.add(Duration::from_millis(sample), Duration::ZERO);
+            }
+            assert_eq!(link.distance(), Some(Duration::from_millis(expected)), "{sample} ms, {bytes} bytes");
+        }
+    }
 
     #[test]
     fn only_lasting_delay_without_overload_is_distance() {
