@@ -3,7 +3,7 @@
 use consort_resp::Value;
 
 use crate::support::client::{bulk, elements, is_error, text_of};
-use crate::support::{Client, Cluster};
+use crate::support::{Client, Cluster, eventually};
 
 fn pipeline(client: &mut Client, commands: &str) -> Vec<Value> {
     client.pipeline(&commands.split("; ").map(String::from).collect::<Vec<_>>())
@@ -75,7 +75,11 @@ fn check_accounting(cluster: &Cluster) {
             .find_map(|field| field.strip_prefix("applied=")?.parse::<u64>().ok())
             .expect("an index")
     };
-    let before = log_end(&mut client);
+    // Another worker publishes its status with a delay.
+    let log_end_after = |client: &mut Client, index: u64| {
+        eventually("an applied entry", || Some(log_end(client)).filter(|end| *end > index))
+    };
+    let before = log_end_after(&mut client, 0);
     pipeline(&mut client, "CONFIG RESETSTAT; CONFIG SET slowlog-log-slower-than 0");
     assert_eq!(pipeline(&mut client, "SET a 1; SET b 2; SET c 3"), [Value::OK; 3]);
     assert_eq!(pipeline(&mut client, "GET a; GET b; GET none"), [bulk("1"), bulk("2"), Value::Null]);
@@ -83,7 +87,7 @@ fn check_accounting(cluster: &Cluster) {
     let words = |entry| elements(&elements(entry)[3]).iter().map(text_of).collect::<Vec<_>>().join(" ");
     let logged: Vec<String> = elements(&slow).iter().rev().map(words).collect();
     assert_eq!(logged.join("; "), "SET a 1; SET b 2; SET c 3; GET a; GET b; GET none");
-    assert_eq!(log_end(&mut client), before + 1, "the writes share an entry");
+    assert_eq!(log_end_after(&mut client, before), before + 1, "the writes share an entry");
 
     pipeline(&mut client, "CONFIG SET slowlog-max-len 4");
     pipeline(&mut client, "SET d 1; SET e 2; SET f 3");
