@@ -11,7 +11,7 @@ STRATEGIES = {
     "all:": ["multi-primary"],
 }
 # What each of them cannot.
-REFUSED = {"peers:": ["strong"], "all:": ["strong", "bounded 5000"]}
+REFUSED = {"peers:": ["strong"], "all:": ["strong"]}
 
 
 def connect(node, **options):

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use consort_client::status::{field, list, number, text};
+use consort_client::status::{Status, field, list, number, text};
 use consort_data::database::name_of;
 use consort_replication::catalogue::MAX_GROUPS;
 use consort_replication::model::policy::{Policy, StrategyKind};
@@ -54,12 +54,13 @@ pub struct Existing {
     pub copies: u32,
     /// Whether database 0 has keys.
     pub has_keys: bool,
-    /// The number of active nodes in each region.
+    /// The number of nodes in each region.
     pub regions: BTreeMap<String, u32>,
 }
 
 impl Existing {
-    pub async fn fetch(link: &mut Link<'_>, nodes: u32, partitions: u32) -> Result<Existing, String> {
+    pub async fn fetch(link: &mut Link<'_>, status: &Status) -> Result<Existing, String> {
+        let (nodes, partitions) = (status.nodes.len() as u32, status.partitions.len() as u32);
         let parse = |entry: &Value| {
             let Value::Bulk(prefix) = field(entry, "prefix")? else { return None };
             let kind = StrategyKind::parse(text(field(entry, "strategy")?)?.as_bytes())?;
@@ -73,12 +74,8 @@ impl Existing {
         // Unlike DBSIZE, RANDOMKEY covers all nodes whatever their scan scope.
         let has_keys = link.call(&["RANDOMKEY"]).await? != Value::Null;
         let mut regions = BTreeMap::new();
-        let region_of = |node: &Value| {
-            let is_active = field(node, "state").and_then(text).is_some_and(|state| state == "active");
-            Some(field(node, "region").and_then(text).filter(|_| is_active))
-        };
-        for region in list(&link.call(&["NODE", "LIST"]).await?, region_of).into_iter().flatten().flatten() {
-            *regions.entry(region).or_default() += 1;
+        for node in &status.nodes {
+            *regions.entry(node.region.clone()).or_default() += 1;
         }
         Ok(Existing { keyspaces, nodes, partitions, copies, has_keys, regions })
     }

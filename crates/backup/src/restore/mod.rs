@@ -161,8 +161,8 @@ impl Restore {
         let link = &mut target.link();
         // An empty batch tests the permission and the cluster version.
         link.call(&[&b"BACKUP"[..], b"LOAD", b"CHECK", b"VALUES", &[MUTATION_VERSION]]).await?;
-        let (nodes, partitions) = (target.status.nodes.len() as u32, target.status.partitions.len() as u32);
-        let existing = Existing::fetch(link, nodes, partitions).await?;
+        let existing = Existing::fetch(link, &target.status).await?;
+        let partitions = existing.partitions;
         let now_ms = cluster_time_ms(link).await?;
         let keyspaces = Plan::new(dataset, &existing, (&options.only, options.adapt), now_ms, findings);
         keyspaces.check(link, &existing, findings).await?;

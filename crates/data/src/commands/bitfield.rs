@@ -82,17 +82,6 @@ pub(crate) fn bitfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
         let byte = bytes.get(last);
         bytes.edits.insert(last, byte);
     }
-    if let (true, Some((first, _)), Some((last, _))) =
-        (context.merges(), bytes.edits.first_key_value(), bytes.edits.last_key_value())
-    {
-        // In a merged keyspace every range write stores the whole string, so make only one.
-        let (first, last) = (*first, *last);
-        let mut whole = found.as_ref().map_or_else(Vec::new, |found| found.read(first..last + 1).to_vec());
-        whole.resize((last + 1 - first) as usize, 0);
-        bytes.edits.iter().for_each(|(at, byte)| whole[(at - first) as usize] = *byte);
-        context.set_range(&arguments[1], first, &whole);
-        return Ok(Value::Array(replies));
-    }
     let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();
     for (at, byte) in bytes.edits {
         match runs.last_mut().filter(|(first, run)| first + run.len() as u64 == at) {

@@ -51,7 +51,12 @@ impl Prepared {
         let mut operations = prepared.mutation.iter().flat_map(|mutation| mutation.operations()).peekable();
         while let Some(operation) = operations.next() {
             draft.is_last = operations.peek().is_none();
-            draft.push_operation(&operation.expect("the mutation was just prepared"));
+            let operation = operation.expect("the mutation was just prepared");
+            draft.is_range_next = matches!(
+                operations.peek(),
+                Some(Ok(Operation::SetRange { key, .. })) if operation.key() == Some(key)
+            );
+            draft.push_operation(&operation);
             if draft.refusal.is_some() {
                 break;
             }
@@ -148,6 +153,10 @@ struct Draft<'a> {
     expired: BTreeSet<Bytes>,
     /// The current operation is the last, so nothing needs to see its effect.
     is_last: bool,
+    /// The next operation is a range write to the same key.
+    is_range_next: bool,
+    /// The string so far, in a run of range writes. Only the last of them stores it.
+    edited_string: Option<Vec<u8>>,
     refusal: Option<Value>,
     edits: Edits,
     /// The bytes copied for range writes that store the whole string, and for repeated keys.
@@ -168,6 +177,8 @@ impl Draft<'_> {
             now_ms: 0,
             expired: BTreeSet::new(),
             is_last: false,
+            is_range_next: false,
+            edited_string: None,
             refusal: None,
             edits: Edits::default(),
             copied_bytes: 0,
@@ -217,12 +228,18 @@ impl Draft<'_> {
                 self.preserve_expiry(key);
             }
             Operation::SetRange { key, offset, bytes } => {
-                self.drop_stale_expiry(key);
-                let element = self.element(key, CrdtKind::String, b"");
-                let mut value = super::view::value_of(CrdtKind::String, &element).unwrap_or_default();
+                let mut value = self.edited_string.take().unwrap_or_else(|| {
+                    self.drop_stale_expiry(key);
+                    let element = self.element(key, CrdtKind::String, b"");
+                    super::view::value_of(CrdtKind::String, &element).unwrap_or_default()
+                });
                 let (start, end_offset) = (offset as usize, offset as usize + bytes.len());
                 value.resize(value.len().max(end_offset), 0);
                 value[start..end_offset].copy_from_slice(bytes);
+                if self.is_range_next {
+                    self.edited_string = Some(value);
+                    return;
+                }
                 self.copied_bytes += value.len();
                 if self.copied_bytes > MAX_COPIED_BYTES {
                     self.refusal = Some(errors::COMMAND_TOO_LARGE);

@@ -2,8 +2,8 @@
 //!
 //! Every node is queried, because lost writes are kept by the deposed primary. Unreachable nodes are listed
 //! as such. Writes of one group that share keys are replayed together and in order, and only if each key
-//! still has the value it had before the first of them. Increments and additions to sets that a forced move left
-//! behind need no such check.
+//! still has the value it had before the first of them. Increments and additions to sets that a forced move
+//! left behind need no such check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

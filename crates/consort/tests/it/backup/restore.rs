@@ -267,6 +267,27 @@ fn problems_are_found_before_anything_is_written() {
 }
 
 #[test]
+fn regions_are_restored_or_their_loss_is_refused() {
+    let source = Cluster::start_single("restore-regions-source", &["region=eu"]);
+    run_all(&source, &["KEYSPACE CREATE eu: STRATEGY raft REGIONS eu=1", "SET eu:key 1"]);
+    let backup = create(&source);
+    let regions = |cluster: &Cluster| {
+        let info: BTreeMap<String, Value> = call(cluster, 0, "KEYSPACE INFO eu:");
+        assert_eq!(call::<String>(cluster, 0, "GET eu:key"), "1");
+        redis::from_redis_value::<String>(info["regions"].clone()).unwrap()
+    };
+
+    let same = Cluster::start_single("restore-regions-same", &["region=eu"]);
+    restore(&same, &backup, &[]).unwrap();
+    assert_eq!(regions(&same), "eu=1");
+
+    let other = Cluster::start_single("restore-regions-other", &["region=us"]);
+    assert_mentions(&restore(&other, &backup, &[]).unwrap_err(), &["REGIONS eu=1", "nothing was written"]);
+    restore(&other, &backup, &["--adapt"]).unwrap();
+    assert_eq!(regions(&other), "any");
+}
+
+#[test]
 fn restore_that_runs_out_of_memory_can_be_finished() {
     let cluster = Cluster::start_single("restore-memory", &["partitions=1"]);
     run_all(&cluster, &["KEYSPACE CREATE c: STRATEGY raft", "SET c:key 1"]);
