@@ -92,7 +92,8 @@ def start(options: argparse.Namespace, stack: ExitStack) -> tuple[list[int], Cal
     members = "".join(
         f'[[nodes]]\nname = "n{n}"\nclient = "10.0.0.{n}:7000"\npeer = "10.0.0.{n}:8000"\n' for n in NODES
     )
-    devices, namespaces = {}, []
+    devices: dict[int, int] = {}
+    namespaces: list[int] = []
 
     def run(node: int, flag: str) -> subprocess.Popen[bytes]:
         checked(LIBC.setns(namespaces[node - 1], CLONE_NEWNET))

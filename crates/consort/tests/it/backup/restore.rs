@@ -274,17 +274,17 @@ fn regions_are_restored_or_their_loss_is_refused() {
     let regions = |cluster: &Cluster| {
         let info: BTreeMap<String, Value> = call(cluster, 0, "KEYSPACE INFO eu:");
         assert_eq!(call::<String>(cluster, 0, "GET eu:key"), "1");
-        redis::from_redis_value::<String>(info["regions"].clone()).unwrap()
+        info.get("regions").map(|regions| redis::from_redis_value::<String>(regions.clone()).unwrap())
     };
 
     let same = Cluster::start_single("restore-regions-same", &["region=eu"]);
     restore(&same, &backup, &[]).unwrap();
-    assert_eq!(regions(&same), "eu=1");
+    assert_eq!(regions(&same).as_deref(), Some("eu=1"));
 
     let other = Cluster::start_single("restore-regions-other", &["region=us"]);
     assert_mentions(&restore(&other, &backup, &[]).unwrap_err(), &["REGIONS eu=1", "nothing was written"]);
     restore(&other, &backup, &["--adapt"]).unwrap();
-    assert_eq!(regions(&other), "any");
+    assert_eq!(regions(&other), None);
 }
 
 #[test]

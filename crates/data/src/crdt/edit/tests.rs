@@ -6,7 +6,7 @@ use super::*;
 use crate::crdt::Prepared;
 use crate::crdt::examples::Replica;
 use crate::table::Cursor;
-use crate::{Command, Stamp, View};
+use crate::{Command, MutationBuilder, Stamp, View};
 
 const MAX_BYTES: usize = 4 * LARGE_VALUE_BYTES;
 
@@ -47,7 +47,6 @@ fn small_changes_are_edits_with_the_effect_of_the_whole_value() {
         ("APPEND k x", 90_000, true),
         ("APPEND k after-the-expiry", 200_000, false),
         ("APPEND k x,DEL k,APPEND k y", 2, false),
-        ("APPEND k x,FLUSHALL", 2, false),
         ("SETRANGE k 20000 too-long-for-a-delta", 2, false),
         (&half, 2, false),
     ];
@@ -63,6 +62,22 @@ fn small_changes_are_edits_with_the_effect_of_the_whole_value() {
             "{text}"
         );
     }
+}
+
+#[test]
+fn flush_in_the_same_mutation_prevents_an_edit() {
+    let (replica, _) = with_large_string(1);
+    let range = Operation::SetRange { key: b"k", offset: 1, bytes: b"x" };
+    let is_edit = |operations: &[&Operation<'_>]| {
+        let mut mutation = MutationBuilder::new();
+        for operation in operations {
+            mutation.push(operation);
+        }
+        EditPlanner::default().plan(&mutation.finish().unwrap(), &replica.table, 2, MAX_BYTES).contains(b"k")
+    };
+    assert!(is_edit(&[&range]));
+    assert!(!is_edit(&[&range, &Operation::Flush]));
+    assert!(!is_edit(&[&Operation::Flush, &range]));
 }
 
 #[test]
