@@ -377,14 +377,6 @@ fn primary_replica(
             (Answer::Refused, Some(text))
         }
         Some(leads) => (leads, reason),
-        // Such a write needs no lease: the other side lacks a member that a new primary must consult.
-        None if has_primary
-            && here >= needed
-            && matches!(options.acknowledgement, Acknowledgement::SemiSync(_)) =>
-        {
-            let limit = "; writes are refused once those members lag by four times MAX-LAG-BYTES";
-            (Answer::Accepted, reason.map(|reason| reason + limit))
-        }
         None => (Answer::Refused, reason),
     };
     let any_here = has_read_replica || count_on_side(&group.replicas, side) > 0;

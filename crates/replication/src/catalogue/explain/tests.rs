@@ -191,15 +191,16 @@ fn leaderless_availability_follows_r_and_w() {
     assert!(explained.pacelc.starts_with("PA/EL"));
 }
 
+/// A primary suspends itself while an in-sync member is silent, whatever its acknowledgement level.
 #[test]
-fn semi_sync_primary_with_its_replica_accepts_writes_without_the_catalogue() {
+fn semi_sync_primary_with_its_replica_refuses_writes_without_the_catalogue() {
     let options = PrimaryReplica::new(Acknowledgement::SemiSync(1));
     let catalogue = with_keyspace(&cluster(5, 3), Policy::PrimaryReplica { number: 0, options });
     let group = catalogue.groups.values().next().unwrap();
     let replica = group.in_sync.iter().find(|node| **node != group.primary).unwrap();
     let (side, rest) = catalogue.members.keys().partition(|node| [&group.primary, replica].contains(node));
     let (writes, reads, _) = outcomes(&catalogue, &Fault::Partitioned(side, rest))[0];
-    assert_eq!((writes, reads), (ACCEPTED, REFUSED));
+    assert_eq!((writes, reads), (REFUSED, REFUSED));
 }
 
 /// n1 and n2 are in `eu`, and n3 is in `us`. n1 leads.
