@@ -49,10 +49,9 @@ impl Forwards {
     /// Ends the selected requests whose replies are lost. They are not retried, since later requests of the
     /// connection may have been served. The exception is a flow of only weak reads.
     fn end_lost(&mut self, selected: impl Fn(&Sent) -> bool, now: Time, outbox: &mut Outbox) {
-        let lost: Vec<_> = self.sent.extract_if(.., |_, sent| sent.is_lost && selected(sent)).collect();
-        for (_, Sent { partition, work, twin, .. }) in lost {
-            if let Some(twin) = twin.and_then(|twin| self.sent.get_mut(&twin)) {
-                twin.twin = None;
+        for sequence in self.sequences(|sent| sent.is_lost && selected(sent)) {
+            let Some(Sent { partition, work, twin, .. }) = self.sent.remove(&sequence) else { continue };
+            if self.leave_to_twin(twin) {
                 continue;
             }
             if self.may_reroute(partition, &work) {
@@ -115,7 +114,9 @@ impl Forwards {
             let connection = sent.work.connection;
             let answered = self.stream(partition).flows.get(&connection).map_or(0, |flow| flow.answered);
             let is_last = answered < sent.work.arrival && !undecided.contains(&connection);
-            if is_void && is_last && !sent.work.options.is_retry {
+            if is_void && self.leave_to_twin(sent.twin) {
+                self.loads.abandoned(sent.to);
+            } else if is_void && is_last && !sent.work.options.is_retry {
                 // Only once, in case the request itself makes leaders fail.
                 sent.work.options.is_retry = true;
                 self.loads.abandoned(sent.to);

@@ -373,6 +373,17 @@ impl Forwards {
         outbox.answers.push((work.requester, reply));
     }
 
+    fn sequences(&self, selected: impl Fn(&Sent) -> bool) -> Vec<u64> {
+        self.sent.iter().filter(|(_, sent)| selected(sent)).map(|(sequence, _)| *sequence).collect()
+    }
+
+    /// After one copy of a hedged read was given up: whether the other is in flight and will end the request.
+    fn leave_to_twin(&mut self, twin: Option<u64>) -> bool {
+        let Some(twin) = twin.and_then(|twin| self.sent.get_mut(&twin)) else { return false };
+        twin.twin = None;
+        true
+    }
+
     /// Whether the flow has sent only weak reads and none after `work` has been answered.
     fn may_reroute(&self, partition: PartitionId, work: &Work) -> bool {
         let flow = self.streams.get(&partition).and_then(|stream| stream.flows.get(&work.connection));
@@ -409,12 +420,13 @@ impl Forwards {
                 outbox.answers.push((work.requester, work.timeout_reply(&text)));
             }
         }
-        let late: Vec<Sent> =
-            self.sent.extract_if(.., |_, sent| sent.work.deadline <= now).map(|(_, sent)| sent).collect();
-        let mut ended = BTreeSet::new();
-        for Sent { partition, to, at, work, .. } in late {
+        for sequence in self.sequences(|sent| sent.work.deadline <= now) {
+            let Some(Sent { partition, to, at, work, twin, .. }) = self.sent.remove(&sequence) else {
+                continue;
+            };
             self.loads.answered(to, now.since(at), now);
-            if !ended.insert(work.arrival) {
+            // A busy node's copy has a later deadline.
+            if self.leave_to_twin(twin) {
                 continue;
             }
             let stream = self.stream(partition);

@@ -166,6 +166,22 @@ fn one_slow_read_in_twenty_is_hedged_and_first_reply_wins() {
     assert_eq!(outbox.answers.len(), 2);
 }
 
+#[test]
+fn hedged_read_ends_once_if_only_one_replica_is_busy() {
+    let (mut forwards, mut outbox, at) = hedging(20);
+    let (deadline, delay) = (at + STUCK_AFTER, Duration::from_secs(1));
+    forwards.sent.values_mut().for_each(|sent| sent.work.deadline = deadline);
+    forwards.postpone_deadlines(Some(NEW), delay);
+    forwards.sweep(deadline, &|_| String::new(), &mut outbox);
+    assert_eq!(outbox.answers.len(), 19, "the busy node may still answer the hedged read");
+
+    let empty = (&Bytes::new(), &Bytes::new());
+    forwards.on_forwarded(NEW, 21 * SEQUENCE, NOT_LEADER, empty, deadline, &mut outbox);
+    assert_eq!(arrivals(forwards.due(deadline + RETRY_AFTER)), [1]);
+    assert_eq!(outbox.answers.len(), 19);
+    assert!(!forwards.must_wait(PARTITION, 1, None));
+}
+
 /// At first only one read in twenty is hedged. Reads that have waited long are all hedged if another replica
 /// is faster.
 #[test]
