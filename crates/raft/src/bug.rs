@@ -140,6 +140,8 @@ consort_core::enum_with_all! {
         MoveDropsTokens,
         /// Every replica of a merged target loads the keys.
         CounterLoadedTwice,
+        /// A keyspace move switches before the target has replicated the last loads.
+        SwitchBeforeLoadIsReplicated,
         /// A keyspace move does not wait for hints.
         MoveIgnoresHints,
         /// A new `multi-primary` replica serves while it has only some of the keys that a move has loaded.

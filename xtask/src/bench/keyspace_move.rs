@@ -29,12 +29,12 @@ pub fn measure(folder: &Path, program: &Path) -> Result<(), String> {
     let address = system.addresses()[0];
     let mut client = Client::connect(address)?;
     client.call(&["NODE", "SETTING", "move-bytes-per-second", "0"])?;
-    client.call(&["KEYSPACE", "CREATE", "bench:", "STRATEGY", "raft", "ADOPT"])?;
+    run_move(&mut client, "KEYSPACE CREATE bench: STRATEGY raft ADOPT")?;
     for strategy in STRATEGIES {
         let stop = AtomicBool::new(false);
         let (moved, written) = thread::scope(|scope| {
             let writer = scope.spawn(|| write(address, &stop));
-            let moved = alter(&mut client, strategy);
+            let moved = run_move(&mut client, &format!("KEYSPACE ALTER bench: STRATEGY {strategy}"));
             stop.store(true, Relaxed);
             (moved, writer.join())
         });
@@ -56,16 +56,16 @@ pub fn measure(folder: &Path, program: &Path) -> Result<(), String> {
 }
 
 /// Returns, once the old copy is deleted too, when the move switched and how many seconds that took.
-fn alter(client: &mut Client, strategy: &str) -> Result<(Instant, f64), String> {
+fn run_move(client: &mut Client, command: &str) -> Result<(Instant, f64), String> {
     let (started, mut switched_at) = (Instant::now(), None);
-    client.call(&Vec::from_iter("KEYSPACE ALTER bench: STRATEGY".split(' ').chain(strategy.split(' '))))?;
+    client.call(&Vec::from_iter(command.split(' ')))?;
     loop {
         let Value::Array(info) = client.call(&["KEYSPACE", "INFO", "bench:"])? else {
             return Err("KEYSPACE INFO is not a list".into());
         };
         let has = |name: &'static str| info.contains(&Value::bulk(name));
         if has("move_error") || started.elapsed() > TIMEOUT {
-            return Err(format!("the move to {strategy} has failed: {info:?}"));
+            return Err(format!("{command} has failed: {info:?}"));
         }
         if !has("move_to") {
             let at = *switched_at.get_or_insert_with(Instant::now);

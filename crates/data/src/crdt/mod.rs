@@ -50,7 +50,7 @@ pub use delta_apply::{AmbiguousIncrement, ChunkWriter, DeltaChunk, resolve, reso
 pub use delta_codec::DeltaEntryWriter;
 pub use edit::{EditPlanner, Edits, edited_value};
 pub use element::{Contribution, CounterIncrement, Element, HybridTime, ObservedContribution, Version};
-pub use prepare::{Prepared, clear_changes, purge_changes, purge_field_changes};
+pub use prepare::{Prepared, clear_changes, move_changes, purge_changes, purge_field_changes};
 pub use table::MergedTable;
 pub use vector::{Dot, VersionVector};
 

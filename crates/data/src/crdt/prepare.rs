@@ -19,7 +19,7 @@ use crate::collection::{Field, Kind, block};
 use crate::context::REMOVAL_BYTES;
 use crate::events::{self, KeyspaceEvent, NotificationFilter};
 use crate::mutation::{FieldChange, Operation};
-use crate::{Counts, View, errors};
+use crate::{Counts, Mutation, View, errors};
 
 /// Copying this much takes about half a second.
 const MAX_COPIED_BYTES: usize = 1 << 30;
@@ -48,19 +48,7 @@ impl Prepared {
         now_ms: u64,
     ) -> Prepared {
         let mut draft = Draft { now_ms, edits, counts: prepared.counts, ..Draft::new(table, dot) };
-        let mut operations = prepared.mutation.iter().flat_map(|mutation| mutation.operations()).peekable();
-        while let Some(operation) = operations.next() {
-            draft.is_last = operations.peek().is_none();
-            let operation = operation.expect("the mutation was just prepared");
-            draft.is_range_next = matches!(
-                operations.peek(),
-                Some(Ok(Operation::SetRange { key, .. })) if operation.key() == Some(key)
-            );
-            draft.push_operation(&operation);
-            if draft.refusal.is_some() {
-                break;
-            }
-        }
+        prepared.mutation.iter().for_each(|mutation| draft.push_mutation(mutation, false));
         if let Some(reply) = draft.refusal {
             return Prepared { reply, changes: Vec::new(), events: Vec::new(), counts: Counts::default() };
         }
@@ -70,6 +58,17 @@ impl Prepared {
             events: prepared.events,
             counts: draft.counts,
         }
+    }
+}
+
+/// Converts a [load](crate::moving::load) or purge of a keyspace move, whose operations on one key are
+/// adjacent. Nothing counts as expired. Fails with the text of an error reply.
+pub fn move_changes(mutation: &Mutation, table: &MergedTable, dot: Dot) -> Result<Vec<Change>, String> {
+    let mut draft = Draft::new(table, dot);
+    draft.push_mutation(mutation, true);
+    match draft.refusal {
+        Some(Value::Error(text)) => Err(text.into_owned()),
+        _ => Ok(draft.changes),
     }
 }
 
@@ -151,7 +150,7 @@ struct Draft<'a> {
     now_ms: u64,
     /// Keys found expired and not yet recreated.
     expired: BTreeSet<Bytes>,
-    /// The current operation is the last, so nothing needs to see its effect.
+    /// No later operation needs to see the effect of the current one.
     is_last: bool,
     /// The next operation is a range write to the same key.
     is_range_next: bool,
@@ -188,7 +187,26 @@ impl Draft<'_> {
         }
     }
 
-    fn push_operation(&mut self, operation: &Operation<'_>) {
+    fn push_mutation(&mut self, mutation: &Mutation, is_grouped_by_key: bool) {
+        let mut operations = mutation
+            .operations()
+            .map(|operation| operation.expect("the mutation was just prepared"))
+            .peekable();
+        while let Some(operation) = operations.next().filter(|_| self.refusal.is_none()) {
+            let next = operations.peek();
+            let has_same_key = next.is_some_and(|next| next.key() == operation.key());
+            self.is_last = next.is_none() || (is_grouped_by_key && !has_same_key);
+            self.is_range_next = has_same_key && matches!(next, Some(Operation::SetRange { .. }));
+            self.push_operation(&operation, &mutation.0);
+            if self.is_last && !(self.elements.is_empty() && self.cleared.is_empty()) {
+                self.elements.clear();
+                self.cleared.clear();
+            }
+        }
+    }
+
+    /// `operation` is a part of `encoded`.
+    fn push_operation(&mut self, operation: &Operation<'_>, encoded: &Bytes) {
         let copy = Bytes::copy_from_slice;
         let is_deletion = matches!(operation, Operation::Delete { .. });
         let recreated = operation.key().filter(|key| !is_deletion && self.expired.remove(*key));
@@ -209,10 +227,10 @@ impl Draft<'_> {
                     && self.is_last
                     && self.table.is_plain_string(key) =>
             {
-                let (key, observed) = (copy(key), Vec::new());
+                let (key, observed) = (encoded.slice_ref(key), Vec::new());
                 self.changes.push(Change::Clear { key: key.clone(), observed });
                 let (crdt_kind, name, value, observed) =
-                    (CrdtKind::String, Bytes::new(), copy(value), Vec::new());
+                    (CrdtKind::String, Bytes::new(), encoded.slice_ref(value), Vec::new());
                 self.changes.push(Change::Put { key, crdt_kind, name, value, observed });
             }
             Operation::Set { key, value, expire_at_ms } => {
@@ -522,6 +540,7 @@ impl Draft<'_> {
 #[cfg(test)]
 pub(super) fn set(table: &MergedTable, dot: Dot, key: &[u8], fast_path: bool) -> Vec<Change> {
     let mut draft = Draft { is_last: fast_path, ..Draft::new(table, dot) };
-    draft.push_operation(&Operation::Set { key, value: b"value", expire_at_ms: None });
+    let encoded = Bytes::copy_from_slice(key);
+    draft.push_operation(&Operation::Set { key: &encoded, value: &encoded, expire_at_ms: None }, &encoded);
     draft.changes
 }

@@ -45,6 +45,16 @@ impl Store {
         self.count += 1;
     }
 
+    /// Also checks that the conversion for moves equals the general one.
+    fn apply_move(&mut self, mutation: Option<Mutation>) {
+        if let Some(mutation) = mutation.as_ref().filter(|_| self.is_merged) {
+            let prepared = Prepared { mutation: Some(mutation.clone()), ..Prepared::reply_only(Value::OK) };
+            let general = crdt::Prepared::new(prepared, &self.merged, self.dot(), 0).changes;
+            assert_eq!(crdt::move_changes(mutation, &self.merged, self.dot()), Ok(general));
+        }
+        self.apply(mutation, 0);
+    }
+
     fn run(&mut self, text: &str, time_ms: u64) {
         let words: Vec<Bytes> = text.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
         let (command, stamp) = (Command::lookup(&words[0]).unwrap(), Stamp { time_ms, ..Stamp::default() });
@@ -59,9 +69,8 @@ impl Store {
         let mut reader = self.merged.reader.take().unwrap();
         let batch = reader.read(&self.view(now_ms), is_sealed).unwrap();
         self.merged.reader = Some(reader);
-        target.apply(
+        target.apply_move(
             batch.operations.and_then(|batch| load(&batch, &target.view(0), Rules::default()).unwrap()),
-            0,
         );
         batch.is_current
     }
@@ -127,7 +136,7 @@ fn the_target_ends_with_the_values_of_the_source() {
 
         let mut from = Some(0);
         while let Some((deletions, next)) = from.map(|from| purge(&source.view(0), &scope(), from, 64)) {
-            source.apply(deletions, 0);
+            source.apply_move(deletions);
             from = next;
         }
         assert_eq!(source.contents(1000), others, "seed {seed}");

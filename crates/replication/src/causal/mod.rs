@@ -45,10 +45,10 @@ mod retention;
 mod ship;
 mod snapshot;
 pub mod state;
+mod unpersisted_keys;
 mod write;
 
-use std::collections::btree_map::{BTreeMap, Entry};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -56,7 +56,6 @@ use consort_core::histogram::{Histogram, RecentHistogram};
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::Position;
 use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
-use consort_data::table::position_of;
 use consort_raft::distance::{allowance, extra_window_bytes};
 
 use self::absence::Absence;
@@ -74,6 +73,7 @@ use self::retention::{LoggedMutation, RetainedLog};
 pub use self::snapshot::PendingSnapshot;
 use self::snapshot::RetentionPin;
 use self::state::State;
+use self::unpersisted_keys::UnpersistedKeys;
 use crate::causal::hlc::{HybridClock, MedianClock};
 
 #[derive(Clone, Debug)]
@@ -302,12 +302,7 @@ pub struct Causal {
     persisted: u64,
     /// The log entries that are not yet durable.
     unpersisted: VecDeque<UnpersistedEntry>,
-    /// The last non-durable entry per key position. Keys that share a position wait for each other.
-    unpersisted_keys: BTreeMap<Position, u64>,
-    /// The insertions into `unpersisted_keys`, in log order.
-    touched: VecDeque<(u64, Position)>,
-    /// Every key counts as non-durable until this entry is durable.
-    all_keys_barrier: u64,
+    unpersisted_keys: UnpersistedKeys,
     /// Mutations waiting for their dependencies, by origin replica id and counter.
     buffered: BTreeMap<u64, BTreeMap<u64, CrdtMutation>>,
     buffered_count: usize,
@@ -382,9 +377,7 @@ impl Causal {
             last_index: 0,
             persisted: 0,
             unpersisted: VecDeque::new(),
-            unpersisted_keys: BTreeMap::new(),
-            touched: VecDeque::new(),
-            all_keys_barrier: 0,
+            unpersisted_keys: UnpersistedKeys::default(),
             buffered: BTreeMap::new(),
             buffered_count: 0,
             retry_at: now.time,
@@ -418,8 +411,7 @@ impl Causal {
         causal.recover(recovered, now)?;
         causal.effects = Effects::default();
         causal.persisted = causal.last_index;
-        causal.unpersisted_keys.clear();
-        causal.all_keys_barrier = 0;
+        causal.unpersisted_keys = UnpersistedKeys::default();
         causal.unpersisted.clear();
         causal.durable = causal.vector.clone();
         causal.set_members(members);
@@ -559,15 +551,7 @@ impl Causal {
 
     /// The log index that must be durable before a reply about `key` is sent; 0 if there is none.
     pub fn barrier_index(&self, key: &[u8]) -> u64 {
-        if self.unpersisted_keys.is_empty() && self.all_keys_barrier <= self.persisted {
-            return 0;
-        }
-        let key_barrier = self.unpersisted_keys.get(&position_of(key)).copied().unwrap_or(0);
-        if self.all_keys_barrier > self.persisted {
-            key_barrier.max(self.all_keys_barrier)
-        } else {
-            key_barrier
-        }
+        self.unpersisted_keys.last_entry(key)
     }
 
     pub fn last_index(&self) -> u64 {
@@ -621,13 +605,7 @@ impl Causal {
                 Coverage::Delta(vector) => self.durable.merge(&vector),
             }
         }
-        while let Some((index, position)) = self.touched.pop_front_if(|(index, _)| *index <= self.persisted) {
-            if let Entry::Occupied(last) = self.unpersisted_keys.entry(position)
-                && *last.get() == index
-            {
-                last.remove();
-            }
-        }
+        self.unpersisted_keys.remove_up_to(self.persisted);
     }
 
     pub fn finish(&mut self, now: Now) -> Effects {
@@ -662,16 +640,7 @@ impl Causal {
         }
         self.clock.observe(mutation.time);
         let index = self.append(Coverage::Mutation(mutation.dot), bytes.clone());
-        let mut last_key: Option<&Bytes> = None;
-        for key in mutation.changes.iter().map(consort_data::crdt::Change::key) {
-            // Most mutations change only one key.
-            if last_key != Some(key) {
-                let position = position_of(key);
-                self.unpersisted_keys.insert(position, index);
-                self.touched.push_back((index, position));
-            }
-            last_key = Some(key);
-        }
+        self.unpersisted_keys.insert(index, &mutation.changes);
         self.edits.on_logged(&mutation);
         self.retained.push(LoggedMutation { index, dot: mutation.dot, bytes, at: now.time });
     }

@@ -5,9 +5,8 @@
 use consort_core::{Lost, NodeId, Now, Time, Watch, planted};
 use consort_data::crdt::{self, VersionVector};
 use consort_data::moving::{self, LateWrite, Replay};
-use consort_data::{Mutation, Prepared, View};
+use consort_data::{Mutation, View};
 use consort_raft::Bug;
-use consort_resp::Value;
 
 use super::{Replica, SEAL_TOKEN, SILENT_AFTER};
 use crate::contract::outbox::{Outbox, Requester, Work};
@@ -33,6 +32,8 @@ pub(super) struct KeyspaceMove {
     is_reading: bool,
     /// The seal under which the mover has read everything.
     final_read: u16,
+    /// This replica's mutations up to the session's last load. Its replica id may change meanwhile.
+    loaded: VersionVector,
     waiting: Vec<Waiting>,
 }
 
@@ -161,9 +162,12 @@ impl Replica {
             match self.run_move(&waiting.request, now, outbox)? {
                 reply @ (MoveReply::Done | MoveReply::Purged { .. }) => {
                     let next = self.causal.as_ref()?.next_dot();
-                    let mut written = VersionVector::new();
-                    written.raise(next.origin, next.counter - 1);
-                    waiting.done = Some((reply, written));
+                    let loaded = &mut self.keyspace_move.loaded;
+                    loaded.raise(next.origin, next.counter - 1);
+                    let unconfirmed = waiting.request.verb.max_unconfirmed();
+                    let written =
+                        loaded.iter().map(|dot| (dot.origin, dot.counter.saturating_sub(unconfirmed)));
+                    waiting.done = Some((reply, written.collect()));
                 }
                 reply @ (MoveReply::Sealed { .. } | MoveReply::Batch(_)) => {
                     waiting.done = Some((reply, self.causal.as_ref()?.vector().clone()));
@@ -208,7 +212,10 @@ impl Replica {
             return None;
         }
         let reply = match &request.verb {
-            MoveVerb::Open => self.store_seal(request.attempt, outbox),
+            MoveVerb::Open => {
+                self.keyspace_move.loaded = VersionVector::new();
+                self.store_seal(request.attempt, outbox)
+            }
             MoveVerb::Seal(count) => self.store_seal(*count, outbox),
             MoveVerb::Read { is_sealed } => self.read_moving_keys(*is_sealed, now_ms),
             verb => self.write_moving_keys(verb, now, outbox),
@@ -275,12 +282,12 @@ impl Replica {
         let (dot, max_bytes) = (causal.next_dot(), batch_bytes(self.options.snapshot_log_bytes));
         // At time 0 nothing has expired, so expired keys are deleted like any other.
         let (mutation, reply) = session.prepare(verb, &View::from_merged(causal.table(), dot, 0), max_bytes);
-        let prepared = Prepared { mutation, ..Prepared::reply_only(Value::OK) };
-        match crdt::Prepared::new(prepared, causal.table(), dot, 0) {
-            crdt::Prepared { reply: Value::Error(text), .. } => Some(MoveReply::Failed(text.into_owned())),
-            prepared if prepared.changes.is_empty() => Some(reply),
+        let Some(mutation) = mutation else { return Some(reply) };
+        match crdt::move_changes(&mutation, causal.table(), dot) {
+            Err(refusal) => Some(MoveReply::Failed(refusal)),
+            Ok(changes) if changes.is_empty() => Some(reply),
             _ if !may_write => Some(MoveReply::NotYet),
-            prepared => Some(match causal.write(prepared.changes, self.options.max_payload_bytes, now) {
+            Ok(changes) => Some(match causal.write(changes, self.options.max_payload_bytes, now) {
                 Ok(_) => reply,
                 Err(bytes) => MoveReply::Failed(format!(
                     "a value takes {bytes} bytes in the log, which is above the limit"

@@ -4,7 +4,8 @@
 //! Open, Purge, (Read, Load)*, Probe, (Read, Load)*, Pause, Announce, Drain, Seal, (Read, Load)*, Switch
 //! ```
 //!
-//! During the first pass, each `Load` shares its round with the next `Read`.
+//! During the first pass, each `Load` shares its round with the next `Read`, and does not wait until it is
+//! replicated. The last `Load` waits for all of them.
 //!
 //! A switch that takes too long is called off, and the attempt returns to copying. A `Read` or `Load` round
 //! is never abandoned, because the source reports each change only once.
@@ -305,10 +306,14 @@ impl Attempt {
         self.bytes += bytes;
         self.throttled = (now, if was_scanning { bytes } else { 0 });
         let mut verbs = Vec::new();
-        let empty = MoveVerb::Load { operations: None, tokens: Vec::new() };
+        let has_more = self.is_in_first_pass() || planted!(self, Bug::SwitchBeforeLoadIsReplicated);
+        let empty = MoveVerb::Load { operations: None, tokens: Vec::new(), has_more };
         for (group, (operations, tokens)) in targets.iter().zip(loads) {
-            let mut load =
-                MoveVerb::Load { operations: operations.finish().map(|mutation| mutation.0), tokens };
+            let mut load = MoveVerb::Load {
+                operations: operations.finish().map(|mutation| mutation.0),
+                tokens,
+                has_more,
+            };
             for (node, _) in &group.replicas {
                 // Before the switch, every replica confirms that no flush has deleted loaded keys.
                 if is_sealed || load != empty {

@@ -1,5 +1,5 @@
 //! An ordered group's part in a [keyspace move](crate::model::keyspace_move). Seals, loads and purges are log
-//! entries. The session lives on the leader, and every reply waits until the log before it is stable.
+//! entries. The session lives on the leader, and replies wait until the log before them is stable.
 
 use std::collections::VecDeque;
 
@@ -139,6 +139,7 @@ impl Replica {
             Ok(reply) if !is_early => {
                 let is_read = matches!(request.verb, MoveVerb::Read { .. });
                 let index = if is_read { self.state.applied() } else { self.raft.last_index() };
+                let index = index.saturating_sub(request.verb.max_unconfirmed());
                 if index > self.raft.stable() {
                     self.raft.request_sync();
                 }
@@ -222,7 +223,7 @@ impl Replica {
 
     /// Always proposes an entry, whose commit proves that no other leader has written meanwhile.
     fn write_moving_keys(&mut self, verb: &MoveVerb, now: Now, outbox: &Outbox) -> Option<MoveReply> {
-        if let MoveVerb::Load { operations, tokens } = verb {
+        if let MoveVerb::Load { operations, tokens, .. } = verb {
             if let Some(refusal) = self.oom_refusal(outbox).filter(|_| operations.is_some()) {
                 return (!self.awaits_eviction(now.time, outbox)).then_some(MoveReply::Failed(refusal));
             }

@@ -159,7 +159,7 @@ impl Causal {
         new.iter().for_each(|piece| self.clock.observe(piece.latest()));
         let end = DeltaEnd { pieces: new.len(), vector: vector.clone() };
         let index = self.append(Coverage::Delta(vector.clone()), end.encode());
-        self.all_keys_barrier = index;
+        self.unpersisted_keys.insert_all(index);
         self.retained.append_pieces(new, &vector, index);
         self.repairs += 1;
         self.effects.events.push(Event::Repaired { from, with_state: false });

@@ -41,6 +41,8 @@ pub enum MoveVerb {
     Load {
         operations: Option<Bytes>,
         tokens: Vec<Token>,
+        /// A later `Load` confirms this one, which therefore waits only for those a few before it.
+        has_more: bool,
     },
     /// Deletes one page of the hidden keys, and is answered like `Load`.
     Purge(Position),
@@ -56,6 +58,14 @@ pub enum MoveVerb {
         from: Position,
     },
     FreeMemory,
+}
+
+impl MoveVerb {
+    /// How many of the replica's latest log entries the reply need not wait for.
+    pub(crate) fn max_unconfirmed(&self) -> u64 {
+        // Enough for the replicas to apply one batch while the next ones are prepared and synced.
+        if matches!(self, MoveVerb::Load { has_more: true, .. }) { 4 } else { 0 }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
