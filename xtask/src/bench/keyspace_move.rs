@@ -26,6 +26,8 @@ pub fn measure(folder: &Path, program: &Path) -> Result<(), String> {
     super::fill(&system, TIMEOUT)?;
     let rebuilt_in = rebuild(&supervisor, &mut system)?.as_secs_f64();
     println!("\nMoves of {KEYS} keys, from raft; a replica was rebuilt in {rebuilt_in:.2} s");
+    // Leaderships return to the rebuilt node, which would restart the first copy.
+    thread::sleep(Duration::from_secs(6));
     let address = system.addresses()[0];
     let mut client = Client::connect(address)?;
     client.call(&["NODE", "SETTING", "move-bytes-per-second", "0"])?;

@@ -24,6 +24,8 @@ use crate::varint::{self, Reader};
 const VERSION: u8 = 1;
 /// A typical upper bound on the header size, for preallocation.
 const HEADER_BYTES: usize = 80;
+/// A mutation with this many changes probably consists of short ones.
+const MANY_CHANGES: usize = 64;
 
 const PUT: u8 = 1;
 const REMOVE: u8 = 2;
@@ -237,9 +239,17 @@ impl CrdtMutation {
         let mut changes = Vec::new();
         while !reader.is_empty() {
             changes.push(read_change(reader, bytes, None)?);
+            if changes.len() == MANY_CHANGES {
+                reserve_changes(&mut changes, reader.remaining());
+            }
         }
         Ok(CrdtMutation { dot, time, vector, changes })
     }
+}
+
+/// Makes room for the changes that `bytes` of short strings would yield, since growing by steps copies them.
+pub(super) fn reserve_changes(changes: &mut Vec<Change>, bytes: usize) {
+    changes.reserve((bytes / 32).min(16 << 10));
 }
 
 /// If the key is omitted, the reader must supply it.

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consort_resp::Value;
 
+use super::change::reserve_changes;
 use super::element::{CausalContext, Element, HybridTime, ObservedContribution, Version};
 use super::table::{MergedTable, NEVER, created_after, deadline, effective_deadline, is_deadline};
 use super::{Change, CrdtKind, Dot, Edits, VersionVector, field_expiry};
@@ -65,6 +66,7 @@ impl Prepared {
 /// adjacent. Nothing counts as expired. Fails with the text of an error reply.
 pub fn move_changes(mutation: &Mutation, table: &MergedTable, dot: Dot) -> Result<Vec<Change>, String> {
     let mut draft = Draft::new(table, dot);
+    reserve_changes(&mut draft.changes, mutation.0.len());
     draft.push_mutation(mutation, true);
     match draft.refusal {
         Some(Value::Error(text)) => Err(text.into_owned()),

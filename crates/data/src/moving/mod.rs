@@ -27,6 +27,8 @@ use crate::{Mutation, MutationBuilder, Operation, Position, View, database};
 const MAX_MERGED_STRING_BYTES: u64 = 32 << 20;
 /// A page visits one key for this many bytes of its size limit.
 const BYTES_PER_VISIT: usize = 32;
+/// Deletions are not throttled, and a client's request waits for a page at each of its steps.
+const MAX_DELETIONS_PER_PAGE: usize = 2048;
 
 /// The keys of one keyspace, in all databases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -130,10 +132,11 @@ pub fn purge(
     from: Position,
     max_bytes: usize,
 ) -> (Option<Mutation>, Option<Position>) {
-    let mut deletions = MutationBuilder::new();
+    let (mut deletions, mut count) = (MutationBuilder::new(), 0);
     let next = page(view, scope, (from, max_bytes), |key, _| {
         deletions.push(&Operation::Delete { key });
-        deletions.len() < max_bytes
+        count += 1;
+        deletions.len() < max_bytes && count < MAX_DELETIONS_PER_PAGE
     });
     (deletions.finish(), next)
 }
