@@ -32,8 +32,6 @@ const MAX_DRAIN: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// If clients write faster than their changes are copied, they are paused after this many rounds.
 const MAX_CATCH_UP_ROUNDS: u32 = 200;
-/// Until the first pass ends, at most this many groups are read at once, which bounds a round's work.
-const MAX_SCANS: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
@@ -69,6 +67,8 @@ pub(super) struct Attempt {
     /// When the last batch of the first pass arrived, and its size. Later reads are not throttled, or a low
     /// limit would keep the copy from catching up.
     throttled: (Time, u64),
+    /// How many groups the first pass reads at once.
+    max_scans: usize,
     catch_up_rounds: u32,
     has_probed: bool,
     paused_at: Option<Time>,
@@ -95,6 +95,7 @@ impl Attempt {
             batches: BTreeMap::new(),
             bytes: 0,
             throttled: (now, 0),
+            max_scans: 1,
             catch_up_rounds: 0,
             has_probed: false,
             paused_at: None,
@@ -187,6 +188,8 @@ impl Attempt {
         let is_ready = is_current || self.catch_up_rounds > MAX_CATCH_UP_ROUNDS;
         match (self.step, active.stage) {
             (Step::Open, _) => {
+                // Clients wait for a round's work, but between regions the round trips limit the rate.
+                self.max_scans = if cluster.spans_regions() { 2 } else { 1 };
                 self.begin(
                     Step::Purge,
                     targets.iter().map(|group| (first_of(group), MoveVerb::Purge(0))).collect(),
@@ -264,7 +267,7 @@ impl Attempt {
     fn reads(&self, is_sealed: bool) -> Vec<(Address, MoveVerb)> {
         let (scanning, scanned): (Vec<_>, Vec<_>) =
             self.layout.sources.iter().partition(|group| self.is_scanning(group));
-        let groups = scanning.into_iter().take(MAX_SCANS).chain(scanned);
+        let groups = scanning.into_iter().take(self.max_scans).chain(scanned);
         groups.map(|group| (first_of(group), MoveVerb::Read { is_sealed })).collect()
     }
 

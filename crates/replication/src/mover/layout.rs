@@ -43,6 +43,11 @@ impl Cluster<'_> {
         self.catalogue.members.keys().copied().filter(|node| (self.is_alive)(*node))
     }
 
+    pub fn spans_regions(&self) -> bool {
+        let mut regions = self.catalogue.members.keys().map(|node| self.catalogue.regions.get(node));
+        regions.next().is_some_and(|first| regions.any(|other| other != first))
+    }
+
     /// An unreachable node that has opened a merged replica of the keyspace.
     pub fn absent_replica(&self, keyspace: u16) -> Option<NodeId> {
         let replicas = self.catalogue.replica_sets_of(keyspace).flat_map(|(_, set)| set.origins());

@@ -168,7 +168,7 @@ fn clients_admitted_by_an_isolated_node_are_rechecked() {
     let [mut idle, mut subscriber, mut intruder] = [2; 3].map(|node| cluster.client(node));
     assert!(!idle.call("PING").is_error() && !subscriber.call("SUBSCRIBE channel").is_error());
     intruder.send(&crate::support::request(PROTECTED[2])).unwrap();
-    // If a node was still confirming its users when an administrator connected, it has closed that connection.
+    // A node closes a connection that it admitted before it had confirmed its users.
     (0..2).for_each(|node| login(&cluster, node, "secret").call_until_ok("CONSORT FAULT HEAL"));
 
     let mut admin = login(&cluster, 2, "secret");
