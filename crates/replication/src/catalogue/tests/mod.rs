@@ -271,6 +271,11 @@ proptest! {
     ) {
         churn(seed, partitions, copies, zones, weighted);
     }
+}
+
+proptest! {
+    // A case with hundreds of partitions takes about a second.
+    #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
     fn join_or_leave_moves_at_most_one_nodes_share(
