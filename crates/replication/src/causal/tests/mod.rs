@@ -33,7 +33,7 @@ fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
 #[ignore = "long: ./test simulator"]
 fn replicas_stay_causal_and_converge() {
     let mut sum = Counters::default();
-    for seed in seeds(0..150) {
+    for seed in seeds(0..360) {
         match std::panic::catch_unwind(|| run(seed, None)) {
             Ok(counters) => sum.add(&counters),
             Err(_) => panic!("seed {seed} failed; see above"),
