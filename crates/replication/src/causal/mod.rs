@@ -45,6 +45,7 @@ mod retention;
 mod ship;
 mod snapshot;
 pub mod state;
+mod trim;
 mod unpersisted_keys;
 mod write;
 
@@ -56,7 +57,7 @@ use consort_core::histogram::{Histogram, RecentHistogram};
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::Position;
 use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
-use consort_raft::distance::{allowance, extra_window_bytes};
+use consort_raft::distance::allowance;
 
 use self::absence::Absence;
 use self::anti_entropy::AntiEntropy;
@@ -651,67 +652,6 @@ impl Causal {
         self.unpersisted.push_back(UnpersistedEntry { index, coverage });
         self.effects.persist.push((index, bytes));
         index
-    }
-
-    fn trim_retained(&mut self, now: Now) {
-        let forgets = planted!(self.options, Bug::TrimmedDuringTransfer);
-        let without_absent = self.stable_without_absent(now);
-        let skips_absent = without_absent.is_some();
-        if !(self.knows_all_members || skips_absent) || self.retention_pin.is_pinned() {
-            return;
-        }
-        // Mutations in the first slice are an exception to the rule below, as if they had been discarded
-        // before the transfer. After a restart they are the whole log, which a dropped table must not leave
-        // behind.
-        let received = self.first_slice_vector().filter(|_| !self.has_table);
-        if self.incoming.is_some() && received.is_none() && !forgets {
-            // Local writes made during a state transfer must be reapplied to that state. Also, a peer may
-            // have read its delta before the entries needed to resolve it became stable (test seed 889).
-            return;
-        }
-        let mut stable = without_absent.unwrap_or_else(|| self.stable());
-        if let Some(received) = received {
-            stable.meet(received);
-        }
-        // Do not leave a returned excluded peer behind again. A peer that fetches a full state will also need
-        // everything since the transfer began.
-        for (node, peer) in &self.peers {
-            let is_back = peer.is_live(REACHABLE_FOR, now) && !self.is_stalled(*node, peer, now);
-            if peer.excluded && peer.has_reported && is_back && peer.durable.includes(&self.retained.base) {
-                stable.meet(&peer.durable);
-            }
-        }
-        self.outgoing.values().filter_map(OutgoingRepair::since).for_each(|since| stable.meet(since));
-        self.discard(&stable, skips_absent);
-        self.retained.shrink(COMPACTION_BATCH);
-        while self.retained.oldest().is_some_and(|entry| entry.index <= self.persisted)
-            && self.retained.recent_bytes() > self.recent_bytes_limit(now)
-        {
-            if self.retained.has_uncompacted() {
-                // There may be a lot; continue in the next batch.
-                self.retained.compact_some(COMPACTION_BATCH);
-                break;
-            }
-            self.retained.compact_oldest();
-        }
-    }
-
-    fn recent_bytes_limit(&self, now: Now) -> usize {
-        if !self.outgoing.is_empty() {
-            return self.options.recent_bytes.max(self.options.recent_bytes_during_repair);
-        }
-        let silent_for = self.options.compact_for_silent_after;
-        let needs_no_single_copy = |peer: &Peer, dot| {
-            peer.durable.covers(dot) || (peer.has_reported && !peer.is_live(silent_for, now))
-        };
-        let is_for_silent = self
-            .retained
-            .oldest()
-            .is_some_and(|entry| self.peers.values().all(|peer| needs_no_single_copy(peer, entry.dot)));
-        // Mutations on their way to a distant peer must not be compacted, or it would need a repair.
-        let in_flight =
-            extra_window_bytes(self.options.round_trip).min(self.options.recent_bytes_during_repair);
-        if is_for_silent { self.options.recent_bytes / 16 } else { self.options.recent_bytes + in_flight }
     }
 
     /// The recent replication delay of remote mutations, measured between the two nodes' clocks.
