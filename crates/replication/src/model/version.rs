@@ -19,10 +19,11 @@ impl Version {
     /// The first release. Its catalogue has no version record.
     pub const V1: Version = Version(1);
     pub const V2: Version = Version(2);
+    pub const V3: Version = Version(3);
     /// The oldest version that this binary can run with.
     pub const OLDEST: Version = Version::V1;
     /// The version of this binary, at which new clusters start.
-    pub const NEWEST: Version = Version::V2;
+    pub const NEWEST: Version = Version::V3;
 
     pub fn require(self, needed: Version, feature: &str) -> Result<(), String> {
         if self >= needed {
