@@ -13,6 +13,8 @@ use crate::model::version::Version;
 
 const DIGEST_INTERVAL: u64 = 256;
 const MAX_DIGESTS: usize = 16;
+/// The last cluster version that changed the digest. A message names this one in all later versions.
+const NEWEST_FORMAT: Version = Version::V2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Mismatch {
@@ -129,7 +131,7 @@ impl Replica {
     }
 
     fn current_digest(&mut self, outbox: &Outbox) -> Option<u128> {
-        self.digests.set_version(outbox.locations.version);
+        self.digests.set_version(outbox.locations.version.min(NEWEST_FORMAT));
         self.digest_in(self.digests.version)
     }
 

@@ -18,10 +18,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_core::NodeId;
 use consort_raft::group::Acknowledgement;
-use consort_replication::Reply;
 use consort_replication::contract::event::Event;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::request::Call;
+use consort_replication::{Reply, Version};
 use consort_resp::Value;
 use support::{Cluster, bulk, command, integer, ok, transaction};
 
@@ -34,6 +34,20 @@ fn write_at_any_node_is_visible_at_every_node() {
         for reader in cluster.ids() {
             assert_eq!(cluster.execute(reader, &["GET", "key"]), bulk(&value));
         }
+    }
+}
+
+#[test]
+fn differing_digest_is_reported_at_every_cluster_version() {
+    for version in (Version::OLDEST.0..=Version::NEWEST.0).map(Version) {
+        let mut cluster = Cluster::new(3);
+        cluster.set_version(version);
+        cluster.corrupts_digests = true;
+        let leader = cluster.leader();
+        (0..300).for_each(|_| assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok()));
+        let is_reported =
+            cluster.events.iter().any(|(_, event)| matches!(event, Event::DigestMismatch { .. }));
+        assert!(is_reported, "version {version}");
     }
 }
 

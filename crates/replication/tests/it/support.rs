@@ -66,6 +66,7 @@ pub struct Cluster {
     cut: BTreeSet<(NodeId, NodeId)>,
     pub duplicate: bool,
     pub drops_read_indexes: bool,
+    pub corrupts_digests: bool,
     replies: BTreeMap<RequestId, Reply>,
     next_request: u64,
     pub events: Vec<(NodeId, Event)>,
@@ -134,6 +135,7 @@ impl Cluster {
             cut: BTreeSet::new(),
             duplicate: false,
             drops_read_indexes: false,
+            corrupts_digests: false,
             replies: BTreeMap::new(),
             next_request: 0,
             events: Vec::new(),
@@ -248,6 +250,13 @@ impl Cluster {
         to.iter().for_each(|id| self.node(*id).inputs.push_back(Input::Placement(placement.clone())));
         self.placement = placement;
         self.run_for(Duration::from_millis(50));
+    }
+
+    pub fn set_version(&mut self, version: consort_replication::Version) {
+        let placement = Arc::make_mut(&mut self.placement);
+        placement.epoch += 1;
+        placement.version = version;
+        self.send_placement();
     }
 
     pub fn set_cross_slot_policy(&mut self, cross_slot: CrossSlotPolicy) {
@@ -470,7 +479,10 @@ impl Cluster {
             self.largest_chunk_bytes = self.largest_chunk_bytes.max(bytes.len());
         }
         for _ in 0..if self.duplicate { 2 } else { 1 } {
-            let message = wire::decode(bytes.clone()).expect("encoded message decodes");
+            let mut message = wire::decode(bytes.clone()).expect("encoded message decodes");
+            if let Message::Digest { digest, .. } = &mut message {
+                *digest ^= u128::from(self.corrupts_digests);
+            }
             self.node(to).inputs.push_back(Input::Message { from, incarnation, message });
         }
     }
