@@ -215,7 +215,7 @@ impl Keyspace {
 
 impl Move {
     fn parse(value: &Value) -> Option<Move> {
-        // The previous release lists only partitions, without the last two fields.
+        // The first release lists only partitions, without the last two fields.
         let partition = number(field(value, "partition")?)?;
         let from = list(field(value, "from")?, text)?;
         let mut incomplete = list(field(value, "to")?, text)?;

@@ -483,7 +483,7 @@ impl Node {
 }
 
 /// Whether a log line reports a peer message of an unknown kind or version. Upgrade runs also read the logs
-/// of the previous release, whose wording is the second pair.
+/// of the first release, whose wording is the second pair.
 fn reports_unreadable_message(line: &str) -> bool {
     [("peer connection closed", "unknown "), ("connection ended", "not known")]
         .iter()

@@ -100,7 +100,7 @@ pub fn explain_args(fault: &Fault, names: &[String], regions: &[String]) -> Opti
             let named = names.iter().enumerate().filter(|(node, _)| on_first_side(*node) == wanted);
             named.map(|(_, name)| name.clone()).collect()
         };
-        // The previous release does not accept `PARTITIONED`.
+        // The first release does not accept `PARTITIONED`.
         let words = [vec!["IF".into()], side(true), vec!["|".into()], side(false), vec!["PARTED".into()]];
         words.concat()
     };

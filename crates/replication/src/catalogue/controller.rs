@@ -212,7 +212,7 @@ fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
                     .remove(&partition)
                     .unwrap_or_else(|| plan::multi_primary_nodes(catalogue, replicas, &present));
                 next.set_wanted(&wanted);
-                // Replicas of the previous release never report that they are complete.
+                // Replicas of the first release never report that they are complete.
                 if catalogue.version >= Version::V2 {
                     next.await_complete(&wanted);
                 }

@@ -47,7 +47,7 @@ impl Replica {
                 pending = true;
             }
         }
-        // No member has joined in a new group, or in one that the previous release ran.
+        // No member has joined in a new group, or in one that the first release ran.
         let is_first = self.replica_set.counted().next().is_none() && covered > skipped;
         !pending && (skipped == 0 || has_source || is_first)
     }

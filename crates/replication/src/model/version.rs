@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 pub struct Version(pub u16);
 
 impl Version {
-    /// The first release. Its catalogue has no version record.
+    /// Release 0.1.0. Its catalogue has no version record.
     pub const V1: Version = Version(1);
+    /// Release 0.2.0.
     pub const V2: Version = Version(2);
     pub const V3: Version = Version(3);
     /// The oldest version that this binary can run with.

@@ -80,7 +80,7 @@ fn loaded_script_survives_the_loss_of_every_node_that_received_it() {
     assert_eq!(exists, Value::Array(vec![Value::Integer(1)]));
 }
 
-/// The previous release closes a peer link when it receives an unknown frame.
+/// The first release closes a peer link when it receives an unknown frame.
 #[test]
 fn scripts_are_shared_only_after_the_upgrade_is_finalized() {
     let cluster = Cluster::start_unfinalized(3, SLOW_ELECTIONS);

@@ -1,13 +1,16 @@
-//! `NODE UPGRADE` on a cluster that is still at the first cluster version.
+//! `NODE UPGRADE` on a cluster that is still at an earlier cluster version.
 
 use std::fs;
 
+use consort_replication::Version;
 use consort_resp::Value;
 use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
 use crate::support::process::Node;
 use crate::support::{Cluster, eventually};
+
+const NEWEST: i64 = Version::NEWEST.0 as i64;
 
 fn folder_version(node: &Node) -> i64 {
     let identity = fs::read_to_string(node.data().join("node.toml")).unwrap();
@@ -16,10 +19,15 @@ fn folder_version(node: &Node) -> i64 {
 
 #[test]
 fn finalization_waits_for_every_member_and_then_marks_every_folder() {
-    let mut cluster = Cluster::start_unfinalized(3, "partitions = 2");
+    (Version::OLDEST.0..Version::NEWEST.0).for_each(finalize_from);
+}
+
+fn finalize_from(version: u16) {
+    let mut cluster = Cluster::start_at_version(version, 3, "partitions = 2");
+    let version = i64::from(version);
     let status = cluster.client(0).call("NODE UPGRADE STATUS");
     assert_eq!(field(&status, "state"), &bulk("ready"));
-    assert_eq!(field(&status, "active_version"), &Value::Integer(1));
+    assert_eq!(field(&status, "active_version"), &Value::Integer(version));
 
     cluster.nodes[2].kill();
     let mut client = cluster.client(0);
@@ -27,14 +35,19 @@ fn finalization_waits_for_every_member_and_then_marks_every_folder() {
     assert_eq!(field(&status, "state"), &bulk("waiting"));
     let versions: Vec<&Value> =
         elements(field(&status, "members")).iter().map(|member| field(member, "version")).collect();
-    assert_eq!(versions, [&Value::Integer(2), &Value::Integer(2), &Value::Null]);
+    assert_eq!(versions, [&Value::Integer(NEWEST), &Value::Integer(NEWEST), &Value::Null]);
     let refusal = client.call("NODE UPGRADE FINALIZE");
     assert!(matches!(&refusal, Value::Error(text) if text.contains("n2 does not answer")), "{refusal:?}");
-    assert!(cluster.nodes.iter().all(|node| folder_version(node) == 2), "the old binary can still return");
+    assert!(
+        cluster.nodes.iter().all(|node| folder_version(node) == version + 1),
+        "the old binary can still return"
+    );
 
     cluster.nodes[2].start(StartMode::Normal);
     client.call_until_ok("NODE UPGRADE FINALIZE");
-    eventually("marked folders", || cluster.nodes.iter().all(|node| folder_version(node) == 3).then_some(()));
+    eventually("marked folders", || {
+        cluster.nodes.iter().all(|node| folder_version(node) == NEWEST + 1).then_some(())
+    });
 
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
@@ -53,5 +66,5 @@ fn new_cluster_and_joining_node_use_the_newest_version() {
     let joiner = cluster.add("");
     cluster.join(joiner, 0);
     cluster.wait_until_serving(joiner);
-    assert!(cluster.nodes.iter().all(|node| folder_version(node) == 3));
+    assert!(cluster.nodes.iter().all(|node| folder_version(node) == NEWEST + 1));
 }

@@ -1,6 +1,7 @@
 //! Generates scenarios from seeds.
 
 use consort_raft::group::Acknowledgement;
+use consort_replication::Version;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::replica_set::{Conflict, Leaderless, Level};
 
@@ -119,6 +120,7 @@ impl Scenario {
             backups: false,
             keyspace_moves: false,
             upgrades: false,
+            upgrades_from: None,
             memory: false,
             grows: false,
             groups: None,
@@ -286,6 +288,8 @@ impl Scenario {
                 use Focus::{Leaderless, Merged, Moves, Primary, Reads, Sloppy, Splits};
                 let base = *random.pick(&[Moves, Splits, Primary, Merged, Leaderless, Sloppy, Reads]);
                 scenario = Scenario { upgrades: true, ..Scenario::draw_focused(base, random) };
+                let earlier = (Version::OLDEST.0..Version::NEWEST.0).map(Version).collect::<Vec<_>>();
+                scenario.upgrades_from = Some(*Random::new(scenario.chance).pick(&earlier));
                 let steps = [Fault::SwapBinary, Fault::Finalize];
                 scenario.faults.extend(frequent_faults(&steps, (50, 600), scenario.breaks_until, random));
                 scenario.faults.sort_by_key(|planned| planned.at);

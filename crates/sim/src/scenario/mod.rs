@@ -225,9 +225,12 @@ pub struct Scenario {
     /// Two more keyspaces, with clients of their own, keep changing their strategies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keyspace_moves: bool,
-    /// The cluster is founded by the previous release.
+    /// The cluster is founded by an earlier release.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgrades: bool,
+    /// The cluster version of that release, by default the oldest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrades_from: Option<consort_replication::Version>,
     /// The nodes have a `maxmemory`, and are too close to it for a second copy of a table or a long log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub memory: bool,

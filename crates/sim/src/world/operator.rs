@@ -106,7 +106,7 @@ impl Operator {
             founding = founding.with_growth();
         }
         if scenario.upgrades {
-            founding.version = consort_replication::Version::OLDEST;
+            founding.version = scenario.upgrades_from.unwrap_or_default();
         }
         if let Some(regions) = scenario.regions {
             let all =

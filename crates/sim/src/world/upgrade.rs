@@ -25,7 +25,7 @@ pub(super) struct Upgrade {
 impl World {
     fn binary_of(&self, node: usize) -> Version {
         let is_new = !self.scenario.upgrades || self.upgrade.upgraded.contains(&node);
-        if is_new { Version::NEWEST } else { Version::OLDEST }
+        if is_new { Version::NEWEST } else { self.scenario.upgrades_from.unwrap_or_default() }
     }
 
     /// Upgrades are favoured, so that runs reach finalization.

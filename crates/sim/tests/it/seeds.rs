@@ -98,11 +98,17 @@ fn backups_are_cut_under_faults() {
 #[test]
 fn rolling_upgrades_roll_back_and_finalize_under_faults() {
     let mut counters = Counters::default();
+    let mut finalized_from = std::collections::BTreeSet::new();
     for seed in 1..=8 {
-        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Upgrades), false);
+        let scenario = Scenario::from_seed_focused(seed, Focus::Upgrades);
+        let outcome = consort_sim::run(&scenario, false);
         assert_eq!(outcome.violation, None, "seed {seed}");
         counters.merge(&outcome.counters);
+        if outcome.counters.get("upgrade.finalized") > 0 {
+            finalized_from.extend(scenario.upgrades_from.map(|version| version.0));
+        }
     }
+    assert_eq!(finalized_from, [1, 2].into());
     for name in
         ["upgrade.upgraded", "upgrade.rolled_back", "upgrade.finalization_refused", "upgrade.finalized"]
     {

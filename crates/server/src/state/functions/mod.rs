@@ -20,7 +20,7 @@ use consort_resp::Value;
 
 use crate::base::sync::RwLock;
 
-/// The previous release cannot load a longer library.
+/// The first release cannot load a longer library.
 const MAX_VERSION_1_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Default)]

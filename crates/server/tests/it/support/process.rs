@@ -256,6 +256,10 @@ impl Cluster {
 
     /// Like [`Cluster::start`], but at cluster version 1: an upgraded cluster that is not finalized.
     pub fn start_unfinalized(count: usize, extra: &str) -> Cluster {
+        Cluster::start_at_version(1, count, extra)
+    }
+
+    pub fn start_at_version(version: u16, count: usize, extra: &str) -> Cluster {
         assert!(count > 1, "a single node founds the cluster before it can be stopped");
         let mut cluster = Cluster::prepare(count, extra);
         // Alone, a founder formats its folder but has no majority to create the catalogue.
@@ -265,7 +269,9 @@ impl Cluster {
             node.kill();
             let path = node.data().join("node.toml");
             let identity = fs::read_to_string(&path).expect("the folder is formatted");
-            fs::write(&path, identity.replace("version = 3", "version = 2")).expect("write node.toml");
+            let mut identity: toml::Table = identity.parse().expect("node.toml is valid");
+            identity["version"] = i64::from(version + 1).into();
+            fs::write(&path, identity.to_string()).expect("write node.toml");
         }
         for node in &mut cluster.nodes {
             node.start(StartMode::Normal);
