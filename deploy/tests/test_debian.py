@@ -1,5 +1,6 @@
 """Builds the .deb, and follows docs/how-to/deploy.md on three private roots that each run systemd."""
 
+import hashlib
 import os
 import re
 import shlex
@@ -14,6 +15,14 @@ from sandbox import REPOSITORY, WORK, run, spawn, step, until
 
 MANUAL = (REPOSITORY / "docs/how-to/deploy.md").read_text().partition("## Connect clients")[0]
 CGROUPS = WORK / "cgroups"
+# Prints whether needrestart's configuration lets it restart each of the given units.
+NEEDRESTART = r"""
+    do $_ for </etc/needrestart/conf.d/*.conf>;
+    for $unit (@ARGV) {
+        ($rule) = grep { $unit =~ $_ } keys %{$nrconf{override_rc}};
+        print $rule ? $nrconf{override_rc}{$rule} : 1, " ";
+    }
+"""
 
 
 class Machine:
@@ -50,6 +59,11 @@ class Machine:
 
     def unit(self, field: str) -> str:
         return self.run(f"systemctl show --value --property={field} consort")
+
+    def crash(self, before: str) -> None:
+        restarts = self.unit("NRestarts")
+        self.run(f"{before}; kill -9 {self.unit('MainPID')}")
+        until("a new process", lambda: self.unit("NRestarts") != restarts)
 
     def close(self) -> None:
         with suppress(AssertionError, OSError):
@@ -112,10 +126,17 @@ def operate(machine: Machine, package: Path) -> None:
     files = machine.run("sha256sum /etc/consort/*")
     machine.run(f"dpkg --install {package.name}")
     assert (machine.run("sha256sum /etc/consort/*"), machine.unit("MainPID")) == (files, pid)
+    assert machine.run(shlex.join(["perl", "-e", NEEDRESTART, "consort.service", "other.service"])) == "0 1"
 
-    step("kill -9, stop, and start on an empty disk")
-    machine.run(f"kill -9 {pid}")
-    until("the restart", lambda: machine.unit("NRestarts") == "1" and redis("GET", "key") == "kept")
+    step("kill -9: alone, after a failed fsync, and with its marker deleted")
+    marker = "/dev/shm/consort-distrusted-" + hashlib.sha256(b"/var/lib/consort").hexdigest()[:32]
+    mark = f"install -o consort -g consort /dev/null {marker}"
+    for losses, before in enumerate(["true", mark, f"{mark}; rm /dev/shm/consort-*"]):
+        machine.crash(before)
+        until("the restart", lambda: redis("GET", "key") == "kept")
+        assert machine.run("grep losses /var/lib/consort/boot.toml") == f"losses = {losses}"
+
+    step("stop, and start on an empty disk")
     machine.run("systemctl stop consort")
     assert machine.unit("Result") == "success"
     until("the hand-over", lambda: "transferring leadership" in machine.run("journalctl --unit=consort --lines=30"))

@@ -5,7 +5,12 @@
 //! and the number of unclean shutdowns followed by a reboot. A killed process loses nothing, because the
 //! kernel has its writes. After a failed sync the kernel may have dropped them, so that counts as a machine
 //! crash.
+//!
+//! A failing disk may not record its failure, so a marker in `/dev/shm` does too. A missing marker proves
+//! nothing if `/dev/shm` was emptied meanwhile, as by systemd's `RemoveIPC` or in a new container. An unclean
+//! shutdown then also counts as a machine crash.
 
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -17,7 +22,7 @@ use crate::datadir::identity::replace_in_place;
 /// Linux's boot id. Without it, every start after an unclean shutdown counts as a loss.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// Files here survive until the next reboot, regardless of disk failures.
+/// Files here can be written regardless of disk failures.
 const TMPFS_DIR: &str = "/dev/shm";
 
 const FILE_BYTES: usize = 256;
@@ -34,11 +39,13 @@ struct BootRecord {
     /// not, and drops this field when it starts.
     #[serde(default)]
     tracks_writes: bool,
+    /// The [`tmpfs_id`] of the current or last run. Releases before 0.3.0 ignore and drop this field.
+    tmpfs: Option<String>,
 }
 
 impl BootRecord {
     fn new(boot: String, stopped: bool, losses: u64) -> BootRecord {
-        BootRecord { boot, stopped, losses, tracks_writes: true }
+        BootRecord { boot, stopped, losses, tracks_writes: true, tmpfs: None }
     }
 }
 
@@ -50,11 +57,24 @@ pub fn path(data: &Path) -> PathBuf {
 /// too, and work again at the next start.
 fn failed_sync_marker(data: &Path) -> PathBuf {
     let data = fs::canonicalize(data).unwrap_or_else(|_| data.to_owned());
-    let name: String = Sha256::digest(data.as_os_str().as_encoded_bytes())[..16]
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let name = hash(data.as_os_str().as_encoded_bytes());
     Path::new(TMPFS_DIR).join(format!("consort-distrusted-{name}"))
+}
+
+fn hash(bytes: &[u8]) -> String {
+    Sha256::digest(bytes)[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// An id that changes whenever `marker` may have been lost, or `None` if no marker can be written. It is
+/// derived from an empty file in `tmpfs`, which all nodes of a user share so that killed ones leave no files.
+fn tmpfs_id(tmpfs: &Path, marker: &Path) -> Option<String> {
+    let user = rustix::process::geteuid().as_raw();
+    let mut options = fs::OpenOptions::new();
+    // Any user can put a link or a pipe there.
+    options.create(true).append(true).mode(0o600).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
+    let file = options.open(tmpfs.join(format!("consort-user-{user}"))).ok()?.metadata().ok()?;
+    let id = format!("{} {} {} {}", file.ino(), file.ctime(), file.ctime_nsec(), marker.display());
+    (file.uid() == user).then(|| hash(id.as_bytes()))
 }
 
 fn boot_id() -> String {
@@ -73,10 +93,10 @@ pub fn after_first_release(data: &Path, migrate: impl FnOnce() -> Result<(), Str
 
 /// Durably records a start and returns the number of times this node may have lost unsynced writes.
 pub fn record_start(data: &Path) -> Result<u64, String> {
-    record_start_on(data, boot_id())
+    record_start_on(data, boot_id(), Path::new(TMPFS_DIR))
 }
 
-fn record_start_on(data: &Path, current_boot: String) -> Result<u64, String> {
+fn record_start_on(data: &Path, current_boot: String, tmpfs: &Path) -> Result<u64, String> {
     let file = path(data);
     let before: BootRecord = match fs::read_to_string(&file) {
         Ok(text) => {
@@ -88,13 +108,18 @@ fn record_start_on(data: &Path, current_boot: String) -> Result<u64, String> {
         Err(error) => return Err(format!("cannot read {}: {error}", file.display())),
     };
     let marker = failed_sync_marker(data);
-    let is_intact =
-        (before.stopped || (!current_boot.is_empty() && before.boot == current_boot)) && !marker.exists();
+    let is_marked = marker.exists();
+    let tmpfs = tmpfs_id(tmpfs, &marker);
+    let is_same_boot = !current_boot.is_empty() && before.boot == current_boot;
+    let is_same_tmpfs = tmpfs.is_some() && before.tmpfs == tmpfs;
+    let is_intact = (before.stopped || (is_same_boot && is_same_tmpfs)) && !is_marked;
     let losses = before.losses + u64::from(!is_intact);
-    if !is_intact {
+    if !is_intact && is_same_boot {
+        tracing::warn!(losses, "a sync may have failed in the last run; unsynced writes may be lost");
+    } else if !is_intact {
         tracing::warn!(losses, "the machine crashed while this node was running; unsynced writes are lost");
     }
-    write(data, &BootRecord::new(current_boot, false, losses))?;
+    write(data, &BootRecord { tmpfs, ..BootRecord::new(current_boot, false, losses) })?;
     if let Err(error) = fs::remove_file(&marker)
         && error.kind() != io::ErrorKind::NotFound
     {
@@ -131,7 +156,7 @@ mod tests {
     #[test]
     fn only_machine_crashes_count_as_losses() {
         let folder = Folder::new();
-        let start = |boot: &str| record_start_on(folder.path(), boot.into()).unwrap();
+        let start = |boot: &str| record_start_on(folder.path(), boot.into(), folder.path()).unwrap();
         assert_eq!(start("one"), 0, "first start");
         assert_eq!(start("one"), 0, "only the process crashed");
         assert_eq!(start("two"), 1, "the machine crashed");
@@ -139,23 +164,36 @@ mod tests {
         assert_eq!(start("three"), 1, "clean shutdown");
         record_failed_sync(folder.path(), 1);
         assert_eq!(start("three"), 2, "a sync failed");
+        let running = fs::read(path(folder.path())).unwrap();
         record_failed_sync(folder.path(), 2);
-        write(folder.path(), &BootRecord::new("three".into(), false, 2)).unwrap();
+        fs::write(path(folder.path()), &running).unwrap();
         assert_eq!(start("three"), 3, "only the in-memory marker was written");
-        write(folder.path(), &BootRecord::new("three".into(), false, 2)).unwrap();
+        fs::write(path(folder.path()), &running).unwrap();
         assert_eq!(start("three"), 2, "the marker counts once");
         assert_eq!(start(""), 3, "unknown boot id");
         assert_eq!(start(""), 4);
     }
 
     #[test]
+    fn unclean_shutdown_is_a_loss_if_the_marker_may_have_been_deleted() {
+        let (folder, first, second) = (Folder::new(), Folder::new(), Folder::new());
+        let start = |tmpfs: &Path| record_start_on(folder.path(), "one".into(), tmpfs).unwrap();
+        assert_eq!([start(first.path()), start(first.path())], [0, 0]);
+        assert_eq!([start(second.path()), start(second.path())], [1, 1], "a new container");
+        record_clean_shutdown(folder.path(), 1).unwrap();
+        assert_eq!(start(first.path()), 1, "clean shutdown");
+        let missing = first.path().join("missing");
+        assert_eq!([start(&missing), start(&missing)], [2, 3], "no marker can be written");
+    }
+
+    #[test]
     fn file_is_overwritten_in_place_if_no_temporary_file_can_be_created() {
         let folder = Folder::new();
-        assert_eq!(record_start_on(folder.path(), "one".into()), Ok(0));
+        assert_eq!(record_start_on(folder.path(), "one".into(), folder.path()), Ok(0));
         fs::create_dir(folder.path().join("boot.new")).unwrap();
-        assert_eq!(record_start_on(folder.path(), "another one".into()), Ok(1));
+        assert_eq!(record_start_on(folder.path(), "another one".into(), folder.path()), Ok(1));
         record_clean_shutdown(folder.path(), 1).unwrap();
-        assert_eq!(record_start_on(folder.path(), "one".into()), Ok(1));
+        assert_eq!(record_start_on(folder.path(), "one".into(), folder.path()), Ok(1));
         assert_eq!(fs::metadata(path(folder.path())).unwrap().len() as usize, FILE_BYTES);
     }
 
