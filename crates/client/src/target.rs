@@ -26,6 +26,8 @@ struct DevNode {
     client: String,
     pid: Option<i32>,
     cacert: Option<PathBuf>,
+    #[serde(default)]
+    witness: bool,
 }
 
 impl DevNode {
@@ -98,6 +100,8 @@ fn running_nodes(folder: &Path) -> Option<Vec<DevNode>> {
         Address::parse(&node.client).is_some_and(|address| address == Address::loopback(address.port))
             && pid.is_some_and(|pid| test_kill_process(pid).is_ok())
     });
+    // A witness serves no keys, so it is tried last.
+    nodes.sort_by_key(|node| node.witness);
     (!nodes.is_empty()).then_some(nodes)
 }
 

@@ -64,6 +64,8 @@ struct Entry<'a> {
     client: String,
     pid: Option<u64>,
     restart: &'a str,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    witness: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     cacert: Option<&'a Path>,
 }
@@ -166,7 +168,7 @@ impl Layout {
 
     pub fn introduction(&self) -> Vec<String> {
         let ports: Vec<String> = self.nodes.iter().map(|node| node.client_port.to_string()).collect();
-        let first = &self.nodes[0];
+        let first = self.nodes.iter().find(|node| !node.is_witness).expect("a witness is never alone");
         let cacert = self.tls.cacert.as_ref().map(|path| shell_quote(&path.to_string_lossy()));
         let tls = cacert.map(|path| format!(" --tls --cacert {path}")).unwrap_or_default();
         let mut lines = vec![
@@ -202,6 +204,7 @@ impl Layout {
                 client: node.client(),
                 pid: view.pid,
                 restart: &node.restart,
+                witness: node.is_witness,
                 cacert: self.tls.cacert.as_deref(),
             })
             .collect();

@@ -19,6 +19,8 @@ pub struct NodeView {
     pub status: Option<Status>,
     /// Commands per second, excluding the polling itself.
     pub rate: u64,
+    /// A witness neither leads nor serves keys.
+    is_witness: bool,
     connection: Option<Connection>,
     last_sample: Option<(Instant, u64)>,
 }
@@ -55,7 +57,11 @@ impl Watch {
         Watch {
             addresses: layout.nodes.iter().map(super::layout::NodeLayout::client).collect(),
             login: layout.login(),
-            nodes: layout.nodes.iter().map(|_| NodeView::default()).collect(),
+            nodes: layout
+                .nodes
+                .iter()
+                .map(|node| NodeView { is_witness: node.is_witness, ..NodeView::default() })
+                .collect(),
             led_since: None,
             ready: false,
         }
@@ -88,10 +94,11 @@ impl Watch {
         self.statuses().count() == self.nodes.len() && all > 0 && led == all
     }
 
-    /// Whether each node leads a partition, or there are fewer partitions than nodes.
+    /// Whether each node but a witness leads a partition, or there are too few partitions for that.
     fn every_node_leads(&self) -> bool {
         let partitions = self.statuses().next().map_or(0, |status| status.partitions.len());
-        partitions < self.nodes.len() || self.statuses().all(|status| !status.led_partitions().is_empty())
+        let serving = || self.nodes.iter().filter(|node| !node.is_witness).flat_map(|node| &node.status);
+        partitions < serving().count() || serving().all(|status| !status.led_partitions().is_empty())
     }
 
     fn statuses(&self) -> impl Iterator<Item = &Status> {
@@ -100,7 +107,7 @@ impl Watch {
 
     /// `DBSIZE` makes a linearizable read on every partition, so a reply shows that all of them are serving.
     async fn every_node_reads(&mut self) -> bool {
-        for node in &mut self.nodes {
+        for node in self.nodes.iter_mut().filter(|node| !node.is_witness) {
             let Some(connection) = &mut node.connection else { return false };
             if !matches!(connection.request(&["DBSIZE"], REQUEST_TIMEOUT).await, Ok(Value::Integer(_))) {
                 return false;

@@ -99,8 +99,13 @@ impl Dev {
     }
 
     pub fn run(command: &mut Command, folder: &Folder) -> Dev {
+        Dev::run_in(command, folder.path())
+    }
+
+    /// `data` is the folder that the command uses.
+    pub fn run_in(command: &mut Command, data: &Path) -> Dev {
         let child = command.stdout(Stdio::null()).spawn().expect("starts");
-        Dev { child, nodes_json: folder.path().join("nodes.json") }
+        Dev { child, nodes_json: data.join("nodes.json") }
     }
 
     pub fn nodes(&self) -> Option<Vec<NodeEntry>> {

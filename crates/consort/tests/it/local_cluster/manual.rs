@@ -55,11 +55,11 @@ fn run_page(name: &str) {
 }
 
 /// Replaces the ports of a default `consort dev` with those of the test's cluster.
-fn map_ports(page: &str, base_port: u16) -> String {
+pub fn map_ports(page: &str, base_port: u16) -> String {
     let map = |token: &str| {
         let digits = token.trim_end_matches(|c: char| !c.is_ascii_digit());
         match digits.parse::<u16>() {
-            Ok(port @ (7001..=7003 | 9000..=9003)) => {
+            Ok(port @ (7001..=7009 | 9000..=9009)) => {
                 format!("{}{}", port - DEFAULT_BASE_PORT + base_port, &token[digits.len()..])
             }
             _ => token.to_owned(),

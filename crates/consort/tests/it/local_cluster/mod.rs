@@ -4,6 +4,7 @@
 mod ctl;
 mod escaping;
 pub mod harness;
+mod how_to;
 mod logs;
 mod manual;
 mod regions;
