@@ -31,18 +31,19 @@ pub struct Arguments {
     /// Run the scenario in this file instead, such as one printed by a failing run.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "first_seed", "keep_going"])]
     scenario: Option<PathBuf>,
-    /// Focus the scenarios on one area: members, pauses, busy, elections, moves, splits, primary, forced,
-    /// relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, backups, rebuilds, upgrades, hours,
-    /// clocks, recovery, disk, memory, renames, edits, sites, regions, apart, fresh.
+    /// Focus the scenarios on one area, such as elections or keyspaces. docs/testing.md lists them.
     #[arg(long)]
     focus: Option<Focus>,
+    /// Give the seeds to every focus in turn, and to plain scenarios.
+    #[arg(long, conflicts_with_all = ["focus", "scenario"])]
+    every_focus: bool,
     /// Print the first seed's scenario without running it.
     #[arg(long, conflicts_with = "scenario")]
     print: bool,
     /// Do not shrink a failing scenario.
     #[arg(long)]
     no_shrink: bool,
-    /// Continue after a failure and list every failing seed.
+    /// Continue after a failure and list every failing seed, without shrinking.
     #[arg(long)]
     keep_going: bool,
     /// Number of threads, each running whole simulations.
@@ -51,8 +52,20 @@ pub struct Arguments {
 }
 
 impl Arguments {
+    fn focus_of(&self, seed: u64) -> Option<Focus> {
+        match self.every_focus {
+            true => Focus::ALL.get((seed % (Focus::ALL.len() as u64 + 1)) as usize).copied(),
+            false => self.focus,
+        }
+    }
+
+    fn command_to_repeat(&self, seed: u64) -> String {
+        let focus = self.focus_of(seed).map(|focus| format!("--focus {focus:?} ").to_lowercase());
+        format!("cargo xtask sim {}--seeds 1 --first-seed {seed} --story", focus.unwrap_or_default())
+    }
+
     fn scenario_of(&self, seed: u64) -> Scenario {
-        match self.focus {
+        match self.focus_of(seed) {
             Some(focus) => Scenario::from_seed_focused(seed, focus),
             None => Scenario::from_seed(seed),
         }
@@ -110,7 +123,9 @@ fn add(total: &Mutex<Total>, seed: u64, outcome: Outcome, arguments: &Arguments,
     total.counters.merge(&outcome.counters);
     total.simulated += Duration::from_nanos(outcome.simulated_ns);
     total.done += 1;
-    if outcome.violation.is_some() {
+    if let Some(violation) = &outcome.violation {
+        // A long sweep may be interrupted before its report.
+        eprintln!("failed ({}): {}", violation.oracle, arguments.command_to_repeat(seed));
         total.failures.push((seed, outcome));
     }
     if std::io::stderr().is_terminal() || total.done.is_multiple_of(50) {
@@ -142,7 +157,7 @@ fn report(total: &Total, arguments: &Arguments, elapsed: Duration) -> ExitCode {
     failures.sort_by_key(|(seed, _)| *seed);
     if arguments.story && arguments.seeds == 1 {
         print_events(&arguments.scenario_of(arguments.first_seed), usize::MAX);
-    } else if let Some((seed, _)) = failures.first() {
+    } else if let Some((seed, _)) = failures.first().filter(|_| !arguments.keep_going || arguments.story) {
         explain(&arguments.scenario_of(*seed), arguments);
     }
     list_failures(&failures, arguments);
@@ -229,8 +244,6 @@ fn list_failures(failures: &[&(u64, Outcome)], arguments: &Arguments) {
         let first = seen.insert(violation.oracle);
         let text = if first { text.as_str() } else { text.lines().next().unwrap_or_default() };
         println!("\nFAILED seed {seed}: {text}");
-        let focus =
-            arguments.focus.map(|focus| format!("--focus {focus:?} ").to_lowercase()).unwrap_or_default();
-        println!("    rerun: cargo xtask sim {focus}--seeds 1 --first-seed {seed} --story");
+        println!("    rerun: {}", arguments.command_to_repeat(*seed));
     }
 }
