@@ -56,6 +56,8 @@ const UNDETECTED_MERGED: [MergedBug; 12] = [
     MergedBug::ReportRequestIgnored,
 ];
 
+const CONTROL_SEEDS: u64 = 2;
+
 fn stored_scenarios() -> Vec<(String, Scenario)> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("scenarios");
     let mut stored_scenarios: Vec<(String, Scenario)> = std::fs::read_dir(&folder)
@@ -76,6 +78,11 @@ fn with_seed_offset(scenario: &Scenario, offset: u64) -> Scenario {
     Scenario { chance: scenario.chance.wrapping_add(offset), ..scenario.clone() }
 }
 
+fn assert_passes_without_the_bug(name: &str, scenario: &Scenario) {
+    let sound = Scenario { planted: None, planted_merged: None, alarm: None, ..scenario.clone() };
+    assert_eq!(consort_sim::run(&sound, false).violation, None, "{name}, chance {}", sound.chance);
+}
+
 #[test]
 #[ignore = "long: ./test simulator"]
 fn each_planted_bug_is_detected() {
@@ -94,6 +101,10 @@ fn each_planted_bug_is_detected() {
         };
         match (0..chances).find_map(raised) {
             Some((offset, violation)) => {
+                // Otherwise the alarm could stem from a real defect. The next test covers the first seeds.
+                if offset >= CONTROL_SEEDS {
+                    assert_passes_without_the_bug(&name, &with_seed_offset(&scenario, offset));
+                }
                 println!("{name}: with chance {}: {violation}", scenario.chance.wrapping_add(offset));
             }
             None => undetected.push(name),
@@ -106,15 +117,8 @@ fn each_planted_bug_is_detected() {
 #[ignore = "long: ./test simulator"]
 fn scenarios_pass_without_the_planted_bug() {
     for (name, scenario) in stored_scenarios() {
-        for offset in 0..2 {
-            let sound = Scenario {
-                planted: None,
-                planted_merged: None,
-                alarm: None,
-                ..with_seed_offset(&scenario, offset)
-            };
-            let violation = consort_sim::run(&sound, false).violation;
-            assert_eq!(violation, None, "{name}, chance {}", sound.chance);
+        for offset in 0..CONTROL_SEEDS {
+            assert_passes_without_the_bug(&name, &with_seed_offset(&scenario, offset));
         }
     }
 }
