@@ -162,6 +162,16 @@ consort_core::enum_with_all! {
         DeletesRefused,
         /// Writes are refused as soon as a node is full, although the default keyspace evicts.
         EvictionNotAwaited,
+        /// A leader that has not read the catalogue yet assumes that nothing evicts.
+        OomBeforePolicyIsKnown,
+        /// A node restarts from an older catalogue than the one by which it has deleted groups.
+        CheckpointIgnored,
+        /// After a split, a waiting request follows its keys into a keyspace with other guarantees.
+        ReroutedAcrossKeyspaces,
+        /// A merged replica that could not load keys once gives that reply to every retry.
+        LoadRefusedForever,
+        /// A forward that arrives out of order gets no reply.
+        OvertakenForwardDropped,
         /// Timeouts and leaderships ignore the measured round trips.
         DistanceIgnored,
         /// Followers ignore the notices of a busy leader.

@@ -19,6 +19,7 @@
 //! [`plan`] computes the desired placement, and [`next_change`] decides the next step towards it.
 
 mod change;
+mod checkpoint;
 mod controller;
 mod copies;
 mod explain;

@@ -78,6 +78,8 @@ consort_core::enum_with_all! {
         StatesNotMerged,
         /// Snapshots and full states omit the conflict log.
         ConflictsNotStored,
+        /// A full state is installed although its donor has restarted and sent no conflict log.
+        StateWithoutConflicts,
         /// A bounded read does not wait for the last replica.
         PollSkipsReplica,
     }

@@ -328,6 +328,8 @@ pub struct Causal {
     absence: Absence,
     /// Whether snapshots and full states carry the conflict log.
     stores_conflicts: bool,
+    /// Whether every donor ends a full state with its conflict log, even an empty one.
+    expects_conflicts: bool,
     applied_version: u64,
     /// While false, some members may be unknown, so nothing is discarded from the retained log.
     knows_all_members: bool,
@@ -398,6 +400,7 @@ impl Causal {
             polls: Polls::default(),
             absence: Absence::new(now),
             stores_conflicts: false,
+            expects_conflicts: false,
             applied_version: 0,
             knows_all_members: true,
             awaited_version: 0,
@@ -488,9 +491,10 @@ impl Causal {
         &self.table
     }
 
-    /// Needs cluster version 2.
-    pub fn store_conflicts(&mut self) {
+    /// Needs cluster version 2. From version 3 on, they are `always_sent` with a full state.
+    pub fn store_conflicts(&mut self, always_sent: bool) {
         self.stores_conflicts = !planted!(self.options, Bug::ConflictsNotStored);
+        self.expects_conflicts = always_sent && !planted!(self.options, Bug::StateWithoutConflicts);
     }
 
     /// See [`MergedTable::record_changes`].

@@ -58,12 +58,8 @@ pub struct Options {
     /// Whether the node asked to be rebuilt and may still be admitted, which would discard its data. Its
     /// merged replicas then serve no requests until [`Input::RebuildWithdrawn`](super::Input).
     pub rebuild_pending: bool,
-    /// Whether a follower that has not caught up repeats a failed read index request. Most simulator
-    /// scenarios were recorded without this.
-    pub retries_catch_up: bool,
-    /// Whether merged replicas truncate their retained logs, store their conflict logs and answer polls, from
-    /// cluster version 2 on. Most simulator scenarios were recorded without this.
-    pub outlasts_partitions: bool,
+    /// The epoch of the catalogue checkpoint at the start, or 0. The node may have acted on that catalogue.
+    pub checkpoint_epoch: u64,
     /// Whether to report every applied entry, for the simulator's oracles.
     pub announce_applied: bool,
     pub planted: Option<crate::causal::Bug>,
@@ -97,8 +93,7 @@ impl Options {
             notification_filter: Arc::default(),
             trim_step: Arc::default(),
             rebuild_pending: false,
-            retries_catch_up: true,
-            outlasts_partitions: true,
+            checkpoint_epoch: 0,
             announce_applied: false,
             planted: None,
             founding: None,

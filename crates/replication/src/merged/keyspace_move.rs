@@ -220,7 +220,10 @@ impl Replica {
             MoveVerb::Read { is_sealed } => self.read_moving_keys(*is_sealed, now_ms),
             verb => self.write_moving_keys(verb, now, outbox),
         }?;
-        self.keyspace_move.session.as_mut()?.record(request, &reply);
+        // The mover repeats the request, which must then run.
+        if reply != MoveReply::NotYet || planted!(self.options.raft, Bug::LoadRefusedForever) {
+            self.keyspace_move.session.as_mut()?.record(request, &reply);
+        }
         Some(reply)
     }
 

@@ -287,19 +287,15 @@ impl Replica {
             && self.freshness.is_empty()
     }
 
-    fn outlasts_partitions(&self, outbox: &Outbox) -> bool {
-        self.options.outlasts_partitions && outbox.locations.version >= Version::V2
-    }
-
     /// Enables and configures the parts of [`Causal`] that need cluster version 2.
     fn configure_causal(&mut self, outbox: &Outbox) {
-        if !self.outlasts_partitions(outbox) {
+        if outbox.locations.version < Version::V2 {
             return;
         }
         // Exclusion comes first where it is possible, because it needs no merge.
         let limit_bytes = self.max_retained_bytes(outbox) / 2 * 3;
         let (Some(causal), replica_set) = (&mut self.causal, &self.replica_set) else { return };
-        causal.store_conflicts();
+        causal.store_conflicts(outbox.locations.version >= Version::V3);
         if replica_set.leaderless.is_none() {
             causal.limit_retained(limit_bytes);
             let last_origin =
@@ -379,7 +375,7 @@ impl Replica {
             None if !causal.is_blank() => true,
             None => {
                 causal.has_caught_up(member_count)
-                    && (!self.outlasts_partitions(outbox) || self.is_known_to_group(causal))
+                    && (outbox.locations.version < Version::V2 || self.is_known_to_group(causal))
             }
             Some(_) => {
                 let needed = self.replica_set.needed_to_join(self.options.node);

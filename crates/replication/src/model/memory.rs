@@ -61,7 +61,7 @@ pub(crate) struct MemoryPressure {
     nodes: BTreeMap<NodeId, (MemoryUsage, Time)>,
     /// The full ones among them, and since when they have been full without a break.
     full_since: BTreeMap<NodeId, Time>,
-    /// Whether the default keyspace has an eviction policy, and so gives way when a node is full.
+    /// Whether the default keyspace may have an eviction policy, and so give way when a node is full.
     pub evicts: bool,
     pub own: MemoryUsage,
     /// With a limit: how much each merged replica may retain for an absent peer before excluding it.

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use consort_core::{NodeId, Now, PartitionId, Time};
 
+use super::arrivals::{Arrival, Arrivals};
 use crate::contract::outbox::Outbox;
 use crate::contract::wire::Message;
 
@@ -78,9 +79,9 @@ struct Peer {
     /// Whether it has left the cluster. No heartbeats are sent or expected unless it is heard from again. Its
     /// forward sequences are kept, since duplicates may still be in flight.
     removed: bool,
-    /// The highest sequence accepted from each (incarnation, shard). Earlier incarnations are kept, since
+    /// The forwards received from each (incarnation, shard). Earlier incarnations are kept, since
     /// their messages may still be in flight.
-    accepted: BTreeMap<(u64, u8), u64>,
+    accepted: BTreeMap<(u64, u8), Arrivals>,
     /// The latest generation of forwards that was bounced, by incarnation, shard and partition.
     bounced: BTreeMap<(u64, u8, PartitionId), u64>,
 }
@@ -149,13 +150,9 @@ impl Peers {
         self.peers.get(&node).filter(|peer| !peer.suspected)?.incarnation
     }
 
-    /// Returns true if the forward is new. A duplicate, or one overtaken by a later forward, must not run.
-    pub fn accept_forward(&mut self, node: NodeId, incarnation: u64, sequence: u64) -> bool {
-        let Some(peer) = self.peers.get_mut(&node) else { return false };
-        let accepted = peer.accepted.entry((incarnation, sender_shard(sequence))).or_default();
-        let new = sequence > *accepted;
-        *accepted = sequence.max(*accepted);
-        new
+    pub fn on_forward(&mut self, node: NodeId, incarnation: u64, sequence: u64) -> Arrival {
+        let Some(peer) = self.peers.get_mut(&node) else { return Arrival::Repeated };
+        peer.accepted.entry((incarnation, sender_shard(sequence))).or_default().record(sequence)
     }
 
     pub fn record_bounce(
@@ -316,13 +313,14 @@ mod tests {
         let node = NodeId(2);
         let mut peers = Peers::new(Duration::from_millis(100), Duration::from_millis(500), Time(0));
         peers.on_message(node, 7, Time(1));
-        assert!(peers.accept_forward(node, 7, 0x200));
+        assert_eq!(peers.on_forward(node, 7, 0x200), Arrival::InOrder);
         peers.replace(&BTreeSet::from([NodeId(3)]), &BTreeSet::from([NodeId(3)]), Time(2));
         let mut outbox = Outbox::default();
         peers.wake(at(Time(3)), &mut outbox);
         assert_eq!(outbox.outputs.len(), 1, "nothing is sent to a removed node");
         peers.on_message(node, 7, Time(4));
-        assert!(!peers.accept_forward(node, 7, 0x200) && !peers.accept_forward(node, 7, 0x100));
+        assert_eq!(peers.on_forward(node, 7, 0x200), Arrival::Repeated);
+        assert_eq!(peers.on_forward(node, 7, 0x100), Arrival::Overtaken);
     }
 
     #[test]
@@ -393,14 +391,22 @@ mod tests {
         let node = NodeId(2);
         let mut peers = Peers::new(Duration::from_millis(100), Duration::from_millis(500), Time(0));
         assert_eq!(peers.on_message(node, 7, Time(1)), SenderState::Same);
-        assert!(peers.accept_forward(node, 7, 0x100));
-        assert!(!peers.accept_forward(node, 7, 0x100), "a duplicate");
-        assert!(peers.accept_forward(node, 7, 0x300));
-        assert!(!peers.accept_forward(node, 7, 0x200), "overtaken");
-        assert!(peers.accept_forward(node, 7, 0x101), "another shard");
+        assert_eq!(peers.on_forward(node, 7, 0x100), Arrival::InOrder);
+        assert_eq!(peers.on_forward(node, 7, 0x100), Arrival::Repeated, "a duplicate");
+        assert_eq!(peers.on_forward(node, 7, 0x300), Arrival::InOrder);
+        assert_eq!(peers.on_forward(node, 7, 0x200), Arrival::Overtaken);
+        assert_eq!(peers.on_forward(node, 7, 0x101), Arrival::InOrder, "another shard");
         assert_eq!(peers.on_message(node, 8, Time(2)), SenderState::Restarted);
-        assert!(peers.accept_forward(node, 8, 0x100), "a new incarnation has its own sequences");
+        assert_eq!(
+            peers.on_forward(node, 8, 0x100),
+            Arrival::InOrder,
+            "a new incarnation has its own sequences"
+        );
         assert_eq!(peers.on_message(node, 7, Time(3)), SenderState::Restarted);
-        assert!(!peers.accept_forward(node, 7, 0x100), "a late duplicate from the previous incarnation");
+        assert_eq!(
+            peers.on_forward(node, 7, 0x100),
+            Arrival::Repeated,
+            "a late duplicate from the previous incarnation"
+        );
     }
 }

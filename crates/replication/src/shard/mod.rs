@@ -6,6 +6,7 @@
 //! `routing` finds the replica for a request, `replica` dispatches on its kind, and `reconcile` opens and
 //! drops replicas as the catalogue directs.
 
+mod arrivals;
 mod busy;
 mod clock;
 mod commit_delay;
@@ -44,6 +45,7 @@ use std::time::Duration;
 use consort_core::{NodeId, Now, PartitionId, Time, planted};
 use consort_raft as raft;
 
+use self::arrivals::Arrival;
 use self::controller::Controller;
 use self::forward::Forwards;
 pub use self::forward::refuse_forward;
@@ -180,6 +182,9 @@ impl Shard {
             lost,
             fence: recovery::Fence::default(),
         };
+        // A replica can lead before the catalogue is read, which may turn out to have an eviction policy.
+        shard.outbox.memory.evicts = (!placement.catalogue.is_empty() || shard.options.checkpoint_epoch > 0)
+            && !planted!(shard.options.raft, raft::Bug::OomBeforePolicyIsKnown);
         shard.update_peers(&placement, now);
         for found in initial {
             let (partition, options) = (found.partition, shard.options.clone());
@@ -278,9 +283,18 @@ impl Shard {
                 routing_counts,
                 call,
             } => {
-                if receiver_incarnation == self.options.incarnation
-                    && (self.peers.accept_forward(from, incarnation, sequence)
-                        || planted!(self.options.raft, raft::Bug::DuplicateApply))
+                if receiver_incarnation != self.options.incarnation {
+                    return;
+                }
+                let arrival = self.peers.on_forward(from, incarnation, sequence);
+                if arrival == Arrival::Overtaken
+                    && !planted!(self.options.raft, raft::Bug::OvertakenForwardDropped)
+                {
+                    let reason =
+                        "TRYAGAIN a later request overtook this one between two nodes, nothing was done";
+                    self.outbox.send(from, forward::refuse_forward(incarnation, sequence, reason));
+                } else if arrival == Arrival::InOrder
+                    || planted!(self.options.raft, raft::Bug::DuplicateApply)
                 {
                     let requester = Requester::Remote {
                         node: from,
@@ -395,7 +409,7 @@ impl Shard {
             self.compare_clocks();
             self.refresh_pressure(now);
             for (partition, replica) in self.replicas.all_ordered_mut() {
-                if self.options.retries_catch_up && replica.retry_catch_up(now.time) {
+                if replica.retry_catch_up(now.time) {
                     self.touched.insert(partition);
                 }
             }

@@ -122,15 +122,14 @@ fn lagging_replica_forwards_reads_to_the_leader() {
 
 #[test]
 fn follower_catches_up_without_reads_after_its_first_request_timed_out() {
-    for retries in [false, true] {
-        let mut cluster = Cluster::with(3, |options| options.retries_catch_up = retries);
-        let follower = cluster.follower();
-        cluster.kill(follower);
-        cluster.drops_read_indexes = true;
-        cluster.restart(follower);
-        cluster.run_for(Duration::from_millis(1500));
-        cluster.drops_read_indexes = false;
-        cluster.run_for(Duration::from_secs(3));
-        assert_eq!(cluster.shard(follower).status()[0].caught_up, retries);
-    }
+    let mut cluster = Cluster::with(3, |_| {});
+    let follower = cluster.follower();
+    cluster.kill(follower);
+    cluster.drops_read_indexes = true;
+    cluster.restart(follower);
+    cluster.run_for(Duration::from_millis(1500));
+    assert!(!cluster.shard(follower).status()[0].caught_up);
+    cluster.drops_read_indexes = false;
+    cluster.run_for(Duration::from_secs(3));
+    assert!(cluster.shard(follower).status()[0].caught_up);
 }

@@ -3,7 +3,7 @@
 //! A node learns the keyspaces from its own catalogue replica. After a restart that replica only reaches the
 //! commit index recorded in its log, which may be behind what the node had applied. Keys of a missing
 //! keyspace would then be read and written in the wrong place. So `catalogue.toml` in the data folder records
-//! the applied position, and is durable before any change of keyspaces, users or passwords takes effect.
+//! the applied position, and is durable before any change that [needs it](Catalogue::needs_checkpoint) applies.
 //!
 //! The replica can be advanced to that position without help from peers (`advance_commit`). The
 //! node is then no staler than one that kept running through a network partition. Other changes, which may be
@@ -95,14 +95,7 @@ impl CatalogueCheckpoint {
             return Ok(());
         }
         state.latest = Position { epoch: catalogue.epoch, index, term };
-        let same = state.catalogue.as_ref().is_some_and(|state| {
-            state.keyspaces == catalogue.keyspaces
-// A founder must not reopen a group whose votes it has deleted.
-&& state.raft_groups.keys().eq(catalogue.raft_groups.keys())
-                && state.keyspaces_numbered == catalogue.keyspaces_numbered
-                && (&state.users, &state.passwords) == (&catalogue.users, &catalogue.passwords)
-        });
-        if same {
+        if state.catalogue.as_ref().is_some_and(|checkpointed| !catalogue.needs_checkpoint(checkpointed)) {
             return Ok(());
         }
         self.write(&mut state)?;

@@ -230,6 +230,7 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
         notification_filter: node.context.notification_filter.clone(),
         rebuild_pending: node.pending_rebuild.is_some(),
         founding: founding_catalogue(node),
+        checkpoint_epoch: node.checkpoint.epoch().unwrap_or(0),
         planted: planted::merged_bug(),
         ..Options::new(node.identity.node(), node.context.incarnation, random::number())
     };

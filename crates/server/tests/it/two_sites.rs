@@ -69,9 +69,6 @@ fn sites_that_are_apart_retain_little_and_merge_afterwards() {
     eventually("all replicas to have these", || {
         (client.call("WAIT 3 100") == Value::Integer(3)).then_some(())
     });
-    // A new keyspace is checkpointed at once, and with it the replica ids that an isolated restart needs.
-    client.call_until_ok("KEYSPACE CREATE other: STRATEGY raft");
-    SITES[0].iter().for_each(|node| drop(cluster.client(*node).call_until_success("KEYSPACE INFO other:")));
     // The second site is never restarted, so its cut persists.
     fault(&cluster, &SITES[1], "CUT n0 n1");
     fault(&cluster, &SITES[0], "CUT n2 n3");

@@ -8,10 +8,12 @@ pub mod store;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use consort_core::{Batch, CATALOGUE, NodeId, Now, PartitionId, Time, Write};
-use consort_raft::HardState;
+use consort_core::{Batch, CATALOGUE, NodeId, Now, PartitionId, Time, Write, planted};
+use consort_raft::{Bug, HardState};
 use consort_replication::Placement;
+use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::options::Options;
+use consort_replication::contract::recovered::advance_commit;
 use consort_replication::contract::watchdog::{BusyPeriod, Watchdog};
 use consort_replication::contract::{Input, Output};
 use consort_replication::shard::Shard;
@@ -36,6 +38,8 @@ pub struct Node {
     pub outside: bool,
     /// Outlives its processes.
     pub disk: MemoryDisk,
+    /// The catalogue checkpoint, with the index and term of its entry.
+    pub checkpoint: Option<(Arc<Catalogue>, (u64, u64))>,
     pub clock: Clock,
     pub random: Random,
     /// Numbers its processes, so that events for an earlier one can be ignored.
@@ -139,6 +143,13 @@ impl Node {
             ..start.options
         };
         options.raft.losses = self.losses;
+        if let Some((catalogue, (index, term))) = &self.checkpoint
+            && !planted!(options.raft, Bug::CheckpointIgnored)
+        {
+            options.checkpoint_epoch = catalogue.epoch;
+            let stored = recovered.iter_mut().filter(|found| found.partition == CATALOGUE);
+            stored.for_each(|found| advance_commit(found, *index, *term));
+        }
         let incarnation = options.incarnation;
         let placement = start.placement.clone();
         let shard =
@@ -163,6 +174,14 @@ impl Node {
             last_written: BTreeMap::new(),
         });
         Ok(summary)
+    }
+
+    /// Writes only the checkpoints that the server must write, not its periodic ones.
+    pub fn on_catalogue(&mut self, catalogue: &Arc<Catalogue>, read_at: (u64, u64)) {
+        let is_due = |last: &Catalogue| catalogue.epoch > last.epoch && catalogue.needs_checkpoint(last);
+        if self.checkpoint.as_ref().is_none_or(|(last, _)| is_due(last)) {
+            self.checkpoint = Some((catalogue.clone(), read_at));
+        }
     }
 
     pub fn now(&self, at: TrueTime) -> Now {

@@ -207,7 +207,7 @@ pub struct Scenario {
     /// All keys are in a `leaderless` keyspace with these options. `merged` is then set too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaderless: Option<Leaderless>,
-    /// See [`Options::outlasts_partitions`](consort_replication::contract::options::Options).
+    /// Whether the retained logs and conflict logs of merged replicas are checked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub outlasts_partitions: bool,
     /// Occasionally alters that keyspace to other options with the same guarantees.

@@ -145,7 +145,8 @@ impl World {
             ShardEvent::Hedged { .. } => self.counters.add("forward.hedged"),
             ShardEvent::Rerouted { .. } => self.counters.add("forward.taken_elsewhere"),
             ShardEvent::SnapshotTaken { .. } => self.counters.add("raft.snapshot_taken"),
-            ShardEvent::Catalogue(catalogue, _) => {
+            ShardEvent::Catalogue(catalogue, read_at) => {
+                self.nodes[node].on_catalogue(&catalogue, read_at);
                 if let Some(process) = &mut self.nodes[node].process {
                     process.placement = Arc::new(catalogue.placement());
                 }

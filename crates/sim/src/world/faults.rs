@@ -504,7 +504,7 @@ impl World {
         self.index_of.insert(new, node);
         let victim = &mut self.nodes[node];
         victim.id = new;
-        victim.disk = consort_storage::MemoryDisk::new();
+        (victim.disk, victim.checkpoint) = (consort_storage::MemoryDisk::new(), None);
         self.merged.on_loss(old, self.removed_nodes().len());
         let victim = &mut self.nodes[node];
         (victim.lying, victim.corrupted, victim.disk_lost) = (false, false, false);

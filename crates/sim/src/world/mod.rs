@@ -477,6 +477,7 @@ fn new_node(id: NodeId, scenario: &Scenario, mut random: Random) -> Node {
         format: None,
         outside: false,
         disk: consort_storage::MemoryDisk::new(),
+        checkpoint: None,
         clock: Clock::new(0, consort_core::Time(random.below(1 << 40)), rate, skew),
         random,
         generation: 0,

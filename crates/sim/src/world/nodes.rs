@@ -45,8 +45,6 @@ impl World {
         options.rebuild_pending = self.rolling.asked.contains_key(&node);
         options.commit_delay = Duration::from_nanos(self.scenario.consensus.commit_delay);
         options.ship_interval = Duration::from_nanos(self.scenario.consensus.ship_interval);
-        options.retries_catch_up = self.scenario.sites.is_some();
-        options.outlasts_partitions = self.scenario.outlasts_partitions;
         options.hot_reads = self.scenario.hot_reads;
         if self.scenario.renames {
             options.max_payload_bytes = super::renames::MAX_PAYLOAD_BYTES;

@@ -8,7 +8,7 @@ use consort_data::crdt::{ChunkWriter, HybridTime, VersionVector};
 
 use crate::causal::flow_control::FlowControl;
 use crate::causal::message::{PieceBody, RepairKind, RepairRequest};
-use crate::causal::state::{Cursor, slice_chunk};
+use crate::causal::state::{CONFLICTS, Cursor, slice_chunk};
 use crate::causal::{Bug, Causal, Message, Peer, SILENT_AFTER};
 
 const RECEIVER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -291,6 +291,7 @@ impl Causal {
             if self.outgoing.get(&to).is_some_and(|outgoing| outgoing.since.is_some()) {
                 // The receiver of a full state does not see the writes that conflicted.
                 pieces.extend(self.conflict_chunks(&self.table, self.options.slice_bytes.min(PIECE_BYTES)));
+                pieces.extend(self.expects_conflicts.then(|| Bytes::from_static(&[CONFLICTS])));
             }
             let Some(outgoing) = self.outgoing.get_mut(&to) else { continue };
             outgoing.delta =

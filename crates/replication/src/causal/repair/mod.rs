@@ -66,6 +66,8 @@ struct IncomingState {
     /// The partially received slice, and the id of its read.
     partial_slice: BytesMut,
     read_id: u64,
+    /// Whether the last piece of the delta so far was part of the conflict log.
+    ends_with_conflicts: bool,
     /// The slices that have not been [taken](Causal::take_slice) for the file yet.
     chunks: VecDeque<Bytes>,
     /// The context of earlier removals: those in the slices and those that the donor had discarded.

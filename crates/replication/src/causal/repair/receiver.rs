@@ -250,6 +250,9 @@ impl Causal {
                 }
                 incoming.out_of_order.insert(number, bytes);
                 while let Some(next) = incoming.out_of_order.remove(&(incoming.pieces.len() as u32)) {
+                    if let Some(state) = &mut incoming.state {
+                        state.ends_with_conflicts = next.first() == Some(&CONFLICTS);
+                    }
                     let piece = match (&next[..], &mut incoming.state) {
                         // An empty chunk keeps the count of pieces.
                         ([CONFLICTS, conflicts @ ..], Some(state)) => {
@@ -273,6 +276,12 @@ impl Causal {
                     && incoming.pieces.len() as u32 >= total
                 {
                     (incoming.vector, incoming.stage) = (vector, Stage::Received(now.time));
+                    // The donor has restarted since the slices, and took the request for an ordinary delta.
+                    if self.expects_conflicts
+                        && incoming.state.as_ref().is_some_and(|state| !state.ends_with_conflicts)
+                    {
+                        self.incoming = None;
+                    }
                 }
             }
             _ => {}

@@ -584,7 +584,7 @@ pub(super) fn answer(
     );
 }
 
-/// The reply that refuses a forward on behalf of its shard. No copy of the forward may ever reach the shard.
+/// The reply that refuses a forward without decoding it. No copy of the forward may ever run.
 pub fn refuse_forward(sender_incarnation: u64, sequence: u64, reason: &'static str) -> Message {
     let (value, position) = (Bytes::from_static(reason.as_bytes()), Bytes::new());
     Message::Forwarded { sequence, sender_incarnation, outcome: REFUSED, value, position }

@@ -124,6 +124,7 @@ impl Shard {
     /// Adopts the limits of a new placement.
     pub(super) fn follow_limits(&mut self, now: Now) {
         if self.limits.budgets.is_empty() && self.placement.memory_limits.is_empty() {
+            self.outbox.memory.evicts = false;
             return;
         }
         let (limits, placement) = (&mut self.limits, &self.placement);

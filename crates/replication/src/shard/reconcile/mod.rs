@@ -360,7 +360,7 @@ impl Shard {
         for (&partition, group) in &placement.groups {
             let is_mine = group.involves(node)
                 && placement.shard_of(partition, self.options.shard_count) == self.options.shard_index;
-            if !is_mine || self.replicas.contains(partition) || self.reconciler.is_dropping(partition) {
+            if !is_mine || !self.may_open_group(partition) {
                 continue;
             }
             let found = self.reconciler.take_recovered(partition);
@@ -369,6 +369,15 @@ impl Shard {
             replica.limit_copies(placement.move_bytes_per_second);
             self.insert_replica(partition, Replica::Ordered(replica));
         }
+    }
+
+    /// A crash can lose the catalogue entry that dropped a group, and keep another shard's deletion of the
+    /// group's votes. A catalogue older than the checkpoint therefore opens only stored groups.
+    fn may_open_group(&self, partition: PartitionId) -> bool {
+        let has_state = self.reconciler.dropped.get(&partition).is_some_and(|found| found.state.is_some());
+        !self.replicas.contains(partition)
+            && !self.reconciler.is_dropping(partition)
+            && (has_state || self.placement.epoch >= self.options.checkpoint_epoch || self.is_recovering())
     }
 
     /// Deletes all state of a group whose keyspace was dropped.

@@ -21,7 +21,7 @@ impl Shard {
             let is_stored = self.reconciler.dropped.get(&partition).is_some_and(|found| !is_dropped(found));
             let is_mine = (is_stored || placement.includes(partition, node))
                 && placement.shard_of(partition, self.options.shard_count) == self.options.shard_index;
-            if !is_mine || self.replicas.contains(partition) || self.reconciler.is_dropping(partition) {
+            if !is_mine || !self.may_open_group(partition) {
                 continue;
             }
             let mut found = self.reconciler.take_recovered(partition);

@@ -301,6 +301,17 @@ fn writes_wait_while_the_undo_log_is_large() {
     assert_eq!(deletions(PrimaryReplica { max_lag_bytes: 100, ..policy }), [2, 2]);
 }
 
+/// Its log may have been deleted by a catalogue that the crash has lost.
+#[test]
+fn catalogue_older_than_the_checkpoint_opens_no_empty_group() {
+    let mut node = Node::new();
+    node.shard.options.checkpoint_epoch = 3;
+    for is_open in [false, true] {
+        node.appoint(1, HERE, &[HERE]);
+        assert_eq!(node.shard.replicas.contains(GROUP), is_open, "epoch {}", node.epoch);
+    }
+}
+
 #[test]
 fn replica_is_not_dropped_by_a_record_older_than_its_membership() {
     for planted in [None, Some(crate::causal::Bug::OldCatalogueTaken)] {

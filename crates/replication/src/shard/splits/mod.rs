@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use consort_core::{Now, PartitionId};
+use consort_core::{Now, PartitionId, planted};
 use consort_raft::HardState;
 
 use super::Shard;
@@ -153,6 +153,10 @@ impl Shard {
             || !partition.is_raft()
         {
             return Some((partition, work));
+        }
+        // The request's consistency level and session position were chosen for its former keyspace.
+        if !planted!(self.options.raft, consort_raft::Bug::ReroutedAcrossKeyspaces) {
+            work = self.check_keyspace_routing(partition, work)?;
         }
         work.partition_count = partition_count;
         match destination_of(&work.call, &*self.placement) {
