@@ -361,9 +361,13 @@ async fn test(
     let mut keyspaces = discovered.unwrap_or_else(|| vec![Keyspace::foreign()]);
     keyspaces.iter_mut().for_each(|keyspace| keyspace.on_every_node = keyspace.replicas >= addresses.len());
     keyspaces.retain(|keyspace| is_wanted(&options.keyspaces, &keyspace.prefix));
-    // Moves need the newest cluster version, and their check needs a second copy of each write.
+    let is_version_1 = match cluster.as_deref().filter(|_| options.upgrade_from.is_some()) {
+        Some(cluster) => cluster.statuses().await.iter().all(|status| status.counter("cluster_version") < 2),
+        None => false,
+    };
+    // Moves need cluster version 2, and their check needs a second copy of each write.
     let has_moves = local
-        && options.upgrade_from.is_none()
+        && !is_version_1
         && options.topology.nodes() >= 3
         && is_wanted(&options.keyspaces, keyspace_moves::PREFIX);
     if keyspaces.is_empty() && !has_moves {
@@ -393,8 +397,8 @@ async fn test(
     });
     let all =
         keyspaces.iter().map(|keyspace| (keyspace.prefix.clone(), keyspace.freshness.is_some())).collect();
-    // Backups need the newest cluster version, and one of an external cluster would copy its users' data.
-    let backup = cluster.as_deref().filter(|_| options.upgrade_from.is_none());
+    // Backups need cluster version 2, and one of an external cluster would copy its users' data.
+    let backup = cluster.as_deref().filter(|_| !is_version_1);
     let backup = backup.map(|cluster| Backup::schedule(cluster, &target, &plan, length));
     let moving = match backup.as_ref().filter(|_| has_moves) {
         Some(backup) => {
