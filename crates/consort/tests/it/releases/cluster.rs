@@ -26,6 +26,8 @@ membership.replace_after = "0"
 pub struct Cluster {
     pub binary: PathBuf,
     pub folder: PathBuf,
+    /// The password with which connections log in.
+    pub password: Option<&'static str>,
     /// A unique loopback address, so that the fixed ports do not collide with other tests.
     host: String,
     children: [Option<Child>; NODES],
@@ -66,7 +68,8 @@ impl Cluster {
         fs::create_dir_all(&folder).unwrap();
         let host = format!("127.{}.{}.{number}", 1 + process / 256 % 254, process % 256);
         drop(TcpListener::bind((host.as_str(), 0)).expect("all of 127.0.0.0/8 is loopback"));
-        let cluster = Cluster { binary: binary.to_owned(), folder, host, children: Default::default() };
+        let cluster =
+            Cluster { binary: binary.to_owned(), folder, password: None, host, children: Default::default() };
         let entry = |node: usize| {
             let (client, peer) = (cluster.address(6100, node), cluster.address(6200, node));
             format!("[[nodes]]\nname = \"{}\"\nclient = \"{client}\"\npeer = \"{peer}\"\n", name(node))
@@ -78,9 +81,43 @@ impl Cluster {
 
     pub fn unpack(binary: &Path, archive: &Path) -> Cluster {
         let cluster = Cluster::new(binary);
-        let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(&cluster.folder).status();
-        assert!(tar.expect("tar is installed").success());
+        cluster.extract(archive);
         cluster
+    }
+
+    pub fn extract(&self, archive: &Path) {
+        let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(&self.folder).status();
+        assert!(tar.expect("tar is installed").success());
+    }
+
+    /// Archives these entries of the cluster's folder.
+    pub fn pack(&self, archive: &Path, entries: &[&str]) {
+        // Tests open data folders as if after a reboot, also on the recording machine.
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+        for path in entries.iter().map(|entry| self.folder.join(entry).join("boot.toml")) {
+            if let Ok(text) = fs::read_to_string(&path) {
+                fs::write(path, text.replace(boot.trim(), "00000000-0000-0000-0000-000000000000")).unwrap();
+            }
+        }
+        let mut tar = Command::new("tar");
+        tar.args(["--owner=0", "--group=0", "--numeric-owner", "--sort=name", "-czf"]).arg(archive);
+        assert!(tar.arg("-C").arg(&self.folder).args(entries).status().unwrap().success());
+    }
+
+    /// A space-separated subcommand of the binary, aimed at the first node.
+    pub fn tool(&self, arguments: &str) -> Command {
+        let mut command = Command::new(&self.binary);
+        command
+            .args(arguments.split(' '))
+            .args(["--addr", &self.client_address(0)])
+            .current_dir(&self.folder);
+        command.env_clear().envs(self.password.map(|password| ("CONSORT_PASSWORD", password)));
+        command
+    }
+
+    /// Repeats a command on the first node until it succeeds.
+    pub fn run(&self, command: &str) -> Value {
+        eventually(command, || self.request(0, command))
     }
 
     pub fn config(&self) -> PathBuf {
@@ -151,7 +188,8 @@ impl Cluster {
     }
 
     pub fn connect(&self, node: usize) -> Result<redis::Connection, String> {
-        let url = format!("redis://{}/?protocol=resp3", self.client_address(node));
+        let login = self.password.map(|password| format!(":{password}@")).unwrap_or_default();
+        let url = format!("redis://{login}{}/?protocol=resp3", self.client_address(node));
         let connection = redis::Client::open(url).and_then(|client| client.get_connection());
         let connection = connection.map_err(|error| error.to_string())?;
         connection.set_read_timeout(Some(Duration::from_secs(20))).unwrap();

@@ -1,4 +1,5 @@
 //! Compares a cluster's contents with a recording made of `COMMAND => reply` lines.
+//! `COMMAND | a b` stands for the fields `a` and `b` of the reply.
 
 use redis::Value;
 
@@ -19,10 +20,15 @@ pub const KEYSPACES: [(&str, &str); 11] = [
     ("bounded:", "multi-primary COUNTERS bounded"),
     ("leaderless:", "leaderless R 2 W 2"),
     ("one:", "leaderless R 1 W ALL CONFLICT siblings"),
-    ("sloppy:", "leaderless R 2 W 2 SLOPPY yes"),
+    ("sloppy:", "leaderless R 2 W 2 SLOPPY yes GROUPS 2"),
 ];
 
 pub fn line(connection: &mut redis::Connection, command: &str) -> Result<String, String> {
+    if let Some((sent, names)) = command.split_once(" | ") {
+        let reply = request(connection, sent)?;
+        let fields = names.split(' ').map(|name| field(&reply, name).clone());
+        return Ok(format!("{command} => {}", text(&Value::Array(fields.collect()))));
+    }
     let reply = match request(connection, command)? {
         Value::Array(keys) if command.starts_with("KEYS ") => Value::Set(keys),
         // Later releases may add fields to Consort's own replies, so compare only the stored data.
@@ -45,8 +51,17 @@ pub fn start_and_expect_hints(cluster: &mut Cluster) {
     cluster.start_all();
 }
 
+pub fn read(cluster: &Cluster, commands: &[String]) -> Vec<String> {
+    let mut connection = cluster.connect(0).unwrap();
+    commands.iter().map(|command| eventually(command, || line(&mut connection, command))).collect()
+}
+
 pub fn expect(cluster: &Cluster, recording: &[String]) {
-    for node in 0..NODES {
+    expect_on(cluster, 0..NODES, recording);
+}
+
+pub fn expect_on(cluster: &Cluster, nodes: std::ops::Range<usize>, recording: &[String]) {
+    for node in nodes {
         let mut connection = eventually("a connection", || cluster.connect(node));
         for expected in recording {
             let (command, _) = expected.split_once(" => ").unwrap();
@@ -64,6 +79,14 @@ pub fn expect_writable(cluster: &Cluster) {
         let counter = eventually("a write", || cluster.request(0, &format!("INCRBY {prefix}counter 1")));
         assert_eq!(counter, Value::Int(43), "{prefix}");
     }
+}
+
+/// Waits until a keyspace does not move, and its description has this `field=value`.
+pub fn wait_until_moved(cluster: &Cluster, prefix: &str, expected: &str) {
+    eventually("the end of a move", || {
+        let info = text(&cluster.request(0, &format!("KEYSPACE INFO {prefix}"))?);
+        if info.contains(expected) && !info.contains(" move=") { Ok(()) } else { Err(info) }
+    });
 }
 
 /// The nodes that hold a keyspace's group at `position`, leader first.

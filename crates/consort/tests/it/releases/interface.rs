@@ -32,6 +32,11 @@ const REPLIES: &[&str] = &[
     "NODE LIST",
     "NODE MOVES",
     "NODE SETTING",
+    "NODE UPGRADE STATUS",
+    "SENTINEL MASTERS",
+    "SENTINEL REPLICAS mymaster",
+    "SENTINEL SENTINELS mymaster",
+    "XINFO STREAM sync:tail:producers",
     "RIGHTS bounded:counter",
     "XINFO STREAM sync:tail:stream",
     "XINFO GROUPS sync:tail:stream",
@@ -50,21 +55,53 @@ const ERRORS: &[&str] = &[
     "XADD multi:stream * f v",
     "XGROUP CREATE sync:tail:stream g 0",
     "XREADGROUP GROUP none c STREAMS sync:tail:stream >",
+    "SELECT 99999",
+    "SCRIPT KILL",
+    "SENTINEL MASTER nobody",
+    "BACKUP NEXT",
     "DECRBY bounded:counter 1000",
 ];
 
-const SUBCOMMANDS: &[&str] = &[
-    "dev",
-    "server",
-    "config",
-    "verify",
-    "check",
-    "ctl",
-    "ctl status",
-    "ctl transfer",
-    "ctl catalogue",
-    "ctl moves",
+/// Commands whose replies have more fields during a keyspace move, or with regions.
+const MOVE_REPLIES: &[&str] = &[
+    "CONSORT CATALOGUE",
+    "KEYSPACE ALTER placed: GROUPS 2 DRY-RUN",
+    "KEYSPACE EXPLAIN placed: IF REGION eu FAILS",
+    "KEYSPACE INFO moving:",
+    "KEYSPACE INFO placed:",
+    "KEYSPACE PREFIXES",
+    "NODE LIST",
+    "NODE MOVES",
 ];
+
+const JSON_TOOLS: [&str; 6] = ["status", "catalogue", "moves", "prefixes", "node list", "keyspace list"];
+
+/// The names that several surveys have in common, since some appear only by chance.
+pub fn stable(survey: impl Fn() -> BTreeSet<String>) -> BTreeSet<String> {
+    (0..3).map(|_| survey()).reduce(|common, found| &common & &found).unwrap()
+}
+
+/// Like [`survey`], for the cluster of [`super::moving`].
+pub fn survey_move(cluster: &Cluster, released: &BTreeSet<String>) -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    eventually("the released interface", || {
+        for command in MOVE_REPLIES {
+            fields(&format!("reply {command}:"), &cluster.request(0, command)?, &mut found);
+        }
+        for tool in JSON_TOOLS {
+            let output = cluster.tool(&format!("ctl {tool} --json")).output().unwrap();
+            json_fields(
+                &format!("json ctl {tool}:"),
+                &serde_json::from_slice(&output.stdout).unwrap(),
+                &mut found,
+            );
+        }
+        http(&cluster.admin_address(0), &mut found);
+        let missing = released - &found;
+        if missing.is_empty() { Ok(()) } else { Err(format!("missing: {missing:#?}")) }
+    });
+    found
+}
 
 /// Lists the interface in several cluster states, and asserts that it includes `released`.
 pub fn survey(cluster: &mut Cluster, released: &BTreeSet<String>) -> BTreeSet<String> {
@@ -75,6 +112,8 @@ pub fn survey(cluster: &mut Cluster, released: &BTreeSet<String>) -> BTreeSet<St
         if has_hints { Ok(found) } else { Err("INFO has no line about hints".into()) }
     });
     cluster.start_all();
+    flags(cluster, &[], &mut found);
+    settings(cluster, &mut found);
     start_import_and_move(cluster);
     // Some fields appear only once a group has a leader or a move has begun.
     eventually("the released interface", || {
@@ -103,7 +142,6 @@ fn list(cluster: &Cluster) -> BTreeSet<String> {
         info(&mut connection, &mut found);
         http(&cluster.admin_address(node), &mut found);
     }
-    command_line(cluster, &mut found);
     found
 }
 
@@ -173,6 +211,9 @@ fn info(connection: &mut redis::Connection, found: &mut BTreeSet<String>) {
             if name.starts_with("errorstat_") {
                 continue;
             }
+            // These exist for each command that happens to have run.
+            let per_command = ["cmdstat_", "latency_percentiles_usec_"];
+            let name = per_command.into_iter().find(|start| name.starts_with(start)).unwrap_or(name);
             let parts = value.split(',').filter_map(|part| part.split_once('='));
             found.extend(parts.map(|(part, _)| format!("field {command}: {} {part}", mask_digits(name))));
             let name = if value.contains('=') { mask_digits(name) } else { name.to_owned() };
@@ -185,7 +226,9 @@ fn info(connection: &mut redis::Connection, found: &mut BTreeSet<String>) {
 }
 
 fn http(address: &str, found: &mut BTreeSet<String>) {
-    for route in ["/", "/api/state", "/metrics", "/health/live", "/health/ready"] {
+    for route in
+        ["/", "/api/state", "/metrics", "/health/live", "/health/ready", "/health/serving", "/api/history/5m"]
+    {
         let mut stream = TcpStream::connect(address).unwrap();
         write!(stream, "GET {route} HTTP/1.0\r\nHost: {address}\r\n\r\n").unwrap();
         let mut response = String::new();
@@ -213,16 +256,26 @@ fn metric(line: &str, found: &mut BTreeSet<String>) {
     found.extend(labels.map(|(label, _)| format!("metric {name} {label}")));
 }
 
-fn command_line(cluster: &Cluster, found: &mut BTreeSet<String>) {
-    let output = |command: &mut Command| String::from_utf8(command.output().unwrap().stdout).unwrap();
-    for subcommand in SUBCOMMANDS {
-        let help = output(Command::new(&cluster.binary).args(subcommand.split(' ')).arg("-h"));
-        for line in help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --")) {
-            let flags = line.split([' ', ',']).filter(|word| !word.is_empty());
-            let flags = flags.take_while(|word| word.starts_with('-'));
-            found.extend(flags.map(|flag| format!("flag {subcommand} {flag}")));
-        }
+fn output(command: &mut Command) -> String {
+    String::from_utf8(command.output().unwrap().stdout).unwrap()
+}
+
+/// Lists the flags of a subcommand and of all below it.
+fn flags(cluster: &Cluster, subcommand: &[&str], found: &mut BTreeSet<String>) {
+    let help = output(Command::new(&cluster.binary).args(subcommand).arg("-h"));
+    for line in help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --")) {
+        let flags = line.split([' ', ',']).filter(|word| !word.is_empty());
+        let flags = flags.take_while(|word| word.starts_with('-'));
+        found.extend(flags.map(|flag| [&["flag"], subcommand, &[flag]].concat().join(" ")));
     }
+    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
+    let names = listed.map_while(|line| line.strip_prefix("  ")?.split(' ').next());
+    for name in names.filter(|name| !["", "help"].contains(name)) {
+        flags(cluster, &[subcommand, &[name]].concat(), found);
+    }
+}
+
+fn settings(cluster: &Cluster, found: &mut BTreeSet<String>) {
     let mut config = Command::new(&cluster.binary);
     config.args(["config", "--name", "n1", "--data", "unused", "--config"]).arg(cluster.config());
     let mut table = String::new();

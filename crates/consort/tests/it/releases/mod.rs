@@ -1,12 +1,15 @@
-//! Compatibility with earlier releases: their data folders open without loss, and their interface still
-//! exists.
+//! Compatibility with earlier releases: their data folders and backups open without loss, their interface
+//! still exists, and programs get the same results.
 //!
 //! Each folder under `fixtures/` was recorded with a release's own binary; see `fixtures/README.md`.
 #![allow(clippy::disallowed_methods)]
 
+mod backups;
 pub mod cluster;
 pub mod contents;
 mod interface;
+mod moving;
+mod programs;
 pub mod record;
 
 use std::collections::BTreeSet;
@@ -23,6 +26,21 @@ fn releases() -> Vec<PathBuf> {
     let releases: Vec<PathBuf> = entries.filter(|path| path.is_dir()).collect();
     assert!(!releases.is_empty());
     releases
+}
+
+/// The first release had neither keyspace moves nor backups.
+fn later_releases() -> Vec<PathBuf> {
+    let later: Vec<PathBuf> = releases().into_iter().filter(|path| !path.ends_with("691f990")).collect();
+    assert!(!later.is_empty());
+    later
+}
+
+fn released_binary() -> PathBuf {
+    std::env::var_os("RELEASE_BINARY").expect("RELEASE_BINARY names the binary").into()
+}
+
+fn write_lines(path: &Path, lines: impl IntoIterator<Item = String>) {
+    std::fs::write(path, lines.into_iter().map(|line| line + "\n").collect::<String>()).unwrap();
 }
 
 fn this_binary() -> &'static Path {
@@ -45,6 +63,7 @@ fn released_data_is_intact_before_and_after_finalization() {
         cluster.kill_all();
         cluster.start_all();
         contents::expect(&cluster, &expected);
+        contents::expect(&cluster, &["NODE UPGRADE STATUS | state => [finalized]".into()]);
         contents::expect_writable(&cluster);
     }
 }

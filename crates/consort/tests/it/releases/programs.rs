@@ -1,0 +1,91 @@
+//! Gives the released binary and this one the same programs, and compares what real client libraries return.
+//!
+//! `.ci/upgrade` runs this. The programs are in `clients/`, and print one `what => result` line per step.
+
+use std::path::Path;
+use std::process::Command;
+use std::thread;
+
+use super::{released_binary, this_binary};
+use crate::clients::tools;
+use crate::local_cluster::harness::{Dev, Folder, free_base_port, send};
+
+const KEYSPACES: [&str; 3] =
+    ["p: STRATEGY primary-replica ACK sync", "m: STRATEGY multi-primary", "l: STRATEGY leaderless"];
+
+/// `None` if a library is missing.
+fn programs() -> Option<[Command; 2]> {
+    let installed = tools::python().and_then(|python| Ok((python, tools::node_modules()?)));
+    let (python, modules) = installed.map_err(|missing| tools::skip("the comparison", &missing)).ok()?;
+    let (mut redis_py, mut ioredis) = (Command::new(python), Command::new("node"));
+    redis_py.arg("-B").arg(tools::scripts("python").join("transcript.py"));
+    ioredis.env("NODE_PATH", modules).arg(tools::scripts("node").join("transcript.js"));
+    Some([redis_py, ioredis])
+}
+
+/// Runs the programs on a new cluster. `sections` selects some of `clients/transcript.txt`.
+fn transcript(binary: &Path, settings: &[&str], sections: &[&str]) -> Option<Vec<String>> {
+    let programs = programs()?;
+    let base_port = free_base_port(3);
+    let folder = Folder::new(&format!("programs-{base_port}"));
+    let mut command = Command::new(binary);
+    command.env_clear().args(["dev", "--base-port", &base_port.to_string(), "--data"]).arg(folder.path());
+    // A busy machine must not cause elections or timeouts, which would change results.
+    let timing = ["timing.election_timeout=3s", "timing.request_timeout=30s"];
+    command.args(settings.iter().chain(&timing).flat_map(|setting| ["--set", setting]));
+    let dev = Dev::run(&mut command, &folder);
+    let addresses: Vec<String> = dev.wait_until_ready().into_iter().map(|node| node.client).collect();
+    for keyspace in KEYSPACES {
+        let words: Vec<&str> = ["KEYSPACE", "CREATE"].into_iter().chain(keyspace.split(' ')).collect();
+        assert_eq!(send(base_port + 1, &words).as_deref(), Some("+OK"));
+    }
+    let mut settle = Command::new(binary);
+    settle.env_clear().args(["ctl", "moves", "--wait", "--timeout", "60s", "--addr", &addresses[0]]);
+    assert!(settle.output().unwrap().status.success());
+    let mut lines = Vec::new();
+    for mut program in programs {
+        let output = program.args(sections).env("CLIENT_TEST_NODES", addresses.join(",")).output().unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && !output.stdout.is_empty(), "{}: {errors}", binary.display());
+        lines.extend(String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned));
+    }
+    dev.stop();
+    Some(lines)
+}
+
+/// `changes` are settings for this binary alone.
+fn differences(partitions: &str, changes: &[&str], sections: &[&str]) -> Option<String> {
+    let settings = [partitions, "workers=1"];
+    let (released, new) = thread::scope(|scope| {
+        let released = scope.spawn(|| transcript(&released_binary(), &settings, sections));
+        let new = transcript(this_binary(), &[&settings, changes].concat(), sections);
+        released.join().unwrap().zip(new)
+    })?;
+    assert_eq!(released.len(), new.len());
+    let errors = released.iter().filter(|line| line.contains(" => error ")).count();
+    println!("{partitions}: {} results, of which {errors} are errors", released.len());
+    assert!(errors * 3 < released.len(), "equal failures show nothing");
+    let different = released.iter().zip(&new).filter(|(released, new)| released != new);
+    Some(different.map(|(released, new)| format!("released: {released}\n     new: {new}\n")).collect())
+}
+
+#[test]
+#[ignore = "long: ./test upgrade"]
+fn results_equal_those_of_the_release() {
+    for partitions in ["partitions=auto", "partitions=12"] {
+        let Some(found) = differences(partitions, &[], &[]) else { return };
+        assert!(found.is_empty(), "{partitions}\n{found}");
+    }
+}
+
+/// The setting changes what `KEYS` means, and no name of the interface.
+#[test]
+#[ignore = "long: ./test upgrade"]
+fn changed_meaning_is_detected() {
+    let Some(found) = differences("partitions=12", &["scan_scope=node"], &["keys"]) else { return };
+    for library in ["redis-py", "ioredis"] {
+        for client in ["leader", "follower", "cluster", "sentinel"] {
+            assert!(found.contains(&format!("{library} {client}: ~KEYS")), "{library} {client}\n{found}");
+        }
+    }
+}
