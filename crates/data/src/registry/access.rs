@@ -13,9 +13,9 @@ pub struct Access {
 
 /// Any permission on a key allows querying its existence and size.
 const NOTHING: Access = Access { reads: false, writes: false };
-const READS: Access = Access { reads: true, writes: false };
-const WRITES: Access = Access { reads: false, writes: true };
-const BOTH: Access = Access { reads: true, writes: true };
+pub(super) const READS: Access = Access { reads: true, writes: false };
+pub(super) const WRITES: Access = Access { reads: false, writes: true };
+pub(super) const BOTH: Access = Access { reads: true, writes: true };
 
 /// `nth` counts from 0. As in Redis 7, a command that only reports how much it changed is write-only.
 pub fn access(command: &Command, arguments: &[Bytes], nth: usize) -> Access {

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use crate::glob::matches;
-use crate::registry::{Access, access};
+use crate::registry::{Access, access, prefix_accesses};
 use crate::{Command, route};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,16 +16,29 @@ pub struct KeyRule {
 }
 
 impl KeyRule {
-    fn permits(&self, key: &[u8], access: Access) -> bool {
-        (self.reads || !access.reads) && (self.writes || !access.writes) && matches(&self.pattern, key)
+    fn allows(&self, access: Access) -> bool {
+        (self.reads || !access.reads) && (self.writes || !access.writes)
     }
 
-    /// Whether every key with this prefix may be read.
-    pub fn can_read_prefix(&self, prefix: &[u8]) -> bool {
-        let covers = |literal: &[u8]| {
-            prefix.starts_with(literal) && !literal.iter().any(|byte| b"*?[\\".contains(byte))
-        };
-        self.reads && self.pattern.strip_suffix(b"*").is_some_and(covers)
+    fn permits(&self, key: &[u8], access: Access) -> bool {
+        self.allows(access) && matches(&self.pattern, key)
+    }
+
+    /// Whether this covers every key with the prefix. Only literal text followed by `*` does.
+    pub fn permits_prefix(&self, prefix: &[u8], access: Access) -> bool {
+        let (mut pattern, mut prefix) = (&self.pattern[..], prefix.iter());
+        loop {
+            match pattern {
+                b"*" => return self.allows(access),
+                [] | [b'*' | b'?' | b'[', ..] => return false,
+                [b'\\', byte, rest @ ..] | [byte, rest @ ..] => {
+                    if prefix.next() != Some(byte) {
+                        return false;
+                    }
+                    pattern = rest;
+                }
+            }
+        }
     }
 }
 
@@ -37,7 +50,7 @@ pub enum Denial {
     Key(Bytes),
 }
 
-/// Checks all the keys of a command, including those that it builds from patterns.
+/// Checks all the keys of a command, including those that it does not name.
 pub(super) fn check_keys(rules: &[KeyRule], command: &Command, arguments: &[Bytes]) -> Result<(), Denial> {
     for (nth, index) in route::keys_of(command, arguments).unwrap_or_default().into_iter().enumerate() {
         let (key, access) = (route::key_at(command, arguments, index), access(command, arguments, nth));
@@ -45,9 +58,12 @@ pub(super) fn check_keys(rules: &[KeyRule], command: &Command, arguments: &[Byte
             return Err(Denial::Key(Bytes::copy_from_slice(key)));
         }
     }
-    let is_denied = |prefix: &&Bytes| !rules.iter().any(|rule| rule.can_read_prefix(prefix));
-    let prefixes = crate::key_prefixes(command.name, arguments);
-    prefixes.iter().find(is_denied).map_or(Ok(()), |prefix| Err(Denial::Key(prefix.clone())))
+    for (prefix, access) in prefix_accesses(command.resolve(arguments).name, arguments) {
+        if !rules.iter().any(|rule| rule.permits_prefix(&prefix, access)) {
+            return Err(Denial::Key(prefix));
+        }
+    }
+    Ok(())
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

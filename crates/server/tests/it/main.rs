@@ -25,6 +25,7 @@ mod field_expiry;
 mod groups;
 mod growth;
 mod import;
+mod key_permissions;
 mod keyspace_moves;
 mod leaderless;
 mod limits;

@@ -592,6 +592,12 @@ fn lost_writes_are_replayed_unless_their_keys_changed() {
         let info = new.call("KEYSPACE INFO a:");
         (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
     });
+    let mut outsider = cluster.client(1);
+    outsider.call_until_ok("ACL SETUSER app on >pw %R~app:* +@read +@connection +keyspace|lost");
+    outsider.call_until_ok("AUTH app pw");
+    for line in ["KEYSPACE LOST a:", "KEYSPACE LOST a: REPLAY", "KEYSPACE LOST a: DISCARD"] {
+        assert!(is_error(&outsider.call(line), "NOPERM"), "{line}");
+    }
     let done = new.call("KEYSPACE LOST a: REPLAY");
     assert_eq!(field(&done, "replayed"), &Value::Integer(lost.len() as i64 - 1), "{done:?}");
     assert_eq!(field(&done, "changed_since"), &Value::Integer(1), "{done:?}");

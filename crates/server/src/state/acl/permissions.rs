@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use consort_data::Command;
 use consort_data::glob::matches;
-use consort_data::registry::{Kind, access};
+use consort_data::registry::{Kind, access, prefix_accesses};
 use consort_data::script::{KeyRule, ScriptEnvelope, Selector, is_script_command};
 
 use super::absent;
@@ -214,20 +214,12 @@ impl Permissions {
         if let Some(index) = self.denied_key(command, arguments) {
             return Err(Denied::Key(arguments[index].clone()));
         }
-        // A batch may hold any key.
-        if name == "backup|load" && !self.keys.iter().any(KeyPattern::is_all) {
-            return Err(Denied::Key(Bytes::from_static(b"*")));
+        for (prefix, access) in prefix_accesses(name, arguments) {
+            if !self.keys.iter().any(|allowed| allowed.rule().permits_prefix(&prefix, access)) {
+                return Err(Denied::Key(if prefix.is_empty() { Bytes::from_static(b"*") } else { prefix }));
+            }
         }
-        // Keys whose names the command builds from patterns.
-        let prefixes = consort_data::key_prefixes(name, arguments);
-        if let Some(denied_prefix) = prefixes.into_iter().find(|prefix| !self.can_read_prefix(prefix)) {
-            return Err(Denied::Key(denied_prefix));
-        }
-        // A command that returns values under a prefix without naming a key.
-        match consort_data::conflicts_prefix(name, arguments) {
-            Some(prefix) if !self.can_read_prefix(&prefix) => Err(Denied::Key(prefix)),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     /// The argument index of the first denied key.
@@ -268,10 +260,6 @@ impl Permissions {
 
     pub fn readable(&self) -> impl Iterator<Item = Bytes> {
         self.keys.iter().filter(|allowed| allowed.reads).map(|allowed| allowed.pattern.clone())
-    }
-
-    fn can_read_prefix(&self, prefix: &[u8]) -> bool {
-        self.keys.iter().any(|allowed| allowed.rule().can_read_prefix(prefix))
     }
 
     pub fn permits_all_channels(&self) -> bool {

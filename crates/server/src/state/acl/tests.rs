@@ -411,7 +411,7 @@ fn existence_checks_accept_write_access_and_conflicts_need_read_access() {
     let some = user("+@all ~stock:*");
     assert_eq!(check(&some, "CONFLICTS LOG stock:"), Ok(()));
     assert_eq!(check(&some, "CONFLICTS LOG stock:7 COUNT 3"), Ok(()));
-    assert_eq!(check(&some, "CONFLICTS LOG"), key(""));
+    assert_eq!(check(&some, "CONFLICTS LOG"), key("*"));
     assert_eq!(check(&some, "CONFLICTS LOG secret:"), key("secret:"));
     assert_eq!(check(&some, "CONFLICTS RESTORE stock:7@7-12:7"), Ok(()));
     assert_eq!(check(&some, "CONFLICTS RESTORE secret@7-12:6"), key("secret@7-12:6"));
