@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consort_data::Command;
 use consort_data::database::Selection;
-use consort_data::rdb::{self, RETURNED_CONSUMER, Reader};
+use consort_data::rdb::{self, Producer, Reader};
 use consort_data::registry::Kind;
 use consort_data::route::keys_of;
 use consort_data::script::{ScriptEnvelope, sha1_hex};
@@ -33,6 +33,8 @@ pub struct Contents {
     pub module_data: BTreeSet<String>,
     /// Whether a stream remembers the ids of idempotent producers.
     pub has_producers: bool,
+    /// The names of the keys that were stored by a command whose result Redis leaves open.
+    pub ambiguous: BTreeSet<Vec<u8>>,
     /// The script cache, by SHA-1.
     scripts: BTreeMap<Vec<u8>, Bytes>,
     /// The database of the next command.
@@ -52,14 +54,6 @@ fn has_word(words: &[Bytes], wanted: &str) -> bool {
 /// The argument after the option `name`.
 fn option<'a>(words: &'a [Bytes], name: &str) -> Option<&'a Bytes> {
     words.windows(2).find(|pair| has_word(&pair[..1], name)).map(|pair| &pair[1])
-}
-
-/// Splits `... <keyword> <count> <items> ...` into the items and the other words.
-fn counted<'a>(words: &'a [Bytes], keyword: &str) -> Result<(&'a [Bytes], Vec<Bytes>), String> {
-    let at = words.windows(2).position(|pair| has_word(&pair[..1], keyword)).ok_or(SYNTAX)?;
-    let count = number::<usize>(&words[at + 1])?;
-    let (items, after) = words[at + 2..].split_at_checked(count).ok_or(SYNTAX)?;
-    Ok((items, [&words[..at], after].concat()))
 }
 
 impl Contents {
@@ -129,10 +123,17 @@ impl Contents {
                 let text = self.scripts.get(&hash.to_ascii_lowercase()).ok_or("the file lacks its script")?;
                 self.script(text.clone(), rest)?;
             }
-            ("xnack", [key, group, rest @ ..]) => self.return_entries(key, group, rest)?,
+            ("xnack", _) => {
+                for command in rdb::return_entries(&arguments).ok_or(SYNTAX)? {
+                    self.replay(command)?;
+                }
+            }
             ("xadd" | "xtrim", _) => {
-                self.has_producers |= rdb::simplify_stream_options(&mut arguments);
-                self.write(&arguments)?;
+                let producer = rdb::simplify_stream_options(&mut arguments);
+                self.has_producers |= producer != Producer::Absent;
+                if producer != Producer::Repeated {
+                    self.write(&arguments)?;
+                }
             }
             (name, [key, ..]) if VECTOR_SET_COMMANDS.contains(&name) => self.other_type(key, "a vector set"),
             (name, [key, ..]) if ARRAY_COMMANDS.contains(&name) => self.other_type(key, "an array"),
@@ -153,6 +154,7 @@ impl Contents {
         if command.kind == Kind::Read {
             return Ok(());
         }
+        self.ambiguous.extend(rdb::ambiguous_key(command.name, arguments).map(|key| key.to_vec()));
         // Redis logs no deletion when a value of another type loses its last element. That shows only in a
         // command that would have failed on the value.
         let overwrites =
@@ -233,34 +235,5 @@ impl Contents {
         // Each database has its own table here, so a script must not name any.
         let name = Selection { count: 0, ..Selection::default() }.attach(b"EVAL");
         self.run(&[&[name, envelope.encode()], &count[..], rest].concat()).map(drop)
-    }
-
-    /// `XNACK`. As in an RDB file, the entries go to a placeholder consumer, from which others can claim
-    /// them.
-    fn return_entries(&mut self, key: &Bytes, group: &Bytes, arguments: &[Bytes]) -> Result<(), String> {
-        let (ids, options) = counted(arguments, "ids")?;
-        for id in ids {
-            let query = ["XPENDING".into(), key.clone(), group.clone(), id.clone(), id.clone(), "1".into()];
-            let Value::Array(rows) = self.run(&query)? else { return Err(SYNTAX.into()) };
-            let deliveries = match rows.first() {
-                Some(Value::Array(row)) => row.last(),
-                _ if has_word(&options, "force") => None,
-                _ => continue,
-            };
-            let deliveries = match (option(&options, "retrycount"), deliveries) {
-                (Some(count), _) => number(count)?,
-                _ if has_word(&options, "fatal") => i64::MAX,
-                (_, Some(Value::Integer(count))) => {
-                    count.saturating_sub(has_word(&options, "silent").into()).max(0)
-                }
-                _ => 0,
-            };
-            let mut claim =
-                vec!["XCLAIM".into(), key.clone(), group.clone(), RETURNED_CONSUMER.into(), "0".into()];
-            claim.extend([id.clone(), "RETRYCOUNT".into(), deliveries.to_string().into()]);
-            claim.extend(["TIME", "0", "FORCE", "JUSTID"].map(Bytes::from));
-            self.run(&claim)?;
-        }
-        Ok(())
     }
 }

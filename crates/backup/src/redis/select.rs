@@ -106,6 +106,14 @@ impl Loader {
         if !errors.is_empty() {
             return Err(format!("{location} has contents that Consort cannot hold:\n{}", errors.join("\n")));
         }
+        if let Some(key) = contents.ambiguous.first() {
+            warnings.push(format!(
+                "SORT ... BY ... ALPHA or a geo search with COUNT stored {} of the keys, such as '{}': Redis may \
+                 have broken ties differently, and only an RDB file has its result",
+                contents.ambiguous.len(),
+                Escaped(key)
+            ));
+        }
         if contents.has_producers {
             warnings.push("left out: the ids by which streams recognise a repeated XADD ... IDMP".into());
         }

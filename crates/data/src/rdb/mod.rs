@@ -23,7 +23,7 @@ use consort_resp::Value;
 use crc::{CRC_64_REDIS, Crc};
 
 use self::code::{HASH, LIST, SET, SORTED_SET, STREAM, STRING};
-pub use self::commands::simplify_stream_options;
+pub use self::commands::{Producer, ambiguous_key, return_entries, simplify_stream_options};
 pub use self::input::{Error, Input, Source, complete};
 use self::packed::DecodeError;
 pub use self::reader::{Item, Key, Part, Reader, Restored, Type, Visitor, in_key};

@@ -128,7 +128,9 @@ fn commands_of_newer_servers_are_replayed() {
             }
             server.run(
                 "XADD produced IDMP producer one * f v
+                 XADD produced MAXLEN 0 IDMP producer one * f v
                  XCFGSET produced IDMP-MAXSIZE 10
+                 XADD produced IDMPAUTO producer * f w
                  XADD produced IDMPAUTO producer * f w
                  ARSET array 0 x
                  RENAME array array:renamed

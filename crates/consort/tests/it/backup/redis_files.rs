@@ -122,3 +122,17 @@ fn data_moves_to_redis_and_back() {
     let script = "EVAL redis.call('select',2);return(redis.call('get',KEYS[1])) 1 second";
     assert_eq!(call::<String>(&cluster, 0, script), "v");
 }
+
+/// The commands are in the form that Redis 8.8 logs.
+#[test]
+fn append_only_file_adds_no_entry_for_a_repeat() {
+    let cluster = Cluster::start_single("backup-repeats", &["partitions=1"]);
+    let lines = "XADD s IDMP p a 1-0 f v; XADD s IDMP p a * f v; MULTI; XADD s IDMPAUTO p 2-0 f v; \
+         XADD s IDMPAUTO p MAXLEN 0 * f v; EXEC; XADD s IDMP p a 3-0 f v; SADD t 1 2; SORT t BY w* ALPHA STORE tied";
+    let packed = |line: &str| redis::Cmd::new().arg(Vec::from_iter(line.split(' '))).get_packed_command();
+    let file = path(&cluster, "appendonly.aof");
+    fs::write(&file, Vec::from_iter(lines.split("; ").flat_map(packed))).unwrap();
+    let printed = Tool::default().run(&["restore", "--addr", &address(&cluster, 0), &file]).unwrap();
+    assert_eq!(call::<u64>(&cluster, 0, "XLEN s"), 3);
+    assert!(printed.contains("'tied': Redis may have broken ties differently"), "{printed}");
+}

@@ -32,6 +32,9 @@ pub struct Progress {
     pub skipped_keys: u64,
     pub commands: u64,
     pub ignored_commands: u64,
+    /// Commands that may have broken ties differently from the source. The stored format lacks it.
+    #[serde(skip)]
+    pub ambiguous_commands: u64,
     pub full_syncs: u64,
     /// Whether `STOP` ended the import with all of the source's writes.
     pub is_complete: bool,
@@ -94,6 +97,7 @@ impl Import {
             ("keys_left_out", integer(progress.skipped_keys)),
             ("commands_done", integer(progress.commands)),
             ("commands_elsewhere", integer(progress.ignored_commands)),
+            ("commands_ambiguous", integer(progress.ambiguous_commands)),
             ("offset_read", integer(shards().map(|shard| shard.read).sum())),
             ("offset_done", integer(applied)),
             ("silent_ms", integer(received_ms.map_or(0, |at_ms| monotonic_ms().saturating_sub(at_ms)))),

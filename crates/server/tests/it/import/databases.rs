@@ -7,7 +7,7 @@ use crate::support::client::bulk;
 use crate::support::redis::{Redis, newer_programs};
 use crate::support::{Client, Cluster};
 
-fn run(client: &mut Client, commands: &str) {
+pub fn run(client: &mut Client, commands: &str) {
     for command in commands.split(';').map(str::trim) {
         let reply = client.call(command);
         assert!(!reply.is_error(), "{command}: {reply:?}");

@@ -3,6 +3,7 @@
 mod databases;
 mod restarts;
 mod sources;
+mod verbatim;
 mod whole;
 
 use std::io::{Read, Write};

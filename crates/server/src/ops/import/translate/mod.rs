@@ -143,9 +143,9 @@ impl Translator {
                 self.database = Some(number(arguments.get(1)).ok_or_else(invalid)?);
                 return nothing;
             }
-            // `PFCOUNT` is replicated only to cache the cardinality, which is not stored here.
+            // `PFCOUNT` and `PFDEBUG` only cache the cardinality or change the encoding.
             "ping" | "replconf" | "multi" | "exec" | "publish" | "spublish" | "script" | "function"
-            | "pfcount" => return nothing,
+            | "pfcount" | "pfdebug" => return nothing,
             "flushall" => return Ok(self.flush(&name, None, &Slots::all())),
             "flushdb" if database.is_none_or(|number| !self.databases.contains(&number)) => return nothing,
             "flushdb" => return Ok(self.flush(&name, database, &Slots::all())),
@@ -175,6 +175,9 @@ impl Translator {
         if let Some((arguments, database)) = self.filter_database(&name, arguments)?.zip(database) {
             for arguments in normalize(&name, arguments, self.has_field_expiry) {
                 let Some(arguments) = self.filter_keys(database, arguments)? else { continue };
+                if let Some(key) = consort_data::rdb::ambiguous_key(&name, &arguments) {
+                    self.record_ambiguous(key);
+                }
                 let commands = self.expand_restore(database, arguments)?;
                 writes.extend(commands.into_iter().map(|arguments| Write { database, arguments }));
             }
@@ -184,6 +187,15 @@ impl Translator {
         }
         self.uses_field_expiry |= writes.iter().any(|write| sets_field_expiry(&write.arguments[0]));
         Ok(Effect::Writes(writes))
+    }
+
+    fn record_ambiguous(&self, key: &[u8]) {
+        self.import.update(|progress| {
+            if progress.ambiguous_commands == 0 {
+                tracing::warn!(key = %key.escape_ascii(), "an import may break ties differently from its source");
+            }
+            progress.ambiguous_commands += 1;
+        });
     }
 
     fn target_of(&self, database: Option<u64>) -> Option<u64> {
@@ -361,9 +373,8 @@ impl Translator {
         let Some(key) = arguments.get(1).filter(|key| self.is_imported(key)) else {
             return Ok(None);
         };
-        // Producer state of newer streams is not stored here, and an entry that a consumer released stays
-        // assigned to it until another consumer claims it.
-        if matches!(name, "xcfgset" | "xidmprecord" | "xnack") {
+        // The messages that a stream remembers of its producers are not imported.
+        if name == "xidmprecord" {
             return Ok(None);
         }
         let shown = name.to_ascii_uppercase();

@@ -2,9 +2,11 @@
 //!
 //! A source replicates only commands that took effect, mostly as its client sent them. Their conditions (`SET
 //! ... IFEQ`, `DELEX`) therefore held and are dropped. Newer commands are rewritten as their older
-//! equivalents. Expiry times are [postponed](expiry).
+//! equivalents. Expiry times are [postponed](expiry). The exception is a repeated `XADD ... IDMP`, which is
+//! replicated although it did nothing.
 
 use bytes::Bytes;
+use consort_data::rdb::{self, Producer};
 
 use crate::base::clock::wall_clock_ms;
 use crate::ops::import::expiry;
@@ -48,7 +50,11 @@ pub fn normalize(name: &str, mut arguments: Vec<Bytes>, has_field_expiry: bool) 
         }
         // The conditions apply to each field. They hold as on the source, since deferral keeps the order.
         ("hpexpireat", 3..) => arguments[2] = expiry_at("pxat", &arguments[2]),
-        ("xadd" | "xtrim", _) => drop(consort_data::rdb::simplify_stream_options(&mut arguments)),
+        ("xadd" | "xtrim", _) => {
+            let is_repeat = rdb::simplify_stream_options(&mut arguments) == Producer::Repeated;
+            return if is_repeat { Vec::new() } else { vec![arguments] };
+        }
+        ("xnack", _) => return rdb::return_entries(&arguments).unwrap_or_else(|| vec![arguments]),
         ("delex", 2..) => {
             arguments.truncate(2);
             arguments[0] = word("DEL");

@@ -81,6 +81,7 @@ fn only_keys_with_the_prefix_are_imported() {
         ("XTRIM a:s MAXLEN = 3 LIMIT 1", &["XTRIM a:s MAXLEN = 3"]),
         ("XADD a:s MAXLEN = 3 LIMIT 9 5-1 LIMIT 2", &["XADD a:s MAXLEN = 3 5-1 LIMIT 2"]),
         ("XADD a:s IDMP p i ACKED MINID = 3 LIMIT 9 5-1 f v", &["XADD a:s ACKED MINID = 3 5-1 f v"]),
+        ("XADD a:s IDMP p i MAXLEN ~ 3 LIMIT 9 * f v", &[]),
         ("REPLCONF GETACK *", &[]),
     ]);
     for wrong in [
@@ -180,7 +181,7 @@ fn skipped_key_is_ignored_until_replaced() {
         ("INCR a:i", &["INCR a:i"]),
         ("VADD a:x VALUES 1 1 x", &["DEL a:x"]),
         ("VREM a:x x", &[]),
-        ("XNACK a:y g SILENT IDS 1 1-1", &[]),
+        ("XNACK a:y g FAIL IDS 1 1-1", &["XCLAIM a:y g (returned) 0 1-1 TIME 0 JUSTID"]),
         ("SUNIONSTORE a:x a:1 a:2", &["SUNIONSTORE a:x a:1 a:2"]),
         ("SADD a:x 1", &["SADD a:x 1"]),
     ]);
