@@ -1,4 +1,4 @@
-//! Users and function libraries: compares them with the cluster's, and writes those that differ.
+//! Compares named definitions with the cluster's, and writes the function libraries that differ.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,6 @@ use consort_resp::Value;
 use super::findings::{Findings, Tally, quoted};
 use super::target::Link;
 
-/// The rules of the default user in a cluster that nobody has secured.
-const OPEN_DEFAULT: &str = "on nopass ~* &* +@all";
-
 /// The users or libraries to write, by name.
 #[derive(Debug, Default)]
 pub struct Definitions {
@@ -23,7 +20,7 @@ pub struct Definitions {
 }
 
 impl Definitions {
-    fn compare(
+    pub fn compare(
         wanted: impl Iterator<Item = (Bytes, Bytes)>,
         present: &BTreeMap<Bytes, Bytes>,
         replace: bool,
@@ -40,68 +37,8 @@ impl Definitions {
     }
 }
 
-fn bulk(value: &Value) -> Option<Bytes> {
+pub fn bulk(value: &Value) -> Option<Bytes> {
     if let Value::Bulk(bytes) = value { Some(bytes.clone()) } else { None }
-}
-
-/// Splits off the first word.
-fn split(line: &Bytes) -> Option<(Bytes, Bytes)> {
-    let space = line.iter().position(|byte| *byte == b' ')?;
-    Some((line.slice(..space), line.slice(space + 1..)))
-}
-
-pub async fn plan_users(
-    link: &mut Link<'_>,
-    records: &BTreeMap<Bytes, Bytes>,
-    replace: bool,
-) -> Result<Definitions, String> {
-    if records.is_empty() {
-        return Ok(Definitions::default());
-    }
-    let listed = list(&link.call(&["ACL", "LIST"]).await?, |line| split(&split(&bulk(line)?)?.1));
-    let mut present: BTreeMap<_, _> =
-        listed.ok_or("cannot parse the reply to ACL LIST")?.into_iter().collect();
-    present.retain(|name, rules| name != "default" || rules != OPEN_DEFAULT);
-    // A record starts with the id that tells the user from earlier ones of that name.
-    let rules = |record: &Bytes| match split(record) {
-        Some((id, rules)) if id.starts_with(b"made=") => rules,
-        _ => record.clone(),
-    };
-    let wanted = records.iter().map(|(name, record)| (name.clone(), rules(record)));
-    Ok(Definitions::compare(wanted, &present, replace))
-}
-
-/// Writes the user `own` last, because its new rules may deny any further command.
-pub async fn write_users(link: &mut Link<'_>, users: &Definitions, own: &str) -> Result<(), String> {
-    let (last, first): (Vec<_>, Vec<_>) = users.changed.iter().partition(|(name, _)| **name == own);
-    for (name, rules) in first.into_iter().chain(last) {
-        let mut command = vec![b"ACL".to_vec(), b"SETUSER".to_vec(), name.to_vec(), b"reset".to_vec()];
-        command.extend(rule_arguments(rules));
-        link.call(&command).await.map_err(|reason| match *name == own {
-            true => format!(
-                "everything else is restored, but the restoring user {} may have either its old or its \
-                 new rules: {reason}",
-                quoted(name)
-            ),
-            false => format!("cannot restore the user {}: {reason}", quoted(name)),
-        })?;
-    }
-    Ok(())
-}
-
-/// A selector becomes one argument. Otherwise a pattern that ends in a parenthesis would close it, and its
-/// other rules would apply to the whole user.
-fn rule_arguments(rules: &[u8]) -> Vec<Vec<u8>> {
-    let (mut arguments, mut is_open) = (Vec::<Vec<u8>>::new(), false);
-    for word in rules.split(|byte| *byte == b' ').filter(|word| !word.is_empty()) {
-        match arguments.last_mut().filter(|_| is_open) {
-            Some(selector) => selector.extend([b" ", word].concat()),
-            None => arguments.push(word.to_vec()),
-        }
-        let is_pattern = matches!(word.strip_prefix(b"(").unwrap_or(word).first(), Some(b'~' | b'%' | b'&'));
-        is_open = (is_open || word.starts_with(b"(")) && (is_pattern || !word.ends_with(b")"));
-    }
-    arguments
 }
 
 pub async fn plan_libraries(
@@ -149,16 +86,4 @@ pub async fn write_libraries(link: &mut Link<'_>, libraries: &Definitions) -> Re
     let payload = consort_data::rdb::functions::dump(libraries.changed.values());
     let written = link.call(&[&b"FUNCTION"[..], b"RESTORE", &payload, b"REPLACE"]).await;
     written.map(drop).map_err(|reason| format!("cannot restore the function libraries: {reason}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn selector_is_one_argument() {
-        let arguments = rule_arguments(b"on ~a) -@all (~b) &c) -@all +get) (-@all) ack=sync");
-        let expected = ["on", "~a)", "-@all", "(~b) &c) -@all +get)", "(-@all)", "ack=sync"];
-        assert_eq!(arguments, expected.map(str::as_bytes));
-    }
 }

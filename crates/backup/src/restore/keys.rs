@@ -98,6 +98,8 @@ struct Batch<'a> {
     strategy: Strategy,
     keys: &'a [usize],
     is_large: bool,
+    /// Whether the keyspace answers before the restore has altered it.
+    can_check: bool,
 }
 
 #[derive(Debug)]
@@ -119,7 +121,8 @@ impl<'a> Loader<'a> {
         findings: &mut Findings,
     ) -> Loader<'a> {
         let mut batches = Vec::new();
-        for Destination { prefix, strategy, keys } in destinations {
+        for Destination { prefix, strategy, keys, has_lost_regions } in destinations {
+            let can_check = !has_lost_regions;
             let max_weight = if strategy.is_merged() { MERGED_BATCH_BYTES } else { BATCH_BYTES };
             let max_weight = max_weight.min(limits.max_batch_bytes());
             let mut refused = std::collections::BTreeMap::<_, Tally>::new();
@@ -130,7 +133,7 @@ impl<'a> Loader<'a> {
                 }
                 let weight = item.value.weight(item.key);
                 if at > start && total + weight > max_weight {
-                    batches.push(Batch { strategy: *strategy, keys: &keys[start..at], is_large });
+                    batches.push(Batch { strategy: *strategy, keys: &keys[start..at], is_large, can_check });
                     (start, total) = (at, 0);
                 }
                 total += weight;
@@ -141,6 +144,7 @@ impl<'a> Loader<'a> {
                 strategy: *strategy,
                 keys: &keys[start..],
                 is_large,
+                can_check,
             }));
             findings.problems.extend(refused.iter().filter_map(|(reason, tally)| {
                 let (name, strategy, keys) = (Escaped(prefix), strategy.name(), tally.describe("key")?);
@@ -160,7 +164,7 @@ impl<'a> Loader<'a> {
     pub async fn run(&self, target: &Target, mode: Mode) -> Result<Tally, String> {
         let progress = Progress::new(if mode == Mode::Check { "checking" } else { "restoring" });
         let (queue, kept) = (RefCell::new(self.batches.iter()), RefCell::new(Tally::default()));
-        let next = || queue.borrow_mut().next();
+        let next = || queue.borrow_mut().find(|batch| mode != Mode::Check || batch.can_check);
         let send_all = async |mut link: Link<'_>| {
             while let Some(batch) = next() {
                 // With a weaker level, a failover could lose a batch after it was acknowledged.

@@ -13,9 +13,11 @@ use consort_resp::{Escaped, Value};
 
 use super::dataset::{Dataset, Keyspace};
 use super::findings::Findings;
+use super::regions::{self, ANY, Placed, is_within};
 use super::target::Link;
 
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
+const LEAVES_REGIONS: &str = "so keys may be stored outside those regions";
 
 /// An option of `KEYSPACE CREATE` and its value, which may have several words.
 type Setting = (&'static str, String);
@@ -88,12 +90,16 @@ pub struct Destination {
     pub strategy: Strategy,
     /// Indexes into the dataset, in order.
     pub keys: Vec<usize>,
+    /// Its regions have no nodes, so it serves nothing until the restore gives it `REGIONS any`.
+    pub has_lost_regions: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct Plan {
     /// `KEYSPACE CREATE` commands by prefix, and `KEYSPACE ALTER` for the empty prefix.
     commands: BTreeMap<Bytes, Vec<Bytes>>,
+    /// The regions that keyspaces must be in before keys are written.
+    regions: BTreeMap<Bytes, String>,
     pub destinations: Vec<Destination>,
     pub expired: usize,
 }
@@ -143,6 +149,7 @@ impl Plan {
                 prefix: prefix.clone(),
                 strategy: *strategy,
                 keys: Vec::new(),
+                has_lost_regions: false,
             });
         }
         let numbers: BTreeMap<Bytes, usize> = strategies.into_keys().zip(0..).collect();
@@ -151,7 +158,7 @@ impl Plan {
             let number = numbers.of(dataset.get(index).key).map_or(0, |(_, number)| *number);
             plan.destinations[number].keys.push(index);
         }
-        for Destination { prefix, strategy, keys } in &plan.destinations {
+        for Destination { prefix, strategy, keys, .. } in &plan.destinations {
             let source = sources.of(prefix).map(|(_, keyspace)| Strategy::of(&keyspace.policy));
             let Some(source) = source.filter(|source| source != strategy) else { continue };
             if !keys.is_empty() || wanted.contains(prefix) {
@@ -161,7 +168,71 @@ impl Plan {
                 findings.weakening(adapt, text, "drop it first, or pass --adapt to restore into it as it is");
             }
         }
+        plan.check_new_regions(dataset, existing, adapt, findings);
+        plan.check_existing_regions(&sources, &wanted, existing, adapt, findings);
         plan
+    }
+
+    /// A keyspace from the backup must not take keys out of the regions that the cluster sets for them.
+    fn check_new_regions(
+        &self,
+        dataset: &Dataset,
+        existing: &Existing,
+        adapt: bool,
+        findings: &mut Findings,
+    ) {
+        let present = Prefixes::new(&existing.keyspaces);
+        for (prefix, regions) in &self.regions {
+            let Some((owner, (_, entry))) = present.of(prefix) else { continue };
+            let here = Placed::of(entry).regions;
+            let is_exception_in_backup =
+                owner != prefix && dataset.keyspaces.get(owner).is_some_and(|owner| owner.regions.is_set());
+            if !is_within(regions, &here) && !is_exception_in_backup {
+                let (owner, name) = (Escaped(owner), Escaped(prefix));
+                let text = format!(
+                    "the keyspace '{owner}' has REGIONS {here} in the cluster, but '{name}' gets REGIONS \
+                     {regions}, {LEAVES_REGIONS}"
+                );
+                findings.weakening(adapt, text, "alter it first, or pass --adapt to accept that");
+            }
+        }
+    }
+
+    /// Checks where the existing keyspaces to restore into really are, including those that the backup lacks.
+    fn check_existing_regions(
+        &mut self,
+        sources: &Prefixes<'_, Keyspace>,
+        wanted: &BTreeSet<&Bytes>,
+        existing: &Existing,
+        adapt: bool,
+        findings: &mut Findings,
+    ) {
+        for Destination { prefix, keys, has_lost_regions, .. } in &mut self.destinations {
+            let prefix = &*prefix;
+            let Some((_, entry)) = existing.keyspaces.get(prefix) else { continue };
+            if (keys.is_empty() && !wanted.contains(prefix)) || self.regions.contains_key(prefix) {
+                continue;
+            }
+            let (name, placed) = (Escaped(prefix), Placed::of(entry));
+            let allowed = sources.of(prefix).map_or(ANY.into(), |(_, source)| source.regions.describe());
+            if placed.has_lost_regions(&existing.regions) {
+                let text = format!(
+                    "the keyspace '{name}' has REGIONS {}, but no node there; restoring it sets REGIONS any, \
+                     {LEAVES_REGIONS}",
+                    placed.regions
+                );
+                findings.weakening(adapt, text, "add nodes there, or pass --adapt to place it anywhere");
+                *has_lost_regions = true;
+            } else if let Some(violation) = placed.violation(&allowed) {
+                findings.weakening(
+                    adapt,
+                    format!("the keyspace '{name}' {violation}, {LEAVES_REGIONS}"),
+                    "move it into its regions and wait for that, or pass --adapt to restore into it as it is",
+                );
+            } else {
+                self.regions.insert(prefix.clone(), allowed);
+            }
+        }
     }
 
     fn add_keyspace(
@@ -183,11 +254,11 @@ impl Plan {
             command
         };
         let regions = &keyspace.regions;
-        let listed_regions = |(_, entry): &(Strategy, Value)| field(entry, "regions").and_then(text);
         let is_moved = prefix.is_empty() && !existing.has_keys && keyspace.policy != Policy::Raft;
         if let Some((present, entry)) = existing.keyspaces.get(prefix).filter(|_| !is_moved) {
-            let here = existing.keyspaces.get(prefix).and_then(listed_regions).unwrap_or("any".into());
-            if regions.is_set() && here != regions.describe() {
+            let here = Placed::of(entry).regions;
+            // `check_existing_regions` reports other regions than the backup's.
+            if regions.is_set() && here != regions.describe() && is_within(&here, &regions.describe()) {
                 let there = regions.describe();
                 let text = format!(
                     "the keyspace '{name}' has REGIONS {here} in the cluster, but {there} in the backup"
@@ -230,6 +301,7 @@ impl Plan {
                 format!("the cluster is too small for {before} of the keyspace '{name}'; {after} fits");
             findings.weakening(adapt, text, "add nodes, or pass --adapt to create it that way");
         }
+        self.regions.insert(prefix.clone(), if fits_regions { regions.describe() } else { ANY.into() });
         if fits_regions && regions.is_set() {
             settings.push(("REGIONS", regions.describe()));
             settings.extend(regions.leader.clone().map(|region| ("LEADER-REGION", region)));
@@ -240,7 +312,7 @@ impl Plan {
         }
         if !fits_regions {
             let text = format!(
-                "the cluster lacks the nodes for REGIONS {} of the keyspace '{name}'",
+                "the cluster lacks the nodes for REGIONS {} of the keyspace '{name}', {LEAVES_REGIONS}",
                 regions.describe()
             );
             findings.weakening(adapt, text, "add nodes there, or pass --adapt to place it anywhere");
@@ -296,6 +368,12 @@ impl Plan {
     }
 
     pub async fn apply(&self, link: &mut Link<'_>) -> Result<(), String> {
+        for Destination { prefix, .. } in
+            self.destinations.iter().filter(|keyspace| keyspace.has_lost_regions)
+        {
+            let altered = link.call(&[&b"KEYSPACE"[..], b"ALTER", prefix, b"REGIONS", ANY.as_bytes()]).await;
+            altered.map_err(|reason| format!("cannot alter the keyspace '{}': {reason}", Escaped(prefix)))?;
+        }
         for (prefix, command) in &self.commands {
             let failed = |reason| format!("cannot restore the keyspace '{}': {reason}", Escaped(prefix));
             let Value::Error(reason) = link.request(command).await.map_err(failed)? else {
@@ -310,6 +388,9 @@ impl Plan {
             if prefix.is_empty() || strategy.is_none_or(|name| command[4] != name) {
                 return Err(failed(reason.into_owned()));
             }
+        }
+        for (prefix, regions) in self.regions.iter().filter(|(_, regions)| *regions != ANY) {
+            regions::await_placement(link, prefix, regions).await?;
         }
         Ok(())
     }

@@ -8,7 +8,9 @@ mod definitions;
 mod findings;
 mod keys;
 mod keyspaces;
+mod regions;
 mod target;
+mod users;
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -28,6 +30,7 @@ use self::findings::{Findings, Tally, counted};
 use self::keys::{Limits, Loader};
 use self::keyspaces::{Existing, Plan};
 use self::target::{Link, Target};
+use self::users::Users;
 use crate::cli::{Cluster, Source};
 use crate::time::{format_time, parse_duration};
 
@@ -41,14 +44,20 @@ pub struct Options {
     /// selects the keys that begin with it. May be repeated
     #[arg(long = "keyspace", value_name = "PREFIX")]
     only: Vec<String>,
+    /// Restore only keys and keyspaces, and leave users and function libraries as they are
+    #[arg(long)]
+    data_only: bool,
+    /// Restore users that need no password, even where that removes the cluster's authentication
+    #[arg(long)]
+    allow_nopass: bool,
     /// Overwrite keys, users and function libraries that differ from the backup
     #[arg(long)]
     replace: bool,
     /// Keep keys, users and function libraries that differ from the backup, and restore the rest
     #[arg(long, conflicts_with = "replace")]
     keep_existing: bool,
-    /// Accept other guarantees: lower replica counts that exceed the cluster, and restore into existing
-    /// keyspaces that have another strategy
+    /// Accept other guarantees: lower replica counts that exceed the cluster, restore into existing
+    /// keyspaces that have another strategy, and store keys outside their regions
     #[arg(long)]
     adapt: bool,
     /// Run all checks, but write nothing
@@ -65,7 +74,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     let unwritten = |reason: String| format!("{reason}\nnothing was written");
     let mut dataset = read(&options).await.map_err(unwritten)?;
     dataset.sort();
-    if !options.only.is_empty() {
+    if options.data_only || !options.only.is_empty() {
         dataset.users.clear();
         dataset.libraries.clear();
     }
@@ -90,6 +99,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     }
     findings.notes.iter().for_each(|note| terminal::line(format_args!("note: {note}")));
     if options.dry_run {
+        plan.users.print_plan();
         plan.report(&options, "would restore", &loader, &conflicts);
         return Ok(ExitCode::SUCCESS);
     }
@@ -142,7 +152,7 @@ async fn interrupted() -> String {
 struct Restore {
     keyspaces: Plan,
     libraries: Definitions,
-    users: Definitions,
+    users: Users,
     limits: Limits,
     has_keys: bool,
     /// Whether the cluster must not split by itself, because the backup's programs combine slots.
@@ -168,7 +178,8 @@ impl Restore {
         keyspaces.check(link, &existing, findings).await?;
         let libraries =
             definitions::plan_libraries(link, &dataset.libraries, options.replace, findings).await?;
-        let users = definitions::plan_users(link, &dataset.users, options.replace).await?;
+        let users =
+            Users::plan(link, &dataset.users, (options.replace, options.allow_nopass), findings).await?;
         let keeps_one_partition = dataset.combines_slots && partitions == 1;
         if dataset.combines_slots {
             let effect = match keeps_one_partition {
@@ -182,7 +193,7 @@ impl Restore {
             (true, &["CLIENT", "ACK", "sync"]),
             (keyspaces.created().next().is_some(), &["KEYSPACE", "CREATE", "", "STRATEGY", "raft"]),
             (!libraries.changed.is_empty(), &["FUNCTION", "RESTORE", ""]),
-            (!users.changed.is_empty(), &["ACL", "SETUSER", ""]),
+            (!users.definitions.changed.is_empty(), &["ACL", "SETUSER", ""]),
         ];
         for (_, command) in needed.into_iter().filter(|(is_needed, _)| *is_needed) {
             // A denial is a string. An error means that the user may not ask.
@@ -213,13 +224,16 @@ impl Restore {
         self.keyspaces.apply(link).await?;
         definitions::write_libraries(link, &self.libraries).await?;
         let kept = loader.run(target, if options.replace { Mode::Replace } else { Mode::Keep }).await?;
-        definitions::write_users(link, &self.users, target.user()).await?;
+        self.users.write(link, target.user()).await?;
         Ok(kept)
     }
 
     fn differences(&self, keys: &Tally) -> Option<String> {
-        let tallies =
-            [(keys, "key"), (&self.users.conflicts, "user"), (&self.libraries.conflicts, "library")];
+        let tallies = [
+            (keys, "key"),
+            (&self.users.definitions.conflicts, "user"),
+            (&self.libraries.conflicts, "library"),
+        ];
         let parts: Vec<String> = tallies.iter().filter_map(|(tally, noun)| tally.describe(noun)).collect();
         (!parts.is_empty()).then(|| parts.join(", "))
     }
@@ -229,7 +243,7 @@ impl Restore {
             "{verb} {}, {}, {} and {}",
             counted(loader.total - if options.replace { 0 } else { differing.count }, "key"),
             counted(self.keyspaces.created().count(), "keyspace"),
-            counted(self.users.changed.len(), "user"),
+            counted(self.users.definitions.changed.len(), "user"),
             counted(self.libraries.changed.len(), "function library"),
         ));
         if self.keyspaces.expired > 0 {

@@ -17,11 +17,11 @@ pub fn connect(cluster: &Cluster, node: usize) -> Connection {
     redis::Client::open(format!("redis://{}", address(cluster, node))).unwrap().get_connection().unwrap()
 }
 
-fn run_all(cluster: &Cluster, lines: &[&str]) {
+pub fn run_all(cluster: &Cluster, lines: &[&str]) {
     lines.iter().for_each(|line| call(cluster, 0, line));
 }
 
-fn restore(cluster: &Cluster, source: &str, flags: &[&str]) -> Result<String, String> {
+pub fn restore(cluster: &Cluster, source: &str, flags: &[&str]) -> Result<String, String> {
     Tool::default().run(&[&["restore", "--addr", &address(cluster, 0), source], flags].concat())
 }
 
@@ -32,7 +32,7 @@ pub fn create(cluster: &Cluster) -> String {
 }
 
 #[track_caller]
-fn assert_mentions(text: &str, parts: &[&str]) {
+pub fn assert_mentions(text: &str, parts: &[&str]) {
     parts.iter().for_each(|part| assert!(text.contains(part), "no \"{part}\" in: {text}"));
 }
 
@@ -309,9 +309,12 @@ fn flushall_is_undone() {
     let mut follow =
         tool.spawn(&cluster, &["follow", "--addr", &address(&cluster, 0), "--interval", "1s", &backup]);
     tool.wait_for_keys(&backup, 0);
-    run_all(&cluster, &["MSET watched 1 cached 1 changed 1", "RPUSH queue job"]);
+    run_all(
+        &cluster,
+        &["ACL SETUSER former on >old ~* +@all", "MSET watched 1 cached 1 changed 1", "RPUSH queue job"],
+    );
     let before = tool.wait_for_keys(&backup, 4);
-    run_all(&cluster, &["FLUSHALL", "MSET changed 2 later 2"]);
+    run_all(&cluster, &["FLUSHALL", "ACL DELUSER former", "MSET changed 2 later 2"]);
     tool.wait_for_keys(&backup, 2);
     follow.terminate();
 
@@ -325,7 +328,12 @@ fn flushall_is_undone() {
     redis::cmd("GET").arg("cached").exec(&mut caching).unwrap();
 
     assert_mentions(&restore(&cluster, &backup, &["--to", &before]).unwrap_err(), &["1 key ('changed')"]);
-    restore(&cluster, &backup, &["--to", &before, "--keep-existing"]).unwrap();
+    let manual = include_str!("../../../../../docs/how-to/backup.md");
+    let step =
+        manual.lines().find(|line| line.contains("backup restore") && line.contains("--keep-existing"));
+    let flags: Vec<_> = step.unwrap().split(' ').skip_while(|word| *word != "--to").skip(2).collect();
+    restore(&cluster, &backup, &[&["--to", &before], &flags[..]].concat()).unwrap();
+    assert_eq!(call::<Vec<String>>(&cluster, 0, "ACL USERS"), ["default"]);
     assert_eq!(call::<Vec<i64>>(&cluster, 0, "MGET watched cached changed later"), [1, 1, 2, 2]);
 
     let timeout = Some(Duration::from_secs(30));

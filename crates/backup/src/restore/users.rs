@@ -1,0 +1,155 @@
+//! Users: writes those that differ from the cluster's, but refuses to open the cluster unasked.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use consort_client::status::list;
+use consort_client::terminal;
+use consort_resp::Escaped;
+
+use super::definitions::{Definitions, bulk};
+use super::findings::{Findings, quoted};
+use super::target::Link;
+
+const DEFAULT: &[u8] = b"default";
+/// The rules of the default user in a cluster that nobody has secured.
+const OPEN_DEFAULT: &str = "on nopass ~* &* +@all";
+
+/// The rules of each user, by name.
+type Rules = BTreeMap<Bytes, Bytes>;
+
+#[derive(Debug, Default)]
+pub struct Users {
+    pub definitions: Definitions,
+    present: Rules,
+    allow_nopass: bool,
+}
+
+impl Users {
+    pub async fn plan(
+        link: &mut Link<'_>,
+        records: &Rules,
+        (replace, allow_nopass): (bool, bool),
+        findings: &mut Findings,
+    ) -> Result<Users, String> {
+        if records.is_empty() {
+            return Ok(Users::default());
+        }
+        // A record starts with the id that tells the user from earlier ones of that name.
+        let rules = |record: &Bytes| match split(record) {
+            Some((id, rules)) if id.starts_with(b"made=") => rules,
+            _ => record.clone(),
+        };
+        let wanted: Rules = records.iter().map(|(name, record)| (name.clone(), rules(record))).collect();
+        let present = fetch(link).await?;
+        let mut chosen = present.clone();
+        chosen.retain(|name, rules| name != DEFAULT || rules != OPEN_DEFAULT);
+        let mut definitions = Definitions::compare(wanted.into_iter(), &chosen, replace);
+        definitions.changed.retain(|name, rules| present.get(name) != Some(&*rules));
+        if definitions.changed.contains_key(DEFAULT) {
+            let text = "with the backup's user 'default', the nodes ignore their password setting";
+            findings.notes.push(text.into());
+        }
+        let users = Users { definitions, present, allow_nopass };
+        users.check_passwords(&users.present, findings);
+        Ok(users)
+    }
+
+    /// Finds the users that would lose their password, or might give more to clients that have none.
+    fn check_passwords(&self, present: &Rules, findings: &mut Findings) {
+        let is_cluster_open = present.get(DEFAULT).is_some_and(|rules| {
+            let rest = rules.strip_prefix(OPEN_DEFAULT.as_bytes());
+            rest.is_some_and(|rest| !rest.windows(2).any(|pair| pair == b" -"))
+        });
+        for (name, _) in self.definitions.changed.iter().filter(|(_, rules)| is_open(rules)) {
+            if !is_cluster_open || present.get(name).is_some_and(|rules| !is_open(rules)) {
+                findings.weakening(
+                    self.allow_nopass,
+                    format!("the backup lets anyone log in as '{}' without a password", Escaped(name)),
+                    "pass --data-only to leave the users as they are, or --allow-nopass to accept that",
+                );
+            }
+        }
+    }
+
+    pub fn print_plan(&self) {
+        self.definitions.changed.keys().for_each(|name| self.print(name, "would create", "would change"));
+    }
+
+    fn print(&self, name: &Bytes, create: &str, change: &str) {
+        let verb = if self.present.contains_key(name) { change } else { create };
+        terminal::line(format_args!("{verb} the user '{}'", Escaped(name)));
+    }
+
+    /// Writes the user `own` last, because its new rules may deny any further command.
+    pub async fn write(&self, link: &mut Link<'_>, own: &str) -> Result<(), String> {
+        if self.definitions.changed.is_empty() {
+            return Ok(());
+        }
+        // The cluster may have been secured while the keys were written.
+        let mut findings = Findings::default();
+        self.check_passwords(&fetch(link).await?, &mut findings);
+        if !findings.problems.is_empty() {
+            return Err(findings.problems.join("\n"));
+        }
+        let (last, first): (Vec<_>, Vec<_>) =
+            self.definitions.changed.iter().partition(|(name, _)| **name == own);
+        for (name, rules) in first.into_iter().chain(last) {
+            let mut command = vec![b"ACL".to_vec(), b"SETUSER".to_vec(), name.to_vec(), b"reset".to_vec()];
+            command.extend(rule_arguments(rules));
+            link.call(&command).await.map_err(|reason| match *name == own {
+                true => format!(
+                    "everything else is restored, but the restoring user {} may have either its old or its \
+                     new rules: {reason}",
+                    quoted(name)
+                ),
+                false => format!("cannot restore the user {}: {reason}", quoted(name)),
+            })?;
+            self.print(name, "created", "changed");
+        }
+        Ok(())
+    }
+}
+
+async fn fetch(link: &mut Link<'_>) -> Result<Rules, String> {
+    let listed = list(&link.call(&["ACL", "LIST"]).await?, |line| split(&split(&bulk(line)?)?.1));
+    Ok(listed.ok_or("cannot parse the reply to ACL LIST")?.into_iter().collect())
+}
+
+/// Records and `ACL LIST` both begin with the flags.
+fn is_open(rules: &[u8]) -> bool {
+    rules.starts_with(b"on nopass")
+}
+
+/// Splits off the first word.
+fn split(line: &Bytes) -> Option<(Bytes, Bytes)> {
+    let space = line.iter().position(|byte| *byte == b' ')?;
+    Some((line.slice(..space), line.slice(space + 1..)))
+}
+
+/// A selector becomes one argument. Otherwise a pattern that ends in a parenthesis would close it, and its
+/// other rules would apply to the whole user.
+fn rule_arguments(rules: &[u8]) -> Vec<Vec<u8>> {
+    let (mut arguments, mut is_open) = (Vec::<Vec<u8>>::new(), false);
+    for word in rules.split(|byte| *byte == b' ').filter(|word| !word.is_empty()) {
+        match arguments.last_mut().filter(|_| is_open) {
+            Some(selector) => selector.extend([b" ", word].concat()),
+            None => arguments.push(word.to_vec()),
+        }
+        let is_pattern = matches!(word.strip_prefix(b"(").unwrap_or(word).first(), Some(b'~' | b'%' | b'&'));
+        is_open = (is_open || word.starts_with(b"(")) && (is_pattern || !word.ends_with(b")"));
+    }
+    arguments
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selector_is_one_argument() {
+        let arguments = rule_arguments(b"on ~a) -@all (~b) &c) -@all +get) (-@all) ack=sync");
+        let expected = ["on", "~a)", "-@all", "(~b) &c) -@all +get)", "(-@all)", "ack=sync"];
+        assert_eq!(arguments, expected.map(str::as_bytes));
+    }
+}

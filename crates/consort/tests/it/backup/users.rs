@@ -1,0 +1,54 @@
+//! A restore names the users that it writes, and opens no cluster unasked.
+
+use super::restore::{assert_mentions, create, restore, run_all};
+use super::support::{call, try_call};
+use crate::clients::cluster::Cluster;
+
+fn start(name: &str) -> Cluster {
+    Cluster::start_single(name, &["partitions=1"])
+}
+
+#[test]
+fn restore_removes_authentication_only_when_told_to() {
+    let [source, target] = ["users-open", "users-secured"].map(start);
+    run_all(&source, &["SET key 1", "ACL SETUSER default -flushall", "ACL SETUSER guest on nopass ~* +@all"]);
+    (0..5).for_each(|number| call(&source, 0, &format!("ACL SETUSER app{number} on >old")));
+    let backup = create(&source);
+    run_all(&target, &["CONFIG SET requirepass secret"]);
+    let restore = |flags: &[&str]| restore(&target, &backup, &[&["--password", "secret"], flags].concat());
+
+    let refusal = restore(&["--replace", "--adapt"]).unwrap_err();
+    assert_mentions(&refusal, &["'default' without a password", "--allow-nopass", "nothing was written"]);
+    assert_mentions(&restore(&["--keep-existing"]).unwrap_err(), &["'guest' without a password"]);
+    assert_mentions(&restore(&["--replace", "--data-only"]).unwrap(), &["1 key, 0 keyspaces, 0 users"]);
+    let planned = restore(&["--replace", "--allow-nopass", "--dry-run"]).unwrap();
+    assert_mentions(&planned, &["would change the user 'default'", "would create the user 'app4'"]);
+    for line in ["GET key", "AUTH guest any", "AUTH app0 old"] {
+        assert!(try_call::<()>(&target, 0, line).is_err(), "{line}");
+    }
+
+    let printed = restore(&["--replace", "--allow-nopass"]).unwrap();
+    assert_mentions(
+        &printed,
+        &["'default' without a password", "changed the user 'default'", "password setting"],
+    );
+    (0..5).for_each(|number| assert_mentions(&printed, &[&format!("created the user 'app{number}'")]));
+    assert_eq!(call::<i64>(&target, 0, "GET key"), 1);
+}
+
+#[test]
+fn restore_gives_no_more_to_clients_without_a_password() {
+    let [source, target] = ["users-source", "users-target"].map(start);
+    run_all(
+        &source,
+        &["ACL SETUSER default -get", "ACL SETUSER default +@all", "ACL SETUSER guest on nopass"],
+    );
+    let backup = create(&source);
+    assert_mentions(&restore(&target, &backup, &[]).unwrap(), &["created the user 'guest'", "1 user"]);
+    for (rules, name) in
+        [("guest >new", "'guest'"), ("guest off nopass", "'guest'"), ("default -get", "'default'")]
+    {
+        run_all(&target, &[&format!("ACL SETUSER {rules}")]);
+        assert_mentions(&restore(&target, &backup, &["--replace"]).unwrap_err(), &[name, "--allow-nopass"]);
+    }
+}
