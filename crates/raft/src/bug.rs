@@ -150,6 +150,18 @@ consort_core::enum_with_all! {
         MoveSkipsSilentReplica,
         /// A keyspace move switches although another change has ended its seals.
         SwitchAfterSealEnded,
+        /// A node deletes its replica of a moved keyspace's old group before it has the new ones.
+        FormerGroupDropped,
+        /// A replica applies a move's purge without keeping the keys.
+        PurgedKeysNotKept,
+        /// A replica installs a snapshot without keeping the keys that a move or split has taken from it.
+        SnapshotReplacesFormerCopy,
+        /// A forced recovery ignores the keys that only the target of an unfinished move holds.
+        MoveTargetNotSalvaged,
+        /// A forced recovery reopens a keyspace outside its regions.
+        RecoveryLeavesRegions,
+        /// A recovery plan does not name the moved keys that the survivors lack.
+        PlanOmitsMovedKeys,
         /// A forced recovery continues a group from the survivor with the shortest log.
         ShorterSurvivorChosen,
         /// After a forced recovery, survivors exchange messages with the nodes that were declared dead.

@@ -24,6 +24,8 @@ pub(super) struct LeaderState {
     pub progress: BTreeMap<NodeId, Progress>,
     /// The first index of this term. Until it commits, the commit index may be out of date (6.4).
     pub first_index: u64,
+    /// The last entry of [`Raft::propose_unacknowledged`] that commits however few members are in sync.
+    pub unacknowledged_index: u64,
     pub rounds: Rounds,
     pub heartbeat_at: Time,
     pub heartbeat_due: bool,
@@ -140,6 +142,7 @@ impl Raft {
         self.leading = Some(Box::new(LeaderState {
             progress: BTreeMap::new(),
             first_index: self.log.last_index() + 1,
+            unacknowledged_index: 0,
             rounds: Rounds::default(),
             heartbeat_at: self.next_heartbeat(now),
             heartbeat_due: false,

@@ -30,6 +30,21 @@ impl Raft {
         Ok(self.log.last_index())
     }
 
+    /// Proposes an entry that no client is told of, however few members are in sync.
+    pub fn propose_unacknowledged(&mut self, payload: Bytes, now: Time) -> Result<u64, ProposeRefused> {
+        self.may_propose()?;
+        let (commit, last) = (self.commit, self.log.last_index());
+        // Committing it must not acknowledge a client's earlier write with too few copies.
+        if let Some(leading) =
+            self.leading.as_mut().filter(|leading| leading.unacknowledged_index.max(commit) == last)
+        {
+            leading.unacknowledged_index = last + 1;
+        }
+        self.append_own(EntryKind::Normal, payload, now);
+        self.wake_up(now);
+        Ok(self.log.last_index())
+    }
+
     pub(super) fn may_propose(&self) -> Result<(), ProposeRefused> {
         let Some(leading) = &self.leading else { return Err(ProposeRefused::NotLeader(self.leader)) };
         if leading.transfer.is_some() {

@@ -8,6 +8,12 @@ pub(super) fn alarm(keyspace: &Value) -> Option<String> {
     let count = |key: &str| field(keyspace, key).and_then(number);
     let word = |key: &str| field(keyspace, key).and_then(text);
     let (have, need) = match word("strategy")?.as_str() {
+        _ if count("groups") == Some(0) => {
+            let prefix = name(field(keyspace, "prefix")?)?;
+            return Some(format!(
+                "keyspace '{prefix}' has no node in its regions: add one, or alter REGIONS"
+            ));
+        }
         "primary-replica" => {
             let copies = word("ack")?.strip_prefix("semi-sync ").and_then(|copies| copies.parse().ok());
             (count("in_sync_at_least")?, count("min_in_sync")?.max(1 + copies.unwrap_or(0)))

@@ -8,8 +8,8 @@ use redis::Value;
 
 use crate::releases::cluster::{Cluster, eventually, field, name, request, text};
 
-const BINARY: &str = env!("CARGO_BIN_EXE_consort");
-const FLAG: &str = "--force-new-cluster";
+pub const BINARY: &str = env!("CARGO_BIN_EXE_consort");
+pub const FLAG: &str = "--force-new-cluster";
 const KEYSPACES: [(&str, &str); 6] = [
     ("r:", "raft"),
     ("g:", "raft GROUPS 2"),
@@ -20,23 +20,23 @@ const KEYSPACES: [(&str, &str); 6] = [
 ];
 const KEYS: usize = 12;
 
-fn until_ok(cluster: &Cluster, node: usize, command: &str) -> Value {
+pub fn until_ok(cluster: &Cluster, node: usize, command: &str) -> Value {
     eventually(command, || cluster.request(node, command))
 }
 
-fn wait_for_log(cluster: &Cluster, node: usize, expected: &str) {
+pub fn wait_for_log(cluster: &Cluster, node: usize, expected: &str) {
     eventually(expected, || cluster.log(node).contains(expected).then_some(()).ok_or(name(node)));
 }
 
 /// Returns whether it succeeded, and all that it printed.
-fn ctl(cluster: &Cluster, node: usize, arguments: &str) -> (bool, String) {
+pub fn ctl(cluster: &Cluster, node: usize, arguments: &str) -> (bool, String) {
     let mut command = Command::new(BINARY);
     command.arg("ctl").args(arguments.split(' ')).env("CONSORT_ADDR", cluster.client_address(node));
     let output = command.env_remove("CONSORT_PASSWORD").output().unwrap();
     (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
-fn wait_until_healthy(cluster: &Cluster, node: usize) {
+pub fn wait_until_healthy(cluster: &Cluster, node: usize) {
     eventually("a status without alarms", || match ctl(cluster, node, "status") {
         (true, _) => Ok(()),
         (false, report) => Err(report),
@@ -80,7 +80,7 @@ fn log_files(cluster: &Cluster, node: usize) -> usize {
 }
 
 /// Returns the plan, and the arguments of the `recover apply` that it prints.
-fn plan(cluster: &Cluster, node: usize, login: &str) -> (String, String) {
+pub fn plan(cluster: &Cluster, node: usize, login: &str) -> (String, String) {
     let plan = eventually("a plan", || match ctl(cluster, node, &format!("recover plan{login}")) {
         (true, plan) if plan.contains("recover apply") => Ok(plan),
         (_, error) => Err(error),
@@ -89,7 +89,7 @@ fn plan(cluster: &Cluster, node: usize, login: &str) -> (String, String) {
     (plan, apply)
 }
 
-fn assert_ctl(cluster: &Cluster, node: usize, arguments: &str) {
+pub fn assert_ctl(cluster: &Cluster, node: usize, arguments: &str) {
     let (is_done, output) = ctl(cluster, node, arguments);
     assert!(is_done, "{output}");
 }
@@ -104,7 +104,7 @@ fn rebuild_empty(cluster: &mut Cluster, nodes: &[usize]) {
 }
 
 /// Founds three nodes, each of which has loaded the catalogue.
-fn founded() -> Cluster {
+pub fn founded() -> Cluster {
     let mut cluster = Cluster::with_nodes(Path::new(BINARY), 3);
     (0..3).for_each(|node| cluster.start(node, &["--bootstrap"]));
     (0..3).for_each(|node| drop(until_ok(&cluster, node, "SET key 1")));

@@ -2,8 +2,10 @@
 
 mod backup;
 mod clients;
+mod former_copies;
 mod local_cluster;
 mod lost_quorum;
+mod lost_regions;
 mod memory;
 mod reference;
 mod releases;

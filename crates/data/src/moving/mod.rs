@@ -3,6 +3,7 @@
 //! A [`Reader`] turns the source's visible values into absolute operations, and [`load`] turns those into a
 //! mutation of the target. Applied in order, they leave the target with the source's current values.
 
+mod copy;
 mod late;
 mod load;
 mod reader;
@@ -10,6 +11,7 @@ mod reader;
 mod tests;
 
 use bytes::Bytes;
+pub use copy::{copy_keys, copy_selected};
 pub use late::{LateWrite, Replay, commands_of, late_values, late_writes};
 pub use load::load;
 pub use reader::{Batch, Reader};

@@ -40,11 +40,11 @@ pub struct Reader {
 }
 
 #[derive(Debug)]
-struct Piece {
-    key: Bytes,
-    kind: Option<Kind>,
-    offset: usize,
-    bytes: Bytes,
+pub(super) struct Piece {
+    pub key: Bytes,
+    pub kind: Option<Kind>,
+    pub offset: usize,
+    pub bytes: Bytes,
 }
 
 #[derive(Debug)]
@@ -267,7 +267,7 @@ impl Reader {
 }
 
 impl Piece {
-    fn write(&self, out: &mut MutationBuilder) {
+    pub fn write(&self, out: &mut MutationBuilder) {
         let Piece { key, kind, offset, bytes } = self;
         match *kind {
             None => out.push(&Operation::SetRange { key, offset: *offset as u64, bytes }),
@@ -292,7 +292,7 @@ pub(super) fn current_values(keys: &[Bytes], view: &View<'_>) -> Option<Mutation
     out.finish()
 }
 
-fn pack<'a>(key: &[u8], found: &Found<'a>, view: &View<'_>) -> (Option<Kind>, Cow<'a, [u8]>) {
+pub(super) fn pack<'a>(key: &[u8], found: &Found<'a>, view: &View<'_>) -> (Option<Kind>, Cow<'a, [u8]>) {
     match found {
         Found::String(string) => {
             let bytes = string.bytes();
@@ -310,7 +310,7 @@ fn pack<'a>(key: &[u8], found: &Found<'a>, view: &View<'_>) -> (Option<Kind>, Co
     }
 }
 
-fn in_wall_clock(expire_at_ms: Option<u64>, view: &View<'_>) -> Option<u64> {
+pub(super) fn in_wall_clock(expire_at_ms: Option<u64>, view: &View<'_>) -> Option<u64> {
     expire_at_ms.map(|at_ms| at_ms.saturating_sub(view.ahead_ms))
 }
 

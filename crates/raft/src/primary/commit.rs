@@ -66,7 +66,7 @@ impl Raft {
         };
         // Entries from earlier terms commit once all in-sync members hold them, however few those are. The
         // state is then readable while writes are refused.
-        let commit = commit.max(held_by_all.min(leading.first_index));
+        let commit = commit.max(held_by_all.min(leading.first_index.max(leading.unacknowledged_index)));
         // A failover takes this term into account only once it is confirmed. Until then, a machine crash must
         // not lose acknowledged writes.
         let is_confirmed = configuration.witnesses.is_empty();

@@ -284,7 +284,8 @@ impl Coordinator {
             self.records.push(record.encode());
             self.emitted_catalogue = Some(record);
         }
-        let cut = attempt.into_cut(&self.catalogue);
+        let mut cut = attempt.into_cut(&self.catalogue);
+        self.records.extend(cut.add_empty_groups(&self.catalogue).iter().map(Record::encode));
         let summary =
             CutSummary { began_ms: cut.began_ms, time_ms: cut.time_ms, missing: cut.missing.clone() };
         self.records.push(Record::Cut(cut).encode());

@@ -53,6 +53,31 @@ pub struct Cut {
     pub missing: Vec<String>,
 }
 
+impl Cut {
+    /// A backup has groups for every keyspace, so one that has lost its groups with its regions gets an empty
+    /// one. Returns the records that must precede the cut.
+    pub(super) fn add_empty_groups(&mut self, catalogue: &Catalogue) -> Vec<Record> {
+        let numbers = catalogue.keyspaces.values().map(|keyspace| keyspace.policy.number());
+        let mut records = Vec::new();
+        for number in numbers.filter(|number| catalogue.has_no_groups(*number)) {
+            let (group, position) = (PartitionId::of_keyspace(number, 0), LogPosition { term: 0, index: 0 });
+            let mark = Mark {
+                position,
+                digest: consort_data::Table::new().digest(),
+                slots: (0, consort_data::slot::SLOTS - 1),
+                began_ms: self.began_ms,
+                time_ms: self.time_ms,
+                ahead_ms: 0,
+                vector: Vec::new(),
+                missing: Vec::new(),
+            };
+            self.groups.push((group, mark));
+            records.push(Record::Begin { group, is_merged: false, position });
+        }
+        records
+    }
+}
+
 impl Record {
     pub fn encode(&self) -> Bytes {
         let content_bytes = match self {
@@ -85,7 +110,7 @@ impl Record {
             matches!(record, Epoch | Settings | Version | Voters | Member(_) | Removed(_) | Passwords)
                 || matches!(record, Partition(_) | PartitionsWanted | Split | Parents)
                 || matches!(record, Group(_) | ReplicaSet(_) | ReadReplicas(_) | LastBackup)
-                || matches!(record, Regions | WitnessNodes)
+                || matches!(record, Regions | WitnessNodes | FormerCopies)
         };
         let records =
             catalogue::Record::all(catalogue).into_iter().filter(|record| !describes_cluster(record));

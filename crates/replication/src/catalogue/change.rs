@@ -139,6 +139,10 @@ pub enum Change {
     DropKeyspace {
         prefix: Bytes,
     },
+    /// Creates empty groups for a keyspace that has lost all nodes of its regions.
+    ReopenKeyspace {
+        prefix: Bytes,
+    },
     KeyspaceMove(Box<MoveChange>),
     /// A step of a forced recovery.
     Recover(Box<super::Repair>),
@@ -355,7 +359,8 @@ impl Change {
                 catalogue.keyspace_moves.check_not_moving(prefix)?;
                 catalogue.keyspace_moves.forget_failure(touched, prefix);
                 set_read_level(catalogue, touched, prefix, policy, *read)?;
-                alter_keyspace(catalogue, touched, prefix, policy, regions.as_ref())
+                alter_keyspace(catalogue, touched, prefix, policy, regions.as_ref())?;
+                super::lost_regions::reopen(catalogue, touched, prefix)
             }
             Change::LimitMemory { prefix, limit } => set_memory_limit(catalogue, touched, prefix, *limit),
             Change::SetEviction(eviction) => {
@@ -368,9 +373,11 @@ impl Change {
             Change::DropKeyspace { prefix } => {
                 catalogue.keyspace_moves.check_unrelated(prefix)?;
                 catalogue.keyspace_moves.forget(touched, prefix);
+                super::former_copies::forget(catalogue, touched, prefix);
                 drop_keyspace(catalogue, touched, prefix)
             }
             Change::KeyspaceMove(change) => keyspace_moves::apply(catalogue, touched, change),
+            Change::ReopenKeyspace { prefix } => super::lost_regions::reopen(catalogue, touched, prefix),
             Change::Recover(repair) => super::repair::repair(catalogue, touched, repair),
         }
     }
@@ -565,6 +572,9 @@ fn split(
     parent: PartitionId,
     first_slot: u16,
 ) -> Result<(), Refusal> {
+    if catalogue.former_copies.salvage.is_some() {
+        return refuse("a forced recovery is not finished");
+    }
     if let Some(Split { parent, .. }) = catalogue.split {
         return refuse(format!(
             "partition {} is being split, and only one split can run at a time",

@@ -101,6 +101,7 @@ pub(crate) fn next_change_after(
         .or_else(|| next_voters(input))
         .or_else(|| next_removal(input))
         .or_else(|| read_replicas::next(input))
+        .or_else(|| super::lost_regions::next_change(catalogue))
         .or_else(|| growth::next(catalogue))
         .or_else(|| next_placement(input))
         .or_else(|| if are_settled { None } else { next_group_moves(input) })

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use consort_core::PartitionId;
+use consort_core::{NodeId, PartitionId};
 use consort_data::moving::{Rules, Scope};
 use consort_resp::Escaped;
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ use super::change::{Refusal, no_keyspace, refuse};
 use super::keyspaces::{
     check_new_keyspace, create_groups_for, drop_groups, drop_keyspace, set_memory_limit, set_read_level,
 };
-use super::{Catalogue, Record};
+use super::{Catalogue, Record, former_copies};
 use crate::model::consistency::Consistency;
 use crate::model::keyspace_move::{Forced, MovingKeys, RetiredGroup, Stage, Vector};
 use crate::model::memory_limit::MemoryLimit;
@@ -84,13 +84,17 @@ pub struct MoveProgress {
     pub waits_for: String,
 }
 
-/// All but the first three are steps of the mover, which apply to the active move.
+/// All but the first five are steps of the mover, which apply to the active move.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MoveChange {
     Order(MoveOrder),
     Cancel(Bytes),
     /// Makes the deferred move at this position the active one.
     CleanAgain(usize),
+    /// Lets nodes delete their former copies from the moves with these counts.
+    Release(BTreeSet<(u16, NodeId)>),
+    /// With the reason for each prefix of which some keys could not be loaded.
+    EndSalvage(BTreeMap<Bytes, String>),
     Begin {
         mover: u64,
     },
@@ -249,10 +253,17 @@ pub(super) fn apply(
     touched: &mut BTreeSet<Record>,
     change: &MoveChange,
 ) -> Result<(), Refusal> {
-    touched.extend([Record::KeyspaceMoves, Record::KeyspacesNumbered]);
+    touched.extend([Record::KeyspaceMoves, Record::KeyspacesNumbered, Record::FormerCopies]);
     match change {
         MoveChange::Order(order) => enqueue(catalogue, order)?,
         MoveChange::Cancel(prefix) => cancel(catalogue, touched, prefix)?,
+        MoveChange::Release(released) => former_copies::release(catalogue, released),
+        MoveChange::EndSalvage(failures) => {
+            former_copies::end_salvage(catalogue);
+            for (prefix, reason) in failures {
+                record_failure(catalogue, prefix, &format!("a forced recovery has lost keys: {reason}"));
+            }
+        }
         MoveChange::CleanAgain(position) => {
             let moves = &mut catalogue.keyspace_moves;
             if moves.active.is_none() && *position < moves.deferred.len() {
@@ -269,6 +280,19 @@ pub(super) fn apply(
             catalogue.keyspace_moves.active = advance(catalogue, touched, active, step)?;
         }
     }
+    start_next(catalogue, touched)
+}
+
+/// Rolls the active move back, and leaves the queue waiting.
+pub(super) fn fail(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, reason: &str) {
+    touched.extend([Record::KeyspaceMoves, Record::KeyspacesNumbered]);
+    if let Some(active) = catalogue.keyspace_moves.active.take_if(|active| active.is_undecided()) {
+        record_failure(catalogue, &active.order.prefix, reason);
+        catalogue.keyspace_moves.active = roll_back(catalogue, touched, active);
+    }
+}
+
+pub(super) fn start_next(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Result<(), Refusal> {
     while catalogue.keyspace_moves.active.is_none() && !catalogue.keyspace_moves.queue.is_empty() {
         let order = catalogue.keyspace_moves.queue.remove(0);
         if let Err(Refusal(reason)) = catalogue.after_move(&order) {
@@ -321,6 +345,9 @@ fn plan(
     let (source, target) = catalogue.ends_of(&order);
     if order.policy.is_none() {
         catalogue.check_hand_back(source, target)?;
+        if let Some(reason) = catalogue.region_refusals().remove(&target.number()) {
+            return refuse(reason);
+        }
     }
     let (source, target, progress) = (source.number(), target.number(), MoveProgress::default());
     Ok(KeyspaceMove {
@@ -429,6 +456,7 @@ fn roll_back(
     touched: &mut BTreeSet<Record>,
     active: KeyspaceMove,
 ) -> Option<KeyspaceMove> {
+    former_copies::record(catalogue, touched, &active, false);
     raise_count(catalogue);
     let target = active.target;
     if active.staged_policy().is_some() {
@@ -465,6 +493,7 @@ fn switch(
             retired.pop_first();
         }
     }
+    former_copies::record(catalogue, touched, &active, true);
     set_keyspace(catalogue, touched, &active.order)?;
     catalogue.keyspace_moves.switched_at = raise_count(catalogue);
     Ok(is_shared.then(|| cleaning(active, source)))

@@ -194,6 +194,15 @@ pub(super) fn create_groups_for(
         Policy::MultiPrimary { options, .. } => check_replicas(catalogue.members.len(), options)?,
         Policy::Leaderless { options, .. } => check_quorums(catalogue, options)?,
     }
+    add_groups(catalogue, touched, policy)
+}
+
+/// Creates the groups of a policy that has the next free number.
+pub(super) fn add_groups(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    policy: &mut Policy,
+) -> Result<(), Refusal> {
     let ranges = slot_ranges(catalogue, group_count(catalogue, policy)?);
     if catalogue.version < Version::V2 {
         policy.set_groups(0);
@@ -290,7 +299,7 @@ pub(super) fn drop_groups(catalogue: &mut Catalogue, touched: &mut BTreeSet<Reco
     }
 }
 
-fn next_free_number(catalogue: &Catalogue) -> u16 {
+pub(super) fn next_free_number(catalogue: &Catalogue) -> u16 {
     catalogue.keyspaces_numbered + 1
 }
 

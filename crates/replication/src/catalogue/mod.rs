@@ -24,12 +24,14 @@ mod controller;
 mod copies;
 mod explain;
 mod failover;
+mod former_copies;
 mod growth;
 mod keyspace_moves;
 mod keyspaces;
 mod last_backup;
 mod libraries;
 mod lineage;
+mod lost_regions;
 pub mod plan;
 mod raft_groups;
 mod read_replicas;
@@ -56,6 +58,7 @@ pub use copies::Move;
 pub use explain::latency::{Estimate, Network, RegionLatency, latencies};
 pub use explain::{Answer, Answers, Explanation, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
+pub use former_copies::Successor;
 pub use growth::Growth;
 pub use keyspace_moves::{KeyspaceMove, KeyspaceMoves, MAX_RETRIES, MoveChange, MoveOrder, MoveProgress};
 pub use keyspaces::MAX_GROUPS;
@@ -67,6 +70,7 @@ pub use repair::{Finish, Repair, first_of_generation, generation};
 use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;
+use crate::model::former_copies::FormerCopies;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, Placement, RaftGroup, ReadReplica, Split};
 use crate::model::policy::{Keyspace, Policy};
@@ -129,6 +133,7 @@ pub struct Catalogue {
     pub raft_groups: BTreeMap<PartitionId, RaftGroup>,
     pub keyspaces_numbered: u16,
     pub keyspace_moves: KeyspaceMoves,
+    pub former_copies: FormerCopies,
     pub replica_sets: BTreeMap<PartitionId, ReplicaSet>,
     /// Read replicas by partition or group. No list is empty.
     pub read_replicas: BTreeMap<PartitionId, Vec<ReadReplica>>,
@@ -239,6 +244,7 @@ impl Catalogue {
             moving: self.moving_keys().map(std::sync::Arc::new),
             switched_at: self.keyspace_moves.switched_at,
             retired: self.keyspace_moves.retired.clone(),
+            former_copies: self.former_copies.clone(),
             ..Placement::new(self.partitions.clone())
         }
     }

@@ -50,6 +50,7 @@ pub enum Record {
     RaftGroup(PartitionId),
     KeyspacesNumbered,
     KeyspaceMoves,
+    FormerCopies,
     NotificationFilter,
     ReplicaSet(PartitionId),
     ReadReplicas(PartitionId),
@@ -75,6 +76,7 @@ impl Record {
                 crate::model::version::Version::V2
             }
             Growth | RaftGroup(_) | WitnessNodes | RegionPolicy(_) => crate::model::version::Version::V2,
+            FormerCopies => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
         }
     }
@@ -92,6 +94,7 @@ impl Record {
             Record::KeyspacesNumbered => key.put_slice(b"keyspaces-numbered"),
             Record::NotificationFilter => key.put_slice(b"told"),
             Record::KeyspaceMoves => key.put_slice(b"keyspace-moves"),
+            Record::FormerCopies => key.put_slice(b"former-copies"),
             Record::Passwords => key.put_slice(b"passwords"),
             Record::Regions => key.put_slice(b"regions"),
             Record::WitnessNodes => key.put_slice(b"witnesses"),
@@ -145,6 +148,7 @@ impl Record {
             b"growth" => Record::Growth,
             b"keyspaces-numbered" => Record::KeyspacesNumbered,
             b"told" => Record::NotificationFilter,
+            b"former-copies" => Record::FormerCopies,
             b"keyspace-moves" => Record::KeyspaceMoves,
             b"passwords" => Record::Passwords,
             b"regions" => Record::Regions,
@@ -200,6 +204,9 @@ impl Record {
             Record::KeyspacesNumbered => {
                 (catalogue.keyspaces_numbered > 0).then(|| encode(&catalogue.keyspaces_numbered))
             }
+            Record::FormerCopies => {
+                (catalogue.former_copies != Default::default()).then(|| encode(&catalogue.former_copies))
+            }
             Record::KeyspaceMoves => {
                 (catalogue.keyspace_moves != Default::default()).then(|| encode(&catalogue.keyspace_moves))
             }
@@ -241,6 +248,7 @@ impl Record {
             Record::KeyspacesNumbered,
             Record::NotificationFilter,
             Record::KeyspaceMoves,
+            Record::FormerCopies,
             Record::Passwords,
             Record::LastBackup,
             Record::Regions,
@@ -414,6 +422,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::Growth => catalogue.growth = Some(decode(&record, bytes)?),
             Record::Parents => catalogue.parents = decode(&record, bytes)?,
             Record::KeyspacesNumbered => catalogue.keyspaces_numbered = decode(&record, bytes)?,
+            Record::FormerCopies => catalogue.former_copies = decode(&record, bytes)?,
             Record::KeyspaceMoves => catalogue.keyspace_moves = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,

@@ -48,15 +48,23 @@ impl Catalogue {
     /// complete.
     pub fn holders_outside_regions(&self, keyspace: u16) -> Vec<NodeId> {
         let holds = |node: NodeId| {
-            self.group_ids(keyspace).any(|group| {
-                self.raft_record(group).is_some_and(|record| record.includes(node))
-                    || self.groups.get(&group).is_some_and(|group| group.involves(node))
-                    || self.replica_sets.get(&group).is_some_and(|set| set.members.contains_key(&node))
-                    || self.read_replicas.get(&group).into_iter().flatten().any(|reader| reader.node == node)
-            })
+            let mut moves = self.former_copies.moves.iter();
+            self.group_ids(keyspace).any(|group| self.involves(group, node))
+                || moves.any(|past| {
+                    past.keepers.contains(&node)
+                        && self.successors(past).iter().any(|owner| owner.keyspace == keyspace)
+                })
         };
         let nodes = self.members.keys().copied();
         nodes.filter(|node| !self.is_in_regions(keyspace, *node) && holds(*node)).collect()
+    }
+
+    /// Whether a node holds or is assigned any kind of replica of a group.
+    pub fn involves(&self, group: PartitionId, node: NodeId) -> bool {
+        self.raft_record(group).is_some_and(|record| record.includes(node))
+            || self.groups.get(&group).is_some_and(|group| group.involves(node))
+            || self.replica_sets.get(&group).is_some_and(|set| set.members.contains_key(&node))
+            || self.read_replicas.get(&group).into_iter().flatten().any(|reader| reader.node == node)
     }
 
     /// Why the cluster cannot hold the copies of a policy, if it cannot.
@@ -89,6 +97,7 @@ impl Catalogue {
             region_of: Arc::new(region_of.collect()),
             witness_nodes: self.witness_nodes.clone(),
             keyspaces: keyspaces.collect(),
+            refusals: self.region_refusals(),
         }
     }
 
@@ -124,7 +133,8 @@ impl Catalogue {
         }
     }
 
-    fn present_nodes(&self, group: PartitionId) -> Vec<NodeId> {
+    /// The members that a group's record wants it on.
+    pub(crate) fn present_nodes(&self, group: PartitionId) -> Vec<NodeId> {
         let raft = self.raft_record(group).map(|record| record.wanted().to_vec());
         let merged = self.replica_sets.get(&group).map(|set| set.members.keys().copied().collect());
         let primary = self.groups.get(&group).map(|group| group.replicas.clone());

@@ -29,7 +29,7 @@ impl Catalogue {
     fn lags_partitions(&self, policy: &Policy) -> bool {
         let partitions = self.partitions.len();
         match policy {
-            _ if policy.groups() != 0 => false,
+            _ if policy.groups() != 0 || self.has_no_groups(policy.number()) => false,
             Policy::Leaderless { number, .. } => self.replica_sets_of(*number).count() < partitions,
             // Cluster version 1 did not store `GROUPS`, so the groups must match earlier partitions. A single
             // group serves cross-slot commands, and only a cluster that records those may split it.

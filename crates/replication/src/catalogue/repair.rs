@@ -9,7 +9,8 @@ use consort_core::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
 use super::change::{end_split, place, refuse};
-use super::{Catalogue, Record, Refusal, plan};
+use super::{Catalogue, Record, Refusal, keyspace_moves, lost_regions, plan};
+use crate::model::former_copies::Salvage;
 use crate::model::placement::Split;
 
 const GENERATION_STEP: u64 = 1_000_000_000_000;
@@ -33,6 +34,14 @@ pub enum Repair {
     /// Has a node open an empty replica of a partition that has no other.
     Open(PartitionId, NodeId),
     Finish(Finish),
+    /// Precedes the recovery of the groups, which hides what they have lost.
+    Prepare {
+        salvage: Option<Salvage>,
+        /// The numbers of the keyspaces whose groups are removed.
+        closed: Vec<u16>,
+        /// The reason for which the running move is rolled back.
+        rollback: Option<String>,
+    },
 }
 
 /// The last step of a recovery: removes the dead nodes and records what the survivors hold.
@@ -58,9 +67,19 @@ pub(super) fn repair(
             first_slots.iter().try_for_each(|first_slot| record_split(catalogue, touched, *first_slot))
         }
         Repair::Open(partition, node) => place(catalogue, touched, *partition, &[*node]),
+        Repair::Prepare { salvage, closed, rollback } => {
+            if salvage.is_some() {
+                catalogue.former_copies.salvage.clone_from(salvage);
+                touched.insert(Record::FormerCopies);
+            }
+            rollback.iter().for_each(|reason| keyspace_moves::fail(catalogue, touched, reason));
+            closed.iter().for_each(|keyspace| lost_regions::remove_groups(catalogue, touched, *keyspace));
+            Ok(())
+        }
         Repair::Finish(finish) => {
             touched.extend(Record::all(catalogue));
             finish.edit(catalogue)?;
+            keyspace_moves::start_next(catalogue, touched)?;
             touched.extend(Record::all(catalogue));
             Ok(())
         }

@@ -7,11 +7,14 @@ use consort_data::table::Malformed;
 use consort_raft as raft;
 
 use crate::causal::state::{State, is_chunk};
+use crate::model::former_copies::KeptBatch;
 use crate::model::split::child_in;
 
 #[derive(Debug)]
 pub enum SnapshotContent {
     Table(Table),
+    /// An ordered table, and a [former copy](crate::model::former_copies) that follows it in the file.
+    TableWithKept(Table, Vec<KeptBatch>),
     Merged(Box<State>),
 }
 
@@ -22,7 +25,14 @@ impl SnapshotState for SnapshotContent {
         {
             *self = SnapshotContent::Merged(Box::default());
         }
+        let batch = KeptBatch::decode(chunk);
+        if let (SnapshotContent::Table(table), true) = (&mut *self, batch.is_some()) {
+            *self = SnapshotContent::TableWithKept(std::mem::take(table), Vec::new());
+        }
         match self {
+            SnapshotContent::TableWithKept(_, kept) => {
+                batch.map(|batch| kept.push(batch)).ok_or(Malformed("a slice follows a former copy"))
+            }
             SnapshotContent::Table(table) => table.load(chunk),
             SnapshotContent::Merged(state) => state.load(chunk),
         }

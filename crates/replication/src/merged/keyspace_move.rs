@@ -10,6 +10,7 @@ use consort_raft::Bug;
 
 use super::{Replica, SEAL_TOKEN, SILENT_AFTER};
 use crate::contract::outbox::{Outbox, Requester, Work};
+use crate::model::former_copies::SalvageTarget;
 use crate::model::keyspace_move::{
     Admission, KEYS_MOVED, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Stage, Vector, batch_bytes,
     measure,
@@ -35,6 +36,7 @@ pub(super) struct KeyspaceMove {
     /// This replica's mutations up to the session's last load. Its replica id may change meanwhile.
     loaded: VersionVector,
     waiting: Vec<Waiting>,
+    pub salvage: Option<SalvageTarget>,
 }
 
 #[derive(Debug)]
@@ -91,6 +93,7 @@ impl KeyspaceMove {
 impl Replica {
     pub(super) fn follow_keyspace_move(&mut self, placement: &Placement) {
         let state = &mut self.keyspace_move;
+        state.salvage.take_if(|_| placement.former_copies.salvage.is_none());
         state.known_count = placement.keyspaces_numbered;
         state.may_hold_moved_keys = placement.switched_at > self.partition.keyspace();
         if state.session.take_if(|session| !session.is_current(placement)).is_some() {
@@ -203,6 +206,9 @@ impl Replica {
                 *from,
             ));
         }
+        if matches!(request.verb, MoveVerb::Select { .. } | MoveVerb::Salvage(_)) {
+            return self.salvage(request, now, outbox);
+        }
         let known = (&*outbox.locations, self.keyspace_move.seal);
         match Session::admit(&mut self.keyspace_move.session, request, known, new_id) {
             Ok(None) => {}
@@ -280,13 +286,23 @@ impl Replica {
         {
             return Some(MoveReply::Failed(refusal));
         }
-        let may_write = self.is_serving() && !self.disk_full;
         let (session, causal) = (self.keyspace_move.session.as_ref()?, self.causal.as_mut()?);
         let (dot, max_bytes) = (causal.next_dot(), batch_bytes(self.options.snapshot_log_bytes));
         // At time 0 nothing has expired, so expired keys are deleted like any other.
         let (mutation, reply) = session.prepare(verb, &View::from_merged(causal.table(), dot, 0), max_bytes);
+        self.write_loaded(mutation, reply, now)
+    }
+
+    /// Returns `reply` if the mutation is written.
+    pub(super) fn write_loaded(
+        &mut self,
+        mutation: Option<Mutation>,
+        reply: MoveReply,
+        now: Now,
+    ) -> Option<MoveReply> {
+        let (may_write, causal) = (self.is_serving() && !self.disk_full, self.causal.as_mut()?);
         let Some(mutation) = mutation else { return Some(reply) };
-        match crdt::move_changes(&mutation, causal.table(), dot) {
+        match crdt::move_changes(&mutation, causal.table(), causal.next_dot()) {
             Err(refusal) => Some(MoveReply::Failed(refusal)),
             Ok(changes) if changes.is_empty() => Some(reply),
             _ if !may_write => Some(MoveReply::NotYet),
@@ -301,9 +317,7 @@ impl Replica {
 
     /// The writes beyond `moved`. One that commutes has an empty list of fingerprints.
     pub fn late_writes(&mut self, moved: &Vector, now: Now) -> Vec<Lost> {
-        if let Some(origin) = self.origin {
-            self.begin(origin, now);
-        }
+        self.load_stored(now);
         let Some(causal) = &self.causal else { return Vec::new() };
         let moved = moved.iter().copied().collect();
         let view = View::from_merged(causal.table(), causal.next_dot(), now.wall_ms);

@@ -15,6 +15,7 @@ mod complete;
 mod escrow;
 mod expiry;
 mod flush;
+mod former_copies;
 mod freshness;
 mod keyspace_move;
 pub mod leaderless;
@@ -497,7 +498,7 @@ impl Replica {
         let members = self.other_members();
         let state = recovered.snapshot.map(|(meta, content)| match content {
             SnapshotContent::Merged(state) => (*state, meta),
-            SnapshotContent::Table(_) => {
+            SnapshotContent::Table(_) | SnapshotContent::TableWithKept(..) => {
                 panic!("group {:08x} has a snapshot of another strategy", self.partition.0)
             }
         });

@@ -10,6 +10,8 @@ const VERSION: u8 = 1;
 const VERSION_SPLIT_RECORD: u8 = 2;
 /// The version of entries that carry only a seal. From cluster version 2 on.
 const VERSION_SEAL: u8 = 3;
+/// The version of entries that delete moved keys: a seal and a mutation. From cluster version 3 on.
+const VERSION_PURGE: u8 = 4;
 const SPLIT: u8 = 0;
 const SETTLED: u8 = 1;
 const HAS_TOKEN: u8 = 0x10;
@@ -31,7 +33,7 @@ pub(crate) struct Payload {
     pub mutation: Option<Mutation>,
     /// If set, there is no token or mutation.
     pub split_record: Option<SplitRecord>,
-    /// The [seal](super::keyspace_move) of a keyspace move. If set, there is only the time beside it.
+    /// The [seal](super::keyspace_move) of a keyspace move. A mutation beside it is that move's purge.
     pub seal: Option<u16>,
 }
 
@@ -103,7 +105,7 @@ impl Payload {
 
     fn encoded_len(&self) -> usize {
         if self.split_record.is_some() || self.seal.is_some() {
-            return 16;
+            return 16 + self.mutation.as_ref().map_or(0, |mutation| mutation.0.len());
         }
         let token_bytes = self.token.as_ref().map_or(0, |(token, reply)| 5 + token.len() + reply.len());
         let mutation_bytes = self.mutation.as_ref().map_or(0, |mutation| mutation.0.len());
@@ -116,9 +118,10 @@ impl Payload {
             return self.put_split_record(split_record, out);
         }
         if let Some(seal) = self.seal {
-            out.put_u8(VERSION_SEAL);
+            out.put_u8(if self.mutation.is_some() { VERSION_PURGE } else { VERSION_SEAL });
             out.put_u64_le(self.time_ms);
-            return out.put_u16_le(seal);
+            out.put_u16_le(seal);
+            return out.put_slice(self.mutation.as_ref().map_or(&[], |mutation| &mutation.0));
         }
         let mut head = VERSION;
         head |= if self.token.is_some() { HAS_TOKEN } else { 0 };
@@ -197,6 +200,11 @@ impl Payload {
             };
             let split_record = bytes.is_empty().then_some(split_record)?;
             return Some(Payload { time_ms, split_record: Some(split_record), ..Payload::default() });
+        }
+        if bytes.first() == Some(&VERSION_PURGE) {
+            bytes.advance(1);
+            let (time_ms, seal) = (bytes.try_get_u64_le().ok()?, Some(bytes.try_get_u16_le().ok()?));
+            return Some(Payload { time_ms, seal, mutation: Some(Mutation(bytes)), ..Payload::default() });
         }
         if let [VERSION_SEAL, time @ .., low, high] = &bytes[..] {
             let (time_ms, seal) =

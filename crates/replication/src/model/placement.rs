@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;
 use crate::model::cross_slot::CrossSlotPolicy;
+use crate::model::former_copies::FormerCopies;
 use crate::model::keyspace_move::{MovingKeys, RetiredGroup};
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::policy::StrategyKind;
@@ -86,6 +87,8 @@ pub struct Placement {
     pub switched_at: u16,
     #[serde(skip)]
     pub retired: BTreeMap<PartitionId, RetiredGroup>,
+    #[serde(skip)]
+    pub former_copies: FormerCopies,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -45,6 +45,8 @@ pub struct Regions {
     pub witness_nodes: BTreeSet<NodeId>,
     /// By keyspace number, for the keyspaces with `REGIONS`.
     pub keyspaces: BTreeMap<u16, KeyspaceRegions>,
+    /// By keyspace number, why a keyspace without a node in its regions refuses requests.
+    pub refusals: BTreeMap<u16, String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -89,7 +91,7 @@ impl Placement {
 
     /// The members that should hand the leadership of a group on, if a more suitable voter is up.
     pub fn unsuitable_leaders(&self, group: PartitionId) -> BTreeMap<NodeId, Unsuitable> {
-        let Regions { region_of, witness_nodes, keyspaces } = &self.regions;
+        let Regions { region_of, witness_nodes, keyspaces, .. } = &self.regions;
         let mut unsuitable = BTreeMap::new();
         if let Some(leader) = keyspaces.get(&group.keyspace()).and_then(|regions| regions.leader) {
             // An operator's choice of primary overrides the region.

@@ -1,7 +1,8 @@
 //! One attempt at a move: a sequence of rounds over a fixed [`Layout`].
 //!
 //! ```text
-//! Open, Purge, (Read, Load)*, Probe, (Read, Load)*, Pause, Announce, Drain, Seal, (Read, Load)*, Switch
+//! Open, Purge, (Read, Load)*, Probe, (Read, Load)*,
+//! Pause, Announce, Drain, Seal, (Read, Load)*, Mark, Switch
 //! ```
 //!
 //! During the first pass, each `Load` shares its round with the next `Read`, and does not wait until it is
@@ -25,6 +26,7 @@ use super::round::{Address, Request, Round};
 use crate::catalogue::{KeyspaceMove, MoveChange, MoveProgress};
 use crate::model::keyspace_move::{MoveBatch, MoveReply, MoveRequest, MoveVerb, Stage, Token};
 use crate::model::request::{Admin, Call};
+use crate::model::version::Version;
 
 /// Requests that are still in flight after this time are refused instead of awaited.
 const MAX_DRAIN: Duration = Duration::from_millis(500);
@@ -50,6 +52,8 @@ enum Step {
     Announce,
     Drain,
     Seal,
+    /// Seals the ordered targets, so that each replica's log shows whether it has all the keys.
+    Mark,
 }
 
 #[derive(Debug)]
@@ -87,7 +91,7 @@ impl Attempt {
     pub fn new(layout: Layout, number: u16, planted: Option<Bug>, now: Time) -> Attempt {
         let mut attempt = Attempt {
             layout,
-            round: Round { number: u64::from(number) << 40, began: now, epoch: 0, requests: Vec::new() },
+            round: Round::numbered(u64::from(number) << 40),
             number,
             step: Step::Open,
             sessions: BTreeMap::new(),
@@ -124,7 +128,7 @@ impl Attempt {
                 after: after.map(|dot| (dot.origin, dot.counter)).collect(),
                 verb,
             };
-            Request { address, call: request.into_call(), send_at: at, reply: None }
+            Request::new(address.0, request, at)
         };
         self.round.requests = verbs.into_iter().map(request).collect();
     }
@@ -204,7 +208,14 @@ impl Attempt {
             }
             (Step::Purge | Step::Probe, _) => self.read(false, now),
             (Step::Read { is_sealed }, _) => self.load(is_sealed, now),
-            (Step::Load { is_sealed: true }, _) if is_current => {
+            (Step::Load { is_sealed: true }, Stage::Switching { count })
+                if is_current
+                    && cluster.catalogue.version >= Version::V3
+                    && !planted!(self, Bug::SwitchBeforeLoadIsReplicated) =>
+            {
+                self.mark(cluster, active, count + 1, now)
+            }
+            (Step::Load { is_sealed: true } | Step::Mark, _) if is_current => {
                 let moved = self.batches.iter().map(|(group, batch)| (*group, batch.vector.clone()));
                 return Some(MoveChange::Switch(moved.collect()));
             }
@@ -229,9 +240,23 @@ impl Attempt {
                     now,
                 );
             }
-            (Step::Seal, _) => self.read(true, now),
+            (Step::Seal | Step::Mark, _) => self.read(true, now),
         }
         None
+    }
+
+    fn mark(&mut self, cluster: &Cluster<'_>, active: &KeyspaceMove, count: u16, now: Time) {
+        // A merged replica cannot keep keys that its group purges, so its node must have them first.
+        let is_purged = !cluster.catalogue.keyspaces.contains_key(&active.order.prefix);
+        let is_awaited =
+            |node: &NodeId| is_purged && all_of(&self.layout.sources).any(|(_, other)| other == Some(*node));
+        let mut verbs = Vec::new();
+        for (group, _) in all_of(&self.layout.targets).filter(|(_, node)| node.is_none()) {
+            verbs.push(((group, None), MoveVerb::Seal(count)));
+            let awaited = cluster.catalogue.present_nodes(group).into_iter().filter(is_awaited);
+            verbs.extend(awaited.map(|node| ((group, Some(node)), MoveVerb::Holds(count))));
+        }
+        self.begin(Step::Mark, verbs, now);
     }
 
     fn announce(&mut self, nodes: impl Iterator<Item = NodeId>, epoch: u64, now: Time) {

@@ -7,7 +7,9 @@
 
 mod attempt;
 mod layout;
+mod release;
 mod round;
+mod salvage;
 mod stall;
 #[cfg(test)]
 mod tests;
@@ -20,6 +22,9 @@ pub use round::Ticket;
 
 use self::attempt::Attempt;
 use self::layout::Cluster;
+use self::release::Releases;
+use self::round::Round;
+use self::salvage::Salvaging;
 use self::stall::Stalls;
 use crate::catalogue::{Catalogue, Change, KeyspaceMove, MAX_RETRIES, MoveChange, MoveProgress, Refusal};
 use crate::model::keyspace_move::{MoveReply, Stage};
@@ -43,6 +48,8 @@ pub struct Mover {
     id: u64,
     attempt: Option<Attempt>,
     stalls: Stalls,
+    releases: Releases,
+    salvaging: Option<Salvaging>,
     begin_at: Time,
     /// The epoch on which the last change was based, and until when it is awaited.
     proposed: (u64, Time),
@@ -61,6 +68,8 @@ impl Mover {
             random,
             attempt: None,
             stalls: Stalls::default(),
+            releases: Releases::new(),
+            salvaging: None,
             begin_at,
             proposed,
             report_at,
@@ -74,7 +83,8 @@ impl Mover {
         self.wake_at
     }
 
-    /// Returns the requests to send now. `placement` must be that of `catalogue`.
+    /// Returns the requests to send now. `placement` must be that of `catalogue`. Must not be called while a
+    /// forced recovery has fenced members, because a move deletes copies that the recovery may need.
     pub fn poll(
         &mut self,
         (catalogue, placement): (&Catalogue, &Placement),
@@ -87,42 +97,62 @@ impl Mover {
             self.end_attempt(now);
         }
         let cluster = Cluster { node: self.node, catalogue, placement, is_alive };
-        let change = match active {
-            Some(active) => self.decide(&cluster, active, now),
-            None => {
-                self.stalls.end_wait();
-                next_cleaning(&cluster).or_else(|| catalogue.next_regrouping().map(MoveChange::Order))
-            }
-        };
-        if active.is_none() && change.is_none() {
+        let (change, former) = (self.next_change(&cluster, now), &catalogue.former_copies);
+        let has_copies = former.salvage.is_some() || former.moves.iter().any(|past| !past.keepers.is_empty());
+        if active.is_none() && change.is_none() && !has_copies {
             (self.wake_at, self.report_at) = (Time::NEVER, now);
         }
         let mut requests = Vec::new();
         if let Some(change) = change.filter(|_| self.proposed.0 != catalogue.epoch || self.proposed.1 <= now)
         {
             self.proposed = (catalogue.epoch, now + CHANGE_TIMEOUT);
-            self.report_at = now + REPORT_INTERVAL;
+            if !matches!(change, MoveChange::Release(_)) {
+                self.report_at = now + REPORT_INTERVAL;
+            }
             let call = |change| Change::KeyspaceMove(Box::new(change)).call(catalogue);
             let call = call(change).or_else(|Refusal(reason)| call(MoveChange::Fail(reason)));
             requests.extend(call.ok().flatten().map(|call| (Ticket { round: 0, index: 0 }, CATALOGUE, call)));
         }
-        if let Some(attempt) = &mut self.attempt {
-            requests.extend(attempt.round.take_due(now));
-            let throttled =
-                Some(attempt.throttled_until(placement.move_bytes_per_second)).filter(|until| now < *until);
-            self.wake_at = attempt
-                .round
-                .unanswered()
-                .map(|request| request.send_at)
-                .chain(throttled)
-                .fold(self.wake_at, Time::min);
+        let throttled =
+            self.attempt.as_ref().map(|attempt| attempt.throttled_until(placement.move_bytes_per_second));
+        let mut wake_at = throttled.filter(|until| now < *until).unwrap_or(Time::NEVER).min(self.wake_at);
+        for round in self.rounds() {
+            requests.extend(round.take_due(now));
+            wake_at = round.unanswered().map(|request| request.send_at).fold(wake_at, Time::min);
         }
+        self.wake_at = wake_at;
         requests
     }
 
     pub fn handle_reply(&mut self, ticket: Ticket, reply: &Reply, now: Time) {
-        if let Some(attempt) = &mut self.attempt {
-            attempt.round.handle_reply(ticket, reply, now);
+        self.rounds().for_each(|round| round.handle_reply(ticket, reply, now));
+    }
+
+    fn rounds(&mut self) -> impl Iterator<Item = &mut Round> {
+        let attempt = self.attempt.iter_mut().map(|attempt| &mut attempt.round);
+        let salvage = self.salvaging.iter_mut().map(|salvaging| &mut salvaging.round);
+        attempt.chain(salvage).chain([&mut self.releases.round])
+    }
+
+    fn next_change(&mut self, cluster: &Cluster<'_>, now: Time) -> Option<MoveChange> {
+        let (catalogue, salvage) = (cluster.catalogue, cluster.catalogue.former_copies.salvage.as_ref());
+        self.salvaging.take_if(|salvaging| salvage.is_none_or(|salvage| salvage.epoch != salvaging.epoch));
+        if let Some(salvage) = salvage {
+            self.end_attempt(now);
+            self.stalls.end_wait();
+            let salvaging = self.salvaging.get_or_insert_with(|| Salvaging::new(salvage.epoch, self.id));
+            let is_due = salvage.epoch <= catalogue.epoch && catalogue.split.is_none();
+            return is_due.then(|| salvaging.advance(cluster, salvage, now))?;
+        }
+        let released = self.releases.advance(cluster, now);
+        match &catalogue.keyspace_moves.active {
+            _ if !released.is_empty() => Some(MoveChange::Release(released)),
+            Some(active) if active.mover == 0 && self.releases.expects_replies(now) => None,
+            Some(active) => self.decide(cluster, active, now),
+            None => {
+                self.stalls.end_wait();
+                next_cleaning(cluster).or_else(|| catalogue.next_regrouping().map(MoveChange::Order))
+            }
         }
     }
 
@@ -136,9 +166,14 @@ impl Mover {
                 "it was interrupted {MAX_RETRIES} times by failures or flushes"
             )));
         }
+        if let Some(reason) =
+            cluster.placement.regions.refusals.get(&active.target).filter(|_| active.is_undecided())
+        {
+            return Some(MoveChange::Fail(reason.clone()));
+        }
         let layout =
             cluster.layout(active, active.order.is_forced || planted!(self, Bug::MoveSkipsSilentReplica));
-        let layout = match cluster.placement.may_run_move(self.node) {
+        let layout = match cluster.placement.may_run_move(self.node) || !active.is_undecided() {
             true => layout,
             false => Err("a catalogue leader within the keyspace's regions".into()),
         };

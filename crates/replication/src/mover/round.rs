@@ -5,7 +5,7 @@ use std::time::Duration;
 use consort_core::{NodeId, PartitionId, Time};
 use consort_resp::Value;
 
-use crate::model::keyspace_move::MoveReply;
+use crate::model::keyspace_move::{MoveReply, MoveRequest};
 use crate::model::request::{Admin, Call, Reply};
 
 const RESEND_AFTER: Duration = Duration::from_secs(1);
@@ -39,7 +39,22 @@ pub(super) struct Request {
     pub reply: Option<MoveReply>,
 }
 
+impl Request {
+    pub fn new(group: PartitionId, request: MoveRequest, send_at: Time) -> Request {
+        Request { address: (group, request.node), call: request.into_call(), send_at, reply: None }
+    }
+}
+
 impl Round {
+    /// The numbers of a mover's series of rounds must be far apart.
+    pub fn numbered(number: u64) -> Round {
+        Round { number, began: Time::default(), epoch: 0, requests: Vec::new() }
+    }
+
+    pub fn begin(&mut self, requests: Vec<Request>, now: Time) {
+        (self.number, self.began, self.requests) = (self.number + 1, now, requests);
+    }
+
     pub fn unanswered(&self) -> impl Iterator<Item = &Request> {
         self.requests.iter().filter(|request| request.reply.is_none())
     }

@@ -111,6 +111,7 @@ impl Replica {
         self.keyspace_move.on_applied(&payload);
         if let Some(seal) = payload.seal {
             self.state.raise_seal(seal);
+            payload.mutation.iter().for_each(|deletions| self.keep_purged(seal, deletions, now, outbox));
         }
         if outbox.is_paused && payload.mutation.is_none() {
             self.hidden_until_ms = payload.time_ms;

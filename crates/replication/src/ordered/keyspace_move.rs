@@ -19,6 +19,7 @@ use crate::model::keyspace_move::{
 use crate::model::payload::{Payload, keys_written};
 use crate::model::placement::Placement;
 use crate::model::request::Reply;
+use crate::model::version::Version;
 
 #[derive(Debug, Default)]
 pub(super) struct KeyspaceMove {
@@ -81,6 +82,7 @@ impl Replica {
         if state.session.as_ref().is_some_and(|session| !session.is_current(placement)) {
             state.end_session();
         }
+        self.former.salvage.take_if(|_| placement.former_copies.salvage.is_none());
         state.hidden = placement.hidden_in(self.partition).cloned();
         if std::mem::replace(&mut state.switched_at, placement.switched_at) != placement.switched_at
             && self.partition != consort_core::CATALOGUE
@@ -161,6 +163,9 @@ impl Replica {
                 *from,
             ));
         }
+        if matches!(request.verb, MoveVerb::Select { .. } | MoveVerb::Salvage(_)) {
+            return self.salvage(request, now, outbox).ok_or(MoveReply::NotYet);
+        }
         let (known, new_id) = ((&*outbox.locations, self.state.seal()), self.next_seed());
         if let Some(reply) = Session::admit(&mut self.keyspace_move.session, request, known, new_id)? {
             return Ok(reply);
@@ -232,9 +237,15 @@ impl Replica {
         let mut view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
         view.ahead_ms = self.state.clock().ahead_ms(now);
         let max_bytes = batch_bytes(self.options.snapshot_log_bytes);
-        let (mutation, reply) = self.keyspace_move.session.as_ref()?.prepare(verb, &view, max_bytes);
+        let (session, placement) = (self.keyspace_move.session.as_ref()?, &outbox.locations);
+        let (mutation, reply) = session.prepare(verb, &view, max_bytes);
+        // The seal tells a replica that lacks the new groups to keep the purged keys.
+        let is_source = session.moving.source == self.partition.keyspace();
+        let seal = (is_source && placement.version >= Version::V3).then_some(placement.switched_at);
         match mutation {
-            Some(mutation) => self.propose_own(mutation, Vec::new(), now)?,
+            Some(_) => {
+                self.propose_own_payload(Payload { mutation, seal, ..Payload::default() }, Vec::new(), now)?
+            }
             None => self.propose_payload(Payload::default(), now)?,
         };
         Some(reply)
@@ -273,6 +284,7 @@ impl Replica {
             if let Some(mutation) = mutation_of(self.raft.entry_at(next)?) {
                 self.state.apply(&mutation, None).ok()?;
             }
+            self.state.advance(next, self.raft.term_at(next)?);
         }
         Some(())
     }

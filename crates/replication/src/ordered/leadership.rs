@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_core::{NodeId, Time};
+use consort_raft::group::Configuration;
 use consort_raft::{Message, Raft};
 
 use crate::model::regions::Unsuitable;
@@ -82,20 +83,32 @@ impl Leadership {
     /// Among the most suitable nodes: the preferred one unless it is slow, or else any if this node is not
     /// among them, or else a faster one if this node has been slow twice in a row.
     fn successor(&mut self, raft: &Raft, alive: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+        // Once a group has moved, its former primary hands over however suitable or fast it is.
+        let has_left = |node: &NodeId| {
+            raft.group().is_some_and(|group| {
+                let Configuration { replicas, in_sync, .. } = &group.configuration;
+                !replicas.contains(node) && replicas.iter().all(|other| in_sync.contains(other))
+            })
+        };
         let is_ready = |node: &NodeId| {
             let caught_up = raft.match_index(*node).is_some_and(|matched| {
                 // A distant voter always lacks a round trip of writes.
                 let is_distant = !raft.round_trip_to(*node).is_zero();
                 matched + 256 >= raft.last_index() || (is_distant && matched >= raft.commit())
             });
-            *node != self.node && alive(*node) && caught_up && raft.membership().voters.contains(node)
+            *node != self.node
+                && alive(*node)
+                && caught_up
+                && !has_left(node)
+                && raft.membership().voters.contains(node)
         };
         let voters = || raft.membership().voters.iter().copied();
-        let best = voters().filter(is_ready).chain([self.node]).map(|node| self.rank(node)).min().flatten();
+        let own = Some(self.node).filter(|node| !has_left(node));
+        let best = voters().filter(is_ready).chain(own).map(|node| self.rank(node)).min().flatten();
         let is_candidate = |node: &NodeId| is_ready(node) && self.rank(*node) == best;
         let faster_than = |node| raft.faster_leader(node, alive).filter(|other| self.rank(*other) <= best);
         let preferred = self.preferred.filter(|node| is_candidate(node) && faster_than(*node).is_none());
-        let suitable = voters().find(is_candidate).filter(|_| self.rank(self.node) > best);
+        let suitable = voters().find(is_candidate).filter(|_| own.is_none() || self.rank(self.node) > best);
         let faster = faster_than(self.node).filter(is_ready);
         let was_slow = std::mem::replace(&mut self.was_slow, faster.is_some());
         preferred.or(suitable).or(faster.filter(|_| was_slow))

@@ -22,6 +22,7 @@ mod cross_slot;
 mod digests;
 mod eviction;
 mod export;
+mod former_copies;
 mod idempotency;
 mod keyspace_move;
 mod leadership;
@@ -58,6 +59,7 @@ use self::cross_slot::CrossSlot;
 use self::digests::Digests;
 use self::eviction::Evictions;
 use self::export::Changes;
+use self::former_copies::FormerCopy;
 use self::keyspace_move::KeyspaceMove;
 use self::leadership::Leadership;
 use self::proposals::Proposals;
@@ -74,7 +76,7 @@ use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::options::{Options, sweep_at};
 use crate::contract::outbox::{Outbox, Work};
-use crate::contract::recovered::Recovered;
+use crate::contract::recovered::{Recovered, SnapshotContent};
 use crate::contract::status::{FamilyStatus, OrderedStatus, PartitionStatus};
 use crate::model::consistency::SessionPosition;
 use crate::model::placement::PartitionPlacement;
@@ -106,6 +108,7 @@ pub(crate) struct Replica {
     leadership: Leadership,
     splits: Splits,
     keyspace_move: KeyspaceMove,
+    former: FormerCopy,
     cross_slot: CrossSlot,
 
     /// Requests received by a leader that is not serving, because it is still applying earlier terms' entries
@@ -140,6 +143,10 @@ impl Replica {
         let incarnation = options.incarnation.rotate_left(32) ^ u64::from(partition.0);
         let seed = options.seed ^ incarnation.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let (last_file, log_start) = (recovered.newest_snapshot, recovered.log_start);
+        let former = match &recovered.snapshot {
+            Some((_, SnapshotContent::TableWithKept(_, kept))) => FormerCopy::recovered(kept.clone()),
+            _ => FormerCopy::default(),
+        };
         let (mut state, mut initial) = StateMachine::recover(recovered, placement, now.time);
         let (snapshot_bytes, is_untrimmed) = (state.table().bytes(), log_start < state.applied());
         let mut preferred = placement.and_then(|placement| placement.replicas.first().copied());
@@ -178,6 +185,7 @@ impl Replica {
             leadership: Leadership::new(options.node, preferred),
             splits: Splits::default(),
             keyspace_move: KeyspaceMove::default(),
+            former,
             cross_slot: CrossSlot::default(),
             parked: Vec::new(),
             next_sweep: Time::NEVER,

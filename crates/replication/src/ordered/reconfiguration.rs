@@ -196,9 +196,8 @@ impl Replica {
         self.raft.query_removal(&placement.replicas);
     }
 
-    /// Drops this replica, answering or rerouting all waiting requests. Returns the hard state that must
-    /// outlive it and the highest snapshot file number.
-    pub fn drop_replica(&mut self, outbox: &mut Outbox) -> (HardState, u64) {
+    /// Answers or reroutes all waiting requests. The replica must take no more inputs.
+    pub fn stop(&mut self, outbox: &mut Outbox) {
         let (partition, leader) = (self.partition, self.raft.leader());
         self.step_down(leader.filter(|&leader| leader != self.options.node), outbox);
         self.reads.redirect_all(partition, outbox);
@@ -207,6 +206,13 @@ impl Replica {
         self.snapshots.abort(partition, outbox);
         self.transfers.abort_incoming(partition, outbox);
         outbox.forget(partition);
+    }
+
+    /// Stops this replica and empties its log. Returns the hard state that must outlive it and the highest
+    /// snapshot file number.
+    pub fn drop_replica(&mut self, outbox: &mut Outbox) -> (HardState, u64) {
+        let partition = self.partition;
+        self.stop(outbox);
         let hard_state = self.raft.term_and_vote().after_drop();
         let state = Write::State { partition, state: hard_state.encode() };
         outbox.persist(partition, &mut vec![state, Write::Reset { partition, index: 0 }], None);

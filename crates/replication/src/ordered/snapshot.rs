@@ -26,6 +26,7 @@ use crate::contract::event::Event;
 use crate::contract::footprint::Footprint;
 use crate::contract::options::Options;
 use crate::contract::outbox::Outbox;
+use crate::model::former_copies::KeptBatch;
 
 /// The approximate size of a slice. Larger values span several.
 const SLICE_BYTES: usize = 256 << 10;
@@ -220,7 +221,7 @@ impl Snapshots {
     fn write(
         &mut self,
         partition: PartitionId,
-        state: &StateMachine,
+        (state, kept): (&StateMachine, &[KeptBatch]),
         undo: &UndoLog,
         raft: &Raft,
         options: &Options,
@@ -243,6 +244,7 @@ impl Snapshots {
         if raft.durable_index() < exact_at || raft.stable() < exact_at || state.applied() < exact_at {
             return;
         }
+        kept.iter().for_each(|batch| writing.submit(partition, batch.chunk.clone(), outbox));
         writing.finishing = true;
         writing.meta.exact_at = exact_at;
         let sequence = writing.sequence;
@@ -299,7 +301,8 @@ impl Replica {
             self.snapshots.footprint.snapshot_begun(self.state.table().bytes());
             self.snapshots.begin(meta);
         }
-        self.snapshots.write(self.partition, &self.state, &self.undo, &self.raft, &self.options, outbox);
+        let content = (&self.state, &self.former.batches[..]);
+        self.snapshots.write(self.partition, content, &self.undo, &self.raft, &self.options, outbox);
     }
 
     /// Adds the values that `mutation` is about to rename to the snapshot in progress, unless it has them.

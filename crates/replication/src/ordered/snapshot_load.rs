@@ -10,6 +10,7 @@ use consort_raft::group::Group;
 use super::Replica;
 use crate::contract::Output;
 use crate::contract::outbox::Outbox;
+use crate::model::former_copies::KeptBatch;
 
 #[derive(Debug)]
 pub(super) struct Loading {
@@ -47,7 +48,9 @@ impl Replica {
             return;
         };
         loading.remaining_chunks -= 1;
-        if let Err(malformed) = self.state.load(bytes) {
+        if KeptBatch::decode(bytes).is_none()
+            && let Err(malformed) = self.state.load(bytes)
+        {
             panic!("the snapshot of partition {} cannot be loaded: {}", self.partition.0, malformed.0);
         }
         self.continue_loading(next, now, outbox);

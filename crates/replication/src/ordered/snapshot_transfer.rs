@@ -419,7 +419,7 @@ impl Replica {
             (_, false) if !same => return self.acknowledge(from, chunk.meta.index, Some(start), outbox),
             _ => {}
         }
-        self.take_chunk(from, chunk, outbox);
+        self.take_chunk(from, chunk, now, outbox);
     }
 
     fn begin_incoming(&mut self, meta: SnapshotMeta, term: u64, outbox: &mut Outbox) {
@@ -443,7 +443,7 @@ impl Replica {
         self.reroute_waiting_reads(outbox);
     }
 
-    fn take_chunk(&mut self, from: NodeId, chunk: SnapshotChunk, outbox: &mut Outbox) {
+    fn take_chunk(&mut self, from: NodeId, chunk: SnapshotChunk, now: Now, outbox: &mut Outbox) {
         let Some(incoming) = &mut self.transfers.incoming else { return };
         let (partition, snapshot, sequence) = (self.partition, incoming.file, incoming.sequence);
         let index = incoming.meta.index;
@@ -457,9 +457,17 @@ impl Replica {
                 return self.acknowledge(from, index, Some(wanted), outbox);
             }
             let Some(mut trailer) = Trailer::decode(chunk.bytes) else { return };
-            if self.raft.diverge_from_snapshot(&trailer.meta) {
+            if self.raft.diverge_from_snapshot(&trailer.meta) || !self.keep_replaced(&trailer, now, outbox) {
                 return;
             }
+            let Some(incoming) = &mut self.transfers.incoming else { return };
+            for (sequence, batch) in (sequence..).zip(&self.former.batches) {
+                let chunk =
+                    SnapshotWrite::Chunk { partition, snapshot, sequence, bytes: batch.chunk.clone() };
+                outbox.outputs.push(Output::Snapshot(chunk));
+            }
+            incoming.sequence += self.former.batches.len() as u64;
+            let sequence = incoming.sequence;
             trailer.meta.exact_at = trailer.meta.exact_at.max(incoming.meta.exact_at);
             let meta = Trailer::encode(
                 &trailer.meta,

@@ -85,7 +85,7 @@ impl StateMachine {
             Some((_, SnapshotContent::Merged(_))) => {
                 panic!("partition {} has a snapshot of another strategy", partition.0)
             }
-            Some((trailer, SnapshotContent::Table(table))) => {
+            Some((trailer, SnapshotContent::Table(table) | SnapshotContent::TableWithKept(table, _))) => {
                 let Some(trailer) = Trailer::decode(trailer) else {
                     panic!("the snapshot of partition {} was written by another version", partition.0);
                 };

@@ -365,11 +365,24 @@ impl Replica {
         events: Vec<KeyspaceEvent>,
         now: Now,
     ) -> Option<u64> {
+        self.propose_own_payload(Payload { mutation: Some(mutation), ..Payload::default() }, events, now)
+    }
+
+    pub(super) fn propose_own_payload(
+        &mut self,
+        payload: Payload,
+        events: Vec<KeyspaceEvent>,
+        now: Now,
+    ) -> Option<u64> {
         let time_ms = self.clock_ms(now);
         self.state.observe(time_ms, now.time);
-        let payload = Payload { time_ms, mutation: Some(mutation), ..Payload::default() };
+        let payload = Payload { time_ms, ..payload };
         let (bytes, mutation) = self.proposals.encode(&payload);
-        let index = self.raft.propose(bytes, now.time).ok()?;
+        // A forced recovery may leave fewer members than the keyspace requires.
+        let index = match self.former.salvage {
+            Some(_) => self.raft.propose_unacknowledged(bytes, now.time).ok()?,
+            None => self.raft.propose(bytes, now.time).ok()?,
+        };
         if let Some(mutation) = &mutation {
             self.record_proposed(index, mutation);
             if !events.is_empty() {

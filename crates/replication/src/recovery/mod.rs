@@ -6,13 +6,17 @@
 //!
 //! 1. Every survivor fences the dead nodes. Its controller rests until they are removed.
 //! 2. If the catalogue has no majority, its best copy leads by force.
-//! 3. The catalogue records the splits that only partitions know of.
+//! 3. The catalogue records the splits that only partitions know of, then the former copies to salvage and
+//!    the keyspaces that have lost their regions.
 //! 4. In each partition without a majority, parents first, the best copy leads by force.
 //! 5. One catalogue change removes the dead nodes, appoints primaries and starts a new generation.
+//! 6. The mover salvages the former copies.
 //!
 //! No entry that a survivor knows to be committed is lost. Entries that only dead nodes hold are.
 
 mod plan;
+mod regions;
+mod salvage;
 mod splits;
 mod survey;
 mod survivors;
@@ -24,7 +28,7 @@ use std::collections::BTreeSet;
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_raft::{Bug, Membership};
 pub use plan::{LostGroup, Plan, shortfalls};
-pub use survey::{Action, LogSurvey, MissedSplit, Order, Survey, decode, encode};
+pub use survey::{Action, CopySurvey, LogSurvey, MissedSplit, Order, Survey, decode, encode};
 
 use self::survivors::{Holder, Survivors};
 use crate::catalogue::{Finish, Repair, first_of_generation, generation};
@@ -95,12 +99,16 @@ impl Recovery {
         let epoch = survivors.catalogue.epoch;
         let is_member = |survey: &&Survey| survivors.catalogue.members.contains_key(&survey.node);
         let members: Vec<&Survey> = survivors.surveys.iter().copied().filter(is_member).collect();
+        let is_salvaging =
+            |survey: &&Survey| survey.catalogue().is_some_and(|known| known.former_copies.salvage.is_some());
+        let done =
+            || if members.iter().any(is_salvaging) { wait("loading former copies") } else { Ok(Step::Done) };
         if let Some(last) = self.final_epoch.filter(|last| epoch >= *last) {
             let is_applied = members.iter().all(|survey| survey.epoch >= last);
-            return if is_applied { Ok(Step::Done) } else { wait("removing the dead nodes") };
+            return if is_applied { done() } else { wait("removing the dead nodes") };
         }
         if epoch > 0 && !survivors.needs_recovery() {
-            return Ok(Step::Done);
+            return done();
         }
         self.check(&survivors)?;
         let unfenced = survivors.surveys.iter().filter(|survey| !survey.fenced.is_superset(&self.dead));
@@ -121,7 +129,13 @@ impl Recovery {
         if !splits.is_empty() {
             return Ok(Step::Continue("recovering the partitions", vec![repair(Repair::Splits(splits))]));
         }
-        let placement = survivors.catalogue.placement();
+        let closed = survivors.keyspaces_to_close();
+        let (salvage, rollback) = (survivors.salvage(&closed), survivors.obstacle_to_move(&closed));
+        if salvage.is_some() || rollback.is_some() || !closed.is_empty() {
+            let order = repair(Repair::Prepare { salvage, closed, rollback });
+            return Ok(Step::Continue("recovering the partitions", vec![order]));
+        }
+        let placement = &survivors.placement;
         let (mut orders, mut is_waiting) = (Vec::new(), false);
         for partition in survivors.electing() {
             let parent = placement.parent_of(partition);
@@ -152,6 +166,10 @@ impl Recovery {
         let finish = survivors.finish(&self.dead);
         self.final_epoch = Some(finish.epoch);
         Ok(Step::Continue("removing the dead nodes", vec![repair(Repair::Finish(finish))]))
+    }
+
+    pub fn plan(&self, surveys: &[Survey]) -> Plan {
+        Plan::of(&Survivors::new(surveys, self.planted), &self.dead)
     }
 
     fn check(&self, survivors: &Survivors<'_>) -> Result<(), Obstacle> {

@@ -60,7 +60,7 @@ impl Survivors<'_> {
 
     /// The recorded splits of `parent` that `log` has not applied. Repeating one that is logged is harmless.
     pub fn missed_splits(&self, parent: PartitionId, log: &LogSurvey) -> Vec<MissedSplit> {
-        let placement = self.catalogue.placement();
+        let placement = &self.placement;
         let Some(record) = placement.get(parent) else { return Vec::new() };
         let descends = |partition: PartitionId, from: PartitionId| {
             std::iter::successors(Some(partition), |id| placement.parent_of(*id)).any(|id| id == from)

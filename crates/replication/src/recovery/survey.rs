@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalogue::{self, Catalogue, Record, Repair};
 
 /// Surveys and orders pass between `consort ctl` and nodes of the same release, and are never stored.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// The state of one shard or, once [merged](Survey::merge), of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +36,23 @@ pub struct Survey {
     pub logs: BTreeMap<PartitionId, LogSurvey>,
     /// The groups for which it stores hints.
     pub hinted: BTreeSet<PartitionId>,
+    /// Its replicas of any kind that hold data, including those of groups that a move has replaced.
+    pub copies: BTreeMap<PartitionId, CopySurvey>,
+}
+
+/// What a replica is worth as a [former copy](crate::model::former_copies), or as the successor of one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopySurvey {
+    /// The highest seal in its state or log.
+    pub seal: u16,
+    /// The time of its latest write.
+    pub written_ms: u64,
+    /// Higher for the more recent copy of one group.
+    pub position: u64,
+    /// Includes the slots of all keys in its table.
+    pub slots: (u16, u16),
+    /// Whether it keeps keys beside its table.
+    pub has_kept: bool,
 }
 
 /// The state of one ordered replica.
@@ -144,6 +161,7 @@ impl Survey {
         self.records.extend(other.records);
         self.logs.extend(other.logs);
         self.hinted.extend(other.hinted);
+        self.copies.extend(other.copies);
         self
     }
 

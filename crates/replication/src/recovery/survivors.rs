@@ -10,6 +10,7 @@ use consort_raft::{Bug, Membership};
 
 use super::survey::{LogSurvey, Survey};
 use crate::catalogue::{Catalogue, generation};
+use crate::model::placement::Placement;
 use crate::model::replica_set::ReplicaSet;
 
 /// A survivor's replica of an ordered group.
@@ -20,7 +21,8 @@ pub(super) struct Survivors<'a> {
     pub surveys: Vec<&'a Survey>,
     /// The newest catalogue that any of them has loaded; empty if none has.
     pub catalogue: Catalogue,
-    planted: Option<Bug>,
+    pub placement: Placement,
+    pub planted: Option<Bug>,
 }
 
 impl<'a> Survivors<'a> {
@@ -28,16 +30,21 @@ impl<'a> Survivors<'a> {
         let newest = surveys.iter().filter_map(Survey::catalogue).max_by_key(|catalogue| catalogue.epoch);
         let mut surveys: Vec<&Survey> = surveys.iter().collect();
         surveys.sort_by_key(|survey| survey.node);
-        Survivors { surveys, catalogue: newest.unwrap_or_default(), planted }
+        let catalogue = newest.unwrap_or_default();
+        Survivors { surveys, placement: catalogue.placement(), catalogue, planted }
     }
 
     pub fn includes(&self, node: NodeId) -> bool {
         self.surveys.iter().any(|survey| survey.node == node)
     }
 
-    /// Spreads the groups that have no copy over the survivors.
+    /// Spreads the groups that have no copy over the survivors, within their regions if possible.
     pub fn any_for(&self, partition: PartitionId) -> NodeId {
-        self.surveys[partition.0 as usize % self.surveys.len()].node
+        let mut nodes = Vec::from_iter(self.surveys.iter().map(|survey| survey.node));
+        if self.is_any_in_regions(partition.keyspace()) && !planted!(self, Bug::RecoveryLeavesRegions) {
+            nodes.retain(|node| self.catalogue.is_in_regions(partition.keyspace(), *node));
+        }
+        nodes[partition.0 as usize % nodes.len()]
     }
 
     pub fn holders(&self, partition: PartitionId) -> impl Iterator<Item = Holder<'a>> {

@@ -12,7 +12,13 @@ use crate::model::keyspace_move::{Forced, MoveReply, MoveRequest, MoveVerb};
 use crate::model::placement::Placement;
 
 impl Shard {
-    pub(super) fn on_move_for_node(&mut self, group: PartitionId, work: &Work, request: &MoveRequest) {
+    pub(super) fn on_move_for_node(
+        &mut self,
+        group: PartitionId,
+        work: &Work,
+        request: &MoveRequest,
+        now: Now,
+    ) {
         let done_if = |is_done| if is_done { MoveReply::Done } else { MoveReply::NotYet };
         let reply = match request.verb {
             MoveVerb::Drain => done_if(!self.has_requests_for_moving_keys(group)),
@@ -20,6 +26,10 @@ impl Shard {
                 self.replicas.hints(group.hints_id()).is_none_or(|hints| hints.is_empty())
                     && !self.reconciler.recovered_hint_groups().contains(&group),
             ),
+            MoveVerb::Holds(count) => {
+                done_if(self.replicas.ordered(group).is_some_and(|replica| replica.holds_moved_keys(count)))
+            }
+            MoveVerb::ReadFormer { copy, batch } => self.read_former_copy(copy, batch, now),
             MoveVerb::FreeMemory => {
                 let limit = Some(self.memory.limit_bytes).filter(|limit| *limit > 0);
                 MoveReply::FreeMemory(limit.map(|limit| limit.saturating_sub(self.memory.used_bytes)))

@@ -89,7 +89,9 @@ impl Shard {
             return self.forwards.forward(partition, work, node, &self.peers, now.time, &mut self.outbox);
         }
         let value = match &work.call {
-            Call::Admin(Admin::Move(request)) => return self.on_move_for_node(partition, &work, request),
+            Call::Admin(Admin::Move(request)) => {
+                return self.on_move_for_node(partition, &work, request, now);
+            }
             Call::Admin(Admin::ForgetLost { entries, .. }) => {
                 let (mut removed, entries) = (0, BTreeSet::from_iter(entries));
                 if let Some(lost) = self.lost.get_mut(&partition) {

@@ -13,6 +13,7 @@ mod commit_delay;
 mod controller;
 mod distances;
 mod finish;
+mod former_copies;
 mod forward;
 mod group_commit;
 mod hints;
@@ -107,6 +108,7 @@ pub struct Shard {
     /// The end of the latest pause for which the timers have been postponed.
     paused_until: Time,
     reconciler: Reconciler,
+    former: former_copies::FormerGroups,
     controller: Controller,
     read_load: ReadLoad,
     limits: Limits,
@@ -172,6 +174,7 @@ impl Shard {
             next_hand_over: Time::NEVER,
             paused_until: now.time,
             reconciler: Reconciler::new(recovered),
+            former: former_copies::FormerGroups::default(),
             controller: Controller::new(),
             read_load: ReadLoad::new(),
             limits: Limits::default(),

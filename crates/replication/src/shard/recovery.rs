@@ -32,7 +32,7 @@ impl Shard {
 
     /// Whether a recovery has begun and is not finished. The catalogue may then be behind the partitions,
     /// and a replica that its group has removed may be the last copy.
-    pub(super) fn is_recovering(&self) -> bool {
+    pub fn is_recovering(&self) -> bool {
         self.fence.nodes.iter().any(|node| self.placement.members.contains(node))
     }
 
@@ -57,6 +57,7 @@ impl Shard {
                 .map(|(partition, replica)| (partition, replica.survey()))
                 .collect(),
             hinted: self.hinted_groups(),
+            copies: self.survey_copies(),
         };
         if let Some(catalogue) = self.catalogue() {
             survey.set_catalogue(catalogue);
@@ -77,6 +78,7 @@ impl Shard {
             Order::Fence(nodes) if nodes.is_subset(&self.fence.nodes) => {}
             Order::Fence(nodes) => {
                 self.fence.nodes.extend(nodes);
+                self.outbox.keeps_all_copies = self.keeps_all_copies();
                 self.fence.settles_at = now.time + self.options.raft.election_timeout * 2;
                 self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.forget_removal(now));
                 self.touch_ordered();

@@ -215,6 +215,10 @@ impl Replicas {
         self.0.get_mut(&partition)
     }
 
+    pub fn all(&self) -> impl Iterator<Item = (&PartitionId, &Replica)> {
+        self.0.iter()
+    }
+
     pub fn all_mut(&mut self) -> impl Iterator<Item = (PartitionId, &mut Replica)> {
         self.0.iter_mut().map(|(&partition, replica)| (partition, replica))
     }
@@ -275,6 +279,9 @@ impl Shard {
                     self.timers.set(partition, replica.wake_at(now));
                     if replica.has_weak_reads() && self.options.hot_reads > 0 {
                         self.read_load.arm(now.time);
+                    }
+                    if replica.take_has_kept() && self.placement.epoch > 1 {
+                        self.reconciler.schedule_retry(now);
                     }
                     if replica.has_snapshot() {
                         self.mark_child_durable(partition);

@@ -18,6 +18,7 @@ use crate::model::placement::Family;
 use crate::model::request::{Admin, Call, Reply, Request};
 use crate::model::version::Version;
 use crate::ordered;
+use crate::ordered::split::{Destination, destination_of};
 
 impl Shard {
     pub(super) fn on_request(&mut self, request: Request, now: Now) {
@@ -72,6 +73,9 @@ impl Shard {
         if let Some(node) = Shard::target_node(&work.call) {
             return self.on_request_for_node(partition, work, node, now);
         }
+        if let Some(refusal) = self.recovery_refusal(partition, &work.call) {
+            return self.outbox.answers.push((work.requester, refusal));
+        }
         if work.weak_level().is_some()
             && let Some(to) = self.forwards.flow(partition, work.connection)
         {
@@ -113,6 +117,22 @@ impl Shard {
         }
         let text = format!("ERR there is no partition {}", partition.0);
         self.outbox.answers.push((work.requester, Reply::Refused(text)));
+    }
+
+    /// Refuses a request for a group that lacks its keys or its regions. Copies that are left outside the
+    /// regions can be read and flushed.
+    #[inline]
+    fn recovery_refusal(&self, partition: PartitionId, call: &Call) -> Option<Reply> {
+        let placement = &*self.placement;
+        if placement.awaits_salvage(partition) && !matches!(call, Call::Admin(Admin::Move(_))) {
+            return Some(Reply::Refused(
+                "TRYAGAIN a forced recovery is loading the keys, nothing was done".into(),
+            ));
+        }
+        let reason = placement.regions.refusals.get(&partition.keyspace())?;
+        let writes_keys = !is_read(call) && matches!(destination_of(call, placement), Destination::Group(_));
+        (writes_keys || !placement.has(partition))
+            .then(|| Reply::Refused(format!("CLUSTERDOWN {reason}; nothing was done")))
     }
 
     /// The merged replica that holds the changes for a tap's reader, if it is reachable.
@@ -205,6 +225,9 @@ impl Shard {
         };
         if let Some(node) = Shard::target_node(&work.call) {
             return self.on_request_for_node(partition, work, node, now);
+        }
+        if let Some(refusal) = self.recovery_refusal(partition, &work.call) {
+            return self.outbox.answers.push((work.requester, refusal));
         }
         if self.peers.was_bounced(node, incarnation, sequence, partition, generation)
             || !self

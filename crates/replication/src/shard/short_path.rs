@@ -41,7 +41,8 @@ impl Shard {
         reply: impl FnMut(Option<&[u8]>),
     ) -> usize {
         let now = self.cluster_time(now);
-        let is_routed = routed.keyspaces_numbered >= self.placement.keyspaces_numbered;
+        let is_routed = routed.keyspaces_numbered >= self.placement.keyspaces_numbered
+            && !self.placement.awaits_salvage(partition);
         let Some(replica) = self.replicas.ordered_mut(partition).filter(|_| is_routed) else { return 0 };
         replica.get_leased(keys, routed.partition_count(), now, &mut self.outbox, reply)
     }

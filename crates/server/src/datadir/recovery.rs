@@ -102,7 +102,11 @@ impl RecoveryFile {
     /// Whether a recovery has fenced nodes here and has not finished.
     pub fn is_unfinished(&self, catalogue: &Catalogue) -> bool {
         let is_running = self.content.lock().force_new_cluster == Force::Running;
-        is_running || self.fenced().iter().any(|node| catalogue.members.contains_key(node))
+        is_running || self.has_fenced_member(catalogue)
+    }
+
+    pub fn has_fenced_member(&self, catalogue: &Catalogue) -> bool {
+        self.fenced().iter().any(|node| catalogue.members.contains_key(node))
     }
 
     /// Durably fences nodes for a plan, or without one for `--force-new-cluster`.

@@ -102,7 +102,9 @@ async fn recover_alone(worker: &Worker) -> Result<(), String> {
         match recovery.next(&surveys) {
             Ok(Step::Continue(_, orders)) => {
                 if !std::mem::replace(&mut is_announced, true) {
-                    for group in Plan::new(&surveys, &recovery.dead).groups {
+                    let plan = Plan::new(&surveys, &recovery.dead);
+                    plan.notes.iter().for_each(|note| tracing::warn!("{note}"));
+                    for group in plan.groups {
                         tracing::warn!(group = group.name, may_lose = group.loss, "recovering");
                     }
                 }
@@ -113,7 +115,9 @@ async fn recover_alone(worker: &Worker) -> Result<(), String> {
                 return Ok(());
             }
             Ok(Step::Done) => {
-                recovery::shortfalls(&catalogue, 1).iter().for_each(|note| tracing::warn!("{note}"));
+                recovery::shortfalls(&catalogue, &[node.identity.node()])
+                    .iter()
+                    .for_each(|note| tracing::warn!("{note}"));
                 tracing::warn!(
                     "forced a new cluster: this node is the only member and holds the only copy of the data. \
                      Start the other nodes with --rebuild ({MANUAL})"

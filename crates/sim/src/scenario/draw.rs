@@ -224,6 +224,10 @@ consort_core::enum_with_all! {
         Sites,
         /// A keyspace of any strategy is placed by region, while regions fail and its placement changes.
         Regions,
+        /// A node misses keyspace moves or splits, and the others are lost while it catches up.
+        Returns,
+        /// The quorum is lost with most or all nodes in the regions of a keyspace.
+        Residency,
         /// The replicas of a `multi-primary` keyspace are apart for long, while nodes restart and lag.
         Apart,
         /// Bounded reads in a `multi-primary` keyspace.
@@ -308,6 +312,8 @@ impl Scenario {
             Focus::Groups => scenario = Scenario::draw_with_groups(random),
             Focus::Sites => scenario = Scenario::draw_with_sites(random),
             Focus::Regions => scenario = Scenario::draw_with_regions(random),
+            Focus::Returns => scenario = Scenario::draw_with_returning_survivor(random),
+            Focus::Residency => scenario = Scenario::draw_with_lost_regions(random),
             Focus::Apart => scenario = Scenario::draw_apart(random),
             Focus::Fresh => scenario = Scenario::draw_fresh(random),
             Focus::Busy => scenario = Scenario::draw_with_busy_workers(random),

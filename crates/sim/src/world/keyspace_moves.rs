@@ -108,7 +108,8 @@ fn unrelated_change(catalogue: &Catalogue) -> Change {
 
 impl World {
     pub(super) fn schedule_mover_turn(&mut self, at: TrueTime) {
-        if self.scenario.keyspace_moves && at < self.keyspace_moves.turn_at {
+        // The mover also salvages the former copies of splits.
+        if (self.scenario.keyspace_moves || self.disaster.has_struck()) && at < self.keyspace_moves.turn_at {
             self.keyspace_moves.turn_at = at;
             self.queue.push(at, Event::MoverTurn);
         }
@@ -120,7 +121,7 @@ impl World {
         }
         self.keyspace_moves.turn_at = TrueTime::MAX;
         self.schedule_mover_turn(self.at + 100 * MILLISECOND);
-        if self.stage == Stage::Break {
+        if self.stage == Stage::Break && self.scenario.keyspace_moves {
             self.lose_quorum_during_move();
             self.plan_keyspace_change();
             self.submit_keyspace_change();
@@ -208,12 +209,19 @@ impl World {
         let (machine, state) = (&mut self.nodes[node], &mut self.keyspace_moves);
         let (id, generation, now) = (machine.id, machine.generation, machine.now(self.at));
         let process = machine.process.as_mut().filter(|process| process.shard.leader(CATALOGUE) == Some(id));
-        let Some(process) = process.filter(|_| machine.paused_until <= self.at) else { return };
+        let Some(process) =
+            process.filter(|process| machine.paused_until <= self.at && !process.shard.is_recovering())
+        else {
+            return;
+        };
         let Some(catalogue) =
             process.shard.catalogue().filter(|known| known.epoch == process.placement.epoch)
         else {
             return;
         };
+        if !self.scenario.keyspace_moves && catalogue.former_copies.salvage.is_none() {
+            return;
+        }
         let new = || (Mover::new(id, state.random.next()), BTreeMap::new());
         let (mover, tickets) = state.movers.entry((node, generation)).or_insert_with(new);
         mover.planted = self.scenario.raft().planted;

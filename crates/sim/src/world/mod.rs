@@ -16,6 +16,7 @@ mod effects;
 mod export;
 mod faults;
 mod forced;
+mod former_copies;
 mod growth;
 mod hints;
 mod keyspace_moves;

@@ -200,6 +200,11 @@ impl Operator {
         {
             return Some(format!("{active:?} is in progress"));
         }
+        if let Some((prefix, _)) =
+            catalogue.policies().find(|(_, policy)| catalogue.has_no_groups(policy.number()))
+        {
+            return Some(format!("the keyspace {prefix:?} has no groups"));
+        }
         if catalogue.split.is_some() || catalogue.partitions.len() < catalogue.partitions_wanted as usize {
             let pending = catalogue.partitions_wanted;
             return Some(format!(
@@ -545,7 +550,11 @@ impl World {
         self.counters.add("catalogue.read");
         self.check_region_outage(&catalogue)?;
         // The founders of a group are not in its log.
-        for (group, record) in catalogue.raft_groups.iter().filter(|_| self.scenario.keyspace_moves) {
+        for (group, record) in catalogue
+            .raft_groups
+            .iter()
+            .filter(|_| self.scenario.keyspace_moves || self.disaster.has_struck())
+        {
             let mut voters = record.founders.clone();
             voters.sort_unstable();
             self.members.entry(*group).or_insert_with(|| (0, Members { voters, learners: Vec::new() }));
@@ -622,6 +631,12 @@ impl World {
         let catalogue = self.operator.newest();
         for node in &self.nodes {
             let Some(process) = &node.process else { continue };
+            if process.shard.has_former_copies() {
+                return Some(format!(
+                    "node {} still has former copies: {:?}",
+                    node.id.0, catalogue.former_copies
+                ));
+            }
             for status in process.shard.status() {
                 let placed = catalogue.raft_record(status.partition);
                 let group = catalogue.groups.get(&status.partition);

@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId, Role};
 use consort_data::{Command, KeyLocator};
-use consort_replication::catalogue::generation;
+use consort_replication::catalogue::{Repair, generation};
 use consort_replication::contract::Input;
 use consort_replication::contract::event::Event as ShardEvent;
 use consort_replication::model::request::Call;
 use consort_replication::recovery::{Action, Obstacle, Order, Recovery, Step, Survey};
 use consort_replication::shard::Shard;
 
+use super::former_copies::EarlierMarkers;
 use super::keyspace_moves::PREFIXES;
 use super::{Stage, World};
 use crate::clock::{SECOND, TrueTime};
@@ -55,8 +56,7 @@ pub(super) struct Disaster {
     markers: u64,
     /// The markers that must survive, and a survivor that held each.
     held: BTreeMap<Bytes, NodeId>,
-    /// The last switch of a keyspace move when they were collected.
-    switched_at: u16,
+    pub earlier: EarlierMarkers,
 }
 
 impl Disaster {
@@ -99,6 +99,21 @@ impl Disaster {
 fn holds(shard: &Shard, partition: PartitionId, key: &[u8]) -> bool {
     shard.table(partition).is_some_and(|table| table.get(key).is_some())
         || shard.causal(partition).is_some_and(|causal| causal.table().holds(key))
+}
+
+/// The markers that a process holds durably and committed, each with its group.
+pub(super) fn settled_markers<'a>(
+    process: &crate::node::Process,
+    markers: &'a [Bytes],
+) -> Vec<(PartitionId, &'a Bytes)> {
+    if process.synced != process.store.written || process.store.is_full() {
+        return Vec::new();
+    }
+    // A primary applies entries that are not committed yet.
+    let statuses = process.shard.status().into_iter();
+    let settled = statuses.filter(|status| status.merged().is_some() || status.applied <= status.stable);
+    let all = settled.flat_map(|status| markers.iter().map(move |key| (status.partition, key)));
+    all.filter(|(group, key)| holds(&process.shard, *group, key)).collect()
 }
 
 impl World {
@@ -156,10 +171,12 @@ impl World {
             recovery,
             lost: members,
             markers,
+            earlier: std::mem::take(&mut self.disaster.earlier),
             random,
             ..Disaster::default()
         };
         self.counters.add("fault.lose_quorum");
+        self.schedule_mover_turn(self.at + SECOND);
     }
 
     /// Does what the server does with `recovery.toml` at each start.
@@ -203,7 +220,10 @@ impl World {
         }
         match self.disaster.phase {
             Phase::Intact if self.disaster.due_at.is_some_and(|at| self.at >= at) => self.lose_quorum(None),
-            Phase::Intact => self.write_marker("live", self.member_nodes()),
+            Phase::Intact => {
+                self.write_marker("live", self.member_nodes());
+                self.follow_markers();
+            }
             Phase::Recovering => {
                 self.write_marker("live", self.member_nodes());
                 self.collect_markers();
@@ -258,31 +278,15 @@ impl World {
         self.enqueue(node, generation, Input::Request(request));
     }
 
+    pub(super) fn live_markers(&self) -> Vec<Bytes> {
+        (1..=self.disaster.markers).map(|number| self.marker("live", number)).collect()
+    }
+
     fn collect_markers(&mut self) {
-        let markers: Vec<Bytes> =
-            (1..=self.disaster.markers).map(|number| self.marker("live", number)).collect();
-        // Of a moving key, recovery keeps only the copy in the group that owns it.
-        let placement = self.operator.newest().placement();
-        if std::mem::replace(&mut self.disaster.switched_at, placement.switched_at) != placement.switched_at {
-            self.disaster.held.clear();
-        }
-        let is_owned =
-            |key: &Bytes, partition: PartitionId| placement.keyspace_of(key) == partition.keyspace();
-        let has_copies = self.scenario.keyspace_moves;
+        let markers = self.live_markers();
         for node in self.nodes.iter().filter(|node| self.disaster.fenced.contains(&node.id)) {
-            let is_durable = |process: &&crate::node::Process| {
-                process.synced == process.store.written && !process.store.is_full()
-            };
-            let Some(process) = node.process.as_ref().filter(is_durable) else { continue };
-            // A primary applies entries that are not committed yet.
-            let statuses = process.shard.status().into_iter();
-            for status in
-                statuses.filter(|status| status.merged().is_some() || status.applied <= status.stable)
-            {
-                let owned = markers.iter().filter(|key| !has_copies || is_owned(key, status.partition));
-                for key in owned.filter(|key| holds(&process.shard, status.partition, key)) {
-                    self.disaster.held.entry(key.clone()).or_insert(node.id);
-                }
+            for (_, key) in node.process.iter().flat_map(|process| settled_markers(process, &markers)) {
+                self.disaster.held.entry(key.clone()).or_insert(node.id);
             }
         }
     }
@@ -304,7 +308,14 @@ impl World {
         let step = match surveys {
             None => Ok(Step::Continue("a survivor is down", Vec::new())),
             Some(surveys) if surveys.is_empty() => Err(Obstacle::NoCatalogue),
-            Some(surveys) => self.disaster.recovery.next(&surveys),
+            Some(surveys) => {
+                if self.disaster.fenced.is_empty() {
+                    let newest = surveys.iter().filter_map(Survey::catalogue).max_by_key(|known| known.epoch);
+                    self.disaster.earlier.plan =
+                        newest.map(|known| (self.disaster.recovery.plan(&surveys), known.placement()));
+                }
+                self.disaster.recovery.next(&surveys)
+            }
         };
         self.log(|| format!("recovery: {step:?}"));
         match step {
@@ -341,6 +352,13 @@ impl World {
     }
 
     fn check_order(&mut self, (to, order): &(NodeId, Order)) -> Result<(), Violation> {
+        if let Order::Repair { repair: Repair::Prepare { salvage, closed, .. }, .. } = order {
+            self.counters.add_many(
+                "recovery.salvaged",
+                salvage.as_ref().map_or(0, |salvage| salvage.copies.len() as u64),
+            );
+            self.counters.add_many("recovery.closed", closed.len() as u64);
+        }
         let Order::Replica { partition, end: (_, last_index), action, .. } = order else { return Ok(()) };
         self.counters.add(match action {
             Action::Discard => "recovery.discarded",
@@ -418,6 +436,7 @@ impl World {
         if let Some(key) = (1..=self.disaster.markers).map(|number| self.marker("old", number)).find(exists) {
             return Err(Violation::new("old majority", format!("{key:?} has reached the recovered cluster")));
         }
+        self.disaster.earlier.check(exists)?;
         self.check_moved_counters()?;
         self.counters.add_many("check.markers_kept", self.disaster.held.len() as u64);
         match self.scenario.merged {

@@ -19,3 +19,15 @@ fn survivors_recover_and_the_old_majority_stays_out() {
         assert!(counters.get(name) > 0, "{name} never happened");
     }
 }
+
+#[test]
+fn former_copies_are_salvaged_and_lost_regions_are_awaited() {
+    for (focus, event) in [(Focus::Returns, "recovery.salvaged"), (Focus::Residency, "recovery.closed")] {
+        let happens = |seed| {
+            let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
+            assert_eq!(outcome.violation, None, "{focus:?}, seed {seed}");
+            outcome.counters.get(event) > 0
+        };
+        assert!((1..=20).any(happens), "{event} never happened");
+    }
+}

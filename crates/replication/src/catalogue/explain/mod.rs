@@ -222,6 +222,11 @@ fn on_side(
         reasons.extend(availability.reason.map(|reasons| (slots, reasons)));
     };
     match &keyspace.policy {
+        policy if catalogue.has_no_groups(policy.number()) => {
+            let mut availability = raft(&[], None, false, side);
+            availability.reason = Some("no node is in the keyspace's regions".into());
+            add((0, consort_data::slot::SLOTS - 1), availability);
+        }
         Policy::Raft | Policy::RaftGroups { .. } => {
             let mut placed: Vec<_> = catalogue.raft_records_of(keyspace.policy.number()).collect();
             placed.sort_by_key(|(_, record)| record.first_slot);

@@ -8,6 +8,7 @@ use consort_data::moving::{Rules, Scope};
 use consort_resp::Value;
 use serde::{Deserialize, Serialize};
 
+use crate::model::former_copies::Selection;
 use crate::model::request::{Admin, Call, Reply};
 
 /// The last mutation of each replica id. In a batch of an ordered group, the first index of each term.
@@ -58,6 +59,21 @@ pub enum MoveVerb {
         from: Position,
     },
     FreeMemory,
+    /// Succeeds if the node's ordered replica has the keys of the move with this count. This verb and the
+    /// following ones need cluster version 3.
+    Holds(u16),
+    /// Reads a batch of the copy at this position in the catalogue's salvage.
+    ReadFormer {
+        copy: usize,
+        batch: usize,
+    },
+    /// Asks which of a former copy's keys the group needs.
+    Select {
+        keys: Vec<Bytes>,
+        selection: Selection,
+    },
+    /// Like `Load`, for keys of a former copy.
+    Salvage(Bytes),
 }
 
 impl MoveVerb {
@@ -70,7 +86,7 @@ impl MoveVerb {
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Scope")]
-struct ScopeFields {
+pub(crate) struct ScopeFields {
     prefix: Bytes,
     nested: Vec<Bytes>,
 }
@@ -108,6 +124,9 @@ pub enum MoveReply {
     },
     /// `None` without a `maxmemory`.
     FreeMemory(Option<u64>),
+    /// The operations of a batch; `None` after the last one.
+    Former(Option<Bytes>),
+    Selected(Vec<Bytes>),
 }
 
 /// A [`Batch`](consort_data::moving::Batch) with what the replica adds to it.

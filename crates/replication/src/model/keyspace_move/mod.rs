@@ -15,6 +15,7 @@ use consort_data::moving::{Rules, Scope};
 use consort_data::route::{key_at, keys_of, keys_read};
 use consort_data::{Command, KeyLocator};
 use consort_raft::group::Configuration;
+pub(crate) use message::ScopeFields;
 pub use message::{MoveBatch, MoveReply, MoveRequest, MoveVerb, Token, Vector};
 use serde::{Deserialize, Serialize};
 pub(crate) use session::{Session, batch_bytes, measure};

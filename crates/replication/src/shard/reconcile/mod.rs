@@ -217,6 +217,7 @@ impl Shard {
         }
         self.outbox.locations = placement.clone();
         let former = std::mem::replace(&mut self.placement, placement);
+        self.outbox.keeps_all_copies = self.keeps_all_copies();
         let concerns_all = concerns_all_groups(&former, &self.placement);
         self.follow_limits(now);
         self.compare_clocks();
@@ -278,6 +279,7 @@ impl Shard {
         let placement = self.placement.clone();
         self.reconciler.retry_at = Time::NEVER;
         self.list_late_writes(&placement, now);
+        self.reconcile_former_copies(&placement, now);
         self.reconcile_groups(&placement, now);
         self.open_raft_groups(&placement, now);
         self.reconcile_merged(&placement);
@@ -287,7 +289,7 @@ impl Shard {
             .all_ordered()
             .map(|(partition, _)| partition)
             .filter(|&partition| placement.get(partition).is_some())
-            .filter(|&partition| !placement.includes(partition, node) && !self.is_recovering())
+            .filter(|&partition| !placement.includes(partition, node) && !self.keeps_all_copies())
             .collect();
         for partition in unplaced {
             match self.replicas.ordered(partition).is_some_and(ordered::Replica::may_be_dropped) {
@@ -335,7 +337,7 @@ impl Shard {
             self.replicas.all_ordered().map(|(partition, _)| partition).filter(is_group).collect();
         for partition in gone {
             match placement.groups.get(&partition) {
-                Some(group) if group.involves(node) || self.is_recovering() => {}
+                Some(group) if group.involves(node) || self.keeps_all_copies() => {}
                 Some(group) => {
                     // A restarted node may have a stale catalogue for a while.
                     let known = self.replicas.ordered(partition).map_or(0, ordered::Replica::version_known);

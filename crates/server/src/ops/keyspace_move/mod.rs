@@ -28,7 +28,7 @@ pub async fn run(worker: Rc<Worker>) {
         if let Some(catalogue) = &state.catalogue {
             log_progress(&mut logged, &catalogue.keyspace_moves);
             log_delay(&mut logged_delay, &catalogue.keyspace_moves);
-            if state.catalogue_leader == Some(node) {
+            if state.catalogue_leader == Some(node) && !worker.node.recovery.has_fenced_member(catalogue) {
                 for (ticket, group, call) in
                     mover.poll((catalogue, &state.placement), &|node| state.is_reachable(node), clock.time())
                 {

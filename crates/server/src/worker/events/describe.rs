@@ -95,10 +95,16 @@ impl Describer<'_> {
                 Repair::Open(partition, node) => {
                     format!("open an empty replica of {} on {}", self.partition(*partition), self.node(*node))
                 }
+                Repair::Prepare { .. } => {
+                    "record the former copies and lost regions of a forced recovery".into()
+                }
                 Repair::Finish(finish) => {
                     format!("finish a forced recovery without {}", self.nodes(&finish.dead))
                 }
             },
+            Change::ReopenKeyspace { prefix } => {
+                format!("create empty groups for the keyspace '{}'", consort_resp::Escaped(prefix))
+            }
             // The controller proposes no other change, and some of them hold secrets.
             _ => "apply a command".into(),
         }
