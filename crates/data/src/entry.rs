@@ -56,10 +56,10 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    fn type_tag(&self) -> u8 {
+    fn kind(&self) -> Option<Kind> {
         match self {
-            ValueRef::String(_) => TYPE_STRING,
-            ValueRef::Collection(collection) => (collection.kind as u8) << TYPE_SHIFT,
+            ValueRef::String(_) => None,
+            ValueRef::Collection(collection) => Some(collection.kind),
         }
     }
 
@@ -68,6 +68,52 @@ impl<'a> ValueRef<'a> {
             ValueRef::String(bytes) => out.put_slice(bytes),
             ValueRef::Collection(collection) => collection.write_content(out),
         }
+    }
+}
+
+/// Everything that precedes an entry's value.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Head<'a> {
+    pub key: &'a [u8],
+    /// `None` for a string.
+    pub kind: Option<Kind>,
+    pub value_bytes: usize,
+    pub expire_at_ms: Option<u64>,
+}
+
+impl<'a> Head<'a> {
+    #[inline(always)]
+    fn write_header(&self, out: &mut impl BufMut) {
+        let expiry = if self.expire_at_ms.is_some() { HAS_EXPIRY } else { 0 };
+        out.put_u8(VERSION | self.kind.map_or(TYPE_STRING, |kind| (kind as u8) << TYPE_SHIFT) | expiry);
+        varint::put(out, self.key.len() as u64);
+        varint::put(out, self.value_bytes as u64);
+        if let Some(at_ms) = self.expire_at_ms {
+            out.put_u64_le(at_ms);
+        }
+    }
+
+    #[inline(always)]
+    pub fn read(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+        let tag = reader.byte()?;
+        if tag & !(HAS_EXPIRY | TYPE_MASK) != VERSION {
+            return Err(Malformed("an entry with an unknown version"));
+        }
+        let kind = match tag & TYPE_MASK {
+            TYPE_STRING => None,
+            other => Some(Kind::from_number(other >> TYPE_SHIFT)?),
+        };
+        let (key_bytes, value_bytes) = (reader.varint()?, reader.varint()?);
+        let expire_at_ms = if tag & HAS_EXPIRY != 0 { Some(reader.u64_le()?) } else { None };
+        // A length that overflows `usize` fails as reading past the end.
+        let key = reader.take(usize::try_from(key_bytes).unwrap_or(usize::MAX))?;
+        Ok(Head { key, kind, value_bytes: usize::try_from(value_bytes).unwrap_or(usize::MAX), expire_at_ms })
+    }
+
+    pub fn digest(&self) -> Digest {
+        let mut header = Vec::with_capacity(32);
+        self.write_header(&mut header);
+        xxh3_128_with_seed(self.key, xxh3_64(&header))
     }
 }
 
@@ -112,15 +158,15 @@ impl<'a> Entry<'a> {
         1 + varint::length(key as u64) + varint::length(value as u64) + expiry + key + value
     }
 
+    #[inline(always)]
+    fn head(&self) -> Head<'a> {
+        let Entry { key, value, expire_at_ms } = *self;
+        Head { key, kind: value.kind(), value_bytes: value.bytes(), expire_at_ms }
+    }
+
     /// Appends everything but key and value.
     pub(crate) fn write_header(&self, out: &mut impl BufMut) {
-        let expiry = if self.expire_at_ms.is_some() { HAS_EXPIRY } else { 0 };
-        out.put_u8(VERSION | self.value.type_tag() | expiry);
-        varint::put(out, self.key.len() as u64);
-        varint::put(out, self.value.bytes() as u64);
-        if let Some(at_ms) = self.expire_at_ms {
-            out.put_u64_le(at_ms);
-        }
+        self.head().write_header(out);
     }
 
     pub(crate) fn write(&self, out: &mut impl BufMut) {
@@ -131,19 +177,8 @@ impl<'a> Entry<'a> {
 
     /// Reads one entry without validating collection contents (see [`Entry::check_value`]).
     pub(crate) fn read(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
-        let tag = reader.byte()?;
-        if tag & !(HAS_EXPIRY | TYPE_MASK) != VERSION {
-            return Err(Malformed("an entry with an unknown version"));
-        }
-        let kind = match tag & TYPE_MASK {
-            TYPE_STRING => None,
-            other => Some(Kind::from_number(other >> TYPE_SHIFT)?),
-        };
-        let (key_bytes, value_bytes) = (reader.varint()?, reader.varint()?);
-        let expire_at_ms = if tag & HAS_EXPIRY != 0 { Some(reader.u64_le()?) } else { None };
-        // A length that overflows `usize` fails as reading past the end.
-        let key = reader.take(usize::try_from(key_bytes).unwrap_or(usize::MAX))?;
-        let value = reader.take(usize::try_from(value_bytes).unwrap_or(usize::MAX))?;
+        let Head { key, kind, value_bytes, expire_at_ms } = Head::read(reader)?;
+        let value = reader.take(value_bytes)?;
         let value = match kind {
             None => ValueRef::String(value),
             Some(kind) => ValueRef::Collection(CollectionRef::packed(kind, value)),
@@ -201,9 +236,7 @@ impl<'a> Entry<'a> {
 
     /// The part of a long string's or collection's digest that covers key, type, length and expiry.
     pub(crate) fn head_digest(&self) -> Digest {
-        let mut header = Vec::with_capacity(32);
-        self.write_header(&mut header);
-        xxh3_128_with_seed(self.key, xxh3_64(&header))
+        self.head().digest()
     }
 }
 

@@ -43,8 +43,16 @@ pub(crate) const LONG_RANGE: Value =
     text("ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807");
 pub(crate) const NOT_A_POSITION: Value =
     text("ERR a position has at least 16 hexadecimal digits, as listed by KEYSPACE LOST");
-pub(crate) const COLLECTION_TOO_LARGE: Value =
-    text("ERR a collection is limited to 512MB, nothing was written");
+pub(crate) const COLLECTION_TOO_LARGE: Value = text(
+    "ERR a collection is limited to 512MB, nothing was written: the limit ends with cluster version 3, so \
+     upgrade every node, then run NODE UPGRADE FINALIZE",
+);
+pub(crate) const PAYLOAD_TOO_LARGE: Value =
+    text("ERR a collection is limited to 512MB in RESTORE, nothing was written");
+pub(crate) const COPY_TOO_LARGE: Value = text(
+    "ERR the write takes more than one log entry, nothing was done: copy the collection's elements in batches",
+);
+pub(crate) const INVALID_SELECTOR: Value = text("ERR a selector is hexadecimal, as listed by KEYSPACE LOST");
 pub const REPLY_TOO_LARGE: Value =
     text("ERR the reply would hold more than 512MB, nothing was done: ask for less at once");
 pub(crate) const TOO_MANY_REPEATS: Value =

@@ -191,7 +191,8 @@ fn changes_of<'a>(
             }
             _ => {
                 change.is_written = true;
-                change.removes_elements |= matches!(operation, Operation::RemoveElement { .. });
+                change.removes_elements |=
+                    matches!(operation, Operation::RemoveElement { .. } | Operation::RemoveSelected { .. });
                 if let Operation::SetElement { kind: Kind::Stream, name, is_new: true, .. } = operation {
                     change.adds_consumer |= stream::is_consumer(name);
                 }

@@ -298,6 +298,9 @@ impl<'a> Transaction<'a> {
         if reply_bytes > MAX_BYTES || reply == errors::REPLY_TOO_LARGE {
             return Err(errors::REPLY_TOO_LARGE);
         }
+        if reply == errors::COPY_TOO_LARGE {
+            return Err(reply);
+        }
         // The replies that a script keeps count towards its own memory limit.
         if !self.is_in_script {
             self.reply_bytes = reply_bytes;

@@ -7,8 +7,8 @@
 use consort_core::Watch;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::collection::CollectionRef;
-use crate::entry::{Entry, ValueRef};
+use crate::collection::size_and_digest;
+use crate::entry::{Entry, Head, ValueRef};
 use crate::view::{Found, View};
 
 /// Smaller values are quick to hash.
@@ -64,9 +64,9 @@ fn fingerprint_at(key: &[u8], view: &View<'_>, now_ms: u64) -> u128 {
         }
         // The digest depends on the content, not on its representation.
         Found::Collection(collection) => {
-            let content = collection.content();
-            let value = ValueRef::Collection(CollectionRef::packed(collection.kind, &content));
-            Entry { key: b"", value, expire_at_ms }.digest_v1().max(1)
+            let (value_bytes, elements) = size_and_digest(b"", collection.fields());
+            let head = Head { key: b"", kind: Some(collection.kind), value_bytes, expire_at_ms };
+            head.digest().wrapping_add(elements).max(1)
         }
     }
 }

@@ -2,10 +2,11 @@
 
 use std::cell::{Cell, RefCell};
 
-use consort_client::status::{entries, text};
+use consort_client::status::{entries, field, number, text};
 use consort_data::load::{Header, Mode, Step};
 use consort_data::mutation::MAX_STRING_BYTES;
 use consort_data::{Kind, Mutation, MutationBuilder, Operation};
+use consort_replication::Version;
 use consort_replication::model::policy::StrategyKind;
 use consort_resp::{Escaped, Value};
 use futures_util::future::try_join_all;
@@ -35,6 +36,7 @@ const ATTEMPTS: usize = 3;
 pub struct Limits {
     bulk_bytes: usize,
     request_bytes: usize,
+    is_version_3: bool,
 }
 
 impl Limits {
@@ -49,7 +51,10 @@ impl Limits {
             setting("proto-max-bulk-len").ok_or("cannot parse the reply to CONFIG GET")?;
         // Every configuration allows this much.
         let request_bytes = setting("client-query-buffer-limit").unwrap_or(bulk_bytes + (64 << 10));
-        Ok(Limits { bulk_bytes, request_bytes })
+        let status = link.call(&["CONSORT", "STATUS"]).await?;
+        let version =
+            field(&status, "counters").and_then(|counters| number(field(counters, "cluster_version")?));
+        Ok(Limits { bulk_bytes, request_bytes, is_version_3: version >= Some(Version::V3.0.into()) })
     }
 
     /// The largest batch that fits a request once it is cut into arguments.
@@ -77,7 +82,12 @@ impl Limits {
                 "its strings must be numbers of at least 0"
             }
             () if bytes <= self.max_batch_bytes() => return None,
-            () if item.value.bytes.len() as u64 > MAX_STRING_BYTES => "a value is limited to 512 MiB",
+            () if is_string && item.value.bytes.len() as u64 > MAX_STRING_BYTES => {
+                "a string is limited to 512 MiB"
+            }
+            () if !self.is_version_3 && item.value.bytes.len() as u64 > MAX_STRING_BYTES => {
+                "a collection is limited to 512 MiB until NODE UPGRADE FINALIZE"
+            }
             () if strategy.is_merged()
                 && is_string
                 && bytes + FRAMING_BYTES > self.request_bytes.max(64 << 20) =>

@@ -3,7 +3,7 @@
 //! A hash field that expires has a third varint after its name: its expiry plus 2^32, which no length
 //! reaches. [`Element`]s omit the expiry and [`Field`]s include it.
 //!
-//! All functions except [`checked`] and [`checked_fields`] assume a well-formed run.
+//! All functions except [`checked`], [`checked_fields`] and [`whole_elements`] assume a well-formed run.
 
 use bytes::BufMut;
 
@@ -117,6 +117,15 @@ pub(crate) fn checked(run: &[u8]) -> Result<Vec<Element<'_>>, Malformed> {
     Ok(elements)
 }
 
+/// The longest prefix of `bytes` that consists of whole elements.
+pub(crate) fn whole_elements(bytes: &[u8]) -> &[u8] {
+    let (mut reader, mut end) = (Reader::new(bytes), 0);
+    while Field::try_read(&mut reader).is_ok() {
+        end = bytes.len() - reader.remaining();
+    }
+    &bytes[..end]
+}
+
 pub(crate) fn elements(run: &[u8]) -> impl Iterator<Item = Element<'_>> {
     let mut reader = Reader::new(run);
     std::iter::from_fn(move || (!reader.is_empty()).then(|| Element::read(&mut reader)))
@@ -214,6 +223,18 @@ pub(crate) fn put<'a>(run: &mut Vec<u8>, span: ElementSpan, element: impl Into<F
 
 pub(crate) fn remove(run: &mut Vec<u8>, span: ElementSpan) {
     run.drain(span.start..span.end);
+}
+
+/// The run without the elements that `selects` accepts, and their number; `None` if there are none.
+pub(crate) fn without(run: &[u8], mut selects: impl FnMut(Field<'_>) -> bool) -> Option<(Vec<u8>, usize)> {
+    let mut removed = 0;
+    let is_kept = |(_, field): &(&[u8], Field<'_>)| {
+        let is_selected = selects(*field);
+        removed += usize::from(is_selected);
+        !is_selected
+    };
+    let kept: Vec<_> = encoded_fields(run).filter(is_kept).map(|(encoding, _)| encoding).collect();
+    (removed > 0).then(|| (kept.concat(), removed))
 }
 
 /// Reserves `more` bytes plus about an eighth; doubling would leave a third unused on average.

@@ -26,10 +26,12 @@ pub(crate) mod block;
 pub mod expiry;
 pub(crate) mod position;
 pub(crate) mod score;
+pub(crate) mod selector;
 pub mod stream;
 mod tree;
 
 pub(crate) use block::{Element, Field};
+pub(crate) use selector::{Criterion, Selector};
 pub(crate) use tree::{Order, Tree};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
@@ -245,6 +247,16 @@ fn digest_seed(key: &[u8]) -> u64 {
     xxh3_64(key)
 }
 
+/// The size of the packed fields, and the sum of their hashes under this key.
+pub(crate) fn size_and_digest<'f>(key: &[u8], fields: impl Iterator<Item = Field<'f>>) -> (usize, Digest) {
+    let (seed, mut piece) = (digest_seed(key), Vec::new());
+    fields.fold((0, 0), |(bytes, digest): (usize, Digest), field| {
+        piece.clear();
+        field.write(&mut piece);
+        (bytes + piece.len(), digest.wrapping_add(xxh3_128_with_seed(&piece, seed)))
+    })
+}
+
 fn summary_of_packed(seed: u64, bytes: &[u8]) -> (Digest, Option<u64>) {
     let (mut digest, mut first_ms): (Digest, _) = (0, u64::MAX);
     for (piece, field) in block::encoded_fields(bytes) {
@@ -254,7 +266,7 @@ fn summary_of_packed(seed: u64, bytes: &[u8]) -> (Digest, Option<u64>) {
     (digest, (first_ms != u64::MAX).then_some(first_ms))
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Collection {
     kind: Kind,
     elements: Tree,
@@ -354,6 +366,25 @@ impl Collection {
         let expire_at_ms = self.expiry_of(name);
         if let Some(old) = self.elements.remove(name) {
             self.unindex_element(Field { name, value: &old, expire_at_ms });
+        }
+    }
+
+    /// The selector must be for this kind, so no element has an expiry.
+    pub fn remove_selected(&mut self, selector: &Selector<'_>) {
+        let mut elements = std::mem::replace(&mut self.elements, Tree::new(self.kind.order()));
+        elements.remove_where(selector.names(), |field| {
+            let is_selected = selector.selects(field.element());
+            if is_selected {
+                self.update_digests(field, Digest::wrapping_sub);
+            }
+            is_selected
+        });
+        self.elements = elements;
+        if let Some(by_score) = &mut self.by_score {
+            by_score.remove_where(None, |ranked| {
+                let (value, name) = ranked.name.split_at(score::SCORE_BYTES);
+                selector.selects(Element { name, value })
+            });
         }
     }
 

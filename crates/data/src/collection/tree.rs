@@ -7,9 +7,12 @@
 //!
 //! In hash order, a run covers the hashes from its start to the next run's start, and keeps its elements in
 //! insertion order.
+//!
+//! Runs are copied on write, so a clone costs a pointer per run and preserves the elements of one moment.
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -42,13 +45,13 @@ impl Order {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Tree {
     order: Order,
     /// The sort key at which each run starts. In hash order the first is 0.
     starts: VecDeque<u64>,
     counts: VecDeque<u32>,
-    runs: VecDeque<Vec<u8>>,
+    runs: VecDeque<Arc<Vec<u8>>>,
     len: usize,
     bytes: usize,
 }
@@ -67,7 +70,7 @@ impl Tree {
             order,
             starts: VecDeque::from([0]),
             counts: VecDeque::from([0]),
-            runs: VecDeque::from([Vec::new()]),
+            runs: VecDeque::from([Arc::default()]),
             len: 0,
             bytes: 0,
         }
@@ -82,7 +85,8 @@ impl Tree {
     }
 
     pub fn memory_bytes(&self) -> usize {
-        const PER_RUN: usize = size_of::<u64>() + size_of::<u32>() + size_of::<Vec<u8>>();
+        const PER_RUN: usize =
+            size_of::<u64>() + size_of::<u32>() + 3 * size_of::<usize>() + size_of::<Vec<u8>>();
         const SAMPLES: usize = 16;
         // The unused capacity is estimated from a few runs.
         let samples = self.runs.iter().step_by(self.runs.len().div_ceil(SAMPLES));
@@ -92,6 +96,15 @@ impl Tree {
 
     pub fn blocks(&self) -> impl Iterator<Item = &[u8]> {
         self.runs.iter().map(|run| &run[..])
+    }
+
+    /// The runs as they are now, whatever changes later.
+    pub fn shared_runs(&self) -> impl Iterator<Item = Arc<Vec<u8>>> {
+        self.runs.iter().cloned()
+    }
+
+    fn run_mut(&mut self, run_index: usize) -> &mut Vec<u8> {
+        Arc::make_mut(&mut self.runs[run_index])
     }
 
     pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
@@ -126,7 +139,7 @@ impl Tree {
 
     fn put(&mut self, run_index: usize, span: ElementSpan, element: Field<'_>) {
         let before = self.runs[run_index].len();
-        block::put(&mut self.runs[run_index], span, element);
+        block::put(self.run_mut(run_index), span, element);
         self.bytes = self.bytes + self.runs[run_index].len() - before;
         if !span.exists() {
             self.counts[run_index] += 1;
@@ -145,7 +158,7 @@ impl Tree {
             return None;
         }
         let old = self.runs[run_index][span.value..span.end].to_vec();
-        block::remove(&mut self.runs[run_index], span);
+        block::remove(self.run_mut(run_index), span);
         self.bytes -= span.end - span.start;
         self.counts[run_index] -= 1;
         self.len -= 1;
@@ -154,6 +167,33 @@ impl Tree {
             self.merge(run_index);
         }
         Some(old)
+    }
+
+    /// Removes the elements that `selects` accepts, in one pass. If `names` is given, in name order, it
+    /// accepts none outside that range.
+    pub fn remove_where(&mut self, names: Option<[&[u8]; 2]>, mut selects: impl FnMut(Field<'_>) -> bool) {
+        let [first, last] = names.map_or([0, usize::MAX], |names| names.map(|name| self.find_run(name)));
+        let sizes = std::mem::take(&mut self.starts).into_iter().zip(std::mem::take(&mut self.counts));
+        for (index, ((start, mut count), mut run)) in sizes.zip(std::mem::take(&mut self.runs)).enumerate() {
+            let is_examined = (first..=last).contains(&index);
+            if is_examined && let Some((rest, removed)) = block::without(&run, &mut selects) {
+                self.bytes -= run.len() - rest.len();
+                self.len -= removed;
+                count -= removed as u32;
+                run = Arc::new(rest);
+            }
+            if is_examined && count == 0 && index > 0 {
+                continue;
+            }
+            self.starts.push_back(start);
+            self.counts.push_back(count);
+            self.runs.push_back(run);
+            if is_examined {
+                self.update_start(self.runs.len() - 1);
+                self.merge(self.runs.len() - 1);
+            }
+        }
+        self.merge(0);
     }
 
     /// The number of elements before `name`, which need not exist. Requires name order.
@@ -166,8 +206,11 @@ impl Tree {
         self.count_in(0..run_index) + index
     }
 
-    /// The number of elements in these runs. It fits 32 bits, which lets the compiler vectorize the sum.
+    /// The number of elements in these runs. A sum of 32 bits is vectorized better.
     fn count_in(&self, runs: Range<usize>) -> usize {
+        if u32::try_from(self.len).is_err() {
+            return self.counts.range(runs).map(|count| *count as usize).sum();
+        }
         self.counts.range(runs).fold(0u32, |sum, count| sum.wrapping_add(*count)) as usize
     }
 
@@ -308,8 +351,8 @@ impl Tree {
         self.counts[run_index] -= count;
         self.starts.insert(run_index + 1, start);
         self.counts.insert(run_index + 1, count);
-        self.runs.insert(run_index + 1, upper);
-        self.runs[run_index].shrink_to_fit();
+        self.runs.insert(run_index + 1, Arc::new(upper));
+        self.run_mut(run_index).shrink_to_fit();
         self.update_start(run_index + 1);
     }
 
@@ -331,11 +374,11 @@ impl Tree {
             }
             at
         };
-        (self.runs[run_index].split_off(at), 0)
+        (self.run_mut(run_index).split_off(at), 0)
     }
 
     fn split_by_hash(&mut self, run_index: usize) -> (Vec<u8>, u64) {
-        let run = std::mem::take(&mut self.runs[run_index]);
+        let run = self.runs[run_index].clone();
         let mut ranks: Vec<u64> =
             block::elements(&run).map(|element| self.order.sort_key(element.name)).collect();
         let ranked = ranks.clone();
@@ -345,14 +388,13 @@ impl Tree {
         let boundary = (middle.max(1)..ranks.len()).find(|&index| ranks[index] != ranks[index - 1]);
         let boundary = boundary.or_else(|| (1..middle).rev().find(|&index| ranks[index] != ranks[index - 1]));
         let Some(start) = boundary.map(|index| ranks[index]) else {
-            self.runs[run_index] = run;
             return (Vec::new(), 0);
         };
         let (mut lower, mut upper) = (Vec::new(), Vec::new());
         for (encoding, rank) in block::encodings(&run).zip(ranked) {
             if rank < start { &mut lower } else { &mut upper }.extend_from_slice(encoding);
         }
-        self.runs[run_index] = lower;
+        self.runs[run_index] = Arc::new(lower);
         (upper, start)
     }
 
@@ -370,7 +412,7 @@ impl Tree {
         let upper = self.runs.remove(lower + 1).unwrap_or_default();
         let count = self.counts.remove(lower + 1).unwrap_or_default();
         self.starts.remove(lower + 1);
-        self.runs[lower].extend_from_slice(&upper);
+        self.run_mut(lower).extend_from_slice(&upper);
         self.counts[lower] += count;
         self.update_start(lower);
     }

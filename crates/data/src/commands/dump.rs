@@ -4,7 +4,7 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use super::{hyperloglog, integer, is_word, list};
-use crate::collection::{Kind, expiry};
+use crate::collection::{Kind, Order, expiry};
 use crate::context::Context;
 use crate::eviction::RestoredAccesses;
 use crate::rdb::Restored;
@@ -13,6 +13,11 @@ use crate::{Command, errors, rdb};
 
 pub(crate) fn dump(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let Some(found) = context.find(&arguments[1]) else { return Ok(Value::Null) };
+    if let Found::Collection(all) = &found {
+        // The payload has no list positions, and a shorter form of stream ids.
+        let name_bytes = |name: &[u8]| if all.kind.order() == Order::ByHash { name.len() } else { 0 };
+        context.reserve_from(all, || all.elements().map(|one| name_bytes(one.name) + one.value.len()))?;
+    }
     let joined = hyperloglog::joined(context, &arguments[1], &found);
     let found = joined.as_ref().map_or(found, |joined| Found::String(FoundString::new(joined, None)));
     Ok(Value::bulk(rdb::write(&found, context.ahead_ms)))

@@ -7,8 +7,8 @@ use consort_resp::Value;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::collection::{Element, End, Field, Kind, Order};
-use crate::context::{Context, Increment, MAX_BYTES};
+use crate::collection::{Element, End, Field, Kind, Order, Selector, stream};
+use crate::context::{Context, Increment};
 use crate::errors;
 use crate::number::Decimal;
 use crate::view::FoundCollection;
@@ -23,6 +23,9 @@ pub(super) struct Edit<'a, 'k> {
     by_name: HashTable<(u64, usize)>,
     /// Includes the expired fields of a hash.
     len: usize,
+    /// Encoded. They apply after `changes`.
+    selectors: Vec<Vec<u8>>,
+    min_selected_bytes: usize,
 }
 
 struct Change<'a> {
@@ -47,13 +50,24 @@ impl<'a> Change<'a> {
 
 /// The minimum encoded size of an element removal, excluding the key.
 const MIN_REMOVAL_BYTES: usize = 5;
+/// The space in a log entry for everything but a rewritten collection and its key.
+const ENTRY_OVERHEAD_BYTES: usize = 256;
 const LINEAR_SEARCH_MAX: usize = 8;
 
 impl<'a, 'k> Edit<'a, 'k> {
     pub fn open(context: &mut Context<'a>, key: &'k Bytes, kind: Kind) -> Result<Self, Value> {
         let found = context.collection(key, kind)?;
         let len = found.as_ref().map_or(0, FoundCollection::stored_len);
-        Ok(Edit { key, kind, found, changes: Vec::new(), by_name: HashTable::new(), len })
+        Ok(Edit {
+            key,
+            kind,
+            found,
+            changes: Vec::new(),
+            by_name: HashTable::new(),
+            len,
+            selectors: Vec::new(),
+            min_selected_bytes: context.min_selected_bytes(),
+        })
     }
 
     pub fn key(&self) -> &'k Bytes {
@@ -119,7 +133,8 @@ impl<'a, 'k> Edit<'a, 'k> {
 
     /// Returns true if the element existed.
     pub fn remove(&mut self, name: Bytes) -> bool {
-        let index = self.change_index(name);
+        // The value may be large, and is dropped at once.
+        let index = self.change_index_with(name, |_| Bytes::new());
         let existed = self.changes[index].after.take().is_some();
         self.len -= usize::from(existed);
         existed
@@ -132,15 +147,33 @@ impl<'a, 'k> Edit<'a, 'k> {
         self.push_change(Change { at_end, ..Change::new(name, Some(value), None) });
     }
 
+    /// Whether `count` elements, whose names have about this total size, should be removed with a selector.
+    pub fn is_large_removal(&self, count: usize, name_bytes: usize) -> bool {
+        let bytes = count.saturating_mul(self.key.len() + MIN_REMOVAL_BYTES).saturating_add(name_bytes);
+        count > 1 && bytes > self.min_selected_bytes
+    }
+
+    /// For a [large removal](Edit::is_large_removal) of `count` elements that this edit does not otherwise
+    /// touch. A stream never becomes empty, so its `count` may be too low.
+    pub fn remove_selected(&mut self, count: usize, selector: &Selector<'_>) {
+        self.len -= count;
+        self.selectors.push(selector.encode());
+    }
+
+    /// The state of consumer groups may exceed the limit, or nobody could work off a full stream.
+    fn outgrows(&self, max_bytes: usize) -> bool {
+        let (mut added, mut removed) = (0, 0);
+        let counts = |change: &&Change<'_>| self.kind != Kind::Stream || stream::is_entry(&change.name);
+        for Change { name, before, after, .. } in self.changes.iter().filter(counts) {
+            added += after.as_ref().map_or(0, |value| name.len() + value.len());
+            removed += before.map_or(0, |value| name.len() + value.len());
+        }
+        added > removed && self.found.as_ref().map_or(0, FoundCollection::bytes) + added - removed > max_bytes
+    }
+
     /// Deletes the key if it became empty. Fails if an increment or the collection is too large.
     pub fn finish(self, context: &mut Context<'_>) -> Result<(), Value> {
-        let (mut added, mut removed_count) = (0, 0);
-        for Change { name, before, after, .. } in &self.changes {
-            added += after.as_ref().map_or(0, |value| name.len() + value.len());
-            removed_count += before.map_or(0, |value| name.len() + value.len());
-        }
-        let bytes = self.found.as_ref().map_or(0, FoundCollection::bytes) + added;
-        if added > removed_count && bytes - removed_count > MAX_BYTES {
+        if self.outgrows(context.max_collection_bytes()) {
             return Err(errors::COLLECTION_TOO_LARGE);
         }
         // In a merged keyspace the key may also hold a hidden value of another type, which must survive.
@@ -156,11 +189,12 @@ impl<'a, 'k> Edit<'a, 'k> {
             && removed_count > self.len
             && !merges
             && !found.may_expire_fields()
-            && try_rewrite(
+            && self.selectors.is_empty()
+            && rewrite_within(
                 context,
                 self.key,
                 found,
-                removed_count,
+                removed_count * (self.key.len() + MIN_REMOVAL_BYTES),
                 self.resulting_elements(found).into_iter(),
             )
         {
@@ -186,6 +220,7 @@ impl<'a, 'k> Edit<'a, 'k> {
                 context.remove_element(self.key, self.kind, Element { name, value }, *at_end);
             }
         }
+        self.selectors.iter().for_each(|selector| context.remove_selected(self.key, selector));
         Ok(())
     }
 
@@ -234,13 +269,17 @@ impl<'a, 'k> Edit<'a, 'k> {
     }
 
     fn change_index(&mut self, name: Bytes) -> usize {
+        self.change_index_with(name, Bytes::copy_from_slice)
+    }
+
+    fn change_index_with(&mut self, name: Bytes, copy: impl Fn(&[u8]) -> Bytes) -> usize {
         if let Some(index) = self.index_of(&name) {
             return index;
         }
         let field = self.before(&name);
         let (before, expire_at_ms) =
             (field.map(|field| field.value), field.and_then(|field| field.expire_at_ms));
-        let change = Change::new(name, before, before.map(Bytes::copy_from_slice));
+        let change = Change::new(name, before, before.map(copy));
         self.push_change(Change { expiry: (expire_at_ms, expire_at_ms), ..change })
     }
 
@@ -268,7 +307,18 @@ pub(super) fn try_rewrite<'e>(
     removed: usize,
     elements: impl Iterator<Item = Element<'e>>,
 ) -> bool {
-    let max_bytes = removed * (key.len() + MIN_REMOVAL_BYTES);
+    let max_bytes = (removed * (key.len() + MIN_REMOVAL_BYTES)).min(context.min_selected_bytes());
+    rewrite_within(context, key, found, max_bytes, elements)
+}
+
+fn rewrite_within<'e>(
+    context: &mut Context<'_>,
+    key: &Bytes,
+    found: &FoundCollection<'_>,
+    max_bytes: usize,
+    elements: impl Iterator<Item = Element<'e>>,
+) -> bool {
+    let max_bytes = max_bytes.min(context.max_entry_bytes().saturating_sub(key.len() + ENTRY_OVERHEAD_BYTES));
     let mut content = Vec::new();
     if context.merges() {
         return false;
@@ -291,8 +341,13 @@ pub(super) fn store<'e>(
     elements: impl Iterator<Item = Element<'e>>,
 ) -> Result<(), Value> {
     let mut content = Vec::new();
-    elements.for_each(|element| element.write(&mut content));
-    if content.len() > MAX_BYTES {
+    for element in elements {
+        if content.len() + element.encoded_bytes() > context.max_entry_bytes() {
+            return Err(errors::COPY_TOO_LARGE);
+        }
+        element.write(&mut content);
+    }
+    if content.len() > context.max_collection_bytes() {
         return Err(errors::COLLECTION_TOO_LARGE);
     }
     if !content.is_empty() {

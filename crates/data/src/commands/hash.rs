@@ -72,6 +72,7 @@ pub(crate) fn hgetdel(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
     let mut hash = Edit::open(context, &arguments[1], Kind::Hash)?;
     let mut values = Vec::new();
     for name in counted_fields(arguments)? {
+        context.reserve(hash.get(name).map(<[u8]>::len))?;
         values.push(hash.get(name).map_or(Value::Null, bulk));
         hash.remove(name.clone());
     }
@@ -108,19 +109,21 @@ pub(crate) fn hstrlen(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
 }
 
 pub(crate) fn hgetall(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let found = context.collection(&arguments[1], Kind::Hash)?;
+    let found = context.collection_for_reply(&arguments[1], Kind::Hash, |element| {
+        element.name.len() + element.value.len()
+    })?;
     let pair = |element: Element<'_>| (bulk(element.name), bulk(element.value));
     Ok(Value::Map(found.iter().flat_map(FoundCollection::elements).map(pair).collect()))
 }
 
 pub(crate) fn hkeys(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let found = context.collection(&arguments[1], Kind::Hash)?;
+    let found = context.collection_for_reply(&arguments[1], Kind::Hash, |element| element.name.len())?;
     let elements = found.iter().flat_map(FoundCollection::elements);
     Ok(Value::Array(elements.map(|element| bulk(element.name)).collect()))
 }
 
 pub(crate) fn hvals(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let found = context.collection(&arguments[1], Kind::Hash)?;
+    let found = context.collection_for_reply(&arguments[1], Kind::Hash, |element| element.value.len())?;
     let elements = found.iter().flat_map(FoundCollection::elements);
     Ok(Value::Array(elements.map(|element| bulk(element.value)).collect()))
 }

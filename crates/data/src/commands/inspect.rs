@@ -81,7 +81,7 @@ pub(crate) fn memory(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
     // A key that exists only in pending writes is not in the table yet.
     let pending_bytes = || match &found {
         Found::String(string) => string.len() as usize,
-        Found::Collection(collection) => collection.content().len(),
+        Found::Collection(collection) => collection.content_bytes(),
     };
     let bytes = context.memory_bytes(key).unwrap_or_else(|| key.len() + pending_bytes());
     Ok(Value::Integer(bytes as i64))

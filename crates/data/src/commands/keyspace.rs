@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::{hyperloglog, integer, is_word};
+use super::edit::Edit;
+use super::{decode_hex, hyperloglog, integer, is_word};
+use crate::collection::Selector;
 use crate::context::Context;
 use crate::database::{self, Selection};
 use crate::errors;
@@ -21,6 +23,23 @@ pub(crate) fn del(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Valu
         }
     }
     Ok(Value::Integer(deleted))
+}
+
+/// `TAKESELECTED key selector`: replays a large removal among lost writes (`KEYSPACE LOST`).
+pub(crate) fn take_selected(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
+    let encoded = decode_hex(&arguments[2]).ok_or(errors::INVALID_SELECTOR)?;
+    let selector = Selector::decode(&encoded).map_err(|_| errors::INVALID_SELECTOR)?;
+    let mut edit = Edit::open(context, &arguments[1], selector.kind)?;
+    let Some(found) = edit.found().cloned() else { return Ok(Value::Integer(0)) };
+    let selected = || found.elements().filter(|element| selector.selects(*element));
+    let (count, bytes) =
+        selected().fold((0, 0), |(count, bytes), element| (count + 1, bytes + element.name.len()));
+    match edit.is_large_removal(count, bytes) {
+        true => edit.remove_selected(count, &selector),
+        false => selected().for_each(|element| edit.remove_existing(element.name, element.value, None)),
+    }
+    edit.finish(context)?;
+    Ok(Value::Integer(count as i64))
 }
 
 pub(crate) fn exists(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -47,16 +66,17 @@ fn rename_if(context: &mut Context<'_>, arguments: &[Bytes], replace: bool) -> R
     if from == to || (!replace && context.find(to).is_some()) {
         return Ok(false);
     }
-    move_value(context, from, to, &found);
+    move_value(context, from, to, &found)?;
     Ok(true)
 }
 
-fn move_value(context: &mut Context<'_>, from: &Bytes, to: &Bytes, found: &Found<'_>) {
+fn move_value(context: &mut Context<'_>, from: &Bytes, to: &Bytes, found: &Found<'_>) -> Result<(), Value> {
     if !context.try_rename(from, to, found) {
         let joined = hyperloglog::joined(context, from, found);
         context.delete(from);
-        put(context, to, found, joined);
+        put(context, to, found, joined)?;
     }
+    Ok(())
 }
 
 pub(crate) fn copy(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -82,15 +102,19 @@ pub(crate) fn copy(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Val
         return Ok(Value::Integer(0));
     }
     let joined = hyperloglog::joined(context, from, &found);
-    put(context, to, &found, joined);
+    put(context, to, &found, joined)?;
     Ok(Value::Integer(1))
 }
 
-fn put(context: &mut Context<'_>, to: &Bytes, found: &Found<'_>, joined: Option<Vec<u8>>) {
-    match joined {
-        Some(joined) => context.set(to, &joined, found.expire_at_ms()),
-        None => context.set_found(to, found),
-    }
+fn put(
+    context: &mut Context<'_>,
+    to: &Bytes,
+    found: &Found<'_>,
+    joined: Option<Vec<u8>>,
+) -> Result<(), Value> {
+    let Some(joined) = joined else { return context.set_found(to, found) };
+    context.set(to, &joined, found.expire_at_ms());
+    Ok(())
 }
 
 pub(crate) fn move_key(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -103,7 +127,7 @@ pub(crate) fn move_key(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     if context.find(&to).is_some() {
         return Ok(Value::Integer(0));
     }
-    move_value(context, from, &to, &found);
+    move_value(context, from, &to, &found)?;
     Ok(Value::Integer(1))
 }
 
@@ -145,7 +169,7 @@ pub(crate) fn swapdb(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
             match &found[from] {
                 Some(value) => {
                     let joined = hyperloglog::joined(context, &keys[from], value);
-                    put(context, &keys[to], value, joined);
+                    put(context, &keys[to], value, joined)?;
                 }
                 None if found[to].is_some() => context.delete(&keys[to]),
                 None => {}
@@ -160,7 +184,7 @@ fn logged_bytes(key_bytes: usize, found: &Found<'_>, merges: bool) -> usize {
     const OPERATION_BYTES: usize = 24;
     let (value_bytes, elements) = match found {
         Found::String(string) => (string.len() as usize, 1),
-        Found::Collection(collection) => (collection.content().len(), collection.len()),
+        Found::Collection(collection) => (collection.content_bytes(), collection.len()),
     };
     // A merged keyspace logs each element and the expiry by itself, and clears both keys.
     let operations = if merges { elements + 3 } else { 2 };

@@ -6,13 +6,16 @@ use consort_resp::Value;
 
 use super::edit::{Edit, try_rewrite};
 use super::{decode_hex, element_range, integer, is_word};
-use crate::collection::{Element, End, Kind, position};
+use crate::collection::{Criterion, Element, End, Kind, Selector, position};
 use crate::context::Context;
 use crate::database::shared_name_of;
 use crate::errors;
 use crate::number::parse_integer;
 
 type Result<T = Value> = std::result::Result<T, Value>;
+
+/// The least size of a position.
+const POSITION_BYTES: usize = size_of::<u64>();
 
 fn parse_end(word: &Bytes) -> Result<End> {
     match () {
@@ -52,16 +55,23 @@ impl<'a, 'k> List<'a, 'k> {
     }
 
     /// Pops up to `count` of the elements that existed before the command.
-    fn pop(&mut self, end: End, count: usize) -> Vec<Bytes> {
-        self.remove_from(end, count).into_iter().map(|element| copy(element.value)).collect()
+    fn pop(&mut self, context: &Context<'_>, end: End, count: usize) -> Result<Vec<Bytes>> {
+        let popped: Vec<_> =
+            self.iter_from(end).take(count).take_while(|one| context.has_room(one.value.len())).collect();
+        context.reserve([0])?;
+        self.remove(end, popped.len(), popped.iter().copied());
+        Ok(popped.iter().map(|element| copy(element.value)).collect())
     }
 
-    fn remove_from(&mut self, end: End, count: usize) -> Vec<Element<'a>> {
-        let dropped: Vec<_> = self.iter_from(end).take(count).collect();
-        for element in &dropped {
-            self.edit.remove_existing(element.name, element.value, Some(end));
+    /// Removes the first `count` of `elements`, which start at `end`.
+    fn remove(&mut self, end: End, count: usize, elements: impl Iterator<Item = Element<'a>>) {
+        let elements = elements.take(count);
+        match self.edit.is_large_removal(count, count * POSITION_BYTES) {
+            true => self.edit.remove_selected(count, &spanning(elements)),
+            false => {
+                elements.for_each(|element| self.edit.remove_existing(element.name, element.value, Some(end)))
+            }
         }
-        dropped
     }
 
     fn first_from(&self, end: End) -> Option<Element<'a>> {
@@ -76,6 +86,14 @@ impl<'a, 'k> List<'a, 'k> {
         });
         elements.into_iter().flatten()
     }
+}
+
+/// Selects the positions from the first to the last of `elements`, which may be in either order.
+fn spanning<'a>(elements: impl Iterator<Item = Element<'a>>) -> Selector<'a> {
+    let mut names = elements.map(|element| element.name);
+    let first = names.next().unwrap_or_default();
+    let last = names.last().unwrap_or(first);
+    Selector::new(Kind::List, Criterion::Name, [first.min(last), first.max(last)])
 }
 
 pub(super) fn positions(context: &Context<'_>) -> impl Iterator<Item = Vec<u8>> {
@@ -131,7 +149,7 @@ fn pop(context: &mut Context<'_>, arguments: &[Bytes], end: End) -> Result {
     if list.edit.found().is_none() {
         return Ok(if count.is_some() { Value::NullArray } else { Value::Null });
     }
-    let mut popped = list.pop(end, count.unwrap_or(1)).into_iter().map(Value::Bulk);
+    let mut popped = list.pop(context, end, count.unwrap_or(1))?.into_iter().map(Value::Bulk);
     Ok(match count {
         Some(0) => Value::Array(Vec::new()),
         Some(_) => {
@@ -166,8 +184,9 @@ pub(crate) fn lrange(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let Some((start, end)) = element_range(start, end, found.len()) else {
         return Ok(Value::Array(Vec::new()));
     };
-    let elements = found.elements_from(start).take(end - start + 1);
-    Ok(Value::Array(elements.map(|element| Value::Bulk(copy(element.value))).collect()))
+    let elements = || found.elements_from(start).take(end - start + 1);
+    context.reserve_from(&found, || elements().map(|element| element.value.len()))?;
+    Ok(Value::Array(elements().map(|element| Value::Bulk(copy(element.value))).collect()))
 }
 
 pub(crate) fn lset(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
@@ -189,7 +208,15 @@ pub(crate) fn lrem(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let limit =
         if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
     let equal: Vec<_> = elements.filter(|element| element.value == arguments[3]).take(limit).collect();
-    equal.iter().for_each(|element| list.remove_existing(element.name, element.value, None));
+    if list.is_large_removal(equal.len(), equal.len() * POSITION_BYTES) {
+        let (criterion, operand) = (Criterion::NameAndValue, &arguments[3][..]);
+        list.remove_selected(
+            equal.len(),
+            &Selector { criterion, operand, ..spanning(equal.iter().copied()) },
+        );
+    } else {
+        equal.iter().for_each(|element| list.remove_existing(element.name, element.value, None));
+    }
     if !equal.is_empty() {
         list.finish(context)?;
     }
@@ -213,8 +240,8 @@ pub(crate) fn ltrim(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         return Ok(Value::OK);
     }
     if removed > 0 {
-        list.remove_from(End::First, before);
-        list.remove_from(End::Last, after);
+        list.remove(End::First, before, list.iter_from(End::First));
+        list.remove(End::Last, after, list.iter_from(End::Last));
         list.edit.finish(context)?;
     }
     Ok(Value::OK)
@@ -312,7 +339,7 @@ fn transfer(context: &mut Context<'_>, source: &Bytes, target: &Bytes, from: End
     }
     if source == target {
         // The push uses the ends from before the pop, so it never reuses the popped position.
-        let popped = list.pop(from, 1);
+        let popped = list.pop(context, from, 1)?;
         let Some(value) = popped.first() else { return Ok(Value::Null) };
         if list.edit.len() == 0 || from == to {
             return Ok(Value::Bulk(value.clone()));
@@ -322,7 +349,7 @@ fn transfer(context: &mut Context<'_>, source: &Bytes, target: &Bytes, from: End
         return Ok(Value::Bulk(value.clone()));
     }
     let mut other = List::open(context, target)?;
-    let popped = list.pop(from, 1);
+    let popped = list.pop(context, from, 1)?;
     let Some(value) = popped.first() else { return Ok(Value::Null) };
     list.edit.finish(context)?;
     other.push(context, to, value);
@@ -342,7 +369,7 @@ fn pop_first_of(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let count = super::pop_count(options)?;
     for key in keys {
         let mut list = List::open(context, key)?;
-        let popped = list.pop(end, count);
+        let popped = list.pop(context, end, count)?;
         if !popped.is_empty() {
             list.edit.finish(context)?;
             let popped = popped.into_iter().map(Value::Bulk).collect();
@@ -365,7 +392,7 @@ fn pop_or_wait(context: &mut Context<'_>, arguments: &[Bytes], end: End) -> Resu
     super::blocking::timeout(timeout)?;
     for key in keys {
         let mut list = List::open(context, key)?;
-        if let Some(value) = list.pop(end, 1).pop() {
+        if let Some(value) = list.pop(context, end, 1)?.pop() {
             list.edit.finish(context)?;
             return Ok(Value::Array(vec![Value::Bulk(shared_name_of(key)), Value::Bulk(value)]));
         }

@@ -219,14 +219,15 @@ pub(super) fn element_scan(
     if options.type_name.is_some() {
         return Err(errors::SYNTAX);
     }
-    let (elements, next) = found.scan(cursor, options.count);
+    let (mut elements, next) = found.scan(cursor, options.count);
+    elements.retain(|element| options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name)));
+    let size = |one: &Element<'_>| one.name.len() + if options.omits_values { 0 } else { one.value.len() };
+    context.reserve_from(&found, || elements.iter().map(size))?;
     let mut out = Vec::new();
     for element in elements {
-        if options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name)) {
-            match options.omits_values {
-                true => out.push(Value::Bulk(Bytes::copy_from_slice(element.name))),
-                false => put(element, &mut out),
-            }
+        match options.omits_values {
+            true => out.push(Value::Bulk(Bytes::copy_from_slice(element.name))),
+            false => put(element, &mut out),
         }
     }
     Ok(Value::Array(vec![Value::bulk(next.to_string()), Value::Array(out)]))

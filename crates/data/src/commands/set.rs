@@ -10,7 +10,8 @@ use super::random::{SampleSize, sample, sample_for_reply, shuffled};
 use super::repeated_keys::distinct;
 use super::scan::element_scan;
 use super::{integer, is_word};
-use crate::collection::{Element, Kind};
+use crate::collection::selector::seeded_hash;
+use crate::collection::{Criterion, Element, Kind, Selector};
 use crate::context::Context;
 use crate::errors;
 use crate::number::parse_integer;
@@ -51,7 +52,7 @@ pub(crate) fn scard(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
 }
 
 pub(crate) fn smembers(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let found = context.collection(&arguments[1], Kind::Set)?;
+    let found = context.collection_for_reply(&arguments[1], Kind::Set, |element| element.name.len())?;
     Ok(Value::Set(found.iter().flat_map(FoundCollection::elements).map(member).collect()))
 }
 
@@ -69,6 +70,12 @@ pub(crate) fn spop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         return Ok(if count == SampleSize::One { Value::Null } else { Value::Set(Vec::new()) });
     };
     if let SampleSize::Distinct(count) = count
+        && let count = count.min(found.len() as u64) as usize
+        && set.is_large_removal(count, count * (found.bytes() / found.len().max(1)))
+    {
+        return pop_many(context, set, count);
+    }
+    if let SampleSize::Distinct(count) = count
         && (found.len() as u64 / 2 + 1..found.len() as u64).contains(&count)
     {
         let all = shuffled(found, count, context.seed);
@@ -78,6 +85,7 @@ pub(crate) fn spop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         }
     }
     let drawn = sample(found, count, context.seed);
+    context.reserve(drawn.iter().map(|element| element.name.len()))?;
     drawn.iter().for_each(|element| set.remove_existing(element.name, element.value, None));
     if !drawn.is_empty() {
         set.finish(context)?;
@@ -88,6 +96,20 @@ pub(crate) fn spop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     } else {
         Value::Set(members.collect())
     })
+}
+
+/// Pops the first `count` members of a random order, which a selector can describe.
+fn pop_many(context: &mut Context<'_>, mut set: Edit<'_, '_>, count: usize) -> Result {
+    let seed = context.seed.to_le_bytes();
+    let elements = || set.found().into_iter().flat_map(FoundCollection::elements);
+    let mut hashes: Vec<_> = elements().map(|element| seeded_hash(element.name, &seed)).collect();
+    let (_, last, _) = hashes.select_nth_unstable(count - 1);
+    let selector = Selector { operand: &seed, ..Selector::new(Kind::Set, Criterion::Hash, [&[], &last[..]]) };
+    let drawn: Vec<_> = elements().filter(|element| selector.selects(*element)).collect();
+    context.reserve(drawn.iter().map(|element| element.name.len()))?;
+    set.remove_selected(drawn.len(), &selector);
+    set.finish(context)?;
+    Ok(Value::Set(drawn.into_iter().map(member).collect()))
 }
 
 pub(crate) fn srandmember(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
@@ -132,15 +154,16 @@ enum SetOp {
 }
 
 pub(crate) fn sunion(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    combine_sets(context, &arguments[1..], SetOp::Union).map(set_reply)
+    combine_sets(context, &arguments[1..], SetOp::Union).and_then(|members| set_reply(context, members))
 }
 
 pub(crate) fn sinter(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    combine_sets(context, &arguments[1..], SetOp::Intersection).map(set_reply)
+    combine_sets(context, &arguments[1..], SetOp::Intersection)
+        .and_then(|members| set_reply(context, members))
 }
 
 pub(crate) fn sdiff(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    combine_sets(context, &arguments[1..], SetOp::Difference).map(set_reply)
+    combine_sets(context, &arguments[1..], SetOp::Difference).and_then(|members| set_reply(context, members))
 }
 
 pub(crate) fn sunionstore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
@@ -219,8 +242,9 @@ fn combine_sets<'a>(context: &mut Context<'a>, keys: &[Bytes], op: SetOp) -> Res
     })
 }
 
-fn set_reply(members: BTreeSet<&[u8]>) -> Value {
-    Value::Set(members.into_iter().map(|name| Value::Bulk(Bytes::copy_from_slice(name))).collect())
+fn set_reply(context: &Context<'_>, members: BTreeSet<&[u8]>) -> Result {
+    context.reserve(members.iter().map(|name| name.len()))?;
+    Ok(Value::Set(members.into_iter().map(|name| Value::Bulk(Bytes::copy_from_slice(name))).collect()))
 }
 
 fn member(element: Element<'_>) -> Value {

@@ -22,8 +22,8 @@ use crate::{Counts, crdt, database, errors};
 /// An `Err` is the error reply and discards the changes.
 pub(crate) type Handler = fn(&mut Context<'_>, &[Bytes]) -> Result<Value, Value>;
 
-/// The size limit for a collection, which is replicated in one piece, and for the strings of a reply, which a
-/// short command could otherwise repeat a million times.
+/// The size limit for a command's changes and for the strings of its reply, which a short command could
+/// otherwise repeat a million times. Before cluster version 3 it also limits a collection.
 pub(crate) const MAX_BYTES: usize = if cfg!(test) { 4 << 20 } else { MAX_STRING_BYTES as usize };
 
 /// An incrementally built reply that reaches this size is only measured from then on, and is rebuilt if it
@@ -131,6 +131,32 @@ impl<'a> Context<'a> {
         if fits { Ok(()) } else { Err(errors::REPLY_TOO_LARGE) }
     }
 
+    /// Like [`Context::reserve`], for a reply that holds each element of `found` at most once. Small
+    /// collections are not measured.
+    pub fn reserve_from<I: Iterator<Item = usize>>(
+        &self,
+        found: &FoundCollection<'_>,
+        sizes: impl FnOnce() -> I,
+    ) -> Result<(), Value> {
+        if found.bytes() > MAX_BYTES { self.reserve(sizes()) } else { Ok(()) }
+    }
+
+    /// [`View::max_collection_bytes`].
+    pub fn max_collection_bytes(&self) -> usize {
+        self.view.max_collection_bytes
+    }
+
+    /// [`View::max_entry_bytes`].
+    pub fn max_entry_bytes(&self) -> usize {
+        self.view.max_entry_bytes
+    }
+
+    /// [`View::min_selected_bytes`]. A merged keyspace resolves selectors against its table, which lacks a
+    /// transaction's earlier writes.
+    pub fn min_selected_bytes(&self) -> usize {
+        if self.merges() && self.transaction.is_some() { usize::MAX } else { self.view.min_selected_bytes }
+    }
+
     /// Whether a key with this expiry is gone.
     pub fn has_passed(&self, at_ms: u64) -> bool {
         at_ms <= self.now_ms && !self.view.keeps_expired
@@ -190,6 +216,18 @@ impl<'a> Context<'a> {
             Some(Found::Collection(found)) if found.kind == kind => Ok(Some(found)),
             Some(_) => Err(errors::WRONG_TYPE),
         }
+    }
+
+    /// Also fails if a reply with this `size` of each element would be too large.
+    pub fn collection_for_reply(
+        &mut self,
+        key: &Bytes,
+        kind: Kind,
+        size: fn(Element<'_>) -> usize,
+    ) -> Result<Option<FoundCollection<'a>>, Value> {
+        let found = self.collection(key, kind)?;
+        found.iter().try_for_each(|found| self.reserve_from(found, || found.elements().map(size)))?;
+        Ok(found)
     }
 
     /// Includes expired keys, but not pending writes.
@@ -344,18 +382,29 @@ impl<'a> Context<'a> {
         self.change(&Operation::RemoveElement { key, kind, name, at_end, score });
     }
 
+    pub fn remove_selected(&mut self, key: &[u8], selector: &[u8]) {
+        self.change(&Operation::RemoveSelected { key, selector });
+    }
+
     /// `content` holds at least one packed element.
     pub fn set_collection(&mut self, key: &[u8], kind: Kind, content: &[u8], expire_at_ms: Option<u64>) {
         self.change(&Operation::SetCollection { key, kind, content, expire_at_ms });
     }
 
-    pub fn set_found(&mut self, key: &[u8], found: &Found<'_>) {
+    /// Fails, without copying it, if a collection does not fit a log entry.
+    pub fn set_found(&mut self, key: &[u8], found: &Found<'_>) -> Result<(), Value> {
         match found {
             Found::String(string) => self.set(key, &string.bytes(), string.expire_at_ms),
             Found::Collection(collection) => {
+                let limit = self.max_entry_bytes();
+                let deduct = |room: usize, field: Field<'_>| room.checked_sub(field.encoded_bytes());
+                if collection.bytes() > limit && collection.fields().try_fold(limit, deduct).is_none() {
+                    return Err(errors::COPY_TOO_LARGE);
+                }
                 self.set_collection(key, collection.kind, &collection.content(), collection.expire_at_ms);
             }
         }
+        Ok(())
     }
 
     /// Moves `found`, the value of `from`. Returns false if it must be copied instead.

@@ -145,7 +145,9 @@ impl MergedTable {
                 survivors.iter().for_each(|(name, element)| self.store(key, crdt_kind, name, element));
                 continue;
             }
-            for (name, mut element) in self.elements_at(position, key, crdt_kind) {
+            let names: Vec<_> = self.stored_elements(key, crdt_kind).map(|(name, _)| name.to_vec()).collect();
+            for name in names {
+                let mut element = self.element(key, crdt_kind, &name);
                 let observed = observed.get(&(crdt_kind, &name[..])).copied().unwrap_or_default();
                 if next == Some((crdt_kind, &name[..])) {
                     element.remove(context, observed);

@@ -4,7 +4,7 @@
 //! is new otherwise. A contribution that one state has removed and the other has increased needs the total
 //! that the removal observed. The caller supplies those removals.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -30,15 +30,16 @@ impl MergedTable {
             let differing =
                 ours.entries_from(0).filter(|(_, one)| ours.digest_of(one.key) != theirs.digest_of(one.key));
             let missing = theirs.entries_from(0).filter(|(at, one)| ours.get_at(*at, one.key).is_none());
-            for (at, entry) in differing.chain(missing) {
-                let mut pairs: BTreeMap<Bytes, [Element; 2]> = BTreeMap::new();
-                for (side, table) in [&*self, other].into_iter().enumerate() {
-                    for (name, element) in table.elements_at(at, entry.key, kind) {
-                        pairs.entry(name).or_default()[side] = element;
-                    }
+            for (_, entry) in differing.chain(missing) {
+                let (key, mut names) = (entry.key_bytes(), BTreeSet::new());
+                for (one, another) in [(&*self, other), (other, &*self)] {
+                    let differs = |(name, bytes): &(&[u8], &[u8])| {
+                        another.element_bytes(&key, kind, name) != Some(bytes)
+                    };
+                    names.extend(one.stored_elements(&key, kind).filter(differs).map(|(name, _)| name));
                 }
-                let key = entry.key_bytes();
-                for (name, [before, theirs]) in pairs.into_iter().filter(|(_, [one, other])| one != other) {
+                for name in names.into_iter().map(Bytes::copy_from_slice) {
+                    let [before, theirs] = [&*self, other].map(|table| table.element(&key, kind, &name));
                     let observed = observed.get(&(key.clone(), kind, name.clone()));
                     let observed = observed.map_or(&[][..], Vec::as_slice);
                     let merged = Element::merge([(&before, vector), (&theirs, other_vector)], observed);
@@ -79,15 +80,15 @@ impl MergedTable {
 
     /// One of the key's writes that `vector` does not cover. Removals leave no trace.
     pub fn write_after(&self, key: &[u8], vector: &VersionVector) -> Option<Dot> {
-        self.elements(key).iter().find_map(|(.., element)| {
-            let increments = element.observed().into_iter();
-            let increments = increments.map(|last| Dot { origin: last.origin, counter: last.last });
-            element
-                .versions()
-                .iter()
-                .map(|version| version.dot)
-                .chain(increments)
-                .find(|dot| !vector.covers(*dot))
-        })
+        self.each_element(key).find_map(|(_, element)| element.write_after(vector))
+    }
+}
+
+impl Element {
+    /// One of its writes that `vector` does not cover.
+    pub(crate) fn write_after(&self, vector: &VersionVector) -> Option<Dot> {
+        let increments =
+            self.observed().into_iter().map(|last| Dot { origin: last.origin, counter: last.last });
+        self.versions().iter().map(|version| version.dot).chain(increments).find(|dot| !vector.covers(*dot))
     }
 }

@@ -36,8 +36,10 @@ mod delta_codec;
 mod edit;
 pub mod element;
 pub(crate) mod field_expiry;
+mod fragments;
 mod merge;
 mod prepare;
+pub mod removals;
 mod summary;
 mod table;
 mod vector;
@@ -50,6 +52,7 @@ pub use delta_apply::{AmbiguousIncrement, ChunkWriter, DeltaChunk, resolve, reso
 pub use delta_codec::DeltaEntryWriter;
 pub use edit::{EditPlanner, Edits, edited_value};
 pub use element::{Contribution, CounterIncrement, Element, HybridTime, ObservedContribution, Version};
+pub use fragments::SliceLoader;
 pub use prepare::{Prepared, clear_changes, move_changes, purge_changes, purge_field_changes};
 pub use table::MergedTable;
 pub use vector::{Dot, VersionVector};

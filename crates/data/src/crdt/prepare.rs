@@ -15,11 +15,12 @@ use consort_resp::Value;
 use super::change::reserve_changes;
 use super::element::{CausalContext, Element, HybridTime, ObservedContribution, Version};
 use super::table::{MergedTable, NEVER, created_after, deadline, effective_deadline, is_deadline};
-use super::{Change, CrdtKind, Dot, Edits, VersionVector, field_expiry};
-use crate::collection::{Field, Kind, block};
+use super::{Change, CrdtKind, Dot, Edits, VersionVector, field_expiry, removals};
+use crate::collection::{Field, Kind, Selector, block};
 use crate::context::REMOVAL_BYTES;
 use crate::events::{self, KeyspaceEvent, NotificationFilter};
 use crate::mutation::{FieldChange, Operation};
+use crate::view::Found;
 use crate::{Counts, Mutation, View, errors};
 
 /// Copying this much takes about half a second.
@@ -292,6 +293,11 @@ impl Draft<'_> {
                 self.remove_element(key, kind, name);
                 self.preserve_expiry(key);
             }
+            Operation::RemoveSelected { key, selector } => {
+                self.drop_stale_expiry(key);
+                self.preserve_expiry(key);
+                self.remove_selected(&encoded.slice_ref(key), &Selector::of(selector));
+            }
             Operation::SetCollection { key, kind, content, expire_at_ms } => {
                 // The draft and the change of each element both hold the key.
                 self.copied_bytes += 2 * key.len() * block::elements(content).count();
@@ -361,6 +367,25 @@ impl Draft<'_> {
         self.remove(key, CrdtKind::from_collection_kind(kind), Bytes::copy_from_slice(name));
         if kind == Kind::Hash {
             self.remove_field_expiry(key, name);
+        }
+    }
+
+    /// No other operation of the mutation concerns these elements, so the draft need not track them.
+    fn remove_selected(&mut self, key: &Bytes, selector: &Selector<'_>) {
+        let view = View::from_merged(self.table, self.dot, self.now_ms);
+        let Some(Found::Collection(found)) = view.find(None, key) else { return };
+        let crdt_kind = CrdtKind::from_collection_kind(selector.kind);
+        for element in found.elements().filter(|element| selector.selects(*element)) {
+            let observed = match crdt_kind {
+                CrdtKind::SortedSet => self.table.element(key, crdt_kind, element.name).observed(),
+                _ => Vec::new(),
+            };
+            let name = Bytes::copy_from_slice(element.name);
+            self.changes.push(Change::Remove { key: key.clone(), crdt_kind, name, observed });
+            if removals::repeats_too_much(key, self.changes.len()) {
+                self.refusal = Some(errors::COMMAND_TOO_LARGE);
+                return;
+            }
         }
     }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use super::element::{self, CausalContext, Element};
 use super::{CrdtKind, VersionVector};
+use crate::collection::CollectionRef;
 use crate::entry::ValueRef;
 use crate::table::Table;
 
@@ -31,6 +32,16 @@ impl Summary {
             .iter()
             .for_each(|version| self.versions.raise(version.dot.origin, version.dot.counter));
         self.may_have_increments |= element.has_contributions();
+    }
+
+    pub fn include_stored(&mut self, crdt_kind: CrdtKind, collection: CollectionRef<'_>) {
+        for stored in collection.elements() {
+            let has_only_versions = element::is_covered(crdt_kind.bytes_in(stored.value), |dot| {
+                self.versions.raise(dot.origin, dot.counter);
+                true
+            });
+            self.may_have_increments |= !has_only_versions;
+        }
     }
 
     /// Whether a removal with this context is certain to leave nothing.
@@ -62,13 +73,7 @@ impl Summaries {
         let value = table.get(key).map(|entry| entry.value).filter(|value| value.bytes() >= SUMMARIZED_BYTES);
         let Some(ValueRef::Collection(collection)) = value else { return };
         let mut summary = Summary::default();
-        for stored in collection.elements() {
-            let has_only_versions = element::is_covered(crdt_kind.bytes_in(stored.value), |dot| {
-                summary.versions.raise(dot.origin, dot.counter);
-                true
-            });
-            summary.may_have_increments |= !has_only_versions;
-        }
+        summary.include_stored(crdt_kind, collection);
         self.0[crdt_kind as usize].insert(key.into(), summary);
     }
 }

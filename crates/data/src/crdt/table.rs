@@ -7,7 +7,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::change::Block;
 use super::copy::RecordedChanges;
@@ -20,7 +20,7 @@ use super::{Change, Conflicts, CrdtKind, Dot, field_expiry};
 use crate::collection::{CollectionRef, Content, Kind, block, score};
 use crate::database::KeyCounts;
 use crate::entry::{Entry, ValueRef};
-use crate::table::{Digest, ExpiryCursor, Malformed, Position, Table, position_of};
+use crate::table::{Digest, ExpiryCursor, FrozenSlice, Malformed, Position, Table, position_of};
 
 pub(crate) const NEVER: u64 = u64::MAX;
 /// Marks an expiry value as a marker rather than a deadline (see [`created_after`]).
@@ -419,6 +419,37 @@ impl MergedTable {
         })
     }
 
+    /// The names and encodings of a key's elements of one kind. Nothing is copied.
+    pub(crate) fn stored_elements<'t>(
+        &'t self,
+        key: &[u8],
+        crdt_kind: CrdtKind,
+    ) -> Box<dyn Iterator<Item = (&'t [u8], &'t [u8])> + 't> {
+        match self.table_of(crdt_kind).get(key).map(|entry| entry.value) {
+            Some(ValueRef::String(bytes)) => Box::new(std::iter::once((&[][..], bytes))),
+            Some(ValueRef::Collection(all)) => {
+                Box::new(all.elements().map(move |one| (one.name, crdt_kind.bytes_in(one.value))))
+            }
+            None => Box::new(std::iter::empty()),
+        }
+    }
+
+    /// Decodes one element at a time, since a key may have gigabytes of them.
+    pub(super) fn each_element(&self, key: &[u8]) -> impl Iterator<Item = (CrdtKind, Element)> {
+        self.kinds_in_use()
+            .flat_map(|kind| self.stored_elements(key, kind).map(move |(_, bytes)| (kind, read(bytes))))
+    }
+
+    /// The elements with several versions.
+    pub(crate) fn concurrent_elements(
+        &self,
+        key: &[u8],
+        crdt_kind: CrdtKind,
+    ) -> impl Iterator<Item = Element> {
+        let stored = self.stored_elements(key, crdt_kind).map(|(_, bytes)| bytes);
+        stored.filter(|bytes| element::version_count(bytes) > 1).map(read)
+    }
+
     pub fn elements_of(&self, key: &[u8], crdt_kind: CrdtKind) -> Vec<(Bytes, Element)> {
         self.elements_at(position_of(key), key, crdt_kind)
     }
@@ -550,18 +581,15 @@ impl MergedTable {
         }
     }
 
-    /// Appends a snapshot slice of about `max_bytes`. Returns the next slice's start, or `None` at the end.
+    /// A snapshot slice of about `max_bytes` that begins with `tag`, and the next slice's start.
     pub fn slice(
         &self,
-        from: (CrdtKind, Position),
+        tag: u8,
+        (crdt_kind, position): (CrdtKind, Position),
         max_bytes: usize,
-        out: &mut BytesMut,
-    ) -> Option<(CrdtKind, Position)> {
-        let (crdt_kind, position) = from;
-        match self.table_of(crdt_kind).slice_whole(position, max_bytes, out) {
-            Some(next) => Some((crdt_kind, next)),
-            None => Some((self.kind_after(crdt_kind)?, 0)),
-        }
+    ) -> (FrozenSlice, Option<(CrdtKind, Position)>) {
+        let (slice, next) = self.table_of(crdt_kind).freeze(tag, position, max_bytes);
+        (slice, next.map(|next| (crdt_kind, next)).or_else(|| Some((self.kind_after(crdt_kind)?, 0))))
     }
 
     /// The next kind that a copy must read. Unused field expiries are left out for the previous release.
@@ -570,7 +598,7 @@ impl MergedTable {
         (next != CrdtKind::FieldExpiry || !self.table_of(next).is_empty()).then_some(next)
     }
 
-    /// Loads a slice that [`MergedTable::slice`] wrote for this kind. On error nothing is loaded.
+    /// Loads a [slice](MergedTable::slice) of this kind, without its tag. On error nothing is loaded.
     pub fn load(&mut self, crdt_kind: CrdtKind, slice: &[u8]) -> Result<(), Malformed> {
         self.outlived.get_mut().clear();
         let (table, mut large) = (&mut self.tables[crdt_kind as usize], Vec::new());
@@ -580,6 +608,24 @@ impl MergedTable {
             check(crdt_kind, entry)
         })?;
         large.iter().for_each(|key| self.summaries.build(crdt_kind, key, table));
+        Ok(())
+    }
+
+    /// Adds elements from a slice to a collection.
+    pub(super) fn load_elements(
+        &mut self,
+        crdt_kind: CrdtKind,
+        key: &[u8],
+        more: CollectionRef<'_>,
+    ) -> Result<(), Malformed> {
+        check(crdt_kind, &Entry { key, value: ValueRef::Collection(more), expire_at_ms: None })?;
+        self.forget_outlived(key);
+        let table = &mut self.tables[crdt_kind as usize];
+        table.add_elements(key, more);
+        match self.summaries.get_mut(crdt_kind, key) {
+            Some(summary) => summary.include_stored(crdt_kind, more),
+            None => self.summaries.build(crdt_kind, key, table),
+        }
         Ok(())
     }
 

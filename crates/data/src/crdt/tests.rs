@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 
@@ -580,9 +580,9 @@ proptest! {
             let mut table = MergedTable::new();
             let mut next = Some((CrdtKind::String, 0));
             while let Some(from) = next {
-                let mut slice = BytesMut::new();
-                next = world.replicas[sender].table.slice(from, 20, &mut slice);
-                prop_assert_eq!(table.load(from.0, &slice), Ok(()));
+                let mut slice;
+                (slice, next) = world.replicas[sender].table.slice(0, from, 20);
+                prop_assert_eq!(table.load(from.0, &slice.read(1, usize::MAX)), Ok(()));
             }
             world.replicas[receiver].table = table;
         }
@@ -714,8 +714,7 @@ fn deleting_a_large_collection_reads_no_elements() {
     let [mut one, mut other] = [1, 2].map(|origin| examples::Replica { origin, ..Default::default() });
     let members = (0..5000).map(|number| format!(" m{number}")).collect::<String>();
     one.run(&format!("SADD s{members}"), 1);
-    let mut slice = BytesMut::new();
-    one.table.slice((CrdtKind::Set, 0), usize::MAX, &mut slice);
+    let slice = one.table.slice(0, (CrdtKind::Set, 0), usize::MAX).0.read(1, usize::MAX);
     other.table.load(CrdtKind::Set, &slice).unwrap();
     other.run("SADD t m", 2);
     let count = crate::collection::looked_at::count_during(|| other.apply(&one.run("DEL s", 3).1.unwrap()));

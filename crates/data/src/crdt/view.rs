@@ -58,7 +58,7 @@ pub(crate) fn visible_kind<'a>(table: &'a MergedTable, key: &[u8]) -> Option<(Cr
         return Some(first);
     }
     let mut latest: Option<((HybridTime, Dot), CrdtKind)> = None;
-    for (crdt_kind, _, element) in table.elements(key) {
+    for (crdt_kind, element) in table.each_element(key) {
         // An element with only increments has no time, so it is visible only if there is nothing else.
         let time = element.winner().map(|version| (version.time, version.dot)).unwrap_or_default();
         if CrdtKind::VISIBLE.contains(&crdt_kind) && latest.is_none_or(|latest| latest < (time, crdt_kind)) {

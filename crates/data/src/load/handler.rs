@@ -192,7 +192,7 @@ fn extend(
                 bytes += if is_new { element.name.len() + element.value.len() } else { 0 };
                 context.set_element(key, kind, element, is_new);
             }
-            if bytes > MAX_BYTES {
+            if bytes > context.max_collection_bytes() {
                 return Err(errors::COLLECTION_TOO_LARGE);
             }
         }

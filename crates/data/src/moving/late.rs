@@ -7,9 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{current_values, live};
+use super::live;
+use super::reader::pack;
 use crate::collection::{Field, Kind};
+use crate::context::MAX_BYTES;
 use crate::crdt::{Change, CrdtKind, DeltaEntry, Dot, VersionVector};
+use crate::load::Packed;
 use crate::number::Decimal;
 use crate::view::Found;
 use crate::{Mutation, MutationBuilder, Operation, View};
@@ -65,8 +68,10 @@ pub fn late_writes(
                 keys.iter().for_each(|key| push_additions(key, &by_key[key], own, &mut out));
                 (out.finish(), Replay::Commutes)
             }
-            true if keys.iter().all(is_new) => (current_values(&keys, view), Replay::IfAbsent),
-            _ => (current_values(&keys, view), Replay::Never),
+            true if keys.iter().all(is_new) => {
+                (current_values(&keys, entries, moved, view), Replay::IfAbsent)
+            }
+            _ => (current_values(&keys, entries, moved, view), Replay::Never),
         };
         LateWrite { dot: Dot { origin, counter }, mutation, replay }
     };
@@ -74,17 +79,54 @@ pub fn late_writes(
 }
 
 /// For a replica that knows only which keys it wrote, each with its last write.
-pub fn late_values(keys: BTreeMap<Bytes, Dot>, view: &View<'_>) -> Vec<LateWrite> {
+pub fn late_values(keys: BTreeMap<Bytes, Dot>, moved: &VersionVector, view: &View<'_>) -> Vec<LateWrite> {
     let mut by_dot: BTreeMap<(u64, u64), Vec<Bytes>> = BTreeMap::new();
     for (key, dot) in keys {
         by_dot.entry((dot.origin, dot.counter)).or_default().push(key);
     }
     let describe = |((origin, counter), keys): ((u64, u64), Vec<Bytes>)| LateWrite {
         dot: Dot { origin, counter },
-        mutation: current_values(&keys, view),
+        mutation: current_values(&keys, &[], moved, view),
         replay: Replay::Never,
     };
     by_dot.into_iter().map(describe).collect()
+}
+
+/// The operations that give these keys their current values. For a collection that is too large to list, only
+/// the elements that were written after `moved`, and the removals among `entries`.
+fn current_values(
+    keys: &[Bytes],
+    entries: &[DeltaEntry],
+    moved: &VersionVector,
+    view: &View<'_>,
+) -> Option<Mutation> {
+    let mut out = MutationBuilder::new();
+    for key in keys {
+        match (live(view, key), view.merged()) {
+            (Some(Found::Collection(found)), Some(table)) if found.bytes() > MAX_BYTES => {
+                let (kind, crdt_kind) = (found.kind, CrdtKind::from_collection_kind(found.kind));
+                let is_late = |name, of| table.element(key, of, name).write_after(moved).is_some();
+                found
+                    .fields()
+                    .filter(|field| {
+                        is_late(field.name, crdt_kind) || is_late(field.name, CrdtKind::FieldExpiry)
+                    })
+                    .for_each(|field| out.push(&Operation::set_element(key, kind, field, true)));
+                let changed =
+                    entries.iter().filter(|entry| entry.change().key() == key).filter_map(element_of);
+                for (_, name) in changed.filter(|(of, name)| *of == crdt_kind && !found.contains(name)) {
+                    out.push(&Operation::RemoveElement { key, kind, name, at_end: None, score: &[] });
+                }
+                out.push(&Operation::Expire { key, expire_at_ms: found.expire_at_ms });
+            }
+            (Some(found), _) => {
+                let (kind, bytes) = pack(key, &found, view);
+                out.push(&Packed { kind, bytes: &bytes }.operation(key, found.expire_at_ms()));
+            }
+            (None, _) => out.push(&Operation::Delete { key }),
+        }
+    }
+    out.finish()
 }
 
 fn with_dot(mut vector: VersionVector, dot: Dot) -> VersionVector {

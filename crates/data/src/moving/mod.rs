@@ -16,7 +16,6 @@ pub use late::{LateWrite, Replay, commands_of, late_values, late_writes};
 pub use load::load;
 pub use reader::{Batch, Reader};
 
-use self::reader::current_values;
 use crate::collection::Kind;
 use crate::commands::hyperloglog;
 use crate::crdt::{CrdtKind, Element};
@@ -62,8 +61,8 @@ impl Rules {
             view.merged().is_some_and(|table| {
                 let mut elements = [CrdtKind::String, CrdtKind::Hash]
                     .into_iter()
-                    .flat_map(|kind| table.elements_of(key, kind));
-                table.holds_several_types(key) || elements.any(|(_, element)| has_siblings(&element))
+                    .flat_map(|kind| table.concurrent_elements(key, kind));
+                table.holds_several_types(key) || elements.any(|element| has_siblings(&element))
             })
         };
         let is_counter = |bytes: &[u8]| Packed { kind: None, bytes }.is_counter();

@@ -17,11 +17,14 @@ use crate::commands::hyperloglog;
 use crate::crdt::CrdtKind;
 use crate::load::Packed;
 use crate::table::position_of;
-use crate::view::Found;
+use crate::view::{Found, FoundCollection};
 use crate::{Mutation, MutationBuilder, Operation, Position, View};
 
 /// Changes to a large string are sent in blocks of this size.
 const BLOCK_BYTES: u64 = if cfg!(test) { 16 } else { 512 };
+/// A collection above both this size and that of a batch is read in parts, at different times. Changes in
+/// between are marked, and sent after the last part.
+const MIN_PARTED_BYTES: usize = 8 << 10;
 
 #[derive(Debug)]
 pub struct Reader {
@@ -36,6 +39,8 @@ pub struct Reader {
     large: BTreeMap<Bytes, Option<Kind>>,
     /// Each is a batch of its own.
     pieces: VecDeque<Piece>,
+    /// The collections that are being read in parts, each with the start of its next part.
+    unfinished: Vec<(Bytes, Vec<u8>)>,
     keys: u64,
 }
 
@@ -61,8 +66,8 @@ pub struct Batch {
 impl Reader {
     /// `max_bytes` is the approximate size of a batch.
     pub fn new(scope: Scope, rules: Rules, max_bytes: usize) -> Reader {
-        let (changed, large, pieces) = Default::default();
-        Reader { scope, rules, max_bytes, cursor: Some(0), changed, large, pieces, keys: 0 }
+        let (changed, large, pieces, unfinished) = Default::default();
+        Reader { scope, rules, max_bytes, cursor: Some(0), changed, large, pieces, unfinished, keys: 0 }
     }
 
     /// Records a mutation of an ordered table. Returns false if it does not name the keys that it changes.
@@ -88,6 +93,7 @@ impl Reader {
                 | Operation::Delete { key }
                 | Operation::Rename { key, .. }
                 | Operation::SetCollection { key, .. }
+                | Operation::RemoveSelected { key, .. }
                 | Operation::Increase { key, .. } => self.mark(key),
             }
         }
@@ -124,22 +130,57 @@ impl Reader {
     /// cannot move, after which the reader is unusable.
     pub fn read(&mut self, view: &View<'_>, is_sealed: bool) -> Result<Batch, String> {
         let mut out = MutationBuilder::new();
+        if self.pieces.is_empty() {
+            self.read_next_part(view);
+        }
         if let Some(piece) = self.pieces.pop_front() {
             piece.write(&mut out);
-        } else {
+        } else if self.unfinished.is_empty() {
             self.read_changes(view, &mut out)?;
             self.read_page(view, &mut out)?;
         }
-        let mut is_current = self.cursor.is_none() && self.changed.is_empty() && self.pieces.is_empty();
+        let mut is_current = self.cursor.is_none() && self.changed.is_empty() && self.backlog() == 0;
         if is_current && is_sealed {
             is_current = self.read_expiries(view, &mut out)?;
         }
         Ok(Batch { operations: out.finish(), keys: self.keys, cursor: self.cursor, is_current })
     }
 
+    fn backlog(&self) -> usize {
+        self.pieces.len() + self.unfinished.len()
+    }
+
+    fn read_next_part(&mut self, view: &View<'_>) {
+        let Some((key, cursor)) = self.unfinished.pop() else { return };
+        let is_replaced = self.changed.get(&key) == Some(&None);
+        match live(view, &key) {
+            Some(Found::Collection(found))
+                if !is_replaced && self.large.get(&key) == Some(&Some(found.kind)) =>
+            {
+                self.queue_part(key, &found, &cursor, view);
+            }
+            _ => self.mark(&key),
+        }
+    }
+
+    fn queue_part(&mut self, key: Bytes, found: &FoundCollection<'_>, cursor: &[u8], view: &View<'_>) {
+        let ((fields, next), mut content) = (found.part(cursor, self.max_bytes), Vec::new());
+        fields.into_iter().for_each(|field| field_in_wall_clock(field, view).write(&mut content));
+        let (kind, bytes) = (Some(found.kind), Bytes::from(content));
+        for (offset, piece) in (Packed { kind, bytes: &bytes }).pieces(&key, self.max_bytes) {
+            self.pieces.push_back(Piece {
+                key: key.clone(),
+                kind,
+                offset,
+                bytes: bytes.slice_ref(piece.bytes),
+            });
+        }
+        self.unfinished.extend(next.map(|next| (key, next)));
+    }
+
     fn read_changes(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
         while out.len() < self.max_bytes
-            && self.pieces.is_empty()
+            && self.backlog() == 0
             && let Some((key, mut names)) = self.changed.pop_first()
         {
             let has_parts = names.as_mut().is_some_and(|names| self.read_parts(&key, names, view, out));
@@ -154,12 +195,12 @@ impl Reader {
 
     fn read_page(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
         let Some(from) = self.cursor else { return Ok(()) };
-        let (mut problem, limit, pieces) = (None, out.len() + self.max_bytes, self.pieces.len());
+        let (mut problem, limit, backlog) = (None, out.len() + self.max_bytes, self.backlog());
         self.cursor = page(view, &self.scope.clone(), (from, self.max_bytes), |key, entry| {
             self.keys += 1;
             let found = live_in_page(view, key, entry);
             problem = problem.take().or_else(|| self.read_value(key, found, view, out).err());
-            problem.is_none() && out.len() < limit && self.pieces.len() == pieces
+            problem.is_none() && out.len() < limit && self.backlog() == backlog
         });
         problem.map_or(Ok(()), Err)
     }
@@ -177,6 +218,15 @@ impl Reader {
             return Ok(());
         };
         self.rules.check(key, &found, view)?;
+        if let Found::Collection(found) = &found
+            && found.bytes() > self.max_bytes.max(MIN_PARTED_BYTES)
+        {
+            out.push(&Operation::Delete { key });
+            let key = Bytes::copy_from_slice(key);
+            self.large.insert(key.clone(), Some(found.kind));
+            self.unfinished.push((key, Vec::new()));
+            return Ok(());
+        }
         let (kind, bytes) = pack(key, &found, view);
         let value = Packed { kind, bytes: &bytes };
         if value.weight(key) <= self.max_bytes / 4 || (kind.is_none() && self.rules.to_merged) {
@@ -275,21 +325,6 @@ impl Piece {
                 .for_each(|field| out.push(&Operation::set_element(key, kind, field, true))),
         }
     }
-}
-
-/// The operations that give these keys their current values.
-pub(super) fn current_values(keys: &[Bytes], view: &View<'_>) -> Option<Mutation> {
-    let mut out = MutationBuilder::new();
-    for key in keys {
-        match live(view, key) {
-            Some(found) => {
-                let (kind, bytes) = pack(key, &found, view);
-                out.push(&Packed { kind, bytes: &bytes }.operation(key, found.expire_at_ms()));
-            }
-            None => out.push(&Operation::Delete { key }),
-        }
-    }
-    out.finish()
 }
 
 pub(super) fn pack<'a>(key: &[u8], found: &Found<'a>, view: &View<'_>) -> (Option<Kind>, Cow<'a, [u8]>) {

@@ -19,6 +19,7 @@
 //! 20 FlushDatabase    database (2 bytes, little endian); since cluster version 2
 //! 24 SetField         change (1 byte), expiry plus 1 or else 0 (varint), key block, name block, value block
 //! 25 Rename           key block, former key block; since cluster version 2
+//! 26 RemoveSelected   key block, selector block (see `collection::selector`); since cluster version 3
 //! ```
 //!
 //! Invariant: replaying a mutation and all its successors on a later state gives the same result as applying
@@ -31,7 +32,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::collection::{Element, End, Field, Kind, block, score};
+use crate::collection::{Element, End, Field, Kind, Selector, block, score};
 use crate::database::{self, Selection};
 use crate::table::Malformed;
 use crate::varint::{self, Reader};
@@ -56,6 +57,7 @@ const SET_COLLECTION_WITH_EXPIRY: u8 = 11;
 const INCREASE: u8 = 12;
 const SET_FIELD: u8 = 24;
 const RENAME: u8 = 25;
+const REMOVE_SELECTED: u8 = 26;
 
 /// A flag in the kind byte of [`Operation::SetElement`].
 const IS_NEW: u8 = 0x80;
@@ -122,6 +124,12 @@ pub enum Operation<'a> {
         at_end: Option<End>,
         score: &'a [u8],
     },
+    /// Removes the elements that an encoded selector describes, which must not be all. Logging it needs
+    /// cluster version 3.
+    RemoveSelected {
+        key: &'a [u8],
+        selector: &'a [u8],
+    },
     SetCollection {
         key: &'a [u8],
         kind: Kind,
@@ -165,6 +173,7 @@ impl<'a> Operation<'a> {
             | Operation::SetElement { key, .. }
             | Operation::SetField { key, .. }
             | Operation::RemoveElement { key, .. }
+            | Operation::RemoveSelected { key, .. }
             | Operation::SetCollection { key, .. }
             | Operation::Rename { key, .. }
             | Operation::Increase { key, .. } => Some(key),
@@ -249,6 +258,9 @@ impl Operation<'_> {
                 commands.extend(expire_at_ms.map(|at_ms| pexpireat(key, at_ms)));
                 return commands;
             }
+            Operation::RemoveSelected { key, selector } => {
+                vec![text("TAKESELECTED"), copy(key), encode_hex(selector)]
+            }
             Operation::Rename { key, from } => vec![text("RENAME"), copy(from), copy(key)],
             Operation::Flush => vec![text("FLUSHALL")],
             Operation::FlushDatabase { database } => {
@@ -311,6 +323,20 @@ impl Mutation {
             Ok(Operation::Rename { key, from }) => Some((from, key)),
             _ => None,
         })
+    }
+
+    /// The size of the operations that remove elements or keys.
+    pub fn removal_bytes(&self) -> usize {
+        let (mut operations, mut bytes) = (self.operations(), 0);
+        while let (before, Some(Ok(operation))) = (operations.rest().len(), operations.next()) {
+            if let Operation::RemoveElement { .. }
+            | Operation::RemoveSelected { .. }
+            | Operation::Delete { .. } = operation
+            {
+                bytes += before - operations.rest().len();
+            }
+        }
+        bytes
     }
 
     pub fn check(&self) -> Result<(), Malformed> {
@@ -391,6 +417,10 @@ fn read_operation<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malforme
             let has_score = kind == Kind::SortedSet && at_end.is_some();
             let score = if has_score { reader.take(score::SCORE_BYTES)? } else { &[] };
             Ok(Operation::RemoveElement { key, kind, name, at_end, score })
+        }
+        REMOVE_SELECTED => {
+            let (key, selector) = (reader.block()?, reader.block()?);
+            Selector::decode(selector).map(|_| Operation::RemoveSelected { key, selector })
         }
         RENAME => Ok(Operation::Rename { key: reader.block()?, from: reader.block()? }),
         SET_FIELD => read_set_field(reader),
@@ -565,6 +595,10 @@ impl MutationBuilder {
                 self.bytes.put_u64_le((amount as u128 >> 64) as u64);
                 self.bytes.put_u64_le(amount as u64);
                 self.block(value);
+            }
+            Operation::RemoveSelected { key, selector } => {
+                self.tagged_key(REMOVE_SELECTED, key, selector.len());
+                self.block(selector);
             }
             Operation::Rename { key, from } => {
                 self.tagged_key(RENAME, key, from.len());

@@ -30,6 +30,7 @@ pub use self::reader::{Item, Key, Part, Reader, Restored, Type, Visitor, in_key}
 pub use self::snapshot::Snapshot;
 pub use self::stream::has_disputed_length;
 use crate::collection::{Element, Kind, score};
+use crate::context::MAX_BYTES;
 use crate::errors;
 use crate::table::Table;
 use crate::view::{Found, View};
@@ -101,8 +102,6 @@ mod opcode {
     pub const END: u8 = 0xff;
 }
 
-/// The per-element overhead counted towards the size limit, for the memory that validation needs.
-const ELEMENT_BYTES: usize = 48;
 const TOO_LARGE: DecodeError = "a value of more than 512 MiB";
 const BAD_FOOTER: DecodeError = "a payload with a wrong version or checksum";
 
@@ -199,7 +198,7 @@ fn put_number(out: &mut Vec<u8>, length: u64) {
 pub(crate) fn read(payload: &Bytes, positions: impl Iterator<Item = Vec<u8>>) -> Result<Restored, Value> {
     let reply = |error| match error {
         Error::Malformed(text) if text == BAD_FOOTER => errors::DUMP_CHECKSUM,
-        Error::Malformed(text) if text == TOO_LARGE => errors::COLLECTION_TOO_LARGE,
+        Error::Malformed(text) if text == TOO_LARGE => errors::PAYLOAD_TOO_LARGE,
         _ => errors::DUMP_FORMAT,
     };
     let (mut reader, value_type) = Reader::for_payload(payload).map_err(reply)?;
@@ -210,7 +209,7 @@ pub(crate) fn read(payload: &Bytes, positions: impl Iterator<Item = Vec<u8>>) ->
     if let Some(other) = unsupported {
         return Err(Value::error(format!("ERR Bad data format: it is {other}, which is not supported")));
     }
-    let value = complete(reader.value_with(positions, ELEMENT_BYTES)).map_err(reply)?;
+    let value = complete(reader.value_with(positions, MAX_BYTES)).map_err(reply)?;
     let is_empty = matches!(&value, Restored::Collection(_, content) if content.is_empty());
     match complete(reader.input().peek()) {
         Ok(None) if !is_empty => Ok(value),

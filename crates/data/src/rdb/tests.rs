@@ -104,7 +104,7 @@ fn expansion_is_bounded() {
     let packed = [&[0; 6][..], &b"\x01\x01".repeat(200_000), b"\xff"].concat();
     let mut value = vec![QUICKLIST_2, 1, 2];
     put_string(&mut value, &packed);
-    assert_eq!(decode(&append_footer(value, VERSION)), Err(errors::COLLECTION_TOO_LARGE));
+    assert_eq!(decode(&append_footer(value, VERSION)), Err(errors::PAYLOAD_TOO_LARGE));
     // A compressed string in which every three bytes expand to 264.
     let run = b"\xff\xff\x00".repeat(100_000);
     let mut value = vec![STRING, 0xc3];
@@ -112,7 +112,7 @@ fn expansion_is_bounded() {
     put_length(&mut value, 264 * 100_000 + 1);
     value.extend_from_slice(b"\x00a");
     value.extend_from_slice(&run);
-    assert_eq!(decode(&append_footer(value, VERSION)), Err(errors::COLLECTION_TOO_LARGE));
+    assert_eq!(decode(&append_footer(value, VERSION)), Err(errors::PAYLOAD_TOO_LARGE));
 }
 
 #[test]

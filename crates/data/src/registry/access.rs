@@ -220,7 +220,7 @@ mod tests {
         }
         // These read the key that they change, but return only a number or a status.
         let short = "copy decr decrby delifeq hincrby hincrbyfloat incr incrby incrbyfloat increx lput ltake pfmerge rename renamenx \
-                     move resolve setbit smove zincrby";
+                     move resolve setbit smove takeselected zincrby";
         for command in Command::all().iter().filter(|row| row.kind == Kind::Write && row.has_keys()) {
             let arguments = [Bytes::from(command.name)];
             let is_short = short.split(' ').any(|name| name == command.name);

@@ -103,7 +103,7 @@ pub struct Command {
     pub arguments: &'static [Argument],
     pub subcommands: &'static [Command],
     pub(crate) handler: Option<Handler>,
-    /// Whether `flags` has `denyoom`.
+    /// Whether `flags` has `denyoom`, unless the command [only moves an element](Command::moves_element).
     grows: bool,
 }
 
@@ -243,6 +243,11 @@ impl Command {
 
     const fn flags(self, flags: &'static str, categories: &'static str) -> Command {
         Command { flags, categories, grows: contains(flags.as_bytes(), b"denyoom"), ..self }
+    }
+
+    /// Runs when memory is full, despite Redis' flag: the consumers of a reliable queue take jobs this way.
+    const fn moves_element(self) -> Command {
+        Command { grows: false, ..self }
     }
 
     const fn keys(self, first: u32, last: i32, step: u32) -> Command {

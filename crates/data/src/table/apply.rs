@@ -1,6 +1,6 @@
 //! Applies mutations to the table.
 
-use crate::collection::{Collection, CollectionRef, Element, Field, Kind, block};
+use crate::collection::{Collection, CollectionRef, Element, Field, Kind, Selector, block};
 use crate::entry::{Entry, ValueRef};
 use crate::mutation::{Mutation, Operation};
 use crate::table::leaf::Leaf;
@@ -83,6 +83,7 @@ impl Table {
                 let value = ValueRef::Collection(CollectionRef::packed(kind, content));
                 self.put(&Entry { key, value, expire_at_ms });
             }
+            Operation::RemoveSelected { key, selector } => self.remove_selected(key, &Selector::of(selector)),
             Operation::Delete { key } => self.remove(key),
             Operation::Expire { key, expire_at_ms } => self.set_expiry(key, expire_at_ms),
             Operation::Increase { key, kind: Some(kind), name, value, expire_at_ms, .. } => {
@@ -207,7 +208,7 @@ impl Table {
         }
     }
 
-    pub(super) fn add_elements(&mut self, key: &[u8], more: CollectionRef<'_>) {
+    pub(crate) fn add_elements(&mut self, key: &[u8], more: CollectionRef<'_>) {
         let position = position_of(key);
         let (leaf_index, found) = self.leaves.find_key(position, key);
         let in_tree = |collection: &mut Collection| {
@@ -256,6 +257,24 @@ impl Table {
         }
         let value = ValueRef::Collection(CollectionRef::packed(kind, &content));
         self.put(&Entry { key, value, expire_at_ms });
+    }
+
+    fn remove_selected(&mut self, key: &[u8], selector: &Selector<'_>) {
+        let (position, kind) = (position_of(key), selector.kind);
+        let (leaf_index, found) = self.leaves.find_key(position, key);
+        if self
+            .change_tree(position, leaf_index, found, kind, |collection| collection.remove_selected(selector))
+        {
+            return;
+        }
+        let (content, expire_at_ms) = content_of(self.get_at(position, key), kind);
+        if let Some((rest, _)) = block::without(&content, |field| selector.selects(field.element())) {
+            self.put(&Entry {
+                key,
+                value: ValueRef::Collection(CollectionRef::packed(kind, &rest)),
+                expire_at_ms,
+            });
+        }
     }
 
     /// Returns false if the entry is not a tree-backed collection of this kind.

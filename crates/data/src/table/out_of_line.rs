@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use crate::collection::{Collection, Kind};
+use crate::collection::{Collection, CollectionRef, Content, Kind};
 use crate::entry::{DIGEST_CHUNK_BYTES, Entry, ValueRef, chunk_count, chunk_digest};
 use crate::table::Digest;
 
@@ -52,6 +52,16 @@ impl OutOfLine {
         };
         out_of_line.replace(entry);
         out_of_line
+    }
+
+    /// A copy of a table's entry. A large collection shares its runs with the original.
+    pub fn copy_of(entry: &Entry<'_>) -> Self {
+        let ValueRef::Collection(CollectionRef { content: Content::Tree(collection), .. }) = entry.value
+        else {
+            return OutOfLine::new(entry);
+        };
+        let value = LargeValue::Collection(Box::new(collection.clone()));
+        OutOfLine { expire_at_ms: entry.expire_at_ms, key: entry.key.into(), value }
     }
 
     pub fn entry(&self) -> Entry<'_> {

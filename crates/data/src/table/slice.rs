@@ -23,6 +23,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::collection::CollectionRef;
 use crate::entry::{Entry, ValueRef};
 use crate::mutation::MAX_STRING_BYTES;
+use crate::table::out_of_line::OutOfLine;
 use crate::table::{Malformed, Position, Table};
 use crate::varint::{self, Reader};
 
@@ -53,19 +54,9 @@ impl Table {
         self.slice_except(from, max_bytes, out, |_| false)
     }
 
-    /// All of one entry, in slices of about `max_bytes`.
-    pub fn slices_of(&self, key: &[u8], max_bytes: usize) -> impl Iterator<Item = Bytes> {
-        let (entry, mut next, mut is_first) = (self.get(key), Some(Bytes::new()), true);
-        std::iter::from_fn(move || {
-            let (entry, mut out) = (entry.as_ref()?, BytesMut::new());
-            let part;
-            (part, next) = part_of(entry, &next.take()?, max_bytes);
-            match std::mem::take(&mut is_first) {
-                true => part.write(entry, &mut out),
-                false => part.write_continuation(entry, &mut out),
-            }
-            Some(out.freeze())
-        })
+    /// All of one entry as it is now, in slices of about `max_bytes`.
+    pub fn slices_of(&self, key: &[u8], max_bytes: usize) -> Option<EntrySlices> {
+        Some(EntrySlices { copy: OutOfLine::copy_of(&self.get(key)?), next: Some(Bytes::new()), max_bytes })
     }
 
     /// Like [`Table::slice`], as if the keys that `omits` selects were missing.
@@ -157,25 +148,6 @@ impl Table {
         })
     }
 
-    /// Like [`Table::slice`], but never splits an entry, so each entry is a point-in-time copy.
-    pub(crate) fn slice_whole(
-        &self,
-        from: Position,
-        max_bytes: usize,
-        out: &mut BytesMut,
-    ) -> Option<Position> {
-        let mut last = None;
-        for (position, entry) in self.entries_from(from) {
-            if last.is_some_and(|last| last != position) && out.len() >= max_bytes {
-                return Some(position);
-            }
-            last = Some(position);
-            out.reserve(entry.encoded_bytes());
-            entry.write(out);
-        }
-        None
-    }
-
     pub(crate) fn load_whole(
         &mut self,
         slice: &[u8],
@@ -184,6 +156,35 @@ impl Table {
         let entries = || read_all(slice, Entry::read);
         entries().try_for_each(|entry| entry.and_then(|entry| check(&entry)))?;
         entries().try_for_each(|entry| entry.map(|entry| self.put(&entry)))
+    }
+}
+
+#[derive(Debug)]
+pub struct EntrySlices {
+    copy: OutOfLine,
+    /// The resume point; empty before the first slice.
+    next: Option<Bytes>,
+    max_bytes: usize,
+}
+
+impl EntrySlices {
+    pub fn value_bytes(&self) -> usize {
+        self.copy.entry().value.bytes()
+    }
+}
+
+impl Iterator for EntrySlices {
+    type Item = Bytes;
+
+    fn next(&mut self) -> Option<Bytes> {
+        let (entry, resume_at, mut out) = (self.copy.entry(), self.next.take()?, BytesMut::new());
+        let part;
+        (part, self.next) = part_of(&entry, &resume_at, self.max_bytes);
+        match resume_at.is_empty() {
+            true => part.write(&entry, &mut out),
+            false => part.write_continuation(&entry, &mut out),
+        }
+        Some(out.freeze())
     }
 }
 

@@ -109,8 +109,15 @@ impl Table {
         mutation.check()?;
         let (mut steps, mut previous) = (Vec::new(), None);
         for operation in mutation.operations().map_while(Result::ok) {
+            if matches!(operation, Operation::FlushDatabase { .. }) && !self.is_emptied_by(&operation) {
+                steps.extend(self.detach_large(&operation));
+            }
             match (self.copies_for([Ok(operation.clone())], SavedValues::default())?, operation.key()) {
                 (Some(copies), _) => steps.push(Step::Copies(copies)),
+                (None, Some(key)) if matches!(operation, Operation::RemoveSelected { .. }) => {
+                    steps
+                        .extend(self.get(key).map(|entry| Step::Entry(Box::new(OutOfLine::copy_of(&entry)))));
+                }
                 (None, Some(key)) => steps.extend(self.detach_replaced(key).map(Step::Entry)),
                 (None, None) => steps.push(Step::Table(Box::new(self.take_all()))),
             }
@@ -130,6 +137,17 @@ impl Table {
             table.put(&Entry { key, value: ValueRef::String(b""), expire_at_ms });
         });
         detached
+    }
+
+    /// Moves out the large values that `flush` is about to delete.
+    fn detach_large(&mut self, flush: &Operation<'_>) -> Vec<Step> {
+        let large = self
+            .entries_from(0)
+            .map(|(_, entry)| entry)
+            .filter(|entry| entry.value.bytes() >= LARGE_VALUE_BYTES);
+        let keys: Vec<_> =
+            large.filter(|entry| flush.flushes(entry.key)).map(|entry| entry.key_bytes()).collect();
+        keys.iter().filter_map(|key| self.detach(key).map(Step::Entry)).collect()
     }
 
     fn is_emptied_by(&self, operation: &Operation<'_>) -> bool {
@@ -152,6 +170,7 @@ impl Table {
                 Operation::Set { key, .. }
                 | Operation::SetCollection { key, .. }
                 | Operation::Increase { key, .. }
+                | Operation::RemoveSelected { key, .. }
                 | Operation::Delete { key } => restore_key(&mut changes, &mut saved, key, self.get(key)),
                 Operation::SetRange { key, offset, bytes } => match self.get(key) {
                     Some(Entry { value: ValueRef::String(value), .. }) => {
@@ -184,9 +203,12 @@ impl Table {
                 Operation::FlushDatabase { database } if !saved.databases.insert(database) => {}
                 flush @ (Operation::Flush | Operation::FlushDatabase { .. }) => {
                     let entries = self.entries_from(0).map(|(_, entry)| entry);
-                    entries
-                        .filter(|entry| flush.flushes(entry.key))
-                        .for_each(|entry| save_entry(&mut changes, &entry));
+                    for entry in entries.filter(|entry| flush.flushes(entry.key)) {
+                        if entry.value.bytes() >= LARGE_VALUE_BYTES {
+                            return Ok(None);
+                        }
+                        save_entry(&mut changes, &entry);
+                    }
                 }
             }
         }
@@ -223,6 +245,7 @@ impl Table {
             match operation {
                 Operation::Set { key, .. }
                 | Operation::SetCollection { key, .. }
+                | Operation::RemoveSelected { key, .. }
                 | Operation::Delete { key } => {
                     let bytes = self.get(key).map_or(0, |entry| entry.value.bytes());
                     displaced += if saved.needs_saving(key, None, bytes) { bytes as u64 } else { 0 };

@@ -50,6 +50,12 @@ pub struct View<'a> {
     /// The size from which a renamed value is moved by an [`Operation::Rename`](crate::Operation::Rename)
     /// rather than copied.
     pub min_rename_bytes: usize,
+    /// The size that a collection may reach. Cluster version 3 has no limit.
+    pub max_collection_bytes: usize,
+    /// The size of a log entry, beyond which a command need not finish copying a collection.
+    pub max_entry_bytes: usize,
+    /// The log space from which a removal uses a [selector](crate::Operation::RemoveSelected).
+    pub min_selected_bytes: usize,
     /// Whether a script's commands that may grow data fail with `OOM`, until the script has written.
     pub is_out_of_memory: bool,
     /// A script may construct key names, but can access only keys located with its declared keys.
@@ -74,6 +80,9 @@ impl<'a> View<'a> {
             trim_step: 0,
             is_version_2: true,
             min_rename_bytes: usize::MAX,
+            max_collection_bytes: usize::MAX,
+            max_entry_bytes: usize::MAX,
+            min_selected_bytes: usize::MAX,
             is_out_of_memory: false,
             locator: ONE_KEYSPACE,
             hidden: None,
@@ -96,11 +105,26 @@ impl<'a> View<'a> {
             trim_step: 0,
             is_version_2: true,
             min_rename_bytes: usize::MAX,
+            max_collection_bytes: usize::MAX,
+            max_entry_bytes: usize::MAX,
+            min_selected_bytes: usize::MAX,
             is_out_of_memory: false,
             locator: ONE_KEYSPACE,
             hidden: None,
             crdt,
             slots,
+        }
+    }
+
+    /// Sets the limits of a replica that logs the mutations.
+    pub fn set_limits(&mut self, max_entry_bytes: usize, is_version_3: bool) {
+        self.max_entry_bytes = max_entry_bytes;
+        if !is_version_3 {
+            self.max_collection_bytes = crate::context::MAX_BYTES;
+        }
+        // A merged replica does not log the selector.
+        if is_version_3 || self.crdt.is_some() {
+            self.min_selected_bytes = max_entry_bytes / 8;
         }
     }
 

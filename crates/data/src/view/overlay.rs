@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::collection::{Collection, CollectionRef, End, Kind};
+use crate::collection::{Collection, CollectionRef, End, Kind, Selector};
 use crate::entry::Entry;
 use crate::view::collection::Changes;
 use crate::view::{Found, FoundCollection, FoundString};
@@ -36,6 +36,33 @@ enum Base {
     Value(u64, Bytes, Option<u64>),
     /// A collection set at this position, with its expiry.
     Collection(u64, Elements, Option<u64>),
+    /// What a selector left at this position.
+    Remainder(u64, Box<Remainder>),
+}
+
+#[derive(Debug)]
+struct Remainder {
+    /// The earlier writes, without their renames.
+    before: Overlay,
+    selector: Bytes,
+    /// The collection and its expiry, computed on first access.
+    result: OnceCell<Option<(Collection, Option<u64>)>>,
+}
+
+impl Remainder {
+    fn resolve<'a>(&'a self, below: impl FnOnce() -> Option<Found<'a>>) -> Option<Found<'a>> {
+        let result = self.result.get_or_init(|| self.compute(below()));
+        let (collection, expire_at_ms) = result.as_ref()?;
+        let elements = collection.as_ref();
+        Some(Found::Collection(FoundCollection::new(elements, elements.kind, *expire_at_ms, None)))
+    }
+
+    fn compute<'a>(&'a self, below: Option<Found<'a>>) -> Option<(Collection, Option<u64>)> {
+        let Found::Collection(found) = self.before.resolve(|| below)? else { return None };
+        let mut collection = found.to_collection();
+        collection.remove_selected(&Selector::of(&self.selector));
+        Some((collection, found.expire_at_ms))
+    }
 }
 
 #[derive(Debug)]
@@ -122,6 +149,20 @@ impl Overlay {
         self.last_position = position;
     }
 
+    pub fn remove_selected(&mut self, position: u64, selector: Bytes) {
+        let mut before = std::mem::replace(self, Overlay::transparent());
+        // Otherwise each removal would keep the results of all earlier ones.
+        if let Base::Remainder(_, earlier) = &mut before.base
+            && earlier.result.get().is_some()
+        {
+            earlier.before = Overlay::transparent();
+        }
+        self.renames = std::mem::take(&mut before.renames);
+        self.base =
+            Base::Remainder(position, Box::new(Remainder { before, selector, result: OnceCell::new() }));
+        self.last_position = position;
+    }
+
     fn changes(&mut self, kind: Kind) -> &mut Changes {
         self.changes.get_or_insert_with(|| Box::new(Changes::new(kind)))
     }
@@ -159,10 +200,14 @@ impl Overlay {
 
     /// Discards writes up to `position`, which the lower layers now contain.
     pub fn forget(&mut self, position: u64) {
-        if let Base::Absent(at) | Base::Value(at, ..) | Base::Collection(at, ..) = self.base
+        if let Base::Absent(at) | Base::Value(at, ..) | Base::Collection(at, ..) | Base::Remainder(at, _) =
+            self.base
             && at <= position
         {
             self.base = Base::Below;
+        }
+        if let Base::Remainder(_, remainder) = &mut self.base {
+            remainder.before.forget(position);
         }
         while self.renames.pop_front_if(|(at, _)| *at <= position).is_some() {}
         while self.patches.front().is_some_and(|patch| patch.position <= position) {
@@ -188,6 +233,7 @@ impl Overlay {
         let base = match &self.base {
             Base::Below => below(),
             Base::Absent(_) => None,
+            Base::Remainder(_, remainder) => remainder.resolve(below),
             Base::Value(_, bytes, expire_at_ms) => {
                 Some(Found::String(FoundString::new(bytes, *expire_at_ms)))
             }

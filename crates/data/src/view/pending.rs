@@ -242,6 +242,9 @@ impl ByKey {
                 let (entry, content) = (Entry { key, value, expire_at_ms }, encoded.slice_ref(content));
                 self.overlay(position, encoded, key).set_collection(position, &entry, kind, content);
             }
+            Operation::RemoveSelected { key, selector } => {
+                self.overlay(position, encoded, key).remove_selected(position, encoded.slice_ref(selector));
+            }
             Operation::Delete { key } => self.overlay(position, encoded, key).delete(position),
             Operation::Expire { key, expire_at_ms } => {
                 self.overlay(position, encoded, key).expire(position, expire_at_ms);

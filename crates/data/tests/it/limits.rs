@@ -10,7 +10,7 @@ use consort_data::script::{Abort, Host, RunningScript, set_host};
 use consort_data::{Command, Stamp, Table, View};
 use consort_resp::Value;
 
-const MB: usize = 1 << 20;
+pub const MB: usize = 1 << 20;
 
 thread_local! {
     static ALLOCATED: Cell<isize> = const { Cell::new(0) };
@@ -38,7 +38,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-fn with_peak<T>(work: impl FnOnce() -> T) -> (T, usize) {
+pub fn with_peak<T>(work: impl FnOnce() -> T) -> (T, usize) {
     let before = ALLOCATED.get();
     PEAK.set(before);
     (work(), (PEAK.get() - before) as usize)

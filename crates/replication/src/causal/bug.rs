@@ -76,6 +76,8 @@ consort_core::enum_with_all! {
         AbsentPeersAwaited,
         /// A received state replaces the local one, although local mutations are no longer retained.
         StatesNotMerged,
+        /// Each fragment of a snapshot's slice is read from the current table.
+        SliceNotFrozen,
         /// Snapshots and full states omit the conflict log.
         ConflictsNotStored,
         /// A full state is installed although its donor has restarted and sent no conflict log.

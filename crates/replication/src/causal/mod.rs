@@ -330,6 +330,8 @@ pub struct Causal {
     stores_conflicts: bool,
     /// Whether every donor ends a full state with its conflict log, even an empty one.
     expects_conflicts: bool,
+    /// Larger slices are stored in fragments of this size.
+    fragment_bytes: usize,
     applied_version: u64,
     /// While false, some members may be unknown, so nothing is discarded from the retained log.
     knows_all_members: bool,
@@ -401,6 +403,7 @@ impl Causal {
             absence: Absence::new(now),
             stores_conflicts: false,
             expects_conflicts: false,
+            fragment_bytes: usize::MAX,
             applied_version: 0,
             knows_all_members: true,
             awaited_version: 0,
@@ -495,6 +498,11 @@ impl Causal {
     pub fn store_conflicts(&mut self, always_sent: bool) {
         self.stores_conflicts = !planted!(self.options, Bug::ConflictsNotStored);
         self.expects_conflicts = always_sent && !planted!(self.options, Bug::StateWithoutConflicts);
+    }
+
+    /// Needs cluster version 3.
+    pub fn store_fragments(&mut self, fragment_bytes: usize) {
+        self.fragment_bytes = fragment_bytes;
     }
 
     /// See [`MergedTable::record_changes`].

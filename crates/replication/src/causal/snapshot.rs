@@ -2,16 +2,18 @@
 
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
-use consort_core::Now;
+use bytes::Bytes;
+use consort_core::{Now, planted};
 use consort_data::crdt::{ChunkWriter, CrdtKind, CrdtMutation, DeltaChunk, MergedTable, VersionVector};
+use consort_data::table::FrozenSlice;
 
 use super::repair::DeltaEnd;
 use super::retention::{LoggedMutation, RetainedCursor, RetainedLog};
 use super::state::{
-    CONFLICTS, ChunkKind, Cursor, Meta, START, Slices, State, delta_chunk, slice_chunk, truncation_chunk,
+    CONFLICTS, ChunkKind, Cursor, Meta, START, Slices, State, delta_chunk, fragment_chunk, slice_chunk,
+    slice_tag, truncation_chunk,
 };
-use super::{Causal, Coverage, Recovered};
+use super::{Bug, Causal, Coverage, Recovered};
 use crate::causal::hlc::HybridClock;
 
 #[derive(Debug)]
@@ -21,6 +23,8 @@ pub struct PendingSnapshot {
     retained: Option<(RetainedCursor, RetentionPin)>,
     retained_chunks: Vec<Bytes>,
     next: Option<Cursor>,
+    /// The start of the slice that is being written, its content, and the offset of its next fragment.
+    slice: Option<(Cursor, FrozenSlice, usize)>,
     /// The last log index when the last slice was read.
     last_index: u64,
 }
@@ -65,11 +69,15 @@ impl Causal {
             retained: Some((self.retained.start(), self.retention_pin.acquire())),
             retained_chunks: self.retained.truncated_from.iter().map(truncation_chunk).collect(),
             next: Some(START),
+            slice: None,
             last_index: self.last_index,
         })
     }
 
     pub fn snapshot_chunk(&self, snapshot: &mut PendingSnapshot) -> Option<Bytes> {
+        if snapshot.slice.is_some() {
+            return self.next_fragment(snapshot);
+        }
         while let Some((cursor, _)) =
             snapshot.retained.as_mut().filter(|_| snapshot.retained_chunks.is_empty())
         {
@@ -82,8 +90,9 @@ impl Causal {
             return Some(chunk);
         }
         let cursor = snapshot.next?;
-        let mut slice = BytesMut::new();
-        snapshot.next = self.table.slice(cursor, self.options.slice_bytes, &mut slice);
+        let (slice, next) = self.table.slice(slice_tag(cursor.0), cursor, self.options.slice_bytes);
+        // The tag is skipped, because every fragment gets one.
+        (snapshot.slice, snapshot.next) = (Some((cursor, slice, 1)), next);
         snapshot.meta.slices.0.push((cursor, self.vector.clone()));
         snapshot.last_index = self.last_index;
         if snapshot.next.is_none() {
@@ -91,7 +100,21 @@ impl Causal {
             snapshot.retained_chunks = self.conflict_chunks(&self.table, self.options.slice_bytes);
             snapshot.retained_chunks.reverse();
         }
-        Some(slice_chunk(cursor.0, &slice))
+        self.next_fragment(snapshot)
+    }
+
+    fn next_fragment(&self, snapshot: &mut PendingSnapshot) -> Option<Bytes> {
+        let (cursor, mut slice, offset) = snapshot.slice.take()?;
+        if planted!(self.options, Bug::SliceNotFrozen) {
+            (slice, _) = self.table.slice(slice_tag(cursor.0), cursor, self.options.slice_bytes);
+        }
+        let fragment = slice.read(offset, self.fragment_bytes);
+        let end = offset + fragment.len();
+        if end >= slice.bytes() {
+            return Some(slice_chunk(cursor.0, &fragment));
+        }
+        snapshot.slice = Some((cursor, slice, end));
+        Some(fragment_chunk(cursor.0, &fragment))
     }
 
     pub(super) fn conflict_chunks(&self, table: &MergedTable, chunk_bytes: usize) -> Vec<Bytes> {
@@ -111,8 +134,10 @@ impl Causal {
 
     /// The metadata, once every mutation in the snapshot's chunks is durable in the log.
     pub fn snapshot_end(&self, snapshot: &PendingSnapshot) -> Option<Bytes> {
-        let is_complete =
-            snapshot.next.is_none() && snapshot.retained.is_none() && snapshot.retained_chunks.is_empty();
+        let is_complete = snapshot.next.is_none()
+            && snapshot.slice.is_none()
+            && snapshot.retained.is_none()
+            && snapshot.retained_chunks.is_empty();
         (is_complete && self.persisted >= snapshot.last_index).then(|| snapshot.meta.encode())
     }
 
@@ -153,7 +178,11 @@ impl Causal {
 
     fn recover_state(&mut self, state: State, meta: Meta) -> Result<Slices, &'static str> {
         let Meta { base, from, donor_vector, to, index, latest, slices } = meta;
-        let State { mut table, retained: steps, own, removal_context, merged, truncated_from } = state;
+        let State { mut table, retained: steps, own, removal_context, merged, truncated_from, loader } =
+            state;
+        if !loader.is_idle() {
+            return Err("a snapshot ends within a slice");
+        }
         let known = |crdt_kind, key: &[u8]| slices.vector_of(crdt_kind, key).unwrap_or(&from);
         // These entries were resolved on arrival. In a local snapshot, the slices already contain them.
         table.apply_entries(&steps, known);

@@ -12,13 +12,14 @@
 //!        or  0xEB, changed elements (in a merged state: the difference from the donor's; since version 2)
 //!        or  0xEC, vector (the base before the retained log was truncated; since version 2)
 //!        or  0xED, conflicts (the conflict log; since version 2)
+//!        or  0xEE, 0xE0 + CRDT kind, a fragment of a slice that the next chunk continues (since version 3)
 //! meta   version (2), base, from, donor vector, to, index (8), milliseconds (8), logical (4),
 //!        then for each slice: CRDT kind, position (8), vector
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_data::Position;
-use consort_data::crdt::{CrdtKind, DeltaEntry, HybridTime, MergedTable, VersionVector};
+use consort_data::crdt::{CrdtKind, DeltaEntry, HybridTime, MergedTable, SliceLoader, VersionVector};
 use consort_data::table::{Malformed, position_of};
 
 const VERSION: u8 = 2;
@@ -29,6 +30,7 @@ const REMOVAL_CONTEXT: u8 = 0xea;
 const MERGED: u8 = 0xeb;
 const TRUNCATED_FROM: u8 = 0xec;
 pub(super) const CONFLICTS: u8 = 0xed;
+const FRAGMENT: u8 = 0xee;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ChunkKind {
@@ -52,6 +54,7 @@ pub struct State {
     /// Set if the state was merged with the local one. These changes then contain the effects of `own`.
     pub merged: Option<Vec<Bytes>>,
     pub truncated_from: Option<VersionVector>,
+    pub loader: SliceLoader,
 }
 
 /// Whether a chunk belongs to a merged state rather than to an ordered table.
@@ -59,11 +62,21 @@ pub fn is_chunk(bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|&first| first >= SLICE)
 }
 
+pub(super) fn slice_tag(crdt_kind: CrdtKind) -> u8 {
+    SLICE + crdt_kind as u8
+}
+
+fn kind_of_slice(tag: u8) -> Result<CrdtKind, Malformed> {
+    CrdtKind::from_number(tag.checked_sub(SLICE).ok_or(Malformed("a chunk of an unknown kind"))?)
+}
+
+/// For a whole slice or its last fragment.
 pub(super) fn slice_chunk(crdt_kind: CrdtKind, slice: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(slice.len() + 1);
-    out.put_u8(SLICE + crdt_kind as u8);
-    out.put_slice(slice);
-    out.freeze()
+    [&[slice_tag(crdt_kind)], slice].concat().into()
+}
+
+pub(super) fn fragment_chunk(crdt_kind: CrdtKind, fragment: &[u8]) -> Bytes {
+    [&[FRAGMENT, slice_tag(crdt_kind)], fragment].concat().into()
 }
 
 pub(super) fn delta_chunk(entries: &[u8], kind: ChunkKind) -> Bytes {
@@ -96,6 +109,9 @@ impl State {
 
     pub fn load(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
         let (&kind, rest) = chunk.split_first().ok_or(Malformed("an empty chunk"))?;
+        if let [FRAGMENT, tag, fragment @ ..] = chunk {
+            return self.loader.push(&mut self.table, kind_of_slice(*tag)?, fragment);
+        }
         if kind >= RETAINED_DELTA {
             let mut rest = Bytes::copy_from_slice(rest);
             match kind {
@@ -109,8 +125,7 @@ impl State {
             }
             return Ok(());
         }
-        let crdt_kind = kind.checked_sub(SLICE).ok_or(Malformed("a chunk of an unknown kind"))?;
-        self.table.load(CrdtKind::from_number(crdt_kind)?, rest)
+        self.loader.finish(&mut self.table, kind_of_slice(kind)?, rest)
     }
 }
 

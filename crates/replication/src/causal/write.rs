@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use consort_core::{Now, planted};
-use consort_data::crdt::{Change, CrdtMutation, Dot, HybridTime};
+use consort_data::crdt::{Change, CrdtMutation, Dot, HybridTime, removals};
 use consort_data::table::position_of;
 
 use super::{Bug, Causal, Peer, SILENT_AFTER};
@@ -53,6 +53,23 @@ impl Causal {
         self.note_unshared(&mutation, now);
         self.apply(mutation, bytes, now);
         Ok(self.last_index)
+    }
+
+    /// Writes a removal that exceeds `max_bytes` as several mutations. Returns the changes that are left to
+    /// write: all of them, or a last part that fits.
+    pub fn write_excess_removals(&mut self, changes: Vec<Change>, max_bytes: usize, now: Now) -> Vec<Change> {
+        if !removals::needs_parts(&changes, max_bytes) {
+            return changes;
+        }
+        let mut parts = removals::parts(changes, self.options.batch_bytes.min(max_bytes / 8)).peekable();
+        while let Some(part) = parts.next() {
+            // A single element may be too large, and by now it is too late to refuse.
+            if parts.peek().is_none() && !removals::needs_parts(&part, max_bytes / 2) {
+                return part;
+            }
+            let _ = self.write(part, usize::MAX, now);
+        }
+        Vec::new()
     }
 
     /// Records new keys that no other node can have seen. A silent peer is sent at most one window beyond its

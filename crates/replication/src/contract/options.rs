@@ -13,6 +13,8 @@ use crate::catalogue::Catalogue;
 /// How often requests waiting for other nodes are checked against their deadlines.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
+const MAX_REMOVAL_BYTES: usize = 512 << 20;
+
 pub(crate) fn sweep_at(deadline: Time, now: Time) -> Time {
     deadline.clamp(now + SWEEP_INTERVAL / 10, now + SWEEP_INTERVAL)
 }
@@ -34,6 +36,8 @@ pub struct Options {
     /// The maximum size of a write's log entry. An entry must fit into one frame per peer, and delays
     /// heartbeats while in transit.
     pub max_payload_bytes: usize,
+    /// The most of a point-in-time copy of a value that is written to a snapshot at once.
+    pub fragment_bytes: usize,
     /// How long an idempotency token is kept after its write.
     pub token_retention_ms: u64,
     /// The maximum number of tokens per partition; the oldest are evicted first.
@@ -71,6 +75,13 @@ impl Options {
     pub const COMMIT_DELAY: Duration = Duration::from_millis(8);
     pub const SHIP_INTERVAL: Duration = Duration::from_millis(5);
 
+    /// The size limit of an entry with `removal_bytes` of removals. These may exceed the usual limit, or data
+    /// could become impossible to remove, but only in proportion to the table and within one frame.
+    pub(crate) fn entry_limit(&self, removal_bytes: usize, table_bytes: u64) -> usize {
+        let allowance = removal_bytes.min((table_bytes as usize).saturating_mul(4));
+        self.max_payload_bytes.saturating_add(allowance).min(self.max_payload_bytes.max(MAX_REMOVAL_BYTES))
+    }
+
     pub fn new(node: NodeId, incarnation: u64, seed: u64) -> Options {
         Options {
             node,
@@ -82,6 +93,7 @@ impl Options {
             snapshot_log_bytes: 64 << 20,
             replay_from: 1024,
             max_payload_bytes: 64 << 20,
+            fragment_bytes: 2 << 20,
             token_retention_ms: 600_000,
             token_limit: 100_000,
             hint_bytes: 64 << 20,

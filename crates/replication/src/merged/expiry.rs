@@ -237,6 +237,7 @@ impl Replica {
             self.expiry.scan_at = now.time + RETRY_INTERVAL;
             return;
         }
+        let changes = causal.write_excess_removals(changes, self.options.max_payload_bytes, now);
         // A deletion is no larger than the data it deletes, so it needs no size limit.
         if let Ok(index) = causal.write(changes, usize::MAX, now) {
             outbox.count(self.partition, Counts { expired_keys, ..fields.counts });

@@ -104,8 +104,7 @@ pub(super) fn large_flush(call: &Call, prepared: &Prepared, table: &MergedTable)
     (keys > ATOMIC_KEYS).then_some(database)
 }
 
-/// Divides a write into mutations. Only a flush, which names every key and is not atomic anyway, becomes more
-/// than one.
+/// Divides a flush, which names every key and is not atomic anyway, into mutations. Other writes stay whole.
 pub(super) fn parts_of(call: &Call, changes: Vec<Change>, max_bytes: usize) -> Vec<Vec<Change>> {
     /// The maximum size of a change excluding its names.
     const FIXED: usize = 16;
@@ -138,6 +137,7 @@ impl Replica {
         for part in
             parts_of(&flush.work.call, changes, max_bytes / 2).into_iter().filter(|part| !part.is_empty())
         {
+            let part = causal.write_excess_removals(part, max_bytes, now);
             flush.last_written = Some(causal.next_dot());
             if causal.write(part, max_bytes, now).is_err() {
                 return flush.fail("a key has too many counters for one log entry", outbox);

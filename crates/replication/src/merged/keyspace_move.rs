@@ -306,12 +306,15 @@ impl Replica {
             Err(refusal) => Some(MoveReply::Failed(refusal)),
             Ok(changes) if changes.is_empty() => Some(reply),
             _ if !may_write => Some(MoveReply::NotYet),
-            Ok(changes) => Some(match causal.write(changes, self.options.max_payload_bytes, now) {
-                Ok(_) => reply,
-                Err(bytes) => MoveReply::Failed(format!(
-                    "a value takes {bytes} bytes in the log, which is above the limit"
-                )),
-            }),
+            Ok(changes) => {
+                let changes = causal.write_excess_removals(changes, self.options.max_payload_bytes, now);
+                Some(match causal.write(changes, self.options.max_payload_bytes, now) {
+                    Ok(_) => reply,
+                    Err(bytes) => MoveReply::Failed(format!(
+                        "a value takes {bytes} bytes in the log, which is above the limit"
+                    )),
+                })
+            }
         }
     }
 
@@ -339,7 +342,7 @@ impl Replica {
             }
         };
         let writes = match causal.truncated_keys_after(&moved) {
-            Some(keys) => moving::late_values(keys, &view),
+            Some(keys) => moving::late_values(keys, &moved, &view),
             None => {
                 moving::late_writes(&causal.retained_after(&moved), &moved, causal.next_dot().origin, &view)
             }

@@ -8,7 +8,9 @@ use consort_data::table::{KEY_OVERHEAD_BYTES, Usage};
 
 use super::Replica;
 use crate::contract::outbox::Outbox;
+use crate::model::memory::keyspace_margin;
 use crate::model::memory_limit::Share;
+use crate::model::request::Call;
 
 impl Replica {
     /// `prefix` is that of its keyspace. The size includes the metadata for merging.
@@ -26,11 +28,11 @@ impl Replica {
 }
 
 /// Returns the refusal of a write that may grow a full keyspace, or else deducts its size from the headroom.
-pub(super) fn admit(prepared: &Prepared, outbox: &mut Outbox) -> Option<String> {
+pub(super) fn admit(call: &Call, prepared: &Prepared, outbox: &mut Outbox) -> Option<String> {
     let mutation = prepared.mutation.as_ref().filter(|_| prepared.grows && !outbox.headroom.is_empty())?;
     let key = mutation.operations().find_map(|operation| operation.ok()?.key())?;
-    let (prefix, _) = longest_prefix(&outbox.locations.memory_limits, key)?;
-    let refusal = outbox.headroom.refusal(prefix);
+    let (prefix, limit) = longest_prefix(&outbox.locations.memory_limits, key)?;
+    let refusal = outbox.headroom.refusal(prefix, || keyspace_margin(call, prepared, limit.max_bytes));
     if refusal.is_none() {
         outbox.headroom.deduct(prefix, mutation.0.len() as u64);
     }

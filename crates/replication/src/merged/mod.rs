@@ -288,8 +288,11 @@ impl Replica {
             && self.freshness.is_empty()
     }
 
-    /// Enables and configures the parts of [`Causal`] that need cluster version 2.
+    /// Enables and configures the parts of [`Causal`] that need a later cluster version.
     fn configure_causal(&mut self, outbox: &Outbox) {
+        if let Some(causal) = self.causal.as_mut().filter(|_| outbox.locations.version >= Version::V3) {
+            causal.store_fragments(self.options.fragment_bytes);
+        }
         if outbox.locations.version < Version::V2 {
             return;
         }

@@ -434,6 +434,7 @@ impl Replica {
             Stamp { time_ms, logical: 0, origin: dot.origin, sequence: dot.counter, seed, notify: filter };
         let mut view = View::from_merged(causal.table(), dot, time_ms);
         (view.locator, view.is_version_2) = (&*outbox.locations, outbox.locations.version >= Version::V2);
+        view.set_limits(self.options.max_payload_bytes, outbox.locations.version >= Version::V3);
         view.is_out_of_memory = reported.is_some();
         view.hidden = outbox.locations.hidden_in(self.partition);
         let prepared = match &work.call {
@@ -464,7 +465,7 @@ impl Replica {
         {
             return refuse(work, refusal, outbox);
         }
-        if let Some(refusal) = super::memory_limit::admit(&prepared, outbox) {
+        if let Some(refusal) = super::memory_limit::admit(&work.call, &prepared, outbox) {
             return refuse(work, refusal, outbox);
         }
         self.keyspace_move.check_loaded_keys(self.partition, prepared.mutation.as_ref());
@@ -540,15 +541,20 @@ impl Replica {
             // Each part is already within the size limit.
             let _ = causal.write(part, usize::MAX, now);
         }
+        let max_bytes = self.options.max_payload_bytes;
+        // Transactions and scripts stay atomic.
+        let is_plain = matches!(&work.call, Call::Command { command, .. } if !consort_data::script::is_script_command(command));
+        let last = if is_plain { causal.write_excess_removals(last, max_bytes, now) } else { last };
+        let limit =
+            self.options.entry_limit(crdt::removals::removal_bytes(&last, max_bytes), causal.table().bytes());
         let dot = causal.next_dot();
-        match causal.write(last, self.options.max_payload_bytes, now) {
+        match causal.write(last, limit, now) {
             Ok(index) => {
                 outbox.count(self.partition, prepared.counts);
                 self.replies.queue_notifications(index, prepared.events);
                 self.answer_at(index, prepared.reply, work, Some(dot), now, outbox);
             }
             Err(bytes) => {
-                let limit = self.options.max_payload_bytes;
                 let text = format!(
                     "ERR the write takes {bytes} bytes in the log, but the limit is {limit}; nothing was \
                      done"

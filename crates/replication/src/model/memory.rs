@@ -151,6 +151,14 @@ pub(crate) fn must_refuse(prepared: &Prepared, reported: Option<MemoryUsage>) ->
     has_failed || prepared.declares_growth || (prepared.grows && !has_margin)
 }
 
+/// How far a write that grows data may take a keyspace above its `MAXMEMORY`. A script that also removes
+/// something gets an eighth, because a queue's worker records the job that it takes.
+pub(crate) fn keyspace_margin(call: &Call, prepared: &Prepared, max_bytes: u64) -> u64 {
+    let removes = || prepared.mutation.as_ref().is_some_and(|mutation| mutation.removal_bytes() > 0);
+    let is_script = prepared.grows && !call.may_grow();
+    if is_script && !prepared.declares_growth && removes() { max_bytes / 8 } else { 0 }
+}
+
 /// The memory that a write allocates beyond the ends of strings, if that is a lot. A few bytes of `SETRANGE`
 /// or `SETBIT` can ask every replica for 512 MB, so this cannot wait for the next measurement.
 #[inline]

@@ -80,8 +80,8 @@ impl Headroom {
 
     /// The error for writes that grow a full keyspace. It begins with Redis' text, because clients match on
     /// it.
-    pub fn refusal(&self, prefix: &[u8]) -> Option<String> {
-        self.0.get(prefix).filter(|bytes| **bytes <= 0)?;
+    pub fn refusal(&self, prefix: &[u8], margin_bytes: impl FnOnce() -> u64) -> Option<String> {
+        self.0.get(prefix).filter(|bytes| **bytes <= 0 && bytes.unsigned_abs() >= margin_bytes())?;
         Some(format!(
             "OOM command not allowed when used memory > 'maxmemory'. The keyspace '{}' has reached its \
              MAXMEMORY and has no key that it can evict; nothing was written",

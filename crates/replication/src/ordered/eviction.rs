@@ -19,6 +19,7 @@ use super::Replica;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::contract::wire::Message;
+use crate::model::memory::keyspace_margin;
 use crate::model::memory_limit::Share;
 use crate::model::request::Call;
 
@@ -67,6 +68,23 @@ fn combine(one: Usage, other: Usage, by: fn(u64, u64) -> u64) -> Usage {
 
 fn millis(now: Now) -> u64 {
     now.time.0 / 1_000_000
+}
+
+/// Whether a command such as `LMOVE`, which does not grow a node, takes its element from another keyspace.
+fn moves_into(call: &Call, prefix: &Bytes, outbox: &Outbox) -> bool {
+    let moves = |command: &Command, arguments: &[Bytes]| {
+        let source = || route::longest_prefix(&outbox.locations.memory_limits, arguments.get(1)?);
+        !command.may_grow(arguments)
+            && command.has_flag("denyoom")
+            && source().is_none_or(|(source, _)| source != prefix)
+    };
+    match call {
+        Call::Command { command, arguments, .. } => moves(command, arguments),
+        Call::Transaction { commands, .. } => {
+            commands.iter().any(|(command, arguments)| moves(command, arguments))
+        }
+        Call::Fingerprint { .. } | Call::Admin(_) => false,
+    }
 }
 
 fn deletion_of(keys: &BTreeSet<Bytes>) -> Option<Mutation> {
@@ -239,8 +257,13 @@ impl Replica {
         let Some(mutation) = &prepared.mutation else { return Ok(Vec::new()) };
         let pending = self.proposals.pending();
         let growth = self.state.table().growth_of(mutation, |key| pending.position_of(key).is_some());
-        let refusal =
-            growth.iter().filter(|_| prepared.grows).find_map(|(prefix, _)| outbox.headroom.refusal(prefix));
+        let refusal = growth
+            .iter()
+            .filter(|(prefix, _)| prepared.grows || moves_into(call, prefix, outbox))
+            .find_map(|(prefix, _)| {
+                let limit = || outbox.locations.memory_limits.get(prefix).map_or(0, |limit| limit.max_bytes);
+                outbox.headroom.refusal(prefix, || keyspace_margin(call, prepared, limit()))
+            });
         refusal.map_or(Ok(growth), Err)
     }
 

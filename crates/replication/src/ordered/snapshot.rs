@@ -5,13 +5,13 @@
 //! to `exact_at`. Mutations are absolute, so applying all entries after `index` to the slices gives the exact
 //! state from `exact_at` on. The file is finished only once the local log is durable up to `exact_at`.
 //!
-//! A rename is not absolute, so its value is written just before it is applied (decision 0054).
+//! A rename is not absolute, so its value is saved just before it is applied (decision 0054).
 
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::{Now, PartitionId, SnapshotWrite, planted};
-use consort_data::table::position_of;
+use consort_data::table::{EntrySlices, position_of};
 use consort_data::{Cursor, Mutation, Table};
 use consort_raft::group::Group;
 use consort_raft::{Bug, Raft, SnapshotMeta};
@@ -54,6 +54,8 @@ struct SnapshotInProgress {
     finishing: bool,
     /// Both keys of each rename since `meta.index`. Replay determines them, so later slices omit them.
     renamed: BTreeSet<Bytes>,
+    /// Large renamed values that are still to be written. They precede the next slice.
+    saved: Vec<EntrySlices>,
 }
 
 impl SnapshotInProgress {
@@ -214,6 +216,7 @@ impl Snapshots {
             exact_at: None,
             finishing: false,
             renamed: BTreeSet::new(),
+            saved: Vec::new(),
         });
     }
 
@@ -229,6 +232,14 @@ impl Snapshots {
     ) {
         let Some(writing) = &mut self.writing else { return };
         let snapshot = writing.id;
+        while writing.sequence < writing.written + MAX_SLICES_IN_FLIGHT
+            && let Some(slices) = writing.saved.last_mut()
+        {
+            match slices.next() {
+                Some(bytes) => writing.submit(partition, bytes, outbox),
+                None => drop(writing.saved.pop()),
+            }
+        }
         while writing.sequence < writing.written + MAX_SLICES_IN_FLIGHT
             && let Some(cursor) = writing.cursor.take()
         {
@@ -314,9 +325,11 @@ impl Replica {
             if writing.renamed.insert(Bytes::copy_from_slice(from))
                 && position_of(from) >= position
                 && !planted!(self.options.raft, Bug::RenamedValueNotSaved)
+                && let Some(slices) = self.state.table().slices_of(from, slice_bytes(&self.options))
             {
-                for bytes in self.state.table().slices_of(from, slice_bytes(&self.options)) {
-                    writing.submit(self.partition, bytes, outbox);
+                match slices.value_bytes() > self.options.fragment_bytes {
+                    true => writing.saved.push(slices),
+                    false => slices.for_each(|bytes| writing.submit(self.partition, bytes, outbox)),
                 }
             }
             writing.renamed.insert(Bytes::copy_from_slice(to));

@@ -210,6 +210,7 @@ impl Replica {
         view.hidden = self.keyspace_move.hidden.as_ref();
         view.trim_step = self.options.trim_step.load(std::sync::atomic::Ordering::Relaxed);
         (view.is_version_2, view.is_out_of_memory) = (placement.version >= Version::V2, is_full);
+        view.set_limits(self.options.max_payload_bytes, placement.version >= Version::V3);
         if view.is_version_2 {
             view.min_rename_bytes = self.min_rename_bytes();
         }
@@ -285,8 +286,11 @@ impl Replica {
             seal: None,
         };
         let (bytes, mutation) = self.proposals.encode(&payload);
-        if bytes.len() > self.options.max_payload_bytes {
-            let limit = self.options.max_payload_bytes;
+        if bytes.len() > self.options.max_payload_bytes
+            && let removal_bytes = mutation.as_ref().map_or(0, Mutation::removal_bytes)
+            && let limit = self.options.entry_limit(removal_bytes, self.state.table().bytes())
+            && bytes.len() > limit
+        {
             let text = format!(
                 "ERR the write takes {} bytes in the log, but the limit is {limit}, nothing was done",
                 bytes.len()

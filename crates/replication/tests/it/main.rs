@@ -641,6 +641,18 @@ fn oversized_write_is_refused() {
     assert_eq!(cluster.execute(leader, &["EXISTS", "{a}b"]), integer(0));
 }
 
+/// Before cluster version 3, a removal names each element.
+#[test]
+fn removal_may_exceed_the_entry_limit() {
+    let mut cluster = Cluster::with(3, |options| options.max_payload_bytes = 1000);
+    let leader = cluster.leader();
+    for _ in 0..20 {
+        cluster.execute(leader, &[&["RPUSH", "list"][..], &["value"; 20]].concat());
+    }
+    assert_eq!(cluster.execute(leader, &["LTRIM", "list", "200", "-1"]), ok());
+    assert_eq!(cluster.execute(leader, &["LLEN", "list"]), integer(200));
+}
+
 /// A stopping node transfers leadership to a live node, and does not take it back although it is the
 /// preferred leader.
 #[test]

@@ -102,3 +102,39 @@ fn short_command_cannot_allocate_more_than_the_limit() {
     assert!((1..=7).contains(&accepted), "{accepted} strings of 10 MB fit into 64 MiB");
     assert!(is_error(&client.call("CONFIG SET maxmemory lots"), "ERR CONFIG SET failed"));
 }
+
+#[test]
+fn consumers_work_at_the_limit_of_a_node_or_keyspace() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let (mut client, job) = (cluster.client(0), "j".repeat(1000));
+    let works = |client: &mut Client, prefix: &str, has_streams: bool| {
+        let lines = "LMOVE @l @taken LEFT LEFT, BRPOPLPUSH @l @taken 1, XREADGROUP GROUP g c STREAMS @x >, \
+            XCLAIM @x g d 0 1, XAUTOCLAIM @x g e 0 0, XACK @x g 1";
+        for line in lines.split(", ").filter(|line| has_streams || line.starts_with('L')) {
+            let reply = client.call(&line.replace('@', &format!("{prefix}{{q}}")));
+            assert!(!reply.is_error(), "{prefix} {line}: {reply:?}");
+        }
+        let script = b"return redis.call('RPUSH', KEYS[1], redis.call('LPOP', KEYS[1]))";
+        let reply = client.call_args(&[b"EVAL", script, b"1", format!("{prefix}{{q}}l").as_bytes()]);
+        assert!(!reply.is_error(), "{prefix} {reply:?}");
+    };
+    for (prefix, strategy) in [("r:", "raft"), ("m:", "multi-primary")] {
+        client.call_until_ok(&format!("KEYSPACE CREATE {prefix} STRATEGY {strategy} MAXMEMORY 32KiB"));
+        client.call(&format!("XADD {prefix}{{q}}x 1 f v"));
+        client.call(&format!("XGROUP CREATE {prefix}{{q}}x g 0"));
+        let push = format!("RPUSH {prefix}{{q}}l {job}");
+        eventually("a full keyspace", || is_error(&client.call(&push), "OOM").then_some(()));
+        works(&mut client, prefix, strategy == "raft");
+    }
+    client.call("RPUSH {q}other v");
+    assert!(is_error(&client.call("LMOVE {q}other r:{q}l LEFT LEFT"), "OOM"));
+    let grows = format!("redis.call('LPOP', KEYS[1]) return redis.call('RPUSH', KEYS[1], '{job}', '{job}')");
+    assert_eq!(client.call("CONFIG SET maxmemory 1k"), Value::OK);
+    eventually("a full node", || is_error(&client.call("SET k v"), "OOM").then_some(()));
+    works(&mut client, "r:", true);
+    works(&mut client, "m:", false);
+    assert_eq!(client.call("CONFIG SET maxmemory 0"), Value::OK);
+    eventually("the end of the margin", || {
+        is_error(&client.call_args(&[b"EVAL", grows.as_bytes(), b"1", b"r:{q}l"]), "OOM").then_some(())
+    });
+}

@@ -127,6 +127,7 @@ impl Scenario {
             reclaims: false,
             renames: false,
             edits: false,
+            collections: false,
             sites: None,
             regions: None,
             hot_reads: 0,
@@ -193,6 +194,8 @@ consort_core::enum_with_all! {
         Renames,
         /// Large strings of a merged keyspace are edited concurrently, among its usual faults.
         Edits,
+        /// Large collections are filled and trimmed, in any strategy and among its usual faults.
+        Collections,
         /// Keyspaces are adopted, altered and dropped with their keys, between all strategies.
         Keyspaces,
         /// A backup is cut again and again, in any strategy and among its usual faults.
@@ -274,6 +277,14 @@ impl Scenario {
                 }
                 scenario.edits = true;
                 scenario.backups = matches!(base, Merged | Leaderless) && random.chance(400);
+            }
+            Focus::Collections => {
+                use Focus::{Leaderless, Memory, Merged, Moves, Primary, Rebuilds, Splits, Upgrades};
+                let base = *random.pick(&[
+                    Moves, Splits, Primary, Primary, Merged, Merged, Leaderless, Memory, Rebuilds, Upgrades,
+                ]);
+                scenario = Scenario { collections: true, ..Scenario::draw_focused(base, random) };
+                scenario.backups = !matches!(base, Memory | Rebuilds | Upgrades) && random.chance(300);
             }
             Focus::Backups => {
                 use Focus::{

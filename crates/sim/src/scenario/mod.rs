@@ -249,6 +249,9 @@ pub struct Scenario {
     /// Large strings are edited beside the other keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub edits: bool,
+    /// Collections that exceed a log entry and a fragment are filled and trimmed beside the other keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub collections: bool,
     /// The reads per second and replica at which a read replica is added.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hot_reads: u32,

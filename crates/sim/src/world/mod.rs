@@ -11,6 +11,7 @@ mod busy;
 mod cache;
 mod clients;
 mod clocks;
+mod collections;
 mod edits;
 mod effects;
 mod export;
@@ -141,6 +142,7 @@ enum Event {
     CacheTurn,
     RenameTurn,
     EditTurn,
+    CollectionTurn,
     BackupTurn,
     MoverTurn,
     MovingClientsTurn,
@@ -357,6 +359,9 @@ impl World {
         if self.scenario.renames {
             self.queue.push(MILLISECOND, Event::RenameTurn);
         }
+        if self.scenario.collections {
+            self.queue.push(MILLISECOND, Event::CollectionTurn);
+        }
         if self.scenario.edits {
             self.queue.push(MILLISECOND, Event::EditTurn);
         }
@@ -444,6 +449,10 @@ impl World {
             }
             Event::EditTurn => {
                 self.on_edit_turn();
+                Ok(())
+            }
+            Event::CollectionTurn => {
+                self.on_collection_turn();
                 Ok(())
             }
             Event::CacheTurn => {

@@ -49,6 +49,10 @@ impl World {
         if self.scenario.renames {
             options.max_payload_bytes = super::renames::MAX_PAYLOAD_BYTES;
         }
+        if self.scenario.collections {
+            options.max_payload_bytes = super::collections::MAX_PAYLOAD_BYTES;
+            options.fragment_bytes = super::collections::FRAGMENT_BYTES;
+        }
         if self.scenario.is_sloppy() {
             let seed = self.scenario.chance;
             options.hint_bytes = [64 << 20, 64 << 20, 4 << 10][(seed / 5 % 3) as usize];

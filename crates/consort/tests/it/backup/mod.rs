@@ -3,6 +3,7 @@
 
 mod create;
 mod follow;
+mod large_collections;
 mod recorded;
 mod redis_files;
 mod regions;

@@ -106,13 +106,18 @@ impl Cluster {
 
     /// Starts a killed node again. It stops when the returned process's standard input is dropped.
     pub fn restart(&self, node: usize) -> Child {
+        self.restart_with(node, &[])
+    }
+
+    pub fn restart_with(&self, node: usize, flags: &[&str]) -> Child {
         let folder = self.folder.join(format!("n{}", node + 1));
         let log = File::options().append(true).open(folder.join("log")).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
         command
             .env_clear()
             .args(["server", "--stop-with-stdin", "--config"])
-            .arg(folder.join("consort.toml"));
+            .arg(folder.join("consort.toml"))
+            .args(flags);
         command.stdin(Stdio::piped()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
     }
 

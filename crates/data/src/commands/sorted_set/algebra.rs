@@ -218,7 +218,9 @@ pub(crate) fn zdiff(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
 
 fn reply(context: &mut Context<'_>, arguments: &[Bytes], op: SetOp) -> Result {
     let operands = Operands::parse(context, &arguments[1..], op, Purpose::Reply)?;
-    Ok(members(&operands.result(op), operands.with_scores))
+    let result = operands.result(op);
+    super::reserve_members(context, &result)?;
+    Ok(members(&result, operands.with_scores))
 }
 
 pub(crate) fn zintercard(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {

@@ -18,7 +18,7 @@ use super::edit::{Edit, try_rewrite};
 use super::random::{SampleSize, sample_for_reply};
 use super::scan::element_scan;
 use super::{blocking, counted_keys, is_word, pop_count};
-use crate::collection::{Element, End, Kind, score};
+use crate::collection::{Criterion, Element, End, Kind, Selector, score};
 use crate::context::Context;
 use crate::database::shared_name_of;
 use crate::errors;
@@ -208,15 +208,18 @@ fn take(
     let Some(found) = set.found() else { return Ok(Vec::new()) };
     let taken: Vec<Scored<'_>> = found.scored(from_highest).take(count).collect();
     let end = if from_highest { End::Last } else { End::First };
-    remove_members(context, set, &taken, Some(end))?;
+    reserve_members(context, &taken)?;
+    remove_members(context, set, &taken, Criterion::Score, Some(end))?;
     Ok(taken.iter().map(|scored| (Bytes::copy_from_slice(scored.member), scored.score)).collect())
 }
 
-/// `at_end` is set if the members form a contiguous run from that end, in order.
+/// The members are all those in a range of `criterion`. `at_end` is set if they form a contiguous run from
+/// that end, in order.
 fn remove_members<'a>(
     context: &mut Context<'_>,
     mut set: Edit<'a, '_>,
     members: &[Scored<'a>],
+    criterion: Criterion,
     at_end: Option<End>,
 ) -> Result<()> {
     let (Some(found), Some((last, others))) = (set.found(), members.split_last()) else { return Ok(()) };
@@ -228,6 +231,19 @@ fn remove_members<'a>(
         if try_rewrite(context, set.key(), found, members.len(), rest) {
             return Ok(());
         }
+    }
+    if set.is_large_removal(members.len(), members.iter().map(|scored| scored.member.len()).sum()) {
+        let names = members.iter().map(|scored| scored.member);
+        let mut bounds = match criterion {
+            Criterion::Score => [members[0].rank_name(), last.rank_name()],
+            _ => [names.clone().min(), names.max()].map(|name| name.unwrap_or_default().to_vec()),
+        };
+        bounds.sort_unstable();
+        set.remove_selected(
+            members.len(),
+            &Selector::new(Kind::SortedSet, criterion, [&bounds[0], &bounds[1]]),
+        );
+        return set.finish(context);
     }
     // If the last member is at the end once the others are removed, all of them were.
     let value = found.get(last.member).unwrap_or_default();
@@ -316,6 +332,10 @@ fn parse_score(argument: &Bytes) -> Result<f64> {
 
 fn member(scored: &Scored<'_>) -> Value {
     Value::Bulk(Bytes::copy_from_slice(scored.member))
+}
+
+fn reserve_members(context: &Context<'_>, members: &[Scored<'_>]) -> Result<()> {
+    context.reserve(members.iter().map(|scored| scored.member.len()))
 }
 
 fn members(found: &[Scored<'_>], with_scores: bool) -> Value {

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::{Result, members, parse_score, remove_members};
-use crate::collection::{Element, End, Kind, score};
+use super::{Result, members, parse_score, remove_members, reserve_members};
+use crate::collection::{Criterion, Element, End, Kind, score};
 use crate::commands::edit::{Edit, store};
 use crate::commands::{element_range, integer, is_word};
 use crate::context::Context;
@@ -247,6 +247,7 @@ fn reply(context: &mut Context<'_>, arguments: &[Bytes], options: &Options) -> R
     let selection = Selection::parse(options.by, &arguments[2], &arguments[3], options.backwards)?;
     let found = context.collection(&arguments[1], Kind::SortedSet)?;
     let selected = found.map_or(Vec::new(), |found| options.select(selection, &found));
+    reserve_members(context, &selected)?;
     Ok(members(&selected, options.with_scores))
 }
 
@@ -310,6 +311,7 @@ fn remove(context: &mut Context<'_>, arguments: &[Bytes], by: RangeKind) -> Resu
         }
         _ => None,
     };
-    remove_members(context, set, &removed, at_end)?;
+    let criterion = if by == RangeKind::Member { Criterion::Name } else { Criterion::Score };
+    remove_members(context, set, &removed, criterion, at_end)?;
     Ok(Value::Integer(removed.len() as i64))
 }

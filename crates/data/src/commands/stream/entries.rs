@@ -7,9 +7,9 @@ use super::group::release;
 use super::id::{self, IdSpec};
 use super::producers::Identity;
 use super::references::Policy;
-use super::{Entry, Result, Stream, entry_values, id_value};
+use super::{Entry, Result, Stream, entry_values, id_value, is_large_removal};
 use crate::collection::stream::{self, Id, StreamMetadata, VarintFields};
-use crate::collection::{Element, End, Kind};
+use crate::collection::{Element, End, Kind, Selector};
 use crate::commands::edit::Edit;
 use crate::commands::{decode_hex, integer, is_word};
 use crate::context::Context;
@@ -37,11 +37,12 @@ struct Trim {
 }
 
 impl Trim {
-    fn surplus<'a>(
+    /// How many of the first `entries` to remove, if there are that many.
+    fn surplus<'a, I: Iterator<Item = Entry<'a>>>(
         &self,
-        entries: impl Iterator<Item = Entry<'a>>,
+        entries: impl FnOnce() -> I,
         metadata: &StreamMetadata,
-    ) -> Vec<Entry<'a>> {
+    ) -> usize {
         let length = metadata.length;
         let round_to_step = |count: usize| match self.step.filter(|_| (count as u64) < length) {
             Some(step) => {
@@ -50,18 +51,14 @@ impl Trim {
             }
             None => count,
         };
-        match self.threshold {
+        round_to_step(match self.threshold {
             TrimThreshold::MaxLen(max_len) => {
-                let surplus = length.saturating_sub(max_len).min(self.max_removed as u64) as usize;
-                entries.take(round_to_step(surplus)).collect()
+                length.saturating_sub(max_len).min(self.max_removed as u64) as usize
             }
             TrimThreshold::MinId(min_id) => {
-                let mut surplus: Vec<_> =
-                    entries.take_while(|(id, _)| *id < min_id).take(self.max_removed).collect();
-                surplus.truncate(round_to_step(surplus.len()));
-                surplus
+                entries().take_while(|(id, _)| *id < min_id).take(self.max_removed).count()
             }
-        }
+        })
     }
 }
 
@@ -199,13 +196,33 @@ fn remove_surplus<'a>(
     let (awaited, released) = (groups_for(Policy::Acked), groups_for(Policy::DelRef));
     let is_pending =
         |id| awaited.iter().any(|group| stream.and_then(|all| all.delivery(group, id)).is_some());
-    let entries = stream.into_iter().flat_map(|stream| stream.entries(Id::FIRST, Id::LAST));
-    let removable = entries
-        .chain(new.map(|id| (id, &[][..])))
-        .take_while(|(id, _)| awaited.iter().all(|group| group.last >= *id))
-        .filter(|(id, _)| !is_pending(*id));
-    let surplus = trim.surplus(removable, metadata);
-    for &(id, packed) in &surplus {
+    let removable = || {
+        let entries = stream.into_iter().flat_map(|stream| stream.entries(Id::FIRST, Id::LAST));
+        entries
+            .chain(new.map(|id| (id, &[][..])))
+            .take_while(|(id, _)| awaited.iter().all(|group| group.last >= *id))
+            .filter(|(id, _)| !is_pending(*id))
+    };
+    let limit = trim.surplus(removable, metadata);
+    let (mut surplus, mut removed) = (removable().take(limit).peekable(), 0);
+    // Each delivery is two more elements.
+    let is_large = |count: usize| is_large_removal(edit, count.saturating_mul(1 + 2 * released.len()));
+    if let Some(stream) = stream.filter(|_| is_large(limit) && is_large(removable().take(limit).count())) {
+        let mut last = Id::FIRST;
+        while let Some((id, _)) = surplus.next_if(|(id, _)| new != Some(*id)) {
+            (last, removed) = (id, removed + 1);
+        }
+        let first =
+            if released.is_empty() { stream::entry(Id::FIRST) } else { stream::pending(0, Id::FIRST) };
+        let names = stream.between(&first, stream::entry(last)).map(|element| element.name);
+        let selects = |name: &[u8]| match Id::from_name(name) {
+            id if stream::is_entry(name) => !is_pending(id),
+            id => id <= last && stream.entry(id).is_some(),
+        };
+        edit.remove_selected(removed, &Selector::covering(Kind::Stream, names, selects));
+    }
+    for (id, packed) in surplus {
+        removed += 1;
         if new == Some(id) || !awaited.is_empty() {
             edit.remove(stream::entry(id).into());
         } else {
@@ -215,8 +232,8 @@ fn remove_surplus<'a>(
             release(edit, group.number, id);
         }
     }
-    metadata.length = metadata.length.saturating_sub(surplus.len() as u64);
-    surplus.len()
+    metadata.length = metadata.length.saturating_sub(removed as u64);
+    removed
 }
 
 pub(crate) fn xtrim(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::{Result, Stream, id};
-use crate::collection::Kind;
+use super::{Result, Stream, id, is_large_removal};
 use crate::collection::stream::{self, Consumer, Delivery, Group, Id, StreamMetadata, VarintFields};
+use crate::collection::{Criterion, Kind, Selector};
 use crate::commands::edit::Edit;
 use crate::commands::inspect::help;
 use crate::commands::{integer, is_word};
 use crate::context::Context;
-use crate::errors;
+use crate::{errors, varint};
 
 /// The minimum interval between updates of the seen time of a consumer that finds nothing, so that polling in
 /// a tight loop writes little.
@@ -166,9 +166,12 @@ pub(crate) fn xgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let (Some(stream), Some(group)) = (stream, group) else { return Err(errors::no_group(key, name)) };
     match () {
         () if is_word(subcommand, "DESTROY") => {
+            let is_released = release_large_group(&mut edit, &stream, &group);
             for (consumer, state) in stream.consumers(&group) {
                 edit.remove(stream::consumer(group.number, consumer).into());
-                release_all(&mut edit, &stream, &group, &state);
+                if !is_released {
+                    release_all(&mut edit, &stream, &group, &state);
+                }
             }
             edit.remove(stream::group(name).into());
             edit.finish(context)?;
@@ -194,15 +197,49 @@ pub(crate) fn xgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     }
 }
 
+/// Releases all entries of a group if they are many. Returns false otherwise.
+fn release_large_group(edit: &mut Edit<'_, '_>, stream: &Stream<'_>, group: &Group) -> bool {
+    let count = stream.count_pending(group);
+    if !is_large_removal(edit, 2 * count) {
+        return false;
+    }
+    let owned =
+        stream.consumers(group).map(|(_, consumer)| all_ids(stream::consumer_pending, consumer.number));
+    let mut names: Vec<_> = owned.chain([all_ids(stream::pending, group.number)]).collect();
+    names.sort_unstable();
+    let ranges = names.iter().map(|[first, last]| [&first[..], &last[..]]).collect();
+    edit.remove_selected(
+        count,
+        &Selector { kind: Kind::Stream, criterion: Criterion::Name, operand: &[], ranges },
+    );
+    true
+}
+
+/// The first and last name of a group's or consumer's deliveries.
+fn all_ids(name: fn(u64, Id) -> Vec<u8>, number: u64) -> [Vec<u8>; 2] {
+    [Id::FIRST, Id::LAST].map(|id| name(number, id))
+}
+
 /// Returns the number of entries released.
 fn release_all(edit: &mut Edit<'_, '_>, stream: &Stream<'_>, group: &Group, consumer: &Consumer) -> i64 {
-    let mut released = 0;
+    let count = stream.pending_of(consumer, Id::FIRST, Id::LAST).count();
+    if is_large_removal(edit, 2 * count) {
+        let [first, last] = all_ids(stream::consumer_pending, consumer.number);
+        edit.remove_selected(count, &Selector::new(Kind::Stream, Criterion::Name, [&first, &last]));
+        // A delivery begins with its consumer's number.
+        let ([first, last], mut owner) = (all_ids(stream::pending, group.number), Vec::new());
+        varint::put(&mut owner, consumer.number);
+        edit.remove_selected(
+            0,
+            &Selector { operand: &owner, ..Selector::new(Kind::Stream, Criterion::Name, [&first, &last]) },
+        );
+        return count as i64;
+    }
     for id in stream.pending_of(consumer, Id::FIRST, Id::LAST) {
         edit.remove(stream::consumer_pending(consumer.number, id).into());
         edit.remove(stream::pending(group.number, id).into());
-        released += 1;
     }
-    released
+    count as i64
 }
 
 struct Start<'k> {

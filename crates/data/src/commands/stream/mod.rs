@@ -1,6 +1,6 @@
 //! Stream commands.
 //!
-//! [`Stream`] is a read-only view of a stream. Changes go through [`Edit`](super::edit::Edit), and changes to
+//! [`Stream`] is a read-only view of a stream. Changes go through [`Edit`], and changes to
 //! consumer groups through [`GroupEdit`](group::GroupEdit). [`collection::stream`](crate::collection::stream)
 //! describes the element layout.
 //!
@@ -38,6 +38,7 @@ pub(crate) use references::{xackdel, xdelex};
 
 use crate::collection::stream::{self, Consumer, Delivery, Group, Id, StreamMetadata, VarintFields};
 use crate::collection::{Element, Kind, block};
+use crate::commands::edit::Edit;
 use crate::context::Context;
 use crate::view::FoundCollection;
 
@@ -45,6 +46,9 @@ type Result<T = Value> = std::result::Result<T, Value>;
 
 /// The maximum number of deliveries in one write.
 const MAX_DELIVERIES: usize = 10_000;
+/// `XREADGROUP` and `XAUTOCLAIM` take no more entries of a stream once they have this size, so that the limit
+/// on replies cannot refuse a consumer for the size of its backlog.
+const DELIVERED_BYTES: usize = 64 << 20;
 
 /// An entry's id and its packed fields and values.
 type Entry<'a> = (Id, &'a [u8]);
@@ -158,6 +162,21 @@ impl<'a> Stream<'a> {
     }
 }
 
+/// For `count` entries or elements of deliveries.
+fn is_large_removal(edit: &Edit<'_, '_>, count: usize) -> bool {
+    edit.is_large_removal(count, count.saturating_mul(size_of::<Id>()))
+}
+
+/// A filter that accepts entries until they have reached [`DELIVERED_BYTES`].
+fn delivery_budget() -> impl FnMut(Option<&[u8]>) -> bool {
+    let mut total = 0;
+    move |packed| {
+        let has_room = total < DELIVERED_BYTES;
+        total += reply_bytes(packed);
+        has_room
+    }
+}
+
 fn bulk(bytes: &[u8]) -> Value {
     Value::Bulk(Bytes::copy_from_slice(bytes))
 }
@@ -177,10 +196,14 @@ fn entry_values<'e>(context: &Context<'_>, entries: impl Iterator<Item = Entry<'
     if context.has_room(0) { entries.into_iter().map(entry_value).collect() } else { Vec::new() }
 }
 
-/// Includes per-value overhead, which dominates for small entries. `None` is a deleted-entry marker.
 fn has_room(context: &Context<'_>, packed: Option<&[u8]>) -> bool {
+    context.has_room(reply_bytes(packed))
+}
+
+/// Includes per-value overhead, which dominates for small entries. `None` is a deleted-entry marker.
+fn reply_bytes(packed: Option<&[u8]>) -> usize {
     let fields = packed.map_or(0, |packed| block::elements(packed).count());
-    context.has_room(packed.map_or(0, <[u8]>::len) + (4 + 2 * fields) * size_of::<Value>())
+    packed.map_or(0, <[u8]>::len) + (4 + 2 * fields) * size_of::<Value>()
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use super::group::GroupEdit;
-use super::{Entry, MAX_DELIVERIES, Result, Stream, bulk, entry_values, id, id_value};
+use super::{Entry, MAX_DELIVERIES, Result, Stream, bulk, delivery_budget, entry_values, id, id_value};
 use crate::collection::stream::{Delivery, Group, Id};
 use crate::commands::{integer, is_word};
 use crate::context::Context;
@@ -255,8 +255,10 @@ pub(crate) fn xautoclaim(context: &mut Context<'_>, arguments: &[Bytes]) -> Resu
     let pending = group.stream.pending(&group.group, start, Id::LAST);
     let mut claimer = Claimer { group, consumer: number, now_ms, idle_ms, claim, claimed: Vec::new() };
     let (mut deleted, mut next) = (Vec::new(), Id::FIRST);
+    let mut is_in_budget = delivery_budget();
     for (scanned, (id, _)) in pending.enumerate() {
-        if claimer.claimed.len() + deleted.len() == count || scanned == count * SCAN_FACTOR {
+        let is_full = !claimer.claim.only_ids && !is_in_budget(claimer.group.stream.entry(id));
+        if is_full || claimer.claimed.len() + deleted.len() == count || scanned == count * SCAN_FACTOR {
             next = id;
             break;
         }

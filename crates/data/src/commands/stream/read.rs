@@ -11,7 +11,7 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use super::group::GroupEdit;
-use super::{Entry, MAX_DELIVERIES, Result, Stream, entry_value, has_room, id, id_value};
+use super::{Entry, MAX_DELIVERIES, Result, Stream, delivery_budget, entry_value, has_room, id, id_value};
 use crate::collection::Kind;
 use crate::collection::stream::{Delivery, Id};
 use crate::commands::blocking::Blocking;
@@ -235,11 +235,12 @@ fn new_entries<'a>(
         Some(until_ms) => longest_idle(group, until_ms, limit),
         None => Vec::new(),
     };
-    idle.retain(|((_, packed), _)| has_room(context, Some(*packed)));
+    let mut is_in_budget = delivery_budget();
+    let mut fits = |packed| is_in_budget(Some(packed)) && has_room(context, Some(packed));
+    idle.retain(|((_, packed), _)| fits(*packed));
     let entries = group.group.last.next().map(|next| group.stream.entries(next, Id::LAST));
     let entries = entries.into_iter().flatten().take(limit - idle.len());
-    let entries: Vec<Entry<'a>> =
-        entries.take_while(|(_, packed)| has_room(context, Some(*packed))).collect();
+    let entries: Vec<Entry<'a>> = entries.take_while(|(_, packed)| fits(*packed)).collect();
     let is_active = !idle.is_empty() || !entries.is_empty();
     let consumer = group.consumer(name, now_ms, is_active).number;
     let mut delivered = Vec::with_capacity(idle.len() + entries.len());
@@ -287,10 +288,10 @@ fn redeliver_pending<'a>(
     let now_ms = context.wall_clock_ms();
     let consumer = group.consumer(name, now_ms, false);
     let owned = after.next().map(|next| group.stream.pending_of(&consumer, next, Id::LAST));
-    let mut values = Vec::new();
+    let (mut values, mut is_in_budget) = (Vec::new(), delivery_budget());
     for id in owned.into_iter().flatten().take(count.min(MAX_DELIVERIES)) {
         let packed = group.stream.entry(id);
-        if !has_room(context, packed) {
+        if !is_in_budget(packed) || !has_room(context, packed) {
             break;
         }
         if let Some(delivery) = packed.and_then(|_| group.delivery(id)) {

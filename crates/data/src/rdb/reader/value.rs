@@ -6,12 +6,13 @@ use super::{Part, Reader, kind_of};
 use crate::collection::block::MAX_FIELD_EXPIRY_MS;
 use crate::collection::stream::{self, Id, StreamMetadata, VarintFields};
 use crate::collection::{Element, Field, Kind, block, position, score};
-use crate::context::MAX_BYTES;
 use crate::mutation::Operation;
 use crate::rdb::TOO_LARGE;
 use crate::rdb::input::{Error, Source};
 use crate::rdb::packed::DecodeError;
 
+/// The per-element overhead counted towards the size limit, for the memory that validation needs.
+const ELEMENT_BYTES: usize = 48;
 const NOT_A_SCORE: DecodeError = "a score that is not a number";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -39,15 +40,14 @@ impl<S: Source> Reader<S> {
     /// Reads the whole value of the last key, which must not be of [another type](super::Type::Other).
     pub async fn value(&mut self) -> Result<Restored, Error> {
         let positions = std::iter::successors(Some(position::first()), |last| Some(position::after(last)));
-        self.value_with(positions, 0).await
+        self.value_with(positions, usize::MAX).await
     }
 
-    /// List elements take their positions from `positions`. Each element counts `overhead_bytes` more towards
-    /// the size limit.
+    /// List elements take their positions from `positions`.
     pub(crate) async fn value_with(
         &mut self,
         positions: impl Iterator<Item = Vec<u8>>,
-        overhead_bytes: usize,
+        max_bytes: usize,
     ) -> Result<Restored, Error> {
         let Some(kind) = kind_of(self.code) else {
             self.remaining = 0;
@@ -62,7 +62,7 @@ impl<S: Source> Reader<S> {
             expects_value: false,
             positions,
             bytes: 0,
-            overhead_bytes,
+            max_bytes,
         };
         while self.has_parts() {
             self.parts(&mut |part| elements.add(part)).await?;
@@ -83,7 +83,7 @@ struct Elements<P> {
     expects_value: bool,
     positions: P,
     bytes: usize,
-    overhead_bytes: usize,
+    max_bytes: usize,
 }
 
 impl<P: Iterator<Item = Vec<u8>>> Elements<P> {
@@ -131,8 +131,8 @@ impl<P: Iterator<Item = Vec<u8>>> Elements<P> {
 
     fn put(&mut self, value: &[u8]) -> Result<(), DecodeError> {
         let element = Element { name: &self.name, value };
-        self.bytes += element.encoded_bytes() + self.overhead_bytes;
-        if self.bytes > MAX_BYTES {
+        self.bytes += element.encoded_bytes() + ELEMENT_BYTES;
+        if self.bytes > self.max_bytes {
             return Err(TOO_LARGE);
         }
         self.last_start = self.content.len();

@@ -51,6 +51,15 @@ pub(crate) const ROWS: &[Command] = &[
         .spread(Spread::Parts(Join::Sum))
         .docs("4.0.0", PER_KEY, "The same as DEL.")
         .arguments(&[KEY.multiple()]),
+    Command::write("takeselected", 3, keyspace::take_selected)
+        .flags("write", "keyspace")
+        .key()
+        .docs(
+            "0.3.0",
+            "O(N) with N elements",
+            "Removes the elements that a selector describes, to replay writes listed by KEYSPACE LOST.",
+        )
+        .arguments(&[KEY, A::new("selector", ArgumentKind::String)]),
     Command::read("exists", -2, keyspace::exists)
         .flags("readonly fast", "keyspace")
         .keys(1, -1, 1)

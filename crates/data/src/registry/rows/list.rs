@@ -95,6 +95,7 @@ pub(crate) const ROWS: &[Command] = &[
         ]),
     Command::write("lmove", 5, list::lmove)
         .flags("write denyoom", "list")
+        .moves_element()
         .keys(1, 2, 1)
         .docs("6.2.0", "O(1)", "Pops a value from one list and pushes it to another.")
         .arguments(&[
@@ -105,6 +106,7 @@ pub(crate) const ROWS: &[Command] = &[
         ]),
     Command::write("rpoplpush", 3, list::rpoplpush)
         .flags("write denyoom", "list")
+        .moves_element()
         .keys(1, 2, 1)
         .docs("1.2.0", "O(1)", "Moves a value from the end of a list to the front of another.")
         .arguments(&[A::new("source", ArgumentKind::Key), A::new("destination", ArgumentKind::Key)]),
@@ -133,6 +135,7 @@ pub(crate) const ROWS: &[Command] = &[
         .arguments(&[KEY.multiple(), A::new("timeout", ArgumentKind::Double)]),
     Command::write("blmove", 6, list::blmove)
         .flags("write denyoom blocking", "blocking list")
+        .moves_element()
         .keys(1, 2, 1)
         .docs(
             "6.2.0",
@@ -148,6 +151,7 @@ pub(crate) const ROWS: &[Command] = &[
         ]),
     Command::write("brpoplpush", 4, list::brpoplpush)
         .flags("write denyoom blocking", "blocking list")
+        .moves_element()
         .keys(1, 2, 1)
         .docs(
             "2.2.0",

@@ -24,7 +24,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use self::ranks::Ranks;
 pub(crate) use self::sampling::Sampler;
 use super::found::LAYERS;
-use crate::collection::{CollectionRef, Content, Element, End, Kind, Order, Tree, block, expiry, score};
+use crate::collection::{
+    Collection, CollectionRef, Content, Element, End, Field, Kind, Order, Tree, block, expiry, score,
+};
 use crate::crdt::CrdtKind;
 use crate::crdt::view::{Scratch, visible_value};
 
@@ -355,6 +357,37 @@ impl<'a> FoundCollection<'a> {
         let mut content = Vec::with_capacity(self.base.bytes());
         self.fields().for_each(|field| field.write(&mut content));
         content
+    }
+
+    /// The size of [`FoundCollection::content`].
+    pub(crate) fn content_bytes(&self) -> usize {
+        match self.has_no_layers() && self.crdt.is_none() && !self.hides_fields() {
+            true => self.bytes(),
+            false => self.fields().map(|field| field.encoded_bytes()).sum(),
+        }
+    }
+
+    /// A copy that shares its unchanged runs with the base, which must not be merged.
+    pub(super) fn to_collection(&self) -> Collection {
+        let mut collection = match self.base.content {
+            Content::Tree(collection) => collection.clone(),
+            Content::Packed(_) => Collection::new(b"", self.kind, self.base),
+        };
+        for ElementWrite { name, value, expire_at_ms, .. } in self.layers().flat_map(|layer| &layer.elements)
+        {
+            match value {
+                Some(value) => collection.set_field(Field { name, value, expire_at_ms: *expire_at_ms }),
+                None => collection.remove(name),
+            }
+        }
+        collection
+    }
+
+    /// The elements of about `max_bytes` from `cursor` on, and the cursor for the rest ([`Tree::part`]).
+    /// Omits those that pending writes add.
+    pub(crate) fn part(&self, cursor: &[u8], max_bytes: usize) -> (Vec<Field<'a>>, Option<Vec<u8>>) {
+        let (stored, next) = self.base.part(cursor, max_bytes);
+        (block::elements(&stored).filter_map(|element| self.field(element.name)).collect(), next)
     }
 
     pub(crate) fn elements_reversed(&self) -> Boxed<'a, Element<'a>> {

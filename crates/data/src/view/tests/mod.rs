@@ -426,7 +426,9 @@ impl Store {
     }
 
     fn view(&self) -> View<'_> {
-        View::new(&self.table, None, self.now_ms)
+        let mut view = View::new(&self.table, None, self.now_ms);
+        view.max_collection_bytes = crate::context::MAX_BYTES;
+        view
     }
 
     pub fn prepare(&self, words: &str) -> Prepared {

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::crdt::{ChunkWriter, HybridTime, VersionVector};
+use consort_data::table::FrozenSlice;
 
 use crate::causal::flow_control::FlowControl;
 use crate::causal::message::{PieceBody, RepairKind, RepairRequest};
-use crate::causal::state::{CONFLICTS, Cursor, slice_chunk};
+use crate::causal::state::{CONFLICTS, Cursor, slice_tag};
 use crate::causal::{Bug, Causal, Message, Peer, SILENT_AFTER};
 
 const RECEIVER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -51,7 +52,7 @@ struct OutgoingSlice {
     index: u64,
     vector: VersionVector,
     latest: HybridTime,
-    bytes: Bytes,
+    content: FrozenSlice,
     /// The number of bytes in flight or delivered.
     sent: usize,
     /// Whether the receiver has requested more.
@@ -61,8 +62,8 @@ struct OutgoingSlice {
 impl OutgoingSlice {
     fn piece(&mut self, max_bytes: usize) -> PieceBody {
         let offset = self.sent;
-        let end = self.bytes.len().min(offset + max_bytes);
-        self.sent = end;
+        let bytes = self.content.read(offset, max_bytes);
+        self.sent += bytes.len();
         PieceBody::Slice {
             from: self.from,
             next: self.next,
@@ -70,8 +71,8 @@ impl OutgoingSlice {
             latest: self.latest,
             read_id: self.number,
             offset: offset as u64,
-            total: self.bytes.len() as u64,
-            bytes: self.bytes.slice(offset..end),
+            total: self.content.bytes() as u64,
+            bytes,
         }
     }
 }
@@ -119,7 +120,7 @@ impl Causal {
                 continue;
             };
             read.is_wanted = false;
-            while read.sent < read.bytes.len() && flow.has_room() {
+            while read.sent < read.content.bytes() && flow.has_room() {
                 let body = read.piece(piece_bytes);
                 flow.on_send(read.sent as u64, now.time);
                 self.effects.send.push((node, Message::Piece { id: *id, body }));
@@ -213,9 +214,7 @@ impl Causal {
                     outgoing.since = Some(self.vector.clone());
                 }
                 let mut read = |from: Cursor| {
-                    let mut slice = BytesMut::new();
-                    let next = self.table.slice(from, self.options.slice_bytes, &mut slice);
-                    let bytes = slice_chunk(from.0, &slice);
+                    let (content, next) = self.table.slice(slice_tag(from.0), from, self.options.slice_bytes);
                     let (vector, latest) = (self.vector.clone(), self.clock.latest());
                     self.next_request_id += 1;
                     let number = unique_id(self.options.incarnation, self.next_request_id);
@@ -226,7 +225,7 @@ impl Causal {
                         index: self.last_index,
                         vector,
                         latest,
-                        bytes,
+                        content,
                         sent: 0,
                         is_wanted: true,
                     }

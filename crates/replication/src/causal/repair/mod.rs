@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 use consort_core::{NodeId, Now, Time};
-use consort_data::crdt::{DeltaChunk, DeltaEntry, HybridTime, MergedTable, VersionVector};
+use consort_data::crdt::{DeltaChunk, DeltaEntry, HybridTime, MergedTable, SliceLoader, VersionVector};
 
 pub(super) use self::donor::OutgoingRepair;
 pub(super) use self::install::DeltaEnd;
@@ -63,9 +63,12 @@ struct IncomingState {
     slices: Slices,
     /// An upper bound on the timestamps in the slices and the delta.
     latest: HybridTime,
-    /// The partially received slice, and the id of its read.
+    /// The tag of the partially received slice and its bytes that are not loaded yet, and the id of its read.
     partial_slice: BytesMut,
     read_id: u64,
+    /// The size of its fragments that are loaded.
+    loaded_bytes: u64,
+    loader: SliceLoader,
     /// Whether the last piece of the delta so far was part of the conflict log.
     ends_with_conflicts: bool,
     /// The slices that have not been [taken](Causal::take_slice) for the file yet.

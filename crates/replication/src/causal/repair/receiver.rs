@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, Now, Time, planted};
-use consort_data::crdt::{DeltaChunk, VersionVector};
+use consort_data::crdt::{CrdtKind, DeltaChunk, VersionVector};
+use consort_data::table::Malformed;
 
 use super::{IncomingRepair, IncomingState, Stage};
 use crate::causal::message::{PieceBody, RepairKind, RepairRequest};
-use crate::causal::state::{CONFLICTS, START, slice_chunk};
+use crate::causal::state::{CONFLICTS, START, fragment_chunk, slice_tag};
 use crate::causal::{Bug, Causal, Event, Message, Peer, flow_control};
 
 pub(super) const REQUEST_RETRY: Duration = Duration::from_millis(300);
@@ -18,6 +19,29 @@ const SUSPECTED_DONOR_TIMEOUT: Duration = Duration::from_secs(3);
 const DONOR_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long missing mutations may be in flight before a repair starts.
 const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
+
+impl IncomingState {
+    fn received_bytes(&self) -> u64 {
+        self.loaded_bytes + self.partial_slice.len() as u64
+    }
+
+    /// Loads what has arrived of the slice, and queues it for the file.
+    fn load(&mut self, crdt_kind: CrdtKind, is_complete: bool) -> Result<(), Malformed> {
+        let bytes =
+            self.partial_slice.strip_prefix(&[slice_tag(crdt_kind)]).ok_or(Malformed("not a slice"))?;
+        if is_complete {
+            self.loader.finish(&mut self.table, crdt_kind, bytes)?;
+            self.chunks.push_back(std::mem::take(&mut self.partial_slice).freeze());
+            self.loaded_bytes = 0;
+        } else {
+            self.loader.push(&mut self.table, crdt_kind, bytes)?;
+            self.chunks.push_back(fragment_chunk(crdt_kind, bytes));
+            self.loaded_bytes += bytes.len() as u64;
+            self.partial_slice.truncate(1);
+        }
+        Ok(())
+    }
+}
 
 impl Causal {
     pub(super) fn incoming_at(&self) -> Time {
@@ -169,7 +193,7 @@ impl Causal {
             }
             Stage::Slices(from) => {
                 let partial_slice =
-                    incoming.state.as_ref().map(|state| (state.read_id, state.partial_slice.len() as u64));
+                    incoming.state.as_ref().map(|state| (state.read_id, state.received_bytes()));
                 let (read_id, received) = partial_slice.unwrap_or_default();
                 RepairKind::State { from, read_id, received }
             }
@@ -208,11 +232,16 @@ impl Causal {
                 Stage::Slices(wanted),
             ) if at == wanted => {
                 let Some(state) = &mut incoming.state else { return };
+                if read_id != state.read_id && state.loaded_bytes > 0 {
+                    // The table and the file hold fragments of another read.
+                    self.incoming = None;
+                    return;
+                }
                 if read_id != state.read_id {
                     state.read_id = read_id;
                     state.partial_slice.clear();
                 }
-                if offset != state.partial_slice.len() as u64 {
+                if offset != state.received_bytes() {
                     return;
                 }
                 if offset == 0 {
@@ -220,18 +249,18 @@ impl Causal {
                     state.partial_slice.reserve(total.min(2 * self.options.slice_bytes as u64) as usize);
                 }
                 state.partial_slice.extend_from_slice(&bytes);
-                if (state.partial_slice.len() as u64) < total {
-                    return self.send_repair_request(now);
-                }
-                let bytes = std::mem::take(&mut state.partial_slice).freeze();
-                let is_slice = bytes.first().is_some_and(|&first| first == slice_chunk(at.0, &[])[0]);
-                if !is_slice || state.table.load(at.0, &bytes[1..]).is_err() {
+                let is_complete = state.received_bytes() >= total;
+                if (is_complete || state.partial_slice.len() > self.fragment_bytes)
+                    && state.load(at.0, is_complete).is_err()
+                {
                     self.incoming = None;
                     return self.effects.events.push(Event::Malformed { from });
                 }
+                if !is_complete {
+                    return self.send_repair_request(now);
+                }
                 state.slices.0.push((at, vector));
                 state.latest = state.latest.max(latest);
-                state.chunks.push_back(bytes);
                 incoming.stage = next.map_or(Stage::Delta, Stage::Slices);
                 self.send_repair_request(now);
             }
