@@ -184,6 +184,14 @@ consort_core::enum_with_all! {
         LoadRefusedForever,
         /// A forward that arrives out of order gets no reply.
         OvertakenForwardDropped,
+        /// A run of a copied folder is taken for the original's run of the same number.
+        RunsComparedByNumber,
+        /// A copied folder counts its own later writes towards the position that its peers have seen.
+        LaterWritesHideRollback,
+        /// A node's second process is admitted although the first one answers.
+        SecondProcessAdmitted,
+        /// A late handshake of an ended process displaces its successor.
+        LateHandshakeAdmitted,
         /// Timeouts and leaderships ignore the measured round trips.
         DistanceIgnored,
         /// Followers ignore the notices of a busy leader.

@@ -335,6 +335,16 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
+    /// The sequence number at which the log ended when it was opened.
+    pub fn recovered_sequence(&self) -> u64 {
+        self.log.recovered
+    }
+
+    /// Every later [`Journal::recovered_sequence`] of this folder is at least this.
+    pub fn durable_sequence(&self) -> u64 {
+        self.log.durable()
+    }
+
     /// The size of the segments, spares and finished snapshots.
     pub fn bytes(&self) -> u64 {
         self.log.bytes() + self.log.spare_bytes() + self.snapshots.bytes()

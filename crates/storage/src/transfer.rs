@@ -57,6 +57,11 @@ impl<D: Disk> Source<D> {
         Ok(Source { disk, log, stored })
     }
 
+    /// The sequence number at which the log ended when it was opened.
+    pub fn recovered_sequence(&self) -> u64 {
+        self.log.recovered
+    }
+
     /// Every partition that [`Journal::open`](crate::Journal::open) would return.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.stored.keys().copied().map(PartitionId)

@@ -14,6 +14,7 @@ pub mod policy;
 pub mod regions;
 pub mod replica_set;
 pub mod request;
+pub mod runs;
 pub mod split;
 pub mod tap;
 pub mod version;

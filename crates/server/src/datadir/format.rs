@@ -24,7 +24,9 @@ use crate::config::{Config, MAX_WORKERS};
 use crate::datadir::first_start::Formats;
 use crate::datadir::identity::{Identity, derived_id, replace_file};
 use crate::datadir::roster::{MemberList, Roster};
-use crate::datadir::{catalogue_checkpoint, reshard, shard_folder, shard_marker, unclean_shutdown};
+use crate::datadir::{
+    catalogue_checkpoint, reshard, runs, shard_folder, shard_marker, unclean_shutdown, verdict,
+};
 
 /// `partitions` is the count in the founder's identity, which the configuration no longer changes.
 pub fn founding_catalogue(config: &Config, partitions: u32) -> Catalogue {
@@ -151,7 +153,9 @@ fn write_states(config: &Config, index: usize, writes: Vec<Write>) -> Result<(),
 }
 
 fn remove_data(config: &Config) -> Result<(), String> {
-    for file in [unclean_shutdown::path(&config.data), catalogue_checkpoint::path(&config.data)] {
+    let named = runs::FILES.into_iter().chain(verdict::FILES).map(|name| config.data.join(name));
+    for file in named.chain([unclean_shutdown::path(&config.data), catalogue_checkpoint::path(&config.data)])
+    {
         if let Err(error) = fs::remove_file(&file)
             && error.kind() != io::ErrorKind::NotFound
         {

@@ -11,8 +11,10 @@ pub mod recovery;
 pub mod removal;
 pub mod reshard;
 pub mod roster;
+pub mod runs;
 pub mod shard_marker;
 pub mod unclean_shutdown;
+pub mod verdict;
 pub mod version;
 
 use std::path::{Path, PathBuf};

@@ -9,6 +9,7 @@ mod auto;
 mod http;
 mod metrics;
 mod rebuild;
+mod runs;
 mod secrets;
 mod startup;
 mod tasks;
@@ -62,6 +63,8 @@ impl Node {
 /// Runs a node until `shutdown` completes or a client sends `SHUTDOWN`, then transfers leadership and answers
 /// the requests in flight. Needs a tokio runtime with I/O and time enabled, and also starts threads of its
 /// own. `on_ready` is called once all ports are open.
+///
+/// With `auto`, a node whose peers reject its data folder executes the process's command line again.
 pub async fn run(
     config: Config,
     start: StartMode,
@@ -71,6 +74,7 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let mut shutdown = std::pin::pin!(shutdown);
     crate::datadir::permissions::restrict_if_empty(&config.data);
+    let restarts = config.auto && matches!(start, StartMode::Normal | StartMode::Join(_));
     let open = async {
         let waiting = Waiting::default();
         let admin = if config.auto { waiting.begin(&config).await? } else { None };
@@ -89,6 +93,7 @@ pub async fn run(
     let node = Arc::new(Shared::new(config, opened));
     node.context.saves.writer.get_or_init(|| backup_writer);
     let mut workers = Workers::start(&node).await.map_err(Failure)?;
+    let recorder = runs::Recorder::start(&node).map_err(Failure)?;
     early_admin.into_iter().for_each(http::AdminServer::stop);
     http::start(&node.context).map_err(Failure)?;
     tracing::info!(node = node.identity.name, clients = %node.context.config.listen_client, "ready");
@@ -97,6 +102,7 @@ pub async fn run(
     let serve = async {
         tokio::join!(
             watchdog,
+            recorder.watch(),
             acceptor::accept(&node, &mut workers, &clients, &peers),
             acceptor::accept_sentinel_clients(&node, sentinel),
             acceptor::run_housekeeping(&node),
@@ -111,9 +117,14 @@ pub async fn run(
         () = node.stop_requested() => {}
         reason = node.failure() => {
             removal::record(&node.context.config.data, node.identity.node(), &reason);
+            runs::on_failure(&node, restarts);
             return Err(Failure(reason));
         }
     }
     drop((clients, peers));
-    workers.stop().await.map_err(Failure)
+    workers.stop().await.map_err(Failure)?;
+    if let Err(reason) = recorder.flush() {
+        tracing::warn!(reason, "outdated data folders may go undetected");
+    }
+    Ok(())
 }

@@ -47,7 +47,8 @@ pub async fn watch(node: &Shared) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let state = node.context.cluster.state();
-        let unreplicated = has_unreplicated(&state, &written);
+        // Old writes look unreplicated until a peer reports, and none reports to an outdated folder.
+        let unreplicated = has_unreplicated(&state, &written).filter(|found| !found || has_served(node));
         written = own_writes(&state);
         let is_full = node.context.stats.full_logs.get() != 0;
         let is_done = !old_files.is_empty() && (is_full || is_rebuilt(node, &state));
@@ -75,6 +76,17 @@ pub async fn watch(node: &Shared) {
 pub fn record_stop(node: &Shared) {
     let state = node.context.cluster.state();
     record_unreplicated(&node.context.config.data, has_unreplicated(&state, &own_writes(&state)));
+}
+
+/// A node that served before its folder was rejected may have taken writes that it can no longer replicate.
+pub fn record_rejection(node: &Shared) {
+    if has_served(node) && !own_writes(&node.context.cluster.state()).is_empty() {
+        record_unreplicated(&node.context.config.data, Some(true));
+    }
+}
+
+fn has_served(node: &Shared) -> bool {
+    node.startup_epoch.load(Ordering::Acquire) != u64::MAX
 }
 
 fn own_writes(state: &ClusterState) -> BTreeMap<PartitionId, u64> {

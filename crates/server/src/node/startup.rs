@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use consort_core::NodeId;
+use consort_replication::model::runs::Verdict;
 use consort_storage::FolderLock;
 
 use crate::config::Config;
@@ -11,9 +12,12 @@ use crate::datadir::first_start::Formats;
 use crate::datadir::identity::{Identity, StartMode};
 use crate::datadir::recovery::{FENCED_OUT, RecoveryFile};
 use crate::datadir::roster::Roster;
-use crate::datadir::{DataFolder, format, rebuild, removal, reshard, shard_marker, unclean_shutdown};
+use crate::datadir::{
+    DataFolder, format, rebuild, removal, reshard, shard_marker, unclean_shutdown, verdict,
+};
 use crate::node::auto;
 use crate::node::waiting::Waiting;
+use crate::peer::handshake::Rebuilds;
 use crate::peer::{join, probe};
 
 pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Result<DataFolder, String> {
@@ -38,9 +42,15 @@ pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Resul
     let roster = Roster::load(folder)
         .or_else(|reason| ignore_if_rebuilding(reason).map(|()| Roster::empty(folder)))?;
     let finished = found.as_ref().is_some_and(|found| !found.rebuilding);
-    let is_new = !finished || matches!(start, StartMode::Rebuild(_));
+    let is_outdated = is_auto && !has_force_flag && verdict::load(folder) == Some(Verdict::Outdated);
+    let is_new = !finished || is_outdated || matches!(start, StartMode::Rebuild(_));
     let identity = match (found, start) {
-        (found, StartMode::Rebuild(seed)) => join::join_cluster(config, &roster, found, seed, true).await?,
+        (found, StartMode::Rebuild(seed)) => {
+            join::join_cluster(config, &roster, found, seed, Rebuilds::Kept).await?
+        }
+        (Some(found), start) if finished && is_outdated => {
+            replace_outdated(config, &roster, found, start, waiting).await
+        }
         (Some(found), _) if finished => {
             found.check(config)?;
             shard_marker::check(config, &found)?;
@@ -53,7 +63,7 @@ pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Resul
             auto::format_folder(config, &roster, found, Some(seed), waiting).await?
         }
         (found, StartMode::Join(seed)) => {
-            join::join_cluster(config, &roster, found, Some(seed), false).await?
+            join::join_cluster(config, &roster, found, Some(seed), Rebuilds::No).await?
         }
         (found, StartMode::Bootstrap) => {
             if found.is_none() {
@@ -83,10 +93,41 @@ pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Resul
         }
         recovery => recovery?,
     };
+    match verdict::load(folder) {
+        // The operator takes the copy for the last one. A peer that answers would reject it again.
+        Some(found) if recovery.forces => verdict::remove(folder, found)?,
+        Some(found) if is_auto => {
+            return waiting.hold(&format!("for an operator: {}", verdict::advice(folder, found))).await;
+        }
+        Some(found) => return Err(verdict::advice(folder, found)),
+        None => {}
+    }
     let founding = if identity.joined { None } else { Some(format::read_founding(config)?) };
     let losses = unclean_shutdown::record_start(folder)?;
     let checkpoint = CatalogueCheckpoint::open(folder)?;
     Ok(DataFolder { identity, roster, founding, losses, checkpoint, recovery, pending_rebuild, lock })
+}
+
+/// Rebuilds the node once that loses nothing.
+async fn replace_outdated(
+    config: &Config,
+    roster: &Roster,
+    found: Identity,
+    start: StartMode,
+    waiting: &Waiting,
+) -> Identity {
+    let seed = if let StartMode::Join(seed) = start { Some(seed) } else { None };
+    let kind = Rebuilds::Outdated { node: found.node };
+    waiting.set("for the cluster to admit this node in place of its outdated data folder");
+    match join::join_cluster(config, roster, Some(found), seed, kind).await {
+        Ok(identity) => {
+            waiting.clear();
+            identity
+        }
+        Err(reason) => {
+            waiting.hold(&format!("for an operator: the data folder is outdated, and {reason}")).await
+        }
+    }
 }
 
 fn pending_rebuild(folder: &Path, identity: &Identity) -> Result<Option<NodeId>, String> {

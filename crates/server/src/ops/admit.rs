@@ -23,6 +23,7 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
         state: MemberState::Active,
         format: request.format,
     };
+    let is_automatic = matches!(request.rebuilds, Rebuilds::IfMember | Rebuilds::Outdated { .. });
     let is_alive = |node: NodeId| worker.node.context.cluster.state().is_alive(node);
     // Rebuilt for each attempt, since the catalogue may have changed.
     let change = |catalogue: &Catalogue| {
@@ -36,7 +37,12 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
         // A forced recovery has already removed the nodes that it declared dead.
         let was_lost =
             generation(catalogue.epoch) > 0 && catalogue.removed.values().any(|name| *name == request.name);
-        let is_automatic = request.rebuilds == Rebuilds::IfMember;
+        if let Rebuilds::Outdated { node } = request.rebuilds
+            && former != Some(NodeId(node))
+            && former != Some(id)
+        {
+            return Err(format!("ERR node '{}' was removed or replaced meanwhile", request.name));
+        }
         if rebuilds && former.is_none() && !was_lost && !is_automatic {
             return Err(format!(
                 "ERR there is no node '{}' in the cluster for this one to replace; start it with --join",
@@ -54,9 +60,10 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
         if let Some(needed) = kept.and_then(|former| catalogue.blocks_rebuild_of(former, &voting, &is_alive))
         {
             if is_automatic {
+                let how = if request.rebuilds == Rebuilds::IfMember { "" } else { " on an empty folder" };
                 return Err(format!(
                     "TRYAGAIN without '{}' too few nodes hold {needed}: other copies are unreachable or \
-                     incomplete (NODE MOVES). Bring them back, or accept the loss with --rebuild",
+                     incomplete (NODE MOVES). Bring them back, or accept the loss with --rebuild{how}",
                     request.name
                 ));
             }
@@ -76,7 +83,7 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
         version: catalogue.version,
     });
     // A waiting node repeats its request for as long as it is refused, and logs the reason itself.
-    if joined.is_ok() || request.rebuilds != Rebuilds::IfMember {
+    if joined.is_ok() || !is_automatic {
         tracing::info!(peer = request.name, id = %format!("{:016x}", id.0), refused = joined.as_ref().err(), "handled a join request");
     }
     if let Err(rejection) = handshake::answer_join(stream, joined).await {

@@ -21,14 +21,15 @@ const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Allows for the catalogue electing a leader.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Creates an identity and has the cluster admit it, for a new node or (`rebuilds`) one that lost its disk.
+/// Creates an identity and has the cluster admit it, as a new node or in place of its former self.
 pub async fn join_cluster(
     config: &Config,
     roster: &Roster,
     found: Option<Identity>,
     seed: Option<Address>,
-    rebuilds: bool,
+    kind: Rebuilds,
 ) -> Result<Identity, String> {
+    let rebuilds = kind != Rebuilds::No;
     let others = || config.other_founders().map(|node| node.peer.clone());
     let peer = roster.content().nodes.into_iter().filter(|(name, _)| *name != config.node);
     let peer: Vec<Address> = peer.filter_map(|(_, peer)| Address::parse(&peer.peer)).collect();
@@ -56,11 +57,7 @@ pub async fn join_cluster(
     let mut is_resumed = pending.is_some();
     let new_identity = || new_identity(config, found.as_ref().map_or(0, |found| found.created_ms));
     let mut identity = pending.unwrap_or_else(new_identity);
-    let kind = match rebuilds {
-        false => Rebuilds::No,
-        true if has_data(config) => Rebuilds::Kept,
-        true => Rebuilds::Lost,
-    };
+    let kind = if kind == Rebuilds::Kept && !has_data(config) { Rebuilds::Lost } else { kind };
     let joined = loop {
         identity.save_pending(&config.data)?;
         match request_admission(config, &seeds, &request(config, &identity, kind)).await {

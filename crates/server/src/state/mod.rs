@@ -23,6 +23,7 @@ pub mod publish;
 pub mod pubsub;
 pub mod replication_lag;
 pub mod rewrite;
+pub mod runs;
 pub mod saves;
 pub mod scripts;
 pub mod security;

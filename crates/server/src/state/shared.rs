@@ -24,6 +24,7 @@ use crate::datadir::version::ActiveVersion;
 use crate::state::Context;
 use crate::state::acl::Stage;
 use crate::state::cluster_view::{ClusterView, NodeView};
+use crate::state::runs::Runs;
 
 #[derive(Debug)]
 pub struct Shared {
@@ -31,6 +32,7 @@ pub struct Shared {
     pub identity: Identity,
     pub version: ActiveVersion,
     pub roster: Roster,
+    pub runs: Runs,
     /// How many times the node has lost unsynced data ([`crate::datadir::unclean_shutdown`]).
     pub losses: u64,
     /// The placement used until the catalogue is loaded. A founder's is the cluster's initial placement.
@@ -79,6 +81,7 @@ impl Shared {
         }
         Shared {
             losses,
+            runs: Runs::new(context.config.workers.max(1)),
             context,
             version: ActiveVersion::from_identity(&identity),
             identity,

@@ -250,6 +250,7 @@ impl Worker {
     fn dispatch_outputs(&self, state: &mut State) {
         let mut outputs = std::mem::take(&mut state.outputs);
         state.outbox.refresh(&self.bus.peers, &self.node.context.stats);
+        state.outbox.mark = self.node.runs.mark(self.index);
         for output in outputs.drain(..) {
             match output {
                 Output::Send { to, message: message @ Message::Usage(_) }

@@ -22,6 +22,7 @@ mod export;
 mod faults;
 mod fd_limit;
 mod field_expiry;
+mod folders;
 mod groups;
 mod growth;
 mod import;

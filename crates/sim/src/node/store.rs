@@ -146,6 +146,14 @@ impl Store {
         Ok(self.journal.continue_reclaim()?)
     }
 
+    pub fn recovered_sequence(&self) -> u64 {
+        self.journal.recovered_sequence()
+    }
+
+    pub fn durable_sequence(&self) -> u64 {
+        self.journal.durable_sequence()
+    }
+
     pub fn bytes(&self) -> u64 {
         self.journal.bytes()
     }

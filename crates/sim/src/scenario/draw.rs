@@ -235,6 +235,8 @@ consort_core::enum_with_all! {
         Apart,
         /// Bounded reads in a `multi-primary` keyspace.
         Fresh,
+        /// Copies of data folders are put back or started beside their originals, in any strategy.
+        Folders,
     }
 }
 
@@ -319,6 +321,7 @@ impl Scenario {
                 // The garbage that a replica may keep scales with this threshold.
                 scenario.snapshot_log_bytes = scenario.snapshot_log_bytes.min(1 << 20);
             }
+            Focus::Folders => scenario = Scenario::draw_with_copied_folders(random),
             Focus::Growth => scenario = Scenario::draw_with_growth(random),
             Focus::Groups => scenario = Scenario::draw_with_groups(random),
             Focus::Sites => scenario = Scenario::draw_with_sites(random),

@@ -10,6 +10,7 @@ mod busy;
 mod cache;
 mod clocks;
 mod draw;
+mod folders;
 mod groups;
 mod growth;
 mod keyspace_moves;
@@ -119,6 +120,12 @@ pub enum Fault {
     CutRegion,
     /// An operator changes the keyspace's `REGIONS` and `LEADER-REGION`.
     AlterRegions,
+    /// Every node's data folder is copied, whether it runs or not.
+    CopyFolders,
+    /// A node is stopped and started on that copy.
+    RestoreFolder,
+    /// A second process starts on that copy.
+    CloneNode,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

@@ -128,6 +128,15 @@ impl World {
                 }
             }
             Fault::Rebuild => self.rebuild(number, lasts),
+            Fault::CopyFolders => self.copy_folders(),
+            Fault::RestoreFolder => {
+                let node = if self.random.chance(500) { self.pick_leader() } else { self.pick_node() };
+                self.restore_folder(node, lasts);
+            }
+            Fault::CloneNode => {
+                let node = self.pick_node();
+                self.start_copy(node)?;
+            }
             Fault::RollingRebuild => self.begin_rolling_rebuild(true),
             Fault::HastyRebuild => self.begin_rolling_rebuild(false),
             Fault::LyingSync => self.lie_about_syncs(number, lasts),

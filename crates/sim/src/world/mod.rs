@@ -16,6 +16,7 @@ mod edits;
 mod effects;
 mod export;
 mod faults;
+mod folders;
 mod forced;
 mod former_copies;
 mod growth;
@@ -43,6 +44,7 @@ use consort_core::{NodeId, PartitionId};
 use consort_raft::group::Acknowledgement;
 use consort_replication::Placement;
 use consort_replication::contract::Input;
+use consort_replication::model::runs::Mark;
 
 use self::faults::FaultEnd;
 use self::operator::{Members, Operator};
@@ -76,6 +78,7 @@ enum Event {
         from: NodeId,
         incarnation: u64,
         frame: Bytes,
+        mark: Option<Mark>,
     },
     /// A disk operation completes.
     Completed {
@@ -232,6 +235,7 @@ pub struct World {
     follower: export::Follower,
     cache: cache::Cache,
     growth: growth::Growth,
+    folders: folders::Folders,
     backup: backup::Backup,
     keyspace_moves: keyspace_moves::KeyspaceMoves,
     moving_clients: moving_clients::MovingClients,
@@ -314,6 +318,7 @@ impl World {
             follower: export::Follower::default(),
             cache: cache::Cache::new(scenario.chance),
             growth: growth::Growth::default(),
+            folders: folders::Folders::default(),
             backup: backup::Backup::new(scenario.chance),
             keyspace_moves: keyspace_moves::KeyspaceMoves::new(scenario.chance),
             moving_clients: moving_clients::MovingClients::new(scenario.chance),
@@ -412,7 +417,10 @@ impl World {
 
     fn handle(&mut self, event: Event) -> Result<(), Violation> {
         match event {
-            Event::Deliver { to, identity, from, incarnation, frame } => {
+            Event::Deliver { to, identity, from, incarnation, frame, mark } => {
+                if !self.admit_message(to, (from, incarnation), mark)? {
+                    return Ok(());
+                }
                 self.on_deliver(to, identity, from, incarnation, frame)
             }
             Event::Completed { node, generation, input } => {

@@ -30,6 +30,7 @@ impl World {
         if self.nodes[node].outside && !self.disaster.has_returned(self.nodes[node].id) {
             return Ok(());
         }
+        self.start_if_restored(node)?;
         if self.nodes[node].disk_lost {
             self.lose_disk(node);
         }
@@ -97,6 +98,7 @@ impl World {
             format!("node {} starts (generation {generation}, {} entries recovered)", id.0, summary.entries)
         });
         self.logs.on_start(id);
+        self.begin_run(node);
         if self.scenario.relaxed {
             self.copies.on_start(id, &summary.groups, self.operator.newest());
         }
@@ -376,9 +378,10 @@ impl World {
         if let wire::Message::Raft { message: raft::Message::GrantedInDoubt { .. }, .. } = message {
             self.counters.add("primary.granted_in_doubt");
         }
+        let mark = self.mark(node);
         for at in delivery.arrival.into_iter().chain(delivery.copy) {
             let frame = frame.clone();
-            self.queue.push(at, Event::Deliver { to: target, identity: to, from, incarnation, frame });
+            self.queue.push(at, Event::Deliver { to: target, identity: to, from, incarnation, frame, mark });
         }
     }
 

@@ -35,6 +35,7 @@ impl World {
         self.step_rolling_rebuild()?;
         self.step_recovery()?;
         self.step_reclaims();
+        self.store_seen();
         if (self.at / TICK).is_multiple_of(5) {
             self.submit_changes();
             self.report_distances();

@@ -178,6 +178,8 @@ pub struct Log<D: Disk> {
     /// Partitions whose last record at recovery was a [`Record::Forget`].
     pub(crate) forgotten: Vec<u32>,
     pub(crate) is_new: bool,
+    /// The sequence number of the last group that recovery found.
+    pub(crate) recovered: u64,
 }
 
 impl<D: Disk> Log<D> {
@@ -345,6 +347,10 @@ impl<D: Disk> Log<D> {
             self.write_mark()?;
         }
         Ok(())
+    }
+
+    pub(crate) fn durable(&self) -> u64 {
+        self.durable
     }
 
     pub(crate) fn is_durable(&self) -> bool {

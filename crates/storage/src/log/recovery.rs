@@ -216,6 +216,7 @@ impl<D: Disk> Log<D> {
             bytes_per_sync: 0,
             forgotten,
             is_new,
+            recovered: walk.sequence - 1,
         };
         log.begin_generation()?;
         Ok((log, partitions))

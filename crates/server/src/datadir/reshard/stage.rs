@@ -16,7 +16,7 @@ use consort_storage::{AppendError, Log, RealDisk};
 use super::sync;
 use crate::config::Config;
 use crate::datadir::identity::Identity;
-use crate::datadir::{shard_folder, shard_marker};
+use crate::datadir::{runs, shard_folder, shard_marker};
 
 struct OldShard {
     folder: PathBuf,
@@ -35,6 +35,7 @@ pub fn write(config: &Config, identity: &Identity, staging: &Path) -> Result<(),
         let disk = RealDisk::open(&folder).map_err(at(&folder))?;
         old.push(OldShard { source: Source::open(disk, options.clone()).map_err(at(&folder))?, folder });
     }
+    runs::end_logs(&config.data, old.iter().map(|shard| shard.source.recovered_sequence()).collect())?;
     let plan = plan(&old, identity.partitions, config.workers)?;
     let identity = Identity { workers: config.workers as u32, ..identity.clone() };
     shard_marker::write(staging, &identity)?;

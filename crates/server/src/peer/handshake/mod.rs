@@ -34,6 +34,7 @@ use std::{fmt, io};
 use bytes::{BufMut, BytesMut};
 use consort_replication::Version;
 use consort_replication::catalogue::generation;
+use consort_replication::model::runs::{Position, Record, Report};
 use consort_tls::Stream;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -107,6 +108,11 @@ pub enum Rebuilds {
     /// The node is empty, and replaces the member of its name if there is one whose data has enough other
     /// copies. Sent only to a member that has answered a probe.
     IfMember,
+    /// The node has an outdated copy of the folder of the member `node`. It replaces only that member, and
+    /// only if its data has enough other copies. Sent from cluster version 3 on.
+    Outdated {
+        node: u64,
+    },
 }
 
 /// The reply to an admitted node.
@@ -130,7 +136,7 @@ pub enum Incoming {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Frame {
+pub(super) enum Frame {
     Hello(Hello),
     Welcome(Hello, Vec<u8>),
     Proof(Vec<u8>),
@@ -155,6 +161,10 @@ enum Frame {
     Proofs(Vec<Vec<u8>>),
     /// The answer to a [probe](crate::peer::probe).
     Status(Box<Status>),
+    /// These two follow the handshake, in the check of the data folders.
+    Report(Report),
+    /// With the positions that the sender has seen of other nodes.
+    Position(Position, Vec<Record>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -531,7 +541,7 @@ fn parse_refusal(frame: Frame, verify: impl Fn(&[u8]) -> bool) -> Rejection {
 }
 
 /// Interprets a frame that ends the handshake before its sender is authenticated.
-fn unexpected(frame: Frame) -> Rejection {
+pub(super) fn unexpected(frame: Frame) -> Rejection {
     match frame {
         Frame::Refused { reason, .. } => Rejection::TheyRefused(reason),
         _ => Rejection::WeRefused("unexpected handshake frame".into()),
@@ -584,7 +594,7 @@ fn challenge_transcript(dialer: &Hello, challenge: &[u8; 32]) -> Vec<u8> {
     postcard::to_allocvec(&(dialer, challenge)).unwrap_or_default()
 }
 
-async fn write(stream: &mut Stream, frame: &Frame) -> Result<(), Rejection> {
+pub(super) async fn write(stream: &mut Stream, frame: &Frame) -> Result<(), Rejection> {
     Ok(stream.write_all(&encode(frame)?).await?)
 }
 
@@ -604,7 +614,7 @@ fn encode(frame: &Frame) -> Result<BytesMut, Rejection> {
     Ok(bytes)
 }
 
-async fn read(stream: &mut Stream) -> Result<Frame, Rejection> {
+pub(super) async fn read(stream: &mut Stream) -> Result<Frame, Rejection> {
     read_up_to(MAX_FRAME_BYTES, stream).await
 }
 

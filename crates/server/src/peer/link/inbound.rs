@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 
 use super::control::ControlLane;
 use super::outbound::connect;
-use super::{HANDSHAKE_TIMEOUT, Link, compression, configure_socket, ping};
+use super::{HANDSHAKE_TIMEOUT, Link, compression, configure_socket, folder_check, ping};
 use crate::base::clock::monotonic_ms;
 use crate::base::planted;
 use crate::base::polled::Polled;
@@ -58,7 +58,7 @@ pub async fn receive<S: Sink>(
             return None;
         }
     };
-    let (introduced, stream) =
+    let (introduced, mut stream) =
         introduced.inspect_err(|_| tracing::debug!(address, "peer handshake timed out")).ok()??;
     let hello = match introduced {
         Ok(Incoming::Peer(hello)) => Rc::<Hello>::from(hello),
@@ -77,6 +77,14 @@ pub async fn receive<S: Sink>(
         }
     };
     drop(permit);
+    if let Err(rejection) = folder_check::accept(&**sink, &mut stream, &hello).await {
+        // A starting node hangs up once it has the report.
+        if !matches!(rejection, Rejection::Network(_)) {
+            let (peer, announced) = (&hello.identity.name, &hello.peer);
+            tracing::error!(peer, address, announced, %rejection, "the check of the data folders failed");
+        }
+        return None;
+    }
     sink.peers().record_address(&hello);
     let (reader, writer) = stream.into_split();
     let control = Arc::new(ControlLane::new(writer));
@@ -193,6 +201,7 @@ impl<S: Sink> Inbound<S> {
         }
         let node = self.sink.node();
         node.version.admits(&self.hello.identity.name, self.hello.newest).map_err(io::Error::other)?;
+        folder_check::check_sender(node, &self.hello)?;
         node.context.stats.peer_bytes_in.add(count as u64);
         self.link.iter().for_each(|link| link.received_bytes.add(count as u64));
         if let (Some(link), Some(_)) = (&self.link, &self.control) {
@@ -229,6 +238,7 @@ impl<S: Sink> Inbound<S> {
                 }
                 return Ok(());
             }
+            Some(&folder_check::MARK_TAG) => return folder_check::on_mark(sink.node(), hello, &frame[1..]),
             Some(&ping::TAG) => Received::Ping(ping::Frame::decode(&frame[1..])?),
             _ => Received::Message(
                 wire::decode(frame)

@@ -9,6 +9,7 @@
 
 mod compression;
 mod control;
+mod folder_check;
 mod inbound;
 mod outbound;
 mod ping;
@@ -23,6 +24,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, BytesMut};
 use consort_core::NodeId;
 use consort_replication::contract::wire::{self, Message};
+use consort_replication::model::runs::Mark;
 use consort_tls::{Stream, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -74,6 +76,8 @@ pub struct Link {
     closed: AtomicBool,
     queue: Mutex<Queue>,
     notify: Notify,
+    /// Signals that a process of the peer has connected, which may not be the one that was dialed.
+    admitted: Notify,
     fault: Arc<LinkFault>,
     control: Mutex<Weak<control::ControlLane>>,
     /// Whether control messages take the control lane.
@@ -111,6 +115,7 @@ impl Link {
             closed: AtomicBool::new(false),
             queue: Mutex::default(),
             notify: Notify::new(),
+            admitted: Notify::new(),
             fault,
             control: Mutex::default(),
             separates_control: AtomicBool::new(false),
@@ -389,6 +394,8 @@ impl Peers {
 pub struct Outbox {
     version: u64,
     links: Vec<Batch>,
+    /// How far the worker's log is durable. A peer learns of a change before its next message.
+    pub mark: Option<Mark>,
 }
 
 impl Outbox {
@@ -400,15 +407,19 @@ impl Outbox {
             self.flush(stats);
             self.version = version;
             let links = peers.links().into_iter();
-            self.links =
-                links.map(|link| Batch { link, data: BytesMut::new(), control: BytesMut::new() }).collect();
+            self.links = links
+                .map(|link| Batch { link, data: BytesMut::new(), control: BytesMut::new(), mark: None })
+                .collect();
         }
     }
 
     /// Buffers a message for a peer. Drops it if the link is down or blocked by an injected fault.
     pub fn send(&mut self, to: NodeId, message: &Message, stats: &Stats) {
         match self.links.iter_mut().find(|batch| batch.link.id == to && batch.link.is_usable()) {
-            Some(batch) => batch.add(message, stats),
+            Some(batch) => {
+                batch.announce(self.mark);
+                batch.add(message, stats);
+            }
             None => stats.peer_drops.add(1),
         }
     }
@@ -424,9 +435,20 @@ struct Batch {
     link: Arc<Link>,
     data: BytesMut,
     control: BytesMut,
+    /// The last one sent. A new connection begins with the whole position.
+    mark: Option<Mark>,
 }
 
 impl Batch {
+    fn announce(&mut self, mark: Option<Mark>) {
+        let Some(mark) = mark.filter(|mark| self.mark != Some(*mark)) else { return };
+        self.mark = Some(mark);
+        folder_check::put_mark(mark, &mut self.data);
+        if self.link.separates_control.load(Ordering::Relaxed) {
+            folder_check::put_mark(mark, &mut self.control);
+        }
+    }
+
     fn add(&mut self, message: &Message, stats: &Stats) {
         match message {
             _ if !self.link.separates_control.load(Ordering::Relaxed) => self.add_data(message, stats),
@@ -469,7 +491,7 @@ impl Batch {
     }
 
     fn flush(&mut self, stats: &Stats) {
-        let Batch { link, data, control } = self;
+        let Batch { link, data, control, .. } = self;
         if !control.is_empty() {
             match link.push_control(control) {
                 true => link.count_sent(control.len(), stats),

@@ -12,7 +12,7 @@ use consort_tls::{Stream, WriteHalf};
 use tokio::io::AsyncWriteExt;
 
 use super::inbound::read_frames;
-use super::{HANDSHAKE_TIMEOUT, Link, hexadecimal, open, recycle};
+use super::{HANDSHAKE_TIMEOUT, Link, folder_check, hexadecimal, open, recycle};
 use crate::base::random;
 use crate::base::stats::Stats;
 use crate::peer::handshake::{Hello, Rejection};
@@ -24,6 +24,9 @@ const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Keeps a task running for every link, including those added later.
 pub async fn run_links<S: Sink>(sink: Rc<S>) {
+    if !folder_check::ask_peers(&*sink).await {
+        return;
+    }
     loop {
         for link in sink.peers().links() {
             if !link.started.swap(true, Ordering::AcqRel) {
@@ -45,7 +48,11 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
         }
         let connected = connect(&*sink, &link, attempt, false).await;
         link.has_answered.fetch_or(!matches!(connected, Err(Rejection::Network(_))), Ordering::AcqRel);
-        match connected {
+        let checked = async {
+            let (mut stream, hello) = connected?;
+            folder_check::dial(node, &mut stream, &hello).await.map(|()| (stream, hello))
+        };
+        match checked.await {
             Ok((stream, hello)) => {
                 backoff = MIN_BACKOFF;
                 last_reason.clear();
@@ -58,7 +65,8 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
                 let error = tokio::select! {
                     biased;
                     error = send(writer, &link, &node.context.stats) => error,
-                    error = read_frames(&sink, reader, None, Rc::new(hello)) => error,
+                    error = read_frames(&sink, reader, None, Rc::new(hello.clone())) => error,
+                    error = folder_check::superseded(node, &link, &hello) => error,
                 };
                 link.connected.store(false, Ordering::Release);
                 node.context.cluster.set_alive(link.id, false);

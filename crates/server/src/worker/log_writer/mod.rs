@@ -205,12 +205,19 @@ pub fn open(
     };
     let opened = Journal::open(disk, options, |partition| SnapshotContent::Table(make_table(partition)));
     let (journal, recovered) = opened.map_err(|error| open_error(folder, &error))?;
+    node.runs.set_recovered(index, journal.recovered_sequence());
+    node.runs.set_durable(index, journal.durable_sequence());
     let shared = Arc::new(SharedQueue::default());
     let folder = folder.display().to_string();
     let direct = DirectWriter::new(&journal.newest_file());
     let direct = direct.inspect_err(|error| tracing::info!(folder, %error, "asynchronous writes are unavailable; the log thread does all writes"));
-    let writer =
-        Arc::new(Writer { node, folder, journal: Mutex::new(journal), direct: Mutex::new(direct.ok()) });
+    let writer = Arc::new(Writer {
+        node,
+        index,
+        folder,
+        journal: Mutex::new(journal),
+        direct: Mutex::new(direct.ok()),
+    });
     let mut log = LogThread::new(inbox, shared.clone(), writer.clone());
     log.measure_folder();
     let thread = std::thread::Builder::new().name(format!("log-{index}")).spawn(move || run_or_exit(log));
@@ -232,6 +239,8 @@ fn open_error(folder: &Path, error: &OpenError) -> String {
 #[derive(Debug)]
 struct Writer<D: Disk> {
     node: Arc<Shared>,
+    /// The index of the worker.
+    index: usize,
     folder: String,
     journal: Mutex<Journal<D>>,
     direct: Mutex<Option<DirectWriter>>,
@@ -310,6 +319,7 @@ impl<D: Disk> Writer<D> {
             Err(error) => self.die(&error),
         }
         let number = self.journal.lock().complete_write();
+        self.publish_durable();
         queue.unwritten -= queue.in_flight.len();
         for job in queue.in_flight.drain(..) {
             if let Job::Persist(batch) = job {
@@ -328,6 +338,10 @@ impl<D: Disk> Writer<D> {
             shared.wakeup.notify_one();
         }
         Some(number)
+    }
+
+    fn publish_durable(&self) {
+        self.node.runs.set_durable(self.index, self.journal.lock().durable_sequence());
     }
 
     fn count_sync(&self, start: Option<Instant>) {

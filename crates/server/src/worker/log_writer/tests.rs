@@ -22,8 +22,13 @@ fn log(disk: MemoryDisk, folder: &Folder) -> LogThread<MemoryDisk> {
     let node = node(folder);
     let options = Options { segment_bytes: SEGMENT_BYTES, ..Options::default() };
     let (journal, _) = Journal::open(disk, options, |_| SnapshotContent::Table(Table::new())).unwrap();
-    let writer =
-        Writer { node, folder: "memory".into(), journal: Mutex::new(journal), direct: Mutex::default() };
+    let writer = Writer {
+        node,
+        index: 0,
+        folder: "memory".into(),
+        journal: Mutex::new(journal),
+        direct: Mutex::default(),
+    };
     LogThread::new(Arc::default(), Arc::default(), Arc::new(writer))
 }
 

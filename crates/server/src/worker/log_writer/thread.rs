@@ -171,6 +171,7 @@ impl<D: Disk> LogThread<D> {
             file.sync().unwrap_or_else(|error| self.writer.die(&error));
         }
         let number = self.writer.journal.lock().sync().unwrap_or_else(|error| self.writer.die(&error));
+        self.writer.publish_durable();
         self.writer.count_sync(Some(start));
         self.report(Input::Persisted { number });
         if in_background {
