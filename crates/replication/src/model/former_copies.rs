@@ -71,8 +71,8 @@ pub enum Selection {
     /// The owner has no client's write to them, and may hold parts of values.
     All,
     Missing,
-    /// The missing keys that the owner's recent log does not mention, and so did not delete.
-    NeverSeen,
+    /// The missing keys, unless the owner's recent log has deleted them.
+    NotDeleted,
 }
 
 impl FormerCopies {
@@ -155,13 +155,13 @@ impl KeptBatch {
 pub(crate) struct SalvageTarget {
     /// The session and sequence number of the latest request.
     latest: (u64, u64),
-    /// The keys in its log before the first load; `None` stands for a flush.
-    seen: BTreeSet<Option<Bytes>>,
+    /// The keys that its log may have deleted before the first load; `None` stands for a flush.
+    deleted: BTreeSet<Option<Bytes>>,
 }
 
 impl SalvageTarget {
-    pub fn new(seen: impl Iterator<Item = Option<Bytes>>) -> SalvageTarget {
-        SalvageTarget { latest: (0, 0), seen: seen.collect() }
+    pub fn new(deleted: impl Iterator<Item = Option<Bytes>>) -> SalvageTarget {
+        SalvageTarget { latest: (0, 0), deleted: deleted.collect() }
     }
 
     /// A late repetition of a value's first batch would undo the others.
@@ -174,11 +174,12 @@ impl SalvageTarget {
     }
 
     pub fn select(&self, keys: &[Bytes], selection: Selection, holds: impl Fn(&[u8]) -> bool) -> Vec<Bytes> {
-        let is_seen = |key: &Bytes| self.seen.contains(&None) || self.seen.contains(&Some(key.clone()));
+        let is_deleted =
+            |key: &Bytes| self.deleted.contains(&None) || self.deleted.contains(&Some(key.clone()));
         let is_selected = |key: &&Bytes| match selection {
             Selection::All => true,
             Selection::Missing => !holds(key),
-            Selection::NeverSeen => !holds(key) && !is_seen(key),
+            Selection::NotDeleted => !holds(key) && !is_deleted(key),
         };
         keys.iter().filter(is_selected).cloned().collect()
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use consort_core::{EntryKind, Now, planted};
 use consort_data::moving::{self, Rules};
 use consort_data::slot::key_slot;
-use consort_data::{Mutation, View};
+use consort_data::{Mutation, Operation, View};
 use consort_raft::Bug;
 
 use super::Replica;
@@ -146,8 +146,11 @@ impl Replica {
 
     /// Whether the table is as recent as it will become without new entries.
     pub fn has_applied_log(&self) -> bool {
-        let awaits_commit = self.state.applied() < self.raft.last_index() && self.raft.leader().is_none();
-        !self.is_loading() && !self.raft.has_more_to_apply() && !awaits_commit
+        let term = self.raft.group().map_or(0, |group| group.configuration.term).max(self.raft.term());
+        let follows = self.raft.leader().is_some()
+            && self.state.applied_term() >= term
+            && !self.raft.has_more_to_apply();
+        !self.is_loading() && (follows || self.state.applied() == self.raft.last_index())
     }
 
     pub fn copy_selected(&self, selects: &dyn Fn(&[u8]) -> bool, now: Now) -> Vec<Mutation> {
@@ -189,7 +192,11 @@ impl Replica {
                 self.payloads((1..=self.raft.last_index()).rev()).filter(|payload| payload.seal.is_none());
             let mutations = Vec::from_iter(writes.filter_map(|payload| payload.mutation));
             let operations = mutations.iter().flat_map(|mutation| mutation.operations().flatten());
-            SalvageTarget::new(operations.map(|operation| operation.key().map(Bytes::copy_from_slice)))
+            let deletions = operations.filter(|operation| {
+                operation.key().is_none()
+                    || matches!(operation, Operation::Delete { .. } | Operation::Rename { .. })
+            });
+            SalvageTarget::new(deletions.map(|operation| operation.key().map(Bytes::copy_from_slice)))
         });
         let target = self.former.salvage.insert(target);
         match &request.verb {

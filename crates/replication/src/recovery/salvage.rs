@@ -117,7 +117,7 @@ impl<'a> Survivors<'a> {
                 && (is_stalled || source.written_ms > target.written_ms + MAX_TARGET_AGE_MS)
         };
         let may_lack = is_ahead || (self.may_lose_writes(group) && !self.copies_in(group).any(is_newer));
-        may_lack.then_some(Selection::NeverSeen)
+        may_lack.then_some(Selection::NotDeleted)
     }
 
     /// The children that survivors will create from their parents during the recovery.

@@ -152,7 +152,7 @@ impl Shard {
                 || placement
                     .groups
                     .get(&copy.group)
-                    .is_some_and(|group| group.configuration.primary == copy.node);
+                    .is_some_and(|group| group.configuration.replicas.contains(&copy.node));
             if self
                 .replicas
                 .ordered(copy.group)
