@@ -285,8 +285,16 @@ impl World {
     fn collect_markers(&mut self) {
         let markers = self.live_markers();
         for node in self.nodes.iter().filter(|node| self.disaster.fenced.contains(&node.id)) {
-            for (_, key) in node.process.iter().flat_map(|process| settled_markers(process, &markers)) {
-                self.disaster.held.entry(key.clone()).or_insert(node.id);
+            let Some(process) = &node.process else { continue };
+            let statuses = process.shard.status();
+            for (group, key) in settled_markers(process, &markers) {
+                // Forcing also commits a deposed leader's writes, which no move has carried to the keys' owner.
+                // What was committed here before has been collected since the fence.
+                let is_forced =
+                    statuses.iter().any(|status| status.partition == group && generation(status.term) > 0);
+                if !is_forced || process.placement.keyspace_of(key) == group.keyspace() {
+                    self.disaster.held.entry(key.clone()).or_insert(node.id);
+                }
             }
         }
     }
