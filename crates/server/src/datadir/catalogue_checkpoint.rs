@@ -3,7 +3,8 @@
 //! A node learns the keyspaces from its own catalogue replica. After a restart that replica only reaches the
 //! commit index recorded in its log, which may be behind what the node had applied. Keys of a missing
 //! keyspace would then be read and written in the wrong place. So `catalogue.toml` in the data folder records
-//! the applied position, and is durable before any change that [needs it](Catalogue::needs_checkpoint) applies.
+//! the applied position, and is durable before any change that [needs it](Catalogue::needs_checkpoint)
+//! applies.
 //!
 //! The replica can be advanced to that position without help from peers (`advance_commit`). The
 //! node is then no staler than one that kept running through a network partition. Other changes, which may be

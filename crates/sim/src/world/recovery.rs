@@ -288,8 +288,8 @@ impl World {
             let Some(process) = &node.process else { continue };
             let statuses = process.shard.status();
             for (group, key) in settled_markers(process, &markers) {
-                // Forcing also commits a deposed leader's writes, which no move has carried to the keys' owner.
-                // What was committed here before has been collected since the fence.
+                // Forcing also commits a deposed leader's writes, which no move has carried to the keys'
+                // owner. What was committed here before has been collected since the fence.
                 let is_forced =
                     statuses.iter().any(|status| status.partition == group && generation(status.term) > 0);
                 if !is_forced || process.placement.keyspace_of(key) == group.keyspace() {
