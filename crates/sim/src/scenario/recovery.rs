@@ -75,8 +75,6 @@ impl Scenario {
         scenario.faults.retain(|planned| {
             planned.at < lost_at && matches!(planned.fault, Fault::Crash | Fault::CutRegion)
         });
-        // The clients run until the cluster has settled, and would keep read replicas in use.
-        scenario.hot_reads = 0;
         // The third node is in the region that never has a copy.
         scenario.lose_quorum_at(lost_at, Some(3), random);
         scenario

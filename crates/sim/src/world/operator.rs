@@ -212,9 +212,6 @@ impl Operator {
                 catalogue.split
             ));
         }
-        if let Some((partition, read_replicas)) = catalogue.read_replicas.first_key_value() {
-            return Some(format!("partition {} still has read replicas {read_replicas:?}", partition.0));
-        }
         let spread = catalogue.spread_groups();
         let planned = plan::plan(catalogue)
             .into_iter()

@@ -160,6 +160,10 @@ impl World {
         if let Some(text) = self.operator.unsettled(&self.members) {
             return Some(text);
         }
+        // The clients have stopped, so no partition is hot.
+        if let Some((partition, readers)) = self.operator.newest().read_replicas.first_key_value() {
+            return Some(format!("partition {} still has read replicas {readers:?}", partition.0));
+        }
         if let Some(text) = self.cache_excess().or_else(|| self.missing_growth()) {
             return Some(text);
         }
