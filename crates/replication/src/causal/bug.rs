@@ -84,5 +84,7 @@ consort_core::enum_with_all! {
         StateWithoutConflicts,
         /// A bounded read does not wait for the last replica.
         PollSkipsReplica,
+        /// A replica serves a new connection although it lacks what its node has relayed to another.
+        RelayedPositionForgotten,
     }
 }

@@ -22,6 +22,7 @@ pub mod leaderless;
 mod memory;
 mod memory_limit;
 mod regions;
+mod relayed;
 mod serve;
 mod snapshot;
 mod tap;

@@ -23,6 +23,7 @@ use consort_resp::Value;
 use super::Replica;
 use super::escrow::{EscrowShortfall, counter_loader, has_earlier_loads};
 use super::flush::{Flushes, large_flush, parts_of};
+use super::relayed::Relayed;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
@@ -54,6 +55,7 @@ pub(super) struct PendingReplies {
     /// Requests whose session position is ahead of this replica.
     parked: Vec<(VersionVector, Work)>,
     pub flushes: Flushes,
+    pub relayed: Relayed,
     next_sweep: Option<Time>,
     /// Keyspace events to emit once this log index is durable, in order.
     notifications: VecDeque<(u64, Vec<KeyspaceEvent>)>,
@@ -200,7 +202,8 @@ pub(super) fn refuse(work: Work, text: impl Into<String>, outbox: &mut Outbox) -
 impl Replica {
     /// The caller must have checked that this replica is serving.
     pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        let Some(work) = self.check_seal(work, outbox) else { return };
+        let Some(mut work) = self.check_seal(work, outbox) else { return };
+        self.require_relayed(&mut work);
         match self.in_force() {
             Some(options) if !matches!(work.call, Call::Admin(_)) => {
                 self.handle_leaderless(options, work, now, outbox);
@@ -255,7 +258,7 @@ impl Replica {
 
     /// Returns true if this replica has reached a session position, apart from mutations lost with the disk
     /// of a removed replica.
-    fn has_reached(&self, position: &VersionVector, now: Now) -> bool {
+    pub(super) fn has_reached(&self, position: &VersionVector, now: Now) -> bool {
         // A restarted node may briefly see only an old catalogue; replica ids are sequential, so a higher id
         // is new rather than gone.
         let is_gone = |origin: u64| {
@@ -575,6 +578,7 @@ impl Replica {
         for work in ready {
             self.run(work, now, outbox);
         }
+        self.forget_relayed(now);
         any
     }
 

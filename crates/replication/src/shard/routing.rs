@@ -270,6 +270,11 @@ impl Shard {
                 }
                 Requester::Local { id, position_group } => {
                     let reported = self.outbox.positions.remove(&id);
+                    if let (Some(partition), Some(position)) = (position_group, &reported)
+                        && let Some(replica) = self.replicas.merged_mut(partition)
+                    {
+                        replica.on_relayed(position);
+                    }
                     let position =
                         position_group.filter(|_| matches!(reply, Reply::Done(_))).and_then(|partition| {
                             Some((partition, reported.or_else(|| self.served_position(partition))?))

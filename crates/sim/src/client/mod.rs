@@ -90,6 +90,10 @@ pub struct Client {
     pub session_state: Option<SessionState>,
     /// For a client without session tokens: the node and replica id that served all its requests.
     pub pinned_to: Option<(NodeId, u64)>,
+    /// The generation of the process that the client last connected to.
+    pub connected_to: u64,
+    /// The generation of the process that first forwarded one of the session's requests.
+    pub relayed_by: Option<u64>,
     running: Option<Operation>,
 }
 
@@ -102,6 +106,8 @@ impl Client {
             session: 0,
             session_state: None,
             pinned_to: None,
+            connected_to: 0,
+            relayed_by: None,
             running: None,
         }
     }

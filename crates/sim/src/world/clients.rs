@@ -89,7 +89,7 @@ impl World {
         let node = required.unwrap_or_else(|| self.clients[client].random.index(self.nodes.len()));
         let id = self.next_connection;
         let is_plain = self.is_plain(client);
-        let node_id = self.nodes[node].id;
+        let (node_id, generation) = (self.nodes[node].id, self.nodes[node].generation);
         if self.disaster.is_dead(node_id) {
             return false;
         }
@@ -108,16 +108,20 @@ impl World {
             let pinned_to =
                 member.filter(|member| is_plain && member.origin != 0).map(|member| (node_id, member.origin));
             let was_pinned_to = std::mem::replace(&mut state.pinned_to, pinned_to);
-            // Recorded positions came from other nodes and are known only to the old connection.
-            let is_here = session.as_ref().is_none_or(|session| session.history.positions.is_empty());
-            if pinned_to.is_some() && pinned_to == was_pinned_to && is_here {
+            let was_connected_to = std::mem::replace(&mut state.connected_to, generation);
+            // Recorded positions came from other nodes, and a restart forgets them.
+            if session.as_ref().is_some_and(|session| !session.history.positions.is_empty()) {
+                state.relayed_by.get_or_insert(was_connected_to);
+            }
+            let is_remembered = state.relayed_by.is_none_or(|relayed_by| relayed_by == generation);
+            if pinned_to.is_some() && pinned_to == was_pinned_to && is_remembered {
                 self.counters.add("client.session_stayed");
             } else if let Some(session) = session.filter(|_| !is_plain && state.random.chance(800)) {
                 self.counters.add("client.session_resumed");
                 process.frontend.resume(id, session);
             } else {
                 self.next_connection += 1;
-                state.session = self.next_connection;
+                (state.session, state.relayed_by) = (self.next_connection, None);
             }
         }
         self.connection_clients.insert(id, client);

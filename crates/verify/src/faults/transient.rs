@@ -20,7 +20,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// when it reconnects.
 const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Each of these guarantees that a write is visible to the connection that made it.
+/// Each of these guarantees that a write is visible on the node that took it.
 const STRATEGIES: [&[&str]; 4] =
     [&["raft"], &["primary-replica", "ACK", "sync"], &["multi-primary"], &["leaderless"]];
 
@@ -123,17 +123,13 @@ impl Keyspace<'_> {
     /// Returns whether the write was acknowledged. Fails if it was, and a later read returns something else.
     async fn write_and_read(&self, number: usize, strategy: &str) -> Result<bool, String> {
         let (key, value) = (format!("{}{number}", self.prefix), number.to_string());
-        let Ok(mut writer) = self.connect(number).await else { return Ok(false) };
-        match writer.request(&["SET", &key, &value], REQUEST_TIMEOUT).await {
+        match self.request(number, &["SET", &key, &value]).await {
             Ok(Value::Error(_)) | Err(_) => return Ok(false),
             Ok(_) => {}
         }
-        // With multi-primary, only the session must see the write: a node that is still joining forwards it.
-        let (reader, reply) = match strategy {
-            "multi-primary" => (number, writer.request(&["GET", &key], REQUEST_TIMEOUT).await),
-            _ => (number + 1, self.request(number + 1, &["GET", &key]).await),
-        };
-        match reply {
+        // With multi-primary, other nodes may receive the write later.
+        let reader = if strategy == "multi-primary" { number } else { number + 1 };
+        match self.request(reader, &["GET", &key]).await {
             Ok(Value::Error(_)) | Err(_) => Ok(true),
             Ok(read) if consort_client::status::text(&read).as_ref() == Some(&value) => Ok(true),
             Ok(read) => Err(format!(
@@ -168,10 +164,8 @@ impl Keyspace<'_> {
     }
 
     async fn request(&self, index: usize, command: &[&str]) -> Result<Value, String> {
-        self.connect(index).await?.request(command, REQUEST_TIMEOUT).await
-    }
-
-    async fn connect(&self, index: usize) -> Result<Connection, String> {
-        Connection::open(self.node(index), &Login::default(), Duration::from_secs(1)).await
+        let mut connection =
+            Connection::open(self.node(index), &Login::default(), Duration::from_secs(1)).await?;
+        connection.request(command, REQUEST_TIMEOUT).await
     }
 }

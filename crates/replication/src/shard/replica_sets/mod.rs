@@ -24,6 +24,7 @@ impl Shard {
             return work;
         }
         work.options.position = merge_positions(work.options.position.take(), replica.session_position());
+        replica.require_relayed(&mut work);
         work.options.wants_position = true;
         if let Requester::Local { position_group, .. } = &mut work.requester {
             *position_group = Some(partition);

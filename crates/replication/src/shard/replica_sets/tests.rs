@@ -213,6 +213,37 @@ fn forward_carries_the_position_of_a_replica_that_stopped_serving() {
     assert_eq!(returned, Some(&expected), "the local replica may be behind when it serves again");
 }
 
+/// The reply to a new connection's read, once the replica serves again but lacks a write that was forwarded.
+fn read_after_relaying(planted: Option<crate::causal::Bug>) -> Option<Reply> {
+    let mut node = Node::new();
+    node.shard.options.planted = planted;
+    node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000 });
+    let member = node.open();
+    let other = (OTHER, ReplicaSetMember { origin: REPLICA_ID + 1, ..ReplicaSetMember::default() });
+    node.place(&[(HERE, ReplicaSetMember { leaving: true, ..member }), other]);
+    let sequence = node.submit(&["SET", "k", "v"]).iter().find_map(|output| match output {
+        Output::Send { message: Message::Forward { sequence, .. }, .. } => Some(*sequence),
+        _ => None,
+    });
+    let answer = Message::Forwarded {
+        sequence: sequence.expect("request is forwarded"),
+        sender_incarnation: HERE.0,
+        outcome: 0,
+        value: encode_value(&Value::OK),
+        position: seen(&[(REPLICA_ID + 1, 1)]).encode(),
+    };
+    node.receive(OTHER, answer);
+    node.place(&[(HERE, member), other]);
+    reply(&node.submit(&["GET", "k"])).map(|(reply, _)| reply.clone())
+}
+
+#[test]
+fn replica_waits_for_what_its_node_has_relayed() {
+    assert_eq!(read_after_relaying(None), None);
+    let planted = Some(crate::causal::Bug::RelayedPositionForgotten);
+    assert_eq!(read_after_relaying(planted), Some(Reply::Done(Value::Null)));
+}
+
 /// It may get a write before the next heartbeat arrives.
 #[test]
 fn new_replica_starts_with_the_median_clock() {
