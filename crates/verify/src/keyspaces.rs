@@ -58,8 +58,6 @@ pub struct Keyspace {
     /// Whether recently acknowledged writes may be lost when all machines lose power.
     pub relaxed: bool,
     pub has_primaries: bool,
-    /// Whether a primary refuses writes while too few replicas are in sync.
-    pub needs_replicas: bool,
     pub is_merged: bool,
     pub leaderless: bool,
     pub replicas: usize,
@@ -92,7 +90,6 @@ impl Keyspace {
             max_lag_ms: 0,
             relaxed: false,
             has_primaries: false,
-            needs_replicas: false,
             is_merged: false,
             leaderless: false,
             replicas: 1,
@@ -153,8 +150,6 @@ impl Keyspace {
             },
             relaxed,
             has_primaries: strategy == "primary-replica",
-            needs_replicas: ack.as_deref().is_some_and(|ack| ack.starts_with("semi-sync"))
-                || field(value, "min_in_sync").and_then(number) > Some(1),
             is_merged,
             leaderless: is_leaderless,
             // For a multi-primary keyspace, `replicas` is the requested policy as text, not a number.

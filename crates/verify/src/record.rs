@@ -43,6 +43,8 @@ pub struct Samples {
     pub all: Vec<Sample>,
     /// Counts by error code.
     pub refusals: BTreeMap<String, u64>,
+    /// When a write was refused because too few replicas were in sync.
+    pub too_few_replicas_at: Vec<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -72,6 +74,9 @@ impl Recorder {
                     false => "(no connection)",
                 };
                 *samples.refusals.entry(reason.to_owned()).or_default() += 1;
+                if is_write && reason == "NOREPLICAS" {
+                    samples.too_few_replicas_at.push(to);
+                }
                 SampleOutcome::Refused
             }
         };

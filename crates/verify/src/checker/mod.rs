@@ -84,7 +84,8 @@ pub fn check_keyspace(
     histories: SharedHistories,
     evidence: &Evidence<'_>,
 ) -> CheckedKeyspace {
-    tolerance::assign(&mut histories.lock().expiring, evidence.fault_records, keyspace.needs_replicas);
+    let refused_at = recorder.lock().too_few_replicas_at.clone();
+    tolerance::assign(&mut histories.lock().expiring, evidence.fault_records, &refused_at);
     let mut checker = Checker {
         shades: evidence
             .fault_records

@@ -13,14 +13,16 @@ use crate::faults::FaultRecord;
 const CLOCK_RECOVERY_US: u64 = 1_000_000;
 /// How long a node takes to notice that its disk has space again.
 const DISK_RECOVERY_US: u64 = 2_000_000;
-/// How long a replica takes to be in sync again after a fault.
-const REJOIN_US: u64 = 3_000_000;
+/// How long before and after a refused write the primary may have refused unobserved. Every client may be
+/// waiting this long for another node.
+const UNOBSERVED_US: u64 = 5_000_000;
 
 /// Sets, on every `SET`, how early or late the key may expire given the faults during its lifetime.
+/// `refused_at` has the times at which the keyspace refused a write for lack of replicas.
 pub fn assign(
     history: &mut History<ExpiringInput, RegisterOutput>,
     faults: &[FaultRecord],
-    needs_replicas: bool,
+    refused_at: &[u64],
 ) {
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();
     for operation in history.operations() {
@@ -32,7 +34,7 @@ pub fn assign(
         let mut operation = operation.clone();
         if let ExpiringInput::Set { lives, leeway, .. } = &mut operation.input {
             let (set_at, last_read) = (operation.invoked_at, last[operation.key.as_str()]);
-            *leeway = key_tolerance(set_at, set_at + *lives, last_read, faults, needs_replicas);
+            *leeway = key_tolerance(set_at, set_at + *lives, last_read, faults, refused_at);
         }
         updated.push(operation);
     }
@@ -44,7 +46,7 @@ fn key_tolerance(
     ends_at: u64,
     last_read: u64,
     faults: &[FaultRecord],
-    needs_replicas: bool,
+    refused_at: &[u64],
 ) -> Tolerance {
     let overlaps = |from: u64, to: u64| set_at <= to && from <= last_read;
     // A leader whose clock was set back continues from its previous time at half speed, until the clock
@@ -60,16 +62,12 @@ fn key_tolerance(
     // Accumulated drift persists.
     let drifted: u64 =
         faults.iter().filter(|fault| fault.from <= last_read).map(|fault| fault.drifted_us).sum();
-    let refuses_writes_until = |fault: &FaultRecord| match fault.kind.as_str() {
-        "clock jump" | "clocks apart" | "clock drift" | "keyspaces" => None,
-        _ if needs_replicas => Some(fault.to + REJOIN_US),
-        "disk full" => Some(fault.to + DISK_RECOVERY_US),
-        _ => None,
-    };
-    let undeletable = faults
-        .iter()
-        .filter_map(|fault| refuses_writes_until(fault).filter(|until| overlaps(fault.from, *until)))
-        .map(|until| until.saturating_sub(ends_at))
+    let disk_full = faults.iter().filter(|fault| fault.kind == "disk full");
+    let undeletable = disk_full
+        .map(|fault| (fault.from, fault.to + DISK_RECOVERY_US))
+        .chain(refused_at.iter().map(|at| (at.saturating_sub(UNOBSERVED_US), at + UNOBSERVED_US)))
+        .filter(|&(from, until)| overlaps(from, until))
+        .map(|(_, until)| until.saturating_sub(ends_at))
         .max()
         .unwrap_or(0);
     let off = jumped + drifted;
@@ -96,7 +94,7 @@ mod tests {
     /// little longer.
     fn leeway(set_at: u64, faults: &[FaultRecord]) -> (u64, u64) {
         let set_at = set_at * SECOND;
-        let computed = key_tolerance(set_at, set_at + SECOND, set_at + SECOND + SECOND / 2, faults, false);
+        let computed = key_tolerance(set_at, set_at + SECOND, set_at + SECOND + SECOND / 2, faults, &[]);
         (computed.early / SECOND, computed.late / SECOND)
     }
 
@@ -131,23 +129,21 @@ mod tests {
     }
 
     #[test]
-    fn lost_replicas_delay_expiry_only_where_writes_need_them() {
-        let late = |kind: &str, set_at: u64, needs_replicas| {
-            let fault = FaultRecord {
+    fn only_a_refused_write_lets_a_lost_replica_delay_expiry() {
+        let late = |set_at: u64, refused_at: &[u64]| {
+            let kill = FaultRecord {
                 from: 10 * SECOND,
                 to: 20 * SECOND,
-                kind: kind.into(),
+                kind: "kill".into(),
                 ..FaultRecord::default()
             };
             let set_at = set_at * SECOND;
-            let tolerance =
-                key_tolerance(set_at, set_at + SECOND, set_at + 2 * SECOND, &[fault], needs_replicas);
+            let tolerance = key_tolerance(set_at, set_at + SECOND, set_at + 2 * SECOND, &[kill], refused_at);
             assert_eq!(tolerance.early, 0);
             tolerance.late / SECOND
         };
-        assert_eq!(late("kill overlap", 9, true), 13);
-        assert_eq!(late("kill overlap", 9, false), 0);
-        assert_eq!((late("kill overlap", 5, true), late("kill overlap", 24, true)), (0, 0));
-        assert_eq!(late("keyspaces", 12, true), 0);
+        assert_eq!(late(12, &[]), 0);
+        let refused_at = [11 * SECOND, 14 * SECOND];
+        assert_eq!([3, 12, 20].map(|set_at| late(set_at, &refused_at)), [0, 6, 0]);
     }
 }
