@@ -385,23 +385,30 @@ fn replay(client: &mut Client) -> [i64; 3] {
     })
 }
 
+/// A cluster whose primary n2 acknowledged `writes` after it was cut off, and a client of that node. `None` if
+/// its lease ended first, as it may on a slow machine.
+fn write_while_cut_off(writes: [&str; 2]) -> Option<(Cluster, Client)> {
+    let cluster = Cluster::start(3, "partitions = 1\ndevelopment.faults = true");
+    let [mut client, mut apart] = [0, 2].map(|node| cluster.client(node));
+    ok(&mut client, "KEYSPACE CREATE k: STRATEGY primary-replica ACK async");
+    client.call_until_ok("KEYSPACE FAILOVER k: TO n2");
+    eventually("n2 is the primary", || {
+        text_of(&apart.call("INFO everything")).contains("groups_led=1").then_some(())
+    });
+    apart.call_until_ok("SET k:a old");
+    apart.call_until_ok("SET k:b old");
+    assert_eq!(apart.call("WAIT 2 0"), Value::Integer(2));
+    let replies = apart.pipeline(&["CONSORT FAULT CUT n0 n1", writes[0], writes[1]].map(String::from));
+    (replies == [Value::OK; 3]).then_some((cluster, apart))
+}
+
 #[test]
 fn an_absent_former_primary_lists_its_writes() {
     for (restarts, strategy) in [(false, "raft"), (true, "multi-primary")] {
-        let mut cluster = Cluster::start(3, "partitions = 1\ndevelopment.faults = true");
-        let [mut client, mut apart] = [0, 2].map(|node| cluster.client(node));
-        ok(&mut client, "KEYSPACE CREATE k: STRATEGY primary-replica ACK async");
-        client.call_until_ok("KEYSPACE FAILOVER k: TO n2");
-        eventually("n2 is the primary", || {
-            text_of(&apart.call("INFO everything")).contains("groups_led=1").then_some(())
-        });
-        apart.call_until_ok("SET k:a old");
-        apart.call_until_ok("SET k:b old");
-        assert_eq!(apart.call("WAIT 2 0"), Value::Integer(2));
-        let writes = ["CONSORT FAULT CUT n0 n1", "SET k:a late", "SET k:b late"];
-        let replies = apart.pipeline(&writes.map(String::from));
-        // On a slow machine the lease ends first. Until it restarts, the node knows such a write as failed.
-        let [a, b] = [1, 2].map(|write| restarts || replies[write] == Value::OK);
+        let writes = ["SET k:a late", "SET k:b late"];
+        let (mut cluster, mut apart) =
+            (0..5).find_map(|_| write_while_cut_off(writes)).expect("the lease outlasts the writes");
+        let mut client = cluster.client(0);
         client.call_until_ok("SET k:b new");
         client.call_until_ok(&format!("KEYSPACE ALTER k: STRATEGY {strategy} FORCE"));
         await_info(&mut client, "k:", "strategy", Some(bulk(strategy)));
@@ -411,10 +418,9 @@ fn an_absent_former_primary_lists_its_writes() {
         } else {
             ok(&mut apart, "CONSORT FAULT HEAL");
         }
-        await_lost(&mut client, &writes[1..]);
-        assert_eq!(replay(&mut client), [a.into(), b.into(), 0], "in {strategy}");
-        let values = [if a { "late" } else { "old" }, "new"];
-        assert_eq!(["a", "b"].map(|key| client.call(&format!("GET k:{key}"))), values.map(bulk));
+        await_lost(&mut client, &writes);
+        assert_eq!(replay(&mut client), [1, 1, 0], "in {strategy}");
+        assert_eq!(["a", "b"].map(|key| client.call(&format!("GET k:{key}"))), ["late", "new"].map(bulk));
     }
 }
 
