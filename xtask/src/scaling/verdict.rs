@@ -23,11 +23,15 @@ impl Verdict {
     pub fn of(case: &Case, strategy: StrategyKind, small: Cost, large: Cost) -> Verdict {
         let is_known = case.known_in.contains(&strategy);
         let margin = if is_known { KNOWN_MARGIN } else { MARGIN };
-        let exceeds =
-            |order: Order, small: u64, large: u64| large as f64 > margin * order.growth() * small as f64;
-        let exceeds = exceeds(case.work, small.blocks, large.blocks)
-            || exceeds(case.log, small.logged_bytes, large.logged_bytes);
-        match (exceeds, is_known) {
+        let exceeds = |margin: f64, work: Order, log: Order| {
+            large.blocks as f64 > margin * work.growth() * small.blocks as f64
+                || large.logged_bytes as f64 > margin * log.growth() * small.logged_bytes as f64
+        };
+        // A known excess is at most linear.
+        if exceeds(MARGIN, Order::Linear, Order::Linear) {
+            return Verdict::Excess;
+        }
+        match (exceeds(margin, case.work, case.log), is_known) {
             (false, false) => Verdict::Ok,
             (true, true) => Verdict::Known,
             (true, false) => Verdict::Excess,
@@ -50,6 +54,8 @@ mod tests {
             (StrategyKind::Raft, cost(10_000, 10), Verdict::Excess),
             (StrategyKind::Raft, cost(100, 100), Verdict::Excess),
             (StrategyKind::Leaderless, cost(100, 100), Verdict::Known),
+            (StrategyKind::Leaderless, cost(10_000, 100), Verdict::Excess),
+            (StrategyKind::Leaderless, cost(100, 1000), Verdict::Excess),
             (StrategyKind::Leaderless, cost(1100, 11), Verdict::Stale),
         ] {
             assert_eq!(Verdict::of(&cases[0], strategy, cost(100, 10), large), verdict);
