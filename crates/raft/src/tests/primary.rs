@@ -195,10 +195,13 @@ fn joining_member_counts_once_admission_is_requested() {
 /// `--focus hot`).
 #[test]
 fn admission_requires_the_current_configuration_version() {
-    let mut harness = leading(&[1, 3], Acknowledgement::Sync);
-    harness.advance_ms(60);
-    let current = harness.raft.version_known();
-    let mut is_admitted_with = |version: u64, index: u64| {
+    let start = |planted| {
+        let mut harness = leading(&[1, 3], Acknowledgement::Sync);
+        harness.raft.options.planted = planted;
+        harness.advance_ms(60);
+        harness
+    };
+    let is_admitted_with = |harness: &mut Harness, version: u64, index: u64| {
         let mut requests = Vec::new();
         for _ in 0..4 {
             requests.extend(harness.advance_ms(60).reconfigurations.clone());
@@ -210,10 +213,20 @@ fn admission_requires_the_current_configuration_version() {
         }
         requests.contains(&Reconfiguration::Admit(NodeId(2)))
     };
-    assert!(!is_admitted_with(current - 1, 1), "a stale configuration could make it drop its log");
-    assert!(!is_admitted_with(0, 1), "it considers itself in sync by an earlier configuration");
-    assert!(!is_admitted_with(current, 0), "it restarted empty and lost what it had acknowledged");
-    assert!(is_admitted_with(current, 1));
+    let mut harness = start(None);
+    let current = harness.raft.version_known();
+    assert!(
+        !is_admitted_with(&mut harness, current - 1, 1),
+        "a stale configuration could make it drop its log"
+    );
+    assert!(!is_admitted_with(&mut harness, 0, 1), "it considers itself in sync by an earlier configuration");
+    assert!(
+        !is_admitted_with(&mut harness, current, 0),
+        "it restarted empty and lost what it had acknowledged"
+    );
+    assert!(is_admitted_with(&mut harness, current, 1));
+    let mut planted = start(Some(Bug::AdmitsWithStaleConfiguration));
+    assert!(is_admitted_with(&mut planted, current - 1, 1), "the planted bug is detected");
 }
 
 #[test]

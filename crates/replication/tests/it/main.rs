@@ -10,6 +10,8 @@ mod expiry;
 mod forced;
 mod memory;
 mod notifications;
+#[cfg(feature = "planted-bugs")]
+mod planted;
 mod reads;
 mod support;
 

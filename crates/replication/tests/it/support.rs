@@ -219,6 +219,13 @@ impl Cluster {
         self.send_placement();
     }
 
+    /// Orders a split, but never records its child.
+    #[cfg(feature = "planted-bugs")]
+    pub fn split(&mut self, split: consort_replication::model::placement::Split) {
+        Arc::make_mut(&mut self.placement).split = Some(split);
+        self.place(|_| {});
+    }
+
     /// Changes the group's configuration, as the catalogue would.
     pub fn configure(&mut self, change: impl FnOnce(&mut Configuration)) {
         self.alter(|group| change(&mut group.configuration));

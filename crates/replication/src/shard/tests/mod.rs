@@ -20,6 +20,7 @@ use crate::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 
 mod clocks;
 mod flush;
+mod reconfiguration;
 mod restore;
 
 const GROUP: PartitionId = PartitionId(1 << 16);
@@ -172,6 +173,8 @@ impl Cluster {
                 self.replica_set.exclude(node)
             }
             Reconfiguration::Reactivate => self.replica_set.reactivate(from),
+            Reconfiguration::Leave => drop(self.replica_set.members.remove(&from)),
+            Reconfiguration::ConfirmQuorums if !self.replica_set.awaits_hints() => self.replica_set.settle(),
             _ => {}
         }
         if self.replica_set != before {

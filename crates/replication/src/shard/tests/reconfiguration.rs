@@ -1,0 +1,54 @@
+//! Changes of members and quorums while one replica holds the only copy of an acknowledged write. Each test
+//! also runs with the planted bugs that break its rule.
+
+use super::*;
+use crate::causal::Bug;
+
+/// Cuts off the first replica, which then acknowledges a write on its own.
+fn with_a_single_copy(replica_set: ReplicaSet, planted: Option<Bug>) -> Cluster {
+    let mut cluster = Cluster::with(&[0; 3], replica_set, |options| options.planted = planted);
+    cluster.cut_off(&[ONE]);
+    assert_eq!(cluster.execute(ONE, "SET k v", 50), "OK");
+    cluster
+}
+
+#[test]
+fn leaving_replica_hands_over_its_writes_first() {
+    for (planted, value) in [(None, "v"), (Some(Bug::LeavesAtOnce), "Null")] {
+        let mut cluster = with_a_single_copy(multi_primary(), planted);
+        cluster.replica_set.members.get_mut(&ONE).expect("a member").leaving = true;
+        cluster.place();
+        cluster.run_for(Duration::from_secs(3));
+        cluster.cut.clear();
+        cluster.run_for(Duration::from_secs(5));
+        assert!(!cluster.replica_set.members.contains_key(&ONE), "{planted:?}: it has left");
+        assert_eq!(cluster.execute(TWO, "GET k", 50), value, "{planted:?}");
+    }
+}
+
+#[test]
+fn read_quorum_shrinks_only_once_all_replicas_hold_the_earlier_writes() {
+    let quorums = |read, write| Leaderless {
+        replicas: 3,
+        read,
+        write,
+        conflict: Conflict::Lww,
+        sloppy: false,
+        groups: 0,
+    };
+    for planted in [None, Some(Bug::QuorumsAtOnce), Some(Bug::RaiseUnconfirmed)] {
+        let slots = (0, consort_data::slot::SLOTS - 1);
+        let before = quorums(Level::All, Level::Count(1));
+        let mut cluster =
+            with_a_single_copy(ReplicaSet::founding_leaderless(&[ONE, TWO, THREE], slots, before), planted);
+        cluster.replica_set.alter(quorums(Level::Count(1), Level::All));
+        cluster.place();
+        cluster.run_for(Duration::from_secs(3));
+        let reply = cluster.execute(TWO, "GET k", 50);
+        assert_eq!(reply == "Null", planted.is_some(), "{planted:?}: {reply}");
+        cluster.cut.clear();
+        cluster.run_for(Duration::from_secs(5));
+        assert_eq!(cluster.replica_set.unsettled_version, 0, "{planted:?}: the change completes");
+        assert_eq!(cluster.execute(TWO, "GET k", 50), "v", "{planted:?}");
+    }
+}
