@@ -168,7 +168,7 @@ fn five_million_bytes() {
 }
 
 #[test]
-#[ignore = "long"]
+#[ignore = "long: ./test simulator"]
 fn fifty_million_bytes() {
     run(50_000_000, 2);
 }

@@ -90,7 +90,7 @@ fn every(default: usize) -> usize {
 #[ignore = "long: ./test simulator"]
 fn move_completes_after_a_brief_crash_at_any_event() {
     for chance in 0..4 {
-        let (events, runs) = kill_at_each_event(MOVE, chance, 300 * MILLISECOND, false, every(397));
+        let (events, runs) = kill_at_each_event(MOVE, chance, 300 * MILLISECOND, false, every(131));
         println!("move {chance}: {events} events, {runs} crashes of 300 ms each");
     }
 }
@@ -100,7 +100,7 @@ fn move_completes_after_a_brief_crash_at_any_event() {
 #[ignore = "long: ./test simulator"]
 fn node_with_a_long_crash_at_any_event_of_a_move_is_replaced() {
     for chance in 0..4 {
-        let (events, runs) = kill_at_each_event(MOVE, chance, 9 * SECOND, true, every(599));
+        let (events, runs) = kill_at_each_event(MOVE, chance, 9 * SECOND, true, every(199));
         println!("move {chance}: {events} events, {runs} crashes of 9 s each");
     }
 }
@@ -109,7 +109,7 @@ fn node_with_a_long_crash_at_any_event_of_a_move_is_replaced() {
 #[ignore = "long: ./test simulator"]
 fn split_completes_after_a_brief_crash_at_any_event() {
     for chance in 0..4 {
-        let (events, runs) = kill_at_each_event(SPLIT, chance, 300 * MILLISECOND, false, every(397));
+        let (events, runs) = kill_at_each_event(SPLIT, chance, 300 * MILLISECOND, false, every(131));
         println!("split {chance}: {events} events, {runs} crashes of 300 ms each");
     }
 }
@@ -118,7 +118,7 @@ fn split_completes_after_a_brief_crash_at_any_event() {
 #[ignore = "long: ./test simulator"]
 fn node_with_a_long_crash_at_any_event_of_a_split_is_replaced() {
     for chance in 0..4 {
-        let (events, runs) = kill_at_each_event(SPLIT, chance, 9 * SECOND, true, every(599));
+        let (events, runs) = kill_at_each_event(SPLIT, chance, 9 * SECOND, true, every(199));
         println!("split {chance}: {events} events, {runs} crashes of 9 s each");
     }
 }

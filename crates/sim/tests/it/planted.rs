@@ -191,7 +191,7 @@ fn focused_seeds_pass() {
         Focus::Leaderless,
         Focus::Memory,
     ] {
-        for seed in 1..=5 {
+        for seed in 1..=8 {
             let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
             assert_eq!(outcome.violation, None, "{focus:?}, seed {seed}");
         }

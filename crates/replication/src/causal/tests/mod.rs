@@ -59,7 +59,7 @@ fn run_apart(seed: u64, bug: Option<Bug>) -> Counters {
 fn truncated_replicas_merge_their_states() {
     let run =
         |seed| std::panic::catch_unwind(|| run_apart(seed, None)).unwrap_or_else(|_| panic!("seed {seed}"));
-    assert!(seeds(0..12).map(|seed| run(seed).truncated).sum::<u64>() > 0);
+    assert!(seeds(0..30).map(|seed| run(seed).truncated).sum::<u64>() > 10);
     let is_found = |seed| std::panic::catch_unwind(|| run_apart(seed, Some(Bug::StatesNotMerged))).is_err();
     assert!((0..50).any(is_found), "the planted bug was not found");
 }
