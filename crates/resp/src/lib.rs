@@ -10,8 +10,10 @@
 
 mod double;
 mod encode;
+mod error_code;
 mod escape;
 mod inline;
+pub mod known_error;
 mod limits;
 mod line;
 mod peek;
@@ -22,7 +24,9 @@ mod value;
 
 pub use double::{DOUBLE_BYTES, format_double};
 pub use encode::{Protocol, encode, encode_bulk, encode_request};
+pub use error_code::ErrorCode;
 pub use escape::{Escaped, Printable};
+pub use known_error::KnownError;
 pub use limits::{Limits, ProtocolError};
 pub use peek::peek_request;
 pub use reply::ValueDecoder;

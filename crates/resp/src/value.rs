@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::{Protocol, encode};
+use crate::{ErrorCode, Protocol, encode};
 
 /// A RESP3 value. Types that RESP2 lacks are encoded for it as in Redis.
 #[derive(Clone, Debug, PartialEq)]
@@ -69,5 +69,12 @@ impl Value {
 
     pub fn is_error(&self) -> bool {
         matches!(self, Value::Error(_))
+    }
+
+    pub fn error_code(&self) -> Option<ErrorCode> {
+        match self {
+            Value::Error(text) => ErrorCode::of(text),
+            _ => None,
+        }
     }
 }
