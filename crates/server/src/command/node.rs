@@ -14,7 +14,7 @@ use super::{Action, Call, ChangeBuilder, bulk, error, integer, lossy, map, parse
 use crate::base::aliases::NODE_SETTINGS;
 use crate::config::MAX_WEIGHT;
 use crate::config::profile::keyword;
-use crate::config::units::with_reason;
+use crate::config::units::Accepts;
 use crate::ops::upgrade::Upgrade;
 use crate::state::cluster_view::ClusterState;
 use crate::state::copies;
@@ -140,7 +140,7 @@ fn remove(call: &mut Call<'_>) -> Action {
 struct Setting {
     name: &'static str,
     get: fn(&Settings) -> u64,
-    accepts: &'static str,
+    accepts: Accepts,
     parse: fn(&str) -> Option<u64>,
     /// Returns `None` if the value is out of range.
     set: fn(&mut Settings, u64) -> Option<()>,
@@ -150,7 +150,7 @@ const SETTINGS: &[Setting] = &[
     Setting {
         name: "move-bytes-per-second",
         get: |settings| settings.move_bytes_per_second,
-        accepts: "a size (1048576, 4mb), 0 for no limit",
+        accepts: Accepts::Size("a size (1048576, 4mb), 0 for no limit"),
         parse: |text| consort_parse::size(text).ok(),
         set: |settings, value| {
             settings.move_bytes_per_second = value;
@@ -160,7 +160,7 @@ const SETTINGS: &[Setting] = &[
     Setting {
         name: "moves-at-once",
         get: |settings| u64::from(settings.moves_at_once),
-        accepts: "a number from 1 to 1000",
+        accepts: Accepts::Other("a number from 1 to 1000"),
         parse: consort_parse::number,
         set: |settings, value| {
             settings.moves_at_once = u32::try_from(value).ok().filter(|value| (1..=1000).contains(value))?;
@@ -170,7 +170,9 @@ const SETTINGS: &[Setting] = &[
     Setting {
         name: "replace-after",
         get: |settings| settings.replace_after_ms,
-        accepts: "milliseconds, or a duration such as 5min, of at least 3s; 0 for never",
+        accepts: Accepts::Milliseconds(
+            "milliseconds, or a duration such as 5min, of at least 3s; 0 for never",
+        ),
         parse: |text| consort_parse::milliseconds(text).ok(),
         set: |settings, value| {
             let is_long_enough = value == 0 || Duration::from_millis(value) >= LIVENESS_WINDOW;
@@ -181,7 +183,7 @@ const SETTINGS: &[Setting] = &[
     Setting {
         name: "replication-factor",
         get: |settings| u64::from(settings.replication_factor),
-        accepts: "a number from 1 to 9",
+        accepts: Accepts::Other("a number from 1 to 9"),
         parse: consort_parse::number,
         set: |settings, value| {
             settings.replication_factor =
@@ -227,7 +229,7 @@ fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
     let mut settings = catalogue.settings.clone();
     match (setting.parse)(&value).and_then(|value| (setting.set)(&mut settings, value)) {
         Some(()) => Ok(Change::Settings(settings)),
-        None => Err(error(format!("ERR {name} takes one value: {}", with_reason(setting.accepts, &value)))),
+        None => Err(error(format!("ERR {name} takes one value: {}", setting.accepts.with_reason(&value)))),
     }
 }
 

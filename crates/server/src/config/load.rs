@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::field::{Draft, Field, env_name, fields};
-use super::units::with_reason;
 use super::{
     Address, Config, Hints, Limits, Membership, NodeConfig, Storage, Timing, Tokens, file, nodes, redact,
     redis_names, validate,
@@ -265,7 +264,7 @@ fn set_named(path: &str, value: &str, shown: &str, draft: &mut Draft, problems: 
 fn set(field: &Field, value: &str, shown: &str, draft: &mut Draft, problems: &mut Vec<String>) {
     // Spaces are kept wherever they are valid, as in a password.
     if (field.set)(draft, value).or_else(|| (field.set)(draft, value.trim())).is_none() {
-        let accepts = with_reason(field.accepts, value);
+        let accepts = field.accepts.with_reason(value);
         let value = if field.secret { redact::HIDDEN.into() } else { redact::value(value) };
         problems.push(format!("{shown} is \"{value}\"; accepted: {accepts}"));
     }

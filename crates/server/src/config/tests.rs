@@ -374,7 +374,8 @@ fn every_word_ignores_case_and_every_switch_takes_a_boolean() {
     let defaults = load(Sources::default()).expect("valid").config;
     for field in fields() {
         let default = (field.get)(&defaults).trim_matches('"').to_owned();
-        let is_word = field.accepts.split([' ', ',']).any(|word| word == default && !word.is_empty());
+        let accepts = field.accepts.to_string();
+        let is_word = accepts.split([' ', ',']).any(|word| word == default && !word.is_empty());
         let boolean = [("yes", "TRUE"), ("no", "False")].into_iter().find(|(word, _)| *word == default);
         for value in boolean
             .map(|(_, value)| value.to_owned())

@@ -1,5 +1,6 @@
 //! Durations and sizes in the configuration and its messages. [`consort_parse`] has the syntax.
 
+use std::fmt;
 use std::time::Duration;
 
 use consort_parse::{Address, Invalid};
@@ -12,22 +13,43 @@ pub fn parse_bytes(text: &str) -> Option<u64> {
     consort_parse::size(text).ok()
 }
 
-/// The description of a setting's accepted values, followed by the reason if `value` is not even of the kind
-/// that the description names.
-pub fn with_reason(accepts: &str, value: &str) -> String {
-    let reason = match () {
-        () if accepts.starts_with("milliseconds") => consort_parse::milliseconds(value).err(),
-        () if accepts.contains("a duration") => consort_parse::duration(value).err(),
-        () if accepts.contains("a size") || accepts.contains("KiB") => consort_parse::size(value).err(),
-        () if accepts.contains("an address") || accepts.contains("host:port") => {
-            Address::to_listen(value).err()
+/// The description of a setting's accepted values, by their syntax.
+#[derive(Clone, Copy, Debug)]
+pub enum Accepts {
+    /// A duration, in which a bare number means milliseconds.
+    Milliseconds(&'static str),
+    Duration(&'static str),
+    Size(&'static str),
+    Address(&'static str),
+    Other(&'static str),
+}
+
+impl Accepts {
+    /// The description, followed by the reason if `value` does not even have the syntax.
+    pub fn with_reason(self, value: &str) -> String {
+        let reason = match self {
+            Accepts::Milliseconds(_) => consort_parse::milliseconds(value).err(),
+            Accepts::Duration(_) => consort_parse::duration(value).err(),
+            Accepts::Size(_) => consort_parse::size(value).err(),
+            Accepts::Address(_) => Address::to_listen(value).err(),
+            Accepts::Other(_) => None,
+        };
+        match reason {
+            Some(Invalid::SizeUnit) if value.ends_with('%') => self.to_string(),
+            Some(reason) => format!("{self} ({reason})"),
+            None => self.to_string(),
         }
-        () => None,
-    };
-    match reason {
-        Some(Invalid::SizeUnit) if value.ends_with('%') => accepts.to_owned(),
-        Some(reason) => format!("{accepts} ({reason})"),
-        None => accepts.to_owned(),
+    }
+}
+
+impl fmt::Display for Accepts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Accepts::Milliseconds(text)
+        | Accepts::Duration(text)
+        | Accepts::Size(text)
+        | Accepts::Address(text)
+        | Accepts::Other(text)) = self;
+        f.write_str(text)
     }
 }
 

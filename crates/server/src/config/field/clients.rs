@@ -6,7 +6,7 @@ use consort_parse::{number, word};
 
 use super::{Field, put, quoted};
 use crate::config::parse::{between, name, secret, select_profiles, size, yes_or_no};
-use crate::config::units::{format_bytes, format_duration, parse_duration};
+use crate::config::units::{Accepts, format_bytes, format_duration, parse_duration};
 use crate::config::{Redirect, ScanScope};
 
 pub(super) const PROTOCOL: &[Field] = &[
@@ -15,7 +15,7 @@ pub(super) const PROTOCOL: &[Field] = &[
         about: "The password that clients must give in AUTH or HELLO before any other command. If empty, this \
              node accepts the passwords of the other members, and is open only if the cluster has none. \
              Removing the setting does not open the cluster.",
-        accepts: "a string, empty for none",
+        accepts: Accepts::Other("a string, empty for none"),
         set: |draft, text| put(&mut draft.config.password.text, secret(text)?),
         get: |config| quoted(config.password.text.as_deref().unwrap_or_default()),
         secret: true,
@@ -24,7 +24,7 @@ pub(super) const PROTOCOL: &[Field] = &[
         path: "password_file",
         about: "A file that holds `password`. A second line is also accepted, for a rotation. The node applies \
              changes of the file within a second.",
-        accepts: "a path, empty for none",
+        accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.password.file, secret(text)?.map(PathBuf::from)),
         get: |config| quoted(&config.password.file().map(|path| path.to_string_lossy()).unwrap_or_default()),
         secret: false,
@@ -37,7 +37,7 @@ pub(super) const PROTOCOL: &[Field] = &[
              Cluster; use it only if every client is a cluster client. A node then still serves reads from \
              its own replicas, with the same consistency as the leader. never: no connections. CONFIG SET \
              cluster-redirect changes it.",
-        accepts: "never, aware or always",
+        accepts: Accepts::Other("never, aware or always"),
         set: |draft, text| put(&mut draft.config.redirect, Redirect::parse(text)?),
         get: |config| quoted(config.redirect.name()),
         secret: false,
@@ -48,7 +48,7 @@ pub(super) const PROTOCOL: &[Field] = &[
                 node: the node's share, as in Redis Cluster, for clients that ask every primary and \
                 combine the replies. Use the same value on all nodes. CONFIG SET cluster-scan-scope \
                 changes it.",
-        accepts: "cluster or node",
+        accepts: Accepts::Other("cluster or node"),
         set: |draft, text| put(&mut draft.config.scan_scope, ScanScope::parse(text)?),
         get: |config| quoted(config.scan_scope.name()),
         secret: false,
@@ -59,7 +59,7 @@ pub(super) const PROTOCOL: &[Field] = &[
                 then refuse commands across slots themselves, such as StackExchange.Redis. The node then \
                 refuses CLUSTER, except CLUSTER PARTITIONS, and never sends MOVED, so cluster clients cannot \
                 connect. Use the same value on all nodes.",
-        accepts: "cluster or standalone",
+        accepts: Accepts::Other("cluster or standalone"),
         set: |draft, text| {
             let index = ["cluster", "standalone"].iter().position(|mode| *mode == word(text))?;
             put(&mut draft.config.is_standalone, index == 1)
@@ -74,7 +74,7 @@ pub(super) const PROTOCOL: &[Field] = &[
                 exit on an error that they do not know. The client can then no longer tell a refused write \
                 from one that may have happened, and its library may send the write again. Connections that \
                 have sent CONSORT, KEYSPACE, NODE, BACKUP or ACL still get the errors.",
-        accepts: "no or yes",
+        accepts: Accepts::Other("no or yes"),
         set: |draft, text| put(&mut draft.config.disconnect_on_failover, yes_or_no(text)?),
         get: |config| quoted(if config.disconnect_on_failover { "yes" } else { "no" }),
         secret: false,
@@ -85,8 +85,10 @@ pub(super) const PROTOCOL: &[Field] = &[
                 writes that grow data are refused instead. The policy belongs to the cluster, and this \
                 setting applies only if the cluster has never had one. CONFIG SET maxmemory-policy changes \
                 it on all nodes, permanently.",
-        accepts: "noeviction, allkeys-lru, allkeys-lfu, allkeys-lrm, allkeys-random, volatile-lru, \
-                  volatile-lfu, volatile-lrm, volatile-random or volatile-ttl",
+        accepts: Accepts::Other(
+            "noeviction, allkeys-lru, allkeys-lfu, allkeys-lrm, allkeys-random, volatile-lru, volatile-lfu, \
+             volatile-lrm, volatile-random or volatile-ttl",
+        ),
         set: |draft, text| {
             put(&mut draft.config.maxmemory_policy, consort_data::Eviction::parse(word(text).as_bytes())?)
         },
@@ -100,7 +102,7 @@ pub(super) const SENTINEL: &[Field] = &[
         path: "sentinel.name",
         about: "The service name under which Sentinel clients find the cluster. If empty, the node reports \
                 no service and does not publish +switch-master. Use the same value on all nodes.",
-        accepts: "up to 64 letters, digits, '.', '_' or '-', empty for none",
+        accepts: Accepts::Other("up to 64 letters, digits, '.', '_' or '-', empty for none"),
         set: |draft, text| {
             put(&mut draft.config.sentinel.name, if text.is_empty() { None } else { Some(name(text)?) })
         },
@@ -112,7 +114,7 @@ pub(super) const SENTINEL: &[Field] = &[
         about: "Opens a Sentinel port this far above the client port: 20000 gives 26379 for 6379. There the \
                 node is only a Sentinel, and asks for sentinel.password instead of the cluster's passwords. \
                 Sentinel queries also work on the client port. Use the same value on all nodes.",
-        accepts: "a number from 1 to 65534, 0 for no Sentinel port",
+        accepts: Accepts::Other("a number from 1 to 65534, 0 for no Sentinel port"),
         set: |draft, text| put(&mut draft.config.sentinel.port_offset, number(text)?),
         get: |config| config.sentinel.port_offset.to_string(),
         secret: false,
@@ -121,7 +123,7 @@ pub(super) const SENTINEL: &[Field] = &[
         path: "sentinel.password",
         about: "The password of the Sentinel port, with any user name. If empty, anyone who can reach that \
                 port can read the nodes' addresses and see which are up.",
-        accepts: "a string, empty for none",
+        accepts: Accepts::Other("a string, empty for none"),
         set: |draft, text| put(&mut draft.config.sentinel.password.text, secret(text)?),
         get: |config| quoted(config.sentinel.password.text.as_deref().unwrap_or_default()),
         secret: true,
@@ -129,7 +131,7 @@ pub(super) const SENTINEL: &[Field] = &[
     Field {
         path: "sentinel.password_file",
         about: "A file that holds `sentinel.password`, read like `password_file`.",
-        accepts: "a path, empty for none",
+        accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.sentinel.password.file, secret(text)?.map(PathBuf::from)),
         get: |config| {
             quoted(&config.sentinel.password.file().map(|path| path.to_string_lossy()).unwrap_or_default())
@@ -142,7 +144,7 @@ pub(super) const SENTINEL: &[Field] = &[
                 HELLO, for libraries that check it before they read from a replica. These nodes still accept \
                 writes, but some libraries will send them none. A node that becomes the master closes the \
                 connections on which ROLE or INFO called it a replica.",
-        accepts: "no or yes",
+        accepts: Accepts::Other("no or yes"),
         set: |draft, text| put(&mut draft.config.sentinel.replica_role, yes_or_no(text)?),
         get: |config| quoted(if config.sentinel.replica_role { "yes" } else { "no" }),
         secret: false,
@@ -156,8 +158,10 @@ pub(super) const READS: &[Field] = &[
              for clients that cannot send Consort's own commands. Profiles use the syntax of ACL SETUSER \
              and act like CLIENT CONSISTENCY, CLIENT ACK and CLIENT QUORUM. A listed number is an alias of \
              database 0; the other numbers use the keyspaces' defaults.",
-        accepts: "none, or numbers from 1 to 1000 each followed by a profile, such as 1 consistency=session, 2 \
+        accepts: Accepts::Other(
+            "none, or numbers from 1 to 1000 each followed by a profile, such as 1 consistency=session, 2 \
              consistency=bounded:100 ack=semi-sync:1, 3 r=1 w=all",
+        ),
         set: |draft, text| put(&mut draft.config.select_profiles, select_profiles(text)?),
         get: |config| {
             let pairs = config.select_profiles.iter().map(|(number, profile)| {
@@ -175,7 +179,7 @@ pub(super) const READS: &[Field] = &[
              at a time. They are removed when the load without them would be below half of this. Only reads \
              that several replicas may serve count: bounded, session and eventual reads in keyspaces with \
              leaders. 0 disables read replicas.",
-        accepts: "a number from 0 to 1000000000",
+        accepts: Accepts::Other("a number from 0 to 1000000000"),
         set: |draft, text| put(&mut draft.config.hot_reads, between(number(text)?, 0, 1_000_000_000)?),
         get: |config| config.hot_reads.to_string(),
         secret: false,
@@ -183,7 +187,7 @@ pub(super) const READS: &[Field] = &[
     Field {
         path: "reads.leases",
         about: "Whether this node may answer strong reads under a leader lease, and bounded reads by the age of its copy. Both rely on its monotonic clock, which counts suspend but may stop in a paused or migrating virtual machine. With no, these reads first ask the other replicas, which costs a round trip per batch of reads.",
-        accepts: "yes or no",
+        accepts: Accepts::Other("yes or no"),
         set: |draft, text| put(&mut draft.config.lease_reads, yes_or_no(text)?),
         get: |config| quoted(if config.lease_reads { "yes" } else { "no" }),
         secret: false,
@@ -196,7 +200,7 @@ pub(super) const LIMITS: &[Field] = &[
         about: "The maximum number of client connections; further ones get an error and are closed. Each uses \
              a file descriptor, and the process needs about 350 more, plus one for each log segment. If the \
              system allows fewer (ulimit -Hn), the limit is lowered.",
-        accepts: "a number from 1 to 1000000",
+        accepts: Accepts::Other("a number from 1 to 1000000"),
         set: |draft, text| put(&mut draft.config.limits.max_clients, between(number(text)?, 1, 1_000_000)?),
         get: |config| config.limits.max_clients.to_string(),
         secret: false,
@@ -207,7 +211,7 @@ pub(super) const LIMITS: &[Field] = &[
              A write is sent to followers in one piece and delays the heartbeats behind it: at 1 Gbit/s, \
              32MiB take as long as the default election timeout, which would trigger an election in every \
              partition that the node leads.",
-        accepts: "a size from 1KiB to 512MiB",
+        accepts: Accepts::Size("a size from 1KiB to 512MiB"),
         set: |draft, text| put(&mut draft.config.limits.bulk_bytes, size(text, 1 << 10, 512 << 20)? as usize),
         get: |config| quoted(&format_bytes(config.limits.bulk_bytes as u64)),
         secret: false,
@@ -216,7 +220,7 @@ pub(super) const LIMITS: &[Field] = &[
         path: "limits.request_bytes",
         about: "The maximum size of a command with all its arguments, such as MSET with many values. At least \
              limits.bulk_bytes + 64KiB.",
-        accepts: "a size from 65KiB to 1GiB",
+        accepts: Accepts::Size("a size from 65KiB to 1GiB"),
         set: |draft, text| {
             put(&mut draft.config.limits.request_bytes, size(text, 65 << 10, 1 << 30)? as usize)
         },
@@ -229,7 +233,7 @@ pub(super) const LIMITS: &[Field] = &[
              reads nothing for 30 s, it is disconnected to protect the node's memory. At least \
              limits.bulk_bytes, or the longest value could not be read. The same limit applies to the names \
              of the keys queued for a Redis replica (PSYNC).",
-        accepts: "a size from 64KiB to 16GiB",
+        accepts: Accepts::Size("a size from 64KiB to 16GiB"),
         set: |draft, text| {
             put(&mut draft.config.limits.output_buffer_bytes, size(text, 64 << 10, 16 << 30)? as usize)
         },
@@ -242,7 +246,7 @@ pub(super) const LIMITS: &[Field] = &[
              read until there is room. A node has about 4096 requests in flight in total; beyond that each \
              connection gets an equal share, so that many pipelines cannot keep the node busy for longer \
              than an election timeout.",
-        accepts: "a number from 1 to 1000000",
+        accepts: Accepts::Other("a number from 1 to 1000000"),
         set: |draft, text| put(&mut draft.config.limits.in_flight, between(number(text)?, 1, 1_000_000)?),
         get: |config| config.limits.in_flight.to_string(),
         secret: false,
@@ -251,7 +255,7 @@ pub(super) const LIMITS: &[Field] = &[
         path: "limits.idle_timeout",
         about: "A connection without traffic for this long is closed, unless it is in a blocking command. 0 \
              means never.",
-        accepts: "a duration such as 5m, or 0",
+        accepts: Accepts::Duration("a duration such as 5m, or 0"),
         set: |draft, text| put(&mut draft.config.limits.idle_timeout, parse_duration(text)?),
         get: |config| quoted(&format_duration(config.limits.idle_timeout)),
         secret: false,

@@ -6,6 +6,7 @@ mod operations;
 mod replication;
 mod security;
 
+use super::units::Accepts;
 use super::{Address, Config};
 use crate::base::aliases::CONFIG_FIELDS;
 
@@ -17,7 +18,7 @@ pub struct Field {
     /// The documentation for operators.
     pub about: &'static str,
     /// Describes the accepted values in error messages.
-    pub accepts: &'static str,
+    pub accepts: Accepts,
     /// Parses and stores a value; `None` if it is invalid.
     pub(super) set: fn(&mut Draft, &str) -> Option<()>,
     /// Formats the value as TOML.

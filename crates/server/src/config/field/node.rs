@@ -7,6 +7,7 @@ use consort_parse::{number, word};
 use super::{Field, put, quoted};
 use crate::config::nodes::is_valid_zone;
 use crate::config::parse::{between, listener, name, yes_or_no};
+use crate::config::units::Accepts;
 use crate::config::{Address, MAX_WORKERS, MaxMemory};
 
 const NAME: &str = "1 to 64 letters, digits, '.', '_' or '-'";
@@ -17,7 +18,7 @@ pub(super) const NODE: &[Field] = &[
         path: "cluster",
         about: "The name of the cluster. Nodes connect only to peers with the same cluster name, so two \
              clusters on one network cannot mix.",
-        accepts: NAME,
+        accepts: Accepts::Other(NAME),
         set: |draft, text| put(&mut draft.config.cluster, name(text)?),
         get: |config| quoted(&config.cluster),
         secret: false,
@@ -25,7 +26,7 @@ pub(super) const NODE: &[Field] = &[
     Field {
         path: "name",
         about: "The name of this node: one of the names under [[nodes]]. Optional if [[nodes]] has one entry.",
-        accepts: NAME,
+        accepts: Accepts::Other(NAME),
         set: |draft, text| put(&mut draft.node, Some(name(text)?)),
         get: |config| quoted(&config.node),
         secret: false,
@@ -34,7 +35,9 @@ pub(super) const NODE: &[Field] = &[
         path: "zone",
         about: "The failure domain of this node, for platforms that choose it only when the node starts. It \
              overrides the node's zone under [[nodes]], and the other founders need not know it.",
-        accepts: "up to 64 letters, digits, '.', '_' or '-', empty for the zone under [[nodes]]",
+        accepts: Accepts::Other(
+            "up to 64 letters, digits, '.', '_' or '-', empty for the zone under [[nodes]]",
+        ),
         set: |draft, text| put(&mut draft.config.zone, is_valid_zone(text).then(|| text.into())?),
         get: |config| quoted(&config.zone),
         secret: false,
@@ -43,7 +46,7 @@ pub(super) const NODE: &[Field] = &[
         path: "region",
         about: "The site of this node. Links to other regions are treated as distant whatever their round \
              trip. The option REGIONS places a keyspace by it.",
-        accepts: "up to 64 letters, digits, '.', '_' or '-', empty for none",
+        accepts: Accepts::Other("up to 64 letters, digits, '.', '_' or '-', empty for none"),
         set: |draft, text| put(&mut draft.config.region, is_valid_zone(text).then(|| text.into())?),
         get: |config| quoted(&config.region),
         secret: false,
@@ -52,7 +55,7 @@ pub(super) const NODE: &[Field] = &[
         path: "witness",
         about: "A witness holds copies and votes like any node, but serves no keys and hands every leadership \
              on. In a third region, it lets two regions survive the loss of either.",
-        accepts: "no or yes",
+        accepts: Accepts::Other("no or yes"),
         set: |draft, text| put(&mut draft.config.witness, yes_or_no(text)?),
         get: |config| quoted(if config.witness { "yes" } else { "no" }),
         secret: false,
@@ -61,7 +64,7 @@ pub(super) const NODE: &[Field] = &[
         path: "peer_compression",
         about: "Compresses data for peers that are in another region or at least 20 ms away. Even with TLS, \
              an observer of the link can then see how well it compresses.",
-        accepts: "no or yes",
+        accepts: Accepts::Other("no or yes"),
         set: |draft, text| put(&mut draft.config.peer_compression, yes_or_no(text)?),
         get: |config| quoted(if config.peer_compression { "yes" } else { "no" }),
         secret: false,
@@ -70,7 +73,7 @@ pub(super) const NODE: &[Field] = &[
         path: "data",
         about: "The folder for the log, snapshots and node identity, relative to the working directory. It \
              belongs to exactly one node; a node that loses it becomes a new node.",
-        accepts: "a path",
+        accepts: Accepts::Other("a path"),
         set: |draft, text| put(&mut draft.config.data, PathBuf::from((!text.is_empty()).then_some(text)?)),
         get: |config| quoted(&config.data.to_string_lossy()),
         secret: false,
@@ -81,7 +84,7 @@ pub(super) const NODE: &[Field] = &[
              founds the cluster once all founders are reachable and empty, joins if it is new, and replaces \
              its former self if it lost its disk. Until one of these is safe, it waits and logs the reason. \
              `name` may then be one that [[nodes]] does not list.",
-        accepts: "no or yes",
+        accepts: Accepts::Other("no or yes"),
         set: |draft, text| put(&mut draft.config.auto, yes_or_no(text)?),
         get: |config| quoted(if config.auto { "yes" } else { "no" }),
         secret: false,
@@ -95,7 +98,7 @@ pub(super) const NODE: &[Field] = &[
              `replication_factor`, and otherwise 12; that one partition splits when members join, unless \
              commands have combined keys of different slots. Used only when the cluster is founded; `NODE \
              SETTING partitions` can raise it later, but never lower it.",
-        accepts: "auto, or a number from 1 to 16384",
+        accepts: Accepts::Other("auto, or a number from 1 to 16384"),
         set: |draft, text| match word(text).as_str() {
             "auto" => put(&mut draft.config.partitions, None),
             _ => put(&mut draft.config.partitions, Some(between(number(text)?, 1, 16384)?)),
@@ -109,7 +112,7 @@ pub(super) const NODE: &[Field] = &[
              disk, so 3 replicas tolerate 1 failed node and 5 tolerate 2. An even number costs a replica \
              without tolerating more failures. Default: 3, or the number of nodes if that is less. Used \
              only when the cluster is founded; `NODE SETTING replication-factor` changes it later.",
-        accepts: "a number from 1 to 9",
+        accepts: Accepts::Other("a number from 1 to 9"),
         set: |draft, text| put(&mut draft.replication_factor, Some(between(number(text)?, 1, 9)?)),
         get: |config| config.replication_factor.to_string(),
         secret: false,
@@ -120,7 +123,7 @@ pub(super) const NODE: &[Field] = &[
              and workers beyond the cluster's initial number of partitions serve connections. More workers \
              than processors gain nothing. Nodes may differ. The first start after a change rewrites the \
              node's logs.",
-        accepts: "a number from 1 to 256",
+        accepts: Accepts::Other("a number from 1 to 256"),
         set: |draft, text| put(&mut draft.config.workers, between(number(text)?, 1, MAX_WORKERS)?),
         get: |config| config.workers.to_string(),
         secret: false,
@@ -129,7 +132,7 @@ pub(super) const NODE: &[Field] = &[
         path: "databases",
         about: "The number of databases: SELECT accepts the numbers from 0 to one less than this. Use the same \
              value on every node. Lowering it hides the keys of the higher databases, but does not delete them.",
-        accepts: "a number from 1 to 65535",
+        accepts: Accepts::Other("a number from 1 to 65535"),
         set: |draft, text| put(&mut draft.config.databases, between(number(text)?, 1, u16::MAX)?),
         get: |config| config.databases.to_string(),
         secret: false,
@@ -140,7 +143,7 @@ pub(super) const NODE: &[Field] = &[
              keyspace that has a replica on this node. It covers data, buffers and retained logs. A percentage \
              is a share of the machine's memory, or of the cgroup limit, RLIMIT_AS or RLIMIT_DATA if lower. A \
              restart or a catch-up can need 1.6 times the limit. 0 means no limit.",
-        accepts: "a size such as 4GiB, a percentage from 1% to 100%, or 0",
+        accepts: Accepts::Size("a size such as 4GiB, a percentage from 1% to 100%, or 0"),
         set: |draft, text| put(&mut draft.config.maxmemory, MaxMemory::parse(text)?),
         get: |config| quoted(&config.maxmemory.to_string()),
         secret: false,
@@ -153,7 +156,7 @@ pub(super) const LISTEN: &[Field] = &[
         about: "The address to listen on for clients, if it differs from the one under [[nodes]] (for example \
              0.0.0.0 or a container's own address). The one under [[nodes]] is still advertised to \
              clients.",
-        accepts: ADDRESS,
+        accepts: Accepts::Address(ADDRESS),
         set: |draft, text| put(&mut draft.listen_client, Some(Address::to_listen(text).ok()?)),
         get: |config| quoted(&config.listen_client.to_string()),
         secret: false,
@@ -161,7 +164,7 @@ pub(super) const LISTEN: &[Field] = &[
     Field {
         path: "listen.peer",
         about: "The address to listen on for peers, if it differs from the one under [[nodes]].",
-        accepts: ADDRESS,
+        accepts: Accepts::Address(ADDRESS),
         set: |draft, text| put(&mut draft.listen_peer, Some(Address::to_listen(text).ok()?)),
         get: |config| quoted(&config.listen_peer.to_string()),
         secret: false,
@@ -170,7 +173,7 @@ pub(super) const LISTEN: &[Field] = &[
         path: "admin.listen",
         about: "The HTTP address for the status page, /metrics for Prometheus, /health/live and \
              /health/ready. It is read-only, and open to anyone who reaches it unless `admin_password` is set.",
-        accepts: "off, or host:port",
+        accepts: Accepts::Address("off, or host:port"),
         set: |draft, text| put(&mut draft.config.listen_admin, listener(text)?),
         get: |config| quoted(&config.listen_admin.as_ref().map_or("off".to_owned(), Address::to_string)),
         secret: false,

@@ -4,14 +4,14 @@ use super::{Field, put, quoted};
 use crate::base::log;
 use crate::config::Address;
 use crate::config::parse::{duration, yes_or_no};
-use crate::config::units::format_duration;
+use crate::config::units::{Accepts, format_duration};
 
 pub(super) const LOG: &[Field] = &[
     Field {
         path: "log",
         about: "The level of the log on standard error. CONFIG SET loglevel changes it, and SIGHUP sets it to \
                 the configured value.",
-        accepts: log::Filter::ACCEPTED,
+        accepts: Accepts::Other(log::Filter::ACCEPTED),
         set: |draft, text| put(&mut draft.config.log, log::Filter::parse(text)?),
         get: |config| quoted(&config.log.to_string()),
         secret: false,
@@ -19,7 +19,7 @@ pub(super) const LOG: &[Field] = &[
     Field {
         path: "log_format",
         about: "The format of the log: lines of text, or one JSON object per line. SIGHUP applies a change.",
-        accepts: "text or json",
+        accepts: Accepts::Other("text or json"),
         set: |draft, text| put(&mut draft.config.log_format, log::Format::parse(text)?),
         get: |config| quoted(config.log_format.name()),
         secret: false,
@@ -30,7 +30,7 @@ pub(super) const METRICS: &[Field] = &[Field {
     path: "metrics.legacy",
     about: "Whether /metrics also serves the legacy series, which have no base units or counter types. \
                 Turn it off once no dashboard or alert uses them.",
-    accepts: "no or yes",
+    accepts: Accepts::Other("no or yes"),
     set: |draft, text| put(&mut draft.config.legacy_metrics, yes_or_no(text)?),
     get: |config| quoted(if config.legacy_metrics { "yes" } else { "no" }),
     secret: false,
@@ -42,7 +42,7 @@ pub(super) const BACKUP: &[Field] = &[
         about: "The folder on this node, or the S3 bucket, to which SAVE and BGSAVE write a backup of the \
              whole cluster. S3 is configured by the node's AWS_* environment variables. If empty, both \
              commands are refused. Old backups are not deleted.",
-        accepts: "a path or s3://BUCKET/PREFIX, empty for none",
+        accepts: Accepts::Other("a path or s3://BUCKET/PREFIX, empty for none"),
         set: |draft, text| {
             let is_valid = |(scheme, rest): (&str, &str)| {
                 let bucket = rest.split('/').next().unwrap_or_default();
@@ -58,7 +58,7 @@ pub(super) const BACKUP: &[Field] = &[
         path: "backup.instance_credentials",
         about: "Whether a node without AWS_ACCESS_KEY_ID uses the role of its instance, container or service \
              account for S3, which means asking the cloud's metadata service.",
-        accepts: "no or yes",
+        accepts: Accepts::Other("no or yes"),
         set: |draft, text| put(&mut draft.config.backup.instance_credentials, yes_or_no(text)?),
         get: |config| quoted(if config.backup.instance_credentials { "yes" } else { "no" }),
         secret: false,
@@ -70,7 +70,7 @@ pub(super) const DEVELOPMENT: &[Field] = &[
         path: "development.faults",
         about: "Enables CONSORT FAULT, which lets any client that may run it cut or delay this node's peer \
              links. For test clusters only; consort dev enables it.",
-        accepts: "no or yes",
+        accepts: Accepts::Other("no or yes"),
         set: |draft, text| put(&mut draft.config.development.faults, yes_or_no(text)?),
         get: |config| quoted(if config.development.faults { "yes" } else { "no" }),
         secret: false,
@@ -78,7 +78,7 @@ pub(super) const DEVELOPMENT: &[Field] = &[
     Field {
         path: "development.region_round_trip",
         about: "Delays messages from nodes of other regions by half of this. Set by consort dev --rtt.",
-        accepts: "a duration from 0ms to 1s",
+        accepts: Accepts::Duration("a duration from 0ms to 1s"),
         set: |draft, text| put(&mut draft.config.development.region_round_trip, duration(text, 0, 1000)?),
         get: |config| quoted(&format_duration(config.development.region_round_trip)),
         secret: false,
@@ -87,7 +87,7 @@ pub(super) const DEVELOPMENT: &[Field] = &[
         path: "development.control",
         about: "The HTTP address of the process that started this node and can kill and start nodes. The \
              status page shows buttons for its controls. Set by consort dev.",
-        accepts: "off, or host:port",
+        accepts: Accepts::Address("off, or host:port"),
         set: |draft, text| {
             let address =
                 if yes_or_no(text) == Some(false) { None } else { Some(Address::to_dial(text).ok()?) };

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use super::{Field, put, quoted};
 use crate::config::parse::secret;
 use crate::config::tls::{Mode, Port, parse_client_certificates};
+use crate::config::units::Accepts;
 
 const TLS_MODE: &str = "auto, off, allowed, preferred or required";
 
@@ -17,7 +18,7 @@ pub(super) const SECRETS: &[Field] = &[
         path: "peer_secret",
         about: "The shared secret with which nodes authenticate each other. It must be the same on all nodes. \
              If empty, any connection to the peer port is trusted, unless that port requires TLS.",
-        accepts: "a string, empty for none",
+        accepts: Accepts::Other("a string, empty for none"),
         set: |draft, text| put(&mut draft.config.peer_secret.text, secret(text)?),
         get: |config| quoted(config.peer_secret.text.as_deref().unwrap_or_default()),
         secret: true,
@@ -25,7 +26,7 @@ pub(super) const SECRETS: &[Field] = &[
     Field {
         path: "peer_secret_file",
         about: "A file that holds `peer_secret`, read like `password_file`.",
-        accepts: "a path, empty for none",
+        accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.peer_secret.file, secret(text)?.map(PathBuf::from)),
         get: |config| {
             quoted(&config.peer_secret.file().map(|path| path.to_string_lossy()).unwrap_or_default())
@@ -36,7 +37,7 @@ pub(super) const SECRETS: &[Field] = &[
         path: "admin_password",
         about: "The password of the HTTP port at `admin.listen`, sent by Basic authentication with any user \
              name or as a bearer token. The probes under /health/ need none.",
-        accepts: "a string, empty for none",
+        accepts: Accepts::Other("a string, empty for none"),
         set: |draft, text| put(&mut draft.config.admin_password.text, secret(text)?),
         get: |config| quoted(config.admin_password.text.as_deref().unwrap_or_default()),
         secret: true,
@@ -44,7 +45,7 @@ pub(super) const SECRETS: &[Field] = &[
     Field {
         path: "admin_password_file",
         about: "A file that holds `admin_password`, read like `password_file`.",
-        accepts: "a path, empty for none",
+        accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.admin_password.file, secret(text)?.map(PathBuf::from)),
         get: |config| {
             quoted(&config.admin_password.file().map(|path| path.to_string_lossy()).unwrap_or_default())
@@ -60,7 +61,7 @@ pub(super) const TLS: &[Field] = &[
              DNS subject alternative name, and the extended key usages serverAuth and clientAuth. With \
              this, `tls.key_file` and `tls.ca_file`, all ports require TLS. The node applies changes of \
              all TLS files within a second.",
-        accepts: "a path, empty for none",
+        accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.tls.cert_file, secret(text)?.map(PathBuf::from)),
         get: |config| quoted_path(&config.tls.cert_file),
         secret: false,
@@ -68,7 +69,7 @@ pub(super) const TLS: &[Field] = &[
     Field {
         path: "tls.key_file",
         about: "The private key of `tls.cert_file`, in PEM and without a passphrase.",
-        accepts: "a path, empty for none",
+        accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.tls.key_file, secret(text)?.map(PathBuf::from)),
         get: |config| quoted_path(&config.tls.key_file),
         secret: false,
@@ -78,7 +79,7 @@ pub(super) const TLS: &[Field] = &[
         about: "The CAs that sign the certificates of nodes and clients, in PEM. Whoever can get a \
              certificate from them can join the cluster, unless there is a `peer_secret`, and can log \
              in as any user.",
-        accepts: "a path, empty for none",
+        accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.tls.ca_file, secret(text)?.map(PathBuf::from)),
         get: |config| quoted_path(&config.tls.ca_file),
         secret: false,
@@ -89,7 +90,7 @@ pub(super) const TLS: &[Field] = &[
              itself dials without TLS if allowed, and only with TLS if preferred. Nodes in adjacent \
              modes can connect, so a running cluster moves one step at a time. auto is required if \
              there is a certificate.",
-        accepts: TLS_MODE,
+        accepts: Accepts::Other(TLS_MODE),
         set: |draft, text| put(&mut draft.config.tls.default_mode, Mode::parse(text)?),
         get: |config| quoted(config.tls.default_mode.map_or("auto", Mode::name)),
         secret: false,
@@ -97,7 +98,7 @@ pub(super) const TLS: &[Field] = &[
     Field {
         path: "tls.client_mode",
         about: "Overrides `tls.mode` for the client port, and for the targets of MIGRATE.",
-        accepts: TLS_MODE,
+        accepts: Accepts::Other(TLS_MODE),
         set: |draft, text| put(&mut draft.config.tls.modes[Port::Client as usize], Mode::parse(text)?),
         get: |config| quoted(config.tls.modes[Port::Client as usize].map_or("auto", Mode::name)),
         secret: false,
@@ -105,7 +106,7 @@ pub(super) const TLS: &[Field] = &[
     Field {
         path: "tls.sentinel_mode",
         about: "Overrides `tls.mode` for the Sentinel port.",
-        accepts: TLS_MODE,
+        accepts: Accepts::Other(TLS_MODE),
         set: |draft, text| put(&mut draft.config.tls.modes[Port::Sentinel as usize], Mode::parse(text)?),
         get: |config| quoted(config.tls.modes[Port::Sentinel as usize].map_or("auto", Mode::name)),
         secret: false,
@@ -113,7 +114,7 @@ pub(super) const TLS: &[Field] = &[
     Field {
         path: "tls.peer_mode",
         about: "Overrides `tls.mode` for the peer port, and for the links that this node dials.",
-        accepts: TLS_MODE,
+        accepts: Accepts::Other(TLS_MODE),
         set: |draft, text| put(&mut draft.config.tls.modes[Port::Peer as usize], Mode::parse(text)?),
         get: |config| quoted(config.tls.modes[Port::Peer as usize].map_or("auto", Mode::name)),
         secret: false,
@@ -121,7 +122,7 @@ pub(super) const TLS: &[Field] = &[
     Field {
         path: "tls.admin_mode",
         about: "Overrides `tls.mode` for the HTTP port at `admin.listen`.",
-        accepts: TLS_MODE,
+        accepts: Accepts::Other(TLS_MODE),
         set: |draft, text| put(&mut draft.config.tls.modes[Port::Admin as usize], Mode::parse(text)?),
         get: |config| quoted(config.tls.modes[Port::Admin as usize].map_or("auto", Mode::name)),
         secret: false,
@@ -130,7 +131,7 @@ pub(super) const TLS: &[Field] = &[
         path: "tls.client_certificates",
         about: "Whether the client and Sentinel ports ask for a certificate. On the client port, one whose \
              common name is an enabled user logs in as that user, without a password.",
-        accepts: "off, optional or required",
+        accepts: Accepts::Other("off, optional or required"),
         set: |draft, text| put(&mut draft.config.tls.client_certificates, parse_client_certificates(text)?),
         get: |config| quoted(config.tls.client_certificates()),
         secret: false,
@@ -138,7 +139,7 @@ pub(super) const TLS: &[Field] = &[
     Field {
         path: "tls.client_ca_file",
         about: "Further CAs that are trusted for clients' certificates, but never for nodes'.",
-        accepts: "a path, empty for none",
+        accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.tls.client_ca_file, secret(text)?.map(PathBuf::from)),
         get: |config| quoted_path(&config.tls.client_ca_file),
         secret: false,
@@ -147,7 +148,7 @@ pub(super) const TLS: &[Field] = &[
         path: "tls.remote_ca_file",
         about: "The CAs of servers outside the cluster: the sources of imports and the targets of MIGRATE. \
              If empty, the system's CAs and `tls.ca_file` are trusted.",
-        accepts: "a path, empty for none",
+        accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.tls.remote_ca_file, secret(text)?.map(PathBuf::from)),
         get: |config| quoted_path(&config.tls.remote_ca_file),
         secret: false,
@@ -155,7 +156,7 @@ pub(super) const TLS: &[Field] = &[
     Field {
         path: "tls.remote_cert_file",
         about: "The client certificate for servers outside the cluster. If empty, it is `tls.cert_file`.",
-        accepts: "a path, empty for none",
+        accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.tls.remote_cert_file, secret(text)?.map(PathBuf::from)),
         get: |config| quoted_path(&config.tls.remote_cert_file),
         secret: false,
@@ -163,7 +164,7 @@ pub(super) const TLS: &[Field] = &[
     Field {
         path: "tls.remote_key_file",
         about: "The private key of `tls.remote_cert_file`, in PEM and without a passphrase.",
-        accepts: "a path, empty for none",
+        accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.tls.remote_key_file, secret(text)?.map(PathBuf::from)),
         get: |config| quoted_path(&config.tls.remote_key_file),
         secret: false,
