@@ -34,6 +34,8 @@ pub struct LostGroup {
     pub kept: Vec<NodeId>,
     /// A description of the writes that may be lost.
     pub loss: String,
+    /// Whether no survivor has any of the group's data.
+    is_total: bool,
 }
 
 const EVERYTHING: &str = "everything: no replica survives";
@@ -92,7 +94,8 @@ impl Survivors<'_> {
     fn ordered_loss(&self, partition: PartitionId) -> LostGroup {
         let best = self.best(partition).filter(|(_, log)| log.last_index > 0);
         let what = if partition == CATALOGUE { "changes" } else { "writes" };
-        let loss = match (best, self.unsplit_ancestor(partition)) {
+        let ancestor = self.unsplit_ancestor(partition);
+        let loss = match (best, ancestor) {
             (Some((_, log)), _) if log.is_exact => format!("{what} after log entry {}", log.last_index),
             (Some((_, log)), _) => format!(
                 "{what} after log entry {}, some of them in part: the replica was being copied",
@@ -104,7 +107,8 @@ impl Survivors<'_> {
             (None, _) => EVERYTHING.into(),
         };
         let kept = best.iter().map(|(node, _)| *node).collect();
-        LostGroup { partition, name: self.name(partition), kept, loss }
+        let is_total = best.is_none() && ancestor.is_none();
+        LostGroup { partition, name: self.name(partition), kept, loss, is_total }
     }
 
     /// `None` if a surviving replica has every acknowledged write.
@@ -137,7 +141,7 @@ impl Survivors<'_> {
         } else if set.bounded && !kept.is_empty() {
             loss += "; the dead nodes' escrow";
         }
-        Some(LostGroup { partition, name: self.name(partition), kept, loss })
+        Some(LostGroup { partition, name: self.name(partition), is_total: kept.is_empty(), kept, loss })
     }
 
     /// Names the keys that moves and splits had yet to bring to the survivors, and where they come from.
@@ -167,17 +171,18 @@ impl Survivors<'_> {
             }
             match groups.iter_mut().find(|group| group.partition == partition) {
                 _ if losses.is_empty() => {}
-                Some(group) if group.loss.starts_with(EVERYTHING) && nodes.is_empty() => {}
+                Some(group) if group.is_total && nodes.is_empty() => {}
                 Some(group) => {
                     losses.insert(0, group.loss.replace(EVERYTHING, "all but the keys in former copies"));
                     group.kept = Vec::from_iter(&nodes | &group.kept.iter().copied().collect());
-                    group.loss = losses.join("; ");
+                    (group.loss, group.is_total) = (losses.join("; "), false);
                 }
                 None => groups.push(LostGroup {
                     partition,
                     name: self.name(partition),
                     kept: Vec::from_iter(nodes),
                     loss: losses.join("; "),
+                    is_total: false,
                 }),
             }
         }
