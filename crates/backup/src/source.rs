@@ -9,7 +9,7 @@ use consort_client::connection::{Connection, Login};
 use consort_client::status::Status;
 use consort_client::terminal;
 use consort_replication::backup::{Batch, Replay};
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 
 use crate::cli::Cluster;
 use crate::progress::Progress;
@@ -29,7 +29,7 @@ pub enum Failure {
 
 impl Failure {
     fn from_reply(text: &str, message: String) -> Failure {
-        match ["ERR ", "NOAUTH ", "NOPERM ", "WRONGPASS "].iter().any(|prefix| text.starts_with(prefix)) {
+        match ErrorCode::of(text).is_some_and(ErrorCode::is_invalid_or_denied) {
             true => Failure::Permanent(message),
             false => Failure::Temporary(message),
         }

@@ -1,10 +1,11 @@
 //! A small RESP client: one connection, one request at a time, each with a timeout.
 
 use std::ffi::OsString;
+use std::fmt;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use consort_resp::{Limits, Value, ValueDecoder, encode_request, redact};
+use consort_resp::{ErrorCode, KnownError, Limits, Value, ValueDecoder, encode_request, redact};
 use consort_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -38,7 +39,7 @@ pub async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, 
     for address in addresses {
         match Connection::open(address, login, CONNECT_TIMEOUT).await {
             Ok(connection) => return Ok((address.to_string(), connection)),
-            Err(failure) => failures.push(failure),
+            Err(failure) => failures.push(failure.to_string()),
         }
     }
     let hint = if requested.is_none() { "\nspecify a node of the cluster with --addr HOST:PORT" } else { "" };
@@ -61,6 +62,61 @@ async fn start_tls(
     }
 }
 
+/// Why [`Connection::open`] failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OpenError {
+    /// No reply to `HELLO` arrived, or the arguments are invalid.
+    Failed(String),
+    RequiresTls {
+        address: String,
+    },
+    RequiresPassword {
+        address: String,
+    },
+    /// `HELLO` got any other error reply.
+    Refused {
+        address: String,
+        error: String,
+    },
+}
+
+impl OpenError {
+    pub fn is_login_refused(&self) -> bool {
+        match self {
+            OpenError::RequiresPassword { .. } => true,
+            OpenError::Refused { error, .. } => ErrorCode::of(error).is_some_and(ErrorCode::is_login_refused),
+            OpenError::Failed(_) | OpenError::RequiresTls { .. } => false,
+        }
+    }
+}
+
+impl fmt::Display for OpenError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            OpenError::Failed(reason) => f.write_str(reason),
+            OpenError::RequiresTls { address } => {
+                write!(f, "{address} requires TLS; add --tls --cacert FILE")
+            }
+            OpenError::RequiresPassword { address } => {
+                write!(f, "{address} requires a password (NOAUTH); add --password-file FILE")
+            }
+            OpenError::Refused { address, error } => write!(f, "{address} replied: {error}"),
+        }
+    }
+}
+
+impl From<String> for OpenError {
+    fn from(reason: String) -> OpenError {
+        OpenError::Failed(reason)
+    }
+}
+
+impl From<OpenError> for String {
+    fn from(error: OpenError) -> String {
+        error.to_string()
+    }
+}
+
 /// A RESP3 connection.
 #[derive(Debug)]
 pub struct Connection {
@@ -70,19 +126,20 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub async fn open(address: &str, login: &Login, timeout: Duration) -> Result<Connection, String> {
+    pub async fn open(address: &str, login: &Login, timeout: Duration) -> Result<Connection, OpenError> {
         if address.contains('@') {
             return Err(format!(
                 "{} is not a valid host:port; pass credentials with --user and --password",
                 redact::value(address)
-            ));
+            )
+            .into());
         }
         let passwords = crate::password::candidates(login)?;
         let connecting = tokio::time::timeout(timeout, TcpStream::connect(address));
         let stream = match connecting.await {
             Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return Err(format!("cannot connect to {address}: {error}")),
-            Err(_) => return Err(format!("cannot connect to {address}: timed out after {timeout:?}")),
+            Ok(Err(error)) => return Err(format!("cannot connect to {address}: {error}").into()),
+            Err(_) => return Err(format!("cannot connect to {address}: timed out after {timeout:?}").into()),
         };
         let _ = stream.set_nodelay(true);
         let stream = start_tls(stream, address, login, timeout)
@@ -91,23 +148,22 @@ impl Connection {
         let (decoder, buffer) = (ValueDecoder::new(Limits::default()), BytesMut::new());
         let mut connection = Connection { stream, decoder, buffer };
         let user = login.user.as_deref();
-        let mut refusal = String::new();
+        let mut refusal = OpenError::Failed(String::new());
         // During a rotation, a node may know only one of the file's two passwords.
         for password in &passwords {
             let hello: Vec<&str> = match (user, password.as_str()) {
                 (None, "") => vec!["HELLO", "3"],
                 _ => vec!["HELLO", "3", "AUTH", user.unwrap_or("default"), password],
             };
-            match connection.request(&hello, timeout).await? {
-                Value::Error(text) if text.ends_with("requires TLS") => {
-                    return Err(format!("{address} requires TLS; add --tls --cacert FILE"));
-                }
-                Value::Error(text) if text.starts_with("NOAUTH HELLO") => {
-                    refusal = format!("{address} requires a password (NOAUTH); add --password-file FILE");
-                }
-                Value::Error(text) => refusal = format!("{address} replied: {text}"),
-                _ => return Ok(connection),
-            }
+            let Value::Error(error) = connection.request(&hello, timeout).await? else {
+                return Ok(connection);
+            };
+            let address = address.to_owned();
+            refusal = match KnownError::decode(&error) {
+                Some(KnownError::TlsRequired) => return Err(OpenError::RequiresTls { address }),
+                Some(KnownError::HelloBeforeLogin) => OpenError::RequiresPassword { address },
+                _ => OpenError::Refused { address, error: error.into_owned() },
+            };
         }
         Err(refusal)
     }

@@ -125,10 +125,19 @@ pub async fn query<T>(
     parse: impl Fn(&Value) -> Option<T>,
 ) -> Result<T, String> {
     let reply = connection.request(&["CONSORT", subcommand], timeout).await?;
-    if let Value::Error(text) = &reply {
+    parse_reply(&reply, subcommand, parse)
+}
+
+/// Parses the reply to `CONSORT <subcommand>`, which may be an error.
+pub fn parse_reply<T>(
+    reply: &Value,
+    subcommand: &str,
+    parse: impl Fn(&Value) -> Option<T>,
+) -> Result<T, String> {
+    if let Value::Error(text) = reply {
         return Err(format!("CONSORT {subcommand} failed: {text}"));
     }
-    parse(&reply).ok_or_else(|| format!("cannot parse the reply to CONSORT {subcommand}"))
+    parse(reply).ok_or_else(|| format!("cannot parse the reply to CONSORT {subcommand}"))
 }
 
 impl Status {

@@ -77,8 +77,8 @@ impl ErrorCode {
         matches!(self, Self::Unknown | Self::TryAgain | Self::Timeout | Self::ClusterDown)
     }
 
-    /// Whether a change of the catalogue may succeed later. The catalogue is a `raft` partition, so the errors
-    /// of the other strategies do not apply.
+    /// Whether a change of the catalogue may succeed later. The catalogue is a `raft` partition, so the
+    /// errors of the other strategies do not apply.
     pub fn is_catalogue_unavailable(self) -> bool {
         self.is_failover() || self == Self::DiskFull
     }

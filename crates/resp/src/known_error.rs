@@ -1,7 +1,7 @@
 //! The error replies that tools must tell apart although they share an [`ErrorCode`].
 //!
 //! Released nodes send nothing but the text. The server builds it from the constants here, and
-//! [`KnownError::decode`] is the only code that reads it. A new distinction needs a new code or a reply field.
+//! [`KnownError::decode`] is the only code that reads it. A new distinction needs a code or a reply field.
 
 use std::fmt::Display;
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use consort_client::connection::{Connection, Login};
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 
 use crate::record::Recorder;
 
@@ -190,16 +190,17 @@ impl Client {
     }
 
     async fn handle_error(&mut self, text: &str) -> CommandOutcome {
+        let code = ErrorCode::of(text);
         // A Redis replica refused the command; another node is the primary now.
-        if text.starts_with("READONLY") || text.starts_with("LOADING") || text.starts_with("MASTERDOWN") {
+        if matches!(code, Some(ErrorCode::ReadOnly | ErrorCode::Loading | ErrorCode::MasterDown)) {
             self.next_node();
         }
         if moved_to(text).is_none() {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
-        match text.starts_with("UNKNOWN") {
-            true => CommandOutcome::Unknown,
-            false => CommandOutcome::Refused(text.to_owned()),
+        match code {
+            Some(ErrorCode::Unknown) => CommandOutcome::Unknown,
+            _ => CommandOutcome::Refused(text.to_owned()),
         }
     }
 
@@ -212,7 +213,8 @@ impl Client {
 }
 
 fn moved_to(text: &str) -> Option<&str> {
-    text.strip_prefix("MOVED ")?.split(' ').nth(1)
+    let (ErrorCode::Moved, slot_and_address) = ErrorCode::split(text)? else { return None };
+    slot_and_address.split(' ').nth(1)
 }
 
 /// A logical process of a workload. Sends commands and records their times and outcomes.

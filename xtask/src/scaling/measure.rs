@@ -170,7 +170,8 @@ impl Runner {
         for reply in replies {
             let mut value = match reply {
                 Reply::Done(value) => value,
-                Reply::Refused(text) | Reply::Unknown(text) => return Err(text.clone()),
+                Reply::Refused(refusal) => return Err(refusal.to_string()),
+                Reply::Unknown(reason) => return Err(reason.to_string()),
             };
             loop {
                 value = match value {

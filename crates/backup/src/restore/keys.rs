@@ -8,7 +8,7 @@ use consort_data::mutation::MAX_STRING_BYTES;
 use consort_data::{Kind, Mutation, MutationBuilder, Operation};
 use consort_replication::Version;
 use consort_replication::model::policy::StrategyKind;
-use consort_resp::{Escaped, Value};
+use consort_resp::{ErrorCode, Escaped, Value};
 use futures_util::future::try_join_all;
 
 use super::dataset::{Dataset, Item};
@@ -258,7 +258,7 @@ impl<'a> Loader<'a> {
 
 fn explain(reason: &str, header: Header, batch: &Mutation) -> String {
     let key = quoted(Mutation::first_key(&batch.0).unwrap_or_default());
-    let advice = match header.bounded && !reason.starts_with("OOM") {
+    let advice = match header.bounded && ErrorCode::of(reason) != Some(ErrorCode::OutOfMemory) {
         true => {
             "
 bounded counters may need all their replicas to be up"

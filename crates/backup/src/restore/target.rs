@@ -4,9 +4,9 @@
 
 use std::time::{Duration, Instant};
 
-use consort_client::connection::{Connection, Login};
-use consort_client::status::{Node, Status};
-use consort_resp::Value;
+use consort_client::connection::{Connection, Login, OpenError};
+use consort_client::status::{Node, Status, parse_reply};
+use consort_resp::{ErrorCode, Value};
 
 use crate::cli::Cluster;
 
@@ -21,18 +21,23 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 const OUT_OF_MEMORY: &str =
     "\nthe cluster is full: raise maxmemory or the keyspace's MAXMEMORY, or add nodes";
 
-const TEMPORARY: [&str; 10] = [
-    "BUSY",
-    "CLUSTERDOWN",
-    "DISKFULL",
-    "LOADING",
-    "NOQUORUM",
-    "NOREPLICAS",
-    "NORIGHTS",
-    "TIMEOUT",
-    "TRYAGAIN",
-    "UNKNOWN",
-];
+/// Why a command did not reach a node, or got no reply.
+struct Unanswered {
+    reason: String,
+    is_login_refused: bool,
+}
+
+impl From<String> for Unanswered {
+    fn from(reason: String) -> Unanswered {
+        Unanswered { reason, is_login_refused: false }
+    }
+}
+
+impl From<OpenError> for Unanswered {
+    fn from(error: OpenError) -> Unanswered {
+        Unanswered { reason: error.to_string(), is_login_refused: error.is_login_refused() }
+    }
+}
 
 #[derive(Debug)]
 pub struct Target {
@@ -105,21 +110,21 @@ impl Link<'_> {
         loop {
             let (failure, is_lasting) = match self.attempt(command).await {
                 Ok(Value::Error(text)) => {
-                    let code = text.split(' ').next().unwrap_or_default();
-                    if code != "OOM" && !TEMPORARY.contains(&code) {
+                    let code = ErrorCode::of(&text);
+                    let is_full = code == Some(ErrorCode::OutOfMemory);
+                    if !is_full && !code.is_some_and(ErrorCode::is_unavailable) {
                         return Ok(Value::Error(text));
                     }
-                    (refusal.insert(text.to_string()).clone(), code == "OOM")
+                    (refusal.insert(text.to_string()).clone(), is_full)
                 }
                 Ok(reply) => return Ok(reply),
-                Err(failure) if failure.contains("WRONGPASS") || failure.contains("NOAUTH") => {
-                    (failure, true)
-                }
-                Err(failure) => (refusal.clone().unwrap_or(failure), false),
+                Err(Unanswered { reason, is_login_refused: true }) => (reason, true),
+                Err(Unanswered { reason, .. }) => (refusal.clone().unwrap_or(reason), false),
             };
             let limit = self.target.retry_for;
             if started.elapsed() >= if is_lasting { limit.min(SHORT_RETRY) } else { limit } {
-                let advice = if failure.starts_with("OOM") { OUT_OF_MEMORY } else { "" };
+                let is_full = ErrorCode::of(&failure) == Some(ErrorCode::OutOfMemory);
+                let advice = if is_full { OUT_OF_MEMORY } else { "" };
                 return Err(format!("{failure} (retried for {} s){advice}", started.elapsed().as_secs()));
             }
             self.connection = None;
@@ -129,7 +134,7 @@ impl Link<'_> {
         }
     }
 
-    async fn attempt(&mut self, command: &[impl AsRef<[u8]>]) -> Result<Value, String> {
+    async fn attempt(&mut self, command: &[impl AsRef<[u8]>]) -> Result<Value, Unanswered> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => self.open().await?,
@@ -147,12 +152,16 @@ impl Link<'_> {
         Ok(reply)
     }
 
-    async fn open(&mut self) -> Result<Connection, String> {
+    async fn open(&mut self) -> Result<Connection, Unanswered> {
         let address = &self.target.nodes[self.node];
         let mut connection = Connection::open(address, &self.target.login, CONNECT_TIMEOUT).await?;
+        let reply = connection.request(&["CONSORT", "STATUS"], CONNECT_TIMEOUT).await?;
+        let is_login_refused = reply.error_code().is_some_and(ErrorCode::is_login_refused);
+        let status = parse_reply(&reply, "STATUS", Status::parse)
+            .map_err(|reason| Unanswered { reason, is_login_refused })?;
         // From here, an address that a node advertises may lead to another cluster, such as a local one.
-        if !self.target.has_member(&Status::fetch(&mut connection, CONNECT_TIMEOUT).await?) {
-            return Err(format!("{address} is a node of another cluster"));
+        if !self.target.has_member(&status) {
+            return Err(format!("{address} is a node of another cluster").into());
         }
         self.ack_sync = false;
         Ok(connection)

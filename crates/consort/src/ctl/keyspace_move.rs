@@ -6,9 +6,11 @@ use clap::Args;
 use consort_backup::progress::Progress;
 use consort_client::connection::Connection;
 use consort_client::status::{field, number, text};
+use consort_resp::{KnownError, Value};
 
+use super::ADMIN_TIMEOUT;
 use super::output::{Failure, Kind, Output};
-use super::request::change;
+use super::request::outcome;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Every move waits briefly for its new groups.
@@ -37,10 +39,15 @@ impl MoveFlags {
     ) -> Result<bool, Failure> {
         let (started, mut bar, mut waits_for) = (Instant::now(), None, None);
         loop {
-            let info = match change(connection, &["KEYSPACE", "INFO", prefix]).await {
+            let reply = connection.request(&["KEYSPACE", "INFO", prefix], ADMIN_TIMEOUT).await;
+            let known = match &reply {
+                Ok(Value::Error(text)) => KnownError::decode(text),
+                _ => None,
+            };
+            let info = match outcome(reply) {
                 Ok(info) => info,
-                Err(failure) if failure.message.contains("ADOPT was rolled back") => return Err(failure),
-                Err(failure) if failure.message.contains("no keyspace") => return Ok(true),
+                Err(failure) if known == Some(KnownError::AdoptRolledBack) => return Err(failure),
+                Err(_) if known == Some(KnownError::NoKeyspace) => return Ok(true),
                 Err(Failure { message, .. }) => {
                     let message = format!("the change was accepted, but its progress is unknown: {message}");
                     return Err(Failure { kind: Kind::Unknown, message });

@@ -198,7 +198,7 @@ impl Report {
             for (name, connection) in &mut connections {
                 let reply = match connection {
                     Ok(connection) => Status::fetch(connection, REQUEST_TIMEOUT).await,
-                    Err(reason) => Err(reason.clone()),
+                    Err(error) => Err(error.to_string()),
                 };
                 replies.insert(name.clone(), reply);
             }

@@ -168,7 +168,7 @@ async fn avoid(node: &str, connection: &mut Connection, login: &Login) -> Result
     let id = found.map(|member| member.id.clone());
     let other = status.nodes.iter().find(|member| member.alive && member.id != status.id);
     if let Some(other) = other.filter(|_| id.as_ref() == Some(&status.id)) {
-        *connection = Connection::open(&other.client, login, REQUEST_TIMEOUT).await?;
+        *connection = Connection::open(&other.client, login, REQUEST_TIMEOUT).await.map_err(String::from)?;
     }
     Ok(id)
 }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use consort_client::connection::{Connection, Login};
+use consort_client::connection::{Connection, Login, OpenError};
 use consort_client::status::Status;
 use consort_core::NodeId;
 use consort_replication::recovery::{self, Order, Plan, Recovery, Step, Survey};
@@ -71,10 +71,8 @@ impl Members {
             let refused =
                 |reason: &str| format!("node {} answers but cannot be queried: {reason}", node.name);
             match Connection::open(&node.client, login, REQUEST_TIMEOUT).await {
-                Err(reason) if reason.starts_with(&format!("{} replied", node.client)) => {
-                    return Err(refused(&reason));
-                }
-                Err(reason) => drop(members.dead.insert(member, reason)),
+                Err(error @ OpenError::Refused { .. }) => return Err(refused(&error.to_string())),
+                Err(error) => drop(members.dead.insert(member, error.to_string())),
                 Ok(mut connection) => {
                     let status = Status::fetch(&mut connection, REQUEST_TIMEOUT).await;
                     let status = status.map_err(|reason| refused(&reason))?;

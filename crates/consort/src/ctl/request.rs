@@ -1,7 +1,7 @@
 //! Sends administrative commands, and tells a refusal from an unknown outcome.
 
 use consort_client::connection::Connection;
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 
 use super::ADMIN_TIMEOUT;
 use super::output::{Failure, Kind};
@@ -15,10 +15,11 @@ pub async fn change(connection: &mut Connection, command: &[&str]) -> Result<Val
     outcome(connection.request(command, ADMIN_TIMEOUT).await)
 }
 
-fn outcome(reply: Result<Value, String>) -> Result<Value, Failure> {
+pub fn outcome(reply: Result<Value, String>) -> Result<Value, Failure> {
     match reply {
         Ok(Value::Error(text)) => {
-            let kind = if text.starts_with("UNKNOWN") { Kind::Unknown } else { Kind::Failed };
+            let kind =
+                if ErrorCode::of(&text) == Some(ErrorCode::Unknown) { Kind::Unknown } else { Kind::Failed };
             Err(Failure { kind, message: text.into_owned() })
         }
         Ok(reply) => Ok(reply),

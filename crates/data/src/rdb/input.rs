@@ -39,6 +39,8 @@ pub fn complete<T>(read: impl Future<Output = T>) -> T {
 pub enum Error {
     Io(io::Error),
     Truncated,
+    /// The file was saved during a slot migration, so a later one may be readable.
+    UnfinishedMigration,
     Malformed(Cow<'static, str>),
 }
 
@@ -53,6 +55,9 @@ impl fmt::Display for Error {
         match self {
             Error::Io(error) => error.fmt(f),
             Error::Truncated => f.write_str("the data ends early"),
+            Error::UnfinishedMigration => {
+                f.write_str("an unfinished slot migration; save again once it has ended")
+            }
             Error::Malformed(text) => f.write_str(text),
         }
     }

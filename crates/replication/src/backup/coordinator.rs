@@ -414,7 +414,8 @@ impl Coordinator {
 
 fn reason_of(reply: &Reply) -> String {
     match reply {
-        Reply::Refused(reason) | Reply::Unknown(reason) => reason.clone(),
+        Reply::Refused(refusal) => refusal.to_string(),
+        Reply::Unknown(reason) => reason.to_string(),
         Reply::Done(_) => "the reply is not understood".into(),
     }
 }

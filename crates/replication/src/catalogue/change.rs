@@ -6,6 +6,7 @@ use bytes::Bytes;
 use consort_core::{NodeId, PartitionId, Watch};
 use consort_data::{Command, MutationBuilder, Operation, Table, View};
 use consort_raft::group::Configuration;
+use consort_resp::known_error::NOT_IN_CATALOGUE;
 
 use super::failover::{Target, failover};
 use super::keyspace_moves::{self, MoveChange, MoveOrder};
@@ -22,6 +23,7 @@ use crate::model::cross_slot::CrossSlotUses;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, ReadReplica, Split};
 use crate::model::policy::Policy;
+use crate::model::refusal;
 use crate::model::regions::RegionPolicy;
 use crate::model::replica_set::ReplicaSet;
 use crate::model::request::Call;
@@ -151,11 +153,17 @@ pub enum Change {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal(pub String);
 
+impl From<Refusal> for refusal::Refusal {
+    fn from(Refusal(reason): Refusal) -> refusal::Refusal {
+        refusal::Refusal::generic(reason)
+    }
+}
+
 pub(super) fn refuse<T>(text: impl Into<String>) -> Result<T, Refusal> {
     Err(Refusal(text.into()))
 }
 
-/// Ends the refusal of a join under a removed or withdrawn id. Joining nodes look for this text.
+/// Ends the refusal of a join under a removed or withdrawn id. Joining nodes decode this text.
 pub const RETIRED_ID: &str = "was removed or replaced and cannot rejoin";
 
 const MAX_USERS: usize = 10_000;
@@ -645,5 +653,5 @@ fn settle(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, report: &Re
 }
 
 pub(super) fn no_keyspace(prefix: &Bytes) -> Result<(), Refusal> {
-    refuse(format!("there is no keyspace with the prefix '{}'", consort_resp::Escaped(prefix)))
+    refuse(format!("{NOT_IN_CATALOGUE} with the prefix '{}'", consort_resp::Escaped(prefix)))
 }

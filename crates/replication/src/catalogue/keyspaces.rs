@@ -6,6 +6,7 @@ use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
 use consort_data::Eviction;
 use consort_raft::group::{Acknowledgement, Configuration, PrimaryReplica};
+use consort_resp::known_error::KEYSPACE_EXISTS;
 
 use super::change::{Refusal, no_keyspace, refuse};
 use super::{Catalogue, DEFAULT_PARTITIONS, Record, plan, regions};
@@ -31,7 +32,7 @@ pub(super) fn check_new_keyspace(catalogue: &Catalogue, prefix: &Bytes) -> Resul
         return refuse(format!("a prefix must not exceed {MAX_PREFIX_BYTES} bytes"));
     }
     if catalogue.keyspaces.contains_key(prefix) {
-        return refuse("a keyspace with this prefix already exists");
+        return refuse(KEYSPACE_EXISTS);
     }
     if catalogue.keyspaces.len() >= MAX_KEYSPACES {
         return refuse(format!("the limit of {MAX_KEYSPACES} keyspaces has been reached"));
@@ -154,9 +155,10 @@ pub(super) fn set_read_level(
     read: Option<Consistency>,
 ) -> Result<(), Refusal> {
     let is_sloppy = matches!(policy, Policy::Leaderless { options, .. } if options.sloppy);
-    if let Some(text) = read.and_then(|level| level.refusal(policy.strategy(), is_sloppy, catalogue.version))
+    if let Some(refusal) =
+        read.and_then(|level| level.refusal(policy.strategy(), is_sloppy, catalogue.version))
     {
-        return refuse(text.trim_start_matches("ERR "));
+        return refuse(refusal.message());
     }
     let former = match read {
         Some(level) => catalogue.reads.insert(prefix.clone(), level),

@@ -9,6 +9,7 @@ use consort_core::{Batch, CATALOGUE, Lost, NodeId, PartitionId, Time, Urgency, W
 use consort_data::{Command, Counts};
 use consort_raft as raft;
 use consort_raft::group::ReconfigurationRequest;
+use consort_resp::ErrorCode;
 
 use crate::catalogue::Report;
 use crate::contract::Output;
@@ -19,6 +20,7 @@ use crate::model::cross_slot::CrossSlotUses;
 use crate::model::memory::MemoryPressure;
 use crate::model::memory_limit::Headroom;
 use crate::model::placement::Placement;
+use crate::model::refusal::Refusal;
 use crate::model::request::{Call, Reply, RequestId, RequestOptions};
 use crate::model::split::ChildState;
 
@@ -93,12 +95,13 @@ impl Work {
         self
     }
 
-    pub fn timeout_reply(&self, default_text: &str) -> Reply {
+    pub fn timeout_reply(&self, default: Refusal) -> Reply {
         match self.options.consistency.filter(|_| is_read(&self.call)) {
-            Some(Consistency::Bounded(bound)) => Reply::Refused(format!(
-                "STALE no reachable replica is known to be at most {bound} ms old, nothing was done"
+            Some(Consistency::Bounded(bound)) => Reply::Refused(Refusal::new(
+                ErrorCode::Stale,
+                format!("no reachable replica is known to be at most {bound} ms old, nothing was done"),
             )),
-            _ => Reply::Refused(default_text.into()),
+            _ => Reply::Refused(default),
         }
     }
 }

@@ -15,10 +15,12 @@ use bytes::Bytes;
 use consort_core::{NodeId, Now, Time};
 use consort_data::crdt::Change;
 use consort_data::crdt::bounded::{ALL, escrow, print};
+use consort_resp::ErrorCode;
 
 use super::Replica;
 use crate::causal::Causal;
 use crate::contract::outbox::{Outbox, Work};
+use crate::model::refusal::Refusal;
 use crate::model::replica_set::ReplicaSet;
 use crate::model::request::{Call, Reply};
 
@@ -81,8 +83,8 @@ impl EscrowWaits {
         let counters = std::mem::take(&mut self.counters).into_values();
         let blocked = counters.flat_map(|counter| counter.waiting).map(|waiting| waiting.work);
         for work in blocked.chain(std::mem::take(&mut self.behind).into_values().flatten()) {
-            let text = "TRYAGAIN the keyspace is no longer held here, nothing was done";
-            outbox.answers.push((work.requester, Reply::Refused(text.into())));
+            let refusal = Refusal::try_again("the keyspace is no longer held here, nothing was done");
+            outbox.answers.push((work.requester, Reply::Refused(refusal)));
         }
     }
 
@@ -119,16 +121,19 @@ pub(super) fn has_earlier_loads(replica_set: &ReplicaSet, causal: &Causal, origi
 impl Replica {
     pub(super) fn wait_for_escrow(&mut self, shortfall: EscrowShortfall, now: Now, outbox: &mut Outbox) {
         let EscrowShortfall { work, key, missing } = shortfall;
-        if let Some(text) = self.escrow_refusal(&key, missing, now) {
-            return outbox.answers.push((work.requester, Reply::Refused(text)));
+        if let Some(refusal) = self.escrow_refusal(&key, missing, now) {
+            return outbox.answers.push((work.requester, Reply::Refused(refusal)));
         }
         let counter = self.escrow_waits.counters.entry(key.clone()).or_default();
         if counter.waiting.len() >= MAX_WAITING {
-            let text = format!(
-                "NORIGHTS {MAX_WAITING} requests are already waiting for escrow of this counter, nothing \
-                 was written"
+            let refusal = Refusal::new(
+                ErrorCode::NoRights,
+                format!(
+                    "{MAX_WAITING} requests are already waiting for escrow of this counter, nothing was \
+                     written"
+                ),
             );
-            return outbox.answers.push((work.requester, Reply::Refused(text)));
+            return outbox.answers.push((work.requester, Reply::Refused(refusal)));
         }
         let until = work.deadline.min(now.time + ESCROW_TIMEOUT);
         self.escrow_waits.behind.entry(work.connection).or_default();
@@ -136,7 +141,7 @@ impl Replica {
         self.request_missing_escrow(&key, now);
     }
 
-    fn escrow_refusal(&self, key: &Bytes, missing: i128, now: Now) -> Option<String> {
+    fn escrow_refusal(&self, key: &Bytes, missing: i128, now: Now) -> Option<Refusal> {
         let causal = self.causal.as_ref()?;
         let reached = causal.escrow_holders(key, SILENT_AFTER, now);
         let all = escrow(key, causal.table());
@@ -145,16 +150,19 @@ impl Replica {
         let in_reach = reached.iter().fold(0i128, |sum, (_, share)| sum.saturating_add(*share));
         if missing != ALL && missing > held {
             let value = all.iter().fold(0i128, |sum, (_, share)| sum.saturating_add(*share));
-            return Some(format!(
-                "OUTOFBOUNDS the counter is {} and would fall below 0; nothing was written",
-                print(value)
+            return Some(Refusal::new(
+                ErrorCode::OutOfBounds,
+                format!("the counter is {} and would fall below 0; nothing was written", print(value)),
             ));
         }
         let needed = missing.min(held);
         (needed > in_reach).then(|| {
-            format!(
-                "NORIGHTS {} of the counter is in the escrow of unreachable replicas; nothing was written",
-                print(held.saturating_sub(in_reach))
+            Refusal::new(
+                ErrorCode::NoRights,
+                format!(
+                    "{} of the counter is in the escrow of unreachable replicas; nothing was written",
+                    print(held.saturating_sub(in_reach))
+                ),
             )
         })
     }
@@ -197,9 +205,12 @@ impl Replica {
             counter.waiting.retain(|waiting| {
                 let keeps_waiting = waiting.until > now.time;
                 if !keeps_waiting {
-                    let text = "NORIGHTS other replicas did not transfer their escrow for the counter in time; \
-                         nothing was written";
-                    outbox.answers.push((waiting.work.requester, Reply::Refused(text.into())));
+                    let refusal = Refusal::new(
+                        ErrorCode::NoRights,
+                        "other replicas did not transfer their escrow for the counter in time; nothing was \
+                         written",
+                    );
+                    outbox.answers.push((waiting.work.requester, Reply::Refused(refusal)));
                 }
                 keeps_waiting
             });
@@ -236,7 +247,7 @@ impl Replica {
                 continue;
             };
             match self.escrow_refusal(&lacking_key, missing, now) {
-                Some(text) => outbox.answers.push((work.requester, Reply::Refused(text))),
+                Some(refusal) => outbox.answers.push((work.requester, Reply::Refused(refusal))),
                 // It may now lack escrow for a different counter.
                 None => {
                     let counter = self.escrow_waits.counters.entry(lacking_key.clone()).or_default();

@@ -15,6 +15,7 @@ use consort_resp::Value;
 use super::Replica;
 use super::serve::refuse;
 use crate::contract::outbox::{Outbox, Work};
+use crate::model::refusal::Refusal;
 use crate::model::request::{Call, Reply};
 
 /// A flush of at most this many keys takes one step.
@@ -83,9 +84,13 @@ impl Flush {
 
     fn fail(self, reason: &str, outbox: &mut Outbox) {
         let text = format!("the flush may have deleted only some keys, because {reason}");
-        outbox.answers.push((self.work.requester, Reply::Unknown(text)));
+        outbox.answers.push((self.work.requester, Reply::Unknown(text.into())));
         for work in self.queued {
-            refuse(work, "TRYAGAIN the flush before this command was interrupted, nothing was done", outbox);
+            refuse(
+                work,
+                Refusal::try_again("the flush before this command was interrupted, nothing was done"),
+                outbox,
+            );
         }
     }
 }

@@ -10,17 +10,20 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use consort_core::{NodeId, Now, Time};
+use consort_resp::ErrorCode;
 
 use super::Replica;
 use crate::causal::{PollReplies, PollReply};
 use crate::contract::outbox::{Outbox, Work, has_reads};
+use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
 
 const POLL_RETRY: Duration = Duration::from_millis(25);
 /// Beyond this, a new poll replaces the latest one.
 const MAX_POLLS: usize = 64;
 /// For transactions; [`Work::timeout_reply`] has the text for plain reads.
-const STALE: &str = "STALE this replica is not known to be within the bound, nothing was done";
+const STALE: Refusal =
+    Refusal::constant(ErrorCode::Stale, "this replica is not known to be within the bound, nothing was done");
 
 #[derive(Debug, Default)]
 pub(super) struct Freshness {
@@ -86,8 +89,8 @@ impl Freshness {
 
     pub fn fail_pending(&mut self, outbox: &mut Outbox) {
         for (work, _) in self.waiting.drain(..) {
-            let text = "TRYAGAIN the keyspace is no longer held here, nothing was done";
-            outbox.answers.push((work.requester, Reply::Refused(text.into())));
+            let refusal = Refusal::try_again("the keyspace is no longer held here, nothing was done");
+            outbox.answers.push((work.requester, Reply::Refused(refusal)));
         }
     }
 }
@@ -148,11 +151,14 @@ impl Replica {
             if is_fresh && !blocked.contains(&work.connection) {
                 self.run(work, now, outbox);
             } else if work.deadline <= now.time || (is_hopeless && !is_fresh) {
-                let text = match requirement {
+                let refusal = match requirement {
                     Some(_) => STALE,
-                    None => "TIMEOUT an earlier bounded read is still waiting, nothing was done",
+                    None => Refusal::new(
+                        ErrorCode::Timeout,
+                        "an earlier bounded read is still waiting, nothing was done",
+                    ),
                 };
-                outbox.answers.push((work.requester, work.timeout_reply(text)));
+                outbox.answers.push((work.requester, work.timeout_reply(refusal)));
             } else {
                 blocked.insert(work.connection);
                 self.freshness.waiting.push((work, requirement));

@@ -127,7 +127,7 @@ impl Replica {
         match outbox.locations.admission(self.partition, self.seal(), &work.call, work.keyspace_count) {
             Admission::Serve => return Some(work),
             Admission::Wait => outbox.redirected.push((self.partition, work, None)),
-            Admission::Moved => outbox.answers.push((work.requester, Reply::Refused(KEYS_MOVED.into()))),
+            Admission::Moved => outbox.answers.push((work.requester, Reply::Refused(KEYS_MOVED))),
         }
         None
     }
@@ -284,7 +284,7 @@ impl Replica {
         if let Some(refusal) =
             self.oom_refusal(outbox).filter(|_| matches!(verb, MoveVerb::Load { operations: Some(_), .. }))
         {
-            return Some(MoveReply::Failed(refusal));
+            return Some(MoveReply::Failed(refusal.to_string()));
         }
         let (session, causal) = (self.keyspace_move.session.as_ref()?, self.causal.as_mut()?);
         let (dot, max_bytes) = (causal.next_dot(), batch_bytes(self.options.snapshot_log_bytes));

@@ -8,13 +8,18 @@
 use consort_core::{NodeId, planted};
 use consort_data::crdt::MergedTable;
 use consort_raft::Bug;
+use consort_resp::ErrorCode;
 
 use super::Replica;
 use crate::contract::outbox::Outbox;
 use crate::model::memory::{MemoryUsage, oom_refusal};
+use crate::model::refusal::Refusal;
 
-const RETAINS_TOO_MUCH: &str = "OOM command not allowed when used memory > 'maxmemory'. A quarter of it holds \
-    writes that another replica lacks; nothing was written";
+const RETAINS_TOO_MUCH: Refusal = Refusal::constant(
+    ErrorCode::OutOfMemory,
+    "command not allowed when used memory > 'maxmemory'. A quarter of it holds writes that another replica \
+     lacks; nothing was written",
+);
 
 /// This multiple of `snapshot_log_bytes` is always retained for a silent replica, because catching up from it
 /// is faster than fetching a full state.
@@ -29,9 +34,9 @@ impl Replica {
     }
 
     /// The error for writes that grow data, if a replica of this set is full.
-    pub(super) fn oom_refusal(&self, outbox: &Outbox) -> Option<String> {
+    pub(super) fn oom_refusal(&self, outbox: &Outbox) -> Option<Refusal> {
         if outbox.memory.retains_too_much {
-            return Some(RETAINS_TOO_MUCH.into());
+            return Some(RETAINS_TOO_MUCH);
         }
         oom_refusal(self.memory_pressure(outbox))
     }

@@ -10,6 +10,7 @@ use super::Replica;
 use crate::contract::outbox::Outbox;
 use crate::model::memory::keyspace_margin;
 use crate::model::memory_limit::Share;
+use crate::model::refusal::Refusal;
 use crate::model::request::Call;
 
 impl Replica {
@@ -28,7 +29,7 @@ impl Replica {
 }
 
 /// Returns the refusal of a write that may grow a full keyspace, or else deducts its size from the headroom.
-pub(super) fn admit(call: &Call, prepared: &Prepared, outbox: &mut Outbox) -> Option<String> {
+pub(super) fn admit(call: &Call, prepared: &Prepared, outbox: &mut Outbox) -> Option<Refusal> {
     let mutation = prepared.mutation.as_ref().filter(|_| prepared.grows && !outbox.headroom.is_empty())?;
     let key = mutation.operations().find_map(|operation| operation.ok()?.key())?;
     let (prefix, limit) = longest_prefix(&outbox.locations.memory_limits, key)?;

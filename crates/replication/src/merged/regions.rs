@@ -4,9 +4,11 @@
 use consort_core::{NodeId, Now};
 use consort_data::crdt::Dot;
 use consort_raft::regions::RegionQuorum;
+use consort_resp::ErrorCode;
 
 use super::leaderless::quorum::REACHABLE_FOR;
 use super::{Causal, Replica};
+use crate::model::refusal::Refusal;
 use crate::model::replica_set::ReplicaSet;
 
 /// Whether a write that is durable on `me` is durable in enough regions.
@@ -22,16 +24,19 @@ pub(super) fn has_reached_regions(
 
 impl Replica {
     /// The error for a write that could not reach enough regions.
-    pub(super) fn region_refusal(&self, now: Now) -> Option<String> {
+    pub(super) fn region_refusal(&self, now: Now) -> Option<Refusal> {
         let causal = self.causal.as_ref()?;
         let is_reachable =
             |node: &NodeId| *node == self.options.node || causal.is_peer_live(*node, REACHABLE_FOR, now);
         let reachable =
             self.regions.shortfall(self.replica_set.members.keys().copied().filter(is_reachable))?;
-        Some(format!(
-            "NOQUORUM replicas in {reachable} regions can be reached from here, and ACK-REGIONS requires {}; \
-             nothing was done",
-            self.regions.needed
+        Some(Refusal::new(
+            ErrorCode::NoQuorum,
+            format!(
+                "replicas in {reachable} regions can be reached from here, and ACK-REGIONS requires {}; \
+                 nothing was done",
+                self.regions.needed
+            ),
         ))
     }
 }

@@ -18,7 +18,7 @@ use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_data::{Answer, Stamp, View, crdt, events};
 use consort_raft::Bug;
 use consort_raft::group::Acknowledgement;
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 
 use super::Replica;
 use super::escrow::{EscrowShortfall, counter_loader, has_earlier_loads};
@@ -29,6 +29,7 @@ use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::memory::{must_refuse, padding_bytes};
+use crate::model::refusal::Refusal;
 use crate::model::replica_set::Level;
 use crate::model::request::{Admin, Call, Reply, RequestOptions};
 use crate::model::version::Version;
@@ -43,7 +44,8 @@ const FORWARD_MARGIN: Duration = Duration::from_millis(500);
 const MAX_CHANGES_FOR_ESCROW: usize = 64;
 /// More than a log entry needs besides its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 1024;
-pub(super) const DISK_FULL: &str = "DISKFULL the disk of this replica is full, nothing was written";
+pub(super) const DISK_FULL: Refusal =
+    Refusal::constant(ErrorCode::DiskFull, "the disk of this replica is full, nothing was written");
 
 #[derive(Debug, Default)]
 pub(super) struct PendingReplies {
@@ -169,7 +171,7 @@ impl PendingReplies {
         for waiting in durable.chain(awaiting_peers) {
             let reply = match waiting.written {
                 Some(_) => Reply::Unknown("the keyspace was dropped, or is no longer held here".into()),
-                None => Reply::Refused("TRYAGAIN the keyspace is no longer held here".into()),
+                None => Reply::Refused(Refusal::try_again("the keyspace is no longer held here")),
             };
             outbox.answers.push((waiting.requester, reply));
         }
@@ -183,8 +185,8 @@ impl PendingReplies {
 }
 
 fn behind_session() -> Reply {
-    let text = "TRYAGAIN this replica has not yet caught up with the session, nothing was done";
-    Reply::Refused(text.into())
+    let refusal = Refusal::try_again("this replica has not yet caught up with the session, nothing was done");
+    Reply::Refused(refusal)
 }
 
 fn has_timed_out(work: &Work, now: Now) -> bool {
@@ -194,8 +196,8 @@ fn has_timed_out(work: &Work, now: Now) -> bool {
     work.deadline <= now.time + if replies_early { FORWARD_MARGIN } else { Duration::ZERO }
 }
 
-pub(super) fn refuse(work: Work, text: impl Into<String>, outbox: &mut Outbox) -> Option<EscrowShortfall> {
-    outbox.answers.push((work.requester, Reply::Refused(text.into())));
+pub(super) fn refuse(work: Work, refusal: Refusal, outbox: &mut Outbox) -> Option<EscrowShortfall> {
+    outbox.answers.push((work.requester, Reply::Refused(refusal)));
     None
 }
 
@@ -227,9 +229,11 @@ impl Replica {
             Call::Command { command, .. } if command.is_read() => self.read(work, now, outbox),
             Call::Fingerprint { .. } => self.read(work, now, outbox),
             Call::Command { token: Some(_), .. } => {
-                let text = "ERR a multi-primary or leaderless keyspace does not support idempotency tokens, \
-                     because other replicas would not know them";
-                outbox.answers.push((work.requester, Reply::Refused(text.into())));
+                let refusal = Refusal::generic(
+                    "a multi-primary or leaderless keyspace does not support idempotency tokens, because \
+                     other replicas would not know them",
+                );
+                outbox.answers.push((work.requester, Reply::Refused(refusal)));
             }
             Call::Command { .. } | Call::Transaction { .. } => self.write(work, now, outbox),
             Call::Admin(admin) => {
@@ -243,8 +247,8 @@ impl Replica {
     /// replica.
     fn run_at_position(&mut self, mut work: Work, now: Now, outbox: &mut Outbox) {
         let Some(SessionPosition::Vector(vector)) = work.options.position.take() else {
-            let text = "ERR the session token belongs to another keyspace, nothing was done";
-            return outbox.answers.push((work.requester, Reply::Refused(text.into())));
+            let refusal = Refusal::generic("the session token belongs to another keyspace, nothing was done");
+            return outbox.answers.push((work.requester, Reply::Refused(refusal)));
         };
         // No request may overtake a parked one.
         match self.replies.parked.is_empty() && self.has_reached(&vector, now) {
@@ -294,14 +298,13 @@ impl Replica {
     }
 
     fn admin(&mut self, requester: Requester, admin: &Admin, now: Now, outbox: &mut Outbox) {
-        let refuse = |text: &str| Reply::Refused(text.into());
         let reply = match admin {
             Admin::Wait { .. } => unreachable!("WAIT is handled with its session position"),
-            Admin::Await { .. } => refuse(
-                "ERR blocking commands do not wait in a multi-primary or leaderless keyspace, because \
-                 several replicas might return the same element; poll instead, or use a keyspace of another \
-                 strategy",
-            ),
+            Admin::Await { .. } => Reply::Refused(Refusal::generic(
+                "blocking commands do not wait in a multi-primary or leaderless keyspace, because \
+                     several replicas might return the same element; poll instead, or use a keyspace of \
+                     another strategy",
+            )),
             Admin::SessionPosition => {
                 let Some(causal) = &self.causal else { return };
                 let mut vector = BytesMut::new();
@@ -313,12 +316,12 @@ impl Replica {
                 return self.on_move(requester, now.time + POSITION_TIMEOUT, (**request).clone());
             }
             Admin::Tap(request) => return self.on_tap(requester, request, now, outbox),
-            Admin::Transfer { .. } => {
-                refuse("ERR a multi-primary or leaderless keyspace has no leadership to transfer")
-            }
-            Admin::Export(_) => refuse(
-                "ERR a multi-primary or leaderless keyspace has no log that a Redis replica could follow",
-            ),
+            Admin::Transfer { .. } => Reply::Refused(Refusal::generic(
+                "a multi-primary or leaderless keyspace has no leadership to transfer",
+            )),
+            Admin::Export(_) => Reply::Refused(Refusal::generic(
+                "a multi-primary or leaderless keyspace has no log that a Redis replica could follow",
+            )),
             Admin::Lost { .. } => Reply::Done(Value::Array(Vec::new())),
             Admin::ForgetLost { .. }
             | Admin::Epoch { .. }
@@ -423,7 +426,7 @@ impl Replica {
         if let Some(refusal) = &oom
             && (work.call.may_grow() || planted!(self.options.raft, Bug::DeletesRefused))
         {
-            return refuse(work, refusal, outbox);
+            return refuse(work, refusal.clone(), outbox);
         }
         let reported = oom.as_ref().and_then(|_| self.usage_for_scripts(outbox));
         let (time_ms, seed) = (self.now_ms(now), self.next_seed());
@@ -499,11 +502,11 @@ impl Replica {
         if let Some(ack_level) = work.options.ack_level.filter(|ack_level| ack_level.copies(others) > others)
         {
             let needed = ack_level.copies(others);
-            let text = format!(
-                "NOREPLICAS there are {others} other replicas, and {needed} are required; nothing was \
-                 written"
+            let refusal = Refusal::new(
+                ErrorCode::NoReplicas,
+                format!("there are {others} other replicas, and {needed} are required; nothing was written"),
             );
-            return refuse(work, text, outbox);
+            return refuse(work, refusal, outbox);
         }
         if self.replica_set.bounded {
             if let Some(node) = counter_loader(&self.replica_set, &work.call, &prepared.changes) {
@@ -512,9 +515,10 @@ impl Replica {
                     return None;
                 }
                 if !has_earlier_loads(&self.replica_set, causal, dot.origin, now) {
-                    let text = "TRYAGAIN another replica may hold an earlier load of these counters; nothing \
-                         was written";
-                    return refuse(work, text, outbox);
+                    let refusal = Refusal::try_again(
+                        "another replica may hold an earlier load of these counters; nothing was written",
+                    );
+                    return refuse(work, refusal, outbox);
                 }
             }
             let checked = bounded::check(&prepared.changes, causal.table(), dot.origin);
@@ -522,16 +526,16 @@ impl Replica {
                 if planted!(self.options, crate::causal::Bug::EscrowIgnored) { Ok(()) } else { checked };
             match checked {
                 Ok(()) => {}
-                Err(EscrowError::Unsupported(text)) => return refuse(work, text, outbox),
+                Err(EscrowError::Unsupported(text)) => return refuse(work, Refusal::decode(text), outbox),
                 Err(EscrowError::Insufficient { missing: bounded::ALL, .. })
                     if prepared.changes.len() > MAX_CHANGES_FOR_ESCROW =>
                 {
-                    let text = format!(
-                        "ERR more than {MAX_CHANGES_FOR_ESCROW} keys would be deleted, including counters \
-                         with escrow on other replicas: DEL a few at a time, or use KEYSPACE DROP; nothing \
-                         was written"
-                    );
-                    return refuse(work, text, outbox);
+                    let refusal = Refusal::generic(format!(
+                        "more than {MAX_CHANGES_FOR_ESCROW} keys would be deleted, including counters with \
+                         escrow on other replicas: DEL a few at a time, or use KEYSPACE DROP; nothing was \
+                         written"
+                    ));
+                    return refuse(work, refusal, outbox);
                 }
                 Err(EscrowError::Insufficient { key, missing }) => {
                     return Some(EscrowShortfall { work, key, missing });
@@ -558,11 +562,8 @@ impl Replica {
                 self.answer_at(index, prepared.reply, work, Some(dot), now, outbox);
             }
             Err(bytes) => {
-                let text = format!(
-                    "ERR the write takes {bytes} bytes in the log, but the limit is {limit}; nothing was \
-                     done"
-                );
-                refuse(work, text, outbox);
+                let sizes = format!("{bytes} bytes in the log, but the limit is {limit}; nothing was done");
+                refuse(work, Refusal::WriteTooLarge(sizes), outbox);
             }
         }
         None
@@ -676,7 +677,10 @@ impl Replica {
                 Some(_) => {
                     Reply::Unknown("the write is not yet on disk: it may or may not take effect".into())
                 }
-                None => Reply::Refused("TIMEOUT the data for the reply is not yet on disk".into()),
+                None => Reply::Refused(Refusal::new(
+                    ErrorCode::Timeout,
+                    "the data for the reply is not yet on disk",
+                )),
             };
             outbox.answers.push((waiting.requester, reply));
         }

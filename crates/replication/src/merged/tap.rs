@@ -21,6 +21,7 @@ use crate::causal::Causal;
 use crate::contract::outbox::{Outbox, Requester};
 use crate::model::export::LogPosition;
 use crate::model::keyspace_move::KEYS_MOVED;
+use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
 use crate::model::tap::{
     Mark, READER_TIMEOUT, SliceCursor, TapBatch, TapRead, TapReply, TapRequest, TapVerb,
@@ -75,8 +76,8 @@ impl Tap {
 
     pub fn fail_pending(self, outbox: &mut Outbox) {
         for mark in self.marks {
-            let text = "TRYAGAIN the replica no longer records its changes, nothing was done";
-            outbox.answers.push((mark.requester, Reply::Refused(text.into())));
+            let refusal = Refusal::try_again("the replica no longer records its changes, nothing was done");
+            outbox.answers.push((mark.requester, Reply::Refused(refusal)));
         }
     }
 
@@ -113,8 +114,9 @@ impl Replica {
             TapVerb::Read(read) => self.read_tap(request.reader, read, now),
             // It would neither consult the newer replicas nor list them as missing.
             TapVerb::Mark { replica_set_version, .. } if self.replica_set.version < *replica_set_version => {
-                let text = "TRYAGAIN the replica has not read the current catalogue, nothing was done";
-                return outbox.answers.push((requester, Reply::Refused(text.into())));
+                let refusal =
+                    Refusal::try_again("the replica has not read the current catalogue, nothing was done");
+                return outbox.answers.push((requester, Reply::Refused(refusal)));
             }
             &TapVerb::Mark { keyspace_count, .. } => match (&mut self.tap, &mut self.causal) {
                 (Some(tap), Some(causal)) => {
@@ -191,7 +193,7 @@ impl Replica {
         let me = self.options.node;
         for mut pending in std::mem::take(&mut tap.marks) {
             if self.keyspace_move.seal > pending.keyspace_count {
-                outbox.answers.push((pending.requester, Reply::Refused(KEYS_MOVED.into())));
+                outbox.answers.push((pending.requester, Reply::Refused(KEYS_MOVED)));
                 continue;
             }
             let lacks =

@@ -21,6 +21,7 @@ use consort_data::crdt::VersionVector;
 use serde::{Deserialize, Serialize};
 
 use crate::model::policy::StrategyKind;
+use crate::model::refusal::Refusal;
 use crate::model::version::Version;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,24 +62,26 @@ impl Consistency {
         }
     }
 
-    pub fn refusal(self, strategy: StrategyKind, is_sloppy: bool, version: Version) -> Option<&'static str> {
+    pub fn refusal(self, strategy: StrategyKind, is_sloppy: bool, version: Version) -> Option<Refusal> {
         match (strategy, self) {
-            (StrategyKind::MultiPrimary, Consistency::Strong) => Some(
-                "ERR a multi-primary keyspace has no strong reads, because every replica accepts writes; \
-                 it supports bounded <ms>, session, eventual",
-            ),
-            (StrategyKind::MultiPrimary, Consistency::Bounded(_)) if version < Version::V2 => Some(
-                "ERR a multi-primary keyspace has no bounded reads before cluster version 2: upgrade every \
-                 node, then run NODE UPGRADE FINALIZE; until then it supports session, eventual",
-            ),
-            (StrategyKind::Leaderless, Consistency::Strong) => Some(
-                "ERR a leaderless keyspace has no strong reads: with R + W > N it is regular, not \
-                 linearizable; it supports its own R, bounded <ms>, session, eventual",
-            ),
-            (StrategyKind::Leaderless, Consistency::Bounded(_)) if is_sloppy => Some(
-                "ERR a leaderless keyspace with SLOPPY yes has no bounded reads, because unreachable nodes \
-                 may hold acknowledged writes; it supports its own R, session, eventual",
-            ),
+            (StrategyKind::MultiPrimary, Consistency::Strong) => Some(Refusal::generic(
+                "a multi-primary keyspace has no strong reads, because every replica accepts writes; it \
+                     supports bounded <ms>, session, eventual",
+            )),
+            (StrategyKind::MultiPrimary, Consistency::Bounded(_)) if version < Version::V2 => {
+                Some(Refusal::generic(
+                    "a multi-primary keyspace has no bounded reads before cluster version 2: upgrade every \
+                     node, then run NODE UPGRADE FINALIZE; until then it supports session, eventual",
+                ))
+            }
+            (StrategyKind::Leaderless, Consistency::Strong) => Some(Refusal::generic(
+                "a leaderless keyspace has no strong reads: with R + W > N it is regular, not \
+                     linearizable; it supports its own R, bounded <ms>, session, eventual",
+            )),
+            (StrategyKind::Leaderless, Consistency::Bounded(_)) if is_sloppy => Some(Refusal::generic(
+                "a leaderless keyspace with SLOPPY yes has no bounded reads, because unreachable nodes \
+                     may hold acknowledged writes; it supports its own R, session, eventual",
+            )),
             _ => None,
         }
     }

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use consort_core::{NodeId, Time};
 use consort_data::{Operation, Prepared};
-use consort_resp::Value;
+use consort_resp::ErrorCode;
 
+use crate::model::refusal::Refusal;
 use crate::model::request::Call;
 
 /// How long a peer's report counts. It outlasts the stalls that peers tolerate in a live node.
@@ -106,7 +107,7 @@ impl MemoryPressure {
     }
 
     /// The refusal of a write whose [padding](padding_bytes) does not fit on this node.
-    pub fn padding_refusal(&self, node: NodeId, bytes: u64, now: Time) -> Option<String> {
+    pub fn padding_refusal(&self, node: NodeId, bytes: u64, now: Time) -> Option<Refusal> {
         let reserved = if now < self.reserved.1 { self.reserved.0 } else { 0 };
         let usage = MemoryUsage { used_bytes: self.own.used_bytes + reserved + bytes, ..self.own };
         oom_refusal(Some((node, usage)))
@@ -130,12 +131,15 @@ impl MemoryPressure {
 
 /// The refusal of a write that grows data, if the node with the highest pressure is full. It begins with
 /// Redis' text, because clients match on it.
-pub(crate) fn oom_refusal(highest: Option<(NodeId, MemoryUsage)>) -> Option<String> {
+pub(crate) fn oom_refusal(highest: Option<(NodeId, MemoryUsage)>) -> Option<Refusal> {
     let (node, usage) = highest.filter(|(_, usage)| usage.is_full())?;
-    Some(format!(
-        "OOM command not allowed when used memory > 'maxmemory'. Node {:016x} holds a replica of the key \
-         and has reached its limit of {} bytes; nothing was written",
-        node.0, usage.limit_bytes
+    Some(Refusal::new(
+        ErrorCode::OutOfMemory,
+        format!(
+            "command not allowed when used memory > 'maxmemory'. Node {:016x} holds a replica of the key \
+             and has reached its limit of {} bytes; nothing was written",
+            node.0, usage.limit_bytes
+        ),
     ))
 }
 
@@ -146,8 +150,8 @@ pub(crate) fn must_refuse(prepared: &Prepared, reported: Option<MemoryUsage>) ->
     let Some(MemoryUsage { used_bytes, limit_bytes }) = reported else { return prepared.grows };
     let has_margin = used_bytes.saturating_sub(limit_bytes) <= (limit_bytes / 8).max(MIN_SCRIPT_MARGIN_BYTES);
     // The refusal names the node. A reply that carries a script's report is no error here, and is kept.
-    let has_failed = prepared.mutation.is_none()
-        && matches!(&prepared.reply, Value::Error(text) if text.starts_with("OOM "));
+    let has_failed =
+        prepared.mutation.is_none() && prepared.reply.error_code() == Some(ErrorCode::OutOfMemory);
     has_failed || prepared.declares_growth || (prepared.grows && !has_margin)
 }
 

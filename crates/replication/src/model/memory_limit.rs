@@ -7,10 +7,11 @@ use consort_core::PartitionId;
 use consort_data::Eviction;
 use consort_data::eviction::Coldness;
 use consort_data::table::Usage;
-use consort_resp::Escaped;
+use consort_resp::{ErrorCode, Escaped};
 use serde::{Deserialize, Serialize};
 
 use crate::model::memory::MemoryUsage;
+use crate::model::refusal::Refusal;
 
 /// The options `MAXMEMORY` and `EVICT`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,12 +81,15 @@ impl Headroom {
 
     /// The error for writes that grow a full keyspace. It begins with Redis' text, because clients match on
     /// it.
-    pub fn refusal(&self, prefix: &[u8], margin_bytes: impl FnOnce() -> u64) -> Option<String> {
+    pub fn refusal(&self, prefix: &[u8], margin_bytes: impl FnOnce() -> u64) -> Option<Refusal> {
         self.0.get(prefix).filter(|bytes| **bytes <= 0 && bytes.unsigned_abs() >= margin_bytes())?;
-        Some(format!(
-            "OOM command not allowed when used memory > 'maxmemory'. The keyspace '{}' has reached its \
-             MAXMEMORY and has no key that it can evict; nothing was written",
-            Escaped(prefix)
+        Some(Refusal::new(
+            ErrorCode::OutOfMemory,
+            format!(
+                "command not allowed when used memory > 'maxmemory'. The keyspace '{}' has reached its \
+                 MAXMEMORY and has no key that it can evict; nothing was written",
+                Escaped(prefix)
+            ),
         ))
     }
 

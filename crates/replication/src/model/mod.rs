@@ -11,6 +11,7 @@ pub mod memory_limit;
 pub mod payload;
 pub mod placement;
 pub mod policy;
+pub mod refusal;
 pub mod regions;
 pub mod replica_set;
 pub mod request;

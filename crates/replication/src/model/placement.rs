@@ -19,6 +19,7 @@ use crate::model::former_copies::FormerCopies;
 use crate::model::keyspace_move::{MovingKeys, RetiredGroup};
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::policy::StrategyKind;
+use crate::model::refusal::Refusal;
 use crate::model::regions::Regions;
 use crate::model::replica_set::ReplicaSet;
 use crate::model::version::Version;
@@ -196,7 +197,7 @@ impl Placement {
     }
 
     /// The error to return if the group's strategy can never provide `level`.
-    pub fn refusal(&self, partition: PartitionId, level: Consistency) -> Option<&'static str> {
+    pub fn refusal(&self, partition: PartitionId, level: Consistency) -> Option<Refusal> {
         match self.replica_sets.get(&partition)?.leaderless {
             None => level.refusal(StrategyKind::MultiPrimary, false, self.version),
             Some(options) => level.refusal(StrategyKind::Leaderless, options.sloppy, self.version),

@@ -11,6 +11,7 @@ use consort_resp::Value;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::export::ExportRequest;
 use crate::model::keyspace_move::MoveRequest;
+use crate::model::refusal::{Refusal, Uncertainty};
 use crate::model::replica_set::Quorum;
 use crate::model::tap::TapRequest;
 
@@ -95,16 +96,13 @@ pub enum Call {
     Admin(Admin),
 }
 
-/// The refusal of a [batch](Call::batch) whose `earlier` token is no longer stored.
-pub const TOKEN_EVICTED: &str = "ERR the group cannot tell whether this batch has run before";
-
 impl Call {
     /// A transaction with an idempotency token, for an ordered group at cluster version 2. Its first command
     /// is `IDEMPOTENT <token> <earlier>`, which no client can queue. The reply, which is stored with the
     /// token, is `OK` or an array of the first failed command's index and error text.
     ///
     /// A retry names a token that the group stored `earlier`. Tokens are evicted oldest first, so while that
-    /// one is stored, an unknown `token` has never run. Otherwise the batch is refused ([`TOKEN_EVICTED`]).
+    /// one is stored, an unknown `token` has never run. Otherwise the reply is [`Refusal::TokenEvicted`].
     pub fn batch(token: Bytes, earlier: Option<Bytes>, commands: &[(&'static Command, Vec<Bytes>)]) -> Call {
         let command = Command::lookup(b"idempotent").expect("known command");
         let header = (command, vec![Bytes::from_static(b"IDEMPOTENT"), token, earlier.unwrap_or_default()]);
@@ -214,13 +212,13 @@ pub enum Admin {
 pub enum Reply {
     /// The request was executed. The value may be a command error, in which case nothing changed.
     Done(Value),
-    /// The request did not happen and never will. The text includes its prefix (`CLUSTERDOWN`, `TRYAGAIN`,
-    /// `DISKFULL`, `TIMEOUT`, ...).
-    Refused(String),
-    /// The request may have happened or may still happen. The text gives the reason; on the wire it is
-    /// prefixed with `UNKNOWN`.
-    Unknown(String),
+    /// The request did not happen and never will.
+    Refused(Refusal),
+    /// The request may have happened or may still happen.
+    Unknown(Uncertainty),
 }
+
+const _: () = assert!(size_of::<Reply>() == size_of::<Value>());
 
 impl Reply {
     /// The reply for a client. An error that starts with `UNKNOWN` may have taken effect; any other has not.
@@ -228,8 +226,8 @@ impl Reply {
     pub fn into_value(self) -> Value {
         match self {
             Reply::Done(value) => value,
-            Reply::Unknown(text) if !text.starts_with("UNKNOWN ") => Value::error(format!("UNKNOWN {text}")),
-            Reply::Refused(text) | Reply::Unknown(text) => Value::error(text),
+            Reply::Refused(refusal) => Value::error(refusal.to_string()),
+            Reply::Unknown(reason) => Value::error(reason.to_error()),
         }
     }
 }

@@ -6,10 +6,11 @@
 use consort_core::{PartitionId, Time};
 use consort_raft::Raft;
 use consort_raft::group::Acknowledgement;
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester};
+use crate::model::refusal::Refusal;
 use crate::model::request::{Reply, TERM_CHANGED};
 
 /// The reply to an applied write that does not yet have the requested number of copies.
@@ -32,22 +33,24 @@ struct AckWait {
     until: Time,
 }
 
-pub(super) fn check_ack_level(raft: &Raft, ack_level: Acknowledgement) -> Option<String> {
+pub(super) fn check_ack_level(raft: &Raft, ack_level: Acknowledgement) -> Option<Refusal> {
     let group = raft.group()?;
     let policy = group.policy.acknowledgement;
     if ack_level.rank() < policy.rank() {
-        return Some(
-            "ERR CLIENT ACK is weaker than the keyspace's acknowledgement level, which cannot be \
-                 weakened; nothing was written"
-                .into(),
-        );
+        return Some(Refusal::generic(
+            "CLIENT ACK is weaker than the keyspace's acknowledgement level, which cannot be weakened; \
+                 nothing was written",
+        ));
     }
     let others = group.configuration.in_sync.len() - 1;
     let needed = ack_level.copies(others);
     (needed > others).then(|| {
-        format!(
-            "NOREPLICAS {others} replicas are in sync besides the primary, but {needed} are required; \
-                 nothing was written"
+        Refusal::new(
+            ErrorCode::NoReplicas,
+            format!(
+                "{others} replicas are in sync besides the primary, but {needed} are required; nothing was \
+                 written"
+            ),
         )
     })
 }

@@ -11,6 +11,7 @@ use super::Replica;
 use super::blocking::BlockedClient;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::consistency::SessionPosition;
+use crate::model::refusal::Refusal;
 use crate::model::request::{Admin, Call, Reply};
 
 impl Replica {
@@ -44,7 +45,9 @@ impl Replica {
                             ProposeRefused::Transferring => "another transfer is in progress",
                             _ => "the leader has changed",
                         };
-                        Reply::Refused(format!("ERR cannot transfer leadership to that node: {reason}"))
+                        Reply::Refused(Refusal::generic(format!(
+                            "cannot transfer leadership to that node: {reason}"
+                        )))
                     }
                 };
                 outbox.answers.push((work.requester, reply));
@@ -56,8 +59,9 @@ impl Replica {
                 self.confirm(work, Value::Bulk(position.encode()), 0, now, outbox);
             }
             Call::Admin(Admin::Export(_)) if !self.is_serving() => {
-                let text = "TRYAGAIN the leader is new or is transferring leadership, nothing was done";
-                outbox.answers.push((work.requester, Reply::Refused(text.into())));
+                let refusal =
+                    Refusal::try_again("the leader is new or is transferring leadership, nothing was done");
+                outbox.answers.push((work.requester, Reply::Refused(refusal)));
             }
             Call::Admin(Admin::Export(request)) => {
                 let answer = self.export(request, now);

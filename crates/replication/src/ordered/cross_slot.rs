@@ -11,20 +11,24 @@ use std::time::Duration;
 
 use consort_core::{CATALOGUE, Now, Time, planted};
 use consort_raft::Bug;
+use consort_resp::ErrorCode;
 
 use super::Replica;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::cross_slot::{
     CrossSlotPolicy, CrossSlotUses, IMPORT, KeySummary, has_script, recorded_name, survives_split,
 };
+use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
 use crate::model::version::Version;
 
 /// How often uses are sent to the controller until the catalogue has them.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
-const SPLITTING: &str =
-    "CROSSSLOT Keys in request don't hash to the same slot, and the cluster is being split";
+const SPLITTING: Refusal = Refusal::constant(
+    ErrorCode::CrossSlot,
+    "Keys in request don't hash to the same slot, and the cluster is being split",
+);
 
 #[derive(Debug, Default)]
 pub(super) struct CrossSlot {
@@ -137,7 +141,7 @@ impl Replica {
             }
             CrossSlotPolicy::Refused if planted!(self.options.raft, Bug::CrossSlotDuringGrowth) => Some(work),
             CrossSlotPolicy::Refused => {
-                outbox.answers.push((work.requester, Reply::Refused(SPLITTING.into())));
+                outbox.answers.push((work.requester, Reply::Refused(SPLITTING)));
                 None
             }
             CrossSlotPolicy::Undecided => {
@@ -169,8 +173,9 @@ impl Replica {
             for work in self.cross_slot.take_held() {
                 // Its keys may belong to a keyspace that was created meanwhile.
                 if work.keyspace_count < outbox.locations.keyspaces_numbered {
-                    let text = "TRYAGAIN keyspaces or partitions changed meanwhile, nothing was done";
-                    outbox.answers.push((work.requester, Reply::Refused(text.into())));
+                    let refusal =
+                        Refusal::try_again("keyspaces or partitions changed meanwhile, nothing was done");
+                    outbox.answers.push((work.requester, Reply::Refused(refusal)));
                 } else {
                     self.handle(work, now, outbox);
                 }

@@ -21,6 +21,7 @@ use crate::contract::outbox::Outbox;
 use crate::contract::wire::Message;
 use crate::model::memory::keyspace_margin;
 use crate::model::memory_limit::Share;
+use crate::model::refusal::Refusal;
 use crate::model::request::Call;
 
 /// Bounds on one eviction entry, so that lowering a limit does not stall the worker.
@@ -244,7 +245,7 @@ impl Replica {
         prepared: &Prepared,
         now: Now,
         outbox: &Outbox,
-    ) -> Result<Vec<(Bytes, Usage)>, String> {
+    ) -> Result<Vec<(Bytes, Usage)>, Refusal> {
         if !self.state.table().is_accounted() {
             return Ok(Vec::new());
         }

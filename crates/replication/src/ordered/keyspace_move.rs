@@ -112,7 +112,7 @@ impl Replica {
         match outbox.locations.admission(self.partition, seal, &work.call, work.keyspace_count) {
             Admission::Serve if !must_follow(outbox) => return Some(work),
             Admission::Serve | Admission::Wait => outbox.redirected.push((self.partition, work, None)),
-            Admission::Moved => outbox.answers.push((work.requester, Reply::Refused(KEYS_MOVED.into()))),
+            Admission::Moved => outbox.answers.push((work.requester, Reply::Refused(KEYS_MOVED))),
         }
         None
     }
@@ -230,7 +230,8 @@ impl Replica {
     fn write_moving_keys(&mut self, verb: &MoveVerb, now: Now, outbox: &Outbox) -> Option<MoveReply> {
         if let MoveVerb::Load { operations, tokens, .. } = verb {
             if let Some(refusal) = self.oom_refusal(outbox).filter(|_| operations.is_some()) {
-                return (!self.awaits_eviction(now.time, outbox)).then_some(MoveReply::Failed(refusal));
+                return (!self.awaits_eviction(now.time, outbox))
+                    .then(|| MoveReply::Failed(refusal.to_string()));
             }
             self.propose_tokens(tokens, now)?;
         }

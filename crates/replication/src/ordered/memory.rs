@@ -7,6 +7,7 @@ use consort_raft::Bug;
 use super::Replica;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::memory::{MemoryUsage, oom_refusal, padding_bytes};
+use crate::model::refusal::Refusal;
 use crate::model::request::{Call, Reply};
 
 impl Replica {
@@ -34,7 +35,7 @@ impl Replica {
 
     /// Handles a write that would grow a full replica. Later writes queue behind a waiting one, which keeps
     /// pipelines in order.
-    pub(super) fn delay_or_refuse(&mut self, work: Work, refusal: String, now: Time, outbox: &mut Outbox) {
+    pub(super) fn delay_or_refuse(&mut self, work: Work, refusal: Refusal, now: Time, outbox: &mut Outbox) {
         match self.awaits_eviction(now, outbox) {
             true => self.parked.push(work),
             false => outbox.answers.push((work.requester, Reply::Refused(refusal))),
@@ -54,7 +55,7 @@ impl Replica {
         prepared: &Prepared,
         now: Time,
         outbox: &mut Outbox,
-    ) -> Result<(), String> {
+    ) -> Result<(), Refusal> {
         let length_of =
             |key: &[u8]| self.state.table().get(key).map_or(0, |entry| entry.value.bytes() as u64);
         let Some(bytes) = padding_bytes(call, prepared, length_of) else { return Ok(()) };
@@ -72,7 +73,7 @@ impl Replica {
 
     /// The error for writes that grow data, if a replica of this group is full.
     #[inline]
-    pub(super) fn oom_refusal(&self, outbox: &Outbox) -> Option<String> {
+    pub(super) fn oom_refusal(&self, outbox: &Outbox) -> Option<Refusal> {
         oom_refusal(self.memory_pressure(outbox))
     }
 }

@@ -11,6 +11,7 @@ use consort_resp::Value;
 
 use crate::contract::outbox::{Outbox, Requester};
 use crate::model::payload::Payload;
+use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
 
 #[derive(Debug)]
@@ -146,6 +147,8 @@ fn leader_changed(proposal: &Proposal) -> Reply {
     if proposal.has_several_entries {
         return Reply::Unknown("the primary changed before all writes of the pipeline were committed".into());
     }
-    let text = "TRYAGAIN the leader changed before the write was committed: it did not happen and never will";
-    Reply::Refused(text.into())
+    let refusal = Refusal::try_again(
+        "the leader changed before the write was committed: it did not happen and never will",
+    );
+    Reply::Refused(refusal)
 }

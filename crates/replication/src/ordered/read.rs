@@ -37,6 +37,7 @@ use super::{Replica, retry_unknown};
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::consistency::{Consistency, SessionPosition};
+use crate::model::refusal::Refusal;
 use crate::model::request::{Call, Reply};
 
 /// How long reads wait for a follower to catch up before they are rerouted to the leader.
@@ -177,8 +178,9 @@ impl PendingRead {
 fn abandon_work(work: Work, partition: PartitionId, raft: &Raft, outbox: &mut Outbox) {
     let is_sequenced = work.ordered || matches!(work.requester, Requester::Remote { .. });
     if is_sequenced && work.weak_level().is_none() {
-        let text = "TRYAGAIN the leader changed before the answer was certain, nothing was done";
-        outbox.answers.push((work.requester, Reply::Refused(text.into())));
+        let refusal =
+            Refusal::try_again("the leader changed before the answer was certain, nothing was done");
+        outbox.answers.push((work.requester, Reply::Refused(refusal)));
     } else {
         // Earlier reads of the connection may have seen entries that this replica now drops.
         let work = match work.weak_level() {

@@ -39,6 +39,7 @@ use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::cross_slot::KeySummary;
 use crate::model::payload::{Payload, SplitRecord};
 use crate::model::placement::{PartitionPlacement, Placement, Split};
+use crate::model::refusal::Refusal;
 use crate::model::request::{Call, Reply};
 use crate::model::split::{CHILD_FIRST_INDEX, ChildState};
 
@@ -164,8 +165,8 @@ impl KeyLocator for ConservativeLocations<'_> {
 }
 
 pub(crate) fn refuse_after_split(requester: Requester, outbox: &mut Outbox) {
-    let text = "TRYAGAIN a partition was split meanwhile, nothing was done in it";
-    outbox.answers.push((requester, Reply::Refused(text.into())));
+    let refusal = Refusal::try_again("a partition was split meanwhile, nothing was done in it");
+    outbox.answers.push((requester, Reply::Refused(refusal)));
 }
 
 /// This replica's progress in splitting its partition. Not replicated.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use consort_core::{Entry, EntryKind, Now, Time, planted};
 use consort_raft::Bug;
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 
 use super::Replica;
 use crate::contract::Output;
@@ -19,6 +19,7 @@ use crate::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::export::LogPosition;
 use crate::model::payload::Payload;
+use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
 use crate::model::tap::{
     Mark, READER_TIMEOUT, SliceCursor, TapBatch, TapRead, TapReply, TapRequest, TapVerb,
@@ -29,9 +30,14 @@ const MAX_HOLD: Duration = Duration::from_secs(1);
 /// A cursor holds back this multiple of the log size at which a snapshot is due.
 const BUDGET_FACTOR: u64 = 4;
 
-const NOT_SERVING: &str = "TRYAGAIN the leader is new or has changed, nothing was done";
-const NOT_HELD: &str = "TRYAGAIN the leader's log was not applied within the hold, nothing was done";
-const NOT_STABLE: &str = "TIMEOUT the log entries are not on enough disks yet, nothing was done";
+const NOT_SERVING: Refusal =
+    Refusal::constant(ErrorCode::TryAgain, "the leader is new or has changed, nothing was done");
+const NOT_HELD: Refusal = Refusal::constant(
+    ErrorCode::TryAgain,
+    "the leader's log was not applied within the hold, nothing was done",
+);
+const NOT_STABLE: Refusal =
+    Refusal::constant(ErrorCode::Timeout, "the log entries are not on enough disks yet, nothing was done");
 
 /// Exists while there are readers.
 #[derive(Debug, Default)]
@@ -66,8 +72,8 @@ struct Hold {
     marks: Vec<(Work, u64)>,
 }
 
-fn refuse(work: Work, text: &str, outbox: &mut Outbox) {
-    outbox.answers.push((work.requester, Reply::Refused(text.into())));
+fn refuse(work: Work, refusal: Refusal, outbox: &mut Outbox) {
+    outbox.answers.push((work.requester, Reply::Refused(refusal)));
 }
 
 impl Tap {
@@ -133,7 +139,11 @@ impl Replica {
         }
         // Requests that one hold delayed run before the next hold begins.
         if !self.parked.is_empty() && !self.is_held(now.time) && !self.awaits_eviction(now.time, outbox) {
-            return refuse(work, "TRYAGAIN writes are waiting at the leader, nothing was done", outbox);
+            return refuse(
+                work,
+                Refusal::try_again("writes are waiting at the leader, nothing was done"),
+                outbox,
+            );
         }
         let until = now.time + Duration::from_millis(hold_ms.into()).min(MAX_HOLD);
         let tap = self.tap.get_or_insert_default();

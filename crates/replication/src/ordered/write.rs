@@ -9,7 +9,7 @@ use consort_data::table::LARGE_VALUE_BYTES;
 use consort_data::{Counts, Mutation, Prepared, Stamp, View};
 use consort_raft::group::Acknowledgement;
 use consort_raft::{Bug, ProposeRefused};
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 
 use super::acks::check_ack_level;
 use super::proposals::Proposal;
@@ -21,10 +21,12 @@ use crate::model::consistency::SessionPosition;
 use crate::model::memory::must_refuse;
 use crate::model::payload::{LoggedReply, Payload, process_id};
 use crate::model::placement::Placement;
-use crate::model::request::{Call, Reply, TOKEN_EVICTED};
+use crate::model::refusal::{Refusal, Uncertainty};
+use crate::model::request::{Call, Reply};
 use crate::model::version::Version;
 
-const DISK_FULL: &str = "DISKFULL the disk of the partition's leader is full, nothing was written";
+const DISK_FULL: Refusal =
+    Refusal::constant(ErrorCode::DiskFull, "the disk of the partition's leader is full, nothing was written");
 
 /// How long in-sync members may lag before waiting writes are refused. Shorter than the request timeout, so
 /// that clients get the reason.
@@ -60,8 +62,9 @@ impl Replica {
     fn answer_known_token(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<Work> {
         let Some(token) = work.call.token() else { return Some(work) };
         if token.is_empty() || token.len() > TOKEN_BYTES {
-            let text = format!("ERR an idempotency token must be 1 to {TOKEN_BYTES} bytes long");
-            outbox.answers.push((work.requester, Reply::Refused(text)));
+            let refusal =
+                Refusal::generic(format!("an idempotency token must be 1 to {TOKEN_BYTES} bytes long"));
+            outbox.answers.push((work.requester, Reply::Refused(refusal)));
             return None;
         }
         if let Some(reply) = self.state.tokens().reply(token) {
@@ -86,7 +89,7 @@ impl Replica {
             return None;
         }
         if work.call.earlier_token().is_some_and(|earlier| self.state.tokens().reply(earlier).is_none()) {
-            outbox.answers.push((work.requester, Reply::Refused(TOKEN_EVICTED.into())));
+            outbox.answers.push((work.requester, Reply::Refused(Refusal::TokenEvicted)));
             return None;
         }
         Some(work)
@@ -127,14 +130,17 @@ impl Replica {
         is_far_ahead && self.raft.lag().since.is_none_or(|since| now.time < since + LAG_GRACE_PERIOD)
     }
 
-    fn refusal(&self, ack_level: Option<Acknowledgement>) -> Option<String> {
+    fn refusal(&self, ack_level: Option<Acknowledgement>) -> Option<Refusal> {
         if self.disk_full {
-            return Some(DISK_FULL.into());
+            return Some(DISK_FULL);
         }
         if self.undo.is_full(&self.raft) {
-            let text = "NOREPLICAS the replicas in sync are behind and do not catch up, and the undo log for a \
-                 failover has reached its memory limit; nothing was written";
-            return Some(text.into());
+            let refusal = Refusal::new(
+                ErrorCode::NoReplicas,
+                "the replicas in sync are behind and do not catch up, and the undo log for a failover has \
+                 reached its memory limit; nothing was written",
+            );
+            return Some(refusal);
         }
         check_ack_level(&self.raft, ack_level?)
     }
@@ -291,11 +297,9 @@ impl Replica {
             && let limit = self.options.entry_limit(removal_bytes, self.state.table().bytes())
             && bytes.len() > limit
         {
-            let text = format!(
-                "ERR the write takes {} bytes in the log, but the limit is {limit}, nothing was done",
-                bytes.len()
-            );
-            return outbox.answers.push((work.requester, Reply::Refused(text)));
+            let sizes =
+                format!("{} bytes in the log, but the limit is {limit}, nothing was done", bytes.len());
+            return outbox.answers.push((work.requester, Reply::Refused(Refusal::WriteTooLarge(sizes))));
         }
         // A primary's lost writes are listed and replayed by entry, so its coalesced `SET`s get one each.
         let has_several_entries = work.options.is_coalesced && self.raft.is_appointed();
@@ -334,27 +338,37 @@ impl Replica {
             }
             Err(ProposeRefused::NotLeader(leader)) => outbox.redirected.push((self.partition, work, leader)),
             Err(ProposeRefused::DiskFull) => {
-                outbox.answers.push((work.requester, Reply::Refused(DISK_FULL.into())));
+                outbox.answers.push((work.requester, Reply::Refused(DISK_FULL)));
             }
             Err(ProposeRefused::NotInSync { have, need }) => {
-                let text = format!(
-                    "NOREPLICAS {have} replicas are in sync, including the primary, but the keyspace \
-                     requires {need}; nothing was written"
+                let refusal = Refusal::new(
+                    ErrorCode::NoReplicas,
+                    format!(
+                        "{have} replicas are in sync, including the primary, but the keyspace requires \
+                         {need}; nothing was written"
+                    ),
                 );
-                outbox.answers.push((work.requester, Reply::Refused(text)));
+                outbox.answers.push((work.requester, Reply::Refused(refusal)));
             }
             Err(ProposeRefused::TooFewRegions { have, need }) => {
-                let text = format!(
-                    "NOREPLICAS the replicas in sync are in {have} regions, but ACK-REGIONS requires {need}; \
-                     nothing was written"
+                let refusal = Refusal::new(
+                    ErrorCode::NoReplicas,
+                    format!(
+                        "the replicas in sync are in {have} regions, but ACK-REGIONS requires {need}; \
+                         nothing was written"
+                    ),
                 );
-                outbox.answers.push((work.requester, Reply::Refused(text)));
+                outbox.answers.push((work.requester, Reply::Refused(refusal)));
             }
             Err(ProposeRefused::Lagging { bytes }) => {
-                let text = format!(
-                    "NOREPLICAS the replicas in sync are {bytes} bytes behind and do not catch up; nothing was written"
+                let refusal = Refusal::new(
+                    ErrorCode::NoReplicas,
+                    format!(
+                        "the replicas in sync are {bytes} bytes behind and do not catch up; nothing was \
+                         written"
+                    ),
                 );
-                outbox.answers.push((work.requester, Reply::Refused(text)));
+                outbox.answers.push((work.requester, Reply::Refused(refusal)));
             }
             // Leadership is being transferred, so the request is rerouted.
             Err(_) => outbox.redirected.push((self.partition, work, None)),
@@ -488,8 +502,6 @@ fn batch_reply(reply: Value) -> Value {
 fn known_reply(reply: &Bytes) -> Reply {
     match decode_value(reply) {
         Some(value) => Reply::Done(value),
-        None => {
-            Reply::Unknown("the write with this token was done, but its reply is no longer stored".into())
-        }
+        None => Reply::Unknown(Uncertainty::ReplyEvicted),
     }
 }

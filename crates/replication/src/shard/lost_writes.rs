@@ -20,6 +20,7 @@ use super::Shard;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Requester, Work};
 use crate::model::payload::{keys_written, operations_of};
+use crate::model::refusal::Refusal;
 use crate::model::request::{Admin, Call, Reply};
 
 #[derive(Debug, Default)]
@@ -83,8 +84,8 @@ impl Shard {
     pub(super) fn on_request_for_node(&mut self, partition: PartitionId, work: Work, node: NodeId, now: Now) {
         if node != self.options.node {
             if let Requester::Remote { .. } = work.requester {
-                let text = "ERR the request was meant for another node";
-                return self.outbox.answers.push((work.requester, Reply::Refused(text.into())));
+                let refusal = Refusal::generic("the request was meant for another node");
+                return self.outbox.answers.push((work.requester, Reply::Refused(refusal)));
             }
             return self.forwards.forward(partition, work, node, &self.peers, now.time, &mut self.outbox);
         }

@@ -68,6 +68,7 @@ use crate::contract::{Input, Output};
 use crate::model::cluster_clock::{ClusterClock, OWN_CLOCK_AFTER};
 use crate::model::memory::MemoryUsage;
 use crate::model::placement::Placement;
+use crate::model::refusal::Refusal;
 use crate::ordered;
 
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(100);
@@ -293,9 +294,10 @@ impl Shard {
                 if arrival == Arrival::Overtaken
                     && !planted!(self.options.raft, raft::Bug::OvertakenForwardDropped)
                 {
-                    let reason =
-                        "TRYAGAIN a later request overtook this one between two nodes, nothing was done";
-                    self.outbox.send(from, forward::refuse_forward(incarnation, sequence, reason));
+                    let refusal = Refusal::try_again(
+                        "a later request overtook this one between two nodes, nothing was done",
+                    );
+                    self.outbox.send(from, forward::refuse_forward(incarnation, sequence, &refusal));
                 } else if arrival == Arrival::InOrder
                     || planted!(self.options.raft, raft::Bug::DuplicateApply)
                 {

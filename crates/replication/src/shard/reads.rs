@@ -14,6 +14,7 @@ use crate::contract::options::SWEEP_INTERVAL;
 use crate::contract::outbox::has_reads;
 use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;
+use crate::model::refusal::Refusal;
 use crate::model::request::{Call, RequestOptions};
 use crate::ordered;
 
@@ -39,7 +40,7 @@ impl Shard {
         partition: PartitionId,
         call: &Call,
         options: &RequestOptions,
-    ) -> Option<&'static str> {
+    ) -> Option<Refusal> {
         self.placement.refusal(partition, options.consistency.filter(|_| has_reads(call))?)
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId, Now, PartitionId};
+use consort_resp::ErrorCode;
 
 use super::replica::Replica;
 use super::{Shard, forward};
@@ -15,6 +16,7 @@ use crate::contract::Output;
 use crate::contract::outbox::{Requester, Work, is_read};
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::placement::Family;
+use crate::model::refusal::Refusal;
 use crate::model::request::{Admin, Call, Reply, Request};
 use crate::model::version::Version;
 use crate::ordered;
@@ -36,7 +38,7 @@ impl Shard {
         let arrival = self.next_arrival();
         let request_options = options.map(|options| *options).unwrap_or_default();
         if let Some(refusal) = self.consistency_refusal(partition, &call, &request_options) {
-            let reply = Reply::Refused(refusal.into());
+            let reply = Reply::Refused(refusal);
             return self.outbox.answers.push((Requester::Local { id, position_group: None }, reply));
         }
         let deadline = match request_options.consistency {
@@ -108,15 +110,15 @@ impl Shard {
         }
         // Keyspace numbers are sequential and never reused.
         if (1..=self.placement.keyspaces_numbered).contains(&partition.keyspace()) {
-            let text = "TRYAGAIN the keyspace was dropped meanwhile, nothing was done";
-            return self.outbox.answers.push((work.requester, Reply::Refused(text.into())));
+            let refusal = Refusal::try_again("the keyspace was dropped meanwhile, nothing was done");
+            return self.outbox.answers.push((work.requester, Reply::Refused(refusal)));
         }
         if work.partition_count > self.placement.partition_count() || !partition.is_raft() {
             // Another shard of this node has a newer catalogue.
             return self.forwards.wait(partition, work, now.time);
         }
-        let text = format!("ERR there is no partition {}", partition.0);
-        self.outbox.answers.push((work.requester, Reply::Refused(text)));
+        let refusal = Refusal::generic(format!("there is no partition {}", partition.0));
+        self.outbox.answers.push((work.requester, Reply::Refused(refusal)));
     }
 
     /// Refuses a request for a group that lacks its keys or its regions. Copies that are left outside the
@@ -125,14 +127,15 @@ impl Shard {
     fn recovery_refusal(&self, partition: PartitionId, call: &Call) -> Option<Reply> {
         let placement = &*self.placement;
         if placement.awaits_salvage(partition) && !matches!(call, Call::Admin(Admin::Move(_))) {
-            return Some(Reply::Refused(
-                "TRYAGAIN a forced recovery is loading the keys, nothing was done".into(),
-            ));
+            return Some(Reply::Refused(Refusal::try_again(
+                "a forced recovery is loading the keys, nothing was done",
+            )));
         }
         let reason = placement.regions.refusals.get(&partition.keyspace())?;
         let writes_keys = !is_read(call) && matches!(destination_of(call, placement), Destination::Group(_));
-        (writes_keys || !placement.has(partition))
-            .then(|| Reply::Refused(format!("CLUSTERDOWN {reason}; nothing was done")))
+        (writes_keys || !placement.has(partition)).then(|| {
+            Reply::Refused(Refusal::new(ErrorCode::ClusterDown, format!("{reason}; nothing was done")))
+        })
     }
 
     /// The merged replica that holds the changes for a tap's reader, if it is reachable.
@@ -219,8 +222,8 @@ impl Shard {
         let arrival = self.next_arrival();
         let work = forward::decode_forward(requester, partition, routing, call, arrival, now.time);
         let Some(work) = work else {
-            let text = "ERR the node that leads the partition does not know this command";
-            let reply = Reply::Refused(text.into());
+            let refusal = Refusal::generic("the node that leads the partition does not know this command");
+            let reply = Reply::Refused(refusal);
             return forward::answer(node, (incarnation, sequence), &reply, None, &mut self.outbox);
         };
         if let Some(node) = Shard::target_node(&work.call) {
@@ -256,9 +259,11 @@ impl Shard {
             self.send_to_leader(partition, work, leader, now);
         }
         for (partition, work) in std::mem::take(&mut self.outbox.timed_out) {
-            let text =
-                format!("TIMEOUT {}, nothing was done", self.unavailability_reason(partition, now.time));
-            self.outbox.answers.push((work.requester, work.timeout_reply(&text)));
+            let refusal = Refusal::new(
+                ErrorCode::Timeout,
+                format!("{}, nothing was done", self.unavailability_reason(partition, now.time)),
+            );
+            self.outbox.answers.push((work.requester, work.timeout_reply(refusal)));
         }
         let mut answers = std::mem::take(&mut self.outbox.answers);
         for (requester, reply) in answers.drain(..) {

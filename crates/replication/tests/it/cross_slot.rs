@@ -17,7 +17,7 @@ fn undecided() -> Cluster {
 }
 
 fn is_refused(reply: &Reply, prefix: &str) -> bool {
-    matches!(reply, Reply::Refused(text) if text.starts_with(prefix))
+    matches!(reply, Reply::Refused(text) if text.to_string().starts_with(prefix))
 }
 
 #[test]

@@ -89,7 +89,8 @@ fn a_full_keyspace_refuses_pipelined_growth_but_answers_retries_and_deletes() {
     assert_eq!(cluster.wait(id), ok());
     let set = |number| command(&["set", &format!("a:{number:03}"), "v"], None);
     let ids: Vec<_> = (1..30).map(|number| cluster.send(leader, set(number), true)).collect();
-    let is_oom = |reply: &Reply| matches!(reply, Reply::Refused(text) if text.starts_with("OOM "));
+    let is_oom =
+        |reply: &Reply| matches!(reply, Reply::Refused(text) if text.to_string().starts_with("OOM "));
     assert_eq!(ids.into_iter().map(|id| cluster.wait(id)).filter(is_oom).count(), 20);
     assert_eq!(present(&mut cluster, "a:", 0..30), 10);
     let id = cluster.send(leader, first(), true);
@@ -151,8 +152,7 @@ fn writes_wait_in_order_while_eviction_makes_room() {
 
 #[test]
 fn writes_are_refused_while_a_node_stays_full_and_wait_again_after_a_break() {
-    let is_oom =
-        |reply: Option<&Reply>| matches!(reply, Some(Reply::Refused(text)) if text.starts_with("OOM "));
+    let is_oom = |reply: Option<&Reply>| matches!(reply, Some(Reply::Refused(text)) if text.to_string().starts_with("OOM "));
     let mut cluster = limited(0, Eviction::VolatileLru);
     let leader = cluster.leader();
     for _ in 0..2 {

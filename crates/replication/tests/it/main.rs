@@ -138,7 +138,7 @@ fn isolated_leader_serves_no_stale_read_and_its_write_is_refused() {
     cluster.heal();
     assert_eq!(cluster.wait(read), bulk("new"));
     match cluster.wait(lost) {
-        Reply::Refused(text) => assert!(text.starts_with("TRYAGAIN "), "{text}"),
+        Reply::Refused(text) => assert!(text.to_string().starts_with("TRYAGAIN "), "{text}"),
         other => panic!("the entry was overwritten, so the write must be refused: {other:?}"),
     }
 }
@@ -308,7 +308,7 @@ fn full_disk_refuses_writes_serves_reads_and_recovers() {
         cluster.set_disk_full(id, true);
     }
     match cluster.execute(leader, &["SET", "key", "other"]) {
-        Reply::Refused(text) => assert!(text.starts_with("DISKFULL "), "{text}"),
+        Reply::Refused(text) => assert!(text.to_string().starts_with("DISKFULL "), "{text}"),
         other => panic!("{other:?}"),
     }
     let reads: &[&[&str]] = &[&["GET", "key"], &["GET", "short"]];
@@ -637,7 +637,7 @@ fn oversized_write_is_refused() {
     let copies: &[&[&str]] = &[&["COPY", "{a}big", "{a}b"], &["COPY", "{a}big", "{a}c"]];
     let id = cluster.send(leader, transaction(copies, Vec::new()), false);
     match cluster.wait(id) {
-        Reply::Refused(text) => assert!(text.starts_with("ERR "), "{text}"),
+        Reply::Refused(text) => assert!(text.to_string().starts_with("ERR "), "{text}"),
         other => panic!("{other:?}"),
     }
     assert_eq!(cluster.execute(leader, &["EXISTS", "{a}b"]), integer(0));
@@ -830,7 +830,7 @@ fn writes_wait_while_members_receive_a_large_write() {
     assert_eq!(cluster.execute(OLD, &["SET", "long", &whole]), ok());
     let write = cluster.send_command(OLD, &["SET", "key", "value"]);
     let Reply::Refused(text) = cluster.wait(write) else { panic!("the write was accepted") };
-    assert!(text.starts_with("NOREPLICAS the replicas in sync are"), "{text}");
+    assert!(text.to_string().starts_with("NOREPLICAS the replicas in sync are"), "{text}");
 }
 
 #[test]

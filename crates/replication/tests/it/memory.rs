@@ -84,7 +84,7 @@ fn script_that_has_written_may_exceed_the_limit_only_by_a_margin() {
     for (used_mib, is_accepted) in [(1100, true), (1200, false)] {
         cluster.report_memory(leader, MemoryUsage { used_bytes: used_mib << 20, limit_bytes: 1000 << 20 });
         match cluster.execute(leader, &["EVAL", script, "1", "key"]) {
-            Reply::Refused(text) => assert!(!is_accepted && text.starts_with("OOM "), "{text}"),
+            Reply::Refused(text) => assert!(!is_accepted && text.to_string().starts_with("OOM "), "{text}"),
             reply => assert!(is_accepted && reply == ok(), "{reply:?}"),
         }
     }

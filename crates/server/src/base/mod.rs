@@ -4,6 +4,7 @@ pub(crate) mod aliases;
 pub mod allocator;
 pub mod buckets;
 pub mod clock;
+pub mod denial;
 pub mod disposer;
 pub mod fd_limit;
 pub mod log;

@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_data::{Blocking, Command, Route};
+use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::{Admin, Call, Reply, RequestOptions};
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 
 use crate::base::clock::monotonic_ms;
 use crate::command;
@@ -82,14 +83,14 @@ async fn wait(
         let null_reply = match (waiting.send(worker, call, options.clone()).await, previous.take()) {
             (Reply::Done(null_reply @ (Value::Null | Value::NullArray)), _) => null_reply,
             // The key now has another type, but may become a list later.
-            (Reply::Done(Value::Error(text)), Some(null_reply)) if text.starts_with("WRONGTYPE") => {
+            (Reply::Done(value), Some(null_reply)) if value.error_code() == Some(ErrorCode::WrongType) => {
                 null_reply
             }
-            (Reply::Refused(text), null_reply) if text.starts_with("TRYAGAIN") && retries < MAX_RETRIES => {
+            (Reply::Refused(refusal), null_reply) if refusal.invites_retry() && retries < MAX_RETRIES => {
                 (previous, retries) = (null_reply, retries + 1);
                 // The refusal may have taken long, and an element popped for a disconnected client is lost.
                 if pipeline.borrow().is_abandoned() {
-                    return Reply::Refused(text);
+                    return Reply::Refused(refusal);
                 }
                 continue;
             }
@@ -177,11 +178,14 @@ impl BlockedCommand {
         let name = client.names().user;
         let user = worker.node.context.users.find(&name).filter(|user| user.is_same(&self.user));
         let Some(user) = user else {
-            return Some(Reply::Refused("NOPERM the user of this connection was deleted".into()));
+            return Some(Reply::Refused(Refusal::new(
+                ErrorCode::NoPerm,
+                "the user of this connection was deleted",
+            )));
         };
         let arguments = consort_data::database::unqualified(self.command, &self.arguments);
         let denied = user.permits(self.command, &arguments).err()?;
-        Some(Reply::Refused(command::denial_message(&denied, &name)))
+        Some(Reply::Refused(Refusal::decode(command::denial_message(&denied, &name))))
     }
 
     /// Sends `call` to the leader of the command's keys under the current placement. A keyspace may have been
@@ -193,19 +197,17 @@ impl BlockedCommand {
         let placement = worker.placement();
         match consort_data::route(self.command, &self.arguments, &*placement, 0) {
             Ok(Route::Location(location)) if placement.is_merged(placement.group_at(location)) => {
-                Reply::Refused(
-                    "ERR the keys moved to a keyspace that has no blocking commands, nothing was done".into(),
-                )
+                Reply::Refused(Refusal::generic(
+                    "the keys moved to a keyspace that has no blocking commands, nothing was done",
+                ))
             }
             Ok(Route::Location(location)) => {
                 let route = (placement.group_at(location), worker.routed());
                 worker.request_with(route, call, options, worker.deadline()).await
             }
-            _ => Reply::Refused(
-                "TRYAGAIN the keys moved to different partitions while the command was blocked, nothing was \
-                 done"
-                    .into(),
-            ),
+            _ => Reply::Refused(Refusal::try_again(
+                "the keys moved to different partitions while the command was blocked, nothing was done",
+            )),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use consort_resp::{Protocol, Value};
+use consort_resp::{Protocol, Value, known_error};
 
 use super::{
     Action, Call, REDIS_VERSION, bulk, error, integer, map, parse_integer, simple, syntax_error, wrong_arity,
@@ -138,11 +138,7 @@ fn hello_checked(call: &mut Call<'_>) -> Result<Value, Value> {
     };
     if credentials.is_none() && !call.session.authenticated {
         call.session.require_login();
-        return Err(error(
-            "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH \
-             <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the \
-             same time",
-        ));
+        return Err(error(known_error::hello_before_login()));
     }
     if let Some((name, user, password)) = authenticated {
         call.session.become_user(name, user, password);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use consort_core::NodeId;
 use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, RegionLatency, Side};
-use consort_resp::Value;
+use consort_resp::{Value, known_error};
 
 use super::node::no_catalogue;
 use super::{Action, Call, bulk, error, integer, lossy, map, memory_limit};
@@ -27,7 +27,7 @@ pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
             Some(explained) => {
                 reply(catalogue, &state, &call.context.config, prefix, &explained, text).into()
             }
-            None => error(format!("ERR no keyspace with prefix '{}'", lossy(prefix))).into(),
+            None => error(known_error::no_keyspace(lossy(prefix))).into(),
         },
         Err(text) => error(text).into(),
     }

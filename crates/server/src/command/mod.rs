@@ -42,7 +42,7 @@ use consort_core::{NodeId, PartitionId};
 use consort_data::Command;
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::request::Admin;
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value, known_error};
 pub use keyspace::dry_run;
 
 use crate::base::aliases::map;
@@ -261,8 +261,7 @@ pub fn run(
     }
 }
 
-pub const NO_AUTHENTICATION: Value =
-    Value::Error(std::borrow::Cow::Borrowed("NOAUTH Authentication required."));
+pub const NO_AUTHENTICATION: Value = Value::Error(std::borrow::Cow::Borrowed(known_error::LOGIN_REQUIRED));
 
 /// The reply of a node that has not loaded the cluster's keyspaces and users yet.
 pub const NO_CATALOGUE: Value = Value::Error(std::borrow::Cow::Borrowed(
@@ -271,8 +270,7 @@ pub const NO_CATALOGUE: Value = Value::Error(std::borrow::Cow::Borrowed(
 
 /// Whether the same command may succeed when it is sent again unchanged.
 pub fn is_temporary(reply: &Value) -> bool {
-    const PERMANENT: [&str; 6] = ["ERR ", "CROSSSLOT ", "EXECABORT ", "NOAUTH ", "NOPERM ", "WRONGPASS "];
-    matches!(reply, Value::Error(text) if !PERMANENT.iter().any(|prefix| text.starts_with(prefix)))
+    reply.is_error() && !reply.error_code().is_some_and(ErrorCode::is_permanent)
 }
 
 pub(crate) use acl::{check_permission, denial_message};

@@ -15,11 +15,25 @@ use consort_core::NodeId;
 use consort_replication::catalogue::Catalogue;
 use serde::{Deserialize, Serialize};
 
+use crate::base::denial::{Denial, DenialKind};
 use crate::base::sync::Mutex;
 use crate::datadir::identity::{hexadecimal, replace_file};
 
 pub const MANUAL: &str = "docs/how-to/lost-quorum.md";
-pub const FENCED_OUT: &str = "was declared dead in a forced recovery";
+
+/// Why [`RecoveryFile::open`] failed.
+#[derive(Debug)]
+pub enum OpenError {
+    /// The node must not start again. Holds the stored reason.
+    FencedOut(String),
+    Other(String),
+}
+
+impl From<String> for OpenError {
+    fn from(reason: String) -> OpenError {
+        OpenError::Other(reason)
+    }
+}
 
 /// The state of `--force-new-cluster`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,11 +69,16 @@ pub struct RecoveryFile {
 impl RecoveryFile {
     /// `has_flag` tells whether `--force-new-cluster` is given, and `is_new` whether this start has formatted
     /// the folder. Fails if the node is fenced out.
-    pub fn open(folder: &Path, node: NodeId, has_flag: bool, is_new: bool) -> Result<RecoveryFile, String> {
+    pub fn open(
+        folder: &Path,
+        node: NodeId,
+        has_flag: bool,
+        is_new: bool,
+    ) -> Result<RecoveryFile, OpenError> {
         let marker = folder.join("fenced");
         match read(&marker)?.as_deref().and_then(|text| text.split_once('\n')) {
             Some((id, reason)) if id == format!("{:016x}", node.0) => {
-                return Err(format!("{}: {}", marker.display(), reason.trim_end()));
+                return Err(OpenError::FencedOut(format!("{}: {}", marker.display(), reason.trim_end())));
             }
             _ => drop(fs::remove_file(&marker)),
         }
@@ -139,22 +158,13 @@ impl RecoveryFile {
     }
 
     /// Keeps this node from starting again, if a peer's final refusal says that it is fenced out.
-    pub fn record_refusal(&self, reason: &str) -> Result<(), String> {
+    pub fn record_refusal(&self, denial: &Denial) -> Result<(), String> {
         let content = self.content.lock();
-        if !reason.contains(FENCED_OUT) {
+        if denial.kind != DenialKind::FencedOut {
             return Ok(());
         }
-        replace_file(&self.folder.join("fenced"), format!("{:016x}\n{reason}\n", content.node.0).as_bytes())
+        replace_file(&self.folder.join("fenced"), format!("{:016x}\n{denial}\n", content.node.0).as_bytes())
     }
-}
-
-/// The reason with which a node of the old majority is refused.
-pub fn fenced_out(name: &str) -> String {
-    format!(
-        "node '{name}' {FENCED_OUT}, and the cluster has continued without it. Its data is untouched and may \
-         include writes that the cluster has lost. To rejoin, copy the data folder if you need those, and \
-         start the node with --rebuild ({MANUAL})"
-    )
 }
 
 fn read(path: &Path) -> Result<Option<String>, String> {
@@ -192,9 +202,10 @@ mod tests {
     fn fenced_node_does_not_start_until_it_is_rebuilt() {
         let folder = Folder::new();
         let open = |node| RecoveryFile::open(folder.path(), node, false, false);
-        open(NODE).unwrap().record_refusal("its data folder was replaced").unwrap();
-        open(NODE).unwrap().record_refusal(&fenced_out("n2")).unwrap();
-        assert!(open(NODE).unwrap_err().contains("node 'n2' was declared dead"));
+        open(NODE).unwrap().record_refusal(&Denial::decode("its data folder was replaced")).unwrap();
+        open(NODE).unwrap().record_refusal(&Denial::fenced_out("n2", MANUAL)).unwrap();
+        let Err(OpenError::FencedOut(reason)) = open(NODE) else { panic!("the node is not fenced out") };
+        assert!(reason.contains("node 'n2' was declared dead"));
         assert!(open(NodeId(7)).is_ok());
     }
 }

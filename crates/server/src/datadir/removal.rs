@@ -10,14 +10,8 @@ use consort_core::NodeId;
 
 use crate::datadir::identity::replace_file;
 
-/// Part of every reason with which a removed node stops.
-const REMOVED: &str = "was removed from the cluster";
-
-/// Writes the file if the node stops for this `reason` because it was removed.
-pub fn record(folder: &Path, node: NodeId, reason: &str) {
-    if reason.contains(REMOVED)
-        && let Err(reason) = replace_file(&folder.join("removed"), format!("{:016x}\n", node.0).as_bytes())
-    {
+pub fn record(folder: &Path, node: NodeId) {
+    if let Err(reason) = replace_file(&folder.join("removed"), format!("{:016x}\n", node.0).as_bytes()) {
         tracing::warn!(reason, "cannot record that this node was removed");
     }
 }

@@ -14,6 +14,7 @@ use consort_core::NodeId;
 use consort_replication::catalogue::Catalogue;
 use serde::{Deserialize, Serialize};
 
+use crate::base::denial::Denial;
 use crate::base::sync::Mutex;
 use crate::config::Config;
 use crate::datadir::identity::{Identity, derived_id, hexadecimal, replace_file};
@@ -102,7 +103,7 @@ pub enum IdentityMismatch {
     Unknown(String),
     /// The peer's disk was wiped, so it must not continue under this identity.
     Wiped(String),
-    Removed(String),
+    Removed(Denial),
     /// The local roster could not be written.
     Disk(String),
 }
@@ -144,10 +145,7 @@ impl Roster {
         let mut content = self.content.lock();
         let (name, id) = (&peer.name, hexadecimal_text(peer.node));
         if content.removed.contains(&id) {
-            return Err(IdentityMismatch::Removed(format!(
-                "node '{name}' with id {id} was removed from the cluster or replaced by a rebuilt node; to \
-                 come back it must join again with an empty data folder"
-            )));
+            return Err(IdentityMismatch::Removed(Denial::removed(name, &id)));
         }
         let Some(record) = content.nodes.get(name).filter(|record| record.node == peer.node) else {
             return Err(IdentityMismatch::Unknown(format!(

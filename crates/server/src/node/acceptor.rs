@@ -4,9 +4,10 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use consort_resp::known_error;
 use consort_tls::Detached;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
@@ -27,7 +28,7 @@ const BACKLOG: u32 = 1024;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 const SAMPLES_PER_SWEEP: u32 = 10;
-const TLS_REQUIRED: &[u8] = b"-ERR this port requires TLS\r\n";
+static TLS_REQUIRED: LazyLock<String> = LazyLock::new(|| format!("-{}\r\n", known_error::TLS_REQUIRED));
 const TOO_MANY_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -99,7 +100,7 @@ async fn handshake(
 ) -> Option<(Detached, Session)> {
     let client = session.client.clone();
     tokio::select! {
-        stream = config.tls.accept(port, socket, TLS_REQUIRED) => Some((stream?, session)),
+        stream = config.tls.accept(port, socket, TLS_REQUIRED.as_bytes()) => Some((stream?, session)),
         () = client.killed() => None,
     }
 }
@@ -158,7 +159,7 @@ fn reject(config: Arc<Config>, port: Port, socket: TcpStream) {
         tokio::spawn(tokio::time::timeout(REJECTION_TIMEOUT, async move {
             let _permit = permit;
             if let Some(Ok(stream)) =
-                config.tls.accept(port, socket, TLS_REQUIRED).await.map(Detached::attach)
+                config.tls.accept(port, socket, TLS_REQUIRED.as_bytes()).await.map(Detached::attach)
             {
                 consort_tls::refuse(stream, TOO_MANY_CLIENTS).await;
             }

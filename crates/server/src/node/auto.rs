@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::base::denial::DenialKind;
 use crate::base::preauth::{PreAuthLimiter, PreAuthPermit};
 use crate::config::tls::Port;
 use crate::config::{Address, Config};
@@ -158,7 +159,7 @@ impl FirstStart<'_> {
             match join::request_join(self.config, address, request).await {
                 Ok(joined) => return Ok(Some(joined)),
                 // The node was admitted and removed again before it had formatted its folder.
-                Err(Rejection::TheyRefused(reason)) if join::is_retired(&reason) => {
+                Err(Rejection::TheyRefused(denial)) if denial.kind == DenialKind::RetiredId => {
                     return renew(identity).map(|()| None);
                 }
                 Err(rejection) if *rebuilds == Rebuilds::No => reasons.push(format!(

@@ -25,8 +25,8 @@ use crate::datadir::removal;
 use crate::node::waiting::Waiting;
 use crate::node::workers::Workers;
 use crate::peer::probe;
-use crate::state::Shared;
 use crate::state::saves::BackupWriter;
+use crate::state::{Fatal, Shared};
 
 /// The reason why a node could not start or continue. The text tells the operator what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,8 +115,10 @@ pub async fn run(
         _ = serve => {}
         () = &mut shutdown => {}
         () = node.stop_requested() => {}
-        reason = node.failure() => {
-            removal::record(&node.context.config.data, node.identity.node(), &reason);
+        Fatal { reason, is_removed } = node.failure() => {
+            if is_removed {
+                removal::record(&node.context.config.data, node.identity.node());
+            }
             runs::on_failure(&node, restarts);
             return Err(Failure(reason));
         }

@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
 use crate::datadir::first_start::Formats;
 use crate::datadir::identity::{Identity, StartMode};
-use crate::datadir::recovery::{FENCED_OUT, RecoveryFile};
+use crate::datadir::recovery::{OpenError, RecoveryFile};
 use crate::datadir::roster::Roster;
 use crate::datadir::{
     DataFolder, format, rebuild, removal, reshard, shard_marker, unclean_shutdown, verdict,
@@ -88,10 +88,11 @@ pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Resul
         return waiting.hold(reason).await;
     }
     let recovery = match RecoveryFile::open(folder, identity.node(), has_force_flag, is_new) {
-        Err(reason) if is_auto && reason.contains(FENCED_OUT) => {
+        Ok(recovery) => recovery,
+        Err(OpenError::FencedOut(reason)) if is_auto => {
             return waiting.hold(&format!("for an operator: {reason}")).await;
         }
-        recovery => recovery?,
+        Err(OpenError::FencedOut(reason) | OpenError::Other(reason)) => return Err(reason),
     };
     match verdict::load(folder) {
         // The operator takes the copy for the last one. A peer that answers would reject it again.

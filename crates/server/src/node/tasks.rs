@@ -10,6 +10,7 @@ use consort_data::Eviction;
 use consort_replication::Version;
 use consort_replication::catalogue::{Catalogue, Change, Record, read_epoch};
 use consort_replication::contract::Input;
+use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::{Call, Reply};
 use consort_resp::Value;
 use tokio::task::LocalSet;
@@ -159,7 +160,7 @@ async fn publish_eviction_policy(worker: Rc<Worker>) {
         return;
     }
     let build = |catalogue: &Catalogue| {
-        catalogue.version.require(Version::V2, "maxmemory_policy")?;
+        catalogue.version.require(Version::V2, "maxmemory_policy").map_err(Refusal::Uncoded)?;
         let stored = catalogue.memory_limits.get(&b""[..]);
         Ok(Change::SetEviction(stored.map_or(configured, |limit| limit.eviction)))
     };
@@ -168,7 +169,7 @@ async fn publish_eviction_policy(worker: Rc<Worker>) {
         match change_catalogue(&worker, &build).await {
             Ok(catalogue) => break catalogue,
             Err(reason) if !std::mem::replace(&mut has_warned, true) => {
-                tracing::warn!(reason, "maxmemory_policy is not in effect yet");
+                tracing::warn!(reason = reason.to_string(), "maxmemory_policy is not in effect yet");
             }
             Err(_) => {}
         }
@@ -222,7 +223,10 @@ async fn introduce(worker: Rc<Worker>) {
             ]);
         }
         if let Err(reason) = change_catalogue(&worker, &|_| Ok(change.clone())).await {
-            tracing::warn!(reason, "cannot register this node's addresses in the catalogue yet");
+            tracing::warn!(
+                reason = reason.to_string(),
+                "cannot register this node's addresses in the catalogue yet"
+            );
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use consort_core::NodeId;
 use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, generation};
+use consort_replication::model::refusal::Refusal;
 use consort_tls::Stream;
 
 use crate::datadir::roster::MemberList;
@@ -28,9 +29,9 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
     // Rebuilt for each attempt, since the catalogue may have changed.
     let change = |catalogue: &Catalogue| {
         // Checked against the catalogue that the change applies to, since a finalization may race with it.
-        check_binary(catalogue.version, &request.name, request.newest)?;
+        check_binary(catalogue.version, &request.name, request.newest).map_err(Refusal::Uncoded)?;
         if node.recovery.is_unfinished(catalogue) {
-            return Err("TRYAGAIN a forced recovery is not finished".into());
+            return Err(Refusal::try_again("a forced recovery is not finished"));
         }
         let former = catalogue.member_named(&request.name).map(|(former, _)| former);
         let rebuilds = request.rebuilds != Rebuilds::No;
@@ -41,17 +42,20 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
             && former != Some(NodeId(node))
             && former != Some(id)
         {
-            return Err(format!("ERR node '{}' was removed or replaced meanwhile", request.name));
+            return Err(Refusal::generic(format!(
+                "node '{}' was removed or replaced meanwhile",
+                request.name
+            )));
         }
         if rebuilds && former.is_none() && !was_lost && !is_automatic {
-            return Err(format!(
-                "ERR there is no node '{}' in the cluster for this one to replace; start it with --join",
+            return Err(Refusal::generic(format!(
+                "there is no node '{}' in the cluster for this one to replace; start it with --join",
                 request.name
-            ));
+            )));
         }
         let replaces = former.filter(|former| rebuilds && *former != id);
         if is_automatic && replaces.is_some_and(is_alive) {
-            return Err(format!("TRYAGAIN another node named '{}' is running", request.name));
+            return Err(Refusal::try_again(format!("another node named '{}' is running", request.name)));
         }
         // An empty folder loses nothing, unless the former node still runs somewhere else. But only an
         // operator may accept that data is lost.
@@ -61,19 +65,19 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
         {
             if is_automatic {
                 let how = if request.rebuilds == Rebuilds::IfMember { "" } else { " on an empty folder" };
-                return Err(format!(
-                    "TRYAGAIN without '{}' too few nodes hold {needed}: other copies are unreachable or \
-                     incomplete (NODE MOVES). Bring them back, or accept the loss with --rebuild{how}",
+                return Err(Refusal::try_again(format!(
+                    "without '{}' too few nodes hold {needed}: other copies are unreachable or incomplete \
+                     (NODE MOVES). Bring them back, or accept the loss with --rebuild{how}",
                     request.name
-                ));
+                )));
             }
-            return Err(format!(
-                "TRYAGAIN without '{}' too few nodes hold {needed}: other copies are unreachable or \
-                 incomplete (NODE MOVES), and may need this one to become complete. The node keeps its \
-                 data: start it without --rebuild until NODE MOVES is empty. If its data is lost anyway, \
-                 move the data folder away and start it with --rebuild again",
+            return Err(Refusal::try_again(format!(
+                "without '{}' too few nodes hold {needed}: other copies are unreachable or incomplete (NODE \
+                 MOVES), and may need this one to become complete. The node keeps its data: start it \
+                 without --rebuild until NODE MOVES is empty. If its data is lost anyway, move the data \
+                 folder away and start it with --rebuild again",
                 request.name
-            ));
+            )));
         }
         Ok(Change::Join { node: id, member: member.clone(), replaces })
     };
@@ -82,6 +86,7 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
         members: MemberList::from_catalogue(&catalogue),
         version: catalogue.version,
     });
+    let joined = joined.map_err(|error| error.to_string());
     // A waiting node repeats its request for as long as it is refused, and logs the reason itself.
     if joined.is_ok() || !is_automatic {
         tracing::info!(peer = request.name, id = %format!("{:016x}", id.0), refused = joined.as_ref().err(), "handled a join request");

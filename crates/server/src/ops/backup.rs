@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 
 use consort_replication::Version;
 use consort_replication::backup::{Batch, Coordinator};
+use consort_replication::model::refusal::Refusal;
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::base::random;
 use crate::ops::catalogue::confirmed_catalogue;
+use crate::ops::error::OpError;
 use crate::worker::Worker;
 
 /// [`Stream::next`] returns an incomplete batch after this long, so that its caller sees progress.
@@ -39,15 +41,15 @@ struct Shared {
 }
 
 impl Stream {
-    /// The error is a prefixed text for the client.
-    pub async fn start(worker: &Rc<Worker>) -> Result<Stream, String> {
+    pub async fn start(worker: &Rc<Worker>) -> Result<Stream, Refusal> {
         // Confirming the catalogue changes nothing, so its outcome is never unknown.
-        let catalogue =
-            confirmed_catalogue(worker).await.map_err(|reason| match reason.strip_prefix("UNKNOWN ") {
-                Some(reason) => format!("TRYAGAIN the catalogue could not be read: {reason}"),
-                None => reason,
-            })?;
-        catalogue.version.require(Version::V2, "a backup").map_err(|reason| format!("ERR {reason}"))?;
+        let catalogue = confirmed_catalogue(worker).await.map_err(|error| match error {
+            OpError::Unknown(reason) => {
+                Refusal::try_again(format!("the catalogue could not be read: {reason}"))
+            }
+            OpError::Refused(refusal) => refusal,
+        })?;
+        catalogue.version.require(Version::V2, "a backup").map_err(Refusal::generic)?;
         let permit = worker.node.context.saves.admit_stream()?;
         let shared = Rc::new(Shared {
             coordinator: RefCell::new(Coordinator::new(random::number(), catalogue)),
@@ -69,12 +71,14 @@ impl Stream {
 
     /// Returns the next batch, which may be empty, or the prefixed reason why the stream has ended. Nothing
     /// is lost if the future is dropped.
-    pub async fn next(&self) -> Result<Batch, String> {
+    pub async fn next(&self) -> Result<Batch, Refusal> {
         let Shared { coordinator, end, taken_at, produced, taken } = &*self.shared;
         let until = tokio::time::Instant::now() + MAX_WAIT;
         while !coordinator.borrow().has_batch() {
             if let Some(reason) = &*end.borrow() {
-                return Err(format!("TRYAGAIN the backup stream has ended, start another: {reason}"));
+                return Err(Refusal::try_again(format!(
+                    "the backup stream has ended, start another: {reason}"
+                )));
             }
             if tokio::time::timeout_at(until, produced.notified()).await.is_err() {
                 break;
@@ -140,16 +144,19 @@ pub struct ConnectionStream(Rc<RefCell<Option<Rc<Stream>>>>);
 
 impl ConnectionStream {
     /// Ends the previous stream first.
-    pub async fn start(&self, worker: &Rc<Worker>) -> Result<(), String> {
+    pub async fn start(&self, worker: &Rc<Worker>) -> Result<(), Refusal> {
         self.end();
         let stream = Stream::start(worker).await?;
         self.0.replace(Some(Rc::new(stream)));
         Ok(())
     }
 
-    pub async fn next(&self) -> Result<Batch, String> {
+    pub async fn next(&self) -> Result<Batch, Refusal> {
         let stream = self.0.borrow().clone();
-        stream.ok_or("ERR this connection has no backup stream: send BACKUP START first")?.next().await
+        stream
+            .ok_or_else(|| Refusal::generic("this connection has no backup stream: send BACKUP START first"))?
+            .next()
+            .await
     }
 
     pub fn end(&self) {

@@ -6,19 +6,24 @@ use std::time::{Duration, Instant};
 
 use consort_core::{CATALOGUE, NodeId};
 use consort_data::KeyLocator;
-use consort_replication::catalogue::{Catalogue, Change, Refusal};
+use consort_replication::catalogue::{Catalogue, Change};
+use consort_replication::model::refusal::Refusal;
 use consort_replication::model::replica_set::ReplicaSet;
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_replication::{Placement, catalogue};
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 use futures_util::future::join_all;
 
+use crate::ops::error::OpError;
 use crate::worker::Worker;
 
 const CATALOGUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a new connection waits for a starting node to load the catalogue before its commands get an
 /// error.
 const CATALOGUE_LOAD_TIMEOUT: Duration = Duration::from_millis(1000);
+
+pub const NOT_READ: Refusal =
+    Refusal::constant(ErrorCode::ClusterDown, "this node has not read the catalogue yet, nothing was done");
 
 pub async fn wait_for_catalogue(worker: &Worker) {
     let deadline = Instant::now() + CATALOGUE_LOAD_TIMEOUT;
@@ -30,11 +35,11 @@ pub async fn wait_for_catalogue(worker: &Worker) {
 }
 
 /// `build` makes the change from the current catalogue, and is called again after a conflict. Returns the
-/// local catalogue, normally including the change, or the prefixed error text for the client.
+/// local catalogue, normally including the change.
 pub async fn change_catalogue(
     worker: &Worker,
-    build: &dyn Fn(&Catalogue) -> Result<Change, String>,
-) -> Result<Arc<Catalogue>, String> {
+    build: &dyn Fn(&Catalogue) -> Result<Change, Refusal>,
+) -> Result<Arc<Catalogue>, OpError> {
     let deadline = worker.deadline();
     let current = || worker.node.context.cluster.state().catalogue.clone();
     let is_late = || worker.node.clock.time_of(Instant::now()) >= deadline;
@@ -42,22 +47,20 @@ pub async fn change_catalogue(
     loop {
         let Some(before) = current() else {
             if is_late() {
-                return Err("CLUSTERDOWN this node has not read the catalogue yet, nothing was done".into());
+                return Err(NOT_READ.into());
             }
             tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await;
             continue;
         };
-        let call = build(&before)?.call(&before).map_err(|Refusal(reason)| format!("ERR {reason}"))?;
+        let call = build(&before)?.call(&before)?;
         let changes = call.is_some();
         // Even if no change is needed, confirm that the local catalogue is current.
         let call = call.unwrap_or_else(|| catalogue::unchanged(&before));
-        let is_done = match worker.request(CATALOGUE, call, deadline).await {
-            Reply::Done(Value::Array(_)) => true,
-            Reply::Done(Value::NullArray) => false,
-            Reply::Done(Value::Error(text)) => return Err(format!("UNKNOWN the catalogue replied: {text}")),
-            Reply::Done(_) => return Err("UNKNOWN unexpected reply from the catalogue".into()),
-            Reply::Refused(reason) => return Err(reason),
-            Reply::Unknown(reason) => return Err(format!("UNKNOWN {reason}")),
+        let is_done = match OpError::check(worker.request(CATALOGUE, call, deadline).await)? {
+            Value::Array(_) => true,
+            Value::NullArray => false,
+            Value::Error(text) => return Err(OpError::unknown(format!("the catalogue replied: {text}"))),
+            _ => return Err(OpError::unknown("unexpected reply from the catalogue")),
         };
         // A newer catalogue exists. Wait for it, so that the caller sees its change or the next attempt
         // builds on it.
@@ -70,15 +73,16 @@ pub async fn change_catalogue(
         }
         attempts += 1;
         if is_late() {
-            return Err(format!(
-                "TRYAGAIN the catalogue changed {attempts} times meanwhile, nothing was done"
-            ));
+            return Err(Refusal::try_again(format!(
+                "the catalogue changed {attempts} times meanwhile, nothing was done"
+            ))
+            .into());
         }
     }
 }
 
 /// The current catalogue, confirmed by its leader. The local copy may be stale.
-pub async fn confirmed_catalogue(worker: &Worker) -> Result<Arc<Catalogue>, String> {
+pub async fn confirmed_catalogue(worker: &Worker) -> Result<Arc<Catalogue>, OpError> {
     change_catalogue(worker, &|_| Ok(Change::Users(BTreeMap::new()))).await
 }
 

@@ -91,7 +91,7 @@ pub async fn serve(
 async fn confirmed_placement(worker: Rc<Worker>, pause: Duration) -> Result<(Arc<Placement>, Time), String> {
     tokio::time::sleep(pause).await;
     let at = worker.node.clock.now().time;
-    confirmed_catalogue(&worker).await?;
+    confirmed_catalogue(&worker).await.map_err(|error| error.to_string())?;
     Ok((worker.node.context.cluster.state().placement.clone(), at))
 }
 

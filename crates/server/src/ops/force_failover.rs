@@ -15,39 +15,42 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId, PartitionId};
-use consort_replication::catalogue::{Catalogue, Change, Refusal, Target};
+use consort_replication::catalogue::{Catalogue, Change, Target};
+use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
 
 use crate::ops::catalogue::{change_catalogue, confirmed_catalogue};
+use crate::ops::error::OpError;
 use crate::worker::Worker;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The error is the prefixed text for the client, and names any groups that were not failed over.
-pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<(), String> {
+/// The error names any groups that were not failed over.
+pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<(), OpError> {
     let catalogue = confirmed_catalogue(worker).await?;
     let name = |id: &NodeId| match catalogue.members.get(id) {
         Some(member) => member.name.clone(),
         None => format!("{:016x}", id.0),
     };
     let dead = dead_members(worker, &catalogue).await.map_err(|unresponsive| {
-        format!(
-            "ERR {} was reachable a moment ago but does not answer, nothing was done: retry in a few \
-             seconds, or ask another node",
+        Refusal::generic(format!(
+            "{} was reachable a moment ago but does not answer, nothing was done: retry in a few seconds, \
+             or ask another node",
             name(&unresponsive)
-        )
+        ))
     })?;
     let to = name(&node);
     if dead.contains(&node) {
-        return Err(format!("ERR {to} does not answer, nothing was done: name a running node"));
+        return Err(
+            Refusal::generic(format!("{to} does not answer, nothing was done: name a running node")).into()
+        );
     }
     let failover = |except: Vec<PartitionId>| {
         let target = Target::Forced { node, dead: dead.iter().copied().collect(), except };
         Change::Failover { prefix: prefix.clone(), target }
     };
-    let (after, _) =
-        failover(Vec::new()).apply(&catalogue).map_err(|Refusal(reason)| format!("ERR {reason}"))?;
+    let (after, _) = failover(Vec::new()).apply(&catalogue)?;
     let state = worker.node.context.cluster.state();
     let (mut incomplete, mut incomplete_slots, mut led_slots) = (Vec::new(), Vec::new(), Vec::new());
     let number = catalogue.keyspaces.get(prefix).map_or(0, |keyspace| keyspace.policy.number());
@@ -61,24 +64,26 @@ pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<()
             continue;
         }
         let call = Call::Admin(Admin::IsComplete { node });
-        match worker.request(partition, call, worker.deadline()).await {
-            Reply::Done(Value::Integer(1)) => {}
+        let reason = match worker.request(partition, call, worker.deadline()).await {
+            Reply::Done(Value::Integer(1)) => continue,
             Reply::Done(_) => {
                 incomplete.push(partition);
                 incomplete_slots.push(format!("{slots} ({})", name(&group.primary)));
+                continue;
             }
-            Reply::Refused(reason) | Reply::Unknown(reason) => {
-                return Err(format!(
-                    "ERR {to} did not report the state of its replicas, nothing was done; retry: {reason}"
-                ));
-            }
-        }
+            Reply::Refused(refusal) => refusal.to_string(),
+            Reply::Unknown(reason) => reason.to_string(),
+        };
+        return Err(Refusal::generic(format!(
+            "{to} did not report the state of its replicas, nothing was done; retry: {reason}"
+        ))
+        .into());
     }
     let failover = failover(incomplete);
     let changes_something = failover.apply(&catalogue).is_ok_and(|(_, touched)| !touched.is_empty());
     let if_unchanged = |current: &Catalogue| match current.epoch == catalogue.epoch {
         true => Ok(failover.clone()),
-        false => Err("TRYAGAIN the catalogue has changed meanwhile, nothing was done".into()),
+        false => Err(Refusal::try_again("the catalogue has changed meanwhile, nothing was done")),
     };
     change_catalogue(worker, &if_unchanged).await?;
     let mut skipped = Vec::new();
@@ -98,8 +103,10 @@ pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<()
     }
     match skipped.is_empty() {
         true => Ok(()),
-        false if changes_something => Err(format!("UNKNOWN {}. The rest was done", skipped.join("; "))),
-        false => Err(format!("ERR {}. Nothing was changed", skipped.join("; "))),
+        false if changes_something => {
+            Err(OpError::unknown(format!("{}. The rest was done", skipped.join("; "))))
+        }
+        false => Err(Refusal::generic(format!("{}. Nothing was changed", skipped.join("; "))).into()),
     }
 }
 

@@ -15,6 +15,7 @@ use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
 
 use crate::base::aliases::map;
+use crate::ops::error::OpError;
 use crate::worker::{Worker, partial};
 
 /// Replayed writes are removed from the list in batches of this size, because each removal rewrites the rest
@@ -65,7 +66,7 @@ pub async fn run(
         LostAction::List => Reply::Done(list(worker, &writes, &unreachable)),
         LostAction::Discard => match discard(worker, &writes).await {
             Ok(number) => Reply::Done(Value::Integer(number)),
-            Err(reply) => reply,
+            Err(error) => error.into(),
         },
         LostAction::Replay => replay(worker, writes, &unreachable).await,
     }
@@ -214,19 +215,19 @@ fn as_sent(commands: &[Vec<Bytes>]) -> Vec<Vec<Bytes>> {
 }
 
 /// Removes `writes` from the nodes that keep them. Returns the number of distinct writes.
-async fn discard(worker: &Rc<Worker>, writes: &[ReportedWrite]) -> Result<i64, Reply> {
+async fn discard(worker: &Rc<Worker>, writes: &[ReportedWrite]) -> Result<i64, OpError> {
     let mut entries_by_node: BTreeMap<(PartitionId, NodeId), Vec<(u64, u64)>> = BTreeMap::new();
     for write in writes {
         entries_by_node.entry((write.partition, write.node)).or_default().push((write.index, write.term));
     }
     for (lists_changed, ((partition, node), entries)) in entries_by_node.into_iter().enumerate() {
         let call = Call::Admin(Admin::ForgetLost { node, entries });
-        match worker.request(partition, call, worker.deadline()).await {
-            Reply::Done(_) => {}
-            Reply::Refused(text) if lists_changed > 0 => {
-                return Err(Reply::Unknown(partial::failed_after("only some writes were discarded", &text)));
+        match OpError::check(worker.request(partition, call, worker.deadline()).await) {
+            Ok(_) => {}
+            Err(error @ OpError::Refused(_)) if lists_changed > 0 => {
+                return Err(error.after("only some writes were discarded"));
             }
-            other => return Err(other),
+            Err(error) => return Err(error),
         }
     }
     let positions = writes.iter().map(|write| (write.partition, write.term, write.index));
@@ -234,12 +235,8 @@ async fn discard(worker: &Rc<Worker>, writes: &[ReportedWrite]) -> Result<i64, R
 }
 
 async fn discard_replayed(worker: &Rc<Worker>, done: &mut Vec<ReportedWrite>) -> Option<String> {
-    match discard(worker, &std::mem::take(done)).await {
-        Err(Reply::Refused(text) | Reply::Unknown(text)) => {
-            Some(format!("replayed, but still listed: {}", partial::cause(&text)))
-        }
-        _ => None,
-    }
+    let error = discard(worker, &std::mem::take(done)).await.err()?;
+    Some(format!("replayed, but still listed: {}", partial::cause(&error.to_string())))
 }
 
 /// A set of keys and the writes connected through them.
@@ -351,8 +348,8 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable
                     failed.extend(discard_replayed(worker, &mut done).await);
                 }
             }
-            Reply::Refused(text) => failed.push(text),
-            Reply::Unknown(text) => failed.push(format!("UNKNOWN {text}")),
+            Reply::Refused(refusal) => failed.push(refusal.to_string()),
+            Reply::Unknown(reason) => failed.push(reason.to_error()),
         }
     }
     failed.extend(discard_replayed(worker, &mut done).await);
@@ -386,8 +383,8 @@ async fn replay_commuting(worker: &Rc<Worker>, write: &ReportedWrite) -> Result<
     for (group, call) in calls {
         match worker.request_with((group, routed), call, None, worker.deadline()).await {
             Reply::Done(answer) => error_in(&answer).map_or(Ok(()), |error| Err(error.to_owned()))?,
-            Reply::Refused(text) => return Err(text),
-            Reply::Unknown(text) => return Err(format!("UNKNOWN {text}")),
+            Reply::Refused(refusal) => return Err(refusal.to_string()),
+            Reply::Unknown(reason) => return Err(reason.to_error()),
         }
     }
     Ok(true)

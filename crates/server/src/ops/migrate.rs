@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use consort_core::Watch;
 use consort_data::{Command, KeyLocator, MigrateOptions, database};
 use consort_replication::model::request::{Call, Reply, RequestOptions};
-use consort_resp::{Value, encode_request};
+use consort_resp::{ErrorCode, Value, encode_request};
 use consort_tls::Stream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -141,16 +141,28 @@ async fn read_batch(
     Ok((commands, batch))
 }
 
+fn target_error(text: &str) -> Reply {
+    match ErrorCode::of(text) {
+        // The target is a Consort, and may have restored the key.
+        Some(ErrorCode::Unknown) => Reply::Unknown(text.into()),
+        _ => Reply::Done(Value::error(format!("ERR Target instance replied with error: {text}"))),
+    }
+}
+
 /// A failure after the target may have changed is not a refusal.
 fn partial(reply: Reply, moved: usize) -> Reply {
     let reason = match reply {
-        Reply::Refused(reason) | Reply::Unknown(reason) => reason,
+        Reply::Refused(refusal) => refusal.to_string(),
+        Reply::Unknown(reason) => reason.to_string(),
         Reply::Done(Value::Error(reason)) => reason.into_owned(),
         Reply::Done(_) => "unexpected reply".into(),
     };
-    Reply::Unknown(format!(
-        "MIGRATE did not finish (keys migrated: {moved}), and other keys may be on both servers: {reason}"
-    ))
+    Reply::Unknown(
+        format!(
+            "MIGRATE did not finish (keys migrated: {moved}), and other keys may be on both servers: {reason}"
+        )
+        .into(),
+    )
 }
 
 impl Key {
@@ -253,14 +265,7 @@ impl Link {
             within(self.timeout, "reading from", limited.read_until(b'\n', &mut line)).await?;
             refusals.push(match line.strip_suffix(b"\r\n") {
                 Some(b"+OK" | b":0" | b":1") => None,
-                // The target is a Consort, and may have restored the key.
-                Some(text) if text.starts_with(b"-UNKNOWN ") => {
-                    Some(Reply::Unknown(String::from_utf8_lossy(&text[1..]).into_owned()))
-                }
-                Some([b'-', text @ ..]) => Some(Reply::Done(Value::error(format!(
-                    "ERR Target instance replied with error: {}",
-                    String::from_utf8_lossy(text)
-                )))),
+                Some([b'-', text @ ..]) => Some(target_error(&String::from_utf8_lossy(text))),
                 _ => return Err(io_error("reading from")),
             });
         }

@@ -4,6 +4,7 @@ pub mod acl;
 pub mod admit;
 pub mod backup;
 pub mod catalogue;
+pub mod error;
 pub mod export;
 pub mod force_failover;
 pub mod import;

@@ -15,17 +15,18 @@ use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::database::{self, Selection};
 use consort_data::{Command, KeyLocation, KeyLocator, Route};
-use consort_replication::catalogue::{Catalogue, Change, Refusal};
+use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::policy::Policy;
-use consort_replication::model::request::{Call, Reply};
+use consort_replication::model::refusal::Refusal;
+use consort_replication::model::request::Call;
 use consort_replication::model::version::Version;
 use consort_resp::Value;
 use futures_util::future::try_join_all;
 
 use crate::base::planted;
 use crate::ops::catalogue::{change_catalogue, confirmed_catalogue, wait_until_applied, wait_until_counted};
+use crate::ops::error::OpError;
 use crate::ops::keyspace_move::preflight;
-use crate::worker::partial::failed_after;
 use crate::worker::{Routed, Worker};
 
 const SCAN_COUNT: &str = "2000";
@@ -42,8 +43,8 @@ type Target = (PartitionId, Routed);
 pub async fn change(
     worker: &Rc<Worker>,
     change: &Change,
-    build_change: &dyn Fn(&Catalogue) -> Result<Change, String>,
-) -> Result<(), String> {
+    build_change: &dyn Fn(&Catalogue) -> Result<Change, Refusal>,
+) -> Result<(), OpError> {
     // A keyspace's memory limit follows its creation or alteration, which decides the steps here.
     let change = match change {
         Change::Sequence(changes) => changes.first().unwrap_or(change),
@@ -62,7 +63,7 @@ pub async fn change(
         let epoch = local_epoch();
         let scan = async {
             let is_creation = matches!(change, Change::CreateKeyspace { .. });
-            Ok(is_creation && prepare(worker, change, find_enclosing(), &mut 0).await.is_ok())
+            Ok::<_, OpError>(is_creation && prepare(worker, change, find_enclosing(), &mut 0).await.is_ok())
         };
         let ((), is_clear) = tokio::try_join!(await_cleaning(worker, prefix_of(change)), scan)?;
         early_scan = is_clear.then_some(epoch);
@@ -78,7 +79,7 @@ pub async fn change(
     };
     let catalogue = done.map_err(|reason| match deleted {
         0 => reason,
-        _ => failed_after(&format!("{deleted} keys were deleted, and the keyspace may still exist"), &reason),
+        _ => reason.after(&format!("{deleted} keys were deleted, and the keyspace may still exist")),
     })?;
     if planted::has(planted::Mutant::RepliesBeforeApplied) {
         return Ok(());
@@ -96,29 +97,27 @@ pub async fn change(
     let (hidden, ()) = tokio::join!(check, wait_until_counted(worker, prefix));
     match hidden {
         Ok(None) => Ok(()),
-        Ok(Some(key)) => Err(format!(
-            "UNKNOWN the keyspace was created, but it hides keys with this prefix that were written \
-             meanwhile, such as {key}: drop it to see them again, and stop writing them before you create \
-             it"
-        )),
-        Err(reason) => Err(failed_after(
+        Ok(Some(key)) => Err(OpError::unknown(format!(
+            "the keyspace was created, but it hides keys with this prefix that were written meanwhile, such \
+             as {key}: drop it to see them again, and stop writing them before you create it"
+        ))),
+        Err(reason) => Err(reason.after(
             "the keyspace was created, but it is unknown whether it hides keys that were written meanwhile",
-            &reason,
         )),
     }
 }
 
 /// Confirms the catalogue, and fails if a move forbids creating or dropping this prefix. One that has ended
 /// gets the request timeout to delete its old keys.
-async fn await_cleaning(worker: &Worker, prefix: &[u8]) -> Result<(), String> {
+async fn await_cleaning(worker: &Worker, prefix: &[u8]) -> Result<(), OpError> {
     let deadline = worker.deadline();
     loop {
         let moves = &confirmed_catalogue(worker).await?.keyspace_moves;
-        let Err(Refusal(reason)) = moves.check_unrelated(prefix) else { return Ok(()) };
+        let Err(refusal) = moves.check_unrelated(prefix) else { return Ok(()) };
         if moves.active.as_ref().is_none_or(|active| active.is_undecided())
             || worker.node.clock.time() >= deadline
         {
-            return Err(format!("ERR {reason}"));
+            return Err(refusal.into());
         }
         tokio::time::sleep(CLEANING_POLL_INTERVAL).await;
     }
@@ -132,7 +131,7 @@ async fn find_hidden_key(
     enclosing: u16,
     prefix: &[u8],
     policy: &Policy,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, OpError> {
     if enclosing == 0 && *policy == Policy::Raft {
         // Both keyspaces use the same groups.
         return Ok(None);
@@ -148,23 +147,20 @@ async fn find_hidden_key(
             Ok(hidden.is_none())
         })
         .await?;
-        Ok::<_, String>(hidden)
+        Ok::<_, OpError>(hidden)
     });
     Ok(try_join_all(scans).await?.into_iter().flatten().next())
 }
 
 /// Waits for the writes that a keyspace's groups accepted before their leaders applied the change, so that
 /// later reads see them.
-async fn await_pending_writes(worker: &Rc<Worker>, keyspace: u16) -> Result<(), String> {
+async fn await_pending_writes(worker: &Rc<Worker>, keyspace: u16) -> Result<(), OpError> {
     let (placement, routed) = (worker.placement(), worker.routed());
     let waits =
         placement.all().filter(|partition| partition.keyspace() == keyspace).map(|partition| async move {
             // An empty transaction is ordered after all pending writes, and is answered once they commit.
             let call = Call::Transaction { commands: Vec::new(), watches: Vec::new() };
-            match worker.request_with((partition, routed), call, None, worker.deadline()).await {
-                Reply::Done(_) => Ok(()),
-                Reply::Refused(text) | Reply::Unknown(text) => Err(text),
-            }
+            OpError::check(worker.request_with((partition, routed), call, None, worker.deadline()).await)
         });
     try_join_all(waits).await.map(drop)
 }
@@ -174,7 +170,7 @@ async fn prepare(
     change: &Change,
     enclosing: u16,
     deleted: &mut usize,
-) -> Result<(), String> {
+) -> Result<(), OpError> {
     if planted::has(planted::Mutant::DroppedKeysStay) {
         return Ok(());
     }
@@ -185,9 +181,11 @@ async fn prepare(
         // catalogue.
         Change::CreateKeyspace { prefix, policy, .. } if !catalogue.keyspaces.contains_key(prefix) => {
             match find_hidden_key(worker, &catalogue, enclosing, prefix, policy).await? {
-                Some(key) => Err(format!(
-                    "ERR there are keys with this prefix, such as {key}, and the new keyspace would hide them: add ADOPT to take them over"
-                )),
+                Some(key) => Err(Refusal::generic(format!(
+                    "there are keys with this prefix, such as {key}, and the new keyspace would hide them: \
+                     add ADOPT to take them over"
+                ))
+                .into()),
                 None => Ok(()),
             }
         }
@@ -201,12 +199,9 @@ async fn prepare(
                     // or this one may have been dropped and recreated.
                     let catalogue = confirmed_catalogue(worker).await?;
                     if created_epoch(&catalogue) != Some(dropped) {
-                        return Err("ERR the keyspace was dropped concurrently".into());
+                        return Err(Refusal::generic("the keyspace was dropped concurrently").into());
                     }
-                    catalogue
-                        .keyspace_moves
-                        .check_unrelated(prefix)
-                        .map_err(|Refusal(reason)| format!("ERR {reason}"))?;
+                    catalogue.keyspace_moves.check_unrelated(prefix)?;
                     let is_own =
                         |key: &&Bytes| catalogue.keyspace_of(key).is_some_and(|(owner, _)| owner == prefix);
                     let own: Vec<Bytes> = batch.iter().filter(is_own).cloned().collect();
@@ -243,8 +238,8 @@ async fn for_each_page(
     keyspace: u16,
     (first_slot, last_slot): (u16, u16),
     prefix: &[u8],
-    mut on_page: impl AsyncFnMut(Target, Vec<Bytes>) -> Result<bool, String>,
-) -> Result<(), String> {
+    mut on_page: impl AsyncFnMut(Target, Vec<Bytes>) -> Result<bool, OpError>,
+) -> Result<(), OpError> {
     let command = Command::lookup(b"scan").expect("SCAN is a command");
     let cursor = |location: KeyLocation| Bytes::from(consort_data::route::scan_cursor(location).to_string());
     let mut position = cursor(KeyLocation { keyspace, slot: first_slot });
@@ -268,7 +263,7 @@ async fn for_each_page(
         let reply = submit(worker, target, command, arguments).await?;
         let Value::Array(parts) = reply else { return Err(unexpected_reply(&reply)) };
         let [Value::Bulk(next), Value::Array(keys)] = &parts[..] else {
-            return Err("ERR cannot scan the keys".into());
+            return Err(Refusal::generic("cannot scan the keys").into());
         };
         let keys = keys.iter().filter_map(|key| match key {
             Value::Bulk(key) => Some(key.clone()),
@@ -287,7 +282,7 @@ async fn for_each_page(
     }
 }
 
-async fn delete(worker: &Rc<Worker>, target: Target, keys: &[Bytes]) -> Result<(), String> {
+async fn delete(worker: &Rc<Worker>, target: Target, keys: &[Bytes]) -> Result<(), OpError> {
     let command = Command::lookup(b"del").expect("DEL is a command");
     let arguments = std::iter::once(Bytes::from_static(b"DEL")).chain(keys.iter().cloned()).collect();
     match submit(worker, (target.0, target.1.without_atomicity()), command, arguments).await? {
@@ -301,20 +296,16 @@ async fn submit(
     target: Target,
     command: &'static Command,
     arguments: Vec<Bytes>,
-) -> Result<Value, String> {
+) -> Result<Value, OpError> {
     let call = Call::Command { command, arguments, token: None };
-    match worker.request_with(target, call, None, worker.deadline()).await {
-        Reply::Done(value) => Ok(value),
-        Reply::Refused(text) => Err(text),
-        Reply::Unknown(text) => Err(format!("UNKNOWN {text}")),
-    }
+    OpError::check(worker.request_with(target, call, None, worker.deadline()).await)
 }
 
-fn unexpected_reply(reply: &Value) -> String {
-    match reply {
-        Value::Error(text) => text.clone().into_owned(),
-        _ => "ERR cannot scan the keys: unexpected reply".into(),
-    }
+fn unexpected_reply(reply: &Value) -> OpError {
+    OpError::Refused(match reply {
+        Value::Error(text) => Refusal::decode(text),
+        _ => Refusal::generic("cannot scan the keys: unexpected reply"),
+    })
 }
 
 pub fn pattern(prefix: &[u8]) -> Bytes {

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use consort_core::NodeId;
+use consort_replication::model::refusal::Refusal;
 use consort_replication::recovery::{self, Obstacle, Order, Plan, Recovery, Step, Survey};
 use consort_resp::Value;
 use tokio::sync::oneshot;
 
 use crate::datadir::recovery::{Force, MANUAL};
+use crate::ops::error::OpError;
 use crate::state::Shared;
 use crate::worker::Worker;
 use crate::worker::inbox::Delivery;
@@ -31,21 +33,21 @@ pub struct Request {
 }
 
 impl Request {
-    pub async fn run(self, worker: &Worker) -> Result<Value, String> {
+    pub async fn run(self, worker: &Worker) -> Result<Value, OpError> {
         let survey = carry_out(worker, self.orders, Some(self.plan)).await?;
         Ok(Value::bulk(recovery::encode(&survey)))
     }
 }
 
-/// Passes the orders to every shard, and surveys the node. The error is the prefixed text for a client.
-async fn carry_out(worker: &Worker, orders: Vec<Order>, plan: Option<u64>) -> Result<Survey, String> {
+/// Passes the orders to every shard, and surveys the node.
+async fn carry_out(worker: &Worker, orders: Vec<Order>, plan: Option<u64>) -> Result<Survey, OpError> {
     let node = &worker.node;
     if !orders.iter().all(|order| order.is_valid_for(node.identity.node())) {
-        return Err("ERR these orders are not for this node, nothing was done".into());
+        return Err(Refusal::generic("these orders are not for this node, nothing was done").into());
     }
     for order in &orders {
         if let Order::Fence(dead) = order {
-            node.recovery.fence(dead, plan).map_err(|reason| format!("ERR {reason}"))?;
+            node.recovery.fence(dead, plan).map_err(Refusal::generic)?;
             worker.bus.peers.follow_roster(node);
             tracing::warn!(nodes = names(node, dead.iter()), "forced recovery: these nodes are fenced out");
         }
@@ -55,7 +57,7 @@ async fn carry_out(worker: &Worker, orders: Vec<Order>, plan: Option<u64>) -> Re
     for inbox in &worker.bus.inboxes {
         let (sender, receiver) = oneshot::channel();
         inbox.push(Delivery::Recover(orders.clone(), sender));
-        surveys.push(receiver.await.map_err(|_| "UNKNOWN the node is stopping")?);
+        surveys.push(receiver.await.map_err(|_| OpError::unknown("the node is stopping"))?);
     }
     let mut survey = surveys.into_iter().reduce(Survey::merge).unwrap_or_default();
     // A shard knows its peers only once it has loaded the catalogue.
@@ -90,9 +92,10 @@ pub async fn force_new_cluster(worker: Rc<Worker>) {
 
 async fn recover_alone(worker: &Worker) -> Result<(), String> {
     let node = &worker.node;
+    let carry_out = async |orders| carry_out(worker, orders, None).await.map_err(|error| error.to_string());
     let (mut recovery, mut is_announced) = (Recovery::default(), false);
     loop {
-        let mut surveys = [carry_out(worker, Vec::new(), None).await?];
+        let mut surveys = [carry_out(Vec::new()).await?];
         // A member that refuses this node, as for a wrong `peer_secret`, is not dead.
         surveys[0].hears.extend(worker.bus.peers.answered());
         let catalogue = surveys[0].catalogue().unwrap_or_default();
@@ -108,7 +111,7 @@ async fn recover_alone(worker: &Worker) -> Result<(), String> {
                         tracing::warn!(group = group.name, may_lose = group.loss, "recovering");
                     }
                 }
-                carry_out(worker, orders.into_iter().map(|(_, order)| order).collect(), None).await?;
+                carry_out(orders.into_iter().map(|(_, order)| order).collect()).await?;
             }
             Ok(Step::Done) if !is_announced => {
                 tracing::warn!("--force-new-cluster has nothing to do: every group has its majority");

@@ -3,36 +3,37 @@
 use std::rc::Rc;
 
 use consort_replication::catalogue::{Catalogue, Change};
+use consort_replication::model::refusal::Refusal;
 use consort_resp::Value;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::base::clock::wall_clock_ms;
 use crate::ops::backup::Stream;
 use crate::ops::catalogue::change_catalogue;
+use crate::ops::error::OpError;
 use crate::worker::Worker;
 
-/// The error is a prefixed text for the client.
-pub async fn run(worker: Rc<Worker>, in_background: bool) -> Result<Value, String> {
+pub async fn run(worker: Rc<Worker>, in_background: bool) -> Result<Value, OpError> {
     if !worker.node.context.saves.begin() {
-        return Err("ERR Background save already in progress".into());
+        return Err(Refusal::generic("Background save already in progress").into());
     }
     // As a task, the save is completed even if its client disconnects.
     let task = tokio::task::spawn_local(async move {
         let saved = write(&worker).await;
         match &saved {
             Ok((location, _)) => tracing::info!(location, "saved a backup"),
-            Err(reason) => tracing::error!(reason, "the backup failed"),
+            Err(reason) => tracing::error!(reason = reason.to_string(), "the backup failed"),
         }
         record(&worker, saved.as_ref().ok().map(|(_, time_ms)| *time_ms)).await;
         saved
     });
     match in_background {
         true => Ok(Value::Simple("Background saving started".into())),
-        false => task.await.map_err(|_| "UNKNOWN this node is stopping")?.map(|_| Value::OK),
+        false => task.await.map_err(|_| OpError::unknown("this node is stopping"))?.map(|_| Value::OK),
     }
 }
 
-async fn write(worker: &Rc<Worker>) -> Result<(String, u64), String> {
+async fn write(worker: &Rc<Worker>) -> Result<(String, u64), OpError> {
     let context = &worker.node.context;
     let (writer, config) = (*context.saves.writer.get().expect("set at startup"), context.config.clone());
     let stream = Stream::start(worker).await?;
@@ -40,7 +41,7 @@ async fn write(worker: &Rc<Worker>) -> Result<(String, u64), String> {
     std::thread::Builder::new()
         .name("backup".into())
         .spawn(move || done.send(writer(&config, receiver)))
-        .map_err(|error| format!("ERR cannot start the backup's thread: {error}"))?;
+        .map_err(|error| Refusal::generic(format!("cannot start the backup's thread: {error}")))?;
     let streamed = async move {
         loop {
             let batch = stream.next().await?;
@@ -50,15 +51,17 @@ async fn write(worker: &Rc<Worker>) -> Result<(String, u64), String> {
                 tracing::warn!(nodes, "the backup lacks any writes that only these unreachable nodes hold");
             }
             if batches.send(batch).await.is_err() || cut.is_some() {
-                return Ok::<(), String>(());
+                return Ok::<(), OpError>(());
             }
         }
     }
     .await;
     // The writer is awaited in any case, since it deletes what it has stored of a broken stream.
     let written = written.await.unwrap_or_else(|_| Err("its thread panicked".into()));
-    streamed
-        .and(written.map_err(|reason| format!("ERR the backup failed: {}", consort_resp::Printable(&reason))))
+    streamed?;
+    Ok(written.map_err(|reason| {
+        Refusal::generic(format!("the backup failed: {}", consort_resp::Printable(&reason)))
+    })?)
 }
 
 async fn record(worker: &Worker, saved_ms: Option<u64>) {
@@ -66,7 +69,10 @@ async fn record(worker: &Worker, saved_ms: Option<u64>) {
         Ok(Change::LastBackup(catalogue.last_backup.after(saved_ms, wall_clock_ms())))
     };
     if let Err(reason) = change_catalogue(worker, &change).await {
-        tracing::warn!(reason, "cannot record the backup's outcome; only this node reports it");
+        tracing::warn!(
+            reason = reason.to_string(),
+            "cannot record the backup's outcome; only this node reports it"
+        );
     }
     let context = &worker.node.context;
     context.saves.on_backup(saved_ms.unwrap_or(0), &context.stats);

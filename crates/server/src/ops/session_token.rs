@@ -14,6 +14,7 @@ use consort_data::crdt::VersionVector;
 use consort_replication::catalogue::generation;
 use consort_replication::client::session::SessionHistory;
 use consort_replication::model::consistency::SessionPosition;
+use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
 use hmac::{Hmac, KeyInit, Mac};
@@ -127,8 +128,8 @@ pub async fn token(worker: &Worker, mut history: SessionHistory) -> Reply {
         let reply = loop {
             match worker.request(partition, Call::Admin(Admin::SessionPosition), deadline).await {
                 // Leadership is moving. The query is safe to repeat.
-                Reply::Refused(text)
-                    if text.starts_with("TRYAGAIN") && worker.node.clock.now().time < deadline =>
+                Reply::Refused(refusal)
+                    if refusal.invites_retry() && worker.node.clock.now().time < deadline =>
                 {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -144,7 +145,7 @@ pub async fn token(worker: &Worker, mut history: SessionHistory) -> Reply {
             other => return other,
         };
         let Some(position) = position else {
-            return Reply::Refused("ERR cannot decode a replica's reply".into());
+            return Reply::Refused(Refusal::generic("cannot decode a replica's reply"));
         };
         history.advance(partition, position);
     }

@@ -9,10 +9,12 @@ use std::rc::Rc;
 use consort_core::NodeId;
 use consort_replication::Version;
 use consort_replication::catalogue::{Catalogue, Change};
-use consort_resp::Value;
+use consort_replication::model::refusal::Refusal;
+use consort_resp::{ErrorCode, Value};
 use tokio::task::JoinSet;
 
 use crate::ops::catalogue::{change_catalogue, wait_until_applied};
+use crate::ops::error::OpError;
 use crate::peer::link;
 use crate::worker::Worker;
 
@@ -24,7 +26,7 @@ pub enum Upgrade {
 }
 
 impl Upgrade {
-    pub async fn run(self, worker: &Rc<Worker>) -> Result<Value, String> {
+    pub async fn run(self, worker: &Rc<Worker>) -> Result<Value, OpError> {
         let answers = probe_members(worker).await;
         let supported: BTreeMap<NodeId, Version> =
             answers.iter().filter_map(|(id, answer)| Some((*id, *answer.as_ref().ok()?))).collect();
@@ -35,7 +37,9 @@ impl Upgrade {
             return Ok(Value::OK);
         }
         let catalogue = worker.node.context.cluster.state().catalogue.clone();
-        let catalogue = catalogue.ok_or("CLUSTERDOWN this node has not read the catalogue yet")?;
+        let catalogue = catalogue.ok_or_else(|| {
+            Refusal::new(ErrorCode::ClusterDown, "this node has not read the catalogue yet")
+        })?;
         let state = match finalize.apply(&catalogue) {
             _ if catalogue.version >= Version::NEWEST => "finalized",
             Ok(_) => "ready",

@@ -5,9 +5,9 @@ use std::time::Duration;
 use consort_core::{CATALOGUE, NodeId};
 use consort_raft::HardState;
 use consort_replication::Version;
-use consort_replication::catalogue::RETIRED_ID;
 
 use crate::base::clock::wall_clock_ms;
+use crate::base::denial::{Denial, DenialKind};
 use crate::base::random;
 use crate::config::{Address, Config};
 use crate::datadir::format::{finish_format, has_data};
@@ -62,11 +62,14 @@ pub async fn join_cluster(
         identity.save_pending(&config.data)?;
         match request_admission(config, &seeds, &request(config, &identity, kind)).await {
             // The node stopped after withdrawing this request, but before deleting its file.
-            Err(reason) if rebuilds && is_resumed && is_retired(&reason) => {
+            Err((_, denial)) if rebuilds && is_resumed && denial.kind == DenialKind::RetiredId => {
                 tracing::info!("the earlier request was withdrawn; asking again under a new id");
                 (identity, is_resumed) = (new_identity(), false);
             }
-            admitted => break admitted?,
+            Err((seed, denial)) => {
+                return Err(format!("the member at {seed} refused to admit this node: {denial}"));
+            }
+            Ok(joined) => break joined,
         }
     };
     if has_old_files {
@@ -97,11 +100,6 @@ pub fn request(config: &Config, identity: &Identity, rebuilds: Rebuilds) -> Join
     }
 }
 
-/// Whether a refusal says that the requested id can never be admitted.
-pub fn is_retired(reason: &str) -> bool {
-    reason.contains(RETIRED_ID)
-}
-
 /// Formats the folder of an admitted node.
 pub fn finish(
     config: &Config,
@@ -126,14 +124,14 @@ async fn request_admission(
     config: &Config,
     seeds: &[Address],
     request: &JoinRequest,
-) -> Result<Joined, String> {
+) -> Result<Joined, (Address, Denial)> {
     loop {
         let mut reasons = Vec::new();
         for seed in seeds {
             match request_join(config, seed, request.clone()).await {
                 Ok(joined) => return Ok(joined),
-                Err(Rejection::TheyRefused(reason)) if !is_temporary(&reason) => {
-                    return Err(format!("the member at {seed} refused to admit this node: {reason}"));
+                Err(Rejection::TheyRefused(denial)) if denial.kind != DenialKind::Temporary => {
+                    return Err((seed.clone(), denial));
                 }
                 Err(other) => reasons.push(format!("{seed}: {other}")),
             }
@@ -141,12 +139,6 @@ async fn request_admission(
         tracing::warn!(reasons = reasons.join("; "), "no member has admitted this node yet");
         tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
     }
-}
-
-fn is_temporary(reason: &str) -> bool {
-    ["TRYAGAIN", "CLUSTERDOWN", "TIMEOUT", "UNKNOWN", "DISKFULL"]
-        .iter()
-        .any(|prefix| reason.starts_with(prefix))
 }
 
 pub async fn request_join(

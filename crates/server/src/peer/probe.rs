@@ -8,6 +8,7 @@ use std::time::Duration;
 use consort_replication::Version;
 use futures_util::future::join_all;
 
+use crate::base::denial::DenialKind;
 use crate::config::{Address, Config, NodeConfig};
 use crate::datadir::first_start::Answer;
 use crate::peer::handshake::{JoinRequest, Rebuilds, Rejection};
@@ -33,14 +34,14 @@ pub async fn probe(config: &Config, address: &Address, node: u64) -> Answer {
         rebuilds: Rebuilds::No,
         newest: Version::NEWEST,
     };
-    let older_member = handshake::other_cluster(&config.cluster, &request.cluster);
+    let older_member = DenialKind::OtherCluster(config.cluster.clone());
     let attempt = async {
         let mut stream = link::open(address, &config.tls).await?;
         handshake::probe(&mut stream, request, &config.peer_secret).await
     };
     match tokio::time::timeout(TIMEOUT, attempt).await {
         Ok(Ok(status)) => Answer::Status(status),
-        Ok(Err(Rejection::TheyRefused(reason))) if reason == older_member => Answer::OlderMember,
+        Ok(Err(Rejection::TheyRefused(denial))) if denial.kind == older_member => Answer::OlderMember,
         Ok(Err(rejection)) => Answer::Failed(format!("{address}: {rejection}")),
         Err(_) => Answer::Failed(format!("{address}: no answer")),
     }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
-use consort_resp::Protocol;
+use consort_resp::{ErrorCode, Protocol};
 use tokio::sync::Notify;
 
 use crate::base::clock::monotonic_ms;
@@ -97,8 +98,8 @@ pub enum Unblock {
 impl Unblock {
     /// The error reply, or `None` if the command's own timeout reply applies.
     pub fn refusal(self) -> Option<Reply> {
-        let text = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
-        (self == Unblock::Error).then(|| Reply::Refused(text.into()))
+        let text = "client unblocked via CLIENT UNBLOCK";
+        (self == Unblock::Error).then(|| Reply::Refused(Refusal::new(ErrorCode::Unblocked, text)))
     }
 }
 

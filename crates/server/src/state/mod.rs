@@ -34,4 +34,4 @@ pub mod tracking;
 pub mod traffic;
 
 pub use context::{ClusterReplies, Context};
-pub use shared::{Shared, or_fail};
+pub use shared::{Fatal, Shared, or_fail};

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use consort_replication::backup::Batch;
 use consort_replication::catalogue::LastBackup;
+use consort_replication::model::refusal::Refusal;
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -52,9 +53,9 @@ pub struct Local {
 
 impl Saves {
     /// The error is a prefixed text for the client.
-    pub fn admit_stream(&self) -> Result<OwnedSemaphorePermit, String> {
+    pub fn admit_stream(&self) -> Result<OwnedSemaphorePermit, Refusal> {
         let permit = self.streams.clone().try_acquire_owned();
-        permit.map_err(|_| format!("TRYAGAIN this node already runs {MAX_STREAMS} backup streams"))
+        permit.map_err(|_| Refusal::try_again(format!("this node already runs {MAX_STREAMS} backup streams")))
     }
 
     /// Returns false if a save is already running.

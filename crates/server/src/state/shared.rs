@@ -12,6 +12,7 @@ use consort_storage::FolderLock;
 use tokio::sync::Notify;
 
 use crate::base::clock::Clock;
+use crate::base::denial::{Denial, DenialKind};
 use crate::base::sync::{Mutex, RwLock};
 use crate::base::{planted, random};
 use crate::config::{Address, Config};
@@ -25,6 +26,14 @@ use crate::state::Context;
 use crate::state::acl::Stage;
 use crate::state::cluster_view::{ClusterView, NodeView};
 use crate::state::runs::Runs;
+
+/// The error that stops a node.
+#[derive(Clone, Debug)]
+pub struct Fatal {
+    pub reason: String,
+    /// Whether the cluster has removed or replaced the node.
+    pub is_removed: bool,
+}
 
 #[derive(Debug)]
 pub struct Shared {
@@ -51,7 +60,7 @@ pub struct Shared {
     pub clock: Clock,
     stop_now: AtomicBool,
     stop: Notify,
-    failure: Mutex<Option<String>>,
+    failure: Mutex<Option<Fatal>>,
     failed: Notify,
 }
 
@@ -106,7 +115,8 @@ impl Shared {
     pub fn apply_catalogue(&self, catalogue: &Arc<Catalogue>, read_at: (u64, u64)) -> Option<Arc<Placement>> {
         let id = self.identity.node();
         if catalogue.removed.contains_key(&id) {
-            self.fail("this node was removed from the cluster; its data folder may be deleted".into());
+            let reason = "this node was removed from the cluster; its data folder may be deleted".into();
+            self.fail_with(Fatal { reason, is_removed: true });
             return None;
         }
         self.version.follow(catalogue.version, &self.context.config.data);
@@ -203,31 +213,36 @@ impl Shared {
     }
 
     /// Stops the node because `peer` has rejected it for good.
-    pub fn fail_rejected(&self, peer: &str, reason: &str) {
-        if let Err(reason) = self.recovery.record_refusal(reason) {
+    pub fn fail_rejected(&self, peer: &str, denial: &Denial) {
+        if let Err(reason) = self.recovery.record_refusal(denial) {
             tracing::warn!(reason, "cannot record that this node is fenced out");
         }
-        self.fail(format!("{peer} rejected this node: {reason}"));
+        let reason = format!("{peer} rejected this node: {denial}");
+        self.fail_with(Fatal { reason, is_removed: denial.kind == DenialKind::Removed });
     }
 
     /// Records a fatal error, which stops the node.
     pub fn fail(&self, reason: String) {
-        tracing::error!(reason, "fatal error, stopping this node");
-        self.failure.lock().get_or_insert(reason);
+        self.fail_with(Fatal { reason, is_removed: false });
+    }
+
+    fn fail_with(&self, fatal: Fatal) {
+        tracing::error!(reason = fatal.reason, "fatal error, stopping this node");
+        self.failure.lock().get_or_insert(fatal);
         self.failed.notify_one();
     }
 
-    pub async fn failure(&self) -> String {
+    pub async fn failure(&self) -> Fatal {
         loop {
-            if let Some(reason) = self.failed() {
-                return reason;
+            if let Some(fatal) = self.failure.lock().clone() {
+                return fatal;
             }
             self.failed.notified().await;
         }
     }
 
     pub fn failed(&self) -> Option<String> {
-        self.failure.lock().clone()
+        self.failure.lock().as_ref().map(|fatal| fatal.reason.clone())
     }
 }
 

@@ -4,22 +4,26 @@
 //! `UNKNOWN`, and must not repeat that promise when it quotes the error of the failed part.
 
 use consort_data::route::Gather;
-use consort_resp::Value;
+use consort_replication::model::refusal::Uncertainty;
+use consort_resp::{ErrorCode, Value};
 
 use crate::worker::replies::Outcome;
 
 /// Strips the claim that nothing happened from a part's error, so that it can be quoted.
 pub fn cause(error: &str) -> String {
-    let error = error.trim_start_matches("UNKNOWN ");
+    let error = match ErrorCode::split(error) {
+        Some((ErrorCode::Unknown, message)) => message,
+        _ => error,
+    };
     let claims = ["nothing was done in it", "nothing was done", "nothing was written"];
     let without =
         |text: String, claim| text.replace(&format!(", {claim}"), "").replace(&format!("; {claim}"), "");
     claims.into_iter().fold(error.to_owned(), without)
 }
 
-/// The error of a command that has done `effect` and then failed with `error`.
-pub fn failed_after(effect: &str, error: &str) -> String {
-    format!("UNKNOWN {effect}: {}", cause(error))
+/// The outcome of a command that has done `effect` and then failed with `error`.
+pub fn failed_after(effect: &str, error: &str) -> Uncertainty {
+    format!("{effect}: {}", cause(error)).into()
 }
 
 pub fn join(gather: &Gather, replies: Vec<(Value, Outcome)>, is_write: bool) -> Value {
@@ -42,7 +46,7 @@ pub fn join(gather: &Gather, replies: Vec<(Value, Outcome)>, is_write: bool) -> 
     };
     let refused = replies.len() - applied - unknown;
     let effect = format!("{summary} (partitions: {applied} applied, {refused} refused, {unknown} unknown)");
-    Value::error(failed_after(&effect, &error))
+    Value::error(failed_after(&effect, &error).to_error())
 }
 
 #[cfg(test)]

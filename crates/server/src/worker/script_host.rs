@@ -13,6 +13,7 @@ use consort_data::script::{Abort, Host, RunningScript, set_host};
 use consort_replication::Version;
 use consort_replication::contract::Input;
 use consort_replication::contract::wire::Message;
+use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
 use consort_replication::shard::refuse_forward;
 use consort_resp::{Escaped, Value};
@@ -72,17 +73,18 @@ impl Worker {
             Delivery::Requests(_) | Delivery::Gets { .. } => true,
             other => matches!(other, Delivery::Connection(Accepted::Client(..))),
         };
+        let refusal = Refusal::decode(error);
         for delivery in self.inbox.take_matching(must_answer) {
             match delivery {
                 Delivery::Input(Input::Message { from, incarnation, message: Message::Forward { sequence, receiver_incarnation, .. } })
                     // An earlier process may have run any other.
                     if receiver_incarnation == self.node.context.incarnation =>
                 {
-                    self.bus.peers.send_message_now(Some(from), &refuse_forward(incarnation, sequence, error));
+                    self.bus.peers.send_message_now(Some(from), &refuse_forward(incarnation, sequence, &refusal));
                 }
                 Delivery::Requests(requests) => {
                     for remote in requests {
-                        let reply = (remote.request.id.0, Reply::Refused(error.into()), None);
+                        let reply = (remote.request.id.0, Reply::Refused(refusal.clone()), None);
                         self.bus.inboxes[remote.worker].push(Delivery::Replies(vec![reply]));
                     }
                 }

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use consort_replication::model::consistency::Consistency;
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 
 use crate::checks::register::Operation;
 use crate::checks::{History, Interval, counter, list, session};
@@ -126,7 +126,7 @@ pub enum Outcome {
 pub fn outcome_of(reply: Option<&Value>) -> Outcome {
     match reply {
         None => Outcome::Unknown,
-        Some(Value::Error(text)) if text.starts_with("UNKNOWN") => Outcome::Unknown,
+        Some(reply) if reply.error_code() == Some(ErrorCode::Unknown) => Outcome::Unknown,
         Some(Value::Error(_)) => Outcome::Refused,
         Some(_) => Outcome::Done,
     }

@@ -11,7 +11,7 @@ pub mod workload;
 
 use bytes::{Bytes, BytesMut};
 use consort_core::NodeId;
-use consort_resp::{Limits, Value, ValueDecoder};
+use consort_resp::{ErrorCode, Limits, Value, ValueDecoder};
 use intent::{Intent, Outcome, Step, encode_request};
 
 use crate::checks::{History, Interval};
@@ -224,22 +224,18 @@ impl Client {
             Outcome::Refused => "client.refused",
             Outcome::Unknown => "client.unknown",
         });
-        match running.replies.last() {
-            Some(Value::Error(text)) if text.starts_with("OUTOFBOUNDS") => {
-                shared.counters.add("bounded.out_of_bounds");
-            }
-            Some(Value::Error(text)) if text.starts_with("NORIGHTS") => {
-                shared.counters.add("bounded.no_rights")
-            }
+        match running.replies.last().and_then(Value::error_code) {
+            Some(ErrorCode::OutOfBounds) => shared.counters.add("bounded.out_of_bounds"),
+            Some(ErrorCode::NoRights) => shared.counters.add("bounded.no_rights"),
             _ => {}
         }
         if let (true, Some(Value::Error(text))) = (running.intent.is_read(), running.replies.last())
-            && ["DISKFULL", "NOREPLICAS"].iter().any(|code| text.starts_with(code))
+            && matches!(ErrorCode::of(text), Some(ErrorCode::DiskFull | ErrorCode::NoReplicas))
         {
             return Err(Violation::new("reads", format!("{:?} was refused: {text}", running.intent)));
         }
         if let Some(Value::Error(text)) = running.replies.last()
-            && text.starts_with("OOM")
+            && ErrorCode::of(text) == Some(ErrorCode::OutOfMemory)
         {
             shared.counters.add("memory.refused");
             let frees =
@@ -298,8 +294,7 @@ impl Client {
         let within_timeout = shared.at < running.first_invoked + TOKEN_RETRY_TIMEOUT;
         let uncertain = outcome == Outcome::Unknown || running.maybe_done;
         // The keyspace does not support tokens, so a retry is useless.
-        let is_misuse =
-            matches!(running.replies.last(), Some(Value::Error(text)) if text.starts_with("ERR "));
+        let is_misuse = running.replies.last().and_then(Value::error_code) == Some(ErrorCode::Generic);
         running.retry_until_done
             || (running.intent.token().is_some() && uncertain && within_timeout && !is_misuse)
     }

@@ -17,7 +17,7 @@ use consort_replication::client::short_path::{ShortPath, replies_of};
 use consort_replication::model::consistency::{Consistency, SessionPosition};
 use consort_replication::model::request::{Call, RequestId};
 use consort_replication::{Placement, Reply, Request, Shard};
-use consort_resp::{Limits, Protocol, RequestDecoder, Value};
+use consort_resp::{ErrorCode, Limits, Protocol, RequestDecoder, Value};
 
 use crate::oracle::Violation;
 
@@ -304,10 +304,10 @@ impl Frontend {
                 format!("request {} was answered again with {reply:?}", id.0),
             ));
         };
-        if let Reply::Refused(text) = &reply
-            && text.starts_with("UNKNOWN")
+        if let Reply::Refused(refusal) = &reply
+            && refusal.code() == Some(ErrorCode::Unknown)
         {
-            return Err(Violation::new("replies", format!("refused with {text:?}")));
+            return Err(Violation::new("replies", format!("refused with {:?}", refusal.to_string())));
         }
         let Some(open) = self.connections.get_mut(&pending.connection) else { return Ok(()) };
         if let Some((partition, position)) = position {
@@ -407,13 +407,7 @@ impl Slot {
         if let Some(text) = unknown {
             return Value::error(text);
         }
-        let mut values: Vec<Value> = replies
-            .into_iter()
-            .map(|reply| match reply {
-                Reply::Done(value) => value,
-                Reply::Refused(text) | Reply::Unknown(text) => Value::error(text),
-            })
-            .collect();
+        let mut values: Vec<Value> = replies.into_iter().map(Reply::into_value).collect();
         match &self.gather {
             Some(gather) => gather.join(values),
             None => values.pop().unwrap_or(Value::Null),

@@ -11,6 +11,7 @@ use consort_data::Command;
 use consort_replication::contract::Input;
 use consort_replication::model::request::{Call, RequestId};
 use consort_replication::{Reply, Request};
+use consort_resp::ErrorCode;
 
 use super::World;
 use crate::oracle::Violation;
@@ -68,7 +69,7 @@ impl World {
                 self.counters.add("growth.served");
                 self.growth.was_served = true;
             }
-            Reply::Refused(text) if text.starts_with("CROSSSLOT") => {
+            Reply::Refused(refusal) if refusal.code() == Some(ErrorCode::CrossSlot) => {
                 self.counters.add("growth.refused");
                 self.growth.was_refused = true;
             }

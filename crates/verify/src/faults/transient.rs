@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use consort_client::connection::{Connection, Login};
-use consort_resp::Value;
+use consort_resp::{KnownError, Value};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -86,23 +86,23 @@ impl Keyspace<'_> {
         let strategy = STRATEGIES[self.round % STRATEGIES.len()];
         let create: Vec<&str> = [&["KEYSPACE", "CREATE", prefix, "STRATEGY"], strategy].concat();
         // The command may be retried after a lost reply.
-        self.retry_admin(&create, "already").await?;
+        self.retry_admin(&create, KnownError::KeyspaceExists).await?;
         let mut all_acknowledged = true;
         for number in 0..KEYS {
             all_acknowledged &= self.write_and_read(number, strategy[0]).await?;
         }
-        self.retry_admin(&["KEYSPACE", "DROP", prefix, prefix], "no keyspace").await?;
+        self.retry_admin(&["KEYSPACE", "DROP", prefix, prefix], KnownError::NoKeyspace).await?;
         // An unacknowledged write may still land later, in the enclosing keyspace.
         if all_acknowledged { self.check_dropped().await } else { Ok(()) }
     }
 
-    /// Sends an admin command to one node after another until it succeeds. On a retry, an error that contains
+    /// Sends an admin command to one node after another until it succeeds. On a retry, the error
     /// `already_done` means that an earlier attempt succeeded.
-    async fn retry_admin(&self, command: &[&str], already_done: &str) -> Result<(), String> {
+    async fn retry_admin(&self, command: &[&str], already_done: KnownError) -> Result<(), String> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         for attempt in 0.. {
             let last = match self.request(self.round + attempt, command).await {
-                Ok(Value::Error(text)) if attempt > 0 && text.to_string().contains(already_done) => {
+                Ok(Value::Error(text)) if attempt > 0 && KnownError::decode(&text) == Some(already_done) => {
                     return Ok(());
                 }
                 Ok(Value::Error(text)) => text.to_string(),

@@ -190,7 +190,7 @@ impl<S: Source> Reader<S> {
                 }
                 // Valkey uses this code for slots that it has received only in part.
                 opcode::KEY_METADATA if self.version == VALKEY_VERSION => {
-                    return malformed("an unfinished slot migration; save again once it has ended");
+                    return Err(Error::UnfinishedMigration);
                 }
                 opcode::KEY_METADATA => {
                     for _ in 0..self.input.length().await? {

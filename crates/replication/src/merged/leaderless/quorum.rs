@@ -22,12 +22,14 @@ use std::time::Duration;
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::Command;
 use consort_data::crdt::VersionVector;
+use consort_resp::ErrorCode;
 
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Work, has_reads, is_read_only};
 use crate::merged::serve::{DISK_FULL, refuse};
 use crate::merged::{Causal, Replica};
 use crate::model::consistency::Consistency;
+use crate::model::refusal::Refusal;
 use crate::model::replica_set::{Leaderless, Level, Quorum, ReplicaSet};
 use crate::model::request::{Call, Reply};
 
@@ -83,8 +85,8 @@ impl Rounds {
     pub fn fail_pending(&mut self, outbox: &mut Outbox) {
         let in_flight = std::mem::take(&mut self.in_flight).into_values().flat_map(|round| round.requests);
         for pending in in_flight.chain(self.next.drain(..)) {
-            let text = "TRYAGAIN the keyspace is no longer held here, nothing was done";
-            outbox.answers.push((pending.work.requester, Reply::Refused(text.into())));
+            let refusal = Refusal::try_again("the keyspace is no longer held here, nothing was done");
+            outbox.answers.push((pending.work.requester, Reply::Refused(refusal)));
         }
     }
 
@@ -136,7 +138,7 @@ fn is_write(call: &Call) -> bool {
     matches!(call, Call::Command { .. } | Call::Transaction { .. }) && !is_read_only(call)
 }
 
-fn refusal(call: &Call) -> Option<&'static str> {
+fn refusal(call: &Call) -> Option<Refusal> {
     let is_conditional = match call {
         Call::Command { command, arguments, .. } => is_conditional_write(command, arguments),
         Call::Transaction { commands, watches } => {
@@ -146,11 +148,13 @@ fn refusal(call: &Call) -> Option<&'static str> {
         Call::Fingerprint { .. } => true,
         _ => false,
     };
-    is_conditional.then_some(
-        "ERR a leaderless keyspace does not support compare-and-set, because the condition may hold on \
-         several replicas at once; keep such keys in a keyspace of STRATEGY raft, or write without the \
-         condition; nothing was done",
-    )
+    is_conditional.then(|| {
+        Refusal::generic(
+            "a leaderless keyspace does not support compare-and-set, because the condition may hold on \
+             several replicas at once; keep such keys in a keyspace of STRATEGY raft, or write without the \
+             condition; nothing was done",
+        )
+    })
 }
 
 pub(crate) fn needed(
@@ -230,8 +234,8 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        if let Some(text) = refusal(&work.call) {
-            refuse(work, text, outbox);
+        if let Some(refusal) = refusal(&work.call) {
+            refuse(work, refusal, outbox);
             return;
         }
         if self.disk_full && is_write(&work.call) {
@@ -263,11 +267,11 @@ impl Replica {
             if let Level::Count(count) = level
                 && count > copies
             {
-                let text = format!(
-                    "ERR {name} {count} is out of range: there are {copies} replicas; {name} must be from \
-                     1 to {copies}, or ONE, QUORUM, ALL or LOCAL-QUORUM; nothing was done"
-                );
-                refuse(work, text, outbox);
+                let refusal = Refusal::generic(format!(
+                    "{name} {count} is out of range: there are {copies} replicas; {name} must be from 1 to \
+                     {copies}, or ONE, QUORUM, ALL or LOCAL-QUORUM; nothing was done"
+                ));
+                refuse(work, refusal, outbox);
                 return;
             }
         }
@@ -312,19 +316,22 @@ impl Replica {
         causal.fallbacks().filter(|node| self.is_fallback(*node, needed)).count()
     }
 
-    fn no_quorum(&self, needed: QuorumSize, now: Now) -> String {
+    fn no_quorum(&self, needed: QuorumSize, now: Now) -> Refusal {
         let zone_text = if needed.local { " in this zone" } else { "" };
         let fallback_count = self.fallback_count(needed);
         let fallback_text = match self.replica_set.leaderless.is_some_and(|options| options.sloppy) {
             true => format!(", plus {fallback_count} fallback nodes"),
             false => String::new(),
         };
-        format!(
-            "NOQUORUM {} of {} replicas{zone_text} can be reached from here{fallback_text}, and {} are \
-             required; nothing was done",
-            self.reachable(needed, now) - fallback_count,
-            self.replica_set.members.keys().filter(|node| self.counts(**node, needed)).count(),
-            needed.replicas
+        Refusal::new(
+            ErrorCode::NoQuorum,
+            format!(
+                "{} of {} replicas{zone_text} can be reached from here{fallback_text}, and {} are required; \
+                 nothing was done",
+                self.reachable(needed, now) - fallback_count,
+                self.replica_set.members.keys().filter(|node| self.counts(**node, needed)).count(),
+                needed.replicas
+            ),
         )
     }
 
@@ -456,17 +463,18 @@ impl Replica {
             let failed: Vec<PendingRequest> = round.requests.extract_if(.., hopeless).collect();
             for pending in failed {
                 let needed = self.needed(pending.level.unwrap_or(Level::Count(1)));
-                let text = match self.reachable(needed, now) < needed.replicas {
+                let refusal = match self.reachable(needed, now) < needed.replicas {
                     true => self.no_quorum(needed, now),
                     false => {
-                        let late = pending
-                            .work
-                            .timeout_reply("TIMEOUT too few replicas answered in time, nothing was done");
+                        let late = pending.work.timeout_reply(Refusal::new(
+                            ErrorCode::Timeout,
+                            "too few replicas answered in time, nothing was done",
+                        ));
                         outbox.answers.push((pending.work.requester, late));
                         continue;
                     }
                 };
-                refuse(pending.work, text, outbox);
+                refuse(pending.work, refusal, outbox);
             }
             if let Some(causal) = &mut self.causal {
                 let vector = causal.vector().clone();

@@ -15,17 +15,20 @@ use consort_data::moving::{Rules, Scope};
 use consort_data::route::{key_at, keys_of, keys_read};
 use consort_data::{Command, KeyLocator};
 use consort_raft::group::Configuration;
+use consort_resp::ErrorCode;
 pub(crate) use message::ScopeFields;
 pub use message::{MoveBatch, MoveReply, MoveRequest, MoveVerb, Token, Vector};
 use serde::{Deserialize, Serialize};
 pub(crate) use session::{Session, batch_bytes, measure};
 
 use crate::model::placement::Placement;
+use crate::model::refusal::Refusal;
 use crate::model::replica_set::ReplicaSet;
 use crate::model::request::Call;
 
 /// The refusal of a request that was routed before its keys moved.
-pub(crate) const KEYS_MOVED: &str = "TRYAGAIN the keys moved to another keyspace meanwhile, nothing was done";
+pub(crate) const KEYS_MOVED: Refusal =
+    Refusal::constant(ErrorCode::TryAgain, "the keys moved to another keyspace meanwhile, nothing was done");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {

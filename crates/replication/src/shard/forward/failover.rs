@@ -15,6 +15,7 @@ use consort_core::{NodeId, PartitionId, Time};
 
 use super::{DONE, Forwards, Sent};
 use crate::contract::outbox::{LogOutcome, Outbox, is_read};
+use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
 
 /// A node that still sends messages this long after its link broke has not failed, so no election will decide
@@ -60,7 +61,7 @@ impl Forwards {
             }
             self.stream(partition).abandoned(&work, now);
             let reply = if is_read(&work.call) {
-                Reply::Refused("TRYAGAIN the connection to the node that led the partition broke".into())
+                Reply::Refused(Refusal::try_again("the connection to the node that led the partition broke"))
             } else {
                 let text = "the connection to the node that led the partition broke before it answered";
                 Reply::Unknown(text.into())
@@ -123,8 +124,8 @@ impl Forwards {
                 self.requeue(partition, sent.work, now);
             } else if is_void && sent.is_lost {
                 self.stream(partition).ended(connection, now);
-                let text = "TRYAGAIN the leader failed before it answered, nothing was done";
-                outbox.answers.push((sent.work.requester, Reply::Refused(text.into())));
+                let refusal = Refusal::try_again("the leader failed before it answered, nothing was done");
+                outbox.answers.push((sent.work.requester, Reply::Refused(refusal)));
             } else {
                 undecided.insert(connection);
                 self.sent.insert(sequence, sent);

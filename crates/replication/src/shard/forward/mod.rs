@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use consort_core::{NodeId, PartitionId, Time};
+use consort_resp::ErrorCode;
 
 use super::liveness::Peers;
 use super::read_balancer::Loads;
@@ -30,6 +31,7 @@ use crate::contract::wire;
 use crate::contract::wire::Message;
 use crate::contract::wire::call::{decode_call, decode_value, encode_call, encode_value};
 use crate::model::consistency::SessionPosition;
+use crate::model::refusal::{Refusal, Uncertainty};
 use crate::model::request::Reply;
 
 /// The largest value that fits into a message along with its header.
@@ -336,7 +338,7 @@ impl Forwards {
             self.sent.remove(&other);
         }
         let stream = self.stream(partition);
-        let text = || String::from_utf8_lossy(value).into_owned();
+        let text = || String::from_utf8_lossy(value);
         let reply = match outcome {
             DONE => match decode_value(value) {
                 Some(value) => Reply::Done(value),
@@ -344,7 +346,7 @@ impl Forwards {
                     Reply::Unknown("the reply from the node that served the request cannot be decoded".into())
                 }
             },
-            REFUSED => Reply::Refused(text()),
+            REFUSED => Reply::Refused(Refusal::decode(text())),
             NOT_LEADER => {
                 let hint =
                     <[u8; 8]>::try_from(&value[..]).ok().map(|bytes| NodeId(u64::from_le_bytes(bytes)));
@@ -359,7 +361,7 @@ impl Forwards {
                     flow.hedged = false;
                 });
             }
-            _ => Reply::Unknown(text()),
+            _ => Reply::Unknown(Uncertainty::decode(&text())),
         };
         let position = SessionPosition::decode(position);
         if let Some(flow) = stream.flows.get_mut(&work.connection) {
@@ -416,8 +418,9 @@ impl Forwards {
                 stream.queue.extract_if(.., |_, work| work.deadline <= now).map(|(_, work)| work).collect();
             for work in late {
                 stream.dequeued(work.connection);
-                let text = format!("CLUSTERDOWN {}, nothing was done", why(partition));
-                outbox.answers.push((work.requester, work.timeout_reply(&text)));
+                let refusal =
+                    Refusal::new(ErrorCode::ClusterDown, format!("{}, nothing was done", why(partition)));
+                outbox.answers.push((work.requester, work.timeout_reply(refusal)));
             }
         }
         for sequence in self.sequences(|sent| sent.work.deadline <= now) {
@@ -434,7 +437,10 @@ impl Forwards {
             // The node may be up but unreachable, so the next request searches for the leader again.
             stream.hint = stream.hint.filter(|&hint| hint != to);
             let reply = if is_read(&work.call) {
-                work.timeout_reply("TIMEOUT the node that was asked did not answer in time, nothing was done")
+                work.timeout_reply(Refusal::new(
+                    ErrorCode::Timeout,
+                    "the node that was asked did not answer in time, nothing was done",
+                ))
             } else {
                 Reply::Unknown("the node that was asked did not answer in time".into())
             };
@@ -574,8 +580,8 @@ pub(super) fn answer(
             }
             value => (DONE, value),
         },
-        Reply::Refused(text) => (REFUSED, Bytes::copy_from_slice(text.as_bytes())),
-        Reply::Unknown(text) => (UNKNOWN, Bytes::copy_from_slice(text.as_bytes())),
+        Reply::Refused(refusal) => (REFUSED, refusal.to_string().into()),
+        Reply::Unknown(reason) => (UNKNOWN, reason.to_string().into()),
     };
     let position = position.map(|position| position.encode()).unwrap_or_default();
     outbox.send(
@@ -585,8 +591,8 @@ pub(super) fn answer(
 }
 
 /// The reply that refuses a forward without decoding it. No copy of the forward may ever run.
-pub fn refuse_forward(sender_incarnation: u64, sequence: u64, reason: &'static str) -> Message {
-    let (value, position) = (Bytes::from_static(reason.as_bytes()), Bytes::new());
+pub fn refuse_forward(sender_incarnation: u64, sequence: u64, refusal: &Refusal) -> Message {
+    let (value, position) = (Bytes::from(refusal.to_string()), Bytes::new());
     Message::Forwarded { sequence, sender_incarnation, outcome: REFUSED, value, position }
 }
 

@@ -13,6 +13,7 @@ use crate::contract::event::Event;
 use crate::contract::outbox::Work;
 use crate::contract::recovered::{Recovered, SnapshotContent};
 use crate::model::placement::{PartitionPlacement, Placement};
+use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
 use crate::model::split::ChildState;
 use crate::ordered;
@@ -134,8 +135,8 @@ impl Shard {
         if !misrouted {
             return Some(work);
         }
-        let text = "TRYAGAIN keyspaces or partitions changed meanwhile, nothing was done";
-        self.outbox.answers.push((work.requester, Reply::Refused(text.into())));
+        let refusal = Refusal::try_again("keyspaces or partitions changed meanwhile, nothing was done");
+        self.outbox.answers.push((work.requester, Reply::Refused(refusal)));
         None
     }
 

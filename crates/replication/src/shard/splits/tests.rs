@@ -267,7 +267,7 @@ fn multi_partition_requests_with_a_stale_count_are_refused() {
     for text in ["FLUSHALL", "DBSIZE", "KEYS *", &format!("MSET {lower} 1 {upper} 2")] {
         let id = node.submit(PARENT, 1, text);
         let Some(Reply::Refused(reason)) = node.replies.remove(&id) else { panic!("{text}") };
-        assert!(reason.starts_with("TRYAGAIN"), "{text}: {reason}");
+        assert!(reason.to_string().starts_with("TRYAGAIN"), "{text}: {reason}");
     }
     let Value::Array(scanned) = node.execute(PARENT, 1, "SCAN 0") else {
         panic!("expected a cursor and keys")
@@ -291,7 +291,10 @@ fn multi_key_write_across_a_split_is_all_or_nothing() {
     assert_eq!(write_both(&mut node), done.map(|value| Some(Reply::Done(value))));
     let mut node = split();
     for reply in write_both(&mut node) {
-        assert!(matches!(&reply, Some(Reply::Refused(text)) if text.starts_with("TRYAGAIN")), "{reply:?}");
+        assert!(
+            matches!(&reply, Some(Reply::Refused(text)) if text.to_string().starts_with("TRYAGAIN")),
+            "{reply:?}"
+        );
     }
     assert_eq!(node.execute(PARENT, 1, &format!("GET {lower}")), Value::bulk("before"));
 }
@@ -397,7 +400,7 @@ fn partition_refuses_keys_of_a_new_keyspace() {
         let id = node.submit_with_keyspaces(PARENT, 1, 0, text);
         node.run();
         match node.replies.remove(&id) {
-            Some(Reply::Refused(reason)) => assert!(reason.starts_with("TRYAGAIN keyspaces")),
+            Some(Reply::Refused(reason)) => assert!(reason.to_string().starts_with("TRYAGAIN keyspaces")),
             other => panic!("{text}: {other:?}"),
         }
     }

@@ -260,7 +260,7 @@ impl Cluster {
             Some(Reply::Done(Value::Simple(text))) => text.clone().into_owned(),
             Some(Reply::Done(Value::Integer(number))) => number.to_string(),
             Some(Reply::Done(value)) => format!("{value:?}"),
-            Some(Reply::Refused(text)) => text.clone(),
+            Some(Reply::Refused(refusal)) => refusal.to_string(),
             Some(Reply::Unknown(text)) => format!("UNKNOWN {text}"),
             None => "nothing".into(),
         }

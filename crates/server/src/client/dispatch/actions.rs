@@ -5,6 +5,7 @@ use consort_data::Command;
 use consort_replication::backup::Batch;
 use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::Input;
+use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::{Call, Reply};
 use consort_resp::Value;
 
@@ -12,7 +13,8 @@ use super::{COMMAND_OVERHEAD_BYTES, Deferred, Dispatch, admission, scripts};
 use crate::client::transaction::Transaction;
 use crate::command::{self, Action};
 use crate::ops::acl::passwords;
-use crate::ops::catalogue::{change_catalogue, wait_until_applied};
+use crate::ops::catalogue::{NOT_READ, change_catalogue, wait_until_applied};
+use crate::ops::error::OpError;
 use crate::state::acl;
 use crate::worker::inbox::{Delivery, KeysInSlot};
 use crate::worker::replies::Finisher;
@@ -107,17 +109,15 @@ impl Dispatch {
             Action::BuildChange(builder) => self.reply_with(async move {
                 let make = |catalogue: &Catalogue| {
                     builder.build(catalogue).map_err(|error| match error {
-                        Value::Error(text) => text.into_owned(),
-                        _ => "ERR invalid change".into(),
+                        Value::Error(text) => Refusal::decode(text),
+                        _ => Refusal::generic("invalid change"),
                     })
                 };
                 let first = worker.node.context.cluster.state().catalogue.as_deref().map(make);
                 let changed = match first {
                     Some(Ok(change)) => crate::ops::prefix_scan::change(&worker, &change, &make).await,
-                    Some(Err(reason)) => Err(reason),
-                    None => {
-                        Err("CLUSTERDOWN this node has not read the catalogue yet, nothing was done".into())
-                    }
+                    Some(Err(refusal)) => Err(refusal.into()),
+                    None => Err(NOT_READ.into()),
                 };
                 change_reply(changed.map(|()| Value::OK))
             }),
@@ -129,7 +129,7 @@ impl Dispatch {
                 let users = worker.node.context.users.clone();
                 let change = |catalogue: &Catalogue| {
                     let edited = edit.change(catalogue, &users);
-                    let (change, answer) = edited.map_err(|reason| format!("ERR {reason}"))?;
+                    let (change, answer) = edited.map_err(Refusal::generic)?;
                     reply.set(answer);
                     Ok(change)
                 };
@@ -208,12 +208,9 @@ impl Dispatch {
     }
 }
 
-fn change_reply(changed: Result<Value, String>) -> Reply {
+fn change_reply(changed: Result<Value, impl Into<OpError>>) -> Reply {
     match changed {
         Ok(value) => Reply::Done(value),
-        Err(reason) => match reason.strip_prefix("UNKNOWN ") {
-            Some(reason) => Reply::Unknown(reason.into()),
-            None => Reply::Refused(reason),
-        },
+        Err(error) => Reply::from(error.into()),
     }
 }

@@ -101,7 +101,7 @@ async fn check_groups(
             Reply::Done(error @ Value::Error(_)) => return Err(error),
             // Both numbers name the same database.
             Reply::Done(_) => return Ok(()),
-            Reply::Refused(text) => return Err(Value::error(text)),
+            refused @ Reply::Refused(_) => return Err(refused.into_value()),
             Reply::Unknown(_) => {
                 return Err(Value::error("TRYAGAIN a partition did not answer, nothing was done"));
             }

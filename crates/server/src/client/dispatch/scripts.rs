@@ -8,13 +8,15 @@ use consort_data::script::{ReportRequest, ScriptEnvelope, UserPermissions};
 use consort_data::{Command, script};
 use consort_replication::Version;
 use consort_replication::catalogue::Catalogue;
+use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 
 use super::{Deferred, Dispatch, command_bytes};
 use crate::base::clock::wall_clock_ms;
 use crate::command::denial_message;
 use crate::ops::catalogue::{change_catalogue, wait_until_applied};
+use crate::ops::error::OpError;
 use crate::peer::script_exchange::{self, Request};
 use crate::state::acl::Denied;
 use crate::state::functions::Edit;
@@ -24,14 +26,18 @@ use crate::worker::replies::{Finisher, ReplyStyle, ReportedScripts};
 
 /// Changes the function libraries and waits until all reachable nodes have them, because a client may call a
 /// function through any node.
-pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Value, String> {
+pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Value, OpError> {
     let (reply, functions) = (Cell::new(Value::OK), worker.node.context.functions.clone());
     let usage = worker.node.context.memory.usage();
     if usage.is_full() && matches!(edit, Edit::Load { .. } | Edit::Restore { .. }) {
-        return Err("OOM command not allowed when used memory > 'maxmemory'.".into());
+        return Err(Refusal::new(
+            ErrorCode::OutOfMemory,
+            "command not allowed when used memory > 'maxmemory'.",
+        )
+        .into());
     }
     let build = |catalogue: &Catalogue| {
-        let (build, edit_reply) = edit.change(catalogue, &functions)?;
+        let (build, edit_reply) = edit.change(catalogue, &functions).map_err(Refusal::decode)?;
         reply.set(edit_reply);
         Ok(build)
     };

@@ -8,7 +8,7 @@ use consort_replication::catalogue::Catalogue;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::policy::{Keyspace, Policy};
 use consort_replication::model::replica_set::{Counters, Leaderless, Replicas};
-use consort_resp::Value;
+use consort_resp::{Value, known_error};
 
 use super::no_such_keyspace;
 use crate::command::node::from_catalogue;
@@ -33,10 +33,7 @@ pub(super) fn info(call: &mut Call<'_>) -> Action {
             reply
         }
         None => match catalogue.keyspace_moves.failures.get(&requested) {
-            Some(reason) => error(format!(
-                "ERR no keyspace with prefix '{}': ADOPT was rolled back: {reason}",
-                lossy(&requested)
-            )),
+            Some(reason) => error(known_error::adopt_rolled_back(lossy(&requested), reason)),
             None => no_such_keyspace(&requested),
         },
     })

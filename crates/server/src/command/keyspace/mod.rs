@@ -10,7 +10,7 @@ use bytes::Bytes;
 use consort_replication::catalogue::{Catalogue, Change, MoveChange, MoveOrder, Target};
 use consort_replication::model::memory_limit::MemoryLimit;
 use consort_replication::model::policy::StrategyKind;
-use consort_resp::Value;
+use consort_resp::{Value, known_error};
 pub(super) use describe::keyspaces;
 use describe::{info, list, of};
 use import::import;
@@ -139,7 +139,7 @@ fn mistaken_pattern(call: &Call<'_>) -> Option<Value> {
     let exists = catalogue.keyspaces.contains_key(prefix)
         || catalogue.keyspace_moves.order_of(prefix).is_some()
         || call.is(1, "import") && call.context.imports.get(prefix).is_some();
-    pattern_error(prefix, "; no keyspace has this literal prefix").filter(|_| !exists)
+    pattern_error(prefix, known_error::NO_LITERAL_PREFIX).filter(|_| !exists)
 }
 
 fn create(call: &mut Call<'_>) -> Action {
@@ -155,7 +155,7 @@ fn create(call: &mut Call<'_>) -> Action {
 fn build_adoption(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
     let prefix = arguments[2].clone();
     if catalogue.keyspaces.contains_key(&prefix) {
-        return Err(error("ERR a keyspace with this prefix already exists"));
+        return Err(error(format!("ERR {}", known_error::KEYSPACE_EXISTS)));
     }
     let (mut rest, read) = read_level(&check_new_prefix(&prefix, &arguments[3..])?)?;
     let [_, _, is_forced] = ["adopt", "dry-run", "force"].map(|flag| take_flag(&mut rest, flag));
@@ -308,5 +308,5 @@ fn prefix(call: &Call<'_>) -> Bytes {
 }
 
 fn no_such_keyspace(prefix: &[u8]) -> Value {
-    error(format!("ERR no keyspace with prefix '{}'", lossy(prefix)))
+    error(known_error::no_keyspace(lossy(prefix)))
 }

@@ -4,13 +4,14 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use consort_data::KeyLocator;
-use consort_replication::catalogue::{Catalogue, Change, MoveChange, MoveOrder, MoveProgress, Refusal};
+use consort_replication::catalogue::{Catalogue, Change, MoveChange, MoveOrder, MoveProgress};
 use consort_replication::model::keyspace_move::Stage;
 use consort_resp::Value;
 
 use super::describe::entry;
 use crate::command::{Action, Call, ChangeBuilder, bulk, integer, map};
 use crate::ops::catalogue::confirmed_catalogue;
+use crate::ops::error::OpError;
 use crate::ops::keyspace_move::preflight::{self, Size};
 use crate::ops::prefixes::RecentCommands;
 use crate::worker::Worker;
@@ -35,19 +36,15 @@ pub(super) fn action(call: &Call<'_>, build_fn: fn(&[Bytes], &Catalogue) -> Resu
 }
 
 /// Fails as the change itself would.
-pub async fn dry_run(worker: &Rc<Worker>, builder: &ChangeBuilder) -> Result<Value, String> {
+pub async fn dry_run(worker: &Rc<Worker>, builder: &ChangeBuilder) -> Result<Value, OpError> {
     let (before, prefix) = (confirmed_catalogue(worker).await?, &builder.arguments[2]);
     let change = match builder.build(&before) {
         Ok(change) => change,
         Err(error) => return Ok(error),
     };
-    let refused = |Refusal(reason)| format!("ERR {reason}");
-    let (mut after, mut size) = (change.apply(&before).map_err(refused)?.0, Size::default());
+    let (mut after, mut size) = (change.apply(&before)?.0, Size::default());
     if let Some(order) = change.move_order() {
-        (after, size) = (
-            before.after_move(order).map_err(refused)?,
-            preflight::check(worker, &before, order, true).await?,
-        );
+        (after, size) = (before.after_move(order)?, preflight::check(worker, &before, order, true).await?);
     }
     let state = worker.node.context.cluster.state();
     let [from, to] = [&*before, &after].map(|catalogue| {

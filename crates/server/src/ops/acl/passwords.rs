@@ -7,6 +7,7 @@ use consort_replication::Version;
 use consort_replication::catalogue::{Catalogue, Change};
 
 use crate::ops::catalogue::{change_catalogue, wait_until_applied};
+use crate::ops::error::OpError;
 use crate::state::Shared;
 use crate::worker::Worker;
 
@@ -19,7 +20,7 @@ pub fn is_unpublished(node: &Shared, catalogue: &Catalogue) -> bool {
 }
 
 /// Returns a catalogue epoch that has this node's password.
-async fn publish(worker: &Worker) -> Result<u64, String> {
+async fn publish(worker: &Worker) -> Result<u64, OpError> {
     let (users, id) = (&worker.node.context.users, worker.node.identity.node());
     let change = |catalogue: &Catalogue| Ok(Change::Passwords(users.passwords().wanted(id, catalogue)));
     Ok(change_catalogue(worker, &change).await?.epoch)
@@ -27,15 +28,15 @@ async fn publish(worker: &Worker) -> Result<u64, String> {
 
 /// Completes `CONFIG SET requirepass`: returns once every reachable node knows of the change. After an error,
 /// the other nodes may still be open.
-pub async fn announce(worker: &Worker) -> Result<(), String> {
+pub async fn announce(worker: &Worker) -> Result<(), OpError> {
     let passwords = worker.node.context.users.passwords();
     match publish(worker).await {
         Ok(epoch) => wait_until_applied(worker, epoch).await,
         Err(reason) if passwords.own.is_some() && passwords.published.is_empty() => {
-            return Err(format!(
-                "UNKNOWN this node now requires the password; the others will once it reaches the \
-                 catalogue ({reason})"
-            ));
+            return Err(OpError::unknown(format!(
+                "this node now requires the password; the others will once it reaches the catalogue \
+                 ({reason})"
+            )));
         }
         Err(_) => {}
     }
@@ -57,7 +58,7 @@ pub async fn keep_published(worker: Rc<Worker>) {
                         passwords.wanted(node.identity.node(), &catalogue) != catalogue.passwords;
                 });
             } else if let Err(reason) = publish(&worker).await {
-                tracing::debug!(reason, "this node's password is not published yet");
+                tracing::debug!(reason = reason.to_string(), "this node's password is not published yet");
             }
         }
         tokio::time::sleep(PUBLISH_INTERVAL).await;

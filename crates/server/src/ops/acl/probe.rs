@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use consort_core::NodeId;
 use consort_replication::Version;
+use consort_resp::{ErrorCode, KnownError};
 use consort_tls::Stream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -90,9 +91,9 @@ async fn ping(mut stream: Stream) -> Option<bool> {
     stream.write_all(b"PING\r\n").await.ok()?;
     let mut reply = String::new();
     BufReader::new(stream.take(1024)).read_line(&mut reply).await.ok()?;
-    match reply.trim_end() {
-        "-NOAUTH Authentication required." => Some(true),
-        // A locked node words its refusal differently, so that two of them do not keep each other locked.
-        reply => (reply == "+PONG" || reply.starts_with("-NOAUTH")).then_some(false),
-    }
+    let reply = reply.trim_end();
+    let Some(error) = reply.strip_prefix('-') else { return (reply == "+PONG").then_some(false) };
+    // A locked node words its refusal differently, so that two of them do not keep each other locked.
+    let has_password = KnownError::decode(error) == Some(KnownError::LoginRequired);
+    (ErrorCode::of(error) == Some(ErrorCode::NoAuth)).then_some(has_password)
 }

@@ -14,8 +14,9 @@ use consort_core::PartitionId;
 use consort_data::{Command, KeyLocator, Route, database};
 use consort_raft::group::Acknowledgement;
 use consort_replication::Placement;
-use consort_replication::model::request::{Call, Reply, RequestOptions, TOKEN_EVICTED};
-use consort_resp::{Escaped, Value};
+use consort_replication::model::refusal::{Refusal, Uncertainty};
+use consort_replication::model::request::{Call, Reply, RequestOptions};
+use consort_resp::{ErrorCode, Escaped, Value};
 use serde::{Deserialize, Serialize};
 
 use super::job::{Interruption, Job};
@@ -191,13 +192,14 @@ fn retry_reason(reply: Reply, commands: &Commands, has_token: bool) -> Result<Op
         // The combined changes are too large for one log entry.
         Reply::Done(Value::Error(text)) => return Err(too_large(&text, commands)),
         Reply::Done(_) => None,
-        Reply::Refused(text) if text == TOKEN_EVICTED => return Err(unknown_outcome()),
-        Reply::Refused(text) if text.starts_with("ERR the write takes") => {
-            return Err(too_large(&text, commands));
+        Reply::Refused(Refusal::TokenEvicted) => return Err(unknown_outcome()),
+        Reply::Refused(refusal @ Refusal::WriteTooLarge(_)) => {
+            return Err(too_large(&refusal.to_string(), commands));
         }
-        Reply::Refused(text) if text.starts_with("ERR ") => Some((0, text)),
-        Reply::Unknown(text) if text.contains("its reply is no longer stored") => None,
-        Reply::Refused(text) | Reply::Unknown(text) => return Ok(Some(text)),
+        Reply::Refused(refusal @ Refusal::Coded(ErrorCode::Generic, _)) => Some((0, refusal.to_string())),
+        Reply::Refused(refusal) => return Ok(Some(refusal.to_string())),
+        Reply::Unknown(Uncertainty::ReplyEvicted) => None,
+        Reply::Unknown(Uncertainty::Other(reason)) => return Ok(Some(reason)),
     };
     match failure {
         Some((index, reason)) => Err(rejected(commands.get(index).map_or(&[], |(_, words)| words), &reason)),

@@ -37,7 +37,7 @@ impl From<rdb::Error> for Interruption {
         match error {
             rdb::Error::Io(error) => error.into(),
             rdb::Error::Truncated => std::io::Error::from(std::io::ErrorKind::UnexpectedEof).into(),
-            rdb::Error::Malformed(text) if text.contains("unfinished slot migration") => {
+            rdb::Error::UnfinishedMigration => {
                 Interruption::Broken("the source's snapshot has an unfinished slot migration".into())
             }
             rdb::Error::Malformed(text) => Interruption::Failed(format!("the source's snapshot: {text}")),

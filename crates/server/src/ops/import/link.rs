@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use consort_resp::{Limits, Value, ValueDecoder, encode_request};
+use consort_resp::{ErrorCode, Limits, Value, ValueDecoder, encode_request};
 use consort_tls::{ReadHalf, Stream, WriteHalf};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -104,9 +104,14 @@ impl SourceLink {
                 .map_err(|error| Interruption::Failed(format!("the source: {error}")))?
             {
                 Some(Value::Error(text)) => {
-                    let is_permanent = ["NOAUTH", "NOPERM", "ERR unknown", "ERR No such"]
-                        .iter()
-                        .any(|code| text.starts_with(code));
+                    let is_permanent = match ErrorCode::split(&text) {
+                        Some((ErrorCode::NoAuth | ErrorCode::NoPerm, _)) => true,
+                        // Redis has no code for an unknown command or master.
+                        Some((ErrorCode::Generic, message)) => {
+                            message.starts_with("unknown") || message.starts_with("No such")
+                        }
+                        _ => false,
+                    };
                     let reason = format!("the source refuses {}, which an import needs: {text}", words[0]);
                     return Err(if is_permanent {
                         Interruption::Failed(reason)

@@ -36,6 +36,7 @@ mod values;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
 use consort_resp::Value;
 use job::{Interruption, Job, RETRY_DELAY, blocking};
@@ -54,7 +55,7 @@ pub async fn start(worker: Rc<Worker>, import: Arc<Import>) -> Reply {
         if let Err(reason) = created.and(job.save(None).await) {
             import.update(|progress| progress.failure = Some(reason.clone()));
             let _ = job.save(Some(Phase::Failed)).await;
-            return Reply::Refused(format!("ERR the import was not started: {reason}"));
+            return Reply::Refused(Refusal::generic(format!("the import was not started: {reason}")));
         }
         tokio::task::spawn_local(run(worker, import));
         Reply::Done(Value::OK)
@@ -67,7 +68,7 @@ pub async fn record_stop(worker: Rc<Worker>, import: Arc<Import>) -> Reply {
     match (Job { worker, import }).save(None).await {
         Ok(()) => Reply::Done(Value::OK),
         Err(reason) => {
-            Reply::Unknown(format!("the import is stopping, but a restart may resume it: {reason}"))
+            Reply::Unknown(format!("the import is stopping, but a restart may resume it: {reason}").into())
         }
     }
 }

@@ -9,8 +9,10 @@ use consort_data::moving::{Rules, Scope};
 use consort_data::slot::SLOTS;
 use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_replication::Placement;
-use consort_replication::catalogue::{Catalogue, MoveOrder, Refusal};
+use consort_replication::catalogue::{Catalogue, MoveOrder};
 use consort_replication::model::keyspace_move::{MoveReply, MoveRequest, MoveVerb};
+use consort_replication::model::refusal::Refusal;
+use consort_resp::ErrorCode;
 
 use crate::worker::Worker;
 
@@ -35,8 +37,8 @@ pub async fn check(
     catalogue: &Catalogue,
     order: &MoveOrder,
     wants_size: bool,
-) -> Result<Size, String> {
-    let after = catalogue.after_move(order).map_err(|Refusal(reason)| format!("ERR {reason}"))?;
+) -> Result<Size, Refusal> {
+    let after = catalogue.after_move(order)?;
     let (before, placed) = (catalogue.placement(), after.placement());
     let (source, target) = (before.keyspace_of(&order.prefix), placed.keyspace_of(&order.prefix));
     let enclosing =
@@ -72,17 +74,20 @@ pub async fn check(
         }
         if limit.max_bytes < needed {
             let limit = limit.max_bytes;
-            return Err(format!(
-                "ERR {keys} take about {needed} bytes, more than MAXMEMORY {limit}; nothing was moved"
-            ));
+            return Err(Refusal::generic(format!(
+                "{keys} take about {needed} bytes, more than MAXMEMORY {limit}; nothing was moved"
+            )));
         }
     }
     for (name, slots, free) in free_memory {
         let needed = (u128::from(size.memory()) * slots / u128::from(SLOTS)) as u64;
         if free < needed {
-            return Err(format!(
-                "OOM node {name} needs about {needed} bytes for a second copy of the keys, and has {free} left \
-                 below its maxmemory; nothing was moved"
+            return Err(Refusal::new(
+                ErrorCode::OutOfMemory,
+                format!(
+                    "node {name} needs about {needed} bytes for a second copy of the keys, and has {free} \
+                     left below its maxmemory; nothing was moved"
+                ),
             ));
         }
     }
@@ -93,7 +98,7 @@ async fn measure(
     worker: &Worker,
     placement: &Placement,
     (scope, rules): (Scope, Rules),
-) -> Result<Size, String> {
+) -> Result<Size, Refusal> {
     let (mut size, keyspace) = (Size::default(), placement.keyspace_of(&scope.prefix));
     for group in placement.all().filter(|group| group.keyspace() == keyspace) {
         let mut cursor = Some(0);
@@ -113,7 +118,7 @@ async fn used_memory(
     catalogue: &Catalogue,
     placement: &Placement,
     prefix: &Bytes,
-) -> Result<u64, String> {
+) -> Result<u64, Refusal> {
     let (scope, _) = catalogue.keys_of(&MoveOrder { prefix: prefix.clone(), ..MoveOrder::default() });
     let measured = measure(worker, placement, (scope, Rules::default())).await?.memory();
     let reported = worker.node.context.cluster.state().keyspace_usage.get(prefix).map(|usage| usage.bytes);
@@ -136,14 +141,16 @@ async fn ask(
     group: PartitionId,
     node: Option<NodeId>,
     verb: MoveVerb,
-) -> Result<MoveReply, String> {
+) -> Result<MoveReply, Refusal> {
     let (call, deadline) = (MoveRequest::new(node, verb).into_call(), worker.deadline());
     while worker.node.clock.time() < deadline {
         match MoveReply::from_reply(&worker.request(group, call.clone(), deadline).await) {
-            Some(MoveReply::Failed(reason)) => return Err(format!("ERR {reason}; nothing was moved")),
+            Some(MoveReply::Failed(reason)) => {
+                return Err(Refusal::generic(format!("{reason}; nothing was moved")));
+            }
             Some(MoveReply::NotYet | MoveReply::Gone) | None => tokio::time::sleep(RETRY_DELAY).await,
             Some(reply) => return Ok(reply),
         }
     }
-    Err("TRYAGAIN a group that holds the keys did not answer, nothing was moved".into())
+    Err(Refusal::try_again("a group that holds the keys did not answer, nothing was moved"))
 }

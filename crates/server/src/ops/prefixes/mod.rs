@@ -12,11 +12,13 @@ use consort_raft::group::{Acknowledgement, PrimaryReplica};
 use consort_replication::Version;
 use consort_replication::catalogue::Catalogue;
 use consort_replication::model::policy::{Policy, RaftGroups};
+use consort_replication::model::refusal::Refusal;
 use consort_replication::model::replica_set::{
     Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas,
 };
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 
+use crate::ops::error::OpError;
 use crate::peer::script_exchange::prefix_samples;
 use crate::state::prefixes::{MAX_CHILDREN, Sample, Use, first_segment, prefix_of};
 use crate::worker::Worker;
@@ -60,10 +62,11 @@ struct Load {
     commands: BTreeSet<String>,
 }
 
-pub async fn report(worker: &Rc<Worker>, count: usize) -> Result<Value, String> {
+pub async fn report(worker: &Rc<Worker>, count: usize) -> Result<Value, OpError> {
     let catalogue = worker.node.context.cluster.state().catalogue.clone();
-    let catalogue = catalogue.ok_or("CLUSTERDOWN this node has not read the catalogue yet")?;
-    catalogue.version.require(Version::V2, "KEYSPACE PREFIXES").map_err(|reason| format!("ERR {reason}"))?;
+    let catalogue = catalogue
+        .ok_or_else(|| Refusal::new(ErrorCode::ClusterDown, "this node has not read the catalogue yet"))?;
+    catalogue.version.require(Version::V2, "KEYSPACE PREFIXES").map_err(Refusal::generic)?;
     let (recent, sizes) = tokio::join!(RecentCommands::collect(worker), sizes::sample(worker));
     let mut loads = Vec::from_iter(loads(&recent.samples, &sizes));
     let total = |part: fn(&Load) -> f64| loads.iter().map(|(_, load)| part(load)).sum::<f64>().max(1.0);

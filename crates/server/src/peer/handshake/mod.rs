@@ -41,12 +41,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use self::proof::{ProofPurpose, check_proof, make_proof, make_proofs, shared_secret};
+use crate::base::denial::Denial;
 use crate::base::random;
 use crate::config::tls::{Mode, Port, Tls};
 use crate::config::{Address, Config, Secret};
 use crate::datadir::first_start::{Stage, Status};
 use crate::datadir::identity::{FoundingParams, Identity, derived_id};
-use crate::datadir::recovery::fenced_out;
+use crate::datadir::recovery::MANUAL;
 use crate::datadir::roster::{IdentityMismatch, MemberList};
 use crate::peer::link::Peers;
 use crate::state::Shared;
@@ -174,9 +175,9 @@ pub enum Rejection {
     WeRefused(String),
     /// The peer is unknown, but may be a member that this node has not learned of yet.
     UnknownPeer(String),
-    TheyRefused(String),
+    TheyRefused(Denial),
     /// The peer knows this node with a different disk, so this node must stop.
-    WeAreWiped(String),
+    WeAreWiped(Denial),
 }
 
 impl fmt::Display for Rejection {
@@ -184,8 +185,8 @@ impl fmt::Display for Rejection {
         match self {
             Rejection::Network(text) => f.write_str(text),
             Rejection::WeRefused(text) | Rejection::UnknownPeer(text) => write!(f, "refused: {text}"),
-            Rejection::TheyRefused(text) | Rejection::WeAreWiped(text) => {
-                write!(f, "refused by the peer: {text}")
+            Rejection::TheyRefused(denial) | Rejection::WeAreWiped(denial) => {
+                write!(f, "refused by the peer: {denial}")
             }
         }
     }
@@ -458,11 +459,6 @@ pub fn probed_cluster(cluster: &str) -> String {
     format!("?{cluster}")
 }
 
-/// The refusal of a request for another cluster. Probes recognize older releases by this exact text.
-pub fn other_cluster(ours: &str, requested: &str) -> String {
-    format!("this is the cluster '{ours}', not '{requested}'")
-}
-
 /// Authenticates a join request or a probe.
 async fn accept_join(
     stream: &mut Stream,
@@ -489,7 +485,7 @@ async fn accept_join(
     let is_ours = request.cluster == config.cluster || request.cluster == probed_cluster(&config.cluster);
     let checked = secret.and_then(|_| match is_ours {
         true => Ok(()),
-        false => Err(Refusal::from(other_cluster(&config.cluster, &request.cluster))),
+        false => Err(Refusal::from(Denial::other_cluster(&config.cluster, &request.cluster).to_string())),
     });
     match checked {
         Ok(()) => Ok(()),
@@ -535,7 +531,9 @@ async fn refuse(stream: &mut Stream, refusal: Refusal, proof: Vec<u8>) -> Reject
 /// if `verify` accepts its proof. Otherwise it is an ordinary refusal and is retried later.
 fn parse_refusal(frame: Frame, verify: impl Fn(&[u8]) -> bool) -> Rejection {
     match frame {
-        Frame::Refused { wiped: Some(proof), reason } if verify(&proof) => Rejection::WeAreWiped(reason),
+        Frame::Refused { wiped: Some(proof), reason } if verify(&proof) => {
+            Rejection::WeAreWiped(Denial::decode(reason))
+        }
         frame => unexpected(frame),
     }
 }
@@ -543,7 +541,7 @@ fn parse_refusal(frame: Frame, verify: impl Fn(&[u8]) -> bool) -> Rejection {
 /// Interprets a frame that ends the handshake before its sender is authenticated.
 pub(super) fn unexpected(frame: Frame) -> Rejection {
     match frame {
-        Frame::Refused { reason, .. } => Rejection::TheyRefused(reason),
+        Frame::Refused { reason, .. } => Rejection::TheyRefused(Denial::decode(reason)),
         _ => Rejection::WeRefused("unexpected handshake frame".into()),
     }
 }
@@ -561,7 +559,8 @@ fn check_peer(node: &Shared, theirs: &Hello) -> Result<(), Refusal> {
     let (ours, identity) = (&node.identity, &theirs.identity);
     ours.founding_params().check_same(&identity.founding_params())?;
     if is_fenced_out(node, theirs) {
-        return Err(Refusal { wiped: true, unknown_peer: false, reason: fenced_out(&identity.name) });
+        let reason = Denial::fenced_out(&identity.name, MANUAL).to_string();
+        return Err(Refusal { wiped: true, unknown_peer: false, reason });
     }
     node.version.admits(&identity.name, theirs.newest)?;
     if identity.name == ours.name || identity.node == ours.node {
@@ -569,8 +568,9 @@ fn check_peer(node: &Shared, theirs: &Hello) -> Result<(), Refusal> {
     }
     match node.roster.admit(identity) {
         Ok(_) => Ok(()),
-        Err(IdentityMismatch::Wiped(reason) | IdentityMismatch::Removed(reason)) => {
-            Err(Refusal { wiped: true, unknown_peer: false, reason })
+        Err(IdentityMismatch::Wiped(reason)) => Err(Refusal { wiped: true, unknown_peer: false, reason }),
+        Err(IdentityMismatch::Removed(denial)) => {
+            Err(Refusal { wiped: true, unknown_peer: false, reason: denial.to_string() })
         }
         Err(IdentityMismatch::Unknown(reason)) => Err(Refusal { wiped: false, unknown_peer: true, reason }),
         Err(IdentityMismatch::Disk(reason)) => Err(reason.into()),

@@ -147,7 +147,7 @@ async fn unauthenticated_peer_cannot_stop_a_node() {
                 write(&mut stranger, &wiped(proof)).await.unwrap();
             };
             let (accepted, ()) = tokio::join!(accept(&mut theirs, &node), sending);
-            assert_eq!(accepted.unwrap_err(), Rejection::TheyRefused("wiped".into()), "{secret:?}");
+            assert_eq!(accepted.unwrap_err(), Rejection::TheyRefused(Denial::decode("wiped")), "{secret:?}");
         }
         // A host at a peer's address sends the refusal before authenticating.
         let (mut ours, mut stranger) = connection().await;
@@ -156,7 +156,7 @@ async fn unauthenticated_peer_cannot_stop_a_node() {
             write(&mut stranger, &wiped(Vec::new())).await.unwrap();
         };
         let (dialed, ()) = tokio::join!(dial(&mut ours, &node, &peers, "n2", false), sending);
-        assert_eq!(dialed.unwrap_err(), Rejection::TheyRefused("wiped".into()), "{secret:?}");
+        assert_eq!(dialed.unwrap_err(), Rejection::TheyRefused(Denial::decode("wiped")), "{secret:?}");
     }
 }
 
@@ -171,7 +171,7 @@ async fn different_founder_lists_are_refused_with_a_reason() {
     let (dialed, accepted) =
         tokio::join!(dial(&mut dialer, &ours, &peers, "n2", false), accept(&mut acceptor, &grown));
     assert_eq!(dialed.unwrap_err(), Rejection::WeRefused(text.into()));
-    assert_eq!(accepted.unwrap_err(), Rejection::TheyRefused(text.into()));
+    assert_eq!(accepted.unwrap_err(), Rejection::TheyRefused(Denial::decode(text)));
 }
 
 /// A node was cut off while another was rebuilt. The rebuilt node may now lead the catalogue, so the first
@@ -235,7 +235,7 @@ async fn joining_requires_the_secret_and_the_cluster_name() {
         let secret = Secret::new(secret);
         let joining = join(&mut dialer, request.clone(), &secret);
         let (asked, accepted) = tokio::join!(joining, accept(&mut acceptor, &node));
-        assert_eq!(asked.unwrap_err(), Rejection::TheyRefused(refusal.into()));
+        assert_eq!(asked.unwrap_err(), Rejection::TheyRefused(Denial::decode(refusal)));
         assert_eq!(accepted.unwrap_err(), Rejection::WeRefused(refusal.into()));
     }
     let (mut dialer, mut acceptor) = connection().await;

@@ -64,8 +64,8 @@ pub async fn receive<S: Sink>(
         Ok(Incoming::Peer(hello)) => Rc::<Hello>::from(hello),
         Ok(Incoming::MembersOnly) => return None,
         Ok(Incoming::Join(request)) => return Some((stream, *request, permit)),
-        Err(Rejection::WeAreWiped(reason)) => {
-            node.fail_rejected(&address, &reason);
+        Err(Rejection::WeAreWiped(denial)) => {
+            node.fail_rejected(&address, &denial);
             return None;
         }
         Err(rejection) => {

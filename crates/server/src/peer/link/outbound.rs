@@ -73,8 +73,8 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
                 sink.on_peer_lost(link.id);
                 tracing::info!(peer = link.name, %error, "connection lost");
             }
-            Err(Rejection::WeAreWiped(reason)) => {
-                node.fail_rejected(&format!("node '{}'", link.name), &reason);
+            Err(Rejection::WeAreWiped(denial)) => {
+                node.fail_rejected(&format!("node '{}'", link.name), &denial);
             }
             Err(rejection) => {
                 let reason = rejection.to_string();

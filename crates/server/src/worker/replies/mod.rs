@@ -29,7 +29,7 @@ use consort_data::route::Gather;
 use consort_replication::client::short_path::{RemoteGets, replies_of};
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::Reply;
-use consort_resp::{Protocol, Value};
+use consort_resp::{ErrorCode, Protocol, Value};
 use consort_tls::WriteHalf;
 use tokio::io::AsyncWrite;
 
@@ -688,7 +688,7 @@ impl Entry {
 }
 
 fn is_failover_error(text: &str) -> bool {
-    ["UNKNOWN ", "TRYAGAIN ", "TIMEOUT ", "CLUSTERDOWN "].iter().any(|prefix| text.starts_with(prefix))
+    ErrorCode::of(text).is_some_and(ErrorCode::is_failover)
 }
 
 /// A value's approximate size in memory.
@@ -733,7 +733,9 @@ fn finish_one(
             replies.iter_mut().for_each(Value::escape_error);
             return (Value::Array(replies), deferred);
         }
-        (Finisher::Transaction { .. }, Value::Error(reason)) if reason.starts_with("OOM ") => {
+        (Finisher::Transaction { .. }, Value::Error(reason))
+            if ErrorCode::of(&reason) == Some(ErrorCode::OutOfMemory) =>
+        {
             Value::error(format!("EXECABORT Transaction discarded because of: {reason}"))
         }
         (Finisher::Script(publisher), reply) => return DeferredPublish::from_script(publisher, reply),

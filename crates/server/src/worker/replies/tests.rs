@@ -1,5 +1,7 @@
 //! Tests of reply order, accounting and sending.
 
+use consort_replication::model::refusal::Refusal;
+
 use super::*;
 
 const NORMAL: ReplyStyle = ReplyStyle { protocol: Protocol::Resp2, silent: false };
@@ -76,7 +78,7 @@ fn unknown_prefix_is_added_once() {
     for reply in [
         Reply::Unknown("the leader changed".into()),
         Reply::Unknown("UNKNOWN the leader changed".into()),
-        Reply::Refused("CLUSTERDOWN no leader".into()),
+        Reply::Refused(Refusal::new(ErrorCode::ClusterDown, "no leader")),
     ] {
         let slot = pipeline.wait(NORMAL, Finisher::Plain, 1, true, 0);
         pipeline.complete(slot, 0, reply);
@@ -88,7 +90,7 @@ fn unknown_prefix_is_added_once() {
 #[test]
 fn partition_errors_are_counted_once_per_command() {
     let (mut pipeline, stats) = (Pipeline::default(), Stats::default());
-    let refused = || Reply::Refused("CLUSTERDOWN no leader".into());
+    let refused = || Reply::Refused(Refusal::new(ErrorCode::ClusterDown, "no leader"));
     let wrong = pipeline.wait(NORMAL, Finisher::Plain, 1, true, 0);
     let gathered = pipeline.wait(NORMAL, Finisher::Gather(Gather::AllOk), 2, true, 0);
     pipeline.complete(wrong, 0, Reply::Done(Value::error("WRONGTYPE Operation")));
@@ -101,7 +103,7 @@ fn partition_errors_are_counted_once_per_command() {
 
 #[test]
 fn partly_applied_write_is_never_refused() {
-    let refused = || Reply::Refused("CLUSTERDOWN no leader".into());
+    let refused = || Reply::Refused(Refusal::new(ErrorCode::ClusterDown, "no leader"));
     let ok = || Reply::Done(Value::OK);
     let reply_for = |is_write: bool, one: Reply, other: Reply| {
         let mut pipeline = Pipeline::default();
