@@ -188,8 +188,43 @@ fn links_and_headings_are_recognized() {
     assert_eq!(headings(text).collect::<Vec<_>>(), ["one-two-three"]);
 }
 
-/// The folders of each layered crate, lowest first. Folders in one entry may not import each other.
-const LAYERS: [(&str, &[&str]); 2] = [
+/// The top-level modules of each layered crate, lowest first. Modules in one entry may not import each other.
+const LAYERS: [(&str, &[&str]); 4] = [
+    (
+        "data",
+        &[
+            "counts disposal errors eviction number",
+            "database glob varint",
+            "slot",
+            "location",
+            "collection sketch",
+            "entry mutation",
+            "item table",
+            "crdt",
+            "view",
+            "context rdb watch",
+            "commands",
+            "load",
+            "registry",
+            "route",
+            "events",
+            "stamp",
+            "transaction",
+            "script",
+            "prepare moving",
+        ],
+    ),
+    (
+        "backup",
+        &[
+            "dataset format progress store time",
+            "arguments inventory",
+            "retention source",
+            "read redis write",
+            "create follow list restore verify",
+            "cli",
+        ],
+    ),
     (
         "replication",
         &[
@@ -206,19 +241,44 @@ const LAYERS: [(&str, &[&str]); 2] = [
     ("server", &["base", "config", "datadir", "state", "peer", "worker", "ops", "command", "client", "node"]),
 ];
 
-/// The first segment of every path in `line` that starts at the crate root. `depth` is the module's depth.
-fn root_imports(line: &str, depth: usize) -> Vec<&str> {
-    let code = line.split("//").next().unwrap_or_default();
-    let mut names = Vec::new();
-    for root in ["crate::".to_owned(), "super::".repeat(depth)] {
-        for (at, _) in code.match_indices(&root) {
+/// The line number and first segment of every path in `source` that starts at the crate root. `depth` is the
+/// module's depth. A glob import or an alias of the root has an empty segment.
+fn root_imports(source: &str, depth: usize) -> Vec<(usize, String)> {
+    let without_comment = |line: &str| format!(" {line}").split(" //").next().unwrap_or_default().to_owned();
+    let code = source.lines().map(without_comment).collect::<Vec<_>>().join("\n");
+    let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+    let mut imports = Vec::new();
+    for root in ["crate".to_owned(), vec!["super"; depth].join("::")] {
+        for (at, _) in code.match_indices(&root).filter(|(at, _)| code[..*at].ends_with(is_separator)) {
             let rest = &code[at + root.len()..];
-            let paths = rest.strip_prefix('{').map_or(vec![rest], |list| list.split(", ").collect());
-            let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
-            names.extend(paths.into_iter().filter_map(|path| path.split(is_separator).next()));
+            let paths = match rest.strip_prefix("::") {
+                Some(path) => path.strip_prefix('{').map_or(vec![path], list_items),
+                None if rest.starts_with(" as ") => vec![""],
+                None => continue,
+            };
+            let line = code[..at].lines().count();
+            let segments = paths.into_iter().filter_map(|path| path.split(is_separator).next());
+            imports.extend(segments.map(|segment| (line, segment.to_owned())));
         }
     }
-    names
+    imports
+}
+
+/// The items of a `use` list. `text` begins after the opening brace.
+fn list_items(text: &str) -> Vec<&str> {
+    let (mut items, mut start, mut depth) = (Vec::new(), 0, 0);
+    for (at, letter) in text.char_indices() {
+        if depth == 0 && matches!(letter, ',' | '}') {
+            items.push(text[start..at].trim());
+            start = at + 1;
+        }
+        depth += i32::from(letter == '{') - i32::from(letter == '}');
+        if depth < 0 {
+            break;
+        }
+    }
+    items.retain(|item| !item.is_empty());
+    items
 }
 
 #[test]
@@ -234,15 +294,14 @@ fn folders_import_only_lower_layers() {
                 continue;
             }
             let rank = |folder: &str| layers.iter().position(|layer| layer.split(' ').any(|f| f == folder));
-            let folder = path.split('/').next().unwrap();
+            let folder = path.split('/').next().unwrap().trim_end_matches(".rs");
             let own = rank(folder).unwrap_or_else(|| panic!("{} is in no layer", file.path));
             let depth = path.split('/').count() - usize::from(path.ends_with("mod.rs"));
             let source = file.text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-            for (number, line) in source.lines().enumerate() {
+            for (line, import) in root_imports(source, depth) {
                 // A re-export at the crate root has no rank: it would hide the layer that it comes from.
-                let upward = |import: &&str| *import != folder && rank(import).is_none_or(|rank| rank >= own);
-                if root_imports(line, depth).iter().any(upward) {
-                    violations.push(format!("{}:{}: {}", file.path, number + 1, line.trim()));
+                if import != folder && rank(&import).is_none_or(|rank| rank >= own) {
+                    violations.push(format!("{}:{line}: crate::{import}", file.path));
                 }
             }
         }
@@ -252,10 +311,15 @@ fn folders_import_only_lower_layers() {
 
 #[test]
 fn imports_from_the_crate_root_are_recognized() {
-    assert_eq!(root_imports("use crate::node::Node; // crate::peer", 2), ["node"]);
-    assert_eq!(root_imports("use super::super::shard::Shard;", 2), ["shard"]);
-    assert_eq!(root_imports("use crate::{Shard, model};", 2), ["Shard", "model"]);
-    assert!(root_imports("use super::Replica;", 2).is_empty());
+    let names = |source| root_imports(source, 2).into_iter().map(|(_, name)| name).collect::<Vec<_>>();
+    assert_eq!(names("use crate::node::Node; // crate::peer"), ["node"]);
+    assert_eq!(names("use super::super::shard::Shard;"), ["shard"]);
+    assert_eq!(names("use crate::{Shard, model};"), ["Shard", "model"]);
+    assert_eq!(names("use crate::{\n    view::{Found, View},\n    route,\n};"), ["view", "route"]);
+    assert_eq!(names("open(\"s3://bucket\", crate::random())"), ["random"]);
+    assert_eq!(names("use crate::*;\nuse super::super as root;"), ["", ""]);
+    assert!(names("use super::Replica;\npub(crate) use other_crate::Name;").is_empty());
+    assert_eq!(root_imports("//! crate::view\nuse super::Table;", 1), [(2, "Table".to_owned())]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use consort_replication::backup::Batch;
 use indicatif::HumanBytes;
 use tokio::sync::mpsc;
 
-use crate::cli::{Create, Format};
+use crate::arguments::Cluster;
 use crate::format::manifest::Origin;
 use crate::progress::Progress;
 use crate::redis::{self, Destination, Written};
@@ -20,6 +20,29 @@ use crate::write;
 
 /// The pauses between these add up to about 45 seconds.
 const ATTEMPTS: u32 = 9;
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Create {
+    /// A folder or s3://BUCKET/PREFIX, which may hold other backups. With --format rdb, the file to write,
+    /// or a folder for dump.rdb
+    #[arg(value_name = "DEST")]
+    pub destination: String,
+    #[command(flatten)]
+    pub cluster: Cluster,
+    /// The format to write
+    #[arg(long, value_enum, ignore_case = true, default_value_t = Format::Consort)]
+    pub format: Format,
+    #[command(flatten)]
+    pub access: Access,
+}
+
+#[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Format {
+    /// Keys, keyspaces, users and functions
+    Consort,
+    /// Keys and functions, in a file that Redis and Valkey load
+    Rdb,
+}
 
 pub async fn run(options: Create) -> Result<ExitCode, String> {
     let started = Instant::now();

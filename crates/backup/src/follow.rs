@@ -16,14 +16,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
-use crate::cli::Follow;
+use crate::arguments::Cluster;
 use crate::format::frames::{Chunk, Encoder};
 use crate::format::manifest::{self, Origin};
 use crate::format::object::{self, Name};
 use crate::progress::Progress;
 use crate::source::{Backoff, Failure, Nodes, Stream, warn_of_missing};
-use crate::store::{Store, blocking};
-use crate::time::{format_time, now_ms};
+use crate::store::{Access, Store, blocking};
+use crate::time::{format_time, now_ms, parse_duration};
 use crate::write::{self, Written};
 use crate::{inventory, retention};
 
@@ -39,6 +39,26 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Each report changes the catalogue, so not every object gets one.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Follow {
+    /// A folder or s3://BUCKET/PREFIX, which may hold other backups
+    #[arg(value_name = "DEST")]
+    pub destination: String,
+    #[command(flatten)]
+    pub cluster: Cluster,
+    /// How often to store the changes. A disaster can lose about this much
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
+    pub interval: Duration,
+    /// How often to start a new backup, which limits the changes that a restore must replay
+    #[arg(long, value_name = "DURATION", default_value = "6h", value_parser = parse_duration)]
+    pub base_every: Duration,
+    /// How far back restore points are kept. Only backups that this command made are deleted
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = parse_duration)]
+    pub retain: Duration,
+    #[command(flatten)]
+    pub access: Access,
+}
 
 /// A condition that is set once and can be awaited.
 #[derive(Default)]

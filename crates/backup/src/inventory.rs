@@ -13,7 +13,7 @@ const CONCURRENT_LISTINGS: usize = 8;
 
 /// The start time and a random number, so that ids sort by age and concurrent writers never share a folder.
 pub fn new_id() -> String {
-    format!("{}-{:012x}", date_time(now_ms()).format(ID_TIME_FORMAT), crate::random() >> 16)
+    format!("{}-{:012x}", date_time(now_ms()).format(ID_TIME_FORMAT), crate::store::random() >> 16)
 }
 
 fn started_ms(id: &str) -> Option<u64> {

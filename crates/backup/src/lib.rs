@@ -7,13 +7,16 @@
 //! | `source` | the backup stream of a cluster |
 //! | `write`, `read` | a stream to objects, and objects to a replay in memory |
 //! | `inventory`, `retention` | the backups in a store, and which to use or delete |
+//! | `arguments`, `dataset` | what the subcommands share: arguments, and the input of a restore |
 //! | `redis` | RDB and append-only files |
 //! | `cli` and the rest | `consort backup`, one module for each subcommand |
 #![allow(clippy::disallowed_methods)]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod arguments;
 pub mod cli;
 mod create;
+pub mod dataset;
 mod follow;
 pub mod format;
 mod inventory;
@@ -31,11 +34,6 @@ mod write;
 
 pub use create::save;
 pub use read::open;
-
-/// For unique names, not for secrets.
-fn random() -> u64 {
-    std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), std::process::id())
-}
 
 #[cfg(test)]
 mod tests;

@@ -6,11 +6,22 @@ use consort_client::terminal;
 use indicatif::HumanBytes;
 use serde::Serialize;
 
-use crate::cli::List;
 use crate::format::manifest::Origin;
 use crate::inventory::{self, Backup};
-use crate::store::Store;
+use crate::store::{Access, Store};
 use crate::time::{format_duration, format_time};
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct List {
+    /// A folder or s3://BUCKET/PREFIX that holds backups
+    #[arg(value_name = "SRC")]
+    pub location: String,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub access: Access,
+}
 
 #[derive(Debug, Serialize)]
 pub struct Report {

@@ -11,7 +11,7 @@ use consort_client::terminal;
 use consort_replication::backup::{Batch, Replay};
 use consort_resp::{ErrorCode, Value};
 
-use crate::cli::Cluster;
+use crate::arguments::Cluster;
 use crate::progress::Progress;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

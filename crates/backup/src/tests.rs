@@ -29,7 +29,7 @@ fn batch(record: impl Into<Bytes>, time_ms: Option<u64>) -> Batch {
 
 impl Destination {
     fn new() -> Destination {
-        let path = std::env::temp_dir().join(format!("consort-backup-{:x}", crate::random()));
+        let path = std::env::temp_dir().join(format!("consort-backup-{:x}", crate::store::random()));
         Destination { path, start_ms: now_ms() }
     }
 

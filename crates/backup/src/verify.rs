@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use consort_client::terminal;
 
-use crate::cli::Source;
+use crate::arguments::Source;
 use crate::redis::{self, Selected};
 use crate::time::{format_time, now_ms};
 use crate::{inventory, read};

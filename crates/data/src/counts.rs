@@ -2,8 +2,6 @@
 
 use std::ops::AddAssign;
 
-use crate::Command;
-
 /// The sums wrap around, so their owner must take them regularly.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
@@ -23,19 +21,6 @@ impl Counts {
     #[must_use]
     pub fn lookups(self) -> Counts {
         Counts { hits: self.hits, misses: self.misses, ..Counts::default() }
-    }
-
-    /// As in Redis, a write's lookups count only if its purpose is also to fetch the value.
-    #[inline]
-    pub(crate) fn for_command(self, command: &Command, has_mutation: bool) -> Counts {
-        if command.is_read() {
-            return self;
-        }
-        let counts = Counts { writes: has_mutation.into(), ..self };
-        match command.name {
-            "getex" | "getdel" | "getset" => counts,
-            _ => Counts { hits: 0, misses: 0, ..counts },
-        }
     }
 }
 

@@ -16,8 +16,8 @@
 use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128, xxh3_128_with_seed};
 
-use crate::collection::{CollectionRef, Content, Kind};
-use crate::table::{Digest, Malformed};
+use crate::collection::{CollectionRef, Content, Digest, Kind};
+use crate::errors::Malformed;
 use crate::varint::{self, Reader};
 
 const VERSION: u8 = 0x10;

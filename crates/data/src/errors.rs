@@ -1,8 +1,11 @@
 //! Error replies. Those that Redis 7 also has are copied verbatim, because clients match on them.
+//! [`Malformed`] is the error of the crate's decoders.
 
 use consort_resp::Value;
 
-use crate::database::name_of;
+/// A malformed mutation or snapshot slice: a bug or corruption, never a client error.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Malformed(pub &'static str);
 
 pub(crate) const WRONG_TYPE: Value =
     text("WRONGTYPE Operation against a key holding the wrong kind of value");
@@ -254,16 +257,6 @@ pub(crate) fn unknown_claim_option(option: &[u8]) -> Value {
     Value::error(format!("ERR Unrecognized XCLAIM option '{}'", sanitized(option)))
 }
 
-pub(crate) fn no_key_or_group(key: &[u8], group: &[u8], suffix: &str) -> Value {
-    let (key, group) = (sanitized(name_of(key)), sanitized(group));
-    Value::error(format!("NOGROUP No such key '{key}' or consumer group '{group}'{suffix}"))
-}
-
-pub(crate) fn no_group(key: &[u8], group: &[u8]) -> Value {
-    let (key, group) = (sanitized(name_of(key)), sanitized(group));
-    Value::error(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
-}
-
 pub(crate) fn unknown_argument(argument: &[u8]) -> Value {
     Value::error(format!("ERR unknown argument: {}", sanitized(argument)))
 }
@@ -273,7 +266,7 @@ pub(crate) fn unsupported_option(option: &[u8]) -> Value {
 }
 
 /// Truncates client input, cuts it at the first NUL as Redis does, and removes line breaks.
-fn sanitized(bytes: &[u8]) -> String {
+pub(crate) fn sanitized(bytes: &[u8]) -> String {
     let cut = &bytes[..bytes.len().min(128)];
     let cut = cut.split(|&byte| byte == 0).next().unwrap_or_default();
     String::from_utf8_lossy(cut).replace(['\r', '\n'], " ")

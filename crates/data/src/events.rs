@@ -1,7 +1,7 @@
 //! Keyspace events, named as in Redis keyspace notifications.
 //!
 //! Events are derived from a command and its mutation, so handlers are unaware of them, and they cost one
-//! check when disabled ([`Stamp::notify`]). A command that changes nothing emits nothing, whereas Redis
+//! check when disabled (`Stamp::notify`). A command that changes nothing emits nothing, whereas Redis
 //! sometimes does (an `LTRIM` that removes nothing).
 
 use std::collections::BTreeMap;
@@ -10,10 +10,11 @@ use bytes::Bytes;
 
 use crate::collection::{Kind, stream};
 use crate::commands::hash_expiry::hsetex_has_time;
-use crate::mutation::FieldChange;
+use crate::mutation::{FieldChange, Mutation, Operation};
 use crate::number::parse_integer;
-use crate::view::{Found, Pending};
-use crate::{Command, Mutation, Operation, Stamp, View, route};
+use crate::registry::Command;
+use crate::route;
+use crate::view::{Found, Pending, View};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyspaceEvent {
@@ -236,14 +237,15 @@ pub(crate) fn for_command(
     (command, arguments): (&Command, &[Bytes]),
     mutation: Option<&Mutation>,
     (view, transaction): (&View<'_>, Option<&Pending>),
-    stamp: &Stamp,
+    filter: NotificationFilter,
+    now_ms: u64,
 ) -> Vec<KeyspaceEvent> {
-    let Some(mutation) = mutation.filter(|_| !stamp.notify.is_disabled()) else { return Vec::new() };
+    let Some(mutation) = mutation.filter(|_| !filter.is_disabled()) else { return Vec::new() };
     if command.name == "swapdb" {
         return Vec::new();
     }
-    let mut sink = EventSink { filter: stamp.notify, events: Vec::new() };
-    for change in changes_of(mutation, (view, transaction), stamp.time_ms) {
+    let mut sink = EventSink { filter, events: Vec::new() };
+    for change in changes_of(mutation, (view, transaction), now_ms) {
         let key = change.key;
         let existed = matches!(change.before, Before::Live(_));
         let had_expired = matches!(change.before, Before::Expired | Before::Emptied);
@@ -443,7 +445,7 @@ pub fn missed(command: &Command, arguments: &[Bytes], view: &View<'_>) -> Vec<Ke
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Table, prepare};
+    use crate::{Stamp, Table, prepare};
 
     /// Runs the commands in order and returns their events as `name key`.
     fn emitted(letters: &str, commands: &[&str]) -> Vec<String> {

@@ -4,8 +4,6 @@ use bytes::Bytes;
 
 use crate::collection::{CollectionRef, Kind, expiry};
 use crate::entry::{Entry, ValueRef};
-use crate::rdb::{self, Dumped};
-use crate::view::Found;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
@@ -65,11 +63,5 @@ impl Item {
         if let ItemValue::Collection(Kind::Hash, content) = &mut self.value {
             *content = expiry::map_field_expiries(content, |_| None).into();
         }
-    }
-
-    /// The value in the format of `DUMP`.
-    pub fn dumped(&self) -> Dumped {
-        let payload = rdb::write(&Found::from_entry(&self.as_entry()), 0).into();
-        Dumped { payload, expire_at_ms: self.expire_at_ms }
     }
 }

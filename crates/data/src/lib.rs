@@ -9,7 +9,7 @@
 //! are reapplied too, which makes a snapshot taken during writes exact after replay.
 //!
 //! Start with `registry` (the command table), `table` (the state), `collection` (values made of elements),
-//! `view` (the state plus pending writes) and `mutation`.
+//! `view` (the state plus pending writes) and `mutation`. `ARCHITECTURE.md` lists the layers.
 
 pub mod collection;
 pub(crate) mod commands;
@@ -25,6 +25,7 @@ pub mod eviction;
 pub mod glob;
 mod item;
 pub mod load;
+mod location;
 pub mod moving;
 pub mod mutation;
 mod number;
@@ -33,9 +34,11 @@ pub mod rdb;
 pub mod registry;
 pub mod route;
 pub mod script;
+mod sketch;
 pub mod slot;
 pub mod stamp;
 pub mod table;
+mod transaction;
 mod varint;
 pub mod view;
 pub mod watch;
@@ -53,13 +56,14 @@ pub use counts::Counts;
 pub use entry::ValueRef;
 pub use eviction::Eviction;
 pub use item::{Item, ItemValue};
+pub use location::{KeyLocation, KeyLocator, SingleLocation};
 pub use mutation::{Mutation, MutationBuilder, Operation};
 pub use prepare::{
-    Answer, Prepared, SingleLocation, answer, prepare, prepare_merged, prepare_merged_transaction,
-    prepare_transaction, remove_expired,
+    Answer, Prepared, answer, prepare, prepare_merged, prepare_merged_transaction, prepare_transaction,
+    remove_expired,
 };
 pub use registry::Command;
-pub use route::{KeyLocation, KeyLocator, Route, route};
+pub use route::{Route, route};
 pub use stamp::Stamp;
 pub use table::{Cursor, Digest, Inverse, Position, Table};
 pub use view::{Pending, View};

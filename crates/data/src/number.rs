@@ -1,4 +1,4 @@
-//! Parsing and formatting of numbers in strings, compatible with Redis.
+//! Parsing and formatting of numbers in strings, compatible with Redis, and the mixing of seeds.
 
 /// Parses an integer in canonical form: no whitespace, no `+`, no leading zeros, no `-0`.
 pub(crate) fn parse_integer(bytes: &[u8]) -> Option<i64> {
@@ -139,6 +139,14 @@ fn parse_exact(text: &str) -> Option<i128> {
         units = units.checked_add(1)?;
     }
     Some(if is_negative { -units } else { units })
+}
+
+/// Decorrelates consecutive seeds.
+pub(crate) fn splitmix64(seed: u64) -> u64 {
+    let mixed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use bytes::BufMut;
 
-use crate::table::Malformed;
+use crate::errors::Malformed;
 
 const MAX_BYTES: usize = 10;
 

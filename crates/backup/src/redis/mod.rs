@@ -14,10 +14,11 @@ use consort_client::terminal;
 pub use files::parse_manifest;
 use loader::FileChunks;
 pub use loader::Loader;
-pub use select::{Choices, Selected};
+pub use select::Selected;
 pub use write::{Destination, Written, write};
 
-use crate::cli::Source;
+pub use crate::arguments::Choices;
+use crate::arguments::Source;
 use crate::store::Store;
 use crate::time::now_ms;
 

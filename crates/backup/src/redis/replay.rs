@@ -154,7 +154,8 @@ impl Contents {
         if command.kind == Kind::Read {
             return Ok(());
         }
-        self.ambiguous.extend(rdb::ambiguous_key(command.name, arguments).map(|key| key.to_vec()));
+        self.ambiguous
+            .extend(consort_data::route::ambiguous_key(command.name, arguments).map(|key| key.to_vec()));
         // Redis logs no deletion when a value of another type loses its last element. That shows only in a
         // command that would have failed on the value.
         let overwrites =

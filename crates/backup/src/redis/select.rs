@@ -9,23 +9,8 @@ use consort_resp::{Escaped, Value};
 
 use super::database::Database;
 use super::loader::Loader;
-use crate::restore::Dataset;
-
-const HEADING: &str = "Options for Redis' files";
-
-/// Options for contents of Redis' files that Consort cannot hold.
-#[derive(clap::Args, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Choices {
-    /// Take only the keys of this database, and put them in database 0
-    #[arg(help_heading = HEADING, long, value_name = "NUMBER")]
-    pub database: Option<u64>,
-    /// Keep hash fields that have an expiry, as fields that never expire
-    #[arg(help_heading = HEADING, long)]
-    pub drop_field_expiry: bool,
-    /// Leave out module data, vector sets, arrays, and function libraries that Consort cannot load
-    #[arg(help_heading = HEADING, long)]
-    pub skip_unsupported: bool,
-}
+use crate::arguments::Choices;
+use crate::dataset::Dataset;
 
 #[derive(Debug)]
 pub struct Selected {

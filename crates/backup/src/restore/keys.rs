@@ -11,10 +11,10 @@ use consort_replication::model::policy::StrategyKind;
 use consort_resp::{ErrorCode, Escaped, Value};
 use futures_util::future::try_join_all;
 
-use super::dataset::{Dataset, Item};
 use super::findings::{Findings, Tally, quoted};
 use super::keyspaces::{Destination, Strategy};
 use super::target::{Link, Target};
+use crate::dataset::{Dataset, Item};
 use crate::progress::Progress;
 
 /// Each has one batch in flight.

@@ -11,10 +11,10 @@ use consort_replication::model::policy::{Policy, StrategyKind};
 use consort_replication::model::replica_set::{Counters, Level, Replicas};
 use consort_resp::{Escaped, Value};
 
-use super::dataset::{Dataset, Keyspace};
 use super::findings::Findings;
 use super::regions::{self, ANY, Placed, is_within};
 use super::target::Link;
+use crate::dataset::{Dataset, Keyspace};
 
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const LEAVES_REGIONS: &str = "so keys may be stored outside those regions";

@@ -3,7 +3,6 @@
 //! Everything is checked first. Keyspaces, libraries, keys and users are then written, in that order. Data
 //! that already equals the backup is never a conflict, so an interrupted restore can be run again.
 
-mod dataset;
 mod definitions;
 mod findings;
 mod keys;
@@ -22,7 +21,6 @@ use consort_data::load::{Header, Mode, Step};
 use consort_data::mutation::MUTATION_VERSION;
 use consort_data::{MutationBuilder, Operation, database};
 use consort_resp::Value;
-pub use dataset::{Dataset, Item, Keyspace};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::definitions::Definitions;
@@ -31,7 +29,8 @@ use self::keys::{Limits, Loader};
 use self::keyspaces::{Existing, Plan};
 use self::target::{Link, Target};
 use self::users::Users;
-use crate::cli::{Cluster, Source};
+use crate::arguments::{Cluster, Source};
+use crate::dataset::Dataset;
 use crate::time::{format_time, parse_duration};
 
 #[derive(clap::Args, Debug)]
@@ -130,7 +129,7 @@ async fn read(Options { source, only, .. }: &Options) -> Result<Dataset, String>
         }
         return Ok(selected.dataset);
     }
-    let (replay, time_ms) = crate::open(&source.store()?, source.to).await?;
+    let (replay, time_ms) = crate::read::open(&source.store()?, source.to).await?;
     terminal::line(format_args!("restore point {}", format_time(time_ms)));
     Dataset::from_replay(&replay).map_err(|error| format!("{} cannot be restored: {error}", source.location))
 }

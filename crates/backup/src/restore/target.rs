@@ -8,7 +8,7 @@ use consort_client::connection::{Connection, Login, OpenError};
 use consort_client::status::{Node, Status, parse_reply};
 use consort_resp::{ErrorCode, Value};
 
-use crate::cli::Cluster;
+use crate::arguments::Cluster;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longer than a node's own request timeout, so that its reason arrives.

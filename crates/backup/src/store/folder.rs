@@ -27,7 +27,7 @@ pub fn create(folder: &Path) -> io::Result<()> {
 
 /// Writes and syncs a temporary file, renames it, and syncs the folder.
 pub fn write(path: &Path, fill: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
-    let temporary = path.with_added_extension(format!("{:08x}.tmp", crate::random() as u32));
+    let temporary = path.with_added_extension(format!("{:08x}.tmp", super::random() as u32));
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     let mut out = BufWriter::with_capacity(256 << 10, &file);
     let written = fill(&mut out)

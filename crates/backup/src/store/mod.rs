@@ -13,6 +13,11 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use consort_resp::redact;
 
+/// For unique names, not for secrets.
+pub(crate) fn random() -> u64 {
+    std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), std::process::id())
+}
+
 /// Options for reaching a store.
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
 pub struct Access {

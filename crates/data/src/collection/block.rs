@@ -8,7 +8,7 @@
 use bytes::BufMut;
 
 use super::Order;
-use crate::table::Malformed;
+use crate::errors::Malformed;
 use crate::varint::{self, Reader};
 
 const EXPIRY_BASE: u64 = 1 << 32;

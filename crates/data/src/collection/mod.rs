@@ -35,7 +35,10 @@ pub(crate) use selector::{Criterion, Selector};
 pub(crate) use tree::{Order, Tree};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use crate::table::{Digest, Malformed};
+use crate::errors::Malformed;
+
+/// The wrapping sum of the hashes of elements or entries, maintained incrementally.
+pub type Digest = u128;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]

@@ -10,7 +10,7 @@
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::{Element, Kind, Order, block};
-use crate::table::Malformed;
+use crate::errors::Malformed;
 use crate::varint::{self, Reader};
 
 /// What must lie in one of the ranges.

@@ -27,7 +27,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::block::{self, Element};
-use crate::table::Malformed;
+use crate::errors::Malformed;
 use crate::varint::{self, Reader};
 
 pub const METADATA: &[u8] = &[0];

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use crate::collection::Kind;
+use crate::errors;
 use crate::number::Decimal;
-use crate::{Command, errors};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blocking {
@@ -20,13 +20,13 @@ pub struct Blocking {
 }
 
 /// `None` if the command does not block or its arguments are invalid, which the handler reports.
-pub fn blocking(command: &Command, arguments: &[Bytes]) -> Option<Blocking> {
+pub fn blocking(name: &str, arguments: &[Bytes]) -> Option<Blocking> {
     // Fast path: every command passes through here, and few start with these letters.
-    if !command.name.starts_with(['b', 'x']) {
+    if !name.starts_with(['b', 'x']) {
         return None;
     }
     let last = arguments.len().checked_sub(1)?;
-    let (kind, keys, timeout_at) = match command.name {
+    let (kind, keys, timeout_at) = match name {
         "blpop" | "brpop" => (Kind::List, arguments.get(1..last)?, last),
         "blmove" => (Kind::List, arguments.get(1..2)?, 5),
         "brpoplpush" => (Kind::List, arguments.get(1..2)?, 3),

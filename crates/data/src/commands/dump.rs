@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::eviction::RestoredAccesses;
 use crate::rdb::Restored;
 use crate::view::{Found, FoundString};
-use crate::{Command, errors, rdb};
+use crate::{errors, rdb};
 
 pub(crate) fn dump(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let Some(found) = context.find(&arguments[1]) else { return Ok(Value::Null) };
@@ -64,8 +64,8 @@ pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
 
 /// The access record that a `RESTORE` gives its key. It is no part of the mutation, because every replica
 /// keeps its own records.
-pub fn restored_accesses(command: &Command, arguments: &[Bytes]) -> Option<RestoredAccesses> {
-    let options = arguments.get(4..).filter(|_| command.name.starts_with("restore"))?;
+pub fn restored_accesses(name: &str, arguments: &[Bytes]) -> Option<RestoredAccesses> {
+    let options = arguments.get(4..).filter(|_| name.starts_with("restore"))?;
     Options::parse(options).ok()?.accesses
 }
 

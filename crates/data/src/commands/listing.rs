@@ -6,10 +6,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use consort_resp::Value;
 
-use crate::commands::scan::{self, splitmix64};
+use crate::commands::scan;
 use crate::context::{Context, Handler};
 use crate::database::{self, Selection};
 use crate::glob::Pattern;
+use crate::number::splitmix64;
 
 /// The handler of such a command, and the prefix of all the keys that it can list.
 pub(crate) fn handler_of<'a>(name: &str, arguments: &'a [Bytes]) -> Option<(Handler, &'a [u8])> {

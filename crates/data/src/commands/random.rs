@@ -6,11 +6,10 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use super::is_word;
-use super::scan::splitmix64;
 use crate::collection::Element;
 use crate::context::Context;
 use crate::errors;
-use crate::number::parse_integer;
+use crate::number::{parse_integer, splitmix64};
 use crate::view::{FoundCollection, Sampler};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,7 +13,8 @@ use crate::context::{Context, Key};
 use crate::database::{self, Selection, name_of};
 use crate::errors;
 use crate::glob::Pattern;
-use crate::route::KeyLocation;
+use crate::location::KeyLocation;
+use crate::number::splitmix64;
 use crate::slot::SLOTS;
 use crate::table::{HASH_BITS, Position, first_position, slot_of};
 
@@ -231,12 +232,4 @@ pub(super) fn element_scan(
         }
     }
     Ok(Value::Array(vec![Value::bulk(next.to_string()), Value::Array(out)]))
-}
-
-/// Decorrelates consecutive seeds.
-pub(crate) fn splitmix64(seed: u64) -> u64 {
-    let mixed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
 }

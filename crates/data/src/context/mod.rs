@@ -11,20 +11,17 @@ use consort_resp::Value;
 use self::field_expiry::ExpiredFields;
 pub(crate) use self::field_expiry::REMOVAL_BYTES;
 use crate::collection::{Element, End, Field, Kind, score};
+use crate::counts::Counts;
 use crate::crdt::view::value_of;
-use crate::crdt::{CrdtKind, Dot, MergedTable};
-use crate::mutation::{MAX_STRING_BYTES, Mutation, MutationBuilder, Operation};
+use crate::crdt::{self, CrdtKind, Dot, MergedTable};
+use crate::mutation::{MAX_BYTES, Mutation, MutationBuilder, Operation};
 use crate::number::Decimal;
 use crate::table::{Position, Table};
 use crate::view::{Found, FoundCollection, FoundString, Pending, View};
-use crate::{Counts, crdt, database, errors};
+use crate::{database, errors};
 
 /// An `Err` is the error reply and discards the changes.
 pub(crate) type Handler = fn(&mut Context<'_>, &[Bytes]) -> Result<Value, Value>;
-
-/// The size limit for a command's changes and for the strings of its reply, which a short command could
-/// otherwise repeat a million times. Before cluster version 3 it also limits a collection.
-pub(crate) const MAX_BYTES: usize = if cfg!(test) { 4 << 20 } else { MAX_STRING_BYTES as usize };
 
 /// An incrementally built reply that reaches this size is only measured from then on, and is rebuilt if it
 /// fits. Refusing a reply therefore never allocates it.

@@ -147,8 +147,9 @@ mod tests {
     use proptest::prelude::*;
     use proptest::strategy::ValueTree;
 
-    use super::super::{CrdtMutation, HybridTime, VersionVector, purge_changes};
+    use super::super::{CrdtMutation, HybridTime, VersionVector};
     use super::*;
+    use crate::prepare::merged::purge_changes;
 
     const REPLICAS: usize = 3;
 

@@ -18,7 +18,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::element::{CounterIncrement, HybridTime, ObservedContribution, put_amount, read_amount};
 use super::{CrdtKind, Dot, VersionVector};
 use crate::collection::Kind;
-use crate::table::Malformed;
+use crate::errors::Malformed;
 use crate::varint::{self, Reader};
 
 const VERSION: u8 = 1;
@@ -248,7 +248,7 @@ impl CrdtMutation {
 }
 
 /// Makes room for the changes that `bytes` of short strings would yield, since growing by steps copies them.
-pub(super) fn reserve_changes(changes: &mut Vec<Change>, bytes: usize) {
+pub(crate) fn reserve_changes(changes: &mut Vec<Change>, bytes: usize) {
     changes.reserve((bytes / 32).min(16 << 10));
 }
 

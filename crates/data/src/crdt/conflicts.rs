@@ -16,9 +16,9 @@ use bytes::{BufMut, Bytes};
 
 use super::element::Version;
 use super::{CrdtKind, Dot, HybridTime};
-use crate::commands::hyperloglog;
 use crate::database::name_of;
-use crate::table::Malformed;
+use crate::errors::Malformed;
+use crate::sketch;
 use crate::varint::{self, Reader};
 
 const MAX_CONFLICTS: usize = 10_000;
@@ -166,7 +166,7 @@ impl Conflicts {
         };
         // HyperLogLog siblings are merged, so nothing is lost.
         let is_joined = crdt_kind == CrdtKind::String
-            && versions.iter().all(|version| hyperloglog::is_hyperloglog(&version.value));
+            && versions.iter().all(|version| sketch::is_hyperloglog(&version.value));
         let Some(lost) = lost.filter(|lost| lost.value != winner.value && !is_joined) else { return };
         let stamps = [(lost.dot, lost.time), (winner.dot, winner.time)];
         self.push(Conflict::new(crdt_kind, [key, name, &lost.value], stamps));

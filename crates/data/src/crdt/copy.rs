@@ -14,12 +14,13 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::table::{MergedTable, check};
 use super::view::{Scratch, visible_kind, visible_value};
 use super::{CrdtKind, Element, element, field_expiry};
-use crate::collection::{CollectionRef, Field};
-use crate::commands::hyperloglog;
+use crate::collection::{CollectionRef, Field, Kind};
 use crate::entry::ValueRef;
+use crate::errors::Malformed;
 use crate::item::{Item, ItemValue};
 use crate::mutation::MAX_STRING_BYTES;
-use crate::table::{Cursor, Malformed};
+use crate::sketch;
+use crate::table::{Cursor, Marks};
 use crate::varint::{self, Reader};
 
 /// A chunk of changes ends once it has this size.
@@ -33,6 +34,16 @@ const RANGE: u8 = 0x80;
 pub(super) struct RecordedChanges {
     chunks: Vec<Vec<u8>>,
     bytes: usize,
+}
+
+fn mark_element(marks: &mut Marks, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
+    match crdt_kind {
+        CrdtKind::Escrow => {}
+        CrdtKind::Expiry => marks.mark_expiry(key),
+        CrdtKind::String => marks.mark(key),
+        CrdtKind::FieldExpiry => marks.mark_part(key, Some(Kind::Hash), name),
+        _ => marks.mark_part(key, crdt_kind.kind(), name),
+    }
 }
 
 impl MergedTable {
@@ -53,8 +64,8 @@ impl MergedTable {
 
     #[inline]
     pub(super) fn record_change(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
-        if let Some(reader) = &mut self.reader {
-            reader.record_element(key, crdt_kind, name);
+        if let Some(marks) = &mut self.marks {
+            mark_element(marks, key, crdt_kind, name);
         }
         if let Some(mut recorded) = self.recorded.take() {
             recorded.push(
@@ -67,8 +78,8 @@ impl MergedTable {
 
     /// Records a write to a string's encoded element.
     pub(super) fn record_range(&mut self, key: &[u8], offset: usize, bytes: &[u8]) {
-        if let Some(reader) = &mut self.reader {
-            reader.mark(key);
+        if let Some(marks) = &mut self.marks {
+            marks.mark(key);
         }
         if let Some(recorded) = &mut self.recorded {
             let mut encoded_offset = Vec::new();
@@ -79,8 +90,8 @@ impl MergedTable {
 
     /// Records that all of the key's elements of one kind are about to be removed.
     pub(super) fn record_removal(&mut self, key: &[u8], crdt_kind: CrdtKind) {
-        if let Some(reader) = &mut self.reader {
-            reader.mark(key);
+        if let Some(marks) = &mut self.marks {
+            marks.mark(key);
         }
         let Some(mut recorded) = self.recorded.take() else { return };
         match self.table_of(crdt_kind).get(key).map(|entry| entry.value) {
@@ -173,7 +184,7 @@ fn visible_item_value(
                 let element = Element::read(bytes).ok()?;
                 let siblings: Vec<_> =
                     element.versions().iter().map(|version| version.value.clone()).collect();
-                hyperloglog::join_siblings(visible, &siblings)
+                sketch::join_siblings(visible, &siblings)
             });
             Some(ItemValue::String(joined.flatten().unwrap_or_else(|| visible.to_vec()).into()))
         }

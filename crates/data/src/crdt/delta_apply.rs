@@ -17,7 +17,7 @@ use super::delta::{Delta, DeltaEntry, MissingEntries};
 use super::delta_codec::{DeltaEntryReader, DeltaEntryWriter};
 use super::element::ObservedContribution;
 use super::{Change, CrdtKind, Dot, HybridTime, MergedTable, VersionVector};
-use crate::table::Malformed;
+use crate::errors::Malformed;
 
 /// The number of element changes of one key that are stored in one batch.
 const STORE_BATCH: usize = 64;

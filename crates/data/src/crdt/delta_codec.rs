@@ -15,7 +15,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::change::{Block, read_change, write_change};
 use super::delta::DeltaEntry;
 use super::{Dot, HybridTime, VersionVector};
-use crate::table::Malformed;
+use crate::errors::Malformed;
 use crate::varint::{self, Reader};
 
 /// Dot, time and vector equal those of the previous entry.

@@ -17,7 +17,7 @@ use bytes::{BufMut, Bytes};
 
 use super::change::Block;
 use super::{Change, Dot, VersionVector};
-use crate::table::Malformed;
+use crate::errors::Malformed;
 use crate::varint::{self, Reader};
 
 /// A hybrid logical clock timestamp (Kulkarni et al. 2014).

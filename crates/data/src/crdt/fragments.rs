@@ -4,7 +4,7 @@
 use super::{CrdtKind, MergedTable};
 use crate::collection::{CollectionRef, Kind, block};
 use crate::entry::Head;
-use crate::table::Malformed;
+use crate::errors::Malformed;
 use crate::varint::Reader;
 
 #[derive(Debug, Default)]

@@ -38,10 +38,9 @@ pub mod element;
 pub(crate) mod field_expiry;
 mod fragments;
 mod merge;
-mod prepare;
 pub mod removals;
 mod summary;
-mod table;
+pub(crate) mod table;
 mod vector;
 pub(crate) mod view;
 
@@ -53,12 +52,11 @@ pub use delta_codec::DeltaEntryWriter;
 pub use edit::{EditPlanner, Edits, edited_value};
 pub use element::{Contribution, CounterIncrement, Element, HybridTime, ObservedContribution, Version};
 pub use fragments::SliceLoader;
-pub use prepare::{Prepared, clear_changes, move_changes, purge_changes, purge_field_changes};
 pub use table::MergedTable;
 pub use vector::{Dot, VersionVector};
 
 use crate::collection::{position, score};
-use crate::table::Malformed;
+use crate::errors::Malformed;
 
 /// If concurrent writes leave a key with elements of several types, only one type is visible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -123,9 +121,5 @@ impl CrdtKind {
     }
 }
 
-#[cfg(test)]
-mod examples;
-#[cfg(test)]
-mod expiry;
 #[cfg(test)]
 mod tests;

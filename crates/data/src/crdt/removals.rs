@@ -14,7 +14,7 @@ const MAX_REPEATED_BYTES: usize = 1 << 30;
 const ORDINARY_KEY_BYTES: usize = 256;
 
 /// Whether a short command would fill the log with copies of a long key.
-pub(super) fn repeats_too_much(key: &[u8], count: usize) -> bool {
+pub(crate) fn repeats_too_much(key: &[u8], count: usize) -> bool {
     key.len() > ORDINARY_KEY_BYTES && key.len().saturating_mul(count) > MAX_REPEATED_BYTES
 }
 

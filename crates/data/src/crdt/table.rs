@@ -17,10 +17,11 @@ use super::element::{
 use super::summary::{SUMMARIZED_BYTES, Summaries};
 use super::view::{value_of, visible_kind};
 use super::{Change, Conflicts, CrdtKind, Dot, field_expiry};
-use crate::collection::{CollectionRef, Content, Kind, block, score};
+use crate::collection::{CollectionRef, Content, Digest, Kind, block, score};
 use crate::database::KeyCounts;
 use crate::entry::{Entry, ValueRef};
-use crate::table::{Digest, ExpiryCursor, FrozenSlice, Malformed, Position, Table, position_of};
+use crate::errors::Malformed;
+use crate::table::{ExpiryCursor, FrozenSlice, Marks, Position, Table, position_of};
 
 pub(crate) const NEVER: u64 = u64::MAX;
 /// Marks an expiry value as a marker rather than a deadline (see [`created_after`]).
@@ -49,8 +50,8 @@ pub struct MergedTable {
     pub(super) summaries: Summaries,
     /// Set while the table is being copied. Every function that changes an element records it.
     pub(super) recorded: Option<Box<RecordedChanges>>,
-    /// Set while keys move to another keyspace. It is told of the same changes.
-    pub reader: Option<Box<crate::moving::Reader>>,
+    /// Set while keys move to another keyspace. It records the same changes.
+    pub marks: Option<Box<Marks>>,
 }
 
 impl MergedTable {
@@ -164,7 +165,7 @@ impl MergedTable {
     }
 
     /// Whether the key has an expiry that does not apply to its visible value.
-    pub(super) fn is_expiry_lost(&self, key: &[u8], now_ms: u64) -> bool {
+    pub(crate) fn is_expiry_lost(&self, key: &[u8], now_ms: u64) -> bool {
         self.expiry(key).is_some_and(|expiry| self.is_lost(&expiry, now_ms))
     }
 
@@ -237,7 +238,7 @@ impl MergedTable {
         }
     }
 
-    pub(super) fn hides_string(&self, key: &[u8]) -> bool {
+    pub(crate) fn hides_string(&self, key: &[u8]) -> bool {
         visible_kind(self, key).is_some_and(|(crdt_kind, _)| crdt_kind != CrdtKind::String)
     }
 
@@ -247,7 +248,7 @@ impl MergedTable {
     }
 
     /// Whether the key has any expiry state, including `PERSIST` and state left by a deleted key.
-    pub(super) fn has_expiry(&self, key: &[u8]) -> bool {
+    pub(crate) fn has_expiry(&self, key: &[u8]) -> bool {
         self.expiry(key).is_some()
     }
 
@@ -406,7 +407,7 @@ impl MergedTable {
     }
 
     /// Whether the key is absent or holds only a string without increments.
-    pub(super) fn is_plain_string(&self, key: &[u8]) -> bool {
+    pub(crate) fn is_plain_string(&self, key: &[u8]) -> bool {
         let position = position_of(key);
         self.kinds_in_use().all(|crdt_kind| {
             match self.table_of(crdt_kind).get_at(position, key).map(|entry| entry.value) {
@@ -472,7 +473,7 @@ impl MergedTable {
     }
 
     /// The increments that a deletion of the key observes, sorted by kind and name.
-    pub(super) fn observed_in(&self, key: &[u8]) -> Vec<(CrdtKind, Bytes, Vec<ObservedContribution>)> {
+    pub(crate) fn observed_in(&self, key: &[u8]) -> Vec<(CrdtKind, Bytes, Vec<ObservedContribution>)> {
         let (position, mut observed) = (position_of(key), Vec::new());
         for crdt_kind in self.kinds_in_use() {
             let mut observe = |name: &[u8], bytes: &[u8]| {
@@ -576,7 +577,7 @@ impl MergedTable {
             self.summaries.build(crdt_kind, key, table);
         }
         self.remove_if_empty(key, crdt_kind);
-        if self.recorded.is_some() || self.reader.is_some() {
+        if self.recorded.is_some() || self.marks.is_some() {
             names.for_each(|name| self.record_change(key, crdt_kind, name));
         }
     }

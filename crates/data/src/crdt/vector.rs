@@ -3,7 +3,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use crate::table::Malformed;
+use crate::errors::Malformed;
 use crate::varint::{self, Reader};
 
 /// The unique id of a mutation: its origin replica id and a sequence number.

@@ -19,8 +19,8 @@ use std::borrow::Cow;
 use bytes::{BufMut, Bytes};
 use consort_resp::{Escaped, Value};
 
+use crate::errors;
 use crate::number::parse_integer;
-use crate::{Command, errors, route};
 
 /// Arbitrary, and not UTF-8.
 const MARKER: [u8; 8] = *b"\xffdb\x9e\xc1\x37\xf5\x01";
@@ -156,26 +156,6 @@ impl Selection {
     pub fn has(&self, database: u16) -> bool {
         database < self.count && !self.aliases.contains(&database)
     }
-
-    /// Turns a client's command into one on stored keys. Its arity must have been checked.
-    pub fn qualify(&self, command: &Command, arguments: &mut [Bytes]) {
-        if is_unaffected(self.database, command, arguments) {
-            return;
-        }
-        let keys = route::keys_of(command, arguments).unwrap_or_default();
-        for &index in &keys {
-            arguments[index] = stored(self.database, &arguments[index]);
-        }
-        if command.names_databases || (self.database != 0 && !command.resolve(arguments).has_keys()) {
-            arguments[0] = self.attach(&arguments[0]);
-        }
-    }
-}
-
-/// Whether [`Selection::qualify`] certainly leaves the command as it is.
-#[inline]
-pub fn is_unaffected(database: u16, command: &Command, arguments: &[Bytes]) -> bool {
-    database == 0 && !command.names_databases && !has_marked(arguments)
 }
 
 #[inline]
@@ -186,19 +166,6 @@ pub fn has_marked(arguments: &[Bytes]) -> bool {
 /// The first argument of a qualified command, without the selection.
 pub fn command_name(name: &[u8]) -> &[u8] {
     Selection::decode(name).map_or(name, |(_, name)| name)
-}
-
-/// Reverses [`Selection::qualify`], for permission checks and listings.
-pub fn unqualified<'a>(command: &Command, arguments: &'a [Bytes]) -> Cow<'a, [Bytes]> {
-    if !has_marked(arguments) {
-        return Cow::Borrowed(arguments);
-    }
-    let mut plain = arguments.to_vec();
-    plain[0] = arguments[0].slice_ref(command_name(&arguments[0]));
-    for index in route::keys_of(command, &plain).unwrap_or_default() {
-        plain[index] = shared_name_of(&arguments[index]);
-    }
-    Cow::Owned(plain)
 }
 
 #[cfg(test)]

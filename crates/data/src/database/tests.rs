@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::events::NotificationFilter;
+use crate::route::unqualified;
 use crate::slot::key_slot;
-use crate::{Mutation, Operation, Pending, Stamp, Table, View, prepare};
+use crate::{Command, Mutation, Operation, Pending, Stamp, Table, View, prepare};
 
 /// A table with a leader's pending writes.
 #[derive(Default)]

@@ -6,11 +6,11 @@ use consort_resp::Value;
 use super::value::{counter, digest_of_elements, lasting_digest};
 use super::{Header, Mode, PARTIAL_EXPIRY_MS, Packed, Step, invalid};
 use crate::collection::{Kind, block, expiry};
-use crate::context::{Context, Increment, MAX_BYTES};
+use crate::context::{Context, Increment};
+use crate::errors::{self, Malformed};
+use crate::mutation::{MAX_BYTES, Operation};
 use crate::number::Decimal;
-use crate::table::Malformed;
 use crate::view::Found;
-use crate::{Operation, errors};
 
 /// Absolute expiries are shifted by the leader's clock offset, which differs between attempts.
 const EXPIRY_TOLERANCE_MS: u64 = 1000;
@@ -18,7 +18,7 @@ const EXPIRY_TOLERANCE_MS: u64 = 1000;
 const MAX_EXPIRY_MS: u64 = i64::MAX as u64;
 
 /// Checks that the operation may be at this index of a batch, and returns its key.
-pub(super) fn check<'a>(header: Header, index: usize, operation: &Operation<'a>) -> Result<&'a [u8], Value> {
+pub(crate) fn check<'a>(header: Header, index: usize, operation: &Operation<'a>) -> Result<&'a [u8], Value> {
     let refuse = |reason| Err(invalid(Malformed(reason)));
     match (header.step, operation) {
         (step, _) if index > 0 && step != Step::Values => refuse("a piece with several operations"),

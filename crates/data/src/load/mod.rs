@@ -20,14 +20,12 @@ mod value;
 
 use bytes::Bytes;
 use consort_resp::Value;
-pub(crate) use handler::load;
+pub(crate) use handler::{check, load};
 pub use value::Packed;
 
 use crate::commands::is_word;
-use crate::database::{self, Selection};
-use crate::route::{Gather, KeyLocation, KeyLocator, Part, Route};
-use crate::table::Malformed;
-use crate::{Mutation, MutationBuilder, errors};
+use crate::errors::Malformed;
+use crate::mutation::Mutation;
 
 /// An arbitrary time in the year 9999. Applications use round ones, such as its last second, for "never".
 pub const PARTIAL_EXPIRY_MS: u64 = 253_388_117_437_613;
@@ -85,7 +83,7 @@ impl Header {
         arguments
     }
 
-    fn parse(arguments: &[Bytes]) -> Option<(Header, Mutation)> {
+    pub(crate) fn parse(arguments: &[Bytes]) -> Option<(Header, Mutation)> {
         let [_, verb, mode, rest @ ..] = arguments else { return None };
         let modes = [("CHECK", Mode::Check), ("KEEP", Mode::Keep), ("REPLACE", Mode::Replace)];
         let (_, mode) = modes.into_iter().find(|(word, _)| is_word(verb, "LOAD") && is_word(mode, word))?;
@@ -107,52 +105,6 @@ impl Header {
     }
 }
 
-fn invalid(Malformed(reason): Malformed) -> Value {
+pub(crate) fn invalid(Malformed(reason): Malformed) -> Value {
     Value::error(format!("ERR invalid batch, nothing was loaded: {reason}"))
-}
-
-/// Splits a batch by group. Like `MSET`, it is atomic only within each group.
-pub(crate) fn route(arguments: &[Bytes], locator: &dyn KeyLocator) -> Result<Route, Value> {
-    let (header, batch) = Header::parse(arguments).ok_or(errors::SYNTAX)?;
-    // A restore sends keys in slot order, so there are few runs of keys in one group.
-    let mut runs: Vec<(u32, KeyLocation, usize)> = Vec::new();
-    let (selection, mut previous) = (Selection::of(arguments), None);
-    for (index, operation) in batch.operations().enumerate() {
-        let operation = operation.map_err(invalid)?;
-        let key = handler::check(header, index, &operation)?;
-        if !selection.has(database::number_of(key)) {
-            return Err(Value::error(format!(
-                "ERR the cluster has no database {}: its number must be below the setting 'databases' and \
-                 not in 'select.profiles'",
-                database::number_of(key)
-            )));
-        }
-        let location = locator.location_of(key);
-        if previous.replace(location) != Some(location) {
-            let group = locator.group_of(location);
-            if runs.last().is_none_or(|(last, ..)| *last != group) {
-                runs.push((group, location, 0));
-            }
-        }
-        if let Some((.., count)) = runs.last_mut() {
-            *count += 1;
-        }
-    }
-    match runs[..] {
-        [] => return Ok(Route::Location(KeyLocation::default())),
-        [(_, location, _)] => return Ok(Route::Location(location)),
-        _ => {}
-    }
-    let mut groups = std::collections::BTreeMap::new();
-    let mut operations = batch.operations().flatten();
-    for (group, location, count) in runs {
-        let (_, builder) = groups.entry(group).or_insert_with(|| (location, MutationBuilder::new()));
-        operations.by_ref().take(count).for_each(|operation| builder.push(&operation));
-    }
-    let part = |(group, (location, builder)): (u32, (KeyLocation, MutationBuilder))| {
-        let mut command = header.command(&builder.finish()?, usize::MAX);
-        command[0] = arguments[0].clone();
-        Some(Part { group, location, arguments: command })
-    };
-    Ok(Route::Scatter { parts: groups.into_iter().filter_map(part).collect(), gather: Gather::Concatenate })
 }

@@ -2,11 +2,18 @@
 
 use super::*;
 use crate::crdt::{CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
-use crate::{Command, Kind, Operation, Stamp, Table, View, prepare, prepare_merged, prepare_transaction};
+use crate::{
+    Command, KeyLocator, Kind, MutationBuilder, Operation, Route, Stamp, Table, View, errors, prepare,
+    prepare_merged, prepare_transaction,
+};
 
 const NOW_MS: u64 = 1_000_000;
 const KEEP: Header = Header { mode: Mode::Keep, bounded: false, step: Step::Values };
 const NONE: Value = Value::Array(Vec::new());
+
+fn route(arguments: &[Bytes], locator: &dyn KeyLocator) -> Result<Route, Value> {
+    crate::route(Command::lookup(b"BACKUP").expect("a command"), arguments, locator, 0)
+}
 
 /// One replica of either family.
 #[derive(Default)]
@@ -227,7 +234,7 @@ fn long_key_with_many_elements_is_refused_in_a_merged_keyspace() {
 /// A batch spans arguments, so the limit of an argument does not apply.
 #[test]
 fn oversized_values_are_refused() {
-    let long = "x".repeat(crate::context::MAX_BYTES + 1);
+    let long = "x".repeat(crate::mutation::MAX_BYTES + 1);
     for operation in [set("k", &long), set(&long, "v")] {
         let arguments = KEEP.command(&batch(&[operation]), 1 << 20);
         assert!(route(&arguments, &|_| 0).is_err() && Replica::default().run(&arguments).is_error());

@@ -3,8 +3,9 @@
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::collection::{Element, Field, Kind, block};
+use crate::entry::ValueRef;
+use crate::mutation::Operation;
 use crate::number::Decimal;
-use crate::{Operation, ValueRef};
 
 /// The most that a change of a merged keyspace adds to an element and its key.
 const ELEMENT_OVERHEAD_BYTES: usize = 32;

@@ -4,7 +4,8 @@ use super::reader::{Piece, in_wall_clock, pack};
 use super::{MAX_MERGED_STRING_BYTES, Rules, Scope, live, page};
 use crate::collection::Kind;
 use crate::load::Packed;
-use crate::{Mutation, MutationBuilder, Operation, View};
+use crate::mutation::{Mutation, MutationBuilder, Operation};
+use crate::view::View;
 
 /// Batches of about `max_bytes` for [`load`](super::load). A large value continues in the following batches.
 pub fn copy_keys<'k>(

@@ -10,12 +10,11 @@ use bytes::Bytes;
 use super::live;
 use super::reader::pack;
 use crate::collection::{Field, Kind};
-use crate::context::MAX_BYTES;
 use crate::crdt::{Change, CrdtKind, DeltaEntry, Dot, VersionVector};
 use crate::load::Packed;
-use crate::number::Decimal;
-use crate::view::Found;
-use crate::{Mutation, MutationBuilder, Operation, View};
+use crate::mutation::{MAX_BYTES, Mutation, MutationBuilder, Operation};
+use crate::number::{Decimal, parse_integer};
+use crate::view::{Found, View};
 
 /// In increasing order of restriction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -204,7 +203,7 @@ pub fn commands_of(operation: &Operation<'_>) -> Vec<Vec<Bytes>> {
     let Operation::Increase { key, kind, name, value, .. } = *operation else {
         return operation.as_commands();
     };
-    let words: &[&[u8]] = match (kind, crate::number::parse_integer(value).is_some()) {
+    let words: &[&[u8]] = match (kind, parse_integer(value).is_some()) {
         (None, true) => &[b"INCRBY", key, value],
         (None, false) => &[b"INCRBYFLOAT", key, value],
         (Some(Kind::SortedSet), _) => &[b"ZINCRBY", key, value, name],

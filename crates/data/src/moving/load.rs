@@ -2,10 +2,10 @@
 
 use super::Rules;
 use crate::collection::{Field, Kind, block, expiry};
+use crate::errors::Malformed;
+use crate::mutation::{Mutation, MutationBuilder, Operation};
 use crate::number::Decimal;
-use crate::table::Malformed;
-use crate::view::{Found, FoundCollection};
-use crate::{Mutation, MutationBuilder, Operation, View};
+use crate::view::{Found, FoundCollection, View};
 
 /// The collection whose elements are being changed.
 struct Changing<'a> {

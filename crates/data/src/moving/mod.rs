@@ -17,12 +17,14 @@ pub use load::load;
 pub use reader::{Batch, Reader};
 
 use crate::collection::Kind;
-use crate::commands::hyperloglog;
 use crate::crdt::{CrdtKind, Element};
 use crate::entry::Entry;
 use crate::load::Packed;
-use crate::view::Found;
-use crate::{Mutation, MutationBuilder, Operation, Position, View, database};
+pub use crate::location::Scope;
+use crate::mutation::{Mutation, MutationBuilder, Operation};
+use crate::table::Position;
+use crate::view::{Found, View};
+use crate::{database, sketch};
 
 /// A merged keyspace loads a string as one log entry.
 const MAX_MERGED_STRING_BYTES: u64 = 32 << 20;
@@ -30,21 +32,6 @@ const MAX_MERGED_STRING_BYTES: u64 = 32 << 20;
 const BYTES_PER_VISIT: usize = 32;
 /// Deletions are not throttled, and a client's request waits for a page at each of its steps.
 const MAX_DELETIONS_PER_PAGE: usize = 2048;
-
-/// The keys of one keyspace, in all databases.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Scope {
-    pub prefix: Bytes,
-    /// The prefixes of the keyspaces within it.
-    pub nested: Vec<Bytes>,
-}
-
-impl Scope {
-    pub fn contains(&self, key: &[u8]) -> bool {
-        let name = database::name_of(key);
-        name.starts_with(&self.prefix) && !self.nested.iter().any(|nested| name.starts_with(nested))
-    }
-}
 
 /// The properties of the two keyspaces that decide which values can move.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -95,8 +82,7 @@ fn values_of(element: &Element) -> Vec<Bytes> {
 /// Equal values and HyperLogLogs merge without loss.
 fn has_siblings(element: &Element) -> bool {
     let values = values_of(element);
-    values.iter().any(|value| *value != values[0])
-        && hyperloglog::join_siblings(&values[0], &values).is_none()
+    values.iter().any(|value| *value != values[0]) && sketch::join_siblings(&values[0], &values).is_none()
 }
 
 /// Visits the keys in `scope` from `from` on until `visit` returns false or the page is full. Returns the

@@ -7,36 +7,29 @@
 //! Invariant: the operations of a batch on one key are adjacent, and name each element once.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
 use super::{Rules, Scope, has_siblings, live, live_in_page, page, values_of};
 use crate::collection::{Field, Kind, block};
-use crate::commands::hyperloglog;
 use crate::crdt::CrdtKind;
 use crate::load::Packed;
-use crate::table::position_of;
-use crate::view::{Found, FoundCollection};
-use crate::{Mutation, MutationBuilder, Operation, Position, View};
+use crate::mutation::{Mutation, MutationBuilder, Operation};
+use crate::sketch;
+use crate::table::{BLOCK_BYTES, Marks, Position};
+use crate::view::{Found, FoundCollection, View};
 
-/// Changes to a large string are sent in blocks of this size.
-const BLOCK_BYTES: u64 = if cfg!(test) { 16 } else { 512 };
 /// A collection above both this size and that of a batch is read in parts, at different times. Changes in
 /// between are marked, and sent after the last part.
 const MIN_PARTED_BYTES: usize = 8 << 10;
 
 #[derive(Debug)]
 pub struct Reader {
-    scope: Scope,
+    /// Between reads, a merged table holds them in [`marks`](crate::crdt::MergedTable::marks).
+    pub marks: Marks,
     rules: Rules,
     max_bytes: usize,
-    /// The keys from here on have not been read yet; `None` once all have.
-    cursor: Option<Position>,
-    /// The names of the changed elements or the numbers of the changed blocks; `None` for the whole value.
-    changed: BTreeMap<Bytes, Option<BTreeSet<Bytes>>>,
-    /// The kind of each large value that the target holds without an expiry; `None` for a string.
-    large: BTreeMap<Bytes, Option<Kind>>,
     /// Each is a batch of its own.
     pieces: VecDeque<Piece>,
     /// The collections that are being read in parts, each with the start of its next part.
@@ -66,63 +59,13 @@ pub struct Batch {
 impl Reader {
     /// `max_bytes` is the approximate size of a batch.
     pub fn new(scope: Scope, rules: Rules, max_bytes: usize) -> Reader {
-        let (changed, large, pieces, unfinished) = Default::default();
-        Reader { scope, rules, max_bytes, cursor: Some(0), changed, large, pieces, unfinished, keys: 0 }
-    }
-
-    /// Records a mutation of an ordered table. Returns false if it does not name the keys that it changes.
-    pub fn record(&mut self, mutation: &Mutation) -> bool {
-        for operation in mutation.operations().flatten() {
-            match operation {
-                Operation::Flush | Operation::FlushDatabase { .. } => return false,
-                Operation::SetElement { key, kind, name, .. }
-                | Operation::RemoveElement { key, kind, name, .. } => {
-                    self.mark_part(key, Some(kind), name);
-                }
-                Operation::SetField { key, name, .. } => self.mark_part(key, Some(Kind::Hash), name),
-                Operation::SetRange { key, offset, bytes } => {
-                    for block in
-                        offset.saturating_sub(1) / BLOCK_BYTES..=(offset + bytes.len() as u64) / BLOCK_BYTES
-                    {
-                        self.mark_part(key, None, &block.to_be_bytes());
-                    }
-                }
-                Operation::Expire { key, .. } if self.large.contains_key(key) => {}
-                Operation::Expire { key, .. }
-                | Operation::Set { key, .. }
-                | Operation::Delete { key }
-                | Operation::Rename { key, .. }
-                | Operation::SetCollection { key, .. }
-                | Operation::RemoveSelected { key, .. }
-                | Operation::Increase { key, .. } => self.mark(key),
-            }
-        }
-        true
-    }
-
-    /// Records the change of an element of a merged table.
-    pub(crate) fn record_element(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
-        match crdt_kind {
-            CrdtKind::Escrow => {}
-            CrdtKind::Expiry if self.large.contains_key(key) => {}
-            CrdtKind::String | CrdtKind::Expiry => self.mark(key),
-            CrdtKind::FieldExpiry => self.mark_part(key, Some(Kind::Hash), name),
-            _ => self.mark_part(key, crdt_kind.kind(), name),
-        }
-    }
-
-    pub(crate) fn mark(&mut self, key: &[u8]) {
-        if self.scope.contains(key) && self.cursor.is_none_or(|cursor| position_of(key) < cursor) {
-            self.changed.insert(Bytes::copy_from_slice(key), None);
-        }
-    }
-
-    fn mark_part(&mut self, key: &[u8], kind: Option<Kind>, name: &[u8]) {
-        let Some((key, _)) = self.large.get_key_value(key).filter(|(_, large)| **large == kind) else {
-            return self.mark(key);
-        };
-        if let Some(names) = self.changed.entry(key.clone()).or_insert_with(|| Some(BTreeSet::new())) {
-            names.insert(Bytes::copy_from_slice(name));
+        Reader {
+            marks: Marks::new(scope),
+            rules,
+            max_bytes,
+            pieces: VecDeque::new(),
+            unfinished: Vec::new(),
+            keys: 0,
         }
     }
 
@@ -139,11 +82,12 @@ impl Reader {
             self.read_changes(view, &mut out)?;
             self.read_page(view, &mut out)?;
         }
-        let mut is_current = self.cursor.is_none() && self.changed.is_empty() && self.backlog() == 0;
+        let mut is_current =
+            self.marks.cursor.is_none() && self.marks.changed.is_empty() && self.backlog() == 0;
         if is_current && is_sealed {
             is_current = self.read_expiries(view, &mut out)?;
         }
-        Ok(Batch { operations: out.finish(), keys: self.keys, cursor: self.cursor, is_current })
+        Ok(Batch { operations: out.finish(), keys: self.keys, cursor: self.marks.cursor, is_current })
     }
 
     fn backlog(&self) -> usize {
@@ -152,14 +96,14 @@ impl Reader {
 
     fn read_next_part(&mut self, view: &View<'_>) {
         let Some((key, cursor)) = self.unfinished.pop() else { return };
-        let is_replaced = self.changed.get(&key) == Some(&None);
+        let is_replaced = self.marks.changed.get(&key) == Some(&None);
         match live(view, &key) {
             Some(Found::Collection(found))
-                if !is_replaced && self.large.get(&key) == Some(&Some(found.kind)) =>
+                if !is_replaced && self.marks.large.get(&key) == Some(&Some(found.kind)) =>
             {
                 self.queue_part(key, &found, &cursor, view);
             }
-            _ => self.mark(&key),
+            _ => self.marks.mark(&key),
         }
     }
 
@@ -181,22 +125,22 @@ impl Reader {
     fn read_changes(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
         while out.len() < self.max_bytes
             && self.backlog() == 0
-            && let Some((key, mut names)) = self.changed.pop_first()
+            && let Some((key, mut names)) = self.marks.changed.pop_first()
         {
             let has_parts = names.as_mut().is_some_and(|names| self.read_parts(&key, names, view, out));
             if !has_parts {
                 self.read_value(&key, live(view, &key), view, out)?;
             } else if names.as_ref().is_some_and(|names| !names.is_empty()) {
-                self.changed.insert(key, names);
+                self.marks.changed.insert(key, names);
             }
         }
         Ok(())
     }
 
     fn read_page(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
-        let Some(from) = self.cursor else { return Ok(()) };
+        let Some(from) = self.marks.cursor else { return Ok(()) };
         let (mut problem, limit, backlog) = (None, out.len() + self.max_bytes, self.backlog());
-        self.cursor = page(view, &self.scope.clone(), (from, self.max_bytes), |key, entry| {
+        self.marks.cursor = page(view, &self.marks.scope.clone(), (from, self.max_bytes), |key, entry| {
             self.keys += 1;
             let found = live_in_page(view, key, entry);
             problem = problem.take().or_else(|| self.read_value(key, found, view, out).err());
@@ -212,7 +156,7 @@ impl Reader {
         view: &View<'_>,
         out: &mut MutationBuilder,
     ) -> Result<(), String> {
-        self.large.remove(key);
+        self.marks.large.remove(key);
         let Some(found) = found else {
             out.push(&Operation::Delete { key });
             return Ok(());
@@ -223,7 +167,7 @@ impl Reader {
         {
             out.push(&Operation::Delete { key });
             let key = Bytes::copy_from_slice(key);
-            self.large.insert(key.clone(), Some(found.kind));
+            self.marks.large.insert(key.clone(), Some(found.kind));
             self.unfinished.push((key, Vec::new()));
             return Ok(());
         }
@@ -245,7 +189,7 @@ impl Reader {
                 }),
             }
         }
-        self.large.insert(key, kind);
+        self.marks.large.insert(key, kind);
         Ok(())
     }
 
@@ -296,7 +240,7 @@ impl Reader {
 
     /// Returns false if some are left for the next batch.
     fn read_expiries(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<bool, String> {
-        let found = self.large.keys().filter_map(|key| Some((key.clone(), view.find(None, key)?)));
+        let found = self.marks.large.keys().filter_map(|key| Some((key.clone(), view.find(None, key)?)));
         let expiring: Vec<_> = found.filter(|(_, found)| found.expire_at_ms().is_some()).collect();
         if !out.is_empty() {
             return Ok(expiring.is_empty());
@@ -310,7 +254,7 @@ impl Reader {
                 key: &key,
                 expire_at_ms: in_wall_clock(found.expire_at_ms(), view),
             });
-            self.large.remove(&key);
+            self.marks.large.remove(&key);
         }
         Ok(true)
     }
@@ -333,7 +277,7 @@ pub(super) fn pack<'a>(key: &[u8], found: &Found<'a>, view: &View<'_>) -> (Optio
             let bytes = string.bytes();
             let joined = view.merged().filter(|_| bytes.starts_with(b"HYLL")).and_then(|table| {
                 let siblings = values_of(&table.element(key, CrdtKind::String, b""));
-                (siblings.len() > 1).then(|| hyperloglog::join_siblings(&bytes, &siblings))?
+                (siblings.len() > 1).then(|| sketch::join_siblings(&bytes, &siblings))?
             });
             (None, joined.map_or(bytes, Cow::Owned))
         }

@@ -4,7 +4,8 @@ use consort_core::Random;
 use consort_resp::Value;
 
 use super::*;
-use crate::crdt::{self, CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
+use crate::crdt::{CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
+use crate::prepare::merged;
 use crate::{Command, Digest, Item, Prepared, Stamp, Table};
 
 #[derive(Default)]
@@ -12,6 +13,7 @@ struct Store {
     is_merged: bool,
     ordered: Table,
     merged: MergedTable,
+    reader: Option<Reader>,
     count: u64,
 }
 
@@ -34,11 +36,11 @@ impl Store {
     fn apply(&mut self, mutation: Option<Mutation>, now_ms: u64) {
         let Some(mutation) = mutation else { return };
         if !self.is_merged {
-            assert!(self.merged.reader.as_mut().is_none_or(|reader| reader.record(&mutation)));
+            assert!(self.merged.marks.as_mut().is_none_or(|marks| marks.record(&mutation)));
             return self.ordered.apply(&mutation).unwrap();
         }
         let prepared = Prepared { mutation: Some(mutation), ..Prepared::reply_only(Value::OK) };
-        let changes = crdt::Prepared::new(prepared, &self.merged, self.dot(), now_ms).changes;
+        let changes = merged::Prepared::new(prepared, &self.merged, self.dot(), now_ms).changes;
         let (time, vector) =
             (HybridTime { ms: now_ms, logical: 0 }, VersionVector::from_iter([(1, self.count)]));
         self.merged.apply(&CrdtMutation { dot: self.dot(), time, vector, changes });
@@ -49,8 +51,8 @@ impl Store {
     fn apply_move(&mut self, mutation: Option<Mutation>) {
         if let Some(mutation) = mutation.as_ref().filter(|_| self.is_merged) {
             let prepared = Prepared { mutation: Some(mutation.clone()), ..Prepared::reply_only(Value::OK) };
-            let general = crdt::Prepared::new(prepared, &self.merged, self.dot(), 0).changes;
-            assert_eq!(crdt::move_changes(mutation, &self.merged, self.dot()), Ok(general));
+            let general = merged::Prepared::new(prepared, &self.merged, self.dot(), 0).changes;
+            assert_eq!(merged::move_changes(mutation, &self.merged, self.dot()), Ok(general));
         }
         self.apply(mutation, 0);
     }
@@ -61,14 +63,27 @@ impl Store {
         self.apply(crate::prepare(command, &words, &self.view(time_ms), &stamp).mutation, time_ms);
     }
 
+    fn start_reading(&mut self, rules: Rules) {
+        let mut reader = Reader::new(scope(), rules, 512);
+        self.merged.marks = Some(Box::new(std::mem::take(&mut reader.marks)));
+        self.reader = Some(reader);
+    }
+
+    fn read(&mut self, is_sealed: bool, now_ms: u64) -> Batch {
+        let mut reader = self.reader.take().unwrap();
+        reader.marks = *self.merged.marks.take().unwrap();
+        let batch = reader.read(&self.view(now_ms), is_sealed).unwrap();
+        self.merged.marks = Some(Box::new(std::mem::take(&mut reader.marks)));
+        self.reader = Some(reader);
+        batch
+    }
+
     /// Returns true if the target is current.
     fn copy_to(&mut self, target: &mut Store, is_sealed: bool, now_ms: u64) -> bool {
         let expired = target.ordered.expired(now_ms, 100);
         let removal = crate::remove_expired(&expired, &target.ordered, now_ms, Default::default());
         target.apply(removal.and_then(|removal| removal.mutation), now_ms);
-        let mut reader = self.merged.reader.take().unwrap();
-        let batch = reader.read(&self.view(now_ms), is_sealed).unwrap();
-        self.merged.reader = Some(reader);
+        let batch = self.read(is_sealed, now_ms);
         target.apply_move(
             batch.operations.and_then(|batch| load(&batch, &target.view(0), Rules::default()).unwrap()),
         );
@@ -122,7 +137,7 @@ fn the_target_ends_with_the_values_of_the_source() {
         for now_ms in 1..1000 {
             source.run(&random_write(&mut random, !target.is_merged), now_ms);
             if now_ms == 400 {
-                source.merged.reader = Some(Box::new(Reader::new(scope(), rules, 512)));
+                source.start_reading(rules);
             }
             if now_ms > 400 && random.draw() % (1 + seed / 4) == 0 {
                 // A switch may be called off.
@@ -148,10 +163,10 @@ fn a_change_to_a_large_value_is_sent_alone() {
     for is_merged in [false, true] {
         let mut source = Store::new(is_merged);
         (0..500).for_each(|number| source.run(&format!("RPUSH a:l {number}"), 1));
-        source.merged.reader = Some(Box::new(Reader::new(scope(), Rules::default(), 512)));
+        source.start_reading(Rules::default());
         assert!((0..500).any(|_| source.copy_to(&mut Store::new(false), false, 1)));
         source.run("LPOP a:l", 1);
-        let batch = source.merged.reader.take().unwrap().read(&source.view(1), true).unwrap();
+        let batch = source.read(true, 1);
         assert!(batch.is_current && batch.operations.unwrap().0.len() < 64);
     }
 }

@@ -34,13 +34,17 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::collection::{Element, End, Field, Kind, Selector, block, score};
 use crate::database::{self, Selection};
-use crate::table::Malformed;
+use crate::errors::Malformed;
 use crate::varint::{self, Reader};
 
 pub const MUTATION_VERSION: u8 = 1;
 
 /// The Redis default for `proto-max-bulk-len`.
 pub const MAX_STRING_BYTES: u64 = 512 * 1024 * 1024;
+
+/// The size limit for a command's changes and for the strings of its reply, which a short command could
+/// otherwise repeat a million times. Before cluster version 3 it also limits a collection.
+pub(crate) const MAX_BYTES: usize = if cfg!(test) { 4 << 20 } else { MAX_STRING_BYTES as usize };
 
 const SET: u8 = 1;
 const SET_WITH_EXPIRY: u8 = 2;

@@ -95,17 +95,3 @@ pub fn return_entries(arguments: &[Bytes]) -> Option<Vec<Vec<Bytes>>> {
     claim.extend(deliveries.into_iter().flat_map(|count| ["RETRYCOUNT".into(), count]));
     Some(vec![claim])
 }
-
-/// The key that a command stores, if its value depends on the order of ties, which Redis leaves open. `name`
-/// is in lower case.
-pub fn ambiguous_key<'a>(name: &str, arguments: &'a [Bytes]) -> Option<&'a Bytes> {
-    let has = |word| arguments.get(2..).and_then(|options| position(options, word)).is_some();
-    let nth = match name {
-        "sort" if has("by") && has("alpha") => 1,
-        "georadius" | "georadiusbymember" if has("count") => 1,
-        "geosearchstore" if has("count") => 0,
-        _ => return None,
-    };
-    let keys = crate::route::keys_of(crate::Command::lookup(name.as_bytes())?, arguments).ok()?;
-    arguments.get(keys.into_iter().nth(nth)?)
-}

@@ -13,8 +13,7 @@ use crc::{Digest, Table};
 
 use super::packed::{self, DecodeError};
 use super::{CRC64, TOO_LARGE};
-use crate::context::MAX_BYTES;
-use crate::mutation::MAX_STRING_BYTES;
+use crate::mutation::{MAX_BYTES, MAX_STRING_BYTES};
 
 pub trait Source {
     /// The next bytes, of any length. An empty chunk is the end.

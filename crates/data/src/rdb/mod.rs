@@ -23,15 +23,15 @@ use consort_resp::Value;
 use crc::{CRC_64_REDIS, Crc};
 
 use self::code::{HASH, LIST, SET, SORTED_SET, STREAM, STRING};
-pub use self::commands::{Producer, ambiguous_key, return_entries, simplify_stream_options};
+pub use self::commands::{Producer, return_entries, simplify_stream_options};
 pub use self::input::{Error, Input, Source, complete};
 use self::packed::DecodeError;
 pub use self::reader::{Item, Key, Part, Reader, Restored, Type, Visitor, in_key};
 pub use self::snapshot::Snapshot;
 pub use self::stream::has_disputed_length;
 use crate::collection::{Element, Kind, score};
-use crate::context::MAX_BYTES;
 use crate::errors;
+use crate::mutation::MAX_BYTES;
 use crate::table::Table;
 use crate::view::{Found, View};
 
@@ -119,6 +119,14 @@ impl Dumped {
         let expire_at_ms = table.get(key)?.expire_at_ms;
         let payload = write(&View::new(table, None, 0).find(None, key)?, ahead_ms).into();
         Some(Dumped { payload, expire_at_ms })
+    }
+}
+
+impl crate::item::Item {
+    /// The value in the format of `DUMP`.
+    pub fn dumped(&self) -> Dumped {
+        let payload = write(&Found::from_entry(&self.as_entry()), 0).into();
+        Dumped { payload, expire_at_ms: self.expire_at_ms }
     }
 }
 

@@ -5,7 +5,8 @@
 use bytes::Bytes;
 
 use super::access::{Access, BOTH, READS, WRITES};
-use crate::{conflicts_prefix, key_prefixes};
+use crate::commands::conflict::conflicts_prefix;
+use crate::commands::sort::key_prefixes;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyPermission {

@@ -305,6 +305,10 @@ impl Command {
     }
 }
 
+pub fn is_script_command(command: &Command) -> bool {
+    matches!(command.name, "eval" | "eval_ro")
+}
+
 const fn contains(text: &[u8], word: &[u8]) -> bool {
     let (mut start, mut matched) = (0, 0);
     while matched < word.len() && start + matched < text.len() {

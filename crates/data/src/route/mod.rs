@@ -4,59 +4,22 @@
 //! Commands that can be split (see [`Spread`]) are atomic within each partition, but not across partitions.
 //! They are not split if all keys are in one partition.
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
-
-use std::fmt;
+mod batch;
+mod databases;
 
 use bytes::Bytes;
 use consort_resp::Value;
 use smallvec::SmallVec;
 
-use crate::commands::{conflict, scan, sort, stream};
+pub use self::databases::{is_unaffected, unqualified};
+use crate::commands::migrate::MigrateOptions;
+use crate::commands::{conflict, is_word, scan, sort, stream};
 use crate::crdt::Conflict;
-use crate::number::parse_integer;
-use crate::registry::{Join, Keys, Kind, Spread};
-use crate::slot::{has_tag, key_slot};
-use crate::{Command, errors, script};
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KeyLocation {
-    /// 0 for all keyspaces that share the partitions.
-    pub keyspace: u16,
-    pub slot: u16,
-}
-
-pub trait KeyLocator {
-    fn keyspace_of(&self, key: &[u8]) -> u16;
-    fn group_of(&self, location: KeyLocation) -> u32;
-
-    fn location_of(&self, key: &[u8]) -> KeyLocation {
-        KeyLocation { keyspace: self.keyspace_of(key), slot: key_slot(key) }
-    }
-
-    /// The common location of all keys with this prefix; `None` if they may differ.
-    fn location_of_prefix(&self, prefix: &[u8]) -> Option<KeyLocation> {
-        has_tag(prefix).then(|| self.location_of(prefix))
-    }
-}
-
-impl fmt::Debug for dyn KeyLocator + '_ {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("KeyLocator")
-    }
-}
-
-/// A slot-to-group function is a locator for a single keyspace.
-impl<F: Fn(u16) -> u32> KeyLocator for F {
-    fn keyspace_of(&self, _: &[u8]) -> u16 {
-        0
-    }
-
-    fn group_of(&self, location: KeyLocation) -> u32 {
-        self(location.slot)
-    }
-}
+use crate::errors;
+pub use crate::location::{KeyLocation, KeyLocator, longest_prefix};
+use crate::number::{parse_integer, splitmix64};
+use crate::registry::{Command, Join, Keys, Kind, Spread, is_script_command};
+use crate::slot::key_slot;
 
 #[derive(Debug)]
 pub enum Route {
@@ -135,7 +98,7 @@ fn pick_one(replies: Vec<Value>, seed: u64) -> Value {
         _ => sizes.get(index).map_or(1, integer_of).max(1) as u64,
     };
     let weights: Vec<u64> = keys.iter().enumerate().map(weight).collect();
-    let Some(mut rank) = scan::splitmix64(seed).checked_rem(weights.iter().sum()) else { return Value::Null };
+    let Some(mut rank) = splitmix64(seed).checked_rem(weights.iter().sum()) else { return Value::Null };
     for (key, weight) in keys.into_iter().zip(weights) {
         match rank.checked_sub(weight) {
             Some(rest) => rank = rest,
@@ -184,7 +147,7 @@ pub fn route(
         Spread::OneSlot => common_location(command, arguments, locator)
             .map(|location| Route::Location(location.unwrap_or_default())),
         Spread::Parts(join) => scatter(command, arguments, locator, join, seed),
-        Spread::Batch => crate::load::route(arguments, locator),
+        Spread::Batch => batch::route(arguments, locator),
     }
 }
 
@@ -194,10 +157,10 @@ pub type ArgumentIndexes = SmallVec<[usize; 4]>;
 pub fn keys_of(command: &Command, arguments: &[Bytes]) -> Result<ArgumentIndexes, Value> {
     let row = command.resolve(arguments);
     if row.streams {
-        return Ok(stream::key_indexes(arguments));
+        return Ok(stream::key_indexes(arguments).collect());
     }
     if row.kind == Kind::Server && row.name == "migrate" {
-        return Ok(crate::MigrateOptions::parse(arguments)?.keys.collect());
+        return Ok(MigrateOptions::parse(arguments)?.keys.collect());
     }
     let Keys { first, last, step } = row.keys;
     let mut counted = counted_keys(row, arguments);
@@ -221,30 +184,28 @@ pub fn keys_of(command: &Command, arguments: &[Bytes]) -> Result<ArgumentIndexes
 pub fn keys_read(command: &Command, arguments: &[Bytes]) -> Option<ArgumentIndexes> {
     let reads_others = command.names_databases
         || !sort::key_prefixes(command.name, arguments).is_empty()
-        || script::is_script_command(command);
+        || is_script_command(command);
     keys_of(command, arguments).ok().filter(|keys| !keys.is_empty() && !reads_others)
-}
-
-/// The entry with the longest prefix of the name of `key`.
-pub fn longest_prefix<'a, T>(map: &'a BTreeMap<Bytes, T>, key: &[u8]) -> Option<(&'a Bytes, &'a T)> {
-    let key = crate::database::name_of(key);
-    // A key's prefixes sort before it, longest last. Any other entry in between shares a shorter prefix with
-    // it.
-    let mut end = key.len();
-    loop {
-        let (prefix, value) =
-            map.range::<[u8], _>((Bound::Unbounded, Bound::Included(&key[..end]))).next_back()?;
-        if key.starts_with(prefix) {
-            return Some((prefix, value));
-        }
-        end = prefix.iter().zip(key).take_while(|(a, b)| a == b).count();
-    }
 }
 
 /// The argument itself, or the key within a conflict id.
 pub fn key_at<'a>(command: &Command, arguments: &'a [Bytes], index: usize) -> &'a [u8] {
     let named = &arguments[index][..];
     if command.name == "conflicts" { Conflict::key_of_id(named).unwrap_or(named) } else { named }
+}
+
+/// The key that a command stores, if its value depends on the order of ties, which Redis leaves open. `name`
+/// is in lower case.
+pub fn ambiguous_key<'a>(name: &str, arguments: &'a [Bytes]) -> Option<&'a Bytes> {
+    let has = |word| arguments.iter().skip(2).any(|option| is_word(option, word));
+    let nth = match name {
+        "sort" if has("by") && has("alpha") => 1,
+        "georadius" | "georadiusbymember" if has("count") => 1,
+        "geosearchstore" if has("count") => 0,
+        _ => return None,
+    };
+    let keys = keys_of(Command::lookup(name.as_bytes())?, arguments).ok()?;
+    arguments.get(keys.into_iter().nth(nth)?)
 }
 
 /// The last `STORE` wins. Arguments of other options are skipped even if they read `STORE`.

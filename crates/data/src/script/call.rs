@@ -9,13 +9,15 @@ use mlua::{Lua, Variadic};
 
 use super::envelope::ScriptEnvelope;
 use super::meter::Meter;
+use super::report::ReportBuilder;
 use super::{MAX_MEMORY_BYTES, convert, host};
-use crate::commands::listing;
+use crate::commands::{listing, sort};
 use crate::database::{self, Selection};
-use crate::prepare::Transaction;
-use crate::registry::Kind;
-use crate::route::{self, KeyLocation};
-use crate::{Command, errors};
+use crate::errors;
+use crate::location::KeyLocation;
+use crate::registry::{Command, Kind};
+use crate::route;
+use crate::transaction::Transaction;
 
 const CALL_STEPS: u64 = 50;
 
@@ -56,6 +58,8 @@ pub struct Caller<'c, 'v> {
     transaction: &'c mut Transaction<'v>,
     environment: &'c ScriptEnvironment<'c>,
     meter: &'c Meter,
+    /// Present if a report was requested.
+    report: Option<&'c mut ReportBuilder>,
     selection: Selection,
     /// The messages to publish once the script has succeeded.
     messages: Vec<Value>,
@@ -67,15 +71,17 @@ pub struct Caller<'c, 'v> {
 }
 
 impl<'c, 'v> Caller<'c, 'v> {
-    pub fn new(
+    pub(super) fn new(
         transaction: &'c mut Transaction<'v>,
         environment: &'c ScriptEnvironment<'c>,
         meter: &'c Meter,
+        report: Option<&'c mut ReportBuilder>,
     ) -> Caller<'c, 'v> {
         Caller {
             transaction,
             environment,
             meter,
+            report,
             selection: environment.selection.clone(),
             messages: Vec::new(),
             message_bytes: 0,
@@ -124,14 +130,14 @@ impl<'c, 'v> Caller<'c, 'v> {
     }
 
     fn run_and_report(&mut self, arguments: Result<Vec<Bytes>, &str>) -> Result<Value, Value> {
-        let report = self.transaction.report.as_mut().zip(arguments.as_ref().ok());
+        let report = self.report.as_mut().zip(arguments.as_ref().ok());
         let name = report.and_then(|(report, arguments)| report.record(arguments));
         let (reply, has_run) = match arguments.map_or_else(refused, |arguments| self.run(arguments)) {
             Ok(reply) => (reply, true),
             Err(Stop::Rejected(error)) => (error, false),
             Err(Stop::Fatal(error)) => return Err(error),
         };
-        if let Some(report) = &mut self.transaction.report {
+        if let Some(report) = &mut self.report {
             report.count(name, &reply, has_run);
         }
         Ok(reply)
@@ -154,7 +160,7 @@ impl<'c, 'v> Caller<'c, 'v> {
         }
         if let Err(denial) = self.environment.envelope.check_permission(command, &arguments) {
             let reason = self.environment.envelope.reason_for(&denial);
-            if let Some(report) = &mut self.transaction.report {
+            if let Some(report) = &mut self.report {
                 report.record_denial(denial);
             }
             return refused(&format!("ACL failure in script: {reason}"));
@@ -221,7 +227,7 @@ impl<'c, 'v> Caller<'c, 'v> {
                 return refused(&format!("Script attempted to access the key '{key}', {reason}"));
             }
         }
-        if !crate::key_prefixes(row.name, &arguments).iter().all(|prefix| self.holds_all_with(prefix)) {
+        if !sort::key_prefixes(row.name, &arguments).iter().all(|prefix| self.holds_all_with(prefix)) {
             return Ok(errors::SORT_CROSS_SLOT);
         }
         self.selection.qualify(command, &mut arguments);

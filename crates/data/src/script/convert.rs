@@ -11,7 +11,7 @@ use crate::errors;
 
 /// Tables can be cyclic.
 const MAX_DEPTH: usize = 100;
-const MAX_REPLY_BYTES: usize = crate::context::MAX_BYTES;
+const MAX_REPLY_BYTES: usize = crate::mutation::MAX_BYTES;
 
 pub fn to_lua(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<mlua::Value> {
     // Strings crafted to collide are slow for Lua to intern.

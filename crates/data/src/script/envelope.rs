@@ -6,7 +6,7 @@ use consort_resp::Escaped;
 
 use super::permissions::{Denial, KeyRule, Selector, UserPermissions, check_keys};
 use super::report::ReportRequest;
-use crate::Command;
+use crate::registry::Command;
 use crate::varint::{self, Reader};
 
 /// The first byte of the header. No valid Lua source starts with it.

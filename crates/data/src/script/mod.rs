@@ -45,14 +45,18 @@ use meter::Meter;
 use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Table, VmState};
 pub use permissions::{Denial, KeyRule, Selector, UserPermissions};
-pub(crate) use report::ReportBuilder;
+use report::ReportBuilder;
 pub use report::{CallCounts, ReportRequest, ScriptReport};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::database::{self, Selection};
+use crate::errors;
 use crate::number::parse_integer;
-use crate::prepare::Transaction;
-use crate::{Command, Stamp, View, errors};
+use crate::registry::Command;
+pub use crate::registry::is_script_command;
+use crate::stamp::Stamp;
+use crate::transaction::Transaction;
+use crate::view::View;
 
 /// Includes state cached between scripts, and also bounds the length of a string.
 const MAX_MEMORY_BYTES: usize = 64 << 20;
@@ -92,10 +96,6 @@ enum Failure {
     Error(Value),
     /// The interpreter is in an unknown state and must be discarded.
     Broken(Value),
-}
-
-pub fn is_script_command(command: &Command) -> bool {
-    matches!(command.name, "eval" | "eval_ro")
 }
 
 /// Whether a script or function has the flag `no-writes`. `argument` is the first argument of `EVAL`.
@@ -142,19 +142,22 @@ pub fn split_messages(reply: Value) -> (Value, Vec<(bool, Bytes, Bytes)>) {
     (reply, messages.collect())
 }
 
-/// On error the caller must roll back the script's changes.
-pub(crate) fn run(
-    transaction: &mut Transaction<'_>,
-    command: &Command,
-    arguments: &[Bytes],
-) -> Result<Value, Value> {
-    run_with_mode(transaction, command, arguments, false)
+/// A script that fails changes nothing.
+pub(crate) fn run(transaction: &mut Transaction<'_>, command: &Command, arguments: &[Bytes]) -> Value {
+    let mut report = None;
+    let reply = transaction
+        .run_script(|transaction| run_with_mode(transaction, command, arguments, &mut report, false));
+    match report {
+        Some(report) => report.attach_to(reply),
+        None => reply,
+    }
 }
 
 fn run_with_mode(
     transaction: &mut Transaction<'_>,
     command: &Command,
     arguments: &[Bytes],
+    report: &mut Option<ReportBuilder>,
     is_dry_run: bool,
 ) -> Result<Value, Value> {
     let (publishes, selection) = (may_publish(command, arguments), Selection::of(arguments));
@@ -163,7 +166,7 @@ fn run_with_mode(
     let count = usize::try_from(count).map_err(|_| Value::error("ERR Number of keys can't be negative"))?;
     let (keys, arguments) = rest.split_at_checked(count).ok_or(errors::TOO_MANY_KEYS)?;
     let envelope = ScriptEnvelope::decode(text);
-    transaction.report = envelope.report.map(ReportBuilder::new);
+    *report = envelope.report.map(ReportBuilder::new);
     let location = keys.first().map(|key| transaction.location_of(key));
     let names: Vec<Bytes> = keys.iter().map(database::shared_name_of).collect();
     let keys = if envelope.is_keyless { &[] } else { &names[..] };
@@ -179,7 +182,7 @@ fn run_with_mode(
         may_publish: publishes,
         is_dry_run,
     };
-    with_engine(|engine| engine.run(transaction, environment))
+    with_engine(|engine| engine.run(transaction, environment, report.as_mut()))
 }
 
 /// Dry-runs a script that declares no keys and declares the first key that it accesses, so that it can be
@@ -196,10 +199,10 @@ pub fn infer_key(
         return Ok(());
     }
     // The dry run stops before it would read this table.
-    let (table, stamp) = (crate::Table::new(), Stamp { time_ms, seed: seed(), ..Stamp::default() });
+    let (table, stamp) = (crate::table::Table::new(), Stamp { time_ms, seed: seed(), ..Stamp::default() });
     let view = View::new(&table, None, time_ms);
     let mut transaction = Transaction::new(&view, &stamp);
-    let result = run_with_mode(&mut transaction, command, arguments, true);
+    let result = run_with_mode(&mut transaction, command, arguments, &mut None, true);
     if let Err(Value::Bulk(key)) = result {
         let used_random = with_engine(|engine| Ok(engine.meter.random.has_drawn())) == Ok(true);
         let seed = used_random.then(|| transaction.script_seed());
@@ -260,6 +263,7 @@ impl Engine {
         &mut self,
         transaction: &mut Transaction<'_>,
         mut environment: ScriptEnvironment<'_>,
+        report: Option<&mut ReportBuilder>,
     ) -> Result<Value, Failure> {
         // The scripts of a transaction share one time budget.
         match transaction.is_first_script() {
@@ -291,7 +295,7 @@ impl Engine {
         self.meter.random.reset(environment.envelope.seed.unwrap_or_else(|| transaction.script_seed()));
         self.meter.uses_resp3.set(false);
         let lua = &self.lua;
-        let mut caller = Caller::new(transaction, &environment, &self.meter);
+        let mut caller = Caller::new(transaction, &environment, &self.meter, report);
         let fatal = caller.fatal();
         let result = lua.scope(|scope| {
             let call = scope.create_function_mut(|lua, words| caller.call(lua, words))?;

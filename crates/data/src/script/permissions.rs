@@ -4,8 +4,8 @@
 use bytes::Bytes;
 
 use crate::glob::matches;
-use crate::registry::{Access, access, prefix_accesses};
-use crate::{Command, route};
+use crate::registry::{Access, Command, access, prefix_accesses};
+use crate::route;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRule {

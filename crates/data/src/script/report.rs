@@ -9,7 +9,8 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use super::Denial;
-use crate::{Command, route};
+use crate::registry::Command;
+use crate::route;
 
 /// The limit on the keys, and separately on the commands, in a report.
 const MAX_BYTES: usize = 256 << 10;
@@ -50,7 +51,7 @@ pub struct ScriptReport {
     pub commands: Vec<Vec<Bytes>>,
 }
 
-pub(crate) struct ReportBuilder {
+pub(super) struct ReportBuilder {
     report: ScriptReport,
     last_error: Option<String>,
     key_bytes: usize,

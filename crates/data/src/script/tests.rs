@@ -491,7 +491,7 @@ fn listings_see_the_scripts_own_writes() {
             "redis.call('DEL', 'a:1', 'a:2') redis.call('SADD', 'a:new', 1) redis.call('INCR', 'a:n') {tail}"
         );
         let (command, mut view) = (Command::lookup(b"EVAL").expect("a command"), View::new(&table, None, 0));
-        view.locator = &crate::prepare::SingleLocation;
+        view.locator = &crate::SingleLocation;
         crate::prepare(command, &words(&["EVAL", &script, "1", "a:1"]), &view, &Stamp::default()).reply
     };
     let scan = |options: &str| {

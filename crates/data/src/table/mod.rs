@@ -19,6 +19,7 @@ mod detach;
 mod directory;
 mod frozen;
 mod leaf;
+mod marks;
 mod out_of_line;
 mod prefetch;
 mod slice;
@@ -34,6 +35,8 @@ use databases::DatabaseCounts;
 pub use detach::LARGE_VALUE_BYTES;
 use directory::Directory;
 pub use frozen::FrozenSlice;
+pub(crate) use marks::BLOCK_BYTES;
+pub use marks::Marks;
 pub use prefetch::Hint;
 pub use slice::{Cursor, EntrySlices};
 pub use undo::Inverse;
@@ -41,8 +44,10 @@ use usage::Accounting;
 pub use usage::{AccountingRules, KEY_OVERHEAD_BYTES, Usage};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use crate::collection::Digest;
 use crate::disposal;
 pub use crate::entry::{Entry, ValueRef};
+pub use crate::errors::Malformed;
 use crate::slot::{SLOTS, key_slot};
 
 /// A key's place in the table order: 14 bits of slot, then 50 bits of hash. It serves as the cursor for
@@ -53,13 +58,6 @@ pub type Position = u64;
 pub type ExpiryCursor = (u64, Position);
 
 pub const HASH_BITS: u32 = 50;
-
-/// The wrapping sum of the hashes of all entries, maintained incrementally.
-pub type Digest = u128;
-
-/// A malformed mutation or snapshot slice: a bug or corruption, never a client error.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Malformed(pub &'static str);
 
 pub fn position_of(key: &[u8]) -> Position {
     first_position(key_slot(key)) | (xxh3_64(key) >> (u64::BITS - HASH_BITS))

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::Counts;
+use crate::counts::Counts;
 use crate::entry::{Entry, ValueRef};
 use crate::view::collection::FoundCollection;
 use crate::view::overlay::Patch;

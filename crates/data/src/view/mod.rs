@@ -25,7 +25,8 @@ use crate::collection::Kind;
 use crate::crdt::view::{Scratch, visible_kind, visible_value};
 use crate::crdt::{CrdtKind, Dot, MergedTable};
 use crate::entry::ValueRef;
-use crate::route::KeyLocator;
+use crate::location::{KeyLocator, Scope};
+use crate::mutation::MAX_BYTES;
 use crate::slot::SLOTS;
 use crate::table::Table;
 
@@ -61,7 +62,7 @@ pub struct View<'a> {
     /// A script may construct key names, but can access only keys located with its declared keys.
     pub locator: &'a dyn KeyLocator,
     /// Keys that are moving in or have moved out, which listings omit.
-    pub hidden: Option<&'a crate::moving::Scope>,
+    pub hidden: Option<&'a Scope>,
     /// For CRDT tables: the dot of the mutation being prepared, the table, and space for rendered values.
     crdt: Option<(Dot, &'a MergedTable, Scratch)>,
     /// Inclusive range of slots that the table covers.
@@ -120,7 +121,7 @@ impl<'a> View<'a> {
     pub fn set_limits(&mut self, max_entry_bytes: usize, is_version_3: bool) {
         self.max_entry_bytes = max_entry_bytes;
         if !is_version_3 {
-            self.max_collection_bytes = crate::context::MAX_BYTES;
+            self.max_collection_bytes = MAX_BYTES;
         }
         // A merged replica does not log the selector.
         if is_version_3 || self.crdt.is_some() {

@@ -2,10 +2,11 @@
 
 use bytes::{Bytes, BytesMut};
 use consort_data::crdt::{
-    self, CrdtKind, CrdtMutation, Dot, HybridTime, MergedTable, SliceLoader, VersionVector, removals,
+    CrdtKind, CrdtMutation, Dot, HybridTime, MergedTable, SliceLoader, VersionVector, removals,
 };
 use consort_data::events::NotificationFilter;
 use consort_data::moving::{self, Reader, Rules, Scope};
+use consort_data::prepare::merged;
 use consort_data::{Command, Cursor, Item, Mutation, Operation, Pending, Prepared, Stamp, Table, View};
 use consort_resp::Value;
 use proptest::collection::vec;
@@ -60,8 +61,8 @@ impl Merged {
         let next = |vector: &VersionVector| Dot { origin: 1, counter: vector.get(1) + 1 };
         let mut view = View::from_merged(&self.table, next(&self.vector), 1);
         view.set_limits(max_bytes, true);
-        let crdt::Prepared { reply, changes, .. } =
-            crdt::Prepared::new(prepare(line, &view), &self.table, next(&self.vector), 1);
+        let merged::Prepared { reply, changes, .. } =
+            merged::Prepared::new(prepare(line, &view), &self.table, next(&self.vector), 1);
         let parts = match removals::needs_parts(&changes, max_bytes) {
             true => removals::parts(changes, max_bytes / 8).collect(),
             false => vec![changes],
@@ -305,7 +306,7 @@ fn collections_change_while_they_move_in_parts() {
             if step % interval == 0 && step < 200 {
                 let change = changes[step / interval % changes.len()];
                 let mutation = run_with(&mut source, change, |view| view.min_selected_bytes = 0).mutation;
-                assert!(mutation.is_none_or(|mutation| reader.record(&mutation)));
+                assert!(mutation.is_none_or(|mutation| reader.marks.record(&mutation)));
             }
         }
         assert_eq!(target.digest(), source.digest());

@@ -510,9 +510,9 @@ impl Causal {
         self.table.record_changes(is_on);
     }
 
-    /// It goes with the table when a peer's state replaces that.
-    pub fn move_reader(&mut self) -> &mut Option<Box<consort_data::moving::Reader>> {
-        &mut self.table.reader
+    /// They go with the table when a peer's state replaces that.
+    pub fn move_marks(&mut self) -> &mut Option<Box<consort_data::table::Marks>> {
+        &mut self.table.marks
     }
 
     pub fn take_changes(&mut self) -> Vec<Bytes> {

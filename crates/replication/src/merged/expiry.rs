@@ -18,7 +18,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, Now, Time};
-use consort_data::crdt::{Change, VersionVector, purge_changes, purge_field_changes};
+use consort_data::crdt::{Change, VersionVector};
+use consort_data::prepare::merged::{purge_changes, purge_field_changes};
 use consort_data::table::ExpiryCursor;
 use consort_data::{Counts, events};
 

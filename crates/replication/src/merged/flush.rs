@@ -7,8 +7,9 @@
 use std::collections::VecDeque;
 
 use consort_core::{Now, Time};
-use consort_data::crdt::{Change, Dot, MergedTable, clear_changes};
+use consort_data::crdt::{Change, Dot, MergedTable};
 use consort_data::events::KeyspaceEvent;
+use consort_data::prepare::merged::clear_changes;
 use consort_data::{Operation, Position, Prepared, database};
 use consort_resp::Value;
 

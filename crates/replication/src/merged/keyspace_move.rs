@@ -3,8 +3,9 @@
 //! all of them had when they were sealed.
 
 use consort_core::{Lost, NodeId, Now, Time, Watch, planted};
-use consort_data::crdt::{self, VersionVector};
+use consort_data::crdt::VersionVector;
 use consort_data::moving::{self, LateWrite, Replay};
+use consort_data::prepare::merged::move_changes;
 use consort_data::{Mutation, View};
 use consort_raft::Bug;
 
@@ -30,7 +31,8 @@ pub(super) struct KeyspaceMove {
     /// Whether a move has switched since this group was created, so that it may hold moved keys.
     may_hold_moved_keys: bool,
     session: Option<Session>,
-    is_reading: bool,
+    /// Its marks are in the table.
+    reader: Option<Box<moving::Reader>>,
     /// The seal under which the mover has read everything.
     final_read: u16,
     /// This replica's mutations up to the session's last load. Its replica id may change meanwhile.
@@ -97,8 +99,8 @@ impl Replica {
         state.known_count = placement.keyspaces_numbered;
         state.may_hold_moved_keys = placement.switched_at > self.partition.keyspace();
         if state.session.take_if(|session| !session.is_current(placement)).is_some() {
-            state.is_reading = false;
-            self.causal.iter_mut().for_each(|causal| *causal.move_reader() = None);
+            state.reader = None;
+            self.causal.iter_mut().for_each(|causal| *causal.move_marks() = None);
         }
     }
 
@@ -258,18 +260,20 @@ impl Replica {
 
     fn read_moving_keys(&mut self, is_sealed: bool, now_ms: u64) -> Option<MoveReply> {
         let (state, causal) = (&mut self.keyspace_move, self.causal.as_mut()?);
-        let mut reader = match (causal.move_reader().take(), std::mem::replace(&mut state.is_reading, true)) {
-            (Some(reader), _) => reader,
-            // A peer's state has replaced the table.
-            (None, true) => return Some(MoveReply::Gone),
-            (None, false) => state.session.as_ref()?.new_reader(batch_bytes(self.options.snapshot_log_bytes)),
+        let reader = match &mut state.reader {
+            Some(reader) => {
+                // Without marks, a peer's state has replaced the table.
+                let Some(marks) = causal.move_marks().take() else { return Some(MoveReply::Gone) };
+                reader.marks = *marks;
+                reader
+            }
+            unset => {
+                unset.insert(state.session.as_ref()?.new_reader(batch_bytes(self.options.snapshot_log_bytes)))
+            }
         };
-        let batch = Session::read(
-            &mut reader,
-            &View::from_merged(causal.table(), causal.next_dot(), now_ms),
-            is_sealed,
-        );
-        *causal.move_reader() = Some(reader);
+        let batch =
+            Session::read(reader, &View::from_merged(causal.table(), causal.next_dot(), now_ms), is_sealed);
+        *causal.move_marks() = Some(Box::new(std::mem::take(&mut reader.marks)));
         if is_sealed && state.session.as_ref()?.moving.is_forced {
             state.final_read = state.seal;
         }
@@ -302,7 +306,7 @@ impl Replica {
     ) -> Option<MoveReply> {
         let (may_write, causal) = (self.is_serving() && !self.disk_full, self.causal.as_mut()?);
         let Some(mutation) = mutation else { return Some(reply) };
-        match crdt::move_changes(&mutation, causal.table(), causal.next_dot()) {
+        match move_changes(&mutation, causal.table(), causal.next_dot()) {
             Err(refusal) => Some(MoveReply::Failed(refusal)),
             Ok(changes) if changes.is_empty() => Some(reply),
             _ if !may_write => Some(MoveReply::NotYet),

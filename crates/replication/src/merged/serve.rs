@@ -15,6 +15,7 @@ use consort_core::{Now, Time, planted};
 use consort_data::crdt::bounded::EscrowError;
 use consort_data::crdt::{Dot, VersionVector, bounded};
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
+use consort_data::prepare::merged::Prepared;
 use consort_data::{Answer, Stamp, View, crdt, events};
 use consort_raft::Bug;
 use consort_raft::group::Acknowledgement;
@@ -487,7 +488,7 @@ impl Replica {
                 return None;
             }
         }
-        let prepared = crdt::Prepared::with_edits(prepared, edits, causal.table(), dot, time_ms);
+        let prepared = Prepared::with_edits(prepared, edits, causal.table(), dot, time_ms);
         if prepared.changes.is_empty() {
             outbox.count(self.partition, prepared.counts.lookups());
             let minimum = self.barrier_for(&work.call);

@@ -148,7 +148,7 @@ impl BlockedClients {
         let (Call::Command { command, arguments, .. }, false) = (call, self.handovers.is_empty()) else {
             return None;
         };
-        let retry = consort_data::blocking(command, arguments)?;
+        let retry = consort_data::blocking(command.name, arguments)?;
         let is_retried = |handover: &Handover| handover.kind == retry.kind && handover.keys == retry.keys;
         Some(self.handovers.remove(self.handovers.iter().position(is_retried)?))
     }

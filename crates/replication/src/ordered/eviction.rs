@@ -279,7 +279,7 @@ impl Replica {
     pub(super) fn record_restores(&mut self, index: u64, call: &Call) {
         self.evictions.keep_only(self.raft.term());
         let mut record = |command: &Command, arguments: &[Bytes]| {
-            let accesses = consort_data::restored_accesses(command, arguments);
+            let accesses = consort_data::restored_accesses(command.name, arguments);
             let restored = accesses.map(|accesses| (index, Bytes::copy_from_slice(&arguments[1]), accesses));
             self.evictions.restored.extend(restored);
         };

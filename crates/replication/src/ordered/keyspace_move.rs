@@ -51,7 +51,7 @@ impl KeyspaceMove {
         if self.session.as_ref().is_some_and(|session| !session.moving.rules.to_merged) {
             self.tokens.extend(payload.token.clone());
         }
-        if payload.mutation.as_ref().is_some_and(|mutation| !reader.record(mutation)) {
+        if payload.mutation.as_ref().is_some_and(|mutation| !reader.marks.record(mutation)) {
             self.end_session();
         }
     }

@@ -154,7 +154,7 @@ async fn wait(
 impl BlockedCommand {
     /// Resolves `$` in `XREAD` to the current last id, so that every retry waits for the same entries.
     async fn resolve_ids(&mut self, worker: &Worker) -> Result<(), Reply> {
-        let Some((query, indexes)) = consort_data::last_ids_query(self.command, &self.arguments) else {
+        let Some((query, indexes)) = consort_data::last_ids_query(self.command.name, &self.arguments) else {
             return Ok(());
         };
         let query_command = Command::lookup(&query[0]).expect("known command");
@@ -168,8 +168,8 @@ impl BlockedCommand {
                 self.arguments[index] = id;
             }
         }
-        self.blocking =
-            consort_data::blocking(self.command, &self.arguments).unwrap_or_else(|| self.blocking.clone());
+        self.blocking = consort_data::blocking(self.command.name, &self.arguments)
+            .unwrap_or_else(|| self.blocking.clone());
         Ok(())
     }
 
@@ -183,7 +183,7 @@ impl BlockedCommand {
                 "the user of this connection was deleted",
             )));
         };
-        let arguments = consort_data::database::unqualified(self.command, &self.arguments);
+        let arguments = consort_data::route::unqualified(self.command, &self.arguments);
         let denied = user.permits(self.command, &arguments).err()?;
         Some(Reply::Refused(Refusal::decode(command::denial_message(&denied, &name))))
     }

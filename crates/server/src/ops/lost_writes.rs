@@ -209,7 +209,7 @@ fn as_sent(commands: &[Vec<Bytes>]) -> Vec<Vec<Bytes>> {
             continue;
         }
         let command = Command::lookup(database::command_name(&arguments[0]));
-        sent.extend(command.map(|command| database::unqualified(command, arguments).into_owned()));
+        sent.extend(command.map(|command| consort_data::route::unqualified(command, arguments).into_owned()));
     }
     sent
 }

@@ -15,8 +15,8 @@ use consort_resp::Value;
 use self::server::{Folder, Server, programs};
 use super::database::Database;
 use super::{Choices, Loader, Selected};
-use crate::cli::Source;
-use crate::restore::Dataset;
+use crate::arguments::Source;
+use crate::dataset::Dataset;
 use crate::time::now_ms;
 
 /// The year 2100.

@@ -34,7 +34,7 @@ pub struct Folder(pub PathBuf);
 
 impl Folder {
     pub fn with(files: &[(&str, &[u8])]) -> Folder {
-        let path = std::env::temp_dir().join(format!("consort-redis-{:08x}", crate::random() as u32));
+        let path = std::env::temp_dir().join(format!("consort-redis-{:08x}", crate::store::random() as u32));
         std::fs::create_dir(&path).unwrap();
         files.iter().for_each(|(name, bytes)| std::fs::write(path.join(name), bytes).unwrap());
         Folder(path)

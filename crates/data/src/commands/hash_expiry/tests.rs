@@ -8,12 +8,13 @@ use consort_resp::Value;
 
 use crate::collection::looked_at;
 use crate::context::REMOVAL_BYTES;
-use crate::crdt::{Change, CrdtMutation, Dot, HybridTime, MergedTable, purge_field_changes};
+use crate::crdt::{Change, CrdtMutation, Dot, HybridTime, MergedTable};
 use crate::events::{KeyspaceEvent, NotificationFilter};
 use crate::load::{Header, Mode, Packed, Step};
+use crate::prepare::merged::{self, purge_field_changes};
 use crate::{
     Command, Cursor, Inverse, Mutation, MutationBuilder, Operation, Pending, Stamp, Table, View, answer,
-    crdt, errors, fingerprint, prepare_transaction, remove_expired,
+    errors, fingerprint, prepare_transaction, remove_expired,
 };
 
 fn words(line: &str) -> Vec<Bytes> {
@@ -76,7 +77,9 @@ impl Store {
         let reply = prepared.reply.clone();
         self.events.extend(prepared.events.clone());
         match &self.merged {
-            Some(table) => self.merge(crdt::Prepared::new(prepared, table, self.dot(), self.now_ms).changes),
+            Some(table) => {
+                self.merge(merged::Prepared::new(prepared, table, self.dot(), self.now_ms).changes)
+            }
             None => self.propose(prepared.mutation),
         }
         match reply {
@@ -127,7 +130,8 @@ impl Store {
         if let Some(table) = &self.merged {
             let due: Vec<_> =
                 table.expired_after(None, self.now_ms).map(|(_, key)| (key, self.now_ms)).collect();
-            let crdt::Prepared { changes, events, .. } = purge_field_changes(&due, table, self.dot(), notify);
+            let merged::Prepared { changes, events, .. } =
+                purge_field_changes(&due, table, self.dot(), notify);
             assert_eq!(changes.is_empty(), due.is_empty());
             self.events.extend(events);
             self.merge(changes);

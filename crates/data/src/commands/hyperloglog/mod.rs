@@ -3,23 +3,17 @@
 //! In a merged keyspace, concurrently written strings become siblings. Merging sketches is lossless, so all
 //! siblings are counted, and the next write replaces them with their union.
 //!
-//! `sketch` holds the string format and the estimator.
-
-mod sketch;
+//! [`sketch`] holds the string format and the estimator.
 
 use bytes::Bytes;
 use consort_resp::Value;
 
-use self::sketch::{COUNT_IS_STALE, HEADER_BYTES, Observation, Sketch};
 use crate::context::Context;
+use crate::sketch::{self, COUNT_IS_STALE, HEADER_BYTES, Observation, Sketch, join_siblings, union};
 use crate::view::{Found, FoundString};
 
 /// Above this many changed ranges, the whole string is rewritten.
 const MAX_PATCHES: usize = 64;
-
-pub(crate) fn is_hyperloglog(value: &[u8]) -> bool {
-    sketch::is_dense(value).is_ok()
-}
 
 pub(crate) fn pfadd(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let key = &arguments[1];
@@ -101,24 +95,9 @@ pub(crate) fn joined(context: &Context<'_>, key: &Bytes, found: &Found<'_>) -> O
     (siblings.len() > 1).then(|| join_siblings(&found.bytes(), &siblings))?
 }
 
-/// `None` unless the visible value is a sketch.
-pub(crate) fn join_siblings(visible: &[u8], siblings: &[Bytes]) -> Option<Vec<u8>> {
-    union(visible, siblings).ok().map(|sketch| sketch.write())
-}
-
 /// Reads a key's sketch, merged with its siblings.
 fn read(context: &Context<'_>, key: &Bytes, found: &FoundString<'_>) -> Result<Sketch, Value> {
     union(&found.bytes(), &context.siblings(key))
-}
-
-fn union(visible: &[u8], siblings: &[Bytes]) -> Result<Sketch, Value> {
-    let mut sketch = Sketch::read(visible)?;
-    for sibling in siblings {
-        if let Ok(sibling) = Sketch::read(sibling) {
-            sketch.join(&sibling);
-        }
-    }
-    Ok(sketch)
 }
 
 #[cfg(test)]

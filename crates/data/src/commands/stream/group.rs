@@ -150,7 +150,7 @@ pub(crate) fn xgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     if group.is_none() && !is_new {
         return match is_word(subcommand, "DESTROY") {
             true => Ok(Value::Integer(0)),
-            false => Err(errors::no_group(key, name)),
+            false => Err(super::no_group(key, name)),
         };
     }
     if let Some(start) = start {
@@ -163,7 +163,7 @@ pub(crate) fn xgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         edit.finish(context)?;
         return Ok(Value::OK);
     }
-    let (Some(stream), Some(group)) = (stream, group) else { return Err(errors::no_group(key, name)) };
+    let (Some(stream), Some(group)) = (stream, group) else { return Err(super::no_group(key, name)) };
     match () {
         () if is_word(subcommand, "DESTROY") => {
             let is_released = release_large_group(&mut edit, &stream, &group);

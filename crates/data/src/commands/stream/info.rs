@@ -46,7 +46,7 @@ pub(crate) fn xinfo(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         )),
         () if is_word(subcommand, "CONSUMERS") => {
             let name = &arguments[3];
-            let group = stream.group(name).ok_or_else(|| errors::no_group(key, name))?;
+            let group = stream.group(name).ok_or_else(|| super::no_group(key, name))?;
             let now_ms = context.wall_clock_ms();
             let consumers = stream.consumers(&group);
             Ok(Value::Array(

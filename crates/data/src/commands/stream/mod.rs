@@ -40,6 +40,8 @@ use crate::collection::stream::{self, Consumer, Delivery, Group, Id, StreamMetad
 use crate::collection::{Element, Kind, block};
 use crate::commands::edit::Edit;
 use crate::context::Context;
+use crate::database::name_of;
+use crate::errors::sanitized;
 use crate::view::FoundCollection;
 
 type Result<T = Value> = std::result::Result<T, Value>;
@@ -204,6 +206,16 @@ fn has_room(context: &Context<'_>, packed: Option<&[u8]>) -> bool {
 fn reply_bytes(packed: Option<&[u8]>) -> usize {
     let fields = packed.map_or(0, |packed| block::elements(packed).count());
     packed.map_or(0, <[u8]>::len) + (4 + 2 * fields) * size_of::<Value>()
+}
+
+fn no_key_or_group(key: &[u8], group: &[u8], suffix: &str) -> Value {
+    let (key, group) = (sanitized(name_of(key)), sanitized(group));
+    Value::error(format!("NOGROUP No such key '{key}' or consumer group '{group}'{suffix}"))
+}
+
+fn no_group(key: &[u8], group: &[u8]) -> Value {
+    let (key, group) = (sanitized(name_of(key)), sanitized(group));
+    Value::error(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 
 #[cfg(test)]

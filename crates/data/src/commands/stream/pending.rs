@@ -30,7 +30,7 @@ pub(crate) fn xpending(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     };
     let (key, name) = (&arguments[1], &arguments[2]);
     let found = Stream::find(context, key)?.and_then(|stream| Some((stream.group(name)?, stream)));
-    let (group, stream) = found.ok_or_else(|| errors::no_key_or_group(key, name, ""))?;
+    let (group, stream) = found.ok_or_else(|| super::no_key_or_group(key, name, ""))?;
     match filter {
         None => Ok(summary(&stream, &group)),
         Some(filter) => filter.reply(context, &stream, &group),
@@ -218,7 +218,7 @@ fn idle_ms(context: &Context<'_>, argument: &Bytes) -> Result<u64> {
 pub(crate) fn xclaim(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let (key, name, consumer) = (&arguments[1], &arguments[2], &arguments[3]);
     let group = GroupEdit::open(context, key, name)?;
-    let mut group = group.ok_or_else(|| errors::no_key_or_group(key, name, ""))?;
+    let mut group = group.ok_or_else(|| super::no_key_or_group(key, name, ""))?;
     let (idle_ms, now_ms) = (idle_ms(context, &arguments[4])?, context.wall_clock_ms());
     let ids: Vec<Id> = arguments[5..].iter().map_while(|id| id::parse(id, 0).ok()).collect();
     let claim = ClaimOptions::parse(&arguments[5 + ids.len()..], now_ms)?;
@@ -250,7 +250,7 @@ pub(crate) fn xautoclaim(context: &mut Context<'_>, arguments: &[Bytes]) -> Resu
         }
     }
     let group = GroupEdit::open(context, key, name)?;
-    let mut group = group.ok_or_else(|| errors::no_key_or_group(key, name, ""))?;
+    let mut group = group.ok_or_else(|| super::no_key_or_group(key, name, ""))?;
     let number = group.consumer(consumer, now_ms, false).number;
     let pending = group.stream.pending(&group.group, start, Id::LAST);
     let mut claimer = Claimer { group, consumer: number, now_ms, idle_ms, claim, claimed: Vec::new() };

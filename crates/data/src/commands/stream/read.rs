@@ -7,6 +7,8 @@
 
 use std::collections::BTreeMap;
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use consort_resp::Value;
 
@@ -18,10 +20,10 @@ use crate::commands::blocking::Blocking;
 use crate::commands::{integer, is_word};
 use crate::context::Context;
 use crate::database::shared_name_of;
+use crate::errors;
 use crate::number::parse_integer;
-use crate::route::ArgumentIndexes;
+use crate::table::Table;
 use crate::view::{Found, View};
-use crate::{Command, Table, errors};
 
 pub(crate) struct ReadArguments<'k> {
     /// The maximum number of entries per stream.
@@ -111,11 +113,11 @@ impl<'k> ReadArguments<'k> {
 }
 
 /// Empty if the command is invalid, which the handler reports.
-pub(crate) fn key_indexes(arguments: &[Bytes]) -> ArgumentIndexes {
+pub(crate) fn key_indexes(arguments: &[Bytes]) -> Range<usize> {
     let is_group = arguments[0].eq_ignore_ascii_case(b"xreadgroup");
     let count = ReadArguments::parse(arguments, is_group).map_or(0, |read| read.keys.len());
     let first = arguments.len() - 2 * count;
-    (first..first + count).collect()
+    first..first + count
 }
 
 pub(crate) fn xread<'a>(context: &mut Context<'a>, arguments: &[Bytes]) -> Result {
@@ -166,8 +168,7 @@ pub(crate) fn xreadgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Resu
         if number == groups.len() {
             let group = GroupEdit::open(context, key, name)?;
             groups.push(
-                group
-                    .ok_or_else(|| errors::no_key_or_group(key, name, " in XREADGROUP with GROUP option"))?,
+                group.ok_or_else(|| super::no_key_or_group(key, name, " in XREADGROUP with GROUP option"))?,
             );
         }
         let after = match &id[..] {
@@ -361,12 +362,8 @@ pub fn ready_waiters(table: &Table, key: &[u8], position: &[u8], limit: usize) -
 }
 
 /// For an `XREAD` that uses `$`: the command that resolves the ids, and their argument indexes.
-pub fn last_ids_query(
-    command: &Command,
-    arguments: &[Bytes],
-) -> Option<(Vec<Bytes>, std::ops::Range<usize>)> {
-    let read =
-        if command.name == "xread" { ReadArguments::parse(arguments, false).ok()? } else { return None };
+pub fn last_ids_query(name: &str, arguments: &[Bytes]) -> Option<(Vec<Bytes>, Range<usize>)> {
+    let read = if name == "xread" { ReadArguments::parse(arguments, false).ok()? } else { return None };
     read.ids.iter().any(|id| id == "$").then(|| {
         let query = [&[Bytes::from_static(b"XLAST")], read.keys].concat();
         (query, arguments.len() - read.ids.len()..arguments.len())

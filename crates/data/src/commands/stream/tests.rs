@@ -349,7 +349,7 @@ fn waiters_wake_only_for_new_entries() {
     let mut fixture = Fixture::new(0);
     let waits = |line: &str| {
         let arguments = words(line);
-        crate::blocking(Command::lookup(&arguments[0]).expect("a command"), &arguments)
+        crate::blocking(Command::lookup(&arguments[0]).expect("a command").name, &arguments)
     };
     assert_eq!(waits("XREAD STREAMS s 0"), None);
     assert_eq!(waits("XREAD BLOCK x STREAMS s 0"), None, "the handler reports the error");
@@ -383,8 +383,7 @@ fn keys_and_ids_follow_the_streams_keyword() {
     assert_eq!(keys("XREADGROUP GROUP STREAMS streams STREAMS a >"), [5]);
     assert!(keys("XREAD STREAMS a b 0").is_empty(), "the handler reports the error");
     let arguments = words("XREAD BLOCK 0 STREAMS a b 5 $");
-    let (query, indexes) = last_ids_query(Command::lookup(b"xread").expect("a command"), &arguments)
-        .expect("the command uses $");
+    let (query, indexes) = last_ids_query("xread", &arguments).expect("the command uses $");
     assert_eq!((query, indexes), (words("XLAST a b"), 6..8));
 }
 

@@ -17,8 +17,9 @@ use super::element::{self, CausalContext, HybridTime, ObservedContribution, Vers
 #[cfg(test)]
 use super::element::{Fault, fault};
 use super::{Change, CrdtKind, CrdtMutation, DeltaEntry, Dot, MergedTable};
+use crate::errors::Malformed;
 use crate::mutation::{MAX_STRING_BYTES, Mutation, Operation};
-use crate::table::{Entry, LARGE_VALUE_BYTES, Malformed, Position, ValueRef, position_of};
+use crate::table::{Entry, LARGE_VALUE_BYTES, Position, ValueRef, position_of};
 use crate::varint::{self, Reader};
 
 /// How long a string is logged whole after a write has found siblings in it. An edit that meets a concurrent
@@ -102,12 +103,12 @@ impl Edits {
         self.0.get(key).map_or(0, |edit| edit.base_len)
     }
 
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.0.contains_key(key)
     }
 
     /// Returns the change for all of the key's ranges, the first time only.
-    pub(super) fn take(&mut self, key: &[u8]) -> Option<Change> {
+    pub(crate) fn take(&mut self, key: &[u8]) -> Option<Change> {
         let edit = self.0.get_mut(key).filter(|edit| !edit.ranges.is_empty())?;
         Some(Change::Edit {
             key: Bytes::copy_from_slice(key),

@@ -3,8 +3,8 @@
 use bytes::BytesMut;
 
 use super::*;
-use crate::crdt::Prepared;
-use crate::crdt::examples::Replica;
+use crate::crdt::tests::examples::Replica;
+use crate::prepare::merged::Prepared;
 use crate::table::Cursor;
 use crate::{Command, MutationBuilder, Stamp, View};
 

@@ -21,7 +21,7 @@ use crate::collection::block::MAX_FIELD_EXPIRY_MS;
 use crate::entry::ValueRef;
 
 /// The value of an expiry for the visible version of `field`.
-pub(super) fn value(expire_at_ms: Option<u64>, field: &Element) -> Bytes {
+pub(crate) fn value(expire_at_ms: Option<u64>, field: &Element) -> Bytes {
     let Dot { origin, counter } = target(field);
     [expire_at_ms.unwrap_or(NEVER), origin, counter].map(u64::to_le_bytes).concat().into()
 }
@@ -80,7 +80,7 @@ impl MergedTable {
         self.field_expiries(key).is_some()
     }
 
-    pub(super) fn field_deadline(&self, key: &[u8], name: &[u8]) -> Option<u64> {
+    pub(crate) fn field_deadline(&self, key: &[u8], name: &[u8]) -> Option<u64> {
         deadline(self.field_expiries(key)?.get(name)?, self.element_bytes(key, CrdtKind::Hash, name)?)
     }
 

@@ -3,8 +3,9 @@
 use consort_core::Random;
 
 use crate::crdt::element::{Fault, fault};
-use crate::crdt::examples::Replica;
-use crate::crdt::{CrdtKind, CrdtMutation, DeltaEntry, Dot, MergedTable, VersionVector, purge_field_changes};
+use crate::crdt::tests::examples::Replica;
+use crate::crdt::{CrdtKind, CrdtMutation, DeltaEntry, Dot, MergedTable, VersionVector};
+use crate::prepare::merged::purge_field_changes;
 
 /// Setup commands, a write, a slightly later concurrent write elsewhere, and the value and TTL of the field.
 const EXAMPLES: [(&str, &str, &str, &str); 14] = [

@@ -18,8 +18,8 @@ use consort_core::Random;
 
 use crate::entry::Entry;
 use crate::eviction::{Accesses, Coldness, Eviction, RestoredAccesses};
+use crate::location::longest_prefix;
 use crate::mutation::{FieldChange, Mutation, Operation};
-use crate::route::longest_prefix;
 use crate::table::{Malformed, Position, Table, position_of};
 
 /// The bytes that a key counts for besides its name and value: its slot, header and record of accesses.

@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 
 use super::FoundCollection;
 use crate::collection::{Content, Element};
-use crate::commands::scan::splitmix64;
+use crate::number::splitmix64;
 
 /// Cost of one random draw from a tree, measured in elements iterated.
 const DRAW_COST: usize = 8;

@@ -163,7 +163,7 @@ fn bitfield_cannot_write_past_max_string_length() {
 fn long_key_with_many_elements_exceeds_mutation_limit() {
     let mut store = Store::new();
     let elements: String = (0..5000).map(|number| format!(" {number}")).collect();
-    let words = format!("SADD {}{elements}", "k".repeat(crate::context::MAX_BYTES / 100));
+    let words = format!("SADD {}{elements}", "k".repeat(crate::mutation::MAX_BYTES / 100));
     assert!(matches!(store.run(&words), Value::Error(text) if text.contains("would change more than")));
     assert_eq!(store.table.len(), 0);
 }

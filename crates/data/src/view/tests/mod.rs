@@ -427,7 +427,7 @@ impl Store {
 
     fn view(&self) -> View<'_> {
         let mut view = View::new(&self.table, None, self.now_ms);
-        view.max_collection_bytes = crate::context::MAX_BYTES;
+        view.max_collection_bytes = crate::mutation::MAX_BYTES;
         view
     }
 

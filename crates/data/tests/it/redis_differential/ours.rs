@@ -39,7 +39,7 @@ impl Ours {
 
     pub fn merge(
         &mut self,
-        run: impl FnOnce(&MergedTable, Dot, &Stamp) -> consort_data::crdt::Prepared,
+        run: impl FnOnce(&MergedTable, Dot, &Stamp) -> consort_data::prepare::merged::Prepared,
     ) -> Value {
         let now_ms = now_ms();
         let dot = Dot { origin: 1 << 60, counter: self.position + 1 };

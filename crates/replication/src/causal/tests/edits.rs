@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use consort_core::{NodeId, Now};
-use consort_data::crdt::{Dot, Prepared};
+use consort_data::crdt::Dot;
+use consort_data::prepare::merged::Prepared;
 use consort_data::{Command, Stamp, View};
 
 use super::super::{Bug, Causal, Message};

@@ -685,7 +685,7 @@ impl World {
         let Some(replica) = &mut self.nodes[node].replica else { return };
         let (table, dot) = (replica.table(), replica.next_dot());
         let expired = table.expired_after(None, now.wall_ms.saturating_sub(1000)).map(|(_, key)| key);
-        let changes = consort_data::crdt::purge_changes(&expired.collect::<Vec<_>>(), table, dot);
+        let changes = consort_data::prepare::merged::purge_changes(&expired.collect::<Vec<_>>(), table, dot);
         if !changes.is_empty() {
             let index = replica.write(changes, usize::MAX, now).expect("there is no size limit");
             self.nodes[node].waiting.push((index, dot));

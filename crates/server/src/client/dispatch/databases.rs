@@ -37,7 +37,7 @@ impl Dispatch {
     #[inline]
     pub(super) fn qualify(&self, command: &Command, arguments: &mut [Bytes]) -> Result<(), Value> {
         let selected = self.database();
-        if database::is_unaffected(selected, command, arguments)
+        if consort_data::route::is_unaffected(selected, command, arguments)
             || (command.resolve(arguments).kind == Kind::Server && command.name != "watch")
         {
             return Ok(());

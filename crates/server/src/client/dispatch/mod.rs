@@ -434,7 +434,7 @@ impl Dispatch {
                 Ok(()) => self.route(command, arguments, None),
                 Err(reason) => self.fail(Value::error(format!("ERR {reason}"))),
             },
-            _ => match consort_data::blocking(command, &arguments) {
+            _ => match consort_data::blocking(command.name, &arguments) {
                 Some(blocking) => self.block(command, arguments, blocking),
                 None => self.route(command, arguments, None),
             },

@@ -2,8 +2,8 @@
 //! [`Transaction`](crate::client::transaction::Transaction).
 
 use bytes::Bytes;
-use consort_data::database::unqualified;
 use consort_data::registry::{Kind, returns_values};
+use consort_data::route::unqualified;
 use consort_data::{Command, Eviction};
 use consort_replication::Version;
 use consort_replication::model::request::Call;

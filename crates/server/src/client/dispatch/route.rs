@@ -174,7 +174,7 @@ impl Dispatch {
             // It can be repeated as it is, and this path does not check the cluster version.
             return self.fail(Value::error("ERR IDEMPOTENT does not accept BACKUP"));
         }
-        if consort_data::blocking(command, &arguments).is_some() {
+        if consort_data::blocking(command.name, &arguments).is_some() {
             // Every retry would get the first attempt's empty reply.
             return self.fail(Value::error("ERR IDEMPOTENT does not accept blocking commands"));
         }

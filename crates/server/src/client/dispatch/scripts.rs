@@ -158,7 +158,7 @@ impl Dispatch {
         let mut envelope = ScriptEnvelope::decode(&arguments[1]);
         if self.is_version_1() {
             envelope.rules =
-                user.rules_for_keys(command, &consort_data::database::unqualified(command, arguments));
+                user.rules_for_keys(command, &consort_data::route::unqualified(command, arguments));
         } else {
             let name = self.session.client.names().user;
             envelope.user = Some(UserPermissions { name, selectors: user.script_selectors() });

@@ -175,7 +175,7 @@ impl Translator {
         if let Some((arguments, database)) = self.filter_database(&name, arguments)?.zip(database) {
             for arguments in normalize(&name, arguments, self.has_field_expiry) {
                 let Some(arguments) = self.filter_keys(database, arguments)? else { continue };
-                if let Some(key) = consort_data::rdb::ambiguous_key(&name, &arguments) {
+                if let Some(key) = consort_data::route::ambiguous_key(&name, &arguments) {
                     self.record_ambiguous(key);
                 }
                 let commands = self.expand_restore(database, arguments)?;

@@ -5,6 +5,9 @@
 //! run and the mutations that each had observed: a version exists, and an increment counts, unless a write or
 //! removal of the element observed it.
 
+pub(super) mod examples;
+mod expiry;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -13,6 +16,7 @@ use proptest::strategy::ValueTree;
 
 use super::element::{Fault, fault};
 use super::*;
+use crate::prepare::merged::{self, clear_changes};
 
 const REPLICAS: usize = 3;
 
@@ -558,7 +562,7 @@ proptest! {
         for replica in &world.replicas {
             for k in 0..4 {
                 let dot = Dot { origin: 100, counter: 1 << 20 };
-                prop_assert_eq!(prepare::set(&replica.table, dot, &key(k), true), prepare::set(&replica.table, dot, &key(k), false));
+                prop_assert_eq!(merged::set(&replica.table, dot, &key(k), true), merged::set(&replica.table, dot, &key(k), false));
             }
         }
     }

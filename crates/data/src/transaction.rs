@@ -1,27 +1,20 @@
-//! Turns a command into its reply and its mutation.
-//!
-//! Invariant: the same command, view and stamp produce the same reply and mutation, and the mutation no
-//! longer depends on time, randomness or prior state. A command that changes nothing produces no mutation and
-//! needs no log entry.
-//!
-//! See `context` for the interface that handlers use, and `commands` for the handlers.
+//! Runs several commands as one write: those of `MULTI ... EXEC`, or those that a script calls.
 
 use bytes::Bytes;
-use consort_core::Watch;
 use consort_resp::Value;
 
 use crate::commands::listing;
-use crate::commands::scan::splitmix64;
-use crate::context::{
-    Context, Handler, MAX_BYTES, Outcome, UNMEASURED_BYTES, bytes_in, delete_all, memory_of,
-};
-use crate::crdt::{Dot, MergedTable};
-use crate::events::{self, KeyspaceEvent, NotificationFilter};
-use crate::mutation::MutationBuilder;
-use crate::registry::Spread;
-use crate::route::{self, KeyLocation, KeyLocator, Route};
-use crate::view::Pending;
-use crate::{Command, Counts, Mutation, Stamp, Table, View, crdt, errors, script, watch};
+use crate::context::{Context, Handler, Outcome, bytes_in};
+use crate::counts::Counts;
+use crate::errors;
+use crate::events::{self, KeyspaceEvent};
+use crate::location::{KeyLocation, SingleLocation};
+use crate::mutation::{MAX_BYTES, Mutation, MutationBuilder};
+use crate::number::splitmix64;
+use crate::registry::{Command, Spread};
+use crate::route::{self, Route};
+use crate::stamp::Stamp;
+use crate::view::{Pending, View};
 
 /// No log accepts a larger mutation, so stop before building one: a short command can copy a collection, and
 /// a transaction can hold a million such commands.
@@ -59,109 +52,13 @@ impl Prepared {
     }
 
     /// A committed mutation that cannot be decoded would crash the leader and each of its successors.
-    fn checked(self) -> Prepared {
+    #[inline]
+    pub(crate) fn checked(self) -> Prepared {
         match &self.mutation {
             Some(mutation) if mutation.check().is_err() => Prepared::reply_only(errors::UNDECODABLE_MUTATION),
             _ => self,
         }
     }
-}
-
-#[derive(Clone, Debug)]
-pub struct Answer {
-    /// Expired keys count as absent.
-    pub reply: Value,
-    /// Keys in the table that have expired or have expired fields. The reply is valid only once their removal
-    /// is committed, so that all replicas agree on when they disappeared. [`remove_expired`] prepares it.
-    pub expired: Vec<Bytes>,
-    /// Only the lookups.
-    pub counts: Counts,
-}
-
-/// Deletes the expired ones of `keys` and some expired fields of the others. The reply is null.
-pub fn remove_expired(
-    keys: &[Bytes],
-    table: &Table,
-    now_ms: u64,
-    notify: NotificationFilter,
-) -> Option<Prepared> {
-    let view = View::new(table, None, now_ms);
-    let find_all: Handler =
-        |context, keys| Ok(Value::Integer(keys.iter().filter_map(|key| context.find(key)).count() as i64));
-    let is_expired = |key: &Bytes| view.find(None, key).is_some_and(|found| found.is_expired(now_ms));
-    let (expired, hashes): (Vec<_>, Vec<_>) = keys.iter().cloned().partition(is_expired);
-    let Outcome { mutation: fields, counts, .. } =
-        Context::new(&view, None, now_ms, 0, "").run(find_all, &hashes);
-    let mut removals = delete_all(&expired);
-    fields.iter().for_each(|fields| removals.append(fields));
-    let mutation = removals.finish()?;
-    let events = events::for_expiry(&mutation, &view, notify);
-    let counts = Counts { hits: 0, misses: 0, expired_keys: expired.len() as u32, ..counts };
-    Some(Prepared { mutation: Some(mutation), events, counts, ..Prepared::reply_only(Value::Null) })
-}
-
-/// Prepares a write command. `arguments[0]` is the command name, and the caller has checked the arity
-/// ([`Command::check_arity`]). The mutation also deletes the expired keys that the command encountered.
-///
-/// The time comes from the stamp; [`View::now_ms`] is ignored.
-pub fn prepare(command: &Command, arguments: &[Bytes], view: &View<'_>, stamp: &Stamp) -> Prepared {
-    let Some(handler) = command.handler else {
-        return Transaction::new(view, stamp).finish(|transaction| transaction.run(command, arguments));
-    };
-    let context = Context::new(view, None, stamp.time_ms, stamp.seed, command.name);
-    let Outcome { reply, mutation, counts, .. } = context.run(handler, arguments);
-    let counts = counts.for_command(command, mutation.is_some());
-    let emitted = events::for_command((command, arguments), mutation.as_ref(), (view, None), stamp);
-    let grows = mutation.is_some() && command.may_grow(arguments);
-    Prepared { reply, mutation, events: emitted, grows, declares_growth: false, counts }.checked()
-}
-
-/// Prepares `MULTI ... EXEC`. Every command, including reads, sees the effects of the previous ones, and the
-/// mutation is atomic. If a watched key changed, the reply is `NullArray` and there is no mutation.
-///
-/// A failing command contributes its error to the reply and the others continue. Server commands, and
-/// commands such as `DBSIZE` if their keys span groups, fail in this way. If the combined replies or
-/// changes are too large, nothing is done.
-pub fn prepare_transaction(
-    commands: &[(&'static Command, Vec<Bytes>)],
-    watches: &[Watch],
-    view: &View<'_>,
-    stamp: &Stamp,
-) -> Prepared {
-    let unchanged = |watched| watch::is_unchanged(watched, 0, view, stamp.time_ms);
-    if !watches.iter().all(unchanged) {
-        return Prepared::reply_only(Value::NullArray);
-    }
-    Transaction::new(view, stamp).finish(|transaction| {
-        let mut replies = run_all(transaction, commands, UNMEASURED_BYTES)?;
-        if replies.len() < commands.len() {
-            *transaction = Transaction::new(view, stamp);
-            replies = run_all(transaction, commands, usize::MAX)?;
-        }
-        Ok(Value::Array(replies))
-    })
-}
-
-/// Once the replies exceed `retained_bytes`, further large ones are only measured and then dropped.
-fn run_all(
-    transaction: &mut Transaction<'_>,
-    commands: &[(&'static Command, Vec<Bytes>)],
-    retained_bytes: usize,
-) -> Result<Vec<Value>, Value> {
-    const SMALL_BYTES: usize = 256;
-    let (mut replies, mut total) = (Vec::with_capacity(commands.len()), 0);
-    for (command, arguments) in commands {
-        let reply = transaction.run(command, arguments)?;
-        let bytes = memory_of(&reply);
-        if total <= retained_bytes || bytes <= SMALL_BYTES {
-            replies.push(reply);
-        }
-        total += bytes;
-        if total > 2 * MAX_BYTES {
-            return Err(errors::REPLY_TOO_LARGE);
-        }
-    }
-    Ok(replies)
 }
 
 /// Runs several commands that form one mutation. Each sees the effects of the previous ones.
@@ -183,8 +80,6 @@ pub(crate) struct Transaction<'a> {
     declares_growth: bool,
     /// Whether the running script has the flag `allow-oom`.
     allows_oom: bool,
-    /// The report of the running script, if one was requested.
-    pub report: Option<script::ReportBuilder>,
     is_in_script: bool,
 }
 
@@ -206,13 +101,12 @@ impl<'a> Transaction<'a> {
             grows: false,
             declares_growth: false,
             allows_oom: false,
-            report: None,
             is_in_script: false,
         }
     }
 
     /// If `work` exceeds a size limit, nothing changes.
-    fn finish(mut self, work: impl FnOnce(&mut Self) -> Result<Value, Value>) -> Prepared {
+    pub fn finish(mut self, work: impl FnOnce(&mut Self) -> Result<Value, Value>) -> Prepared {
         match work(&mut self) {
             Err(reply) => Prepared::reply_only(reply),
             Ok(reply) => {
@@ -268,6 +162,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// A command's own errors are replies; `Err` means that the combined replies or changes are too large.
+    /// Scripts go through [`Transaction::run_script`] instead.
     pub fn run(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Value, Value> {
         if matches!(command.spread, Spread::Everywhere(_) | Spread::Cursor)
             && command.check_arity(arguments).is_ok()
@@ -279,7 +174,9 @@ impl<'a> Transaction<'a> {
         if let Err(error) = check_allowed_in_transaction(command, arguments) {
             return Ok(error);
         }
-        let Some(handler) = command.handler else { return self.run_script(command, arguments) };
+        let Some(handler) = command.handler else {
+            return Ok(Value::error(format!("ERR '{}' is not a command on keys", command.name)));
+        };
         self.run_with(handler, command, arguments)
     }
 
@@ -293,7 +190,7 @@ impl<'a> Transaction<'a> {
         let seed = self.stamp.seed.wrapping_add(self.count);
         let context = Context::new(self.view, Some(&self.pending), self.stamp.time_ms, seed, command.name);
         let Outcome { reply, mutation, counts, .. } = context.run(handler, arguments);
-        self.counts += counts.for_command(command, mutation.is_some());
+        self.counts += counts_of(command, counts, mutation.is_some());
         let reply_bytes = self.reply_bytes + bytes_in(&reply);
         if reply_bytes > MAX_BYTES || reply == errors::REPLY_TOO_LARGE {
             return Err(errors::REPLY_TOO_LARGE);
@@ -310,7 +207,8 @@ impl<'a> Transaction<'a> {
                 (command, arguments),
                 Some(&mutation),
                 (self.view, Some(&self.pending)),
-                self.stamp,
+                self.stamp.notify,
+                self.stamp.time_ms,
             );
             self.events.extend(emitted);
             self.grows |= !self.allows_oom && command.may_grow(arguments);
@@ -327,16 +225,13 @@ impl<'a> Transaction<'a> {
     }
 
     /// Rolls back the script's changes if it fails.
-    fn run_script(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Value, Value> {
-        if !script::is_script_command(command) {
-            return Ok(Value::error(format!("ERR '{}' is not a command on keys", command.name)));
-        }
+    pub fn run_script(&mut self, script: impl FnOnce(&mut Self) -> Result<Value, Value>) -> Value {
         self.scripts += 1;
         let (before, event_count, grew) = (self.changes.len(), self.events.len(), self.grows);
         self.max_changed_bytes = self.changed_bytes.saturating_add(MAX_BYTES).min(MAX_MUTATION_BYTES);
         let earlier_counts = std::mem::take(&mut self.counts);
         self.is_in_script = true;
-        let reply = script::run(self, command, arguments);
+        let reply = script(self);
         self.is_in_script = false;
         (self.max_changed_bytes, self.allows_oom) = (MAX_MUTATION_BYTES, false);
         if reply.is_err() && self.changes.len() > before {
@@ -350,75 +245,24 @@ impl<'a> Transaction<'a> {
             self.changed_bytes = self.changes.iter().map(|change| change.0.len()).sum();
         }
         self.counts += earlier_counts;
-        let reply = reply.unwrap_or_else(|error| error);
-        Ok(match self.report.take() {
-            Some(report) => report.attach_to(reply),
-            None => reply,
-        })
+        reply.unwrap_or_else(|error| error)
     }
 }
 
-/// Expired keys are removed only if the command recreates them.
-pub fn prepare_merged(
-    command: &Command,
-    arguments: &[Bytes],
-    table: &MergedTable,
-    dot: Dot,
-    stamp: &Stamp,
-) -> crdt::Prepared {
-    let view = View::from_merged(table, dot, stamp.time_ms);
-    let prepared = prepare(command, arguments, &view, stamp);
-    crdt::Prepared::new(prepared, table, dot, stamp.time_ms)
-}
-
-/// The mutation replicates atomically.
-pub fn prepare_merged_transaction(
-    commands: &[(&'static Command, Vec<Bytes>)],
-    watches: &[Watch],
-    table: &MergedTable,
-    dot: Dot,
-    stamp: &Stamp,
-) -> crdt::Prepared {
-    let view = View::from_merged(table, dot, stamp.time_ms);
-    let prepared = prepare_transaction(commands, watches, &view, stamp);
-    crdt::Prepared::new(prepared, table, dot, stamp.time_ms)
-}
-
-pub fn answer(command: &Command, arguments: &[Bytes], view: &View<'_>, seed: u64) -> Answer {
-    let context = Context::new(view, None, view.now_ms, seed, command.name);
-    let Outcome { reply, expired, counts, .. } = context.run(handler_of(command), arguments);
-    Answer { reply, expired, counts: counts.lookups() }
-}
-
-/// Server commands have no handler and get one that fails.
-fn handler_of(command: &Command) -> Handler {
-    command
-        .handler
-        .unwrap_or(|context, _| Err(Value::error(format!("ERR '{}' is not a command on keys", context.name))))
-}
-
-/// Puts all keys in one location: the router has already checked that a transaction's keys belong together.
-pub struct SingleLocation;
-
-impl KeyLocator for SingleLocation {
-    fn keyspace_of(&self, _: &[u8]) -> u16 {
-        0
+/// As in Redis, a write's lookups count only if its purpose is also to fetch the value.
+#[inline]
+pub(crate) fn counts_of(command: &Command, counts: Counts, has_mutation: bool) -> Counts {
+    if command.is_read() {
+        return counts;
     }
-
-    fn group_of(&self, _: KeyLocation) -> u32 {
-        0
-    }
-
-    fn location_of(&self, _: &[u8]) -> KeyLocation {
-        KeyLocation::default()
-    }
-
-    fn location_of_prefix(&self, _: &[u8]) -> Option<KeyLocation> {
-        Some(KeyLocation::default())
+    let counts = Counts { writes: has_mutation.into(), ..counts };
+    match command.name {
+        "getex" | "getdel" | "getset" => counts,
+        _ => Counts { hits: 0, misses: 0, ..counts },
     }
 }
 
-fn check_allowed_in_transaction(command: &Command, arguments: &[Bytes]) -> Result<(), Value> {
+pub(crate) fn check_allowed_in_transaction(command: &Command, arguments: &[Bytes]) -> Result<(), Value> {
     command.check_arity(arguments)?;
     match route::route(command, arguments, &SingleLocation, 0)? {
         Route::Location(_)

@@ -14,6 +14,7 @@
 //!          1vvvvvnn           n + 1 registers that are v + 1
 //! ```
 
+use bytes::Bytes;
 use consort_resp::Value;
 
 use crate::errors;
@@ -24,7 +25,7 @@ const INDEX_BITS: u32 = 14;
 const LONGEST_RUN: usize = 64 - INDEX_BITS as usize + 1;
 const REGISTER_BITS: usize = 6;
 const MAGIC: &[u8] = b"HYLL";
-pub(super) const HEADER_BYTES: usize = 16;
+pub(crate) const HEADER_BYTES: usize = 16;
 const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
 /// The Redis default for `hll-sparse-max-bytes`. The dense form is faster to update.
 const MAX_SPARSE_BYTES: usize = 3000;
@@ -32,10 +33,10 @@ const MAX_SPARSE_RUN: u8 = 32;
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
 /// A flag in the last byte of the header.
-pub(super) const COUNT_IS_STALE: u8 = 0x80;
+pub(crate) const COUNT_IS_STALE: u8 = 0x80;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Observation {
+pub(crate) struct Observation {
     register: usize,
     run: u8,
 }
@@ -72,18 +73,37 @@ impl Observation {
 
 /// Decoded registers, one per byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Sketch {
+pub(crate) struct Sketch {
     registers: Vec<u8>,
     is_dense: bool,
 }
 
 /// Fails if the string is not a HyperLogLog.
-pub(super) fn is_dense(bytes: &[u8]) -> Result<bool, Value> {
+pub(crate) fn is_dense(bytes: &[u8]) -> Result<bool, Value> {
     match bytes.get(..HEADER_BYTES) {
         Some([b'H', b'Y', b'L', b'L', SPARSE, ..]) => Ok(false),
         Some([b'H', b'Y', b'L', b'L', DENSE, ..]) if bytes.len() == DENSE_BYTES => Ok(true),
         _ => Err(errors::NOT_A_HYPERLOGLOG),
     }
+}
+
+pub(crate) fn is_hyperloglog(value: &[u8]) -> bool {
+    is_dense(value).is_ok()
+}
+
+/// `None` unless the visible value is a sketch.
+pub(crate) fn join_siblings(visible: &[u8], siblings: &[Bytes]) -> Option<Vec<u8>> {
+    union(visible, siblings).ok().map(|sketch| sketch.write())
+}
+
+pub(crate) fn union(visible: &[u8], siblings: &[Bytes]) -> Result<Sketch, Value> {
+    let mut sketch = Sketch::read(visible)?;
+    for sibling in siblings {
+        if let Ok(sibling) = Sketch::read(sibling) {
+            sketch.join(&sibling);
+        }
+    }
+    Ok(sketch)
 }
 
 impl Sketch {

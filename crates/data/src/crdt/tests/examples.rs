@@ -4,12 +4,13 @@
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::*;
+use crate::crdt::*;
+use crate::prepare::merged::purge_changes;
 use crate::view::View;
 use crate::{Command, Stamp};
 
 #[derive(Default)]
-pub(super) struct Replica {
+pub(crate) struct Replica {
     pub origin: u64,
     pub table: MergedTable,
     pub vector: VersionVector,

@@ -12,16 +12,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::change::reserve_changes;
-use super::element::{CausalContext, Element, HybridTime, ObservedContribution, Version};
-use super::table::{MergedTable, NEVER, created_after, deadline, effective_deadline, is_deadline};
-use super::{Change, CrdtKind, Dot, Edits, VersionVector, field_expiry, removals};
 use crate::collection::{Field, Kind, Selector, block};
 use crate::context::REMOVAL_BYTES;
+use crate::counts::Counts;
+use crate::crdt::change::reserve_changes;
+use crate::crdt::element::{CausalContext, Element, HybridTime, ObservedContribution, Version};
+use crate::crdt::table::{MergedTable, NEVER, created_after, deadline, effective_deadline, is_deadline};
+use crate::crdt::view::{value_of, visible_kind};
+use crate::crdt::{Change, CrdtKind, Dot, Edits, VersionVector, field_expiry, removals};
+use crate::errors;
 use crate::events::{self, KeyspaceEvent, NotificationFilter};
-use crate::mutation::{FieldChange, Operation};
-use crate::view::Found;
-use crate::{Counts, Mutation, View, errors};
+use crate::mutation::{FieldChange, Mutation, Operation};
+use crate::view::{Found, View};
 
 /// Copying this much takes about half a second.
 const MAX_COPIED_BYTES: usize = 1 << 30;
@@ -37,13 +39,13 @@ pub struct Prepared {
 
 impl Prepared {
     /// `prepared` must come from a [view of this table](crate::View::from_merged).
-    pub fn new(prepared: crate::Prepared, table: &MergedTable, dot: Dot, now_ms: u64) -> Prepared {
+    pub fn new(prepared: super::Prepared, table: &MergedTable, dot: Dot, now_ms: u64) -> Prepared {
         Prepared::with_edits(prepared, Edits::default(), table, dot, now_ms)
     }
 
-    /// `edits` must have been [planned](super::EditPlanner::plan) for this mutation and table.
+    /// `edits` must have been [planned](crate::crdt::EditPlanner::plan) for this mutation and table.
     pub fn with_edits(
-        prepared: crate::Prepared,
+        prepared: super::Prepared,
         edits: Edits,
         table: &MergedTable,
         dot: Dot,
@@ -252,7 +254,7 @@ impl Draft<'_> {
                 let mut value = self.edited_string.take().unwrap_or_else(|| {
                     self.drop_stale_expiry(key);
                     let element = self.element(key, CrdtKind::String, b"");
-                    super::view::value_of(CrdtKind::String, &element).unwrap_or_default()
+                    value_of(CrdtKind::String, &element).unwrap_or_default()
                 });
                 let (start, end_offset) = (offset as usize, offset as usize + bytes.len());
                 value.resize(value.len().max(end_offset), 0);
@@ -524,7 +526,7 @@ impl Draft<'_> {
         if !self.table.has_expiry(key) {
             return;
         }
-        let exists = super::view::visible_kind(self.table, key).is_some();
+        let exists = visible_kind(self.table, key).is_some();
         let is_persistent = exists && self.table.expire_at_ms(key).is_none();
         if is_persistent || self.is_changed(key) {
             return;
@@ -565,7 +567,7 @@ impl Draft<'_> {
 }
 
 #[cfg(test)]
-pub(super) fn set(table: &MergedTable, dot: Dot, key: &[u8], fast_path: bool) -> Vec<Change> {
+pub(crate) fn set(table: &MergedTable, dot: Dot, key: &[u8], fast_path: bool) -> Vec<Change> {
     let mut draft = Draft { is_last: fast_path, ..Draft::new(table, dot) };
     let encoded = Bytes::copy_from_slice(key);
     draft.push_operation(&Operation::Set { key: &encoded, value: &encoded, expire_at_ms: None }, &encoded);

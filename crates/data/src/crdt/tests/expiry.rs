@@ -4,7 +4,7 @@
 use proptest::prelude::*;
 
 use super::examples::Replica;
-use super::*;
+use crate::crdt::*;
 
 const REPLICAS: usize = 3;
 
