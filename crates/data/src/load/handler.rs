@@ -4,18 +4,15 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use super::value::{counter, digest_of_elements, lasting_digest};
-use super::{Header, Mode, PARTIAL_EXPIRY_MS, Packed, Step, invalid};
+use super::{Header, Mode, PARTIAL_EXPIRY_MS, Packed, Step, increment, invalid, shifted};
 use crate::collection::{Kind, block, expiry};
 use crate::context::{Context, Increment};
 use crate::errors::{self, Malformed};
 use crate::mutation::{MAX_BYTES, Operation};
-use crate::number::Decimal;
 use crate::view::Found;
 
 /// Absolute expiries are shifted by the leader's clock offset, which differs between attempts.
 const EXPIRY_TOLERANCE_MS: u64 = 1000;
-/// Merged keyspaces reserve the top bit of an expiry.
-const MAX_EXPIRY_MS: u64 = i64::MAX as u64;
 
 /// Checks that the operation may be at this index of a batch, and returns its key.
 pub(crate) fn check<'a>(header: Header, index: usize, operation: &Operation<'a>) -> Result<&'a [u8], Value> {
@@ -102,7 +99,7 @@ fn put(
     value: Packed<'_>,
     expire_at_ms: Option<u64>,
 ) -> Result<Outcome, Value> {
-    let expire_at_ms = shifted(context, expire_at_ms);
+    let expire_at_ms = shifted(expire_at_ms, context.ahead_ms);
     // The longest-lived fields of a hash come first.
     let has_no_fields = value.kind.is_some() && value.bytes.is_empty();
     if has_no_fields || expire_at_ms.is_some_and(|at_ms| at_ms <= context.now_ms) {
@@ -144,7 +141,6 @@ fn has_field_expiries_of(found: &Found<'_>, value: Packed<'_>) -> bool {
     block::fields(value.bytes).all(|field| is_same_expiry(expiry_of(field.name), field.expire_at_ms))
 }
 
-/// A bounded counter changes only by increments, so this adds the difference.
 fn set_counter(
     context: &mut Context<'_>,
     key: &Bytes,
@@ -159,8 +155,7 @@ fn set_counter(
     if found.is_some() && current.is_none() {
         context.delete(key);
     }
-    let difference = |wanted: Decimal| wanted.add(current.unwrap_or(Decimal::ZERO).negated());
-    let amount = counter(value).and_then(difference).ok_or(errors::NOT_FLOAT)?;
+    let amount = counter(value).and_then(|wanted| increment(current, wanted)).ok_or(errors::NOT_FLOAT)?;
     let increment = Increment { kind: None, name: b"", value, amount, is_new: current.is_none() };
     context.increase(key, increment, None)?;
     if expire_at_ms.is_some() {
@@ -208,7 +203,7 @@ fn complete(
     digest: u128,
     expire_at_ms: Option<u64>,
 ) -> Outcome {
-    let expire_at_ms = shifted(context, expire_at_ms);
+    let expire_at_ms = shifted(expire_at_ms, context.ahead_ms);
     let digest_of = |found: Found<'_>| match &found {
         Found::Collection(collection) => lasting_digest(collection.kind, collection.fields()),
         Found::String(_) => digest_of(&found),
@@ -222,10 +217,6 @@ fn complete(
         _ => context.expire(key, expire_at_ms),
     }
     Outcome::Complete
-}
-
-fn shifted(context: &Context<'_>, expire_at_ms: Option<u64>) -> Option<u64> {
-    expire_at_ms.map(|at_ms| at_ms.saturating_add(context.ahead_ms).min(MAX_EXPIRY_MS))
 }
 
 fn is_partial(found: &Found<'_>) -> bool {

@@ -5,7 +5,6 @@
 
 mod copy;
 mod late;
-mod load;
 mod reader;
 #[cfg(test)]
 mod tests;
@@ -13,13 +12,13 @@ mod tests;
 use bytes::Bytes;
 pub use copy::{copy_keys, copy_selected};
 pub use late::{LateWrite, Replay, commands_of, late_values, late_writes};
-pub use load::load;
 pub use reader::{Batch, Reader};
 
 use crate::collection::Kind;
 use crate::crdt::{CrdtKind, Element};
 use crate::entry::Entry;
-use crate::load::Packed;
+use crate::errors::Malformed;
+use crate::load::{Packed, moved};
 pub use crate::location::Scope;
 use crate::mutation::{Mutation, MutationBuilder, Operation};
 use crate::table::Position;
@@ -110,6 +109,11 @@ fn page<'a>(
         has_room &= !scope.contains(key) || visit(key, entry);
     }
     None
+}
+
+/// The target's mutation for a batch of a [`Reader`].
+pub fn load(batch: &Mutation, view: &View<'_>, rules: Rules) -> Result<Option<Mutation>, Malformed> {
+    moved::load(batch, view, rules.to_bounded)
 }
 
 /// The deletion of one page of keys, and the start of the next page.

@@ -1,6 +1,6 @@
-//! Prepares the target's mutation for a batch of a [`Reader`](super::Reader).
+//! Prepares the target's mutation for a batch of a [`Reader`](crate::moving::Reader).
 
-use super::Rules;
+use super::{increment, shifted};
 use crate::collection::{Field, Kind, block, expiry};
 use crate::errors::Malformed;
 use crate::mutation::{Mutation, MutationBuilder, Operation};
@@ -16,17 +16,18 @@ struct Changing<'a> {
 
 /// The reader does not know which elements the target holds, since that expires hash fields by itself. The
 /// result meets the conditions of each [`Operation`].
-pub fn load(batch: &Mutation, view: &View<'_>, rules: Rules) -> Result<Option<Mutation>, Malformed> {
-    // Merged keyspaces reserve the top bit of an expiry.
-    let shifted =
-        |at_ms: Option<u64>| at_ms.map(|at_ms| at_ms.saturating_add(view.ahead_ms).min(i64::MAX as u64));
+pub(crate) fn load(
+    batch: &Mutation,
+    view: &View<'_>,
+    is_bounded: bool,
+) -> Result<Option<Mutation>, Malformed> {
     let shifted_field = |at_ms: u64| Some(block::check_expiry(at_ms + view.ahead_ms).unwrap_or(at_ms));
     let (mut out, mut changing) = (MutationBuilder::new(), None);
     for operation in batch.operations() {
         match operation? {
-            Operation::Set { key, value, .. } if rules.to_bounded => set_counter(key, value, view, &mut out)?,
+            Operation::Set { key, value, .. } if is_bounded => set_counter(key, value, view, &mut out)?,
             Operation::Set { key, value, expire_at_ms } => {
-                out.push(&Operation::Set { key, value, expire_at_ms: shifted(expire_at_ms) });
+                out.push(&Operation::Set { key, value, expire_at_ms: shifted(expire_at_ms, view.ahead_ms) });
             }
             Operation::SetCollection { key, kind, content, expire_at_ms } => {
                 let mapped = (kind == Kind::Hash && view.ahead_ms > 0)
@@ -36,12 +37,12 @@ pub fn load(batch: &Mutation, view: &View<'_>, rules: Rules) -> Result<Option<Mu
                     key,
                     kind,
                     content,
-                    expire_at_ms: shifted(expire_at_ms),
+                    expire_at_ms: shifted(expire_at_ms, view.ahead_ms),
                 });
             }
             Operation::Expire { key, .. } | Operation::Delete { key } if view.find(None, key).is_none() => {}
             Operation::Expire { key, expire_at_ms } => {
-                out.push(&Operation::Expire { key, expire_at_ms: shifted(expire_at_ms) });
+                out.push(&Operation::Expire { key, expire_at_ms: shifted(expire_at_ms, view.ahead_ms) });
             }
             operation @ (Operation::Delete { .. } | Operation::SetRange { .. }) => out.push(&operation),
             Operation::SetElement { key, kind, name, value, .. } => {
@@ -94,7 +95,6 @@ impl<'a> Changing<'a> {
     }
 }
 
-/// A bounded counter changes only by increments, so this adds the difference.
 fn set_counter(
     key: &[u8],
     value: &[u8],
@@ -109,9 +109,9 @@ fn set_counter(
         }
         None => None,
     };
-    let difference = |wanted: Decimal| wanted.add(current.unwrap_or(Decimal::ZERO).negated())?.units();
-    let amount =
-        Decimal::parse(value).and_then(difference).ok_or(Malformed("a counter that is not a number"))?;
+    let amount = Decimal::parse(value)
+        .and_then(|wanted| increment(current, wanted)?.units())
+        .ok_or(Malformed("a counter that is not a number"))?;
     let is_new = current.is_none();
     out.push(&Operation::Increase { key, kind: None, name: b"", amount, value, is_new, expire_at_ms: None });
     Ok(())
