@@ -15,9 +15,63 @@
 //!   after that entry.
 //! - The leader ignores replies to rounds that started before the replica joined (`Progress::since_round`).
 
-use consort_core::planted;
+use consort_core::{PersistToken, planted};
 
 use crate::{Bug, HardState, Raft};
+
+#[derive(Debug)]
+pub(super) struct Admission {
+    /// Whether this replica has joined but may not vote yet, because it lacks entries committed before it
+    /// joined.
+    pending: bool,
+    /// Whether the hard state on disk still marks this replica as unadmitted.
+    pending_on_disk: bool,
+    /// The highest `admitted` value of the appends accepted since the start.
+    index: Option<u64>,
+    /// The batch that makes this replica's recent admission durable.
+    batch: Option<PersistToken>,
+}
+
+impl Admission {
+    pub fn new(pending: bool) -> Admission {
+        Admission { pending, pending_on_disk: pending, index: None, batch: None }
+    }
+
+    pub fn is_pending(&self) -> bool {
+        self.pending
+    }
+
+    /// Admits the replica whatever its log holds.
+    pub fn waive(&mut self) {
+        self.pending = false;
+    }
+
+    pub fn is_unwritten(&self) -> bool {
+        self.pending_on_disk != self.pending
+    }
+
+    /// Returns [`HardState::unadmitted`] for a hard state that is being written.
+    pub fn write(&mut self) -> bool {
+        self.pending_on_disk = self.pending;
+        self.pending
+    }
+
+    /// Records the batch that writes a change.
+    pub fn submitted(&mut self, token: PersistToken) {
+        if !self.pending {
+            self.batch = Some(token);
+        }
+    }
+
+    pub fn persisted(&mut self, token: PersistToken) {
+        self.batch.take_if(|batch| *batch <= token);
+    }
+
+    /// Whether the replica was admitted but a restart would still forget it.
+    pub fn awaits_disk(&self) -> bool {
+        self.batch.is_some()
+    }
+}
 
 impl HardState {
     pub fn after_drop(self) -> HardState {
@@ -30,18 +84,18 @@ impl Raft {
         if planted!(self.options, Bug::UnadmittedVotes) {
             return false;
         }
-        self.unadmitted
+        self.admission.pending
     }
 
     /// The term and vote that must be kept if this replica is dropped.
     pub fn term_and_vote(&self) -> HardState {
         let crate::Ballot { term, vote } = self.ballot;
-        HardState { term, vote, commit: 0, unadmitted: self.unadmitted, version: 0, loss_count: None }
+        HardState { term, vote, commit: 0, unadmitted: self.admission.pending, version: 0, loss_count: None }
     }
 
     pub(super) fn on_admitted(&mut self, admitted: u64) {
         if admitted > 0 {
-            self.admission = self.admission.max(Some(admitted));
+            self.admission.index = self.admission.index.max(Some(admitted));
             self.admit_if_caught_up();
         }
     }
@@ -50,9 +104,10 @@ impl Raft {
     /// that entry as committed, or a restarted replica would not know when it joined.
     pub(super) fn admit_if_caught_up(&mut self) {
         let known = self.commit.min(self.log.durable());
-        if self.unadmitted && self.admission.is_some_and(|admission| known >= admission) {
-            self.unadmitted = false;
-            self.admitting = Some(consort_core::PersistToken(u64::MAX));
+        let admission = &mut self.admission;
+        if admission.pending && admission.index.is_some_and(|index| known >= index) {
+            admission.pending = false;
+            admission.batch = Some(PersistToken(u64::MAX));
         }
     }
 
@@ -68,6 +123,6 @@ impl Raft {
 
     /// The commit index to report to the leader; 0 while unadmitted.
     pub(super) fn commit_to_report(&self) -> u64 {
-        if self.unadmitted { 0 } else { self.commit }
+        if self.admission.pending { 0 } else { self.commit }
     }
 }

@@ -21,9 +21,9 @@ impl Raft {
             if let (true, Some(progress)) = (checks_quorum, leading.progress.get_mut(&node)) {
                 progress.last_reply_at = now;
             }
-        } else if self.leader == Some(node) {
-            self.leader_busy_until = now + self.options.election_timeout;
-            if self.election_deadline != Time::NEVER {
+        } else if self.leader.is(node) {
+            self.leader.mark_busy(now + self.options.election_timeout);
+            if self.election.deadline() != Time::NEVER {
                 self.expect_leader(now);
             }
         }
@@ -37,7 +37,7 @@ impl Raft {
         }
         self.reads.postpone_deadlines(pause);
         let Some(leading) = &mut self.leading else {
-            self.election_deadline = self.election_deadline + pause;
+            self.election.postpone(pause);
             return;
         };
         for progress in leading.progress.values_mut() {
@@ -51,6 +51,6 @@ impl Raft {
 
     /// Whether a pre-vote from `candidate` would depose a leader that is only busy.
     pub(super) fn waits_for_busy_leader(&self, candidate: NodeId, now: Time) -> bool {
-        now < self.leader_busy_until && self.leader != Some(candidate)
+        self.leader.is_busy(now) && !self.leader.is(candidate)
     }
 }

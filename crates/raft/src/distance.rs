@@ -89,7 +89,7 @@ impl Raft {
     /// Otherwise that to the farthest member.
     #[inline]
     pub fn round_trip(&self) -> Duration {
-        match self.leader {
+        match self.leader.id() {
             Some(leader) if leader != self.id => self.round_trip_to(leader),
             _ => self.farthest_member(),
         }
@@ -108,7 +108,7 @@ impl Raft {
     /// The maximum unacknowledged payload bytes for a member.
     pub fn window_bytes(&self, node: NodeId) -> usize {
         let extra = extra_window_bytes(self.round_trip_to(node));
-        self.options.max_inflight_bytes.saturating_add(extra).min(self.inflight_limit)
+        self.options.max_inflight_bytes.saturating_add(extra).min(self.repair.inflight_limit())
     }
 
     /// Whether this replica is so far from a member that it could be a slow leader.

@@ -10,10 +10,109 @@
 
 use std::time::Duration;
 
-use consort_core::{NodeId, Role, Time, planted};
+use consort_core::{NodeId, Random, Role, Time, planted};
 
+use crate::force::Forced;
 use crate::quorum::joint_agrees;
 use crate::{Ballot, Bug, Message, Raft};
+
+/// The election timer, the promise and the votes of the current campaign.
+#[derive(Debug)]
+pub(super) struct Election {
+    deadline: Time,
+    random: Random,
+    /// Until this time, an unsuccessful pre-vote is retried quickly.
+    early_until: Time,
+    /// See [`Raft::set_grace_period`].
+    grace_period: Duration,
+    /// Until this time, only the last known leader can get this replica's vote.
+    promise_until: Time,
+    /// The nodes that granted the current vote or pre-vote.
+    granted: Vec<NodeId>,
+    forced: Option<Box<Forced>>,
+}
+
+impl Election {
+    pub fn new(promise_until: Time, seed: u64) -> Election {
+        Election {
+            deadline: Time::NEVER,
+            random: Random::new(seed),
+            early_until: Time(0),
+            grace_period: Duration::ZERO,
+            promise_until,
+            granted: Vec::new(),
+            forced: None,
+        }
+    }
+
+    pub fn deadline(&self) -> Time {
+        self.deadline
+    }
+
+    pub fn set_deadline(&mut self, deadline: Time) {
+        self.deadline = deadline;
+    }
+
+    /// Sets the timer to a random time between one and two `timeout`s from now.
+    fn arm(&mut self, timeout: Duration, now: Time) {
+        self.deadline = now + timeout + self.random.duration_below(timeout);
+    }
+
+    pub fn postpone(&mut self, pause: Duration) {
+        self.deadline = self.deadline + pause;
+    }
+
+    /// Draws a number from the timer's generator, whose seed differs on every start.
+    pub fn draw_nonce(&mut self) -> u64 {
+        self.random.draw() >> 8
+    }
+
+    pub fn promise(&mut self, until: Time) {
+        self.promise_until = until;
+    }
+
+    pub fn promise_until(&self) -> Time {
+        self.promise_until
+    }
+
+    pub fn is_promised(&self, now: Time) -> bool {
+        now < self.promise_until
+    }
+
+    fn add_vote(&mut self, from: NodeId) {
+        if !self.has_vote_of(from) {
+            self.granted.push(from);
+        }
+    }
+
+    pub fn has_vote_of(&self, node: NodeId) -> bool {
+        self.granted.contains(&node)
+    }
+
+    pub fn clear_votes(&mut self) {
+        self.granted.clear();
+    }
+
+    /// Ends the campaign and stops the timer.
+    pub fn end(&mut self) {
+        self.deadline = Time::NEVER;
+        self.clear_votes();
+    }
+
+    /// Replaces the campaign by a term that needs no votes.
+    pub fn force(&mut self, forced: Forced) {
+        self.end();
+        self.forced = Some(Box::new(forced));
+    }
+
+    pub fn forced(&self) -> Option<&Forced> {
+        self.forced.as_deref()
+    }
+
+    pub fn take_forced(&mut self) -> Option<Box<Forced>> {
+        self.forced.take()
+    }
+}
 
 impl Raft {
     /// Campaigns now, if allowed. Used by the preferred leader on its first start.
@@ -22,7 +121,8 @@ impl Raft {
             // The votes are still on their way.
             return;
         }
-        if !self.is_leader() && !self.is_appointed() && self.may_campaign() && now >= self.promise_until {
+        if !self.is_leader() && !self.is_appointed() && self.may_campaign() && !self.election.is_promised(now)
+        {
             self.start_pre_vote(now);
         }
     }
@@ -33,47 +133,47 @@ impl Raft {
         if self.is_leader() {
             return self.suspect_member(node, now);
         }
-        if self.leader != Some(node) {
+        if !self.leader.is(node) {
             return;
         }
-        self.suspected = true;
-        self.leader_busy_until = Time(0);
-        let spread = self.random.duration_below(self.options.election_timeout / 4 + self.round_trip());
-        let soon = now.max(self.promise_until) + spread;
-        if self.quiesced || soon < self.election_deadline {
-            self.election_deadline = soon;
+        self.leader.suspect();
+        let spread =
+            self.election.random.duration_below(self.options.election_timeout / 4 + self.round_trip());
+        let soon = now.max(self.election.promise_until) + spread;
+        if self.is_quiesced() || soon < self.election.deadline {
+            self.election.deadline = soon;
         }
-        self.quiesced = false;
+        self.quiescence.end();
     }
 
     /// Sets how long a peer may be silent before it is suspected, for times when live nodes have recently
     /// stalled. Values below the election timeout have no effect. Promises and leases are unaffected.
     pub fn set_grace_period(&mut self, grace_period: Duration) {
-        self.grace_period = grace_period;
+        self.election.grace_period = grace_period;
     }
 
     pub(super) fn silence_timeout(&self) -> Duration {
-        self.reply_timeout().max(self.grace_period)
+        self.reply_timeout().max(self.election.grace_period)
     }
 
     /// Resets the election timer after a message from the leader.
     pub(super) fn expect_leader(&mut self, now: Time) {
         let timeout = self.silence_timeout();
-        self.election_deadline = now + timeout + self.random.duration_below(timeout);
+        self.election.arm(timeout, now);
     }
 
     /// Resets the election timer, which also paces retries.
     pub(super) fn arm_election_timer(&mut self, now: Time) {
         let timeout = self.options.election_timeout + self.round_trip() * 2;
-        self.election_deadline = now + timeout + self.random.duration_below(timeout);
+        self.election.arm(timeout, now);
     }
 
     /// After a start, campaigns as soon as others may grant votes unless a leader appears, ahead of their
     /// randomized timeouts. Peers may still be starting and miss the request, so it is retried without
     /// waiting for another timeout.
     pub fn campaign_early(&mut self, now: Time) {
-        self.early_until = now + self.options.election_timeout * self.options.early_timeouts;
-        self.election_deadline = now + self.options.election_timeout + self.options.heartbeat_interval;
+        self.election.early_until = now + self.options.election_timeout * self.options.early_timeouts;
+        self.election.deadline = now + self.options.election_timeout + self.options.heartbeat_interval;
         self.plant_no_promise(now);
     }
 
@@ -91,7 +191,7 @@ impl Raft {
             self.arm_election_timer(now);
             self.look_for_leader();
         } else {
-            self.election_deadline = Time::NEVER;
+            self.election.deadline = Time::NEVER;
         }
     }
 
@@ -100,14 +200,14 @@ impl Raft {
     pub fn may_campaign(&self) -> bool {
         self.memberships.is_voter_since(self.id, self.commit)
             && !self.is_removed()
-            && !self.disk_full
-            && !self.unadmitted
+            && !self.persistence.is_disk_full()
+            && !self.admission.is_pending()
     }
 
     /// Whether a committed entry removed this replica, at or after the index of the latest membership in its
     /// log. That membership is either the same entry or will never commit.
     pub fn is_removed(&self) -> bool {
-        self.removed_at > 0 && self.removed_at >= self.memberships.current_index()
+        self.memberships.is_removed()
     }
 
     fn start_pre_vote(&mut self, now: Time) {
@@ -116,13 +216,13 @@ impl Raft {
         }
         self.set_role(Role::PreCandidate);
         self.set_leader(None);
-        self.quiesced = false;
+        self.quiescence.end();
         self.arm_election_timer(now);
-        if now < self.early_until {
+        if now < self.election.early_until {
             // Retrying is harmless: a pre-vote binds no replica and raises no term.
-            self.election_deadline = now + self.options.heartbeat_interval;
+            self.election.deadline = now + self.options.heartbeat_interval;
         }
-        self.granted.clear();
+        self.election.clear_votes();
         let request = Message::PreVote {
             term: self.term() + 1,
             last_index: self.log.last_index(),
@@ -138,9 +238,9 @@ impl Raft {
         self.set_ballot(self.term() + 1, Some(self.id));
         self.set_role(Role::Candidate);
         self.set_leader(None);
-        self.quiesced = false;
+        self.quiescence.end();
         self.arm_election_timer(now);
-        self.granted.clear();
+        self.election.clear_votes();
         let request = Message::Vote {
             term: self.term(),
             last_index: self.log.last_index(),
@@ -173,11 +273,11 @@ impl Raft {
         }
         // A removed sender may know no leader, and would otherwise retry and hold up its requests forever.
         self.notify_removed(from);
-        if self.quiesced {
+        if self.is_quiesced() {
             self.wake_as_follower(from, now);
         } else if term <= self.term() {
             self.send(from, Message::Stale { term: self.term() });
-        } else if now >= self.promise_until
+        } else if !self.election.is_promised(now)
             && !self.waits_for_busy_leader(from, now)
             && self.is_up_to_date(last_index, last_term)
         {
@@ -211,7 +311,7 @@ impl Raft {
             self.on_lost_contact(from, now);
             return;
         }
-        if !transfer && now < self.promise_until {
+        if !transfer && self.election.is_promised(now) {
             return;
         }
         if self.is_unadmitted() {
@@ -223,7 +323,7 @@ impl Raft {
         if undecided && free && self.is_up_to_date(last_index, last_term) {
             self.ballot.vote = Some(from);
             self.set_role(Role::Follower);
-            self.quiesced = false;
+            self.quiescence.end();
             self.arm_election_timer(now);
             self.send_after_persist(from, Message::VoteGranted { term });
         }
@@ -250,9 +350,7 @@ impl Raft {
 
     pub(super) fn count_vote(&mut self, from: NodeId, now: Time) {
         if self.is_appointed() {
-            if !self.granted.contains(&from) {
-                self.granted.push(from);
-            }
+            self.election.add_vote(from);
             self.evaluate_candidacy(now);
         } else if self.record_vote(from) {
             self.become_leader(now);
@@ -261,11 +359,9 @@ impl Raft {
 
     /// Records a vote. Returns true if the votes form a quorum.
     fn record_vote(&mut self, from: NodeId) -> bool {
-        if !self.granted.contains(&from) {
-            self.granted.push(from);
-        }
+        self.election.add_vote(from);
         let (incoming, outgoing) = self.voter_sets();
-        joint_agrees(incoming, outgoing, |node| self.granted.contains(&node))
+        joint_agrees(incoming, outgoing, |node| self.election.has_vote_of(node))
     }
 
     /// Follows the leader that sent a message in `term`. Returns false if the term is stale and the message
@@ -278,18 +374,18 @@ impl Raft {
         self.advance_term(term, now);
         assert!(self.leading.is_none(), "{from:?} and this replica {:?} both lead in term {term}", self.id);
         assert!(
-            self.leader.is_none_or(|leader| leader == from),
+            self.leader.id().is_none_or(|leader| leader == from),
             "{from:?} and {:?} both lead in term {term}",
-            self.leader
+            self.leader.id()
         );
         self.set_role(Role::Follower);
-        if self.leader.is_none() {
+        if self.leader.id().is_none() {
             self.set_leader(Some(from));
         }
-        self.promise_until = now + self.options.election_timeout;
+        self.election.promise(now + self.options.election_timeout);
         self.expect_leader(now);
-        self.suspected = false;
-        self.quiesced = false;
+        self.leader.clear_suspicion();
+        self.quiescence.end();
         true
     }
 
@@ -309,11 +405,11 @@ impl Raft {
 
     /// Stops leading or campaigning and forgets the leader. The term is unchanged.
     pub(super) fn become_follower(&mut self, now: Time) {
-        if self.role != Role::Follower || self.quiesced {
+        if self.role != Role::Follower || self.is_quiesced() {
             self.arm_election_timer(now);
         }
-        self.quiesced = false;
-        self.suspected = false;
+        self.quiescence.end();
+        self.leader.clear_suspicion();
         if self.leading.take().is_some() {
             self.roll_back();
         }
@@ -334,17 +430,13 @@ impl Raft {
 
     /// Changes the known leader and refuses the reads sent to the previous one.
     pub(super) fn set_leader(&mut self, leader: Option<NodeId>) {
-        if self.leader == leader {
+        if self.leader.id() == leader {
             return;
         }
-        if self.leader.is_some() {
+        if self.leader.id().is_some() {
             self.refuse_pending_reads();
         }
-        self.leader = leader;
-        self.leader_busy_until = Time(0);
-        let round_seen = if planted!(self.options, Bug::RoundsOfFormerLeader) { self.round_seen } else { 0 };
-        // Each leader numbers its own rounds.
-        self.round_seen = round_seen;
+        self.leader.replace(leader, &self.options);
         self.outbox.role_changed = true;
     }
 
@@ -360,8 +452,8 @@ impl Raft {
     /// For `Bug::NoPromiseAfterRestart`: requests votes at once and retries until peers connect.
     pub(super) fn plant_no_promise(&mut self, _now: Time) {
         if planted!(self.options, Bug::NoPromiseAfterRestart) {
-            (self.promise_until, self.election_deadline) = (Time(0), _now);
-            self.early_until = _now + self.options.election_timeout * self.options.early_timeouts;
+            (self.election.promise_until, self.election.deadline) = (Time(0), _now);
+            self.election.early_until = _now + self.options.election_timeout * self.options.early_timeouts;
         }
     }
 }

@@ -3,7 +3,7 @@
 use consort_core::{EntryKind, NodeId, Time, Urgency, Write, planted};
 
 use crate::types::Effects;
-use crate::{Bug, Fetch, HardState, Membership, Message, Raft, ReadRefused};
+use crate::{Bug, Fetch, HardState, Membership, Message, Raft, ReadRefused, SnapshotMeta};
 
 /// Effects accumulated since the last [`Raft::finish`].
 #[derive(Debug, Default)]
@@ -24,13 +24,51 @@ pub(super) struct Outbox {
     pub sync_requested: bool,
 }
 
+/// How far the caller's table has followed the log.
+#[derive(Debug)]
+pub(super) struct TableProgress {
+    /// The snapshot from which the table was loaded.
+    loaded: SnapshotMeta,
+    /// The last index emitted for application.
+    handed_out: u64,
+    /// The last index that the table has applied.
+    applied: u64,
+}
+
+impl TableProgress {
+    pub fn new(loaded: SnapshotMeta, applied: u64) -> TableProgress {
+        TableProgress { loaded, handed_out: applied, applied }
+    }
+
+    pub fn loaded(&self) -> &SnapshotMeta {
+        &self.loaded
+    }
+
+    pub fn applied(&self) -> u64 {
+        self.applied
+    }
+
+    pub fn set_applied(&mut self, index: u64) {
+        assert!(index <= self.handed_out, "applied {index}, handed out {}", self.handed_out);
+        self.applied = index;
+    }
+
+    /// Takes back the entries after `index`.
+    pub fn roll_back(&mut self, index: u64) {
+        if self.handed_out > index {
+            self.handed_out = index;
+            self.applied = self.applied.min(index);
+        }
+    }
+}
+
 /// The number of entries by which the persisted commit index may lag.
 const COMMIT_HINT_ENTRIES: u64 = 256;
 
 impl Raft {
     /// Whether the next [`Raft::finish`] will return committed entries.
     pub fn has_more_to_apply(&self) -> bool {
-        self.handed_out < self.commit
+        self.table.handed_out < self.commit
     }
 
     /// Fills `effects` with the results of all inputs since the last call.
@@ -89,8 +127,9 @@ impl Raft {
         let commit = self.stable().min(self.log.durable());
         let commit =
             if planted!(self.options, Bug::CommitIndexAhead) { self.log.last_index() } else { commit };
-        let commit_is_stale = commit >= self.commit_written + COMMIT_HINT_ENTRIES && self.log.has_unwritten();
-        let admission_changed = self.unadmitted_on_disk != self.unadmitted;
+        let commit_is_stale =
+            commit >= self.persistence.commit_written() + COMMIT_HINT_ENTRIES && self.log.has_unwritten();
+        let admission_changed = self.admission.is_unwritten();
         let loss_count = self.loss_count_to_write();
         // Peers rely on this state, so it is synced at once even if acknowledgements need no sync.
         let mut is_urgent = self.persistence.written() != self.ballot
@@ -99,15 +138,14 @@ impl Raft {
             || self.persistence.loss_count_written() != loss_count
             || self.outbox.reset.is_some();
         if is_urgent || self.outbox.trim.is_some() || commit_is_stale {
-            self.unadmitted_on_disk = self.unadmitted;
-            self.commit_written = commit;
+            self.persistence.set_commit_written(commit);
             let ballot = self.ballot;
             let ballot = match planted!(self.options, Bug::VoteNotPersisted) {
                 true => self.persistence.durable(),
                 false => ballot,
             };
             let version = self.write_version();
-            let unadmitted = self.unadmitted;
+            let unadmitted = self.admission.write();
             let state =
                 HardState { term: ballot.term, vote: ballot.vote, commit, unadmitted, version, loss_count };
             effects.persist.push(Write::State { partition, state: state.encode() });
@@ -136,18 +174,18 @@ impl Raft {
             let token =
                 self.persistence.submit(self.log.written(), self.ballot, loss_count, self.version_written());
             effects.persist_token = Some(token);
-            if admission_changed && !self.unadmitted {
-                self.admitting = Some(token);
+            if admission_changed {
+                self.admission.submitted(token);
             }
         }
     }
 
     fn emit_committed(&mut self, effects: &mut Effects) {
-        let to = self.commit.min(self.handed_out + self.options.max_apply_entries.max(1));
-        effects.committed.reserve((to - self.handed_out) as usize);
-        while self.handed_out < to {
-            self.handed_out += 1;
-            let entry = self.log.get(self.handed_out);
+        let to = self.commit.min(self.table.handed_out + self.options.max_apply_entries.max(1));
+        effects.committed.reserve((to - self.table.handed_out) as usize);
+        while self.table.handed_out < to {
+            self.table.handed_out += 1;
+            let entry = self.log.get(self.table.handed_out);
             effects.committed.push(entry.expect("unapplied entries are in memory").clone());
         }
     }
@@ -163,7 +201,7 @@ impl Raft {
     /// Sends a reply that counts this replica towards the term's majority. It waits until the term is
     /// durable, so that a restart cannot forget the promise.
     pub(super) fn send_promise(&mut self, to: NodeId, message: Message) {
-        if self.persistence.durable().term == self.term() && self.admitting.is_none() {
+        if self.persistence.durable().term == self.term() && !self.admission.awaits_disk() {
             self.send(to, message);
         } else {
             self.send_after_persist(to, message);

@@ -27,21 +27,19 @@ impl Raft {
     /// Leads `term` without an election, once that term is durable. The last of `entries` must be a
     /// membership in which this replica votes. Does nothing while the group shows signs of a working leader.
     pub fn force_leadership(&mut self, term: u64, entries: Vec<ForcedEntry>, now: Time) {
-        let has_leader = now < self.promise_until || (self.is_leader() && !self.quiesced);
+        let has_leader = self.election.is_promised(now) || (self.is_leader() && !self.is_quiesced());
         if has_leader || term <= self.term() || self.is_appointed() || !self.log_covers_state() {
             return;
         }
         self.become_follower(now);
         self.ballot = Ballot { term, vote: Some(self.id) };
         self.set_role(Role::Candidate);
-        self.granted.clear();
-        self.election_deadline = Time::NEVER;
-        self.forced = Some(Box::new(Forced { term, entries }));
+        self.election.force(Forced { term, entries });
     }
 
     /// Called when the ballot is durable. Returns false if the term is an ordinary one.
     pub(super) fn lead_if_forced(&mut self, now: Time) -> bool {
-        let Some(forced) = self.forced.take().filter(|forced| forced.term == self.term()) else {
+        let Some(forced) = self.election.take_forced().filter(|forced| forced.term == self.term()) else {
             return false;
         };
         for entry in forced.entries {
@@ -56,7 +54,8 @@ impl Raft {
             };
             self.log.push(Entry { index, term, kind, payload });
         }
-        (self.unadmitted, self.removed_at) = (false, 0);
+        self.admission.waive();
+        self.memberships.forget_removal();
         self.become_leader(now);
         true
     }
@@ -71,23 +70,25 @@ impl Raft {
     }
 
     pub(super) fn awaits_forced_term(&self) -> bool {
-        self.role == Role::Candidate && self.forced.as_ref().is_some_and(|forced| forced.term == self.term())
+        self.role == Role::Candidate
+            && self.election.forced().is_some_and(|forced| forced.term == self.term())
     }
 
     /// Whether a forced term or a padded log still awaits the disk.
     pub fn is_being_forced(&self) -> bool {
-        self.awaits_forced_term() || (self.log_covers_state() && self.log.durable() < self.loaded.exact_at)
+        self.awaits_forced_term()
+            || (self.log_covers_state() && self.log.durable() < self.table.loaded().exact_at)
     }
 
     /// Forgets a report of this replica's removal, whose entry may be lost with the majority.
     pub fn forget_removal(&mut self, now: Time) {
-        if std::mem::take(&mut self.removed_at) > 0 && !self.is_leader() {
+        if self.memberships.forget_removal() && !self.is_leader() {
             self.arm_election_timer(now);
         }
     }
 
     pub fn may_vote(&self) -> bool {
-        !self.unadmitted
+        !self.admission.is_pending()
     }
 
     /// The first index and the number of each term in the log.

@@ -137,8 +137,7 @@ impl Raft {
     pub(super) fn become_leader(&mut self, now: Time) {
         self.set_role(Role::Leader);
         self.set_leader(Some(self.id));
-        self.election_deadline = Time::NEVER;
-        self.granted.clear();
+        self.election.end();
         self.leading = Some(Box::new(LeaderState {
             progress: BTreeMap::new(),
             first_index: self.log.last_index() + 1,
@@ -191,7 +190,7 @@ impl Raft {
     }
 
     pub(super) fn on_leader_tick(&mut self, now: Time) {
-        if self.quiesced {
+        if self.quiescence.is_quiesced() {
             return;
         }
         if now >= self.quorum_deadline() && self.checks_quorum() {
@@ -299,7 +298,7 @@ impl Raft {
         // A diverged replica may report a commit index beyond this log.
         let commit = commit.min(self.log.last_index());
         let Some(leading) = &mut self.leading else { return };
-        let disagrees = self.quiesced && !quiesced && round >= leading.quiesce_round;
+        let disagrees = self.quiescence.is_quiesced() && !quiesced && round >= leading.quiesce_round;
         let Some(progress) = leading.progress.get_mut(&from) else { return };
         progress.commit_known = progress.commit_known.max(commit);
         progress.paused = disk_full;
@@ -331,16 +330,14 @@ impl Raft {
         if !std::mem::take(&mut leading.heartbeat_due) || leading.progress.is_empty() {
             return;
         }
-        let round = leading.rounds.open(now);
-        if self.quiesced {
+        let (round, quiesced) = (leading.rounds.open(now), self.quiescence.is_quiesced());
+        if quiesced {
             leading.quiesce_round = round;
         }
         for (&node, progress) in &mut leading.progress {
             let commit = stable.min(progress.match_index);
             progress.commit_sent = progress.commit_sent.max(commit);
-            self.outbox
-                .send
-                .push((node, Message::Heartbeat { term, round, commit, quiesced: self.quiesced }));
+            self.outbox.send.push((node, Message::Heartbeat { term, round, commit, quiesced }));
         }
     }
 
@@ -353,19 +350,17 @@ impl Raft {
         suspected: bool,
     ) {
         self.on_commit(commit);
-        if quiesced && round >= self.round_seen && !suspected {
+        if self.leader.record_heartbeat(round, quiesced, suspected) {
             self.quiesce_at(commit);
         }
-        self.suspected = suspected && quiesced;
-        self.round_seen = self.round_seen.max(round);
         self.send_promise(
             from,
             Message::HeartbeatOk {
                 term: self.term(),
                 round,
                 commit: self.commit_to_report(),
-                quiesced: self.quiesced,
-                disk_full: self.disk_full,
+                quiesced: self.quiescence.is_quiesced(),
+                disk_full: self.persistence.is_disk_full(),
             },
         );
         self.request_log_end(from);

@@ -13,6 +13,7 @@
 //! Start reading at `message`, then by operation: `elect` (votes, timeouts), `lead` (heartbeats, rounds,
 //! check-quorum), `write` (append, commit), `read` (lease, read index), `repair` (probe, fetch, snapshot),
 //! `membership`, `transfer` and `quiescence`. They build on `log`, `progress` and `persist`.
+//! [`Raft`] composes parts that these modules define.
 
 mod admission;
 mod batching;
@@ -23,6 +24,7 @@ mod elect;
 mod finish;
 mod force;
 pub mod group;
+mod known_leader;
 mod lead;
 mod log;
 mod membership;
@@ -43,26 +45,28 @@ mod types;
 mod write;
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use admission::Admission;
 use batching::Batching;
 pub use batching::{Backlog, Deferral};
 pub use bug::Bug;
-use consort_core::{Entry, EntryKind, NodeId, PartitionId, PersistToken, Random, Role, Time, planted};
-use finish::Outbox;
+use consort_core::{Entry, NodeId, PartitionId, PersistToken, Role, Time, planted};
+use elect::Election;
+use finish::{Outbox, TableProgress};
 pub use force::ForcedEntry;
+use known_leader::KnownLeader;
 use lead::LeaderState;
 use log::Log;
 use membership::Memberships;
 pub use message::Message;
 use persist::{Ballot, Persistence};
 pub use primary::Lag;
+use quiescence::Quiescence;
 use read::Reads;
+use repair::Repair;
 pub use types::{
     Effects, Fetch, HardState, Initial, Membership, Options, ProposeRefused, ReadRefused, SnapshotMeta,
 };
-
-use crate::throttle::Throttle;
 
 /// One replica of one group.
 #[derive(Debug)]
@@ -70,75 +74,30 @@ pub struct Raft {
     id: NodeId,
     partition: PartitionId,
     options: Options,
-    random: Random,
+    distances: Arc<distance::Distances>,
 
     ballot: Ballot,
     /// Never `Learner`, which is a follower without a vote; see [`Raft::role`].
     role: Role,
-    leader: Option<NodeId>,
+    leader: KnownLeader,
     /// `Some` exactly while `role` is `Leader`.
     leading: Option<Box<LeaderState>>,
-    /// The nodes that granted the current vote or pre-vote.
-    granted: Vec<NodeId>,
-    /// Until this time, only the last known leader can get this replica's vote.
-    promise_until: Time,
-    election_deadline: Time,
-    /// Until this time, an unsuccessful pre-vote is retried quickly.
-    early_until: Time,
-    /// Until this time the leader is known to be busy.
-    leader_busy_until: Time,
-    /// Whether the leader may be dead; cleared by its next message.
-    suspected: bool,
-    /// The latest round received from the current leader.
-    round_seen: u64,
-    /// The membership at this committed index excludes this replica, which may not have that entry yet.
-    removed_at: u64,
-    /// See [`Raft::set_grace_period`].
-    grace_period: Duration,
-    distances: Arc<distance::Distances>,
-    inflight_limit: usize,
-    quiesced: bool,
-    disk_full: bool,
-    batching: Batching,
-    /// Whether pending work prevents the group from quiescing.
-    busy: bool,
-    /// The rate limit for sending old entries to new members, and whether a send is waiting for it.
-    copy_throttle: Throttle,
-    copy_throttled: bool,
-    /// Whether this replica has joined but may not vote yet, because it lacks entries committed before it
-    /// joined.
-    unadmitted: bool,
-    /// The highest `admitted` value of the appends accepted since the start.
-    admission: Option<u64>,
-    /// Whether the hard state on disk still marks this replica as unadmitted.
-    unadmitted_on_disk: bool,
-    /// The batch that makes this replica's recent admission durable.
-    admitting: Option<PersistToken>,
+    election: Election,
+    admission: Admission,
+    quiescence: Quiescence,
 
     log: Log,
     persistence: Persistence,
     memberships: Memberships,
     commit: u64,
-    /// The commit index last emitted for persistence.
-    commit_written: u64,
-    /// The last index emitted for application.
-    handed_out: u64,
-    /// The first index of the entries being read back from disk.
-    fetching: Option<u64>,
+    table: TableProgress,
+    batching: Batching,
+    repair: Repair,
     reads: Reads,
-    /// See [`HardState::version`].
-    version_at_start: u64,
-    /// See [`HardState::loss_count`].
-    loss_count_at_start: Option<u64>,
-    /// Writes found on disk that the primary does not have.
-    diverged: Vec<Entry>,
-    /// The snapshot from which the state was loaded.
-    loaded: SnapshotMeta,
+
+    recovered: primary::Recovered,
     /// `Some` if leaders are appointed rather than elected.
     appointed: Option<Box<primary::Appointed>>,
-    forced: Option<Box<force::Forced>>,
-    /// The last index that the table has applied.
-    applied_by_table: u64,
     outbox: Outbox,
 }
 
@@ -162,8 +121,8 @@ impl Raft {
         assert!(applied <= commit, "applied index {applied} exceeds commit index {commit}");
         // A replica that has never persisted anything has made no promise.
         let is_new = hard_state == HardState::default() && entries.is_empty();
-        let diverged = primary::divergence::divergent_entries(&snapshot, &entries);
-        let diverged = diverged.filter(|entry| entry.kind == EntryKind::Normal).collect();
+        let promise_until = if is_new { Time(0) } else { now + options.election_timeout };
+        let recovered = primary::Recovered::new(&hard_state, &snapshot, &entries);
         let (entries, reset) = repair::entries_after(&snapshot, entries);
         let memberships = Memberships::new(&snapshot, &entries);
         let mut log = Log::new(snapshot.index, snapshot.term, options.memory_tail_bytes);
@@ -175,51 +134,24 @@ impl Raft {
         let mut raft = Raft {
             id,
             partition,
-            random: Random::new(seed),
+            distances: Arc::default(),
             ballot: Ballot { term, vote },
             role: Role::Follower,
-            leader: None,
+            leader: KnownLeader::default(),
             leading: None,
-            granted: Vec::new(),
-            promise_until: if is_new { Time(0) } else { now + options.election_timeout },
-            election_deadline: Time::NEVER,
-            early_until: Time(0),
-            leader_busy_until: Time(0),
-            suspected: false,
-            round_seen: 0,
-            removed_at: 0,
-            grace_period: Duration::ZERO,
-            distances: Arc::default(),
-            inflight_limit: usize::MAX,
-            quiesced: false,
-            disk_full: false,
-            batching: Batching::default(),
-            busy: false,
-            copy_throttle: Throttle::default(),
-            copy_throttled: false,
-            unadmitted: hard_state.unadmitted,
-            admission: None,
-            unadmitted_on_disk: hard_state.unadmitted,
-            admitting: None,
+            election: Election::new(promise_until, seed),
+            admission: Admission::new(hard_state.unadmitted),
+            quiescence: Quiescence::default(),
             log,
-            persistence: Persistence::new(
-                Ballot { term: hard_state.term, vote: hard_state.vote },
-                hard_state.loss_count,
-                hard_state.version,
-            ),
+            persistence: Persistence::new(&hard_state),
             memberships,
             commit,
-            commit_written: hard_state.commit,
-            handed_out: applied,
-            fetching: None,
+            table: TableProgress::new(snapshot, applied),
+            batching: Batching::default(),
+            repair: Repair::new(),
             reads: Reads::new(seed),
-            version_at_start: hard_state.version,
-            loss_count_at_start: hard_state.loss_count,
-            diverged,
+            recovered,
             appointed: None,
-            forced: None,
-            applied_by_table: applied,
-            loaded: snapshot,
             outbox: Outbox { reset, role_changed: true, ..Outbox::default() },
             options,
         };
@@ -241,7 +173,7 @@ impl Raft {
     }
 
     pub fn leader(&self) -> Option<NodeId> {
-        self.leader
+        self.leader.id()
     }
 
     pub fn is_leader(&self) -> bool {
@@ -293,10 +225,6 @@ impl Raft {
         if self.leader_may_lack_committed() { self.log.terms_up_to(index) } else { Vec::new() }
     }
 
-    pub fn keep_awake(&mut self, busy: bool) {
-        self.busy = busy;
-    }
-
     /// Returns true if others may count on this replica's log, because it is in the latest membership it
     /// knows to be committed or in a later one. A later one may have been committed long ago, which a
     /// restarted replica cannot know.
@@ -345,7 +273,7 @@ impl Raft {
                 }
             }
             Message::Heartbeat { term, round, commit, quiesced } => {
-                let suspected = self.suspected;
+                let suspected = self.leader.is_suspected();
                 if self.follow(from, term, now) {
                     self.on_heartbeat(from, round, commit, quiesced, suspected);
                 }
@@ -393,7 +321,7 @@ impl Raft {
     /// Records that all [`Effects::persist`] batches up to and including `token` are durable.
     pub fn persisted(&mut self, token: PersistToken, now: Time) {
         let Some(index) = self.persistence.complete(token) else { return };
-        self.admitting.take_if(|admitting| *admitting <= token);
+        self.admission.persisted(token);
         self.log.set_durable(index);
         self.report_durable();
         self.admit_if_caught_up();
@@ -408,43 +336,30 @@ impl Raft {
 
     /// Records that the table has applied all entries up to `index`, so that their memory may be released.
     pub fn applied(&mut self, index: u64) {
-        assert!(index <= self.handed_out, "applied {index}, handed out {}", self.handed_out);
-        self.applied_by_table = index;
+        self.table.set_applied(index);
         self.log.set_applied(index.min(self.stable()).max(self.log.applied()));
     }
 
     /// While the disk is full, the replica does not accept entries, campaign or propose.
     pub fn set_disk_full(&mut self, full: bool) {
-        self.disk_full = full;
-    }
-
-    /// Limits the rate at which old entries are sent to new members; 0 is unlimited.
-    pub fn set_copy_rate(&mut self, bytes_per_second: u64) {
-        self.copy_throttle.bytes_per_second = bytes_per_second;
-    }
-
-    /// Caps [`Raft::window_bytes`].
-    pub fn set_max_inflight_bytes(&mut self, bytes: usize) {
-        self.inflight_limit = bytes;
+        self.persistence.set_disk_full(full);
     }
 
     pub fn wake_at(&self) -> Time {
         let own = match &self.leading {
-            Some(_) if self.quiesced => Time::NEVER,
+            Some(_) if self.is_quiesced() => Time::NEVER,
             Some(leading) if !self.checks_quorum() => leading.wake_at(),
             Some(leading) => leading.wake_at().min(self.quorum_deadline()),
-            None => self.election_deadline,
+            None => self.election.deadline(),
         };
-        // The flag may be left over from an earlier leadership.
-        let copy_throttled = self.copy_throttled && self.leading.is_some();
-        let copy_at = if copy_throttled { self.copy_throttle.ready_at() } else { Time::NEVER };
-        own.min(self.reads.wake_at(self.leader.is_some())).min(copy_at)
+        let copy_at = if self.is_leader() { self.repair.wake_at() } else { Time::NEVER };
+        own.min(self.reads.wake_at(self.leader.id().is_some())).min(copy_at)
     }
 
     pub fn tick(&mut self, now: Time) {
         if self.is_leader() {
             self.on_leader_tick(now);
-        } else if now >= self.election_deadline {
+        } else if now >= self.election.deadline() {
             self.on_election_timeout(now);
         }
         self.on_read_tick(now);

@@ -14,11 +14,14 @@ use crate::{Bug, Membership, ProposeRefused, Raft, SnapshotMeta};
 pub(super) struct Memberships {
     /// Sorted by index. The first is the snapshot's, or otherwise precedes every index that can be queried.
     history: Vec<(u64, Membership)>,
+    /// The membership at this committed index excludes this replica, which may not have that entry yet.
+    removed_at: u64,
 }
 
 impl Memberships {
     pub fn new(snapshot: &SnapshotMeta, entries: &Packed) -> Memberships {
-        let mut memberships = Memberships { history: vec![(snapshot.index, snapshot.membership.clone())] };
+        let history = vec![(snapshot.index, snapshot.membership.clone())];
+        let mut memberships = Memberships { history, removed_at: 0 };
         for entry in
             entries.runs().iter().filter(|run| run.kind == EntryKind::Membership).flat_map(Run::entries)
         {
@@ -85,6 +88,21 @@ impl Memberships {
     pub fn forget_before(&mut self, index: u64) {
         let keep_from = self.history.iter().rposition(|(from, _)| *from <= index).unwrap_or(0);
         self.history.drain(..keep_from);
+    }
+
+    /// Restarts the history at a received snapshot.
+    pub fn restore(&mut self, snapshot: &SnapshotMeta) {
+        self.history = vec![(snapshot.index, snapshot.membership.clone())];
+    }
+
+    /// See [`Raft::is_removed`].
+    pub fn is_removed(&self) -> bool {
+        self.removed_at > 0 && self.removed_at >= self.current_index()
+    }
+
+    /// Returns true if a removal had been reported.
+    pub fn forget_removal(&mut self) -> bool {
+        std::mem::take(&mut self.removed_at) > 0
     }
 }
 
@@ -191,7 +209,7 @@ impl Raft {
 
     pub(super) fn on_removed(&mut self, term: u64, index: u64, now: Time) {
         self.advance_term(term, now);
-        self.removed_at = self.removed_at.max(index);
+        self.memberships.removed_at = self.memberships.removed_at.max(index);
     }
 }
 

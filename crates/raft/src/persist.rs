@@ -8,6 +8,8 @@ use std::collections::VecDeque;
 
 use consort_core::{NodeId, PersistToken};
 
+use crate::HardState;
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ballot {
     pub term: u64,
@@ -33,11 +35,16 @@ pub(super) struct Persistence {
     loss_count_written: Option<u64>,
     loss_count_durable: Option<u64>,
     version_durable: u64,
+    /// The commit index last emitted for persistence.
+    commit_written: u64,
+    disk_full: bool,
 }
 
 impl Persistence {
-    /// The arguments must already be durable.
-    pub fn new(ballot: Ballot, loss_count: Option<u64>, version: u64) -> Persistence {
+    /// `state` must already be durable.
+    pub fn new(state: &HardState) -> Persistence {
+        let HardState { term, vote, commit, version, loss_count, .. } = *state;
+        let ballot = Ballot { term, vote };
         Persistence {
             last_number: 0,
             in_flight: VecDeque::new(),
@@ -46,7 +53,25 @@ impl Persistence {
             loss_count_written: loss_count,
             loss_count_durable: loss_count,
             version_durable: version,
+            commit_written: commit,
+            disk_full: false,
         }
+    }
+
+    pub fn is_disk_full(&self) -> bool {
+        self.disk_full
+    }
+
+    pub fn set_disk_full(&mut self, full: bool) {
+        self.disk_full = full;
+    }
+
+    pub fn commit_written(&self) -> u64 {
+        self.commit_written
+    }
+
+    pub fn set_commit_written(&mut self, commit: u64) {
+        self.commit_written = commit;
     }
 
     pub fn loss_count_written(&self) -> Option<u64> {

@@ -13,9 +13,30 @@ use consort_core::{NodeId, Time};
 use crate::progress::Progress;
 use crate::{Message, Raft};
 
-impl Raft {
+#[derive(Debug, Default)]
+pub(super) struct Quiescence {
+    quiesced: bool,
+    /// Whether pending work prevents the group from quiescing.
+    kept_awake: bool,
+}
+
+impl Quiescence {
     pub fn is_quiesced(&self) -> bool {
         self.quiesced
+    }
+
+    pub fn end(&mut self) {
+        self.quiesced = false;
+    }
+}
+
+impl Raft {
+    pub fn is_quiesced(&self) -> bool {
+        self.quiescence.quiesced
+    }
+
+    pub fn keep_awake(&mut self, busy: bool) {
+        self.quiescence.kept_awake = busy;
     }
 
     /// Records activity on the leader and wakes the group if it is quiesced.
@@ -24,10 +45,10 @@ impl Raft {
         let next_heartbeat = self.next_heartbeat(now);
         let Some(leading) = &mut self.leading else { return };
         leading.active_at = now;
-        if !self.quiesced {
+        if !self.quiescence.quiesced {
             return;
         }
-        self.quiesced = false;
+        self.quiescence.end();
         leading.woken_after_round = leading.rounds.latest();
         leading.heartbeat_due = true;
         leading.heartbeat_at = next_heartbeat;
@@ -52,25 +73,25 @@ impl Raft {
             && leading.transfer.is_none()
             && !self.memberships.current().is_joint()
             && !self.reads.has_pending()
-            && !self.busy
+            && !self.quiescence.kept_awake
             && self.is_fully_in_sync()
             && !leading.progress.keys().any(|&node| self.lacks_version_confirmation(node))
             && leading.progress.values().all(is_caught_up);
-        self.quiesced = idle;
+        self.quiescence.quiesced = idle;
     }
 
     pub(super) fn quiesce_at(&mut self, commit: u64) {
         if self.commit != commit || self.log.last_index() != commit || self.reads.has_pending() {
             return;
         }
-        self.quiesced = true;
-        self.election_deadline = Time::NEVER;
+        self.quiescence.quiesced = true;
+        self.election.set_deadline(Time::NEVER);
     }
 
     /// On the leader: handles a sign that `from` has lost contact with it.
     pub(super) fn on_lost_contact(&mut self, from: NodeId, now: Time) {
         if self.membership().contains(from) {
-            if self.quiesced {
+            if self.quiescence.quiesced {
                 self.wake_up(now);
             }
         } else {
@@ -84,10 +105,10 @@ impl Raft {
         if !self.membership().contains(from) {
             return;
         }
-        self.quiesced = false;
-        self.promise_until = now + self.options.election_timeout;
+        self.quiescence.end();
+        self.election.promise(now + self.options.election_timeout);
         self.expect_leader(now);
-        if let Some(leader) = self.leader {
+        if let Some(leader) = self.leader.id() {
             self.send(leader, Message::Wake { term: self.term() });
         }
     }
@@ -103,9 +124,9 @@ impl Raft {
         self.advance_term(term, now);
         if self.is_leader() {
             self.on_lost_contact(from, now);
-        } else if self.quiesced {
+        } else if self.quiescence.quiesced {
             self.wake_as_follower(from, now);
-        } else if self.leader == Some(from) && self.is_async() {
+        } else if self.leader.is(from) && self.is_async() {
             // The primary is requesting an immediate sync.
             self.outbox.sync_requested |= self.log.durable() < self.log.last_index();
         }

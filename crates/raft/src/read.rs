@@ -93,8 +93,8 @@ impl Raft {
         self.reads.fresh.push(ticket);
         if self.is_leader() {
             self.wake_up(now);
-        } else if self.quiesced {
-            self.quiesced = false;
+        } else if self.is_quiesced() {
+            self.quiescence.end();
             self.arm_election_timer(now);
         }
     }
@@ -121,7 +121,7 @@ impl Raft {
     pub(super) fn raw_lease_until(&self) -> Time {
         let Some(leading) = &self.leading else { return Time(0) };
         let handing_over = leading.lease_released || leading.transfer.is_some();
-        if (handing_over && !planted!(self.options, Bug::LeaseDuringTransfer)) || self.quiesced {
+        if (handing_over && !planted!(self.options, Bug::LeaseDuringTransfer)) || self.is_quiesced() {
             return Time(0);
         }
         if leading.rounds.confirmed() == u64::MAX {
@@ -217,7 +217,7 @@ impl Raft {
     }
 
     pub(super) fn request_read_index(&mut self, now: Time) {
-        let Some(leader) = self.leader.filter(|&leader| leader != self.id) else { return };
+        let Some(leader) = self.leader.id().filter(|&leader| leader != self.id) else { return };
         if self.reads.fresh.is_empty() {
             return;
         }
@@ -231,7 +231,7 @@ impl Raft {
     }
 
     pub(super) fn on_read_index_ok(&mut self, from: NodeId, term: u64, batch: u64, index: u64) {
-        if term != self.term() || self.leader != Some(from) {
+        if term != self.term() || !self.leader.is(from) {
             return;
         }
         if let Some(position) = self.reads.requested.iter().position(|requested| requested.number == batch)
@@ -260,7 +260,7 @@ impl Raft {
     }
 
     pub(super) fn on_read_tick(&mut self, now: Time) {
-        if self.leader.is_none() && !self.reads.fresh.is_empty() && now >= self.reads.fresh_deadline {
+        if self.leader.id().is_none() && !self.reads.fresh.is_empty() && now >= self.reads.fresh_deadline {
             let tickets = std::mem::take(&mut self.reads.fresh);
             self.outbox.reads.extend(tickets.into_iter().map(|ticket| (ticket, Err(ReadRefused))));
         }
@@ -272,7 +272,7 @@ impl Raft {
             let Some(batch) = self.reads.requested.pop_front() else { break };
             self.outbox.reads.extend(batch.tickets.into_iter().map(|ticket| (ticket, Err(ReadRefused))));
         }
-        let Some(leader) = self.leader else { return };
+        let Some(leader) = self.leader.id() else { return };
         let term = self.ballot.term;
         for batch in self.reads.requested.iter_mut().filter(|batch| now >= batch.retry_at) {
             batch.retry_at = now + self.options.heartbeat_interval * 2;

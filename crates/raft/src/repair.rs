@@ -6,8 +6,10 @@
 
 use consort_core::{Entry, NodeId, Packed, Time, planted};
 
+use crate::finish::TableProgress;
 use crate::log::ReadResult;
 use crate::progress::{Mode, Progress};
+use crate::throttle::Throttle;
 use crate::{Bug, Fetch, Message, Raft, SnapshotMeta};
 
 /// A new member that lacks at most this many entries is not throttled.
@@ -17,12 +19,63 @@ const THROTTLED_APPEND_BYTES: usize = 64 << 10;
 /// The maximum payload of a probe to a distant member. Each heartbeat that overtakes a probe repeats it.
 const DISTANT_PROBE_BYTES: usize = 4 << 10;
 
+/// The limits on sending entries, and the read from disk that is in progress.
+#[derive(Debug)]
+pub(super) struct Repair {
+    inflight_limit: usize,
+    /// The rate limit for sending old entries to new members, and whether a send is waiting for it.
+    copy_throttle: Throttle,
+    copy_throttled: bool,
+    /// The first index of the entries being read back from disk.
+    fetching: Option<u64>,
+}
+
+impl Repair {
+    pub fn new() -> Repair {
+        Repair {
+            inflight_limit: usize::MAX,
+            copy_throttle: Throttle::default(),
+            copy_throttled: false,
+            fetching: None,
+        }
+    }
+
+    pub fn inflight_limit(&self) -> usize {
+        self.inflight_limit
+    }
+
+    /// See [`Throttle::credit_growth`].
+    pub fn credit_growth(&mut self, bytes: usize) {
+        self.copy_throttle.credit_growth(bytes);
+    }
+
+    pub fn is_fetching(&self) -> bool {
+        self.fetching.is_some()
+    }
+
+    /// When a throttled send may go on. Only meaningful on a leader, since it may be left over from an
+    /// earlier leadership.
+    pub fn wake_at(&self) -> Time {
+        if self.copy_throttled { self.copy_throttle.ready_at() } else { Time::NEVER }
+    }
+}
+
 impl Raft {
+    /// Limits the rate at which old entries are sent to new members; 0 is unlimited.
+    pub fn set_copy_rate(&mut self, bytes_per_second: u64) {
+        self.repair.copy_throttle.bytes_per_second = bytes_per_second;
+    }
+
+    /// Caps [`Raft::window_bytes`].
+    pub fn set_max_inflight_bytes(&mut self, bytes: usize) {
+        self.repair.inflight_limit = bytes;
+    }
+
     /// Sends each member its missing entries, within the window, and the commit index.
     pub(super) fn replicate(&mut self, now: Time) {
         let Some(mut leading) = self.leading.take() else { return };
         let mut waits_for_disk = Vec::new();
-        self.copy_throttled = false;
+        self.repair.copy_throttled = false;
         self.batching.unnotified = 0;
         for (&node, progress) in &mut leading.progress {
             let mut round = || leading.rounds.open(now);
@@ -86,8 +139,8 @@ impl Raft {
             && progress.has_capacity(self.window_bytes(node))
         {
             let is_throttled = is_new && self.log.released() - progress.next_index > THROTTLE_LAG_ENTRIES;
-            if is_throttled && !self.copy_throttle.allows(now) {
-                self.copy_throttled = true;
+            if is_throttled && !self.repair.copy_throttle.allows(now) {
+                self.repair.copy_throttled = true;
                 return None;
             }
             let limit = if is_throttled { THROTTLED_APPEND_BYTES } else { usize::MAX };
@@ -95,7 +148,7 @@ impl Raft {
             match self.log.read(progress.next_index, max_bytes) {
                 ReadResult::Entries(entries) => {
                     if is_throttled {
-                        self.copy_throttle.spend(entries.iter().map(Entry::size).sum(), now);
+                        self.repair.copy_throttle.spend(entries.iter().map(Entry::size).sum(), now);
                     }
                     self.send_append(node, progress, round, entries);
                 }
@@ -183,27 +236,31 @@ impl Raft {
     /// result.
     fn start_next_fetch(&mut self, served: &mut NodeId, waiting: &[(NodeId, Fetch)]) {
         if waiting.is_empty() {
-            if !self.copy_throttled {
+            if !self.repair.copy_throttled {
                 self.log.clear_fetched();
             }
             return;
         }
-        if self.fetching.is_some() {
+        if self.repair.is_fetching() {
             return;
         }
         let next = waiting.iter().find(|(node, _)| node > served).or(waiting.first());
         if let Some(&(node, fetch)) = next {
             *served = node;
-            self.fetching = Some(fetch.from);
-            self.outbox.fetch = Some(fetch);
+            self.start_fetch(fetch);
         }
+    }
+
+    pub(super) fn start_fetch(&mut self, fetch: Fetch) {
+        self.repair.fetching = Some(fetch.from);
+        self.outbox.fetch = Some(fetch);
     }
 
     /// Delivers the entries requested by [`Effects::fetch`](super::Effects::fetch); empty if they were
     /// trimmed.
     pub fn fetched(&mut self, from: u64, entries: Vec<Entry>, _now: Time) {
-        if self.fetching == Some(from) {
-            self.fetching = None;
+        if self.repair.fetching == Some(from) {
+            self.repair.fetching = None;
         }
         let Some(mut leading) = self.leading.take() else { return self.take_divergent(from, entries) };
         if entries.first().is_some_and(|entry| entry.index == from) {
@@ -290,13 +347,11 @@ impl Raft {
         if self.is_leader() || meta.index <= self.commit {
             return false;
         }
-        if self.quiesced {
-            self.quiesced = false;
+        if self.is_quiesced() {
+            self.quiescence.end();
             self.arm_election_timer(now);
         }
-        self.loaded = meta.clone();
-        self.handed_out = meta.index;
-        self.applied_by_table = meta.index;
+        self.table = TableProgress::new(meta.clone(), meta.index);
         if self.log.term_at(meta.index) == Some(meta.term)
             && !planted!(self.options, Bug::SnapshotDropsSuffix)
         {
@@ -308,7 +363,7 @@ impl Raft {
         self.log.reset(meta.index, meta.term, &meta.terms);
         self.persistence.reset(meta.index);
         if self.logs_membership() {
-            self.memberships = crate::Memberships::new(meta, &Packed::default());
+            self.memberships.restore(meta);
             self.outbox.memberships.push((meta.index, meta.membership.clone(), true));
         }
         self.outbox.reset = Some(meta.index);

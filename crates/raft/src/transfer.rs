@@ -20,7 +20,7 @@ pub(super) struct Transfer {
 impl Raft {
     /// The transfer is aborted after an election timeout.
     pub fn transfer(&mut self, to: NodeId, now: Time) -> Result<(), ProposeRefused> {
-        let (known_leader, timeout) = (self.leader, self.reply_timeout());
+        let (known_leader, timeout) = (self.leader.id(), self.reply_timeout());
         let is_voter = self.membership().voters.contains(&to) && to != self.id;
         let Some(leading) = &mut self.leading else { return Err(ProposeRefused::NotLeader(known_leader)) };
         if leading.transfer.is_some() {
@@ -59,7 +59,7 @@ impl Raft {
         let Some(leading) = &mut self.leading else { return };
         let Some(transfer) = &leading.transfer else { return };
         let caught_up = leading.progress.get(&transfer.to).is_some_and(|progress| progress.held == last);
-        let applied = if relaxed { self.applied_by_table } else { self.log.applied() };
+        let applied = if relaxed { self.table.applied() } else { self.log.applied() };
         let drained = applied == last && (!reads || now >= transfer.read_grace_until);
         if caught_up && drained && (heartbeat || !leading.lease_released) {
             leading.lease_released = true;
@@ -75,7 +75,7 @@ impl Raft {
         if self.is_appointed() {
             return;
         }
-        let follows = self.role == Role::Follower && self.leader == Some(from) && term == self.term();
+        let follows = self.role == Role::Follower && self.leader.is(from) && term == self.term();
         if follows && self.may_campaign() {
             self.start_campaign(true, now);
         }

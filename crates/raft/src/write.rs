@@ -46,11 +46,11 @@ impl Raft {
     }
 
     pub(super) fn may_propose(&self) -> Result<(), ProposeRefused> {
-        let Some(leading) = &self.leading else { return Err(ProposeRefused::NotLeader(self.leader)) };
+        let Some(leading) = &self.leading else { return Err(ProposeRefused::NotLeader(self.leader.id())) };
         if leading.transfer.is_some() {
             return Err(ProposeRefused::Transferring);
         }
-        if self.disk_full {
+        if self.persistence.is_disk_full() {
             return Err(ProposeRefused::DiskFull);
         }
         Ok(())
@@ -62,7 +62,7 @@ impl Raft {
 
     pub(super) fn append_own(&mut self, kind: EntryKind, payload: Bytes, now: Time) -> u64 {
         let index = self.log.last_index() + 1;
-        self.copy_throttle.credit_growth(payload.len());
+        self.repair.credit_growth(payload.len());
         self.record_unstable(index, payload.len(), now);
         self.log.push(Entry { index, term: self.term(), kind, payload });
         if kind != EntryKind::Normal {
@@ -84,7 +84,7 @@ impl Raft {
         if !are_well_formed(prev_index, self.term(), &entries) || self.has_diverged() {
             return false;
         }
-        if self.disk_full && !entries.is_empty() {
+        if self.persistence.is_disk_full() && !entries.is_empty() {
             self.reject_append(from, round, previous, true);
             return false;
         }

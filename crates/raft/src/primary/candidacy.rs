@@ -22,8 +22,8 @@ impl Raft {
         self.outbox.role_changed = true;
         self.set_role(Role::Candidate);
         self.set_leader(None);
-        self.quiesced = false;
-        self.granted.clear();
+        self.quiescence.end();
+        self.election.clear_votes();
         let grace_period = self.reply_timeout();
         let Some(appointed) = &mut self.appointed else { return };
         appointed.ahead.clear();
@@ -32,12 +32,12 @@ impl Raft {
             // This replica's log is now authoritative, so the entries are not lost after all.
             appointed.lost.clear();
         }
-        appointed.grace_deadline = now.max(self.promise_until) + grace_period;
+        appointed.grace_deadline = now.max(self.election.promise_until()) + grace_period;
         self.request_appointed_votes(now);
     }
 
     fn request_appointed_votes(&mut self, now: Time) {
-        self.election_deadline = now + self.options.heartbeat_interval;
+        self.election.set_deadline(now + self.options.heartbeat_interval);
         let Some(appointed) = &self.appointed else { return };
         let configuration = &appointed.group.configuration;
         let request = Message::Vote {
@@ -47,7 +47,7 @@ impl Raft {
             transfer: configuration.handed_over,
         };
         for node in configuration.consulted() {
-            if node != self.id && !self.granted.contains(&node) {
+            if node != self.id && !self.election.has_vote_of(node) {
                 self.outbox.send_after_persist.push((node, request.clone()));
             }
         }
@@ -69,10 +69,10 @@ impl Raft {
         if configuration.primary != self.id || configuration.term != self.term() {
             return;
         }
-        if !configuration.handed_over && now < self.promise_until {
+        if !configuration.handed_over && self.election.is_promised(now) {
             return;
         }
-        let granted = |node: &NodeId| *node == self.id || self.granted.contains(node);
+        let granted = |node: &NodeId| *node == self.id || self.election.has_vote_of(*node);
         let answered = |node: &NodeId| granted(node) || appointed.ahead.contains_key(node);
         if !configuration.consulted().iter().all(answered) && now < appointed.grace_deadline {
             return;
@@ -113,7 +113,7 @@ impl Raft {
         if term < self.term() {
             return self.send(from, Message::Stale { term: self.term() });
         }
-        if !handed_over && now < self.promise_until && !self.is_leader() {
+        if !handed_over && self.election.is_promised(now) && !self.is_leader() {
             return;
         }
         self.advance_term(term, now);
@@ -122,7 +122,7 @@ impl Raft {
         }
         self.ballot.vote = Some(from);
         self.arm_election_timer(now);
-        self.quiesced = false;
+        self.quiescence.end();
         let answer = match self.log.is_up_to_date(last_index, last_term) {
             true if self.is_in_doubt() => Message::GrantedInDoubt { term },
             true => Message::VoteGranted { term },

@@ -162,7 +162,7 @@ impl Raft {
         }
         appointed.stable = index;
         while appointed.unstable.pop_front_if(|appended| appended.index <= index).is_some() {}
-        let applied = self.applied_by_table.min(index);
+        let applied = self.table.applied().min(index);
         self.log.set_applied(applied.max(self.log.applied()));
     }
 

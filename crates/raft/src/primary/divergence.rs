@@ -43,7 +43,7 @@ fn term_in(terms: &[(u64, u64)], index: u64) -> Option<u64> {
 
 /// The recovered `entries` that conflict with the log that `snapshot` replaces. They exist if a crash came
 /// before they were reported as lost.
-pub(crate) fn divergent_entries(snapshot: &SnapshotMeta, entries: &Packed) -> impl Iterator<Item = Entry> {
+pub(super) fn divergent_entries(snapshot: &SnapshotMeta, entries: &Packed) -> impl Iterator<Item = Entry> {
     let conflicts =
         |entry: &Entry| term_in(&snapshot.terms, entry.index).is_some_and(|theirs| theirs != entry.term);
     let first =
@@ -64,10 +64,7 @@ impl Raft {
         if self.commit > stable {
             self.commit = stable;
             appointed.rolled_back = Some(stable);
-            if self.handed_out > stable {
-                self.handed_out = stable;
-                self.applied_by_table = self.applied_by_table.min(stable);
-            }
+            self.table.roll_back(stable);
         }
     }
 
@@ -145,13 +142,13 @@ impl Raft {
 
     /// Whether the log holds every entry whose effects the loaded snapshot may include.
     pub fn log_covers_state(&self) -> bool {
-        self.log.last_index() >= self.loaded.exact_at
+        self.log.last_index() >= self.table.loaded().exact_at
     }
 
     /// The index of the first of `entries` that conflicts with an entry whose effects the loaded snapshot
     /// includes.
     pub(crate) fn first_conflict_with_state(&self, entries: &[Entry]) -> Option<u64> {
-        let SnapshotMeta { exact_at, terms, .. } = &self.loaded;
+        let SnapshotMeta { exact_at, terms, .. } = self.table.loaded();
         let conflicts = |entry: &&Entry| {
             entry.index <= *exact_at && term_in(terms, entry.index).is_some_and(|theirs| theirs != entry.term)
         };
@@ -173,10 +170,9 @@ impl Raft {
         while let Some(from) = self.next_divergent_index() {
             match self.log.read(from, max_bytes) {
                 ReadResult::Entries(entries) => self.take_divergent(from, entries),
-                ReadResult::OnDisk if self.fetching.is_none() => {
+                ReadResult::OnDisk if !self.repair.is_fetching() => {
                     let to = self.log.last_on_disk_only();
-                    self.fetching = Some(from);
-                    self.outbox.fetch = Some(Fetch { from, to, max_bytes });
+                    self.start_fetch(Fetch { from, to, max_bytes });
                 }
                 ReadResult::OnDisk => return,
                 ReadResult::Trimmed => self.take_divergent(from, Vec::new()),

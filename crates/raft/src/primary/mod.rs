@@ -22,18 +22,37 @@
 
 mod candidacy;
 mod commit;
-pub(super) mod divergence;
+mod divergence;
 mod in_sync;
 pub(crate) mod relaxed_durability;
 pub(super) mod straggler;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use consort_core::{Entry, NodeId, Time};
+use consort_core::{Entry, EntryKind, NodeId, Packed, Time};
 
 use crate::group::{Configuration, Group, Reconfiguration};
 use crate::primary::relaxed_durability::RelaxedDurability;
-use crate::{Membership, Raft};
+use crate::{HardState, Membership, Raft, SnapshotMeta};
+
+/// The state found on disk that matters only if the group turns out to be appointed ([`Raft::appoint`]).
+#[derive(Debug)]
+pub(super) struct Recovered {
+    /// See [`HardState::version`].
+    version: u64,
+    /// See [`HardState::loss_count`].
+    loss_count: Option<u64>,
+    /// Writes that the primary does not have.
+    diverged: Vec<Entry>,
+}
+
+impl Recovered {
+    pub fn new(state: &HardState, snapshot: &SnapshotMeta, entries: &Packed) -> Recovered {
+        let diverged = divergence::divergent_entries(snapshot, entries);
+        let diverged = diverged.filter(|entry| entry.kind == EntryKind::Normal).collect();
+        Recovered { version: state.version, loss_count: state.loss_count, diverged }
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Appointed {
@@ -122,12 +141,12 @@ impl Raft {
     pub fn appoint(&mut self, group: &Group, now: Time) {
         if self.appointed.is_none() {
             let stable = self.commit;
-            let nonce = self.random.draw() >> 8;
-            let divergent = std::mem::take(&mut self.diverged).into_iter();
+            let nonce = self.election.draw_nonce();
+            let divergent = std::mem::take(&mut self.recovered.diverged).into_iter();
             self.appointed = Some(Box::new(Appointed {
                 group: group.clone(),
-                version_known: self.version_at_start.max(group.configuration.version),
-                version_written: self.version_at_start,
+                version_known: self.recovered.version.max(group.configuration.version),
+                version_written: self.recovered.version,
                 stable,
                 // A replica durably votes for itself before it leads.
                 last_led_term: self.ballot.term
@@ -147,10 +166,10 @@ impl Raft {
                 lost: divergent.map(|entry| (entry, None)).collect(),
                 divergence: None,
                 granted_in_doubt: BTreeSet::new(),
-                relaxed: RelaxedDurability::new(self.loss_count_at_start, self.options.losses, nonce),
+                relaxed: RelaxedDurability::new(self.recovered.loss_count, self.options.losses, nonce),
             }));
             // The catalogue, not the log, decides whether this replica is in sync.
-            self.unadmitted = false;
+            self.admission.waive();
             self.log.keep_terms();
             return self.on_configuration_changed(now);
         }
@@ -187,7 +206,7 @@ impl Raft {
             self.advance_term(term, now);
         }
         if term == self.term() {
-            if primary != self.id && self.leader.is_none() {
+            if primary != self.id && self.leader.id().is_none() {
                 self.set_leader(Some(primary));
             }
             if self.is_leader() {
@@ -199,7 +218,7 @@ impl Raft {
             }
         }
         if !self.is_leader() {
-            self.election_deadline = self.election_deadline.min(now + self.reply_timeout() * 2);
+            self.election.set_deadline(self.election.deadline().min(now + self.reply_timeout() * 2));
         }
     }
 
@@ -233,7 +252,7 @@ impl Raft {
     }
 
     pub(crate) fn version_written(&self) -> u64 {
-        self.appointed.as_ref().map_or(self.version_at_start, |appointed| appointed.version_written)
+        self.appointed.as_ref().map_or(self.recovered.version, |appointed| appointed.version_written)
     }
 
     pub fn version_known(&self) -> u64 {

@@ -119,7 +119,7 @@ impl Raft {
     /// Reports to the leader that entries already reported as held are now durable.
     pub(crate) fn report_durable(&mut self) {
         self.end_doubt_if_covered();
-        let (term, leader, durable) = (self.term(), self.leader, self.log.durable());
+        let (term, leader, durable) = (self.term(), self.leader.id(), self.log.durable());
         if !self.is_relaxed() {
             return;
         }
