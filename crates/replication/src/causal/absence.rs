@@ -24,6 +24,8 @@ pub(super) struct Absence {
     started_at: Time,
     /// The size of the removal context after it was last pruned.
     pruned_bytes: usize,
+    /// The applied vector at the time when the last exclusion ended.
+    all_active_since: Option<VersionVector>,
 }
 
 impl Absence {
@@ -31,8 +33,15 @@ impl Absence {
         Absence { started_at: now.time, ..Absence::default() }
     }
 
-    pub fn is_limited(&self) -> bool {
+    fn is_limited(&self) -> bool {
         self.limit_bytes.is_some()
+    }
+
+    /// Peers must first have the removals that came with the state, before their context is discarded.
+    pub fn on_state_installed(&mut self) {
+        if self.is_limited() {
+            self.all_active_since = None;
+        }
     }
 }
 
@@ -60,7 +69,7 @@ impl Causal {
     pub(super) fn stable_without_absent(&self, now: Now) -> Option<VersionVector> {
         let is_over = self.retained_log_bytes() > self.absence.limit_bytes?;
         if !(is_over || self.is_truncated())
-            || self.incoming.is_some()
+            || self.repairs.is_receiving()
             || now.time < self.absence.started_at + SILENT_AFTER
             || planted!(self.options, Bug::AbsentPeersAwaited)
         {
@@ -69,10 +78,11 @@ impl Causal {
         let is_skipped = |node: NodeId, peer: &Peer| {
             let is_absent = !peer.is_live(SILENT_AFTER, now) || self.is_stalled(node, peer, now);
             let needs_state = peer.has_reported && !peer.durable.includes(&self.retained.base);
-            is_absent && !self.outgoing.contains_key(&node) && (is_over || needs_state)
+            is_absent && !self.repairs.is_sending_to(node) && (is_over || needs_state)
         };
         // Members that an outdated catalogue omits are absent too.
-        let (mut stable, mut skips_any) = (self.durable.clone(), is_over && !self.knows_all_members);
+        let (mut stable, mut skips_any) =
+            (self.log.durable().clone(), is_over && !self.membership.knows_all_members());
         for (node, peer) in self.peers.iter().filter(|(_, peer)| !peer.excluded) {
             match is_skipped(*node, peer) {
                 true => skips_any = true,
@@ -97,7 +107,7 @@ impl Causal {
                 && !peers.values().any(|peer| peer.origin == origin && !peer.excluded && is_in_step(peer))
         };
         let base = skips_absent.then(|| self.retained.base.clone());
-        self.retained.discard_stable(stable, self.persisted, keeps_context.then_some(&is_awaited));
+        self.retained.discard_stable(stable, self.log.persisted(), keeps_context.then_some(&is_awaited));
         if let Some(base) = base.filter(|base| *base != self.retained.base) {
             self.retained.truncated_from.get_or_insert(base);
         }
@@ -105,7 +115,10 @@ impl Causal {
             self.retained.prune_removal_context(&is_awaited);
             self.absence.pruned_bytes = self.retained.removal_context_bytes();
         }
-        if self.is_truncated() && self.knows_all_members && self.stable().includes(&self.retained.base) {
+        if self.is_truncated()
+            && self.membership.knows_all_members()
+            && self.stable().includes(&self.retained.base)
+        {
             (self.retained.truncated_from, self.absence.pruned_bytes) = (None, 0);
         }
         self.trim_removal_context(keeps_context);
@@ -115,16 +128,16 @@ impl Causal {
     /// and those mutations are applied here. No more additions to removed values can arrive after that.
     fn trim_removal_context(&mut self, keeps_context: bool) {
         if keeps_context || !self.retained.has_removal_context() {
-            self.all_active_since = None;
+            self.absence.all_active_since = None;
             return;
         }
-        let since = self.all_active_since.get_or_insert_with(|| self.vector.clone());
+        let since = self.absence.all_active_since.get_or_insert_with(|| self.vector.clone());
         let is_in_step = |peer: &Peer| {
             peer.has_reported && peer.durable.includes(since) && self.vector.includes(&peer.durable)
         };
         if self.peers.values().all(is_in_step) {
             self.retained.drop_removal_context();
-            self.all_active_since = None;
+            self.absence.all_active_since = None;
         }
     }
 }

@@ -59,6 +59,8 @@ pub(super) struct AntiEntropy {
     /// For each peer, its last round in which the local digest differed.
     differed: BTreeMap<NodeId, u64>,
     rebuild_from: Option<NodeId>,
+    /// The number of alarms, for ranges and for whole tables.
+    mismatches: u64,
 }
 
 impl AntiEntropy {
@@ -69,6 +71,14 @@ impl AntiEntropy {
 
     pub fn mark_rebuilt(&mut self) {
         self.rebuild_from = None;
+    }
+
+    pub fn mismatches(&self) -> u64 {
+        self.mismatches
+    }
+
+    pub fn count_mismatch(&mut self) {
+        self.mismatches += 1;
     }
 
     pub fn wake_at(&self) -> Time {
@@ -91,7 +101,7 @@ impl Causal {
             self.anti_entropy.idle = false;
             self.anti_entropy.due = now.time + RANGE_INTERVAL;
         }
-        if !self.has_table {
+        if !self.has_table() {
             self.anti_entropy.due = now.time + RANGE_INTERVAL;
         }
         if self.anti_entropy.due <= now.time && !self.peers.is_empty() {
@@ -114,7 +124,7 @@ impl Causal {
         // The dot of a non-durable mutation may be reused after a crash.
         if let Some((range, is_sent)) = &mut self.anti_entropy.current_range
             && !*is_sent
-            && self.durable.includes(&range.vector)
+            && self.log.durable().includes(&range.vector)
         {
             *is_sent = true;
             for &node in self.peers.keys() {
@@ -136,7 +146,7 @@ impl Causal {
             }
             return;
         }
-        if self.incoming.is_some() || !self.has_table || self.has_touched(&range) {
+        if self.repairs.is_receiving() || !self.has_table() || self.has_touched(&range) {
             return;
         }
         let digest = self.table.range_digest(range.from, range.to);
@@ -167,7 +177,7 @@ impl Causal {
         }
         let ours = range.digest;
         if theirs != ours {
-            self.digest_mismatches += 1;
+            self.anti_entropy.count_mismatch();
             self.effects.events.push(Event::DigestMismatch { from, ours, theirs });
         }
         let agree = self.anti_entropy.answers.values().filter(|digest| **digest == ours).count();
@@ -184,7 +194,7 @@ impl Causal {
 
     pub(super) fn on_rebuild(&mut self, from: NodeId, round: u64) {
         if self.anti_entropy.differed.get(&from) == Some(&round) {
-            self.digest_mismatches += 1;
+            self.anti_entropy.count_mismatch();
             self.anti_entropy.rebuild_from = Some(from);
         }
     }

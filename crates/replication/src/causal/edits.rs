@@ -47,7 +47,7 @@ impl Causal {
 
     /// The entries after a received state are replayed on that state, which may lack a base that is here.
     fn can_log_edits(&self) -> bool {
-        self.has_table && !self.is_installing_state()
+        self.has_table() && !self.is_installing_state()
     }
 
     /// The mutation's dependencies must be satisfied.

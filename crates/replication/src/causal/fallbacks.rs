@@ -42,7 +42,7 @@ impl Fallback {
 impl Causal {
     pub fn set_fallbacks(&mut self, nodes: &[NodeId], now: Now) {
         if !nodes.is_empty() {
-            self.unshared_keys.clear();
+            self.writes.share_all();
         }
         self.fallbacks.retain(|node, _| nodes.contains(node));
         for &node in nodes {
@@ -100,16 +100,16 @@ impl Causal {
                 && self.edits.are_all_in(&self.retained.base)
                 && fallback.durable.includes(&self.retained.compacted);
             let mut batches: Vec<Vec<Bytes>> = Vec::new();
-            if has_dependencies && fallback.sent_index < self.persisted {
+            if has_dependencies && fallback.sent_index < self.log.persisted() {
                 // Search from the end, where the unsent entries are.
                 let unsent =
                     self.retained.recent().rev().take_while(|entry| entry.index > fallback.sent_index);
-                let durable = unsent.filter(|entry| entry.index <= self.persisted);
+                let durable = unsent.filter(|entry| entry.index <= self.log.persisted());
                 let mut entries: Vec<_> =
                     durable.filter(|entry| !fallback.durable.covers(entry.dot)).collect();
                 entries.reverse();
                 entries.truncate(self.options.window as usize);
-                fallback.sent_index = entries.last().map_or(self.persisted, |entry| entry.index);
+                fallback.sent_index = entries.last().map_or(self.log.persisted(), |entry| entry.index);
                 let mut bytes = usize::MAX;
                 for entry in entries {
                     if bytes >= self.options.batch_bytes {
@@ -143,7 +143,7 @@ impl Causal {
         let made_progress = !fallback.durable.includes(&vector);
         // Replace rather than merge: after a restart the node may hold less than it reported before.
         fallback.durable = vector;
-        if fallback.durable.includes(&self.durable) {
+        if fallback.durable.includes(self.log.durable()) {
             fallback.waiting_since = None;
         } else if made_progress && fallback.waiting_since.is_some() {
             fallback.waiting_since = Some(now.time);

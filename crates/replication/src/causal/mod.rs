@@ -24,7 +24,8 @@
 //! This module does no I/O and uses no clock or randomness. The applied state may not be durable yet;
 //! the caller holds a reply until its keys are durable, so that a session never goes back in time.
 //!
-//! Start reading at `write`, then `receive`, `ship` and `repair`.
+//! [`Causal`] composes parts that its modules define. Start reading at `write`, then `receive`, `ship` and
+//! `repair`.
 
 mod absence;
 mod anti_entropy;
@@ -35,6 +36,7 @@ mod escrow;
 mod fallbacks;
 mod flow_control;
 pub mod hlc;
+mod log;
 mod membership;
 mod message;
 mod poll;
@@ -49,13 +51,11 @@ mod trim;
 mod unpersisted_keys;
 mod write;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::histogram::{Histogram, RecentHistogram};
 use consort_core::{NodeId, Now, Time, planted};
-use consort_data::Position;
 use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
 use consort_raft::distance::allowance;
 
@@ -65,17 +65,20 @@ pub use self::anti_entropy::DigestRange;
 pub use self::bug::Bug;
 use self::edits::EditState;
 use self::fallbacks::Fallback;
+use self::log::{Coverage, Log};
+use self::membership::Membership;
 pub use self::message::{Message, PieceBody, PollReply, RepairKind, RepairRequest, ReplicaProgress, Round};
 pub use self::poll::PollReplies;
 use self::poll::Polls;
 use self::quorum_round::QuorumRounds;
-use self::repair::{IncomingRepair, OutgoingRepair};
+use self::receive::Inbox;
+use self::repair::Repairs;
 use self::retention::{LoggedMutation, RetainedLog};
 pub use self::snapshot::PendingSnapshot;
-use self::snapshot::RetentionPin;
+use self::snapshot::Snapshots;
 use self::state::State;
-use self::unpersisted_keys::UnpersistedKeys;
-use crate::causal::hlc::{HybridClock, MedianClock};
+use self::write::LocalWrites;
+use crate::causal::hlc::HybridClock;
 
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -282,80 +285,28 @@ pub struct Causal {
     options: Options,
     table: MergedTable,
     clock: HybridClock,
-    median_clock: MedianClock,
     /// The applied mutations.
     vector: VersionVector,
-    durable: VersionVector,
-    /// The table positions of locally created keys that no other node can have seen yet.
-    unshared_keys: BTreeSet<Position>,
+
+    writes: LocalWrites,
+    inbox: Inbox,
+    edits: EditState,
+    log: Log,
     /// The mutations that are not yet stable.
     retained: RetainedLog,
-    /// Blocks compaction while a snapshot reads the retained log.
-    retention_pin: RetentionPin,
-    /// The applied vector at the time when the last exclusion ended.
-    all_active_since: Option<VersionVector>,
-    /// The delay between the creation and the local application of remote mutations.
-    staleness: RecentHistogram,
-    /// The earliest time to retry after a failed repair.
-    repair_retry_at: Time,
-    /// The last log index, and the last durable one.
-    last_index: u64,
-    persisted: u64,
-    /// The log entries that are not yet durable.
-    unpersisted: VecDeque<UnpersistedEntry>,
-    unpersisted_keys: UnpersistedKeys,
-    /// Mutations waiting for their dependencies, by origin replica id and counter.
-    buffered: BTreeMap<u64, BTreeMap<u64, CrdtMutation>>,
-    buffered_count: usize,
-    /// When to retry the buffered mutations if no message arrives.
-    retry_at: Time,
-    edits: EditState,
+    snapshots: Snapshots,
+
     peers: BTreeMap<NodeId, Peer>,
     fallbacks: BTreeMap<NodeId, Fallback>,
-    outgoing: BTreeMap<NodeId, OutgoingRepair>,
-    incoming: Option<IncomingRepair>,
-    disk_full: bool,
-    /// Whether the peers' deltas are unusable, so that a full state is needed.
-    needs_full_state: bool,
-    /// False from [`Causal::drop_table`] until a full state is installed.
-    has_table: bool,
-    /// See [`Causal::save_memory`].
-    saves_memory: bool,
-    next_request_id: u64,
+    membership: Membership,
+    absence: Absence,
+    repairs: Repairs,
     anti_entropy: AntiEntropy,
     quorum_rounds: QuorumRounds,
     polls: Polls,
-    absence: Absence,
-    /// Whether snapshots and full states carry the conflict log.
-    stores_conflicts: bool,
-    /// Whether every donor ends a full state with its conflict log, even an empty one.
-    expects_conflicts: bool,
-    /// Larger slices are stored in fragments of this size.
-    fragment_bytes: usize,
-    applied_version: u64,
-    /// While false, some members may be unknown, so nothing is discarded from the retained log.
-    knows_all_members: bool,
-    awaited_version: u64,
-    /// A version, and the union of all members' vectors once all had applied it.
-    held_by_any: Option<(u64, VersionVector)>,
-    /// While the replica is leaving, the vector at which its progress reports are frozen.
-    frozen_progress: Option<VersionVector>,
+
+    next_request_id: u64,
     effects: Effects,
-    duplicates: u64,
-    repairs: u64,
-    digest_mismatches: u64,
-}
-
-#[derive(Debug)]
-struct UnpersistedEntry {
-    index: u64,
-    coverage: Coverage,
-}
-
-#[derive(Debug)]
-enum Coverage {
-    Mutation(Dot),
-    Delta(VersionVector),
 }
 
 impl Causal {
@@ -370,57 +321,29 @@ impl Causal {
         let mut causal = Causal {
             table: MergedTable::new(),
             clock: HybridClock::default(),
-            median_clock: MedianClock::default(),
             vector: VersionVector::new(),
-            durable: VersionVector::new(),
-            unshared_keys: BTreeSet::new(),
-            retained: RetainedLog::default(),
-            retention_pin: RetentionPin::default(),
-            all_active_since: None,
-            staleness: RecentHistogram::default(),
-            repair_retry_at: Time::default(),
-            last_index: 0,
-            persisted: 0,
-            unpersisted: VecDeque::new(),
-            unpersisted_keys: UnpersistedKeys::default(),
-            buffered: BTreeMap::new(),
-            buffered_count: 0,
-            retry_at: now.time,
+            writes: LocalWrites::default(),
+            inbox: Inbox::new(now),
             edits: EditState::default(),
+            log: Log::default(),
+            retained: RetainedLog::default(),
+            snapshots: Snapshots::new(),
             peers: BTreeMap::new(),
             fallbacks: BTreeMap::new(),
-            outgoing: BTreeMap::new(),
-            incoming: None,
-            disk_full: false,
-            needs_full_state: false,
-            has_table: true,
-            saves_memory: false,
-            // Must differ from the request ids used before a restart.
-            next_request_id: now.wall_ms << 20,
+            membership: Membership::new(),
+            absence: Absence::new(now),
+            repairs: Repairs::new(),
             anti_entropy: AntiEntropy::default(),
             quorum_rounds: QuorumRounds::default(),
             polls: Polls::default(),
-            absence: Absence::new(now),
-            stores_conflicts: false,
-            expects_conflicts: false,
-            fragment_bytes: usize::MAX,
-            applied_version: 0,
-            knows_all_members: true,
-            awaited_version: 0,
-            held_by_any: None,
-            frozen_progress: None,
+            // Must differ from the request ids used before a restart.
+            next_request_id: now.wall_ms << 20,
             effects: Effects::default(),
-            duplicates: 0,
-            repairs: 0,
-            digest_mismatches: 0,
             options,
         };
         causal.recover(recovered, now)?;
         causal.effects = Effects::default();
-        causal.persisted = causal.last_index;
-        causal.unpersisted_keys = UnpersistedKeys::default();
-        causal.unpersisted.clear();
-        causal.durable = causal.vector.clone();
+        causal.log = Log::durable_up_to(causal.log.last_index(), causal.vector.clone());
         causal.set_members(members);
         Ok(causal)
     }
@@ -429,15 +352,14 @@ impl Causal {
     /// peer that has those dependencies will resend all of them.
     pub fn set_members(&mut self, members: &[(NodeId, u64)]) {
         let own_origin = self.options.origin;
-        self.awaited_version = 0;
+        self.membership.await_no_version();
         let count = self.peers.len();
         self.peers.retain(|node, peer| members.contains(&(*node, peer.origin)));
         if self.peers.len() < count {
             // A former member may have passed mutations on.
             self.peers.values_mut().for_each(|peer| peer.exposed = None);
         }
-        self.buffered.retain(|origin, _| members.iter().any(|(_, other)| other == origin));
-        self.buffered_count = self.buffered.values().map(BTreeMap::len).sum();
+        self.inbox.retain_origins(|origin| members.iter().any(|(_, other)| *other == origin));
         for &(node, origin) in members.iter().filter(|(_, origin)| *origin != own_origin) {
             self.peers.entry(node).or_insert(Peer { origin, ..Peer::default() });
         }
@@ -459,32 +381,16 @@ impl Causal {
     }
 
     pub fn is_quiesced(&self) -> bool {
-        self.incoming.is_none()
+        !self.repairs.is_receiving()
             && self.anti_entropy.is_idle()
             && self.peers.values().all(|peer| peer.quiesced)
-    }
-
-    pub fn set_median_clock(&mut self, clock: MedianClock) {
-        self.median_clock = clock;
-    }
-
-    pub fn median_clock(&self) -> MedianClock {
-        self.median_clock
-    }
-
-    /// Freezes the reported progress, so that peers do not count on mutations received from now on.
-    pub fn set_leaving(&mut self, is_leaving: bool) {
-        match is_leaving {
-            true => drop(self.frozen_progress.get_or_insert_with(|| self.durable.clone())),
-            false => self.frozen_progress = None,
-        }
     }
 
     pub fn set_origin(&mut self, origin: u64) {
         if self.options.origin != origin {
             self.options.origin = origin;
             // Writes under the former id are relayed like those of other replicas.
-            self.unshared_keys.clear();
+            self.writes.share_all();
             // Nothing has been sent under the new id.
             self.peers.values_mut().for_each(|peer| (peer.sent, peer.waiting_since) = (0, None));
         }
@@ -492,17 +398,6 @@ impl Causal {
 
     pub fn table(&self) -> &MergedTable {
         &self.table
-    }
-
-    /// Needs cluster version 2. From version 3 on, they are `always_sent` with a full state.
-    pub fn store_conflicts(&mut self, always_sent: bool) {
-        self.stores_conflicts = !planted!(self.options, Bug::ConflictsNotStored);
-        self.expects_conflicts = always_sent && !planted!(self.options, Bug::StateWithoutConflicts);
-    }
-
-    /// Needs cluster version 3.
-    pub fn store_fragments(&mut self, fragment_bytes: usize) {
-        self.fragment_bytes = fragment_bytes;
     }
 
     /// See [`MergedTable::record_changes`].
@@ -524,12 +419,12 @@ impl Causal {
     }
 
     pub fn durable(&self) -> &VersionVector {
-        &self.durable
+        self.log.durable()
     }
 
     /// The mutations known to be durable on all active members.
     pub fn stable(&self) -> VersionVector {
-        let mut stable = self.durable.clone();
+        let mut stable = self.log.durable().clone();
         if planted!(self.options, Bug::RetentionEndsEarly) {
             return stable;
         }
@@ -540,13 +435,13 @@ impl Causal {
     /// How many members, including this one, are known to hold a mutation durably.
     pub fn copies_of(&self, dot: Dot) -> usize {
         let on_peers = self.peers.values().filter(|peer| peer.durable.covers(dot)).count();
-        on_peers + usize::from(self.durable.covers(dot))
+        on_peers + usize::from(self.log.durable().covers(dot))
     }
 
     /// Like `copies_of`, for members that hold all these mutations.
     pub fn copies_of_all(&self, mutations: &VersionVector) -> usize {
         let on_peers = self.peers.values().filter(|peer| peer.durable.includes(mutations)).count();
-        on_peers + usize::from(self.durable.includes(mutations))
+        on_peers + usize::from(self.log.durable().includes(mutations))
     }
 
     pub fn peer_count(&self) -> usize {
@@ -555,7 +450,7 @@ impl Causal {
 
     /// Whether a peer makes no progress although it is not being repaired. Its disk may be full.
     fn is_stalled(&self, node: NodeId, peer: &Peer, now: Now) -> bool {
-        !peer.quiesced && peer.progress_at + STALLED_AFTER <= now.time && !self.outgoing.contains_key(&node)
+        !peer.quiesced && peer.progress_at + STALLED_AFTER <= now.time && !self.repairs.is_sending_to(node)
     }
 
     pub fn retained_bytes(&self) -> u64 {
@@ -564,23 +459,23 @@ impl Causal {
 
     /// The log index that must be durable before a reply about `key` is sent; 0 if there is none.
     pub fn barrier_index(&self, key: &[u8]) -> u64 {
-        self.unpersisted_keys.last_entry(key)
+        self.log.last_unpersisted_change(key)
     }
 
     pub fn last_index(&self) -> u64 {
-        self.last_index
+        self.log.last_index()
     }
 
     pub fn persisted_index(&self) -> u64 {
-        self.persisted
+        self.log.persisted()
     }
 
     pub fn repairs(&self) -> u64 {
-        self.repairs
+        self.repairs.completed()
     }
 
     pub fn digest_mismatches(&self) -> u64 {
-        self.digest_mismatches
+        self.anti_entropy.mismatches()
     }
 
     /// Whether a repair is in progress or a reachable peer needs one. Its data is retained until all peers
@@ -589,15 +484,7 @@ impl Causal {
         let lacks = |peer: &Peer| {
             peer.has_reported && !peer.is_silent(now) && !peer.durable.includes(&self.retained.compacted)
         };
-        self.incoming.is_some() || !self.outgoing.is_empty() || self.peers.values().any(lacks)
-    }
-
-    pub fn buffered(&self) -> usize {
-        self.buffered_count
-    }
-
-    pub fn duplicates(&self) -> u64 {
-        self.duplicates
+        self.repairs.is_receiving() || self.repairs.is_sending() || self.peers.values().any(lacks)
     }
 
     pub fn retained(&self) -> usize {
@@ -611,19 +498,12 @@ impl Causal {
 
     /// Records that the log is durable up to and including `index`.
     pub fn persisted(&mut self, index: u64) {
-        self.persisted = self.persisted.max(index);
-        while let Some(done) = self.unpersisted.pop_front_if(|entry| entry.index <= self.persisted) {
-            match done.coverage {
-                Coverage::Mutation(dot) => self.durable.raise(dot.origin, dot.counter),
-                Coverage::Delta(vector) => self.durable.merge(&vector),
-            }
-        }
-        self.unpersisted_keys.remove_up_to(self.persisted);
+        self.log.set_persisted(index);
     }
 
     pub fn finish(&mut self, now: Now) -> Effects {
         self.retry_buffered(now);
-        self.retry_at = now.time + self.options.resend_after;
+        self.inbox.set_retry_at(now.time + self.options.resend_after);
         self.repair(now);
         self.clock.advance(now.time);
         self.run_anti_entropy(now);
@@ -642,33 +522,25 @@ impl Causal {
             true => CrdtMutation { vector: self.vector.clone(), ..mutation },
             false => mutation,
         };
-        if self.has_table {
+        if self.has_table() {
             self.table.apply(&mutation);
         }
         self.vector.raise(mutation.dot.origin, mutation.dot.counter);
         if mutation.dot.origin != self.options.origin {
             self.report_skew(&mutation, now);
-            let delay = Duration::from_millis(now.wall_ms.saturating_sub(mutation.time.ms));
-            self.staleness.add(delay, now.time.0 / 1000);
+            self.inbox.record_delay(&mutation, now);
         }
         self.clock.observe(mutation.time);
         let index = self.append(Coverage::Mutation(mutation.dot), bytes.clone());
-        self.unpersisted_keys.insert(index, &mutation.changes);
+        self.log.record_changes(index, &mutation.changes);
         self.edits.on_logged(&mutation);
         self.retained.push(LoggedMutation { index, dot: mutation.dot, bytes, at: now.time });
     }
 
     fn append(&mut self, coverage: Coverage, bytes: Bytes) -> u64 {
-        self.last_index += 1;
-        let index = self.last_index;
-        self.unpersisted.push_back(UnpersistedEntry { index, coverage });
+        let index = self.log.append(coverage);
         self.effects.persist.push((index, bytes));
         index
-    }
-
-    /// The recent replication delay of remote mutations, measured between the two nodes' clocks.
-    pub fn staleness(&self) -> Option<Histogram> {
-        self.staleness.snapshot()
     }
 }
 

@@ -51,7 +51,7 @@ impl Causal {
     pub(super) fn on_poll(&mut self, from: NodeId, round: Round) {
         let Some(last_origin) = self.polls.last_origin else { return };
         let exposed = self.peers.iter().filter_map(|(node, peer)| Some((*node, peer.exposed.clone()?)));
-        let (origin, vector) = (self.options.origin, self.durable.clone());
+        let (origin, vector) = (self.options.origin, self.log.durable().clone());
         let reply = PollReply { origin, last_origin, vector, exposed: exposed.collect() };
         self.effects.send.push((from, Message::PollReply { round, reply }));
     }
@@ -101,7 +101,7 @@ impl Causal {
     /// Starts to track what is sent to peers that have fallen silent. They may have anything from before.
     pub(super) fn track_exposure(&mut self, now: Now) {
         for (node, peer) in &mut self.peers {
-            match peer.is_live(SILENT_AFTER, now) || self.outgoing.contains_key(node) {
+            match peer.is_live(SILENT_AFTER, now) || self.repairs.is_sending_to(*node) {
                 true => peer.exposed = None,
                 false => drop(peer.exposed.get_or_insert_with(|| self.vector.clone())),
             }

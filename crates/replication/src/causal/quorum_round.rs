@@ -85,9 +85,9 @@ impl Causal {
     }
 
     pub(super) fn on_quorum_query(&mut self, from: NodeId, round: Round, vector: &VersionVector, now: Now) {
-        let reply = Message::QuorumReply { round, vector: self.durable.clone() };
+        let reply = Message::QuorumReply { round, vector: self.log.durable().clone() };
         self.effects.send.push((from, reply));
-        if vector.includes(&self.durable) || !self.peers.contains_key(&from) {
+        if vector.includes(self.log.durable()) || !self.peers.contains_key(&from) {
             return;
         }
         let due_at = self
@@ -106,7 +106,7 @@ impl Causal {
             self.retained.recent().rev().filter(|entry| !vector.covers(entry.dot)).take(missing);
         let is_late = |entry: &&super::LoggedMutation| {
             entry.at + READ_REPAIR_MIN_AGE + self.options.round_trip <= now.time
-                && entry.index <= self.persisted
+                && entry.index <= self.log.persisted()
         };
         let mut lacking: Vec<_> = newest_first.filter(is_late).collect();
         lacking.reverse();

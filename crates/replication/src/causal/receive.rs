@@ -1,17 +1,63 @@
 //! Handles messages from other replicas, and buffers mutations until their dependencies arrive.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{NodeId, Now, planted};
+use consort_core::histogram::{Histogram, RecentHistogram};
+use consort_core::{NodeId, Now, Time, planted};
 use consort_data::crdt::{CrdtMutation, VersionVector};
 
 use super::{Bug, Causal, Event, MAX_RESEND_TIMEOUT, Message, ReplicaProgress};
 
+/// The remote mutations that cannot be applied yet, and statistics of those that have arrived.
+#[derive(Debug)]
+pub(super) struct Inbox {
+    /// Mutations waiting for their dependencies, by origin replica id and counter.
+    buffered: BTreeMap<u64, BTreeMap<u64, CrdtMutation>>,
+    buffered_count: usize,
+    /// When to retry the buffered mutations if no message arrives.
+    retry_at: Time,
+    duplicates: u64,
+    /// The delay between the creation and the local application of remote mutations.
+    staleness: RecentHistogram,
+}
+
+impl Inbox {
+    pub fn new(now: Now) -> Inbox {
+        Inbox {
+            buffered: BTreeMap::new(),
+            buffered_count: 0,
+            retry_at: now.time,
+            duplicates: 0,
+            staleness: RecentHistogram::default(),
+        }
+    }
+
+    pub fn retry_at(&self) -> Time {
+        self.retry_at
+    }
+
+    pub fn set_retry_at(&mut self, at: Time) {
+        self.retry_at = at;
+    }
+
+    /// Drops the buffered mutations of all other origin replicas.
+    pub fn retain_origins(&mut self, keeps: impl Fn(u64) -> bool) {
+        self.buffered.retain(|origin, _| keeps(*origin));
+        self.buffered_count = self.buffered.values().map(BTreeMap::len).sum();
+    }
+
+    pub fn record_delay(&mut self, applied: &CrdtMutation, now: Now) {
+        let delay = Duration::from_millis(now.wall_ms.saturating_sub(applied.time.ms));
+        self.staleness.add(delay, now.time.0 / 1000);
+    }
+}
+
 impl Causal {
     pub fn receive(&mut self, from: NodeId, message: Message, now: Now) {
         // The sender may be given any key from now on.
-        self.unshared_keys.clear();
+        self.writes.share_all();
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.exposed = None;
         }
@@ -38,12 +84,25 @@ impl Causal {
         }
     }
 
+    pub fn buffered(&self) -> usize {
+        self.inbox.buffered_count
+    }
+
+    pub fn duplicates(&self) -> u64 {
+        self.inbox.duplicates
+    }
+
+    /// The recent replication delay of remote mutations, measured between the two nodes' clocks.
+    pub fn staleness(&self) -> Option<Histogram> {
+        self.inbox.staleness.snapshot()
+    }
+
     fn on_mutation(&mut self, from: NodeId, bytes: Bytes, now: Now) {
         let Ok(mutation) = CrdtMutation::decode(&bytes) else {
             return self.effects.events.push(Event::Malformed { from });
         };
         if self.vector.covers(mutation.dot) {
-            self.duplicates += 1;
+            self.inbox.duplicates += 1;
             if planted!(self.options, Bug::AppliedTwice) {
                 self.table.apply(&mutation);
             }
@@ -57,20 +116,20 @@ impl Causal {
         // Always accept an applicable mutation: it drains the buffer, and some missing one always is.
         let can_be_applied = mutation.dot.counter == self.vector.get(mutation.dot.origin) + 1
             && self.vector.includes(&mutation.vector);
-        if self.buffered_count >= self.options.max_buffered && !can_be_applied {
+        if self.inbox.buffered_count >= self.options.max_buffered && !can_be_applied {
             return;
         }
         if can_be_applied && !self.waits_for_clock(&mutation, now) {
             // Copy it, so that the retained log does not pin the larger receive buffer.
             self.apply_remote(mutation, Bytes::copy_from_slice(&bytes), now);
         } else {
-            let origin_buffer = self.buffered.entry(mutation.dot.origin).or_default();
+            let origin_buffer = self.inbox.buffered.entry(mutation.dot.origin).or_default();
             match origin_buffer.insert(mutation.dot.counter, mutation) {
-                None => self.buffered_count += 1,
-                Some(_) => self.duplicates += 1,
+                None => self.inbox.buffered_count += 1,
+                Some(_) => self.inbox.duplicates += 1,
             }
         }
-        if can_be_applied && self.buffered_count > 0 {
+        if can_be_applied && self.inbox.buffered_count > 0 {
             self.retry_buffered(now);
         }
     }
@@ -94,20 +153,20 @@ impl Causal {
             let bytes = mutation.encode();
             self.apply_remote(mutation, bytes, now);
         }
-        self.buffered.retain(|_, origin_buffer| !origin_buffer.is_empty());
+        self.inbox.buffered.retain(|_, origin_buffer| !origin_buffer.is_empty());
     }
 
     fn next_ready(&mut self, now: Now) -> Option<CrdtMutation> {
-        let origins: Vec<u64> = self.buffered.keys().copied().collect();
+        let origins: Vec<u64> = self.inbox.buffered.keys().copied().collect();
         for origin in origins {
-            let origin_buffer = self.buffered.get_mut(&origin)?;
+            let origin_buffer = self.inbox.buffered.get_mut(&origin)?;
             // Drop mutations that have since arrived by another route.
             while let Some(first) = origin_buffer.first_entry()
                 && *first.key() <= self.vector.get(origin)
             {
                 first.remove();
-                self.buffered_count -= 1;
-                self.duplicates += 1;
+                self.inbox.buffered_count -= 1;
+                self.inbox.duplicates += 1;
             }
             let Some(first) = origin_buffer.first_entry() else { continue };
             let mutation = first.get();
@@ -116,11 +175,11 @@ impl Causal {
             if !is_next || !(ignores_dependencies || self.vector.includes(&mutation.vector)) {
                 continue;
             }
-            if self.waits_for_clock(self.buffered[&origin].values().next()?, now) {
+            if self.waits_for_clock(self.inbox.buffered[&origin].values().next()?, now) {
                 continue;
             }
-            self.buffered_count -= 1;
-            return self.buffered.get_mut(&origin)?.pop_first().map(|(_, mutation)| mutation);
+            self.inbox.buffered_count -= 1;
+            return self.inbox.buffered.get_mut(&origin)?.pop_first().map(|(_, mutation)| mutation);
         }
         None
     }
@@ -128,10 +187,10 @@ impl Causal {
     fn on_progress(&mut self, from: NodeId, progress: ReplicaProgress, now: Now) {
         let own_origin = self.options.origin;
         let ReplicaProgress { vector, base, compacted, digest, applied_version, wants_report } = progress;
-        if let Some(theirs) = digest.filter(|_| vector == self.vector && self.has_table) {
+        if let Some(theirs) = digest.filter(|_| vector == self.vector && self.has_table()) {
             let ours = self.table.digest();
             if ours != theirs {
-                self.digest_mismatches += 1;
+                self.anti_entropy.count_mismatch();
                 self.effects.events.push(Event::DigestMismatch { from, ours, theirs });
             }
         }
@@ -144,7 +203,7 @@ impl Causal {
         }
         (peer.base, peer.compacted) = (base, compacted);
         peer.applied_version = peer.applied_version.max(applied_version);
-        if !peer.has_reported || !peer.durable.includes(&vector) || vector.includes(&self.durable) {
+        if !peer.has_reported || !peer.durable.includes(&vector) || vector.includes(self.log.durable()) {
             peer.progress_at = now.time;
         }
         if vector.get(own_origin) > peer.durable.get(own_origin) {

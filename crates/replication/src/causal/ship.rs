@@ -46,8 +46,8 @@ impl Causal {
 
     /// Returns when to call [`Causal::finish`] if no input arrives.
     pub fn wake_at(&self) -> Time {
-        let has_more = self.buffered_count > 0 || self.retained.is_shrinking();
-        let mut at = if has_more { self.retry_at } else { Time::NEVER };
+        let has_more = self.buffered() > 0 || self.retained.is_shrinking();
+        let mut at = if has_more { self.inbox.retry_at() } else { Time::NEVER };
         for peer in self.peers.values().filter(|peer| !peer.quiesced && !peer.unrecorded) {
             let report_at = peer
                 .last_report_at
@@ -74,15 +74,14 @@ impl Causal {
     /// that received neither copy requests another.
     fn report_progress(&mut self, node: NodeId, now: Now) {
         let early = planted!(self.options, Bug::ReportedBeforeDurable);
-        let holds = if early { &self.vector } else { &self.durable };
-        let holds = self.frozen_progress.as_ref().unwrap_or(holds);
-        let is_exact = self.durable == self.vector && *holds == self.vector;
+        let holds = if early { &self.vector } else { self.log.durable() };
+        let holds = self.membership.progress_to_report(holds);
+        let is_exact = *self.log.durable() == self.vector && *holds == self.vector;
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        let is_new = peer.last_report != *holds || peer.last_report_version != self.applied_version;
-        let wants_report = !peer.has_reported
-            || peer.suspected
-            || peer.durable != *holds
-            || peer.applied_version < self.awaited_version;
+        let is_new =
+            peer.last_report != *holds || peer.last_report_version != self.membership.applied_version();
+        let wants_report =
+            !peer.has_reported || peer.suspected || peer.durable != *holds || self.membership.awaits(peer);
         if is_new || wants_report {
             peer.unquiesce(now);
         }
@@ -92,14 +91,14 @@ impl Causal {
         if is_new || (is_due && !peer.quiesced) {
             peer.quiesced = !is_new && !wants_report && peer.last_report_at.is_some() && is_exact;
             peer.last_report.clone_from(holds);
-            peer.last_report_version = self.applied_version;
+            peer.last_report_version = self.membership.applied_version();
             peer.last_report_at = Some(now.time);
             let holds = ReplicaProgress {
                 vector: holds.clone(),
                 base: self.retained.base.clone(),
                 compacted: self.retained.repair_only.clone(),
-                digest: (is_exact && self.has_table).then(|| self.table.digest()),
-                applied_version: self.applied_version,
+                digest: (is_exact && self.has_table()).then(|| self.table.digest()),
+                applied_version: self.membership.applied_version(),
                 wants_report,
             };
             self.effects.send.push((node, Message::Progress(holds)));
@@ -107,7 +106,7 @@ impl Causal {
     }
 
     fn send_own(&mut self, node: NodeId, now: Now) {
-        let (own_origin, durable) = (self.options.origin, self.durable.get(self.options.origin));
+        let (own_origin, durable) = (self.options.origin, self.log.durable().get(self.options.origin));
         let durable = if planted!(self.options, Bug::SentBeforeDurable) {
             self.vector.get(own_origin)
         } else {
@@ -183,7 +182,7 @@ impl Causal {
         let entries = late.filter(|entry| {
             entry.dot.origin != own_origin
                 && entry.dot.origin != peer.origin
-                && entry.index <= self.persisted
+                && entry.index <= self.log.persisted()
                 && !peer.durable.covers(entry.dot)
         });
         let batch = first_batch(entries, self.options.batch_bytes);

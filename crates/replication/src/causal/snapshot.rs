@@ -31,15 +31,52 @@ pub struct PendingSnapshot {
 
 /// While a copy of this pin exists, the retained log is neither compacted nor trimmed.
 #[derive(Debug, Default)]
-pub(super) struct RetentionPin(Arc<()>);
+struct RetentionPin(Arc<()>);
 
 impl RetentionPin {
     fn acquire(&self) -> RetentionPin {
         RetentionPin(self.0.clone())
     }
 
-    pub fn is_pinned(&self) -> bool {
+    fn is_pinned(&self) -> bool {
         Arc::strong_count(&self.0) > 1
+    }
+}
+
+/// The format of snapshots and full states that the cluster version allows, and the hold that snapshots in
+/// progress have on the retained log.
+#[derive(Debug)]
+pub(super) struct Snapshots {
+    retention_pin: RetentionPin,
+    /// Whether snapshots and full states carry the conflict log.
+    stores_conflicts: bool,
+    /// Whether every donor ends a full state with its conflict log, even an empty one.
+    expects_conflicts: bool,
+    /// Larger slices are stored in fragments of this size.
+    fragment_bytes: usize,
+}
+
+impl Snapshots {
+    pub fn new() -> Snapshots {
+        Snapshots {
+            retention_pin: RetentionPin::default(),
+            stores_conflicts: false,
+            expects_conflicts: false,
+            fragment_bytes: usize::MAX,
+        }
+    }
+
+    /// Whether a snapshot is reading the retained log, which must then be neither compacted nor trimmed.
+    pub fn pins_retained(&self) -> bool {
+        self.retention_pin.is_pinned()
+    }
+
+    pub fn expects_conflicts(&self) -> bool {
+        self.expects_conflicts
+    }
+
+    pub fn fragment_bytes(&self) -> usize {
+        self.fragment_bytes
     }
 }
 
@@ -51,9 +88,20 @@ impl PendingSnapshot {
 }
 
 impl Causal {
+    /// Needs cluster version 2. From version 3 on, they are `always_sent` with a full state.
+    pub fn store_conflicts(&mut self, always_sent: bool) {
+        self.snapshots.stores_conflicts = !planted!(self.options, Bug::ConflictsNotStored);
+        self.snapshots.expects_conflicts = always_sent && !planted!(self.options, Bug::StateWithoutConflicts);
+    }
+
+    /// Needs cluster version 3.
+    pub fn store_fragments(&mut self, fragment_bytes: usize) {
+        self.snapshots.fragment_bytes = fragment_bytes;
+    }
+
     /// `None` while the log holds delta pieces without their end marker, which no snapshot may cover.
     pub fn begin_snapshot(&self) -> Option<PendingSnapshot> {
-        if self.is_logging_delta() || !self.has_table {
+        if self.is_logging_delta() || !self.has_table() {
             return None;
         }
         Some(PendingSnapshot {
@@ -62,15 +110,15 @@ impl Causal {
                 from: self.vector.clone(),
                 donor_vector: self.vector.clone(),
                 to: self.vector.clone(),
-                index: self.last_index,
+                index: self.log.last_index(),
                 latest: self.latest(),
                 slices: Slices::default(),
             },
-            retained: Some((self.retained.start(), self.retention_pin.acquire())),
+            retained: Some((self.retained.start(), self.snapshots.retention_pin.acquire())),
             retained_chunks: self.retained.truncated_from.iter().map(truncation_chunk).collect(),
             next: Some(START),
             slice: None,
-            last_index: self.last_index,
+            last_index: self.log.last_index(),
         })
     }
 
@@ -94,7 +142,7 @@ impl Causal {
         // The tag is skipped, because every fragment gets one.
         (snapshot.slice, snapshot.next) = (Some((cursor, slice, 1)), next);
         snapshot.meta.slices.0.push((cursor, self.vector.clone()));
-        snapshot.last_index = self.last_index;
+        snapshot.last_index = self.log.last_index();
         if snapshot.next.is_none() {
             // Read last, because replay skips the mutations that the slices contain.
             snapshot.retained_chunks = self.conflict_chunks(&self.table, self.options.slice_bytes);
@@ -108,7 +156,7 @@ impl Causal {
         if planted!(self.options, Bug::SliceNotFrozen) {
             (slice, _) = self.table.slice(slice_tag(cursor.0), cursor, self.options.slice_bytes);
         }
-        let fragment = slice.read(offset, self.fragment_bytes);
+        let fragment = slice.read(offset, self.snapshots.fragment_bytes);
         let end = offset + fragment.len();
         if end >= slice.bytes() {
             return Some(slice_chunk(cursor.0, &fragment));
@@ -118,7 +166,11 @@ impl Causal {
     }
 
     pub(super) fn conflict_chunks(&self, table: &MergedTable, chunk_bytes: usize) -> Vec<Bytes> {
-        if self.stores_conflicts { table.conflicts().chunks(CONFLICTS, chunk_bytes) } else { Vec::new() }
+        if self.snapshots.stores_conflicts {
+            table.conflicts().chunks(CONFLICTS, chunk_bytes)
+        } else {
+            Vec::new()
+        }
     }
 
     /// Reads only about one chunk, because reading blocks the worker. Returns chunks in reverse order.
@@ -138,7 +190,7 @@ impl Causal {
             && snapshot.slice.is_none()
             && snapshot.retained.is_none()
             && snapshot.retained_chunks.is_empty();
-        (is_complete && self.persisted >= snapshot.last_index).then(|| snapshot.meta.encode())
+        (is_complete && self.log.persisted() >= snapshot.last_index).then(|| snapshot.meta.encode())
     }
 
     pub(super) fn recover(&mut self, recovered: Recovered, now: Now) -> Result<(), &'static str> {
@@ -147,17 +199,17 @@ impl Causal {
             let meta = Meta::decode(meta).map_err(|malformed| malformed.0)?;
             slices = self.recover_state(state, meta)?;
         }
-        let snapshot_index = self.last_index;
+        let snapshot_index = self.log.last_index();
         let mut pieces = Vec::new();
         for (index, bytes) in recovered.log {
             if index <= snapshot_index {
                 continue;
             }
-            self.last_index = index - 1;
+            self.log.set_last_index(index - 1);
             match bytes.first() {
                 Some(&DeltaChunk::TAG) => {
                     pieces.push(DeltaChunk::read(bytes).map_err(|malformed| malformed.0)?);
-                    self.last_index = index;
+                    self.log.set_last_index(index);
                 }
                 Some(&DeltaEnd::TAG) => {
                     let end = DeltaEnd::decode(bytes).map_err(|malformed| malformed.0)?;
@@ -199,7 +251,7 @@ impl Causal {
         self.table = table;
         self.vector = to;
         self.clock = HybridClock::after(latest);
-        self.last_index = index;
+        self.log.set_last_index(index);
         self.retained =
             RetainedLog::from_entries(base, retained, self.vector.clone(), index, removal_context);
         self.retained.truncated_from = truncated_from;

@@ -3,7 +3,6 @@
 use consort_core::{Now, planted};
 use consort_raft::distance::extra_window_bytes;
 
-use super::repair::OutgoingRepair;
 use super::{Bug, COMPACTION_BATCH, Causal, Peer, REACHABLE_FOR};
 
 impl Causal {
@@ -11,14 +10,14 @@ impl Causal {
         let forgets = planted!(self.options, Bug::TrimmedDuringTransfer);
         let without_absent = self.stable_without_absent(now);
         let skips_absent = without_absent.is_some();
-        if !(self.knows_all_members || skips_absent) || self.retention_pin.is_pinned() {
+        if !(self.membership.knows_all_members() || skips_absent) || self.snapshots.pins_retained() {
             return;
         }
         // Mutations in the first slice are an exception to the rule below, as if they had been discarded
         // before the transfer. After a restart they are the whole log, which a dropped table must not leave
         // behind.
-        let received = self.first_slice_vector().filter(|_| !self.has_table);
-        if self.incoming.is_some() && received.is_none() && !forgets {
+        let received = self.first_slice_vector().filter(|_| !self.has_table());
+        if self.repairs.is_receiving() && received.is_none() && !forgets {
             // Local writes made during a state transfer must be reapplied to that state. Also, a peer may
             // have read its delta before the entries needed to resolve it became stable (test seed 889).
             return;
@@ -35,10 +34,10 @@ impl Causal {
                 stable.meet(&peer.durable);
             }
         }
-        self.outgoing.values().filter_map(OutgoingRepair::since).for_each(|since| stable.meet(since));
+        self.repairs.state_transfer_starts().for_each(|since| stable.meet(since));
         self.discard(&stable, skips_absent);
         self.retained.shrink(COMPACTION_BATCH);
-        while self.retained.oldest().is_some_and(|entry| entry.index <= self.persisted)
+        while self.retained.oldest().is_some_and(|entry| entry.index <= self.log.persisted())
             && self.retained.recent_bytes() > self.recent_bytes_limit(now)
         {
             if self.retained.has_uncompacted() {
@@ -51,7 +50,7 @@ impl Causal {
     }
 
     fn recent_bytes_limit(&self, now: Now) -> usize {
-        if !self.outgoing.is_empty() {
+        if self.repairs.is_sending() {
             return self.options.recent_bytes.max(self.options.recent_bytes_during_repair);
         }
         let silent_for = self.options.compact_for_silent_after;

@@ -1,11 +1,14 @@
 //! Local writes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use consort_core::{Now, planted};
+use consort_data::Position;
 use consort_data::crdt::{Change, CrdtMutation, Dot, HybridTime, removals};
 use consort_data::table::position_of;
 
+use super::hlc::MedianClock;
 use super::{Bug, Causal, Peer, SILENT_AFTER};
 
 /// Peers' samples arrive late, so even a correct clock appears slightly ahead of the median. This is below
@@ -13,15 +16,37 @@ use super::{Bug, Causal, Peer, SILENT_AFTER};
 /// any earlier change to it.
 const MAX_CLOCK_LEAD: Duration = Duration::from_millis(500);
 
+#[derive(Debug, Default)]
+pub(super) struct LocalWrites {
+    median_clock: MedianClock,
+    /// The table positions of locally created keys that no other node can have seen yet.
+    unshared_keys: BTreeSet<Position>,
+}
+
+impl LocalWrites {
+    /// Records that other nodes may see any key from now on.
+    pub fn share_all(&mut self) {
+        self.unshared_keys.clear();
+    }
+}
+
 impl Causal {
     pub fn next_dot(&self) -> Dot {
         let origin = self.options.origin;
         Dot { origin, counter: self.vector.get(origin) + 1 }
     }
 
+    pub fn set_median_clock(&mut self, clock: MedianClock) {
+        self.writes.median_clock = clock;
+    }
+
+    pub fn median_clock(&self) -> MedianClock {
+        self.writes.median_clock
+    }
+
     /// A clock that is ahead is not used, because its writes would win over later ones.
     fn wall_ms(&self, now: Now) -> u64 {
-        let median_ms = self.median_clock.at(now);
+        let median_ms = self.writes.median_clock.at(now);
         let is_ahead = now.wall_ms > median_ms.saturating_add(MAX_CLOCK_LEAD.as_millis() as u64);
         if is_ahead { median_ms } else { now.wall_ms }
     }
@@ -52,7 +77,7 @@ impl Causal {
         }
         self.note_unshared(&mutation, now);
         self.apply(mutation, bytes, now);
-        Ok(self.last_index)
+        Ok(self.log.last_index())
     }
 
     /// Writes a removal that exceeds `max_bytes` as several mutations. Returns the changes that are left to
@@ -82,13 +107,13 @@ impl Causal {
                 && counter > peer.durable.get(origin).saturating_add(self.options.window)
         };
         let is_alone = !self.peers.is_empty() && self.peers.values().all(is_out_of_reach);
-        if is_alone && self.fallbacks.is_empty() && self.outgoing.is_empty() {
+        if is_alone && self.fallbacks.is_empty() && !self.repairs.is_sending() {
             let new = mutation.changes.iter().map(Change::key).filter(|key| !self.table.holds(key));
-            self.unshared_keys.extend(new.map(|key| position_of(key)));
+            self.writes.unshared_keys.extend(new.map(|key| position_of(key)));
         }
     }
 
     pub fn is_unshared(&self, key: &[u8]) -> bool {
-        self.unshared_keys.contains(&position_of(key))
+        self.writes.unshared_keys.contains(&position_of(key))
     }
 }

@@ -27,7 +27,7 @@ const PEER_TRANSFER_WAIT: Duration = Duration::from_millis(500);
 const MAX_PEER_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(in crate::causal) struct OutgoingRepair {
+pub(super) struct OutgoingRepair {
     id: u64,
     delta: Option<OutgoingDelta>,
     /// A request whose delta has yet to be built, and when it arrived.
@@ -104,18 +104,19 @@ struct OutgoingDelta {
 
 impl Causal {
     pub(super) fn outgoing_at(&self) -> Time {
-        let expiries = self.outgoing.values().map(|outgoing| outgoing.requested_at + RECEIVER_TIMEOUT);
+        let expiries =
+            self.repairs.outgoing.values().map(|outgoing| outgoing.requested_at + RECEIVER_TIMEOUT);
         expiries.fold(self.build_delta_at(), Time::min)
     }
 
     /// Sends the pieces that were waiting for durability, and builds the deltas that are due.
     pub(super) fn advance_outgoing(&mut self, now: Now) {
-        self.outgoing.retain(|_, outgoing| outgoing.requested_at + RECEIVER_TIMEOUT > now.time);
-        if self.saves_memory && !self.outgoing.is_empty() {
+        self.repairs.outgoing.retain(|_, outgoing| outgoing.requested_at + RECEIVER_TIMEOUT > now.time);
+        if self.repairs.saves_memory && !self.repairs.outgoing.is_empty() {
             self.free_delivered();
         }
-        let (persisted, piece_bytes) = (self.persisted, self.options.slice_bytes.min(PIECE_BYTES));
-        for (&node, OutgoingRepair { id, slice, flow, .. }) in &mut self.outgoing {
+        let (persisted, piece_bytes) = (self.log.persisted(), self.options.slice_bytes.min(PIECE_BYTES));
+        for (&node, OutgoingRepair { id, slice, flow, .. }) in &mut self.repairs.outgoing {
             let Some(read) = slice.as_mut().filter(|read| read.is_wanted && read.index <= persisted) else {
                 continue;
             };
@@ -126,7 +127,7 @@ impl Causal {
                 self.effects.send.push((node, Message::Piece { id: *id, body }));
             }
         }
-        let durable = self.outgoing.iter_mut().filter_map(|(node, outgoing)| {
+        let durable = self.repairs.outgoing.iter_mut().filter_map(|(node, outgoing)| {
             let delta = outgoing.delta.as_mut()?;
             delta.awaited_index.take_if(|index| *index <= persisted)?;
             outgoing.flow.begin(now.time);
@@ -136,7 +137,7 @@ impl Causal {
             self.send_delta(node, number, 0, now);
         }
         if self.build_delta_at() <= now.time {
-            let requests = self.outgoing.iter_mut();
+            let requests = self.repairs.outgoing.iter_mut();
             let requests =
                 requests.filter_map(|(node, outgoing)| Some((*node, outgoing.pending_request.take()?.1)));
             let requests = requests.collect();
@@ -146,7 +147,7 @@ impl Causal {
 
     /// A delivered repair would otherwise hold its delta, and retain all later writes, until it times out.
     fn free_delivered(&mut self) {
-        self.outgoing.retain(|node, outgoing| {
+        self.repairs.outgoing.retain(|node, outgoing| {
             let is_delivered = outgoing.is_delivered();
             let Some(delta) = outgoing.delta.as_mut().filter(|_| is_delivered) else { return true };
             // A delayed request is answered with empty pieces, which the receiver ignores.
@@ -156,14 +157,16 @@ impl Causal {
     }
 
     fn build_delta_at(&self) -> Time {
-        let wanted = self.outgoing.values().filter_map(|outgoing| outgoing.pending_request.as_ref());
-        let Some(since) =
-            wanted.map(|(since, _)| *since).max().filter(|_| self.retained.compacted_index <= self.persisted)
+        let wanted = self.repairs.outgoing.values().filter_map(|outgoing| outgoing.pending_request.as_ref());
+        let Some(since) = wanted
+            .map(|(since, _)| *since)
+            .max()
+            .filter(|_| self.retained.compacted_index <= self.log.persisted())
         else {
             return Time::NEVER;
         };
         let has_all = |peer: &Peer| peer.has_reported && peer.durable.includes(&self.retained.repair_only);
-        let expects_no_request = |(node, peer)| self.outgoing.contains_key(node) || has_all(peer);
+        let expects_no_request = |(node, peer)| self.repairs.outgoing.contains_key(node) || has_all(peer);
         since + if self.peers.iter().all(expects_no_request) { SEND_FIRST_DELAY } else { SHARED_DELTA_DELAY }
     }
 
@@ -171,7 +174,7 @@ impl Causal {
     pub(super) fn peers_served_at(&self, since: Time) -> Time {
         let is_reachable =
             |peer: &Peer| peer.has_reported && (peer.quiesced || peer.last_message_at + SILENT_AFTER > since);
-        let served_at = |(node, peer): (&NodeId, &Peer)| match self.outgoing.get(node) {
+        let served_at = |(node, peer): (&NodeId, &Peer)| match self.repairs.outgoing.get(node) {
             Some(outgoing) if outgoing.is_delivered() => since,
             Some(outgoing) => outgoing.requested_at + PEER_TRANSFER_WAIT,
             None if is_reachable(peer) && !peer.durable.includes(&self.retained.repair_only) => {
@@ -186,7 +189,7 @@ impl Causal {
 
     pub(in crate::causal) fn on_repair_request(&mut self, from: NodeId, request: RepairRequest, now: Now) {
         if !self.peers.contains_key(&from)
-            || (!self.has_table && matches!(request.kind, RepairKind::State { .. }))
+            || (!self.repairs.has_table && matches!(request.kind, RepairKind::State { .. }))
         {
             return;
         }
@@ -200,7 +203,7 @@ impl Causal {
             requested_at: now.time,
             flow: FlowControl::default(),
         };
-        let outgoing = self.outgoing.entry(from).or_insert_with(fresh);
+        let outgoing = self.repairs.outgoing.entry(from).or_insert_with(fresh);
         if outgoing.id > request.id {
             return;
         }
@@ -222,7 +225,7 @@ impl Causal {
                         number,
                         from,
                         next,
-                        index: self.last_index,
+                        index: self.log.last_index(),
                         vector,
                         latest,
                         content,
@@ -272,27 +275,27 @@ impl Causal {
         requests.iter().for_each(|(_, request)| known.meet(&request.vector));
         let mut pieces =
             ChunkWriter::new(&known, self.options.slice_bytes.min(PIECE_BYTES)).resolving_edits(&self.table);
-        self.retained.write_to(&mut pieces, self.persisted);
-        let (mut vector, mut awaited_index) = (self.durable.clone(), None);
+        self.retained.write_to(&mut pieces, self.log.persisted());
+        let (mut vector, mut awaited_index) = (self.log.durable().clone(), None);
         // A mutation that is not durable yet may have replaced the version of an edit.
         if pieces.has_resolved_edits()
-            && self.last_index > self.persisted
+            && self.log.last_index() > self.log.persisted()
             && !planted!(self.options, Bug::DeltaEndsBeforeReplacement)
         {
-            self.retained.for_recent(self.persisted, u64::MAX, &mut |entry| pieces.push(entry));
-            (vector, awaited_index) = (self.vector.clone(), Some(self.last_index));
+            self.retained.for_recent(self.log.persisted(), u64::MAX, &mut |entry| pieces.push(entry));
+            (vector, awaited_index) = (self.vector.clone(), Some(self.log.last_index()));
         }
         let pieces = pieces.finish();
         self.next_request_id += 1;
         let number = unique_id(self.options.incarnation, self.next_request_id);
         for (to, _) in requests {
             let (mut pieces, vector) = (pieces.clone(), vector.clone());
-            if self.outgoing.get(&to).is_some_and(|outgoing| outgoing.since.is_some()) {
+            if self.repairs.outgoing.get(&to).is_some_and(|outgoing| outgoing.since.is_some()) {
                 // The receiver of a full state does not see the writes that conflicted.
                 pieces.extend(self.conflict_chunks(&self.table, self.options.slice_bytes.min(PIECE_BYTES)));
-                pieces.extend(self.expects_conflicts.then(|| Bytes::from_static(&[CONFLICTS])));
+                pieces.extend(self.snapshots.expects_conflicts().then(|| Bytes::from_static(&[CONFLICTS])));
             }
-            let Some(outgoing) = self.outgoing.get_mut(&to) else { continue };
+            let Some(outgoing) = self.repairs.outgoing.get_mut(&to) else { continue };
             outgoing.delta =
                 Some(OutgoingDelta { number, pieces, sent: 0, received: 0, vector, awaited_index });
             outgoing.flow.begin(now.time);
@@ -301,7 +304,8 @@ impl Causal {
     }
 
     fn send_delta(&mut self, to: NodeId, delta_id: u64, received: u32, now: Now) {
-        let Some(OutgoingRepair { id, delta: Some(delta), flow, .. }) = self.outgoing.get_mut(&to) else {
+        let Some(OutgoingRepair { id, delta: Some(delta), flow, .. }) = self.repairs.outgoing.get_mut(&to)
+        else {
             return;
         };
         if delta.awaited_index.is_some() {

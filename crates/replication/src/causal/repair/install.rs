@@ -43,21 +43,22 @@ impl DeltaEnd {
 
 impl Causal {
     pub(super) fn apply_incoming(&mut self, now: Now) {
-        let Some(mut incoming) = self.incoming.take() else { return };
+        let Some(mut incoming) = self.repairs.incoming.take() else { return };
         let pieces = std::mem::take(&mut incoming.pieces);
         let Some(mut state) = incoming.state.take() else {
             // The log is written while the delta is applied.
             if let Some(new) = self.resolve_new(pieces, now) {
                 self.log_pieces(&new);
                 (incoming.pieces, incoming.stage) = (new, Stage::Logged);
-                self.incoming = Some(incoming);
+                self.repairs.incoming = Some(incoming);
             }
             return;
         };
         let vector = std::mem::take(&mut incoming.vector);
         // What is no longer retained locally must be in the new state, or be taken from the local table.
         let must_merge = !vector.includes(&self.retained.base);
-        if !vector.includes(&state.slices.all()) || (must_merge && !(self.merges_states() && self.has_table))
+        if !vector.includes(&state.slices.all())
+            || (must_merge && !(self.merges_states() && self.repairs.has_table))
         {
             return;
         }
@@ -81,11 +82,11 @@ impl Causal {
         }
         state.vector = vector;
         state.vector.merge(&self.vector);
-        state.index = self.last_index;
+        state.index = self.log.last_index();
         self.effects.state = Some(self.state_file(incoming.id, &mut state, &steps, merged));
         incoming.state = Some(state);
         incoming.stage = Stage::Written;
-        self.incoming = Some(incoming);
+        self.repairs.incoming = Some(incoming);
     }
 
     fn reapply_local_writes(&self, state: &mut IncomingState) -> Result<(), AmbiguousIncrement> {
@@ -125,8 +126,7 @@ impl Causal {
 
     fn log_pieces(&mut self, pieces: &[DeltaChunk]) {
         for piece in pieces {
-            self.last_index += 1;
-            self.effects.persist.push((self.last_index, piece.bytes().clone()));
+            self.effects.persist.push((self.log.append_piece(), piece.bytes().clone()));
         }
     }
 
@@ -136,14 +136,16 @@ impl Causal {
         let new = resolve_chunks(pieces, &self.table, &self.vector, &others).ok();
         if new.is_none() {
             // Only a peer that was never excluded has the context for this; else a full state is needed.
-            self.needs_full_state = self.peers.values().all(|peer| !peer.excluded);
-            self.repair_retry_at = now.time + REQUEST_RETRY;
+            self.repairs.needs_full_state = self.peers.values().all(|peer| !peer.excluded);
+            self.repairs.retry_at = now.time + REQUEST_RETRY;
         }
         new
     }
 
     pub(super) fn apply_logged_delta(&mut self, now: Now) {
-        let Some(IncomingRepair { from, pieces: logged, vector, .. }) = self.incoming.take() else { return };
+        let Some(IncomingRepair { from, pieces: logged, vector, .. }) = self.repairs.incoming.take() else {
+            return;
+        };
         if self.vector.includes(&vector) {
             return;
         }
@@ -159,19 +161,19 @@ impl Causal {
         new.iter().for_each(|piece| self.clock.observe(piece.latest()));
         let end = DeltaEnd { pieces: new.len(), vector: vector.clone() };
         let index = self.append(Coverage::Delta(vector.clone()), end.encode());
-        self.unpersisted_keys.insert_all(index);
+        self.log.record_any_change(index);
         self.retained.append_pieces(new, &vector, index);
-        self.repairs += 1;
+        self.repairs.completed += 1;
         self.effects.events.push(Event::Repaired { from, with_state: false });
     }
 
     /// Whether the log holds delta pieces without their end marker, which no snapshot may cover.
     pub(in crate::causal) fn is_logging_delta(&self) -> bool {
-        self.incoming.as_ref().is_some_and(|incoming| incoming.stage == Stage::Logged)
+        self.repairs.incoming.as_ref().is_some_and(|incoming| incoming.stage == Stage::Logged)
     }
 
     pub(in crate::causal) fn is_installing_state(&self) -> bool {
-        self.incoming.as_ref().is_some_and(|incoming| incoming.stage == Stage::Written)
+        self.repairs.incoming.as_ref().is_some_and(|incoming| incoming.stage == Stage::Written)
     }
 
     fn state_file(
@@ -204,16 +206,17 @@ impl Causal {
             from,
             donor_vector: state.donor_vector.clone(),
             to: state.vector.clone(),
-            index: self.last_index,
+            index: self.log.last_index(),
             latest: latest.latest(),
             slices: state.slices.clone(),
         };
-        StateFile { repair, chunks, meta: meta.encode(), index: self.last_index }
+        StateFile { repair, chunks, meta: meta.encode(), index: self.log.last_index() }
     }
 
     /// Installs the received state, once the file emitted for it is durable.
     pub fn state_is_durable(&mut self) {
-        let Some(incoming) = self.incoming.take_if(|incoming| incoming.stage == Stage::Written) else {
+        let Some(incoming) = self.repairs.incoming.take_if(|incoming| incoming.stage == Stage::Written)
+        else {
             return;
         };
         let Some(mut state) = incoming.state else { return };
@@ -234,15 +237,14 @@ impl Causal {
         let own = own.into_iter().chain(late).collect();
         let mut table_before = std::mem::replace(&mut self.table, table);
         self.table.take_conflicts(&mut table_before);
-        (self.needs_full_state, self.has_table) = (false, true);
+        (self.repairs.needs_full_state, self.repairs.has_table) = (false, true);
         self.anti_entropy.mark_rebuilt();
         self.retained =
-            RetainedLog::from_entries(base, own, self.vector.clone(), self.last_index, removal_context);
+            RetainedLog::from_entries(base, own, self.vector.clone(), self.log.last_index(), removal_context);
         self.retained.truncated_from = truncated_from;
-        // Peers must first have the removals that came with the state.
-        self.all_active_since.take_if(|_| self.absence.is_limited());
-        self.durable.merge(&vector);
-        self.repairs += 1;
+        self.absence.on_state_installed();
+        self.log.add_durable(&vector);
+        self.repairs.completed += 1;
         self.effects.events.push(Event::Repaired { from: incoming.from, with_state: true });
     }
 }

@@ -25,13 +25,66 @@ use bytes::{Bytes, BytesMut};
 use consort_core::{NodeId, Now, Time};
 use consort_data::crdt::{DeltaChunk, DeltaEntry, HybridTime, MergedTable, SliceLoader, VersionVector};
 
-pub(super) use self::donor::OutgoingRepair;
+use self::donor::OutgoingRepair;
 pub(super) use self::install::DeltaEnd;
 use super::Causal;
 use super::state::{Cursor, Slices};
 
 #[derive(Debug)]
-pub(super) struct IncomingRepair {
+pub(super) struct Repairs {
+    outgoing: BTreeMap<NodeId, OutgoingRepair>,
+    incoming: Option<IncomingRepair>,
+    /// The earliest time to retry after a failed repair.
+    retry_at: Time,
+    /// Whether the peers' deltas are unusable, so that a full state is needed.
+    needs_full_state: bool,
+    /// False from [`Causal::drop_table`] until a full state is installed.
+    has_table: bool,
+    disk_full: bool,
+    /// See [`Causal::save_memory`].
+    saves_memory: bool,
+    /// The number of repairs applied here.
+    completed: u64,
+}
+
+impl Repairs {
+    pub fn new() -> Repairs {
+        Repairs {
+            outgoing: BTreeMap::new(),
+            incoming: None,
+            retry_at: Time::default(),
+            needs_full_state: false,
+            has_table: true,
+            disk_full: false,
+            saves_memory: false,
+            completed: 0,
+        }
+    }
+
+    pub fn is_receiving(&self) -> bool {
+        self.incoming.is_some()
+    }
+
+    pub fn is_sending(&self) -> bool {
+        !self.outgoing.is_empty()
+    }
+
+    pub fn is_sending_to(&self, node: NodeId) -> bool {
+        self.outgoing.contains_key(&node)
+    }
+
+    /// For each full state being sent, the vector after which its receiver will request a delta.
+    pub fn state_transfer_starts(&self) -> impl Iterator<Item = &VersionVector> {
+        self.outgoing.values().filter_map(OutgoingRepair::since)
+    }
+
+    pub fn completed(&self) -> u64 {
+        self.completed
+    }
+}
+
+#[derive(Debug)]
+struct IncomingRepair {
     from: NodeId,
     id: u64,
     requested_at: Time,
@@ -93,7 +146,7 @@ impl Causal {
     /// [taken](Causal::take_slice), so that a state arrives no faster than the caller persists it. A donor
     /// frees a repair as soon as it is delivered.
     pub fn save_memory(&mut self, is_on: bool) {
-        self.saves_memory = is_on;
+        self.repairs.saves_memory = is_on;
     }
 
     pub(super) fn repair_at(&self) -> Time {

@@ -45,18 +45,20 @@ impl IncomingState {
 
 impl Causal {
     pub(super) fn incoming_at(&self) -> Time {
-        let request_at = self.incoming.as_ref().map_or(Time::NEVER, |incoming| match incoming.stage {
-            Stage::Slices(_) | Stage::Delta => incoming.requested_at + REQUEST_RETRY,
-            Stage::Received(since) => self.peers_served_at(since),
-            Stage::Logged => Time::default(),
-            Stage::Written => Time::NEVER,
-        });
+        let request_at =
+            self.repairs.incoming.as_ref().map_or(Time::NEVER, |incoming| match incoming.stage {
+                Stage::Slices(_) | Stage::Delta => incoming.requested_at + REQUEST_RETRY,
+                Stage::Received(since) => self.peers_served_at(since),
+                Stage::Logged => Time::default(),
+                Stage::Written => Time::NEVER,
+            });
         let lacking_since = self.peers.values().filter_map(|peer| peer.lacking_since).min();
-        let start_at = match self.incoming {
-            None if !self.disk_full && !self.has_table && !self.peers.is_empty() => self.repair_retry_at,
-            None if !self.disk_full => {
-                lacking_since.map_or(Time::NEVER, |since| (since + IN_FLIGHT_GRACE).max(self.repair_retry_at))
+        let start_at = match self.repairs.incoming {
+            None if !self.repairs.disk_full && !self.repairs.has_table && !self.peers.is_empty() => {
+                self.repairs.retry_at
             }
+            None if !self.repairs.disk_full => lacking_since
+                .map_or(Time::NEVER, |since| (since + IN_FLIGHT_GRACE).max(self.repairs.retry_at)),
             _ => Time::NEVER,
         };
         request_at.min(start_at)
@@ -64,15 +66,17 @@ impl Causal {
 
     /// Whether this replica is being repaired by a peer whose node sends heartbeats.
     pub fn is_catching_up(&self) -> bool {
-        let donor = self.incoming.as_ref().and_then(|incoming| self.peers.get(&incoming.from));
+        let donor = self.repairs.incoming.as_ref().and_then(|incoming| self.peers.get(&incoming.from));
         donor.is_some_and(|donor| !donor.suspected)
     }
 
     /// A full disk suspends repairs: there is no room for the data, and the donor would retain more.
     pub fn set_disk_full(&mut self, full: bool) {
-        self.disk_full = full;
+        self.repairs.disk_full = full;
         if full {
-            self.incoming.take_if(|incoming| !matches!(incoming.stage, Stage::Logged | Stage::Written));
+            self.repairs
+                .incoming
+                .take_if(|incoming| !matches!(incoming.stage, Stage::Logged | Stage::Written));
         }
     }
 
@@ -90,9 +94,9 @@ impl Causal {
             let since = if is_back || lacks_edit { now.time - IN_FLIGHT_GRACE } else { now.time };
             peer.lacking_since = lacks.then(|| peer.lacking_since.unwrap_or(since));
         }
-        self.needs_full_state &= self.peers.values().any(|peer| peer.lacking_since.is_some());
+        self.repairs.needs_full_state &= self.peers.values().any(|peer| peer.lacking_since.is_some());
         let is_member = |node: &NodeId| self.peers.contains_key(node);
-        match &self.incoming {
+        match &self.repairs.incoming {
             Some(IncomingRepair { stage: Stage::Written, .. }) => {}
             Some(IncomingRepair { stage: Stage::Logged, .. }) => self.apply_logged_delta(now),
             Some(IncomingRepair { stage: Stage::Received(since), from, .. }) if is_member(from) => {
@@ -101,9 +105,9 @@ impl Causal {
                 }
             }
             Some(incoming) if self.has_timed_out(incoming, now) => {
-                self.incoming = None;
+                self.repairs.incoming = None;
                 match skips_silent {
-                    true => self.repair_retry_at = now.time + REQUEST_RETRY,
+                    true => self.repairs.retry_at = now.time + REQUEST_RETRY,
                     false => self.begin_repair(now),
                 }
             }
@@ -111,7 +115,7 @@ impl Causal {
                 self.send_repair_request(now)
             }
             Some(_) => {}
-            None if self.disk_full || self.repair_retry_at > now.time => {}
+            None if self.repairs.disk_full || self.repairs.retry_at > now.time => {}
             None => self.begin_repair(now),
         }
     }
@@ -126,7 +130,8 @@ impl Causal {
         let is_late = |since: Time| since + IN_FLIGHT_GRACE <= now.time || self.is_blank();
         let lacking = self.peers.iter().filter(|(_, peer)| peer.lacking_since.is_some_and(is_late));
         // Prefer a peer that can send a delta, then an active one, then the one with the most recent message.
-        let can_use_delta = |base: &VersionVector| !self.needs_full_state && self.vector.includes(base);
+        let can_use_delta =
+            |base: &VersionVector| !self.repairs.needs_full_state && self.vector.includes(base);
         let best =
             lacking.max_by_key(|(_, peer)| (can_use_delta(&peer.base), !peer.excluded, peer.last_message_at));
         let is_member = |node: &NodeId| self.peers.contains_key(node);
@@ -148,7 +153,7 @@ impl Causal {
             (None, None) => return,
         };
         self.next_request_id += 1;
-        self.incoming = Some(IncomingRepair {
+        self.repairs.incoming = Some(IncomingRepair {
             from,
             id: self.next_request_id,
             requested_at: now.time,
@@ -165,7 +170,8 @@ impl Causal {
 
     /// Without a table, any peer's full state is needed. Peers take turns, since one may lack its own.
     fn donor_for_table(&self) -> Option<NodeId> {
-        let turn = self.next_request_id.checked_rem(self.peers.len() as u64).filter(|_| !self.has_table)?;
+        let turn =
+            self.next_request_id.checked_rem(self.peers.len() as u64).filter(|_| !self.repairs.has_table)?;
         self.peers.keys().nth(turn as usize).copied()
     }
 
@@ -175,16 +181,16 @@ impl Causal {
         let mut table = std::mem::take(&mut self.table);
         self.table.take_conflicts(&mut table);
         self.keep_edited_strings(&table);
-        self.has_table = false;
+        self.repairs.has_table = false;
     }
 
     pub fn has_table(&self) -> bool {
-        self.has_table
+        self.repairs.has_table
     }
 
     fn send_repair_request(&mut self, now: Now) {
-        let is_paused = self.saves_memory && self.has_slice();
-        let Some(incoming) = &mut self.incoming else { return };
+        let is_paused = self.repairs.saves_memory && self.has_slice();
+        let Some(incoming) = &mut self.repairs.incoming else { return };
         let kind = match incoming.stage {
             Stage::Slices(_) if is_paused => {
                 // `take_slice` resumes the transfer.
@@ -215,7 +221,7 @@ impl Causal {
     }
 
     pub(in crate::causal) fn on_piece(&mut self, from: NodeId, id: u64, body: PieceBody, now: Now) {
-        let Some(incoming) = &mut self.incoming else { return };
+        let Some(incoming) = &mut self.repairs.incoming else { return };
         if (incoming.from, incoming.id) != (from, id) {
             return;
         }
@@ -223,9 +229,9 @@ impl Causal {
         match (body, incoming.stage) {
             (PieceBody::NotRetained, Stage::Delta) => {
                 let had_state = incoming.state.is_some();
-                self.incoming = None;
+                self.repairs.incoming = None;
                 // The donor's last report overstated its retained log; the next one will correct that.
-                self.needs_full_state |= !had_state;
+                self.repairs.needs_full_state |= !had_state;
             }
             (
                 PieceBody::Slice { from: at, next, vector, latest, read_id, offset, total, bytes },
@@ -234,7 +240,7 @@ impl Causal {
                 let Some(state) = &mut incoming.state else { return };
                 if read_id != state.read_id && state.loaded_bytes > 0 {
                     // The table and the file hold fragments of another read.
-                    self.incoming = None;
+                    self.repairs.incoming = None;
                     return;
                 }
                 if read_id != state.read_id {
@@ -250,10 +256,10 @@ impl Causal {
                 }
                 state.partial_slice.extend_from_slice(&bytes);
                 let is_complete = state.received_bytes() >= total;
-                if (is_complete || state.partial_slice.len() > self.fragment_bytes)
+                if (is_complete || state.partial_slice.len() > self.snapshots.fragment_bytes())
                     && state.load(at.0, is_complete).is_err()
                 {
-                    self.incoming = None;
+                    self.repairs.incoming = None;
                     return self.effects.events.push(Event::Malformed { from });
                 }
                 if !is_complete {
@@ -291,7 +297,7 @@ impl Causal {
                         _ => DeltaChunk::read(next),
                     };
                     let Ok(piece) = piece else {
-                        self.incoming = None;
+                        self.repairs.incoming = None;
                         return self.effects.events.push(Event::Malformed { from });
                     };
                     incoming.pieces.push(piece);
@@ -301,15 +307,15 @@ impl Causal {
                 }
                 // Acknowledge the last piece too, so that the donor can go on to its own repair.
                 self.send_repair_request(now);
-                if let Some(incoming) = &mut self.incoming
+                if let Some(incoming) = &mut self.repairs.incoming
                     && incoming.pieces.len() as u32 >= total
                 {
                     (incoming.vector, incoming.stage) = (vector, Stage::Received(now.time));
                     // The donor has restarted since the slices, and took the request for an ordinary delta.
-                    if self.expects_conflicts
+                    if self.snapshots.expects_conflicts()
                         && incoming.state.as_ref().is_some_and(|state| !state.ends_with_conflicts)
                     {
-                        self.incoming = None;
+                        self.repairs.incoming = None;
                     }
                 }
             }
@@ -319,18 +325,18 @@ impl Causal {
 
     /// The repair that is receiving a full state.
     pub fn state_repair(&self) -> Option<u64> {
-        self.incoming.as_ref().filter(|incoming| incoming.state.is_some()).map(|incoming| incoming.id)
+        self.repairs.incoming.as_ref().filter(|incoming| incoming.state.is_some()).map(|incoming| incoming.id)
     }
 
     pub fn has_slice(&self) -> bool {
-        let state = self.incoming.as_ref().and_then(|incoming| incoming.state.as_ref());
+        let state = self.repairs.incoming.as_ref().and_then(|incoming| incoming.state.as_ref());
         state.is_some_and(|state| !state.chunks.is_empty())
     }
 
     /// Takes the oldest received slice. Such slices precede the chunks of the repair's
     /// [`StateFile`](crate::causal::StateFile).
     pub fn take_slice(&mut self, now: Now) -> Option<Bytes> {
-        let incoming = self.incoming.as_mut()?;
+        let incoming = self.repairs.incoming.as_mut()?;
         let slice = incoming.state.as_mut()?.chunks.pop_front()?;
         if matches!(incoming.stage, Stage::Slices(_)) {
             self.send_repair_request(now);
@@ -341,11 +347,11 @@ impl Causal {
     /// The vector of an incoming state's first slice, until the state's delta is requested.
     pub(in crate::causal) fn first_slice_vector(&self) -> Option<&VersionVector> {
         let incoming =
-            self.incoming.as_ref().filter(|incoming| matches!(incoming.stage, Stage::Slices(_)))?;
+            self.repairs.incoming.as_ref().filter(|incoming| matches!(incoming.stage, Stage::Slices(_)))?;
         incoming.state.as_ref()?.slices.0.first().map(|(_, vector)| vector)
     }
 
     pub fn state_failed(&mut self, repair: u64) {
-        self.incoming.take_if(|incoming| incoming.id == repair);
+        self.repairs.incoming.take_if(|incoming| incoming.id == repair);
     }
 }

@@ -96,7 +96,7 @@ fn donor_retains_nothing_once_the_receiver_has_caught_up() {
     replicas[1].state_is_durable();
     (0..60).for_each(|_| drop(exchange(&mut replicas, now(), |_, _, _| true)));
     assert_eq!(replicas[0].table().digest(), replicas[1].table().digest());
-    assert!(replicas[0].outgoing.is_empty() && replicas[0].retained.recent().count() == 0);
+    assert!(!replicas[0].repairs.is_sending() && replicas[0].retained.recent().count() == 0);
 }
 
 #[test]
