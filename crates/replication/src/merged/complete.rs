@@ -18,7 +18,19 @@ pub(super) struct Completion {
     /// When the replica began to listen for reports.
     since: Option<Time>,
     /// The nodes that are not draining, leaving or marked silent.
-    pub active: Vec<NodeId>,
+    active: Vec<NodeId>,
+    /// The node is stopping, and other replicas take the requests.
+    stopping: bool,
+}
+
+impl Completion {
+    pub fn set_active(&mut self, nodes: &[NodeId]) {
+        nodes.clone_into(&mut self.active);
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.stopping
+    }
 }
 
 impl Replica {
@@ -28,7 +40,7 @@ impl Replica {
             return true;
         }
         let Some(causal) = &self.causal else { return false };
-        let Completion { targets, since, active } = &mut self.completion;
+        let Completion { targets, since, active, .. } = &mut self.completion;
         let has_listened = *since.get_or_insert(now.time) + SILENT_AFTER <= now.time;
         let is_leaderless = self.replica_set.leaderless.is_some();
         let (mut covered, mut skipped, mut pending, mut has_source) = (1, 0, false, false);
@@ -57,12 +69,13 @@ impl Replica {
     pub fn hand_over(&mut self, now: Now) {
         let Some(causal) = &self.causal else { return };
         let mut others = self.replica_set.staying(self.options.node);
-        self.stopping |= others.any(|node| causal.is_peer_live(node, SILENT_AFTER, now));
+        self.completion.stopping |= others.any(|node| causal.is_peer_live(node, SILENT_AFTER, now));
     }
 
     /// Returns true if the node is stopping with writes that no other replica holds yet.
     pub fn is_handing_over(&self) -> bool {
-        let writes = self.causal.as_ref().filter(|_| self.stopping).map(|causal| causal.own_writes());
+        let writes =
+            self.causal.as_ref().filter(|_| self.completion.stopping).map(|causal| causal.own_writes());
         writes.is_some_and(|(written, replicated)| replicated < written)
     }
 }

@@ -145,7 +145,8 @@ impl Replica {
         let causal = self.causal.as_ref()?;
         let reached = causal.escrow_holders(key, SILENT_AFTER, now);
         let all = escrow(key, causal.table());
-        let others = all.iter().filter(|(origin, share)| Some(*origin) != self.origin && *share > 0);
+        let others =
+            all.iter().filter(|(origin, share)| Some(*origin) != self.membership.origin() && *share > 0);
         let held = others.fold(0i128, |sum, (_, share)| sum.saturating_add(*share));
         let in_reach = reached.iter().fold(0i128, |sum, (_, share)| sum.saturating_add(*share));
         if missing != ALL && missing > held {

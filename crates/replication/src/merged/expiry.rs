@@ -32,7 +32,7 @@ const EXPIRY_BATCH: usize = 512;
 const EXPIRE_FOR_OTHERS_MS: u64 = 5_000;
 /// This long after its expiry time, a key has expired by every replica's clock, and their earlier changes to
 /// it are durable.
-const MARGIN_MS: u64 = 1_000;
+pub(super) const MARGIN_MS: u64 = 1_000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval of polls while a quorum round finds no majority.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -115,20 +115,6 @@ impl ExpiryState {
 }
 
 impl Replica {
-    /// Returns the time for commands, from the median clock. It stands still rather than stepping back
-    /// slightly, so that an expired key does not reappear. A larger step back means that the earlier time was
-    /// wrong.
-    fn clock_ms(&self, now: Now) -> u64 {
-        let median_ms = self.causal.as_ref().map_or(now.wall_ms, |causal| causal.median_clock().at(now));
-        if self.last_clock_ms > median_ms + MARGIN_MS { median_ms } else { median_ms.max(self.last_clock_ms) }
-    }
-
-    /// Like [`Replica::clock_ms`], but records the time as used.
-    pub(super) fn now_ms(&mut self, now: Now) -> u64 {
-        self.last_clock_ms = self.clock_ms(now);
-        self.last_clock_ms
-    }
-
     pub(super) fn expires_at(&self, now: Now) -> Time {
         let next = self.causal.as_ref().and_then(|causal| causal.table().next_expiry_ms());
         let Some(at_ms) = next.filter(|_| self.is_serving() && !self.disk_full) else { return Time::NEVER };

@@ -20,7 +20,7 @@ impl Replica {
 
     /// Loads the stored data without waiting for the replica set.
     pub fn load_stored(&mut self, now: Now) {
-        if let Some(origin) = self.origin {
+        if let Some(origin) = self.membership.origin() {
             self.begin(origin, now);
         }
     }

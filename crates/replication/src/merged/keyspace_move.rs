@@ -199,7 +199,8 @@ impl Replica {
     /// `None` if the request must wait.
     fn run_move(&mut self, request: &MoveRequest, now: Now, outbox: &mut Outbox) -> Option<MoveReply> {
         let (now_ms, new_id) = (self.now_ms(now), self.next_seed());
-        let is_member = self.knows_time && self.member().map(|member| member.origin) == self.origin;
+        let is_member =
+            self.clock.knows_time() && self.member().map(|member| member.origin) == self.membership.origin();
         let causal = self.causal.as_ref().filter(|causal| is_member && causal.has_table())?;
         if let MoveVerb::Measure { scope, rules, from } = &request.verb {
             return Some(measure(
@@ -240,12 +241,12 @@ impl Replica {
         state.seal = state.seal.max(count);
         if state.durable_seal == state.written_seal
             && state.written_seal < count
-            && self.pending_origin.is_none()
+            && !self.membership.is_recording_origin()
         {
             state.written_seal = state.seal;
             self.persist_state(
-                self.origin?,
-                self.durable_version.max(self.pending_version),
+                self.membership.origin()?,
+                self.membership.written_version(),
                 SEAL_TOKEN,
                 outbox,
             );
