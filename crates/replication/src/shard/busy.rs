@@ -14,21 +14,19 @@ impl Shard {
         self.forwards.postpone_deadlines(Some(node), elapsed);
         for (partition, replica) in self.replicas.all_ordered_mut() {
             if replica.on_peer_busy(node, now) && !replica.is_quiesced() {
-                self.touched.insert(partition);
+                self.schedule.touch(partition);
             }
         }
     }
 
     /// A shard whose own worker is free gets one period many times.
     pub(super) fn on_own_pause(&mut self, period: BusyPeriod, now: Now) {
-        let since = std::mem::replace(&mut self.paused_until, now.time).max(period.since);
-        let pause = now.time.since(since);
-        self.peers.on_own_pause(pause, period.covered_until, now.time);
+        let pause = self.peers.on_own_pause(period, now.time);
         self.forwards.postpone_deadlines(None, pause);
         self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.on_own_pause(pause, now));
         self.replicas.all_merged_mut().for_each(|(_, replica)| replica.postpone_deadlines(pause));
         // Finishing thousands of idle groups would cause the next pause.
         let active = self.replicas.all_ordered().filter(|(_, replica)| !replica.is_quiesced());
-        self.touched.extend(active.map(|(partition, _)| partition));
+        self.schedule.touch_all(active.map(|(partition, _)| partition));
     }
 }

@@ -12,11 +12,12 @@ impl Shard {
         self.refresh_clock_usable();
         self.evict_excess(now);
         self.outbox.writers.drain(..).for_each(|connection| self.group_commit.on_write(connection));
-        for partition in &self.touched {
+        let touched = self.schedule.touched_mut();
+        for partition in touched.iter() {
             self.group_commit.update_backlog(*partition, self.replicas.ordered(*partition));
         }
-        let deferrals = self.group_commit.begin(&mut self.touched, now.time);
-        let catalogue_touched = self.touched.contains(&CATALOGUE);
+        let deferrals = self.group_commit.begin(touched, now.time);
+        let catalogue_touched = touched.contains(&CATALOGUE);
         self.finish_replicas(deferrals, now);
         if catalogue_touched && self.read_catalogue(now) {
             // Replicas were opened or dropped.

@@ -37,7 +37,7 @@ impl Shard {
         }
         let partition = group.hints_id();
         if let Some(hints) = self.replicas.hints_mut(partition) {
-            self.touched.insert(partition);
+            self.schedule.touch(partition);
             hints.receive(from, message.clone(), now, &mut self.outbox);
         }
     }
@@ -56,7 +56,7 @@ impl Shard {
         let mut hints = Hints::new(self.options.clone(), found, group, now);
         hints.set_members(replica_set);
         hints.set_disk_full(self.disk_full);
-        hints.set_memory_full(self.memory.is_full());
+        hints.set_memory_full(self.outbox.memory.own.is_full());
         hints.set_refusing(!self.placement.active.contains(&self.options.node));
         self.insert_replica(partition, Replica::Hints(Box::new(hints)));
     }
@@ -80,7 +80,7 @@ impl Shard {
                 None if group.keyspace() > placement.keyspaces_numbered => {}
                 None => gone.push(partition),
             }
-            self.touched.insert(partition);
+            self.schedule.touch(partition);
         }
         gone.into_iter().for_each(|partition| self.drop_hints(partition));
     }
@@ -93,7 +93,7 @@ impl Shard {
     /// Reports to the controller that no hints remain here. A leaving node, which accepts no new hints,
     /// reports this for all groups. Every node reports it for a group that no longer uses fallback nodes.
     pub(super) fn release_hints(&mut self, now: Now) {
-        if self.releases_at > now.time {
+        if !self.schedule.is_release_due(now.time) {
             return;
         }
         let (placement, options) = (&self.placement, &self.options);
@@ -105,8 +105,8 @@ impl Shard {
             set.awaits_hints() && placement.shard_of(**group, shard_count) == shard_index
         };
         let awaited: Vec<_> = placement.replica_sets.iter().filter(is_awaited).collect();
-        self.releases_at =
-            if is_leaving || !awaited.is_empty() { now.time + RELEASE_INTERVAL } else { Time::NEVER };
+        let repeats = is_leaving || !awaited.is_empty();
+        self.schedule.release_hints_at(if repeats { now.time + RELEASE_INTERVAL } else { Time::NEVER });
         let recovered = self.reconciler.recovered_hint_groups();
         let holds = |group: PartitionId| {
             let hints = self.replicas.hints(group.hints_id());

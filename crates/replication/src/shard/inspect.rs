@@ -18,7 +18,7 @@ impl Shard {
     }
 
     pub fn wakes_first(&self) -> Option<PartitionId> {
-        self.timers.earliest().map(|(_, partition)| partition)
+        self.schedule.earliest_timer().map(|(_, partition)| partition)
     }
 
     pub fn lost(&self) -> impl Iterator<Item = (PartitionId, &[Lost])> {

@@ -31,8 +31,9 @@ impl Shard {
             }
             MoveVerb::ReadFormer { copy, batch } => self.read_former_copy(copy, batch, now),
             MoveVerb::FreeMemory => {
-                let limit = Some(self.memory.limit_bytes).filter(|limit| *limit > 0);
-                MoveReply::FreeMemory(limit.map(|limit| limit.saturating_sub(self.memory.used_bytes)))
+                let memory = self.outbox.memory.own;
+                let limit = Some(memory.limit_bytes).filter(|limit| *limit > 0);
+                MoveReply::FreeMemory(limit.map(|limit| limit.saturating_sub(memory.used_bytes)))
             }
             _ if self.replicas.merged(group).is_none() => MoveReply::NotYet,
             _ => {
@@ -93,7 +94,7 @@ impl Shard {
                 self.options.clone(),
                 found,
                 set,
-                self.own_clock_at,
+                self.clocks.own_clock_at(),
             ))),
             Forced::PrimaryReplica(configuration, _) => {
                 let policy = PrimaryReplica::new(configuration.guaranteed);

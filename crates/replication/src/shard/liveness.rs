@@ -12,12 +12,15 @@
 //! cover it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use consort_core::{NodeId, Now, PartitionId, Time};
+use consort_raft::distance::{Distances, allowance};
 
 use super::arrivals::{Arrival, Arrivals};
 use crate::contract::outbox::Outbox;
+use crate::contract::watchdog::BusyPeriod;
 use crate::contract::wire::Message;
 
 /// Peers that are not near get one heartbeat in this many.
@@ -60,6 +63,9 @@ pub(crate) struct Peers {
     dead_after: Duration,
     next_heartbeat: Time,
     rounds: u32,
+    distances: Arc<Distances>,
+    /// The end of the latest pause for which the timers have been postponed.
+    paused_until: Time,
 }
 
 #[derive(Debug, Default)]
@@ -95,9 +101,17 @@ pub(crate) enum SenderState {
 
 impl Peers {
     pub fn new(heartbeat_interval: Duration, dead_after: Duration, now: Time) -> Peers {
-        let (stall, grace_period) = (Stall::default(), Duration::ZERO);
-        let peers = BTreeMap::new();
-        Peers { stall, grace_period, peers, heartbeat_interval, dead_after, next_heartbeat: now, rounds: 0 }
+        Peers {
+            stall: Stall::default(),
+            grace_period: Duration::ZERO,
+            peers: BTreeMap::new(),
+            heartbeat_interval,
+            dead_after,
+            next_heartbeat: now,
+            rounds: 0,
+            distances: Arc::default(),
+            paused_until: now,
+        }
     }
 
     pub fn replace(&mut self, nodes: &BTreeSet<NodeId>, near: &BTreeSet<NodeId>, now: Time) {
@@ -192,8 +206,15 @@ impl Peers {
         self.is_alive(node, now) && self.peers.get(&node).is_some_and(|peer| now >= peer.busy_until)
     }
 
-    pub fn set_allowances(&mut self, allowance: impl Fn(NodeId) -> Duration) {
-        self.peers.iter_mut().for_each(|(node, peer)| peer.allowance = allowance(*node));
+    pub fn distances(&self) -> &Arc<Distances> {
+        &self.distances
+    }
+
+    pub fn set_distances(&mut self, me: NodeId, distances: Arc<Distances>) {
+        for (node, peer) in &mut self.peers {
+            peer.allowance = allowance(distances.farthest(me, |other| other == *node));
+        }
+        self.distances = distances;
     }
 
     pub fn record_busy(&mut self, node: NodeId, now: Time) {
@@ -243,10 +264,13 @@ impl Peers {
         silent
     }
 
-    /// This shard could not receive for `pause`. Its peers knew that it was busy until `covered_until`.
-    pub fn on_own_pause(&mut self, pause: Duration, covered_until: Time, now: Time) {
+    /// This shard could not receive during `period`. Returns the part of it that earlier calls did not cover.
+    pub fn on_own_pause(&mut self, period: BusyPeriod, now: Time) -> Duration {
+        let pause = now.since(std::mem::replace(&mut self.paused_until, now).max(period.since));
         self.peers.values_mut().for_each(|peer| peer.heard_at = now.min(peer.heard_at + pause));
-        self.next_heartbeat = self.next_heartbeat.max(covered_until);
+        // Until then, the peers knew that this node was busy.
+        self.next_heartbeat = self.next_heartbeat.max(period.covered_until);
+        pause
     }
 
     pub fn record_stall(&mut self, node: NodeId, stalled_ms: u32, now: Time) {

@@ -16,8 +16,7 @@ const MIN_INFLIGHT_BYTES: u64 = 256 << 10;
 
 impl Shard {
     pub(super) fn on_memory(&mut self, usage: MemoryUsage, now: Now) {
-        let before = std::mem::replace(&mut self.memory, usage);
-        self.outbox.memory.own = usage;
+        let before = std::mem::replace(&mut self.outbox.memory.own, usage);
         self.replicas.all_hints_mut().for_each(|(_, hints)| hints.set_memory_full(usage.is_full()));
         self.record_pressure(self.options.node, usage, now.time, Time::NEVER);
         let level = |usage: MemoryUsage| (usage.is_full(), usage.excess_bytes() > 0);
@@ -44,7 +43,7 @@ impl Shard {
         self.outbox.memory.expire(now.time);
         self.limit_retention();
         self.limit_inflight();
-        if self.memory.excess_bytes() > 0 {
+        if self.outbox.memory.own.excess_bytes() > 0 {
             self.report_memory();
         }
     }
@@ -53,7 +52,7 @@ impl Shard {
     /// that it cannot apply yet. This node's limit and groups stand in for the follower's.
     fn limit_inflight(&mut self) {
         let groups = self.replicas.all_ordered().count() as u64 * u64::from(self.options.shard_count);
-        let bytes = match self.memory.limit_bytes {
+        let bytes = match self.outbox.memory.own.limit_bytes {
             0 => usize::MAX,
             limit => (limit / INFLIGHT_DIVISOR / groups.max(1)).max(MIN_INFLIGHT_BYTES) as usize,
         };
@@ -61,7 +60,7 @@ impl Shard {
     }
 
     fn limit_retention(&mut self) {
-        let limit = Some(self.memory.limit_bytes).filter(|bytes| *bytes > 0);
+        let limit = Some(self.outbox.memory.own.limit_bytes).filter(|bytes| *bytes > 0);
         let sets =
             self.placement.replica_sets.values().filter(|set| set.members.contains_key(&self.options.node));
         let retained =
@@ -90,7 +89,7 @@ impl Shard {
         while let Some((partition, footprint)) = candidates.pop().filter(|_| bytes > 0 && !self.disk_full) {
             bytes = bytes.saturating_sub(footprint.log_bytes());
             footprint.request();
-            self.touched.insert(partition);
+            self.schedule.touch(partition);
         }
     }
 
@@ -110,7 +109,7 @@ impl Shard {
         }
         nodes.remove(&self.options.node);
         for node in nodes {
-            self.outbox.send(node, Message::Memory(self.memory));
+            self.outbox.send(node, Message::Memory(self.outbox.memory.own));
         }
     }
 }

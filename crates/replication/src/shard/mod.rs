@@ -3,8 +3,8 @@
 //! The messages and writes of all replicas are collected in one outbox, so that a batch needs one frame per
 //! peer and one log write. Node liveness is tracked here on behalf of quiesced groups.
 //!
-//! `routing` finds the replica for a request, `replica` dispatches on its kind, and `reconcile` opens and
-//! drops replicas as the catalogue directs.
+//! [`Shard`] composes parts that its modules define. `routing` finds the replica for a request, `replica`
+//! dispatches on its kind, and `reconcile` opens and drops replicas as the catalogue directs.
 
 mod arrivals;
 mod busy;
@@ -33,13 +33,13 @@ mod region_outages;
 mod replica;
 mod replica_sets;
 mod routing;
+mod schedule;
 mod short_path;
 mod splits;
 #[cfg(test)]
 mod tests;
-mod timers;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,6 +47,7 @@ use consort_core::{NodeId, Now, PartitionId, Time, planted};
 use consort_raft as raft;
 
 use self::arrivals::Arrival;
+use self::clock::Clocks;
 use self::controller::Controller;
 use self::forward::Forwards;
 pub use self::forward::refuse_forward;
@@ -57,16 +58,14 @@ use self::lost_writes::LostWrites;
 use self::read_load::ReadLoad;
 use self::reconcile::{Reconciler, placement_of};
 use self::replica::{Replica, Replicas};
+use self::routing::Router;
+use self::schedule::Schedule;
 use self::splits::PendingChildren;
-use self::timers::Timers;
-use crate::causal::hlc::MedianClock;
 use crate::contract::options::Options;
 use crate::contract::outbox::{DurabilityBarrier, Outbox, Requester};
 use crate::contract::recovered::Recovered;
 use crate::contract::wire::Message;
 use crate::contract::{Input, Output};
-use crate::model::cluster_clock::{ClusterClock, OWN_CLOCK_AFTER};
-use crate::model::memory::MemoryUsage;
 use crate::model::placement::Placement;
 use crate::model::refusal::Refusal;
 use crate::ordered;
@@ -78,36 +77,15 @@ const HAND_OVER_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Shard {
     options: Options,
     placement: Arc<Placement>,
-    /// Requests routed with this keyspace count or a later one have the current routes.
-    routes_since: u16,
     replicas: Replicas,
-    clock: ClusterClock,
-    clock_usable: bool,
-    /// The median of the nodes' wall clocks, and the time from which the local clock is used if no peer's is
-    /// known.
-    median_clock: MedianClock,
-    own_clock_at: Time,
-    releases_at: Time,
-    /// Replicas that received an input since the last `finish`.
-    touched: BTreeSet<PartitionId>,
-    /// The keyspace groups that were touched since [`Shard::changed_status`] was last called.
-    changed_groups: BTreeSet<PartitionId>,
-    timers: Timers,
+    schedule: Schedule,
+    clocks: Clocks,
     peers: Peers,
-    distances: Arc<raft::distance::Distances>,
+    router: Router,
     forwards: Forwards,
-    separated_sets: short_path::SeparatedSets,
     group_commit: GroupCommit,
     barrier: DurabilityBarrier,
     outbox: Outbox,
-    arrivals: u64,
-    /// Before this time no node can have been silent long enough for its requests to be abandoned.
-    earliest_peer_timeout: Time,
-    /// The time of the next check for such nodes, if any may exist.
-    next_peer_timeout_check: Time,
-    next_hand_over: Time,
-    /// The end of the latest pause for which the timers have been postponed.
-    paused_until: Time,
     reconciler: Reconciler,
     former: former_copies::FormerGroups,
     controller: Controller,
@@ -116,7 +94,6 @@ pub struct Shard {
     pending_children: PendingChildren,
     disk_full: bool,
     reclaim: Option<reclaim::Round>,
-    memory: MemoryUsage,
     lost: BTreeMap<PartitionId, LostWrites>,
     fence: recovery::Fence,
 }
@@ -151,29 +128,16 @@ impl Shard {
         let peers = Peers::new(alive_interval, options.raft.election_timeout * 2, now.time);
         let mut shard = Shard {
             forwards: Forwards::new(options.shard_index),
-            separated_sets: short_path::SeparatedSets::default(),
             group_commit: GroupCommit::new(&options),
             options,
             placement: placement.clone(),
-            routes_since: placement.keyspaces_numbered,
-            touched: BTreeSet::new(),
-            changed_groups: BTreeSet::new(),
             replicas: Replicas::default(),
-            clock: ClusterClock::new(now),
-            clock_usable: false,
-            median_clock: MedianClock::default(),
-            own_clock_at: now.time + OWN_CLOCK_AFTER,
-            releases_at: now.time,
-            timers: Timers::default(),
+            schedule: Schedule::new(now.time),
+            clocks: Clocks::new(now),
             peers,
-            distances: Arc::default(),
+            router: Router::new(&placement),
             barrier: DurabilityBarrier::default(),
             outbox: Outbox::new(placement.clone()),
-            arrivals: 0,
-            earliest_peer_timeout: Time::default(),
-            next_peer_timeout_check: Time::default(),
-            next_hand_over: Time::NEVER,
-            paused_until: now.time,
             reconciler: Reconciler::new(recovered),
             former: former_copies::FormerGroups::default(),
             controller: Controller::new(),
@@ -182,7 +146,6 @@ impl Shard {
             pending_children,
             disk_full: false,
             reclaim: None,
-            memory: MemoryUsage::default(),
             lost,
             fence: recovery::Fence::default(),
         };
@@ -247,7 +210,7 @@ impl Shard {
     }
 
     fn touch_ordered(&mut self) {
-        self.touched.extend(self.replicas.all_ordered().map(|(partition, _)| partition));
+        self.schedule.touch_all(self.replicas.all_ordered().map(|(partition, _)| partition));
     }
 
     fn on_message(&mut self, from: NodeId, incarnation: u64, message: Message, now: Now) {
@@ -357,7 +320,7 @@ impl Shard {
     }
 
     fn on_contact(&mut self, from: NodeId, incarnation: u64, now: Now) {
-        self.clock.note_contact();
+        self.clocks.note_contact();
         let is_first = !self.peers.has_been_heard(from);
         let has_restarted = self.peers.on_message(from, incarnation, now.time) == SenderState::Restarted;
         self.forwards.on_contact(from, has_restarted, now.time, &mut self.outbox);
@@ -367,7 +330,7 @@ impl Shard {
         if is_first || has_restarted {
             // A starting node serves no keys until it has compared clocks.
             self.outbox
-                .send(from, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: self.clock.local().wall_ms });
+                .send(from, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: self.clocks.local().wall_ms });
         }
     }
 
@@ -397,7 +360,7 @@ impl Shard {
         let silent_for = self.peers.silent_for(node, now.time);
         for (partition, replica) in self.replicas.all_mut() {
             if replica.suspect(partition, node, silent_for, now) {
-                self.touched.insert(partition);
+                self.schedule.touch(partition);
             }
         }
     }
@@ -415,20 +378,20 @@ impl Shard {
             self.refresh_pressure(now);
             for (partition, replica) in self.replicas.all_ordered_mut() {
                 if replica.retry_catch_up(now.time) {
-                    self.touched.insert(partition);
+                    self.schedule.touch(partition);
                 }
             }
         }
-        let silent = self.peers.wake(self.clock.local(), &mut self.outbox);
+        let silent = self.peers.wake(self.clocks.local(), &mut self.outbox);
         if let Some(grace_period) = self.peers.update_grace_period(now.time) {
             self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.set_grace_period(grace_period));
         }
         for node in silent {
             self.suspect(node, now);
         }
-        while let Some(partition) = self.timers.pop_due(now.time) {
+        while let Some(partition) = self.schedule.pop_due(now.time) {
             if let Some(replica) = self.replicas.get_mut(partition) {
-                self.touched.insert(partition);
+                self.schedule.touch(partition);
                 replica.wake(now, &|node| self.peers.is_responsive(node, now.time), &mut self.outbox);
             }
         }
@@ -448,7 +411,7 @@ impl Shard {
                 self.dispatch(partition, work, now);
             }
         }
-        if self.next_hand_over <= now.time {
+        if self.schedule.is_hand_over_due(now.time) {
             self.hand_over(now);
         }
         self.retry_reconciliation(now);
@@ -458,8 +421,8 @@ impl Shard {
 
     /// When [`Input::Wake`] is due, or [`Time::NEVER`] if no timer is set.
     pub fn wake_at(&self) -> Time {
-        let timer = self.timers.earliest().map_or(Time::NEVER, |(at, _)| at);
-        timer
+        self.schedule
+            .wake_at()
             .min(self.peers.wake_at())
             .min(self.forwards.wake_at())
             .min(self.group_commit.wake_at())
@@ -467,19 +430,18 @@ impl Shard {
             .min(self.limits.wake_at())
             .min(self.reconciler.wake_at())
             .min(self.controller.wake_at())
-            .min(self.releases_at)
             .min(self.forwards.next_sweep)
-            .min(self.next_hand_over)
     }
 
     /// For a graceful stop: transfers all leaderships and accepts no new ones. Keep stepping until
     /// [`Shard::leads_none`].
     pub fn hand_over(&mut self, now: Now) {
         self.replicas.all_merged_mut().for_each(|(_, replica)| replica.hand_over(now));
-        self.next_hand_over = if self.leads_none() { Time::NEVER } else { now.time + HAND_OVER_INTERVAL };
+        let again_at = if self.leads_none() { Time::NEVER } else { now.time + HAND_OVER_INTERVAL };
+        self.schedule.hand_over_at(again_at);
         let peers = &self.peers;
         for (partition, replica) in self.replicas.all_ordered_mut() {
-            self.touched.insert(partition);
+            self.schedule.touch(partition);
             replica.hand_over(now, &|node| peers.is_responsive(node, now.time));
         }
     }

@@ -10,7 +10,6 @@ use super::Shard;
 use super::read_balancer::{Loads, retain_local_zone};
 use super::reconcile::nodes_of;
 use crate::catalogue::LIVENESS_WINDOW;
-use crate::contract::options::SWEEP_INTERVAL;
 use crate::contract::outbox::has_reads;
 use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;
@@ -75,15 +74,14 @@ impl Shard {
     /// Shortens a request's deadline if its partition has long been unavailable. The request still waits
     /// briefly, in case the outage is just ending.
     pub(super) fn effective_deadline(&mut self, partition: PartitionId, deadline: Time, now: Time) -> Time {
-        // Fast path: this runs for every request, and usually no node can have been silent long enough.
-        if now < self.earliest_peer_timeout {
-            return deadline;
-        }
-        if now >= self.next_peer_timeout_check {
+        let earliest_timeout = || {
             let others = self.placement.members.iter().filter(|node| **node != self.options.node);
             let gone_from = |node: &NodeId| now - self.peers.silent_for(*node, now) + UNAVAILABLE_AFTER;
-            self.earliest_peer_timeout = others.map(gone_from).min().unwrap_or_default();
-            self.next_peer_timeout_check = now + SWEEP_INTERVAL;
+            others.map(gone_from).min().unwrap_or_default()
+        };
+        // Fast path: this runs for every request, and usually no node can have been silent long enough.
+        if !self.router.may_have_lost_peer(now, earliest_timeout) {
+            return deadline;
         }
         if self.placement.is_merged(partition) {
             // Merged replicas detect their own missing quorums.

@@ -62,7 +62,7 @@ impl Shard {
                 round.advance(replica.is_reclaimed());
             } else if replica.reclaim(round.on_demand) {
                 round.has_requested = true;
-                self.touched.insert(partition);
+                self.schedule.touch(partition);
                 return true;
             } else {
                 round.advance(true);

@@ -227,21 +227,19 @@ impl Replicas {
 impl Shard {
     pub(super) fn insert_replica(&mut self, partition: PartitionId, replica: Replica) {
         self.replicas.0.insert(partition, replica);
-        self.touched.insert(partition);
+        self.schedule.touch(partition);
     }
 
     pub(super) fn remove_replica(&mut self, partition: PartitionId) -> Option<Replica> {
         self.barrier.forget(partition);
-        self.touched.remove(&partition);
-        self.changed_groups.remove(&partition);
-        self.timers.cancel(partition);
+        self.schedule.forget(partition);
         self.replicas.0.remove(&partition)
     }
 
     /// Runs `act` on the local replica, if any, and marks it for the next `finish`.
     pub(super) fn with(&mut self, partition: PartitionId, act: impl FnOnce(&mut Replica, &mut Outbox)) {
         if let Some(replica) = self.replicas.get_mut(partition) {
-            self.touched.insert(partition);
+            self.schedule.touch(partition);
             act(replica, &mut self.outbox);
         }
     }
@@ -252,31 +250,29 @@ impl Shard {
         act: impl FnOnce(&mut ordered::Replica, &mut Outbox),
     ) {
         if let Some(replica) = self.replicas.ordered_mut(partition) {
-            self.touched.insert(partition);
+            self.schedule.touch(partition);
             act(replica, &mut self.outbox);
         }
     }
 
     pub(super) fn with_merged(&mut self, partition: PartitionId, act: impl FnOnce(&mut merged::Replica)) {
         if let Some(replica) = self.replicas.merged_mut(partition) {
-            self.touched.insert(partition);
+            self.schedule.touch(partition);
             act(replica);
         }
     }
 
     pub(super) fn finish_touched(&mut self, (writes, shipments): (Deferral, Deferral), now: Now) {
-        for partition in std::mem::take(&mut self.touched) {
-            if !partition.is_raft() {
-                self.changed_groups.insert(partition);
-            }
+        for partition in std::mem::take(self.schedule.touched_mut()) {
+            self.schedule.mark_changed(partition);
             match self.replicas.get_mut(partition) {
                 Some(Replica::Ordered(replica)) => {
-                    replica.set_clock_usable(self.clock_usable);
-                    replica.set_distances(&self.distances);
+                    replica.set_clock_usable(self.clocks.is_usable());
+                    replica.set_distances(self.peers.distances());
                     replica.set_deferral(writes, shipments);
                     replica.finish(now, &mut self.outbox);
                     self.group_commit.update_backlog(partition, Some(replica));
-                    self.timers.set(partition, replica.wake_at(now));
+                    self.schedule.set_timer(partition, replica.wake_at(now));
                     if replica.has_weak_reads() && self.options.hot_reads > 0 {
                         self.read_load.arm(now.time);
                     }
@@ -288,15 +284,15 @@ impl Shard {
                     }
                 }
                 Some(Replica::Merged(replica)) => {
-                    replica.set_distances(&self.distances);
+                    replica.set_distances(self.peers.distances());
                     replica.finish(now, &mut self.outbox);
-                    self.timers.set(partition, replica.wake_at(now));
+                    self.schedule.set_timer(partition, replica.wake_at(now));
                 }
                 Some(Replica::Hints(hints)) => {
                     hints.finish(now, &mut self.outbox);
                     match hints.is_done(now) {
                         true => self.drop_hints(partition),
-                        false => self.timers.set(partition, hints.wake_at()),
+                        false => self.schedule.set_timer(partition, hints.wake_at()),
                     }
                 }
                 None => {}
@@ -308,7 +304,7 @@ impl Shard {
     /// may be thousands.
     pub fn changed_status(&mut self) -> Vec<PartitionStatus> {
         let partitions = self.replicas.0.range(..PartitionId::of_keyspace(1, 0)).map(|(_, replica)| replica);
-        let others = std::mem::take(&mut self.changed_groups).into_iter().chain([CATALOGUE]);
+        let others = self.schedule.take_changed_groups().into_iter().chain([CATALOGUE]);
         let status = |replica: &Replica| match replica {
             Replica::Ordered(replica) => Some(replica.status(self.placement.version)),
             Replica::Merged(replica) => Some(replica.status()),

@@ -7,20 +7,76 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{CATALOGUE, NodeId, Now, PartitionId};
+use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time};
 use consort_resp::ErrorCode;
 
 use super::replica::Replica;
+use super::short_path::SeparatedSets;
 use super::{Shard, forward};
 use crate::contract::Output;
+use crate::contract::options::SWEEP_INTERVAL;
 use crate::contract::outbox::{Requester, Work, is_read};
 use crate::model::consistency::{Consistency, SessionPosition};
-use crate::model::placement::Family;
+use crate::model::placement::{Family, Placement};
 use crate::model::refusal::Refusal;
-use crate::model::request::{Admin, Call, Reply, Request};
+use crate::model::request::{Admin, Call, Reply, Request, RequestId};
 use crate::model::version::Version;
 use crate::ordered;
 use crate::ordered::split::{Destination, destination_of};
+
+#[derive(Debug)]
+pub(super) struct Router {
+    /// Requests routed with this keyspace count or a later one have the current routes.
+    routes_since: u16,
+    /// The number of the latest request.
+    arrivals: u64,
+    separated_sets: SeparatedSets,
+    /// Before this time no node can have been silent long enough for its requests to be abandoned.
+    earliest_peer_timeout: Time,
+    /// The time of the next check for such nodes, if any may exist.
+    next_peer_timeout_check: Time,
+}
+
+impl Router {
+    pub fn new(placement: &Placement) -> Router {
+        Router {
+            routes_since: placement.keyspaces_numbered,
+            arrivals: 0,
+            separated_sets: SeparatedSets::default(),
+            earliest_peer_timeout: Time::default(),
+            next_peer_timeout_check: Time::default(),
+        }
+    }
+
+    pub fn follow(&mut self, former: &Placement, next: &Placement) {
+        if (&next.prefixes, next.switched_at) != (&former.prefixes, former.switched_at) {
+            self.routes_since = next.keyspaces_numbered;
+        }
+    }
+
+    pub fn has_current_routes(&self, work: &Work) -> bool {
+        work.keyspace_count >= self.routes_since
+    }
+
+    /// Makes the reply to request `id` wait for those of its `count` separated `SET`s.
+    pub fn await_parts(&mut self, id: RequestId, count: usize) {
+        self.separated_sets.begin(id, count);
+    }
+
+    /// Whether some node may have been silent long enough for its requests to be abandoned. `earliest`
+    /// computes the first time at which one can be, and is called at most once per sweep interval.
+    #[inline]
+    pub fn may_have_lost_peer(&mut self, now: Time, earliest: impl FnOnce() -> Time) -> bool {
+        if now < self.earliest_peer_timeout {
+            return false;
+        }
+        if now >= self.next_peer_timeout_check {
+            self.earliest_peer_timeout = earliest();
+            self.next_peer_timeout_check = now + SWEEP_INTERVAL;
+        }
+        true
+    }
+}
 
 impl Shard {
     pub(super) fn on_request(&mut self, request: Request, now: Now) {
@@ -62,13 +118,13 @@ impl Shard {
             arrival,
         };
         // Coalesced `SET`s need a number each if they are separated.
-        self.arrivals += u64::from(work.commands()) - 1;
+        self.router.arrivals += u64::from(work.commands()) - 1;
         self.dispatch(partition, work, now);
     }
 
     pub(super) fn next_arrival(&mut self) -> u64 {
-        self.arrivals += 1;
-        self.arrivals
+        self.router.arrivals += 1;
+        self.router.arrivals
     }
 
     pub(super) fn dispatch(&mut self, partition: PartitionId, work: Work, now: Now) {
@@ -270,7 +326,7 @@ impl Shard {
             match requester {
                 Requester::Internal => {}
                 Requester::Part { id, index } => {
-                    let joined = self.separated_sets.join(id, index, reply);
+                    let joined = self.router.separated_sets.join(id, index, reply);
                     outputs.extend(joined.map(|reply| Output::Reply { id, reply, position: None }));
                 }
                 Requester::Local { id, position_group } => {

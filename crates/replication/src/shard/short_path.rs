@@ -18,6 +18,10 @@ use crate::model::request::{Call, Reply, RequestId, RequestOptions};
 pub(super) struct SeparatedSets(BTreeMap<RequestId, Vec<Option<Value>>>);
 
 impl SeparatedSets {
+    pub fn begin(&mut self, id: RequestId, count: usize) {
+        self.0.insert(id, vec![None; count]);
+    }
+
     /// Returns the request's reply once all its `SET`s are answered.
     pub fn join(&mut self, id: RequestId, index: usize, reply: Reply) -> Option<Reply> {
         let replies = self.0.get_mut(&id)?;
@@ -54,7 +58,7 @@ impl Shard {
             unreachable!("only local commands are coalesced and wait for a route")
         };
         let command = Command::lookup(b"set").expect("known command");
-        self.separated_sets.0.insert(id, vec![None; arguments.len() / 2]);
+        self.router.await_parts(id, arguments.len() / 2);
         for (index, pair) in arguments[1..].chunks_exact(2).enumerate() {
             let arguments = [&[Bytes::from_static(b"SET")], pair].concat();
             let part = Work {

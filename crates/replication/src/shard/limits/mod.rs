@@ -214,8 +214,9 @@ impl Shard {
         }
         self.limits.next_ceiling_at = now + CHANGED_INTERVAL;
         let others = self.limits.recent(now).filter(|(node, _)| *node != self.options.node);
-        let nodes =
-            others.map(|(node, heard)| (node, heard.memory)).chain([(self.options.node, self.memory)]);
+        let nodes = others
+            .map(|(node, heard)| (node, heard.memory))
+            .chain([(self.options.node, self.outbox.memory.own)]);
         let holds_keys = |node: NodeId| self.placement.partitions.iter().any(|placed| placed.includes(node));
         let limited = nodes.filter(|(node, memory)| memory.limit_bytes > 0 && holds_keys(*node));
         let left = |memory: MemoryUsage| {
@@ -250,7 +251,7 @@ impl Shard {
                     replica.map_or(0, |replica| replica.evict(prefix, group.owed, now, &mut self.outbox));
                 // Bytes that the group cannot evict are divided anew.
                 group.owed = if freed == 0 { 0 } else { group.owed.saturating_sub(freed) };
-                self.touched.insert(*partition);
+                self.schedule.touch(*partition);
             }
         }
     }
@@ -263,7 +264,8 @@ impl Shard {
         let mut has_work = !self.measure_usage(SCAN_STEP_KEYS, now);
         let limits = &mut self.limits;
         let (mut is_urgent, mut has_changed) = (limits.is_report_due, limits.wants_reports);
-        has_changed |= limits.reported_memory != self.memory && limits.budgets.contains_key(&b""[..]);
+        has_changed |=
+            limits.reported_memory != self.outbox.memory.own && limits.budgets.contains_key(&b""[..]);
         for (prefix, budget) in &limits.budgets {
             if let Some(bytes) = budget.headroom(now.time) {
                 self.outbox.headroom.set(prefix, bytes);
@@ -286,7 +288,7 @@ impl Shard {
     }
 
     fn send_report(&mut self, now: Time) {
-        let limits = &mut self.limits;
+        let (limits, memory) = (&mut self.limits, self.outbox.memory.own);
         let mut shares = Vec::new();
         for (prefix, budget) in &mut limits.budgets {
             for (partition, group) in budget.groups.iter_mut().filter(|(_, group)| group.led_since.is_some())
@@ -300,8 +302,8 @@ impl Shard {
             }
         }
         let wants_reports = std::mem::take(&mut limits.wants_reports);
-        (limits.reported_at, limits.reported_memory, limits.is_report_due) = (now, self.memory, false);
-        let report = UsageReport { epoch: self.placement.epoch, wants_reports, memory: self.memory, shares };
+        (limits.reported_at, limits.reported_memory, limits.is_report_due) = (now, memory, false);
+        let report = UsageReport { epoch: self.placement.epoch, wants_reports, memory, shares };
         let has_other_shards = self.options.shard_count > 1;
         for &node in
             self.placement.members.iter().filter(|node| **node != self.options.node || has_other_shards)

@@ -205,11 +205,7 @@ impl Shard {
     pub(super) fn set_placement(&mut self, placement: Arc<Placement>, now: Now) {
         self.update_peers(&placement, now);
         let has_catalogue = !placement.catalogue.is_empty();
-        if (&placement.prefixes, placement.switched_at)
-            != (&self.placement.prefixes, self.placement.switched_at)
-        {
-            self.routes_since = placement.keyspaces_numbered;
-        }
+        self.router.follow(&self.placement, &placement);
         if placement.partition_count() > self.placement.partition_count()
             || placement.moving != self.placement.moving
         {
@@ -221,7 +217,7 @@ impl Shard {
         let concerns_all = concerns_all_groups(&former, &self.placement);
         self.follow_limits(now);
         self.compare_clocks();
-        self.releases_at = now.time;
+        self.schedule.release_hints_at(now.time);
         if has_catalogue {
             self.reconcile_replicas(now);
         }
@@ -234,7 +230,7 @@ impl Shard {
                 || group != former.groups.get(&partition)
                 || !replica.is_quiesced()
             {
-                self.touched.insert(partition);
+                self.schedule.touch(partition);
             }
             if !self.placement.elects(partition) {
                 if let Some(group) = group {
@@ -268,7 +264,7 @@ impl Shard {
         for (partition, replica) in self.replicas.all_ordered_mut() {
             let gone = replica.leader().filter(|leader| !placement.members.contains(leader));
             if let Some(gone) = gone {
-                self.touched.insert(partition);
+                self.schedule.touch(partition);
                 replica.suspect(gone, now);
             }
         }

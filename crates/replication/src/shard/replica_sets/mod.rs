@@ -46,7 +46,7 @@ impl Shard {
     pub(super) fn on_rebuild_withdrawn(&mut self) {
         self.options.rebuild_pending = false;
         for (partition, replica) in self.replicas.all_merged_mut() {
-            self.touched.insert(partition);
+            self.schedule.touch(partition);
             replica.rebuild_withdrawn();
         }
     }
@@ -73,10 +73,10 @@ impl Shard {
                 let found = self.reconciler.take_recovered(partition);
                 // A single node has no other clocks to wait for.
                 let is_alone = placement.members.iter().all(|member| *member == node);
-                let own_clock_at = if is_alone { Time::default() } else { self.own_clock_at };
+                let own_clock_at = if is_alone { Time::default() } else { self.clocks.own_clock_at() };
                 let mut replica =
                     merged::Replica::new(self.options.clone(), found, replica_set, own_clock_at);
-                replica.set_median_clock(self.median_clock);
+                replica.set_median_clock(self.clocks.median());
                 replica.set_disk_full(self.disk_full);
                 self.insert_replica(partition, Replica::Merged(Box::new(replica)));
                 self.outbox.event(Event::Opened { partition });

@@ -123,7 +123,7 @@ impl Shard {
     /// Refuses a request whose keys belong to a keyspace created since it was routed. Data written to this
     /// partition would never be found.
     pub(super) fn check_keyspace_routing(&mut self, partition: PartitionId, work: Work) -> Option<Work> {
-        if work.keyspace_count >= self.routes_since || partition == consort_core::CATALOGUE {
+        if self.router.has_current_routes(&work) || partition == consort_core::CATALOGUE {
             return Some(work);
         }
         let misrouted = match destination_of(&work.call, &*self.placement) {
