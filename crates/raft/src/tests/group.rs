@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use consort_core::Write;
+use consort_core::{EntryKind, Write};
 
 use crate::*;
 

@@ -1,7 +1,7 @@
 //! Tests of a single replica with appointed leaders: its messages, commits and rollbacks.
 
 use bytes::Bytes;
-use consort_core::Urgency;
+use consort_core::{EntryKind, Urgency};
 
 use crate::group::{Acknowledgement, Configuration, Group, PrimaryReplica, Reconfiguration};
 use crate::*;

@@ -1,7 +1,7 @@
 //! Tests of appending, committing and log repair.
 
 use bytes::Bytes;
-use consort_core::Write;
+use consort_core::{EntryKind, Write};
 
 use super::group::{Group, ids, voters};
 use crate::*;

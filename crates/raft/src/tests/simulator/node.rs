@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use consort_core::Random;
+use consort_core::{EntryKind, Random};
 
 use super::disk::{Disk, Queue};
 use crate::*;

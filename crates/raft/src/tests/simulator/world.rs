@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{Random, Write};
+use consort_core::{EntryKind, Random, Write};
 
 use super::chaos::Chaos;
 use super::counters::Counters;
