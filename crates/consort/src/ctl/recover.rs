@@ -71,8 +71,8 @@ impl Members {
             let refused =
                 |reason: &str| format!("node {} answers but cannot be queried: {reason}", node.name);
             match Connection::open(&node.client, login, REQUEST_TIMEOUT).await {
-                Err(error @ OpenError::Refused { .. }) => return Err(refused(&error.to_string())),
-                Err(error) => drop(members.dead.insert(member, error.to_string())),
+                Err(OpenError::Failed(reason)) => drop(members.dead.insert(member, reason)),
+                Err(error) => return Err(refused(&error.to_string())),
                 Ok(mut connection) => {
                     let status = Status::fetch(&mut connection, REQUEST_TIMEOUT).await;
                     let status = status.map_err(|reason| refused(&reason))?;
