@@ -16,9 +16,10 @@ use consort_core::PartitionId;
 use consort_data::database::{self, Selection};
 use consort_data::{Command, KeyLocation, KeyLocator, Route};
 use consort_replication::catalogue::{Catalogue, Change};
+use consort_replication::model::consistency::Consistency;
 use consort_replication::model::policy::Policy;
 use consort_replication::model::refusal::Refusal;
-use consort_replication::model::request::Call;
+use consort_replication::model::request::{Call, RequestOptions};
 use consort_replication::model::version::Version;
 use consort_resp::Value;
 use futures_util::future::try_join_all;
@@ -31,11 +32,13 @@ use crate::worker::{Routed, Worker};
 
 const SCAN_COUNT: &str = "2000";
 const ALL_SLOTS: (u16, u16) = (0, consort_data::slot::SLOTS - 1);
-const CLEANING_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
+const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
 const DELETE_BATCH: usize = 256;
 
 /// A partition, and the placement from which it was chosen.
 type Target = (PartitionId, Routed);
+/// The keyspace to scan, and the level of those reads if it is not the default.
+type Source = (u16, Option<Consistency>);
 
 /// Applies a catalogue change unless it would hide keys, deleting a keyspace's keys before it is dropped. If
 /// the change affects keyspaces, every reachable node has applied it when this returns. Also fails if the
@@ -90,10 +93,7 @@ pub async fn change(
         wait_until_applied(worker, catalogue.epoch).await;
     }
     let Change::CreateKeyspace { prefix, policy, .. } = change else { return Ok(()) };
-    let check = async {
-        await_pending_writes(worker, enclosing).await?;
-        find_hidden_key(worker, &catalogue, enclosing, prefix, policy).await
-    };
+    let check = find_key_written_meanwhile(worker, &catalogue, enclosing, prefix, policy);
     let (hidden, ()) = tokio::join!(check, wait_until_counted(worker, prefix));
     match hidden {
         Ok(None) => Ok(()),
@@ -119,7 +119,7 @@ async fn await_cleaning(worker: &Worker, prefix: &[u8]) -> Result<(), OpError> {
         {
             return Err(refusal.into());
         }
-        tokio::time::sleep(CLEANING_POLL_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -128,7 +128,7 @@ async fn await_cleaning(worker: &Worker, prefix: &[u8]) -> Result<(), OpError> {
 async fn find_hidden_key(
     worker: &Rc<Worker>,
     catalogue: &Catalogue,
-    enclosing: u16,
+    (enclosing, level): Source,
     prefix: &[u8],
     policy: &Policy,
 ) -> Result<Option<String>, OpError> {
@@ -141,7 +141,7 @@ async fn find_hidden_key(
     let groups = placement.all().filter(|partition| partition.keyspace() == enclosing);
     let scans = groups.map(|group| placement.slots_of(group).unwrap_or(ALL_SLOTS)).map(|slots| async move {
         let mut hidden = None;
-        for_each_page(worker, enclosing, slots, prefix, async |_, keys| {
+        for_each_page(worker, (enclosing, level), slots, prefix, async |_, keys| {
             let found = keys.iter().find(|key| keyspace_of(key) == keyspace_of(prefix));
             hidden = found.map(|key| database::describe(key));
             Ok(hidden.is_none())
@@ -165,6 +165,36 @@ async fn await_pending_writes(worker: &Rc<Worker>, keyspace: u16) -> Result<(), 
     try_join_all(waits).await.map(drop)
 }
 
+/// Like [`find_hidden_key`] after the creation. Any replica of a merged keyspace may hold such a key, and one
+/// that is cut off still takes more, so this fails unless all of them answer.
+async fn find_key_written_meanwhile(
+    worker: &Rc<Worker>,
+    catalogue: &Catalogue,
+    enclosing: u16,
+    prefix: &[u8],
+    policy: &Policy,
+) -> Result<Option<String>, OpError> {
+    await_pending_writes(worker, enclosing).await?;
+    let (placement, deadline, fresh) = (worker.placement(), worker.deadline(), Consistency::Bounded(1));
+    let merged = || placement.replica_sets.iter().filter(|(group, _)| group.keyspace() == enclosing);
+    // No read is fresh in a sloppy keyspace, or in cluster version 1.
+    if !merged().any(|(group, _)| placement.refusal(*group, fresh).is_none()) {
+        let state = worker.node.context.cluster.state();
+        if merged().flat_map(|(_, set)| set.members.keys()).any(|node| !state.is_alive(*node)) {
+            return Err(Refusal::generic("a replica of the enclosing keyspace is unreachable").into());
+        }
+        return find_hidden_key(worker, catalogue, (enclosing, None), prefix, policy).await;
+    }
+    loop {
+        // The first pause outlasts the bound. Later ones wait for replicas that are still joining.
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let found = find_hidden_key(worker, catalogue, (enclosing, Some(fresh)), prefix, policy).await;
+        if found.is_ok() || worker.node.clock.time() >= deadline {
+            return found;
+        }
+    }
+}
+
 async fn prepare(
     worker: &Rc<Worker>,
     change: &Change,
@@ -180,7 +210,7 @@ async fn prepare(
         // Its keys currently belong to the enclosing keyspace. A duplicate prefix is refused by the
         // catalogue.
         Change::CreateKeyspace { prefix, policy, .. } if !catalogue.keyspaces.contains_key(prefix) => {
-            match find_hidden_key(worker, &catalogue, enclosing, prefix, policy).await? {
+            match find_hidden_key(worker, &catalogue, (enclosing, None), prefix, policy).await? {
                 Some(key) => Err(Refusal::generic(format!(
                     "there are keys with this prefix, such as {key}, and the new keyspace would hide them: \
                      add ADOPT to take them over"
@@ -193,7 +223,7 @@ async fn prepare(
         Change::DropKeyspace { prefix } if enclosing == 0 && !prefix.is_empty() => {
             let created_epoch = |catalogue: &Catalogue| Some(catalogue.keyspaces.get(prefix)?.created_epoch);
             let Some(dropped) = created_epoch(&catalogue) else { return Ok(()) };
-            for_each_page(worker, enclosing, ALL_SLOTS, prefix, async |target, keys| {
+            for_each_page(worker, (enclosing, None), ALL_SLOTS, prefix, async |target, keys| {
                 for batch in keys.chunks(DELETE_BATCH) {
                     // Recheck the catalogue: a nested keyspace may have been created, whose keys must stay,
                     // or this one may have been dropped and recreated.
@@ -235,7 +265,7 @@ fn prefix_of(change: &Change) -> &[u8] {
 /// the partition it came from, until `on_page` returns false.
 async fn for_each_page(
     worker: &Rc<Worker>,
-    keyspace: u16,
+    (keyspace, level): Source,
     (first_slot, last_slot): (u16, u16),
     prefix: &[u8],
     mut on_page: impl AsyncFnMut(Target, Vec<Bytes>) -> Result<bool, OpError>,
@@ -260,7 +290,7 @@ async fn for_each_page(
             return Ok(());
         }
         let target = (placement.group_at(location), routed);
-        let reply = submit(worker, target, command, arguments).await?;
+        let reply = submit(worker, target, command, arguments, level).await?;
         let Value::Array(parts) = reply else { return Err(unexpected_reply(&reply)) };
         let [Value::Bulk(next), Value::Array(keys)] = &parts[..] else {
             return Err(Refusal::generic("cannot scan the keys").into());
@@ -285,7 +315,7 @@ async fn for_each_page(
 async fn delete(worker: &Rc<Worker>, target: Target, keys: &[Bytes]) -> Result<(), OpError> {
     let command = Command::lookup(b"del").expect("DEL is a command");
     let arguments = std::iter::once(Bytes::from_static(b"DEL")).chain(keys.iter().cloned()).collect();
-    match submit(worker, (target.0, target.1.without_atomicity()), command, arguments).await? {
+    match submit(worker, (target.0, target.1.without_atomicity()), command, arguments, None).await? {
         Value::Integer(_) => Ok(()),
         other => Err(unexpected_reply(&other)),
     }
@@ -296,9 +326,11 @@ async fn submit(
     target: Target,
     command: &'static Command,
     arguments: Vec<Bytes>,
+    consistency: Option<Consistency>,
 ) -> Result<Value, OpError> {
     let call = Call::Command { command, arguments, token: None };
-    OpError::check(worker.request_with(target, call, None, worker.deadline()).await)
+    let options = RequestOptions { consistency, wants_position: consistency.is_some(), ..Default::default() };
+    OpError::check(worker.request_with(target, call, options.boxed(), worker.deadline()).await)
 }
 
 fn unexpected_reply(reply: &Value) -> OpError {

@@ -385,8 +385,8 @@ fn replay(client: &mut Client) -> [i64; 3] {
     })
 }
 
-/// A cluster whose primary n2 acknowledged `writes` after it was cut off, and a client of that node. `None` if
-/// its lease ended first, as it may on a slow machine.
+/// A cluster whose primary n2 acknowledged `writes` after it was cut off, and a client of that node. `None`
+/// if its lease ended first, as it may on a slow machine.
 fn write_while_cut_off(writes: [&str; 2]) -> Option<(Cluster, Client)> {
     let cluster = Cluster::start(3, "partitions = 1\ndevelopment.faults = true");
     let [mut client, mut apart] = [0, 2].map(|node| cluster.client(node));
@@ -421,6 +421,26 @@ fn an_absent_former_primary_lists_its_writes() {
         await_lost(&mut client, &writes);
         assert_eq!(replay(&mut client), [1, 1, 0], "in {strategy}");
         assert_eq!(["a", "b"].map(|key| client.call(&format!("GET k:{key}"))), ["late", "new"].map(bulk));
+    }
+}
+
+#[test]
+fn creation_is_not_confirmed_while_a_cut_off_replica_may_hold_its_keys() {
+    let cluster = Cluster::start(3, "partitions = 1\ndevelopment.faults = true");
+    let [mut client, mut apart] = [0, 2].map(|node| cluster.client(node));
+    let enclosing =
+        [("m:", "multi-primary"), ("l:", "leaderless R 1 W 1"), ("s:", "leaderless R 1 W 1 SLOPPY yes")];
+    for (prefix, strategy) in enclosing {
+        client.call_until_ok(&format!("KEYSPACE CREATE {prefix} STRATEGY {strategy}"));
+        apart.call_until_ok(&format!("SET {prefix}key v"));
+        ok(&mut client, &format!("KEYSPACE CREATE {prefix}early: STRATEGY raft"));
+    }
+    ok(&mut apart, "CONSORT FAULT CUT n0 n1");
+    client.call_until_ok("SET key v");
+    for (prefix, strategy) in enclosing {
+        apart.call_until_ok(&format!("SET {prefix}late:1 v"));
+        let reply = client.call(&format!("KEYSPACE CREATE {prefix}late: STRATEGY raft"));
+        assert!(error_of(&reply).starts_with("UNKNOWN the keyspace was created"), "{strategy}: {reply:?}");
     }
 }
 
