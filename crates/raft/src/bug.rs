@@ -156,6 +156,8 @@ consort_core::enum_with_all! {
         PurgedKeysNotKept,
         /// A replica installs a snapshot without keeping the keys that a move or split has taken from it.
         SnapshotReplacesFormerCopy,
+        /// The copy that is kept before a snapshot lacks the writes that were logged but not applied.
+        UnappliedWritesNotKept,
         /// A forced recovery ignores the keys that only the target of an unfinished move holds.
         MoveTargetNotSalvaged,
         /// A forced recovery reopens a keyspace outside its regions.

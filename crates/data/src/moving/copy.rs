@@ -50,6 +50,8 @@ pub fn copy_selected(view: &View<'_>, selects: &dyn Fn(&[u8]) -> bool, max_bytes
         keys.extend(selects(key).then_some(key));
         true
     });
+    let written = view.pending.into_iter().flat_map(|pending| pending.keys());
+    keys.extend(written.filter(|key| view.table.get(key).is_none() && selects(key)));
     copy_keys(view, keys.into_iter(), max_bytes)
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use consort_core::{EntryKind, Now, planted};
 use consort_data::moving::{self, Rules};
 use consort_data::slot::key_slot;
-use consort_data::{Mutation, Operation, View};
+use consort_data::{Mutation, Operation, Pending, View};
 use consort_raft::Bug;
 
 use super::Replica;
@@ -77,7 +77,8 @@ impl Replica {
     pub(super) fn keep_replaced(&mut self, trailer: &Trailer, now: Now, outbox: &Outbox) -> bool {
         let (placement, split) = (&outbox.locations, &trailer.split_state);
         let is_split = split.partition_count > self.state.split().partition_count;
-        if self.state.table().is_empty() || (!is_split && trailer.seal == 0) {
+        let is_empty = self.state.table().is_empty() && self.state.applied() >= self.raft.last_index();
+        if is_empty || (!is_split && trailer.seal == 0) {
             return true;
         }
         // A purge follows two changes of the count: the switch, and the start of the cleaning.
@@ -105,16 +106,27 @@ impl Replica {
                 || split.slots.is_some_and(|(_, last)| key_slot(key) > last)
                 || moves.iter().any(|past| past.scope.contains(key))
         };
-        let batches = moving::copy_selected(
-            &self.whole_view(now),
-            &leaves,
-            batch_bytes(self.options.snapshot_log_bytes),
-        );
+        let logged = self.unapplied_writes();
+        let mut view = View::new(self.state.table(), (!logged.is_empty()).then_some(&logged), 0);
+        view.ahead_ms = self.state.clock().ahead_ms(now);
+        let batches = moving::copy_selected(&view, &leaves, batch_bytes(self.options.snapshot_log_bytes));
         let index = self.state.applied();
         // An earlier transfer may have failed after this point.
         self.former.batches.retain(|batch| batch.index != index);
         self.former.add((index, trailer.seal, if is_split { split.partition_count } else { 0 }), batches);
         true
+    }
+
+    /// A snapshot replaces these too, and a replica that has restarted does not know which are committed.
+    fn unapplied_writes(&self) -> Pending {
+        let mut writes = Pending::default();
+        if self.state.is_exact() && !planted!(self.options.raft, Bug::UnappliedWritesNotKept) {
+            let payloads = self.payloads(self.state.applied() + 1..).filter(|payload| payload.seal.is_none());
+            for (position, mutation) in (1..).zip(payloads.filter_map(|payload| payload.mutation)) {
+                writes.record(position, &mutation);
+            }
+        }
+        writes
     }
 
     pub fn kept_batches(&self) -> &[KeptBatch] {
