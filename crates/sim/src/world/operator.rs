@@ -222,8 +222,10 @@ impl Operator {
             }
             let mut replicas = record.replicas.clone();
             replicas.sort_unstable();
+            let readers = catalogue.read_replicas.get(&partition).map_or(&[][..], Vec::as_slice);
+            let is_reader = |node: &NodeId| readers.iter().any(|reader| reader.node == *node);
             if let Some((index, members)) = members.get(&partition)
-                && (members.voters != replicas || !members.learners.is_empty())
+                && (members.voters != replicas || !members.learners.iter().all(is_reader))
             {
                 return Some(format!("partition {} has {members:?} at {index}: {record:?}", partition.0));
             }
