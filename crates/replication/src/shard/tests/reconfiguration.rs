@@ -8,7 +8,11 @@ use crate::causal::Bug;
 fn with_a_single_copy(replica_set: ReplicaSet, planted: Option<Bug>) -> Cluster {
     let mut cluster = Cluster::with(&[0; 3], replica_set, |options| options.planted = planted);
     cluster.cut_off(&[ONE]);
-    assert_eq!(cluster.execute(ONE, "SET k v", 50), "OK");
+    // A `leaderless` write reads first.
+    let quorum = cluster.replica_set.leaderless.map(|_| Quorum { read: Some(Level::Count(1)), write: None });
+    let write = cluster.submit_with(ONE, 1, call("SET k v"), RequestOptions { quorum, ..Default::default() });
+    cluster.run_for(STEP * 50);
+    assert_eq!(cluster.reply(write), "OK");
     cluster
 }
 
