@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use consort_replication::backup::{Batch, CutSummary};
+use consort_testing::Folder;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::format::frames::{CHUNK_BYTES, Encoder};
@@ -20,6 +21,7 @@ use crate::{inventory, list, read, retention, write};
 struct Destination {
     path: PathBuf,
     start_ms: u64,
+    _parent: Folder,
 }
 
 fn batch(record: impl Into<Bytes>, time_ms: Option<u64>) -> Batch {
@@ -29,8 +31,8 @@ fn batch(record: impl Into<Bytes>, time_ms: Option<u64>) -> Batch {
 
 impl Destination {
     fn new() -> Destination {
-        let path = std::env::temp_dir().join(format!("consort-backup-{:x}", crate::store::random()));
-        Destination { path, start_ms: now_ms() }
+        let parent = Folder::new("backup");
+        Destination { path: parent.join("backups"), start_ms: now_ms(), _parent: parent }
     }
 
     fn store(&self) -> Store {
@@ -94,12 +96,6 @@ impl Destination {
             retention::delete(backup).await.unwrap();
         }
         expired.len()
-    }
-}
-
-impl Drop for Destination {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.path);
     }
 }
 

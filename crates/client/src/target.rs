@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn finds_only_running_local_clusters() {
-        let top = std::env::temp_dir().join(format!("consort-discovery-{}", std::process::id()));
+        let top = consort_testing::Folder::new("discovery");
         let write = |folder: &str, client: &str, pid: u32| {
             std::fs::create_dir_all(top.join(folder)).unwrap();
             let text = format!(r#"[{{"client": "{client}", "pid": {pid}}}]"#);
@@ -157,6 +157,5 @@ mod tests {
             ["", "remote", "b"].map(|from| found(from).unwrap()),
             ["1", "1", "4"].map(|port| format!("127.0.0.1:{port}"))
         );
-        std::fs::remove_dir_all(top).unwrap();
     }
 }

@@ -1,12 +1,12 @@
 //! Helpers for this crate's unit tests.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use consort_core::NodeId;
 use consort_replication::Placement;
 use consort_replication::catalogue::{Catalogue, Member, MemberState, Settings};
+pub use consort_testing::Folder;
 
 use crate::config::{Config, Sources, load};
 use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
@@ -15,27 +15,6 @@ use crate::datadir::roster::{MemberList, Roster};
 use crate::datadir::{DataFolder, format};
 use crate::state::cluster_view::ClusterView;
 use crate::state::{Context, Shared};
-
-#[derive(Debug)]
-pub struct Folder(PathBuf);
-
-impl Folder {
-    pub fn new() -> Folder {
-        let path = std::env::temp_dir().join(format!("consort-test-{:016x}", crate::base::random::number()));
-        std::fs::create_dir_all(&path).expect("create a temporary folder");
-        Folder(path)
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
 
 /// The configuration of the first of three nodes: n1, n2, n3.
 pub fn three_nodes() -> Config {

@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn direct_writes_are_stored_and_signalled() {
-        let folder = std::env::temp_dir().join(format!("consort-storage-direct-{}", std::process::id()));
+        let folder = consort_testing::Folder::new("storage-direct");
         let disk = RealDisk::open(&folder).unwrap();
         let segment = |name: &str| {
             let file = disk.open(name, true).unwrap();
@@ -216,7 +216,7 @@ mod tests {
             Ok(writer) => writer,
             Err(error) => {
                 assert_eq!(error.kind(), io::ErrorKind::Unsupported, "{error}");
-                return fs::remove_dir_all(folder).unwrap();
+                return;
             }
         };
         assert!(writer.is_done(true).unwrap(), "no write is in flight");
@@ -231,8 +231,6 @@ mod tests {
             file.read_at(offset, &mut found).unwrap();
             assert!(found.iter().all(|byte| *byte == round), "round {round}");
         }
-        drop(writer);
-        fs::remove_dir_all(folder).unwrap();
     }
 
     fn wait_for(writer: &DirectWriter) {

@@ -315,23 +315,9 @@ fn reserve(_file: &fs::File, _length: u64) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use consort_testing::Folder;
+
     use super::*;
-
-    struct Folder(PathBuf);
-
-    impl Folder {
-        fn new(name: &str) -> Folder {
-            let path = std::env::temp_dir().join(format!("consort-storage-{name}-{}", std::process::id()));
-            let _ = fs::remove_dir_all(&path);
-            Folder(path)
-        }
-    }
-
-    impl Drop for Folder {
-        fn drop(&mut self) {
-            let _ = fs::remove_dir_all(&self.0);
-        }
-    }
 
     /// The server waits out a full disk, whereas any other error is fatal.
     #[test]
@@ -344,7 +330,7 @@ mod tests {
     #[test]
     fn basic_file_operations_work() {
         let folder = Folder::new("file");
-        let disk = RealDisk::open(&folder.0.join("deep/er")).unwrap();
+        let disk = RealDisk::open(&folder.join("deep/er")).unwrap();
         assert!(disk.open("a", false).is_err(), "missing file must not be created");
         let file = disk.open("a", true).unwrap();
         file.allocate(100_000).unwrap();
@@ -377,7 +363,7 @@ mod tests {
     #[test]
     fn removed_file_stays_readable_until_closed() {
         let folder = Folder::new("removed");
-        let disk = RealDisk::open(&folder.0).unwrap();
+        let disk = RealDisk::open(&folder).unwrap();
         let file = disk.open("large", true).unwrap();
         file.set_length(2 * BACKGROUND_CLOSE_BYTES).unwrap();
         file.write_at(BACKGROUND_CLOSE_BYTES, b"still here").unwrap();
@@ -387,9 +373,8 @@ mod tests {
         assert_eq!(&buffer, b"still here");
         let is_open = || {
             let handles = fs::read_dir("/proc/self/fd").unwrap().flatten();
-            let is_target = |link: PathBuf| {
-                link.to_string_lossy().starts_with(&*folder.0.join("large").to_string_lossy())
-            };
+            let is_target =
+                |link: PathBuf| link.to_string_lossy().starts_with(&*folder.join("large").to_string_lossy());
             handles.filter_map(|handle| fs::read_link(handle.path()).ok()).any(is_target)
         };
         assert!(is_open());
@@ -402,11 +387,11 @@ mod tests {
     #[test]
     fn folder_lock_is_exclusive() {
         let folder = Folder::new("lock");
-        let first = RealDisk::open(&folder.0).unwrap();
-        let error = RealDisk::open(&folder.0).unwrap_err();
+        let first = RealDisk::open(&folder).unwrap();
+        let error = RealDisk::open(&folder).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
-        assert!(error.to_string().contains(folder.0.join(LOCK).to_str().unwrap()), "{error}");
+        assert!(error.to_string().contains(folder.join(LOCK).to_str().unwrap()), "{error}");
         drop(first);
-        RealDisk::open(&folder.0).unwrap();
+        RealDisk::open(&folder).unwrap();
     }
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use bytes::BytesMut;
+use consort_testing::Folder;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -11,20 +12,24 @@ use super::issue::Request;
 use super::*;
 
 /// A CA with the node `n1` and the user `alice`.
-struct Ca(PathBuf);
+struct Ca {
+    folder: PathBuf,
+    _parent: Folder,
+}
 
 impl Ca {
     fn new(name: &str) -> Ca {
-        let folder = std::env::temp_dir().join(format!("consort-ca-{name}-{}", std::process::id()));
+        let parent = Folder::new(name);
+        let folder = parent.join("ca");
         let request = Request { folder: &folder, days: 30, replace: true };
         request.ca().unwrap();
         request.node("n1", &["127.0.0.1", "n2", "*.db.example"].map(String::from)).unwrap();
         request.client("alice").unwrap();
-        Ca(folder)
+        Ca { folder, _parent: parent }
     }
 
     fn text(&self, name: &str) -> String {
-        fs::read_to_string(self.0.join(name)).unwrap()
+        fs::read_to_string(self.folder.join(name)).unwrap()
     }
 
     fn identity(&self, name: &str) -> Identity {
@@ -48,12 +53,6 @@ impl Ca {
         let (ours, theirs) = sockets().await;
         let (client, server) = tokio::join!(connector.connect(ours, host, aliases), acceptor.accept(theirs));
         Ok((client?, server?.attach()?))
-    }
-}
-
-impl Drop for Ca {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
     }
 }
 
@@ -123,7 +122,7 @@ fn only_exact_names_with_both_usages_identify_a_node() {
 #[test]
 fn issuing_protects_the_ca_and_never_outlasts_it() {
     let ca = Ca::new("issue");
-    let request = Request { folder: &ca.0, days: 999, replace: false };
+    let request = Request { folder: &ca.folder, days: 999, replace: false };
     assert!(request.ca().unwrap_err().contains("already exists"));
     for name in ["ca", "", "a/b", "a b"] {
         assert!(Request { replace: true, ..request }.client(name).unwrap_err().contains("accepted"));

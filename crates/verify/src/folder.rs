@@ -39,10 +39,8 @@ mod tests {
 
     #[test]
     fn only_a_marked_folder_is_emptied() {
-        let folder = std::env::temp_dir().join(format!("consort-verify-folder-{}", std::process::id()));
+        let folder = consort_testing::Folder::new("verify-folder");
         let user_file = folder.join("thesis");
-        let _ = fs::remove_dir_all(&folder);
-        fs::create_dir_all(&folder).expect("a folder");
         fs::write(&user_file, "text").expect("a file");
         let refused = recreate(&folder).expect_err("the folder holds foreign files");
         assert!(refused.contains("choose another --out"), "{refused}");
@@ -57,6 +55,5 @@ mod tests {
         drop(lock);
         recreate(&folder).expect("the folder is marked");
         assert!(!folder.join("n1").exists());
-        let _ = fs::remove_dir_all(&folder);
     }
 }

@@ -383,8 +383,8 @@ mod tests {
 
     #[test]
     fn running_cluster_keeps_its_files() {
-        let data = std::env::temp_dir().join(format!("consort-dev-layout-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&data);
+        let folder = consort_testing::Folder::new("dev-layout");
+        let data = folder.join("data");
         let running =
             Layout::prepare(&data, 1, 28_100, &[], (&[], None), false).expect("the folder is empty");
         running.write_nodes_json("[]").expect("a file");
@@ -401,7 +401,6 @@ mod tests {
             Layout::prepare(&data, 1, 28_100, &[], (&[], None), false).expect_err("a port is taken");
         assert!(refused.contains("ports are taken: 28101 (clients of n1)"), "{refused}");
         assert_eq!(files(), before);
-        let _ = fs::remove_dir_all(&data);
     }
 
     #[test]

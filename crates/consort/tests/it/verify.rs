@@ -4,28 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use consort_testing::Folder;
 use serde_json::Value as Json;
-
-struct Folder(PathBuf);
-
-impl Folder {
-    fn new(name: &str) -> Folder {
-        let path = std::env::temp_dir().join(format!("consort-verify-{name}-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&path);
-        Folder(path)
-    }
-
-    fn report(&self) -> Json {
-        let text = fs::read_to_string(self.0.join("report.json")).expect("a report");
-        serde_json::from_str(&text).expect("JSON")
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
 
 fn consort(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_consort")).args(arguments).output().expect("it runs")
@@ -51,8 +31,9 @@ fn histories(folder: &Path) -> Vec<PathBuf> {
 #[test]
 #[ignore = "long: ./test verify"]
 fn local_cluster_keeps_its_guarantees_under_faults() {
-    let folder = Folder::new("local");
-    let out = folder.0.to_str().expect("a path");
+    let parent = Folder::new("local");
+    let folder = parent.join("out");
+    let out = folder.to_str().expect("a path");
     // Use only short faults, so that several fit in the run.
     let faults = "kill,isolate,pause,corrupt,drop connections,failover,kill all";
     let output = consort(&[
@@ -74,19 +55,20 @@ fn local_cluster_keeps_its_guarantees_under_faults() {
     assert!(output.status.success(), "{text}");
     assert!(text.contains("every guarantee held"), "{text}");
     assert!(text.contains("the backup shows one moment") || text.contains("not finish in time"), "{text}");
-    let report = folder.report();
+    let report = fs::read_to_string(folder.join("report.json")).expect("a report");
+    let report: Json = serde_json::from_str(&report).expect("JSON");
     assert_eq!(report["held"], true, "{text}");
     assert!(report["operations"].as_u64().expect("a number") > 5_000, "{text}");
     assert!(report["faults"].as_array().expect("faults").len() >= 2, "{text}");
     assert!(report["verdicts"]["valid"].as_u64().expect("a number") > 60, "{text}");
-    let page = fs::read_to_string(folder.0.join("report.html")).expect("a page");
+    let page = fs::read_to_string(folder.join("report.html")).expect("a page");
     assert!(
         page.contains("every guarantee held") && page.contains("<svg") && !page.contains("http://localhost")
     );
-    assert!(!folder.0.join("nodes").exists(), "the nodes' folders are removed after a successful run");
+    assert!(!folder.join("nodes").exists(), "the nodes' folders are removed after a successful run");
 
     // Checking the history files gives the same verdicts. They omit keys with permitted write loss.
-    let files = histories(&folder.0.join("histories"));
+    let files = histories(&folder.join("histories"));
     let files: Vec<&str> = files.iter().filter_map(|path| path.to_str()).collect();
     assert!(files.len() > 25, "{files:?}");
     let checked = consort(&[&["check"], files.as_slice()].concat());
@@ -98,8 +80,7 @@ fn local_cluster_keeps_its_guarantees_under_faults() {
 #[ignore = "long: ./test verify"]
 fn network_partition_matches_the_prediction() {
     let folder = Folder::new("foretold");
-    fs::create_dir_all(&folder.0).expect("a folder");
-    let (out, plan) = (folder.0.to_str().expect("a path"), folder.0.join("given.json"));
+    let (out, plan) = (folder.to_str().expect("a path"), folder.join("given.json"));
     let given = r#"[{"at_ms": 2000, "lasts_ms": 9000, "fault": "isolate", "node": 1}]"#;
     fs::write(&plan, given).expect("a plan");
     let plan = plan.to_str().expect("a path");
@@ -126,8 +107,7 @@ fn network_partition_matches_the_prediction() {
 #[ignore = "long: ./test verify"]
 fn loss_of_a_region_matches_the_prediction() {
     let folder = Folder::new("regions");
-    fs::create_dir_all(&folder.0).expect("a folder");
-    let (out, plan) = (folder.0.to_str().expect("a path"), folder.0.join("given.json"));
+    let (out, plan) = (folder.to_str().expect("a path"), folder.join("given.json"));
     let given = r#"[{"at_ms": 1000, "lasts_ms": 9000, "fault": "cut-region", "region": "us"}]"#;
     fs::write(&plan, given).expect("a plan");
     let options = "verify --regions eu=3,us=1 --rtt 80ms --minutes 12s --seed 4 --rate 300 --base-port 27200 \
@@ -143,8 +123,7 @@ fn loss_of_a_region_matches_the_prediction() {
 #[test]
 fn invalid_history_fails_the_check() {
     let folder = Folder::new("check");
-    fs::create_dir_all(&folder.0).expect("a folder");
-    let path = folder.0.join("stale.jsonl");
+    let path = folder.join("stale.jsonl");
     let lines = [
         r#"{"history":"consort","version":1,"model":"register","checks":["regular","monotonic_reads"]}"#,
         r#"{"event":"invoke","id":0,"process":1,"time":0,"key":"a","input":{"write":"x"}}"#,
@@ -167,8 +146,9 @@ fn invalid_history_fails_the_check() {
 
 #[test]
 fn invalid_arguments_are_refused() {
-    let folder = Folder::new("refused");
-    let out = folder.0.to_str().expect("a path");
+    let parent = Folder::new("refused");
+    let folder = parent.join("out");
+    let out = folder.to_str().expect("a path");
     let table: [(&[&str], &str); 4] = [
         (&["--cluster", "127.0.0.1:1"], "cannot connect to 127.0.0.1:1"),
         (&["--local", "--cluster", "127.0.0.1:1"], "cannot be used with"),

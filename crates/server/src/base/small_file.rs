@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn overwrites_in_place_when_no_file_can_be_created() {
-        let folder = Folder::new();
+        let folder = Folder::default();
         let path = folder.path().join("note.toml");
         let read = || fs::read_to_string(&path).unwrap();
         let mut file = SmallFile::open(&path, 8, "first").unwrap();

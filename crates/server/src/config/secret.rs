@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn unusable_file_prevents_the_start_but_keeps_the_secret_of_a_running_node() {
-        let folder = Folder::new();
+        let folder = Folder::default();
         let path = folder.path().join("secret");
         let file = ("CONSORT_PEER_SECRET_FILE", path.to_str().unwrap());
         let missing = load_from(&[file]).unwrap_err();

@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn checkpoint_survives_a_restart() {
-        let folder = Folder::new();
+        let folder = Folder::default();
         let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
         assert_eq!(checkpoint.epoch(), None);
         let mut catalogue = Catalogue { epoch: 5, ..Catalogue::default() };
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn mismatched_log_is_not_marked_committed() {
-        let folder = Folder::new();
+        let folder = Folder::default();
         let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
         let catalogue = Catalogue { epoch: 5, ..Catalogue::default() };
         checkpoint.record(&Arc::new(catalogue), (2, 3)).unwrap();

@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn identity_round_trips_and_is_checked_against_config() {
-        let folder = crate::testing::Folder::new();
+        let folder = crate::testing::Folder::default();
         let config = crate::testing::three_nodes();
         assert_eq!(Identity::load(folder.path()), Ok(None));
         let id = derived_id(&config.cluster, &config.node);
@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn errors_name_damage_and_unsupported_versions() {
-        let folder = crate::testing::Folder::new();
+        let folder = crate::testing::Folder::default();
         fs::write(path(folder.path()), "version = 1\ncluster = 7").unwrap();
         assert!(Identity::load(folder.path()).unwrap_err().contains("node.toml is damaged"));
         let config = crate::testing::three_nodes();

@@ -44,7 +44,7 @@ mod tests {
             (0o770, "shard-0", 0o770, false),
             (0o1777, "lost+found", 0o1777, true),
         ] {
-            let folder = Folder::new();
+            let folder = Folder::default();
             fs::create_dir(folder.path().join(entry)).unwrap();
             fs::set_permissions(folder.path(), Permissions::from_mode(before)).unwrap();
             restrict_if_empty(folder.path());

@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn old_files_are_kept_only_if_the_disk_has_room() {
-        let folder = crate::testing::Folder::new();
+        let folder = crate::testing::Folder::default();
         let (data, aside) = (folder.path(), folder.path().join("aside"));
         for shard in ["shard-0", "shard-1"] {
             fs::create_dir(data.join(shard)).unwrap();

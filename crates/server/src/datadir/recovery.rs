@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn flag_acts_once_and_an_interrupted_recovery_continues() {
-        let folder = Folder::new();
+        let folder = Folder::default();
         let open = |has_flag| RecoveryFile::open(folder.path(), NODE, has_flag, false).unwrap();
         assert!(open(true).forces && !open(false).forces, "nothing is decided before the fence");
         open(true).fence(&[NodeId(2)].into(), None).unwrap();
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn fenced_node_does_not_start_until_it_is_rebuilt() {
-        let folder = Folder::new();
+        let folder = Folder::default();
         let open = |node| RecoveryFile::open(folder.path(), node, false, false);
         open(NODE).unwrap().record_refusal(&Denial::decode("its data folder was replaced")).unwrap();
         open(NODE).unwrap().record_refusal(&Denial::fenced_out("n2", MANUAL)).unwrap();

@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn wiped_peer_is_detected_after_a_restart() {
-        let folder = crate::testing::Folder::new();
+        let folder = crate::testing::Folder::default();
         let original = roster(folder.path());
         let id = derived_id("consort", "n2").0;
         assert_eq!(original.admit(&identity("n2", id, 5)), Ok(Admission::New));
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn roster_follows_the_catalogue_monotonically() {
-        let folder = crate::testing::Folder::new();
+        let folder = crate::testing::Folder::default();
         let roster = roster(folder.path());
         let id = derived_id("consort", "n2").0;
         assert_eq!(roster.admit(&identity("n2", id, 5)), Ok(Admission::New));
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn failed_save_is_retried() {
-        let folder = crate::testing::Folder::new();
+        let folder = crate::testing::Folder::default();
         let roster = roster(folder.path());
         let before = fs::read(folder.path().join("peers.toml")).unwrap();
         // Make creating the temporary file fail.

@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn latest_runs_are_kept_and_a_torn_one_is_skipped() {
-        let folder = crate::testing::Folder::new();
+        let folder = crate::testing::Folder::default();
         let (data, end) = (folder.path(), 1 << 48);
         for run in 1..=KEPT_RUNS + 2 {
             begin(data, run, vec![end; MAX_WORKERS]).unwrap();

@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn missing_emptied_or_foreign_shard_folder_is_detected() {
-        let folder = crate::testing::Folder::new();
+        let folder = crate::testing::Folder::default();
         let mut config = crate::testing::three_nodes();
         config.data = folder.path().to_path_buf();
         config.workers = 2;

@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn only_machine_crashes_count_as_losses() {
-        let folder = Folder::new();
+        let folder = Folder::default();
         let start = |boot: &str| record_start_on(folder.path(), boot.into(), folder.path()).unwrap();
         assert_eq!(start("one"), 0, "first start");
         assert_eq!(start("one"), 0, "only the process crashed");
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn unclean_shutdown_is_a_loss_if_the_marker_may_have_been_deleted() {
-        let (folder, first, second) = (Folder::new(), Folder::new(), Folder::new());
+        let (folder, first, second) = (Folder::default(), Folder::default(), Folder::default());
         let start = |tmpfs: &Path| record_start_on(folder.path(), "one".into(), tmpfs).unwrap();
         assert_eq!([start(first.path()), start(first.path())], [0, 0]);
         assert_eq!([start(second.path()), start(second.path())], [1, 1], "a new container");
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn file_is_overwritten_in_place_if_no_temporary_file_can_be_created() {
-        let folder = Folder::new();
+        let folder = Folder::default();
         assert_eq!(record_start_on(folder.path(), "one".into(), folder.path()), Ok(0));
         fs::create_dir(folder.path().join("boot.new")).unwrap();
         assert_eq!(record_start_on(folder.path(), "another one".into(), folder.path()), Ok(1));
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn error_names_the_damaged_file() {
-        let folder = Folder::new();
+        let folder = Folder::default();
         fs::write(path(folder.path()), "losses = many").unwrap();
         assert!(record_start(folder.path()).unwrap_err().contains("boot.toml is damaged"));
     }

@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn reload_applies_the_files_and_reports_settings_that_need_a_restart() {
-        let folder = Folder::new();
+        let folder = Folder::default();
         let path = folder.path().join("password");
         std::fs::write(&path, "old").unwrap();
         let flags = [("password_file", &*path), ("data", folder.path())];

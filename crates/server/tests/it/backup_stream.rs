@@ -8,6 +8,7 @@ use bytes::Bytes;
 use consort_data::{Command, Digest, Stamp, Table, View};
 use consort_replication::backup::{Batch, CutSummary, Item, ItemValue, Replay};
 use consort_resp::Value;
+use consort_testing::StopOnDrop;
 
 use crate::support::client::{elements, error_of, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
@@ -148,14 +149,6 @@ fn partition_count(client: &mut Client) -> usize {
     let info = text_of(&client.call("INFO"));
     let line = info.lines().find_map(|line| line.strip_prefix("partitions:")).expect("a line");
     line.trim().parse().expect("a number")
-}
-
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 /// A writer sets keys of different groups to the round's number, one after the other. In every state that

@@ -199,28 +199,11 @@ fn scripts_read_info_and_their_denials_are_logged() {
 }
 
 mod operations {
-    use std::io::{Read, Write};
-    use std::net::TcpStream;
-    use std::process::{Child, Command, Stdio};
+    use std::process::{Command, Stdio};
 
-    use crate::support::process::free_ports;
+    use consort_testing::{Process, free_ports, http};
+
     use crate::support::{Cluster, eventually};
-
-    struct Exporter(Child);
-
-    impl Drop for Exporter {
-        fn drop(&mut self) {
-            let _ = self.0.kill();
-            let _ = self.0.wait();
-        }
-    }
-
-    fn scrape(port: u16) -> Option<String> {
-        let (mut stream, mut page) = (TcpStream::connect(("127.0.0.1", port)).ok()?, String::new());
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").ok()?;
-        stream.read_to_string(&mut page).ok()?;
-        Some(page)
-    }
 
     #[test]
     #[ignore = "long: ./test operations"]
@@ -245,7 +228,7 @@ mod operations {
             .stderr(Stdio::null())
             .spawn();
         let _exporter = match spawned {
-            Ok(process) => Exporter(process),
+            Ok(process) => Process(process),
             Err(error) => {
                 let is_required =
                     std::env::var_os("CONSORT_REQUIRE_CLIENTS").is_some_and(|value| !value.is_empty());
@@ -253,7 +236,7 @@ mod operations {
                 return eprintln!("skipped: prometheus-redis-exporter: {error}");
             }
         };
-        let page = eventually("the exporter", || scrape(port));
+        let page = eventually("the exporter", || http::get(("127.0.0.1", port), "/metrics").ok()).text;
         for expected in [
             "redis_up 1",
             r#"redis_commands_total{cmd="get"} 3"#,

@@ -1,14 +1,12 @@
 //! A node that cannot open any file or socket for a while.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-
 use consort_resp::Value;
 use consort_server::StartMode;
+use consort_testing::{free_ports, http};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 use crate::support::client::bulk;
-use crate::support::process::{Node, free_ports};
+use crate::support::process::Node;
 use crate::support::{Client, Cluster, LIMIT, eventually};
 
 const SMALL_FILES: &str = "[storage]\nsegment_bytes = \"4MiB\"\nsnapshot_log_bytes = \"1MiB\"\n";
@@ -72,8 +70,7 @@ fn node_without_descriptors_refuses_writes_and_recovers() {
 
     // The kernel completes these connections; the node cannot accept them yet.
     let mut waiting = cluster.client(0);
-    let mut page = TcpStream::connect(("127.0.0.1", admin)).expect("the admin port listens");
-    page.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").expect("the request is buffered");
+    let page = http::send(("127.0.0.1", admin), "/metrics", "1.0", &[]).expect("the request is buffered");
     eventually("a failed accept", || cluster.nodes[0].log().contains("cannot accept").then_some(()));
 
     // Snapshots fail, and then the log needs a segment that it cannot create.
@@ -93,9 +90,8 @@ fn node_without_descriptors_refuses_writes_and_recovers() {
 
     restore_descriptors(&cluster.nodes[0]);
     waiting.call_until_ok("SET last 2");
-    let mut response = String::new();
     page.set_read_timeout(Some(LIMIT)).expect("a socket takes options");
-    page.read_to_string(&mut response).expect("the admin port answers");
+    let response = http::receive(page).expect("the admin port answers").text;
     assert!(response.contains("200 OK"), "{response}");
     cluster.nodes[0].kill();
     cluster.nodes[0].start(StartMode::Normal);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use consort_resp::Value;
 use consort_server::StartMode;
+use consort_testing::StopOnDrop;
 
 use crate::support::client::{bulk, elements, error_of, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
@@ -20,14 +21,6 @@ fn create(cluster: &Cluster, prefix: &str, options: &str) {
             let all = (0..24).all(|key| client.call(&format!("SET {prefix}first{key} 1")) == Value::OK);
             all.then_some(())
         });
-    }
-}
-
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
     }
 }
 

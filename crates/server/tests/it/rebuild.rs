@@ -1,14 +1,12 @@
 //! Rebuilding and removing nodes never discards a copy that is needed, and incomplete copies are visible.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::PathBuf;
 
 use consort_resp::Value;
 use consort_server::StartMode;
+use consort_testing::{free_ports, http};
 
 use crate::support::client::{bulk, elements, field};
-use crate::support::process::free_ports;
 use crate::support::{Cluster, eventually};
 
 const KEYS: usize = 40;
@@ -51,11 +49,8 @@ fn old_files(cluster: &Cluster, node: usize) -> Option<PathBuf> {
 }
 
 fn http_get(port: u16, path: &str) -> String {
-    let mut stream = eventually("the HTTP port", || TcpStream::connect(("127.0.0.1", port)).ok());
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    response
+    let send = || http::send(("127.0.0.1", port), path, "1.1", &["Connection: close"]).ok();
+    http::receive(eventually("the HTTP port", send)).unwrap().text
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use consort_resp::Value;
 use consort_server::StartMode;
+use consort_testing::StopOnDrop;
 
 use crate::support::client::{bulk, elements, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
@@ -64,15 +65,6 @@ fn terms(client: &mut Client) -> Vec<Value> {
     elements(field(&status, "partitions")).iter().map(term).collect()
 }
 
-/// Ends the writer also when an assertion fails.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Release);
-    }
-}
-
 #[test]
 fn rotation_under_load_fails_no_write_and_causes_no_election() {
     let mut cluster = Cluster::prepare(3, SETTINGS);
@@ -89,7 +81,7 @@ fn rotation_under_load_fails_no_write_and_causes_no_election() {
 
     let (is_done, uses_new, writes) = (AtomicBool::new(false), AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
-        let _stop = SetOnDrop(&is_done);
+        let _stop = StopOnDrop(&is_done);
         // Each write has a connection of its own, so that it needs the password.
         let writer = scope.spawn(|| {
             while !is_done.load(Ordering::Acquire) {

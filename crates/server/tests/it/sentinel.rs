@@ -2,11 +2,11 @@
 //! network partitions, the Sentinel port, standalone mode, and disconnections in place of errors.
 
 use std::io::ErrorKind;
-use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use consort_resp::Value;
 use consort_server::StartMode;
+use consort_testing::is_free;
 
 use crate::support::client::{bulk, elements, error_of, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually, request};
@@ -144,8 +144,7 @@ fn cut_off_node_sends_its_clients_to_the_others() {
 fn start_with_sentinel_ports(count: usize, extra: &str) -> (Cluster, Vec<u16>) {
     let mut cluster = Cluster::prepare(count, &format!("sentinel.port_offset = OFFSET\n{extra}"));
     let ports = |offset: u16| cluster.nodes.iter().map(|node| node.port + offset).collect::<Vec<_>>();
-    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    let offset = (700..).find(|offset| ports(*offset).iter().all(is_free)).expect("free ports");
+    let offset = (700..).find(|offset| ports(*offset).into_iter().all(is_free)).expect("free ports");
     let ports = ports(offset);
     for node in &mut cluster.nodes {
         node.reconfigure("OFFSET", &offset.to_string());

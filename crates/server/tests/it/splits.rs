@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use consort_resp::Value;
 use consort_server::StartMode;
+use consort_testing::StopOnDrop;
 
 use crate::support::client::{elements, text_of};
 use crate::support::{Client, Cluster, eventually};
@@ -41,14 +42,6 @@ fn count_up(port: u16, name: &str, stop: &AtomicBool) -> Vec<i64> {
         }
     }
     counts
-}
-
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 fn scan(client: &mut Client) -> BTreeSet<Vec<u8>> {

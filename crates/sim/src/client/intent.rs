@@ -1,6 +1,6 @@
 //! Client operations: the commands sent for each, and how its replies are recorded in the history.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use consort_replication::model::consistency::Consistency;
 use consort_resp::{ErrorCode, Value};
 
@@ -153,15 +153,6 @@ fn value_number(bytes: &[u8]) -> Result<u64, Violation> {
 
 pub(super) fn command(parts: &[&str]) -> Vec<Bytes> {
     parts.iter().map(|part| Bytes::copy_from_slice(part.as_bytes())).collect()
-}
-
-pub fn encode_request(arguments: &[Bytes], out: &mut BytesMut) {
-    out.extend_from_slice(format!("*{}\r\n", arguments.len()).as_bytes());
-    for argument in arguments {
-        out.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
-        out.extend_from_slice(argument);
-        out.extend_from_slice(b"\r\n");
-    }
 }
 
 fn with_token(token: Option<&String>, mut rest: Vec<Bytes>) -> Vec<Bytes> {

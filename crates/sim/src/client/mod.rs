@@ -11,8 +11,8 @@ pub mod workload;
 
 use bytes::{Bytes, BytesMut};
 use consort_core::NodeId;
-use consort_resp::{ErrorCode, Limits, Value, ValueDecoder};
-use intent::{Intent, Outcome, Step, encode_request};
+use consort_resp::{ErrorCode, Limits, Value, ValueDecoder, encode_request};
+use intent::{Intent, Outcome, Step};
 
 use crate::checks::{History, Interval};
 use crate::clock::{MINUTE, SECOND, TrueTime};

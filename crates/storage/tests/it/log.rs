@@ -269,10 +269,10 @@ fn full_disk_accepts_small_records_and_recovers() {
 /// Holes left by `cp --sparse=always` or `rsync -S` could not be written on a full disk.
 #[test]
 fn sparse_copy_is_reallocated_on_open() {
-    let folder = std::env::temp_dir().join(format!("consort-storage-sparse-{}", std::process::id()));
+    let folder = consort_testing::Folder::new("storage-sparse");
     let options = Options { segment_bytes: 256 << 10, ..options() };
     let open = || drop(Log::open(RealDisk::open(&folder).unwrap(), options.clone()).unwrap());
-    let files = || fs::read_dir(&folder).unwrap().map(|file| file.unwrap().path());
+    let files = || fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().path());
     let blocks = || files().map(|file| fs::metadata(file).unwrap().blocks()).sum::<u64>();
     open();
     let before = blocks();
@@ -284,7 +284,6 @@ fn sparse_copy_is_reallocated_on_open() {
     }
     open();
     let after = blocks();
-    fs::remove_dir_all(&folder).unwrap();
     assert!(after >= before, "{after} blocks after the copy, {before} before");
 }
 

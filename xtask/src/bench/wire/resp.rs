@@ -1,6 +1,5 @@
 //! RESP, for Consort, Redis and the limit server.
 
-use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -81,11 +80,7 @@ impl Wire for Resp {
 }
 
 /// A blocking connection, for commands that are not measured.
-pub struct Client {
-    stream: TcpStream,
-    decoder: ValueDecoder,
-    input: BytesMut,
-}
+pub struct Client(consort_testing::Client);
 
 impl Client {
     pub fn connect(address: SocketAddr) -> Result<Self, String> {
@@ -93,7 +88,7 @@ impl Client {
         let timeout = Some(Duration::from_secs(30));
         stream.set_read_timeout(timeout).map_err(|error| error.to_string())?;
         stream.set_nodelay(true).map_err(|error| error.to_string())?;
-        Ok(Client { stream, decoder: ValueDecoder::new(Limits::default()), input: BytesMut::new() })
+        Ok(Client(consort_testing::Client::over(stream)))
     }
 
     pub fn pipeline<A: AsRef<[u8]>>(&mut self, commands: &[Vec<A>]) -> Result<Vec<Value>, String> {
@@ -101,8 +96,8 @@ impl Client {
         for command in commands {
             encode_request(command, &mut out);
         }
-        self.stream.write_all(&out).map_err(|error| error.to_string())?;
-        commands.iter().map(|_| self.reply()).collect()
+        self.0.send(&out).map_err(|error| error.to_string())?;
+        commands.iter().map(|_| self.0.read().map_err(|error| error.to_string())).collect()
     }
 
     /// An error reply becomes an `Err`.
@@ -118,20 +113,6 @@ impl Client {
         match self.call(&["INFO"])? {
             Value::Bulk(info) | Value::Verbatim(_, info) => Ok(String::from_utf8_lossy(&info).into_owned()),
             other => Err(format!("INFO: {other:?}")),
-        }
-    }
-
-    fn reply(&mut self) -> Result<Value, String> {
-        let mut buffer = [0; 65536];
-        loop {
-            if let Some(value) = self.decoder.decode(&mut self.input).map_err(|error| error.to_string())? {
-                return Ok(value);
-            }
-            match self.stream.read(&mut buffer) {
-                Ok(0) => return Err("the connection was closed".into()),
-                Ok(length) => self.input.extend_from_slice(&buffer[..length]),
-                Err(error) => return Err(error.to_string()),
-            }
         }
     }
 }

@@ -59,26 +59,26 @@ fn change(server: &mut Server) {
 fn folders_are_replayed_before_and_after_a_rewrite() {
     for program in programs() {
         for preamble in ["yes", "no"] {
-            let folder = Folder::with(&[]);
+            let folder = folder_with(&[]);
             let options =
                 format!("--appendonly yes --aof-timestamp-enabled yes --aof-use-rdb-preamble {preamble}");
             let mut server = Server::start(&program, &folder, &options).unwrap();
             server.run("SET flushed v\nFLUSHALL");
             fill(&mut server);
-            assert_eq!(assert_same(&read(&folder.0.join("appendonlydir"), "").unwrap(), &mut server), FILLED);
+            assert_eq!(assert_same(&read(&folder.join("appendonlydir"), "").unwrap(), &mut server), FILLED);
             server.rewrite();
             change(&mut server);
-            let selected = read(&folder.0.join("appendonlydir/appendonly.aof.manifest"), "").unwrap();
+            let selected = read(&folder.join("appendonlydir/appendonly.aof.manifest"), "").unwrap();
             assert_eq!(assert_same(&selected, &mut server), FILLED + 10);
             assert_eq!(selected.dataset.libraries, [("lib".into(), LIBRARY.into())].into());
 
             let Value::Bulk(dump) = server.request(&words("FUNCTION DUMP")) else { panic!("no dump") };
             server.run("FUNCTION DELETE lib");
-            assert!(read(&folder.0, "").unwrap().dataset.libraries.is_empty());
+            assert!(read(&folder, "").unwrap().dataset.libraries.is_empty());
             assert_eq!(server.request(&["FUNCTION".into(), "RESTORE".into(), dump]), Value::OK);
-            assert_eq!(read(&folder.0, "").unwrap().dataset.libraries.len(), 1);
+            assert_eq!(read(&folder, "").unwrap().dataset.libraries.len(), 1);
             server.run("SAVE");
-            assert!(read(&folder.0, "").unwrap_err().contains("several of Redis' files"));
+            assert!(read(&folder, "").unwrap_err().contains("several of Redis' files"));
         }
     }
 }
@@ -86,7 +86,7 @@ fn folders_are_replayed_before_and_after_a_rewrite() {
 #[test]
 fn commands_of_newer_servers_are_replayed() {
     for program in programs() {
-        let folder = Folder::with(&[]);
+        let folder = folder_with(&[]);
         let mut server =
             Server::start(&program, &folder, "--appendonly yes --aof-use-rdb-preamble no").unwrap();
         let options = "--drop-field-expiry --skip-unsupported";
@@ -109,7 +109,7 @@ fn commands_of_newer_servers_are_replayed() {
                  HSETEX plain FIELDS 1 a 2"
             ));
             let expected = [("a", later), ("b", LATER_MS), ("e", later), ("f", latest), ("g", latest)];
-            let path = folder.0.join("appendonlydir/appendonly.aof.1.incr.aof");
+            let path = folder.join("appendonlydir/appendonly.aof.1.incr.aof");
             assert_eq!(rdb_files::field_expiries(&path, "i"), expected.map(|(field, at)| (field.into(), at)));
         }
         if server.has("xnack") {
@@ -140,31 +140,29 @@ fn commands_of_newer_servers_are_replayed() {
                  ARSET overwritten 0 x
                  SET overwritten v XX",
             );
-            assert!(
-                read(&folder.0, "").unwrap_err().contains("'array:renamed', which holds an array: --skip")
-            );
-            assert!(read(&folder.0, options).unwrap().warnings.iter().any(|text| text.contains("IDMP")));
+            assert!(read(&folder, "").unwrap_err().contains("'array:renamed', which holds an array: --skip"));
+            assert!(read(&folder, options).unwrap().warnings.iter().any(|text| text.contains("IDMP")));
         }
-        assert_same(&read(&folder.0, options).unwrap(), &mut server);
+        assert_same(&read(&folder, options).unwrap(), &mut server);
         server.run("SAVE");
-        assert_same(&read(&folder.0.join("dump.rdb"), options).unwrap(), &mut server);
+        assert_same(&read(&folder.join("dump.rdb"), options).unwrap(), &mut server);
         server.rewrite();
         // A rewritten file lacks the pending entries that were trimmed.
         drop(server);
-        let selected = read(&folder.0.join("appendonlydir"), options).unwrap();
+        let selected = read(&folder.join("appendonlydir"), options).unwrap();
         assert_same(&selected, &mut Server::start(&program, &folder, "--appendonly yes").unwrap());
     }
 }
 
 /// Each server gets its own copy, because it moves and truncates the file.
 fn compare_single_file(bytes: &[u8]) -> Result<Selected, String> {
-    let result = read(&Folder::with(&[("appendonly.aof", bytes)]).0, "");
+    let result = read(&folder_with(&[("appendonly.aof", bytes)]), "");
     for program in programs() {
-        let folder = Folder::with(&[("appendonly.aof", bytes)]);
+        let folder = folder_with(&[("appendonly.aof", bytes)]);
         match (Server::start(&program, &folder, "--appendonly yes"), &result) {
             (Some(mut server), Ok(selected)) => {
                 assert_same(selected, &mut server);
-                assert_same(&read(&folder.0, "").expect("the upgraded folder is read"), &mut server);
+                assert_same(&read(&folder, "").expect("the upgraded folder is read"), &mut server);
             }
             (None, Err(_)) => {}
             _ => panic!("{} disagrees: {result:?}", program.display()),
@@ -240,7 +238,7 @@ fn manifest_orders_the_files_and_only_the_last_may_be_truncated() {
         (commands("SELECT 1\nSELECT 0\nRPUSH l a\nSELECT 1"), commands("RPUSH l b"), commands("RPUSH l c"));
     let with = |manifest: &str, one: &[u8]| {
         let files = [("x.manifest", manifest.as_bytes()), ("the base", &base), ("one", one), ("two", &two)];
-        read(&Folder::with(&files).0, "").map(|selected| keys_of(&selected)["l"].clone())
+        read(&folder_with(&files), "").map(|selected| keys_of(&selected)["l"].clone())
     };
     let manifest = "# note\nfile one seq 1 type i startoffset 0\nfile old seq 1 type h\n\
                     file \"the base\" seq 2 type b\ntype i seq 2 file two\n";
@@ -258,9 +256,9 @@ fn manifest_orders_the_files_and_only_the_last_may_be_truncated() {
         let error = with(manifest, &one).unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
-    let error = read(&Folder::with(&[("a.aof.1.incr.aof", &one)]).0, "").unwrap_err();
+    let error = read(&folder_with(&[("a.aof.1.incr.aof", &one)]), "").unwrap_err();
     assert!(error.contains("not their manifest"), "{error}");
-    assert!(read(&Folder::with(&[("dump.rdb", b"")]).0, "").unwrap_err().ends_with("dump.rdb is empty"));
+    assert!(read(&folder_with(&[("dump.rdb", b"")]), "").unwrap_err().ends_with("dump.rdb is empty"));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use clap::Parser;
 use consort_resp::Value;
 
-use self::server::{Folder, Server, programs};
+use self::server::{Server, folder_with, programs};
 use super::database::Database;
 use super::{Choices, Loader, Selected};
 use crate::arguments::Source;

@@ -16,24 +16,24 @@ fn write(selected: &Selected) -> (Vec<u8>, Vec<String>) {
 #[test]
 fn saved_files_are_read_and_written_back() {
     for program in programs() {
-        let folder = Folder::with(&[]);
+        let folder = folder_with(&[]);
         let mut server = Server::start(&program, &folder, "--maxmemory-policy allkeys-lru").unwrap();
         fill(&mut server);
         server.run("SAVE");
-        let selected = read(&folder.0, "").unwrap();
+        let selected = read(&folder, "").unwrap();
         assert_eq!(assert_same(&selected, &mut server), FILLED);
         assert_eq!(selected.dataset.libraries, [("lib".into(), LIBRARY.into())].into());
         assert_eq!(selected.warnings, [""; 0]);
 
         server.run("CONFIG SET rdbcompression no maxmemory-policy allkeys-lfu\nSAVE");
-        assert_same(&read(&folder.0.join("dump.rdb"), "").unwrap(), &mut server);
+        assert_same(&read(&folder.join("dump.rdb"), "").unwrap(), &mut server);
 
         let (file, warnings) = write(&selected);
-        let copy = Folder::with(&[("dump.rdb", &file)]);
+        let copy = folder_with(&[("dump.rdb", &file)]);
         let mut server = Server::start(&program, &copy, "").expect("the server loads our file");
         assert_eq!((assert_same(&selected, &mut server), warnings.len()), (FILLED, 0));
         assert_eq!(server.request(&words("FCALL f 0")), Value::Integer(7));
-        let again = read(&copy.0, "").unwrap();
+        let again = read(&copy, "").unwrap();
         assert_eq!((keys_of(&again), again.time_ms), (keys_of(&selected), Some(1_700_000_000_000)));
     }
 }
@@ -128,9 +128,9 @@ fn old_versions_and_encodings_are_read_as_the_servers_read_them() {
     }
     for program in programs() {
         for version in [1, 4, 5, 9] {
-            let folder = Folder::with(&[("dump.rdb", &file(version, &old_encodings()))]);
+            let folder = folder_with(&[("dump.rdb", &file(version, &old_encodings()))]);
             let mut server = Server::start(&program, &folder, "").expect("the server loads the file");
-            assert_eq!(assert_same(&read(&folder.0, "").unwrap(), &mut server), 11);
+            assert_eq!(assert_same(&read(&folder, "").unwrap(), &mut server), 11);
         }
     }
 }
@@ -153,13 +153,10 @@ fn field_expiry_of_release_candidates_is_read() {
     let plain =
         [&b"\x03\x81"[..], &LATER_MS.to_be_bytes(), b"\x01a\x011\x00\x01b\x012\x01\x01x\x013"].concat();
     let bytes = file(12, &[&b"\x17\x06packed"[..], &packed, b"\x16\x05plain", &plain].concat());
-    let folder = Folder::with(&[("dump.rdb", &bytes)]);
-    let selected = read(&folder.0, "--drop-field-expiry").unwrap();
+    let folder = folder_with(&[("dump.rdb", &bytes)]);
+    let selected = read(&folder, "--drop-field-expiry").unwrap();
     for key in ["packed", "plain"] {
-        assert_eq!(
-            field_expiries(&folder.0.join("dump.rdb"), key),
-            [("a".into(), LATER_MS), ("x".into(), 1)]
-        );
+        assert_eq!(field_expiries(&folder.join("dump.rdb"), key), [("a".into(), LATER_MS), ("x".into(), 1)]);
         assert_eq!(keys_of(&selected)[key], "hash -1 a=1 b=2", "the expired field is gone");
     }
     // Only Redis 7.4 and later load the file.
@@ -171,15 +168,15 @@ fn field_expiry_of_release_candidates_is_read() {
 #[test]
 fn contents_that_consort_cannot_hold_need_an_option() {
     for program in programs() {
-        let folder = Folder::with(&[]);
+        let folder = folder_with(&[]);
         let mut server = Server::start(&program, &folder, "").unwrap();
         server.run("SET zero 0\nSELECT 3\nSET three 3\nSELECT 0\nSAVE");
-        let both = read(&folder.0, "").unwrap();
+        let both = read(&folder, "").unwrap();
         let mut keys: Vec<_> =
             both.dataset.items().map(|item| consort_data::database::split(item.key)).collect();
         keys.sort();
         assert_eq!(keys, [(0, &b"zero"[..]), (3, b"three")]);
-        let selected = read(&folder.0, "--database 3").unwrap();
+        let selected = read(&folder, "--database 3").unwrap();
         assert_eq!(keys_of(&selected), [("three".into(), "string -1 3".into())].into());
         assert_eq!(selected.warnings, ["left out: the key 'zero' in database 0"]);
         server.run("FLUSHALL");
@@ -194,10 +191,9 @@ fn contents_that_consort_cannot_hold_need_an_option() {
                     LATER_MS + 5
                 ));
                 let expected = [("a".into(), LATER_MS), ("c".into(), LATER_MS + 5)];
-                assert_eq!(field_expiries(&folder.0.join("dump.rdb"), key), expected);
+                assert_eq!(field_expiries(&folder.join("dump.rdb"), key), expected);
             }
-            let [kept, dropped] =
-                ["", "--drop-field-expiry"].map(|options| read(&folder.0, options).unwrap());
+            let [kept, dropped] = ["", "--drop-field-expiry"].map(|options| read(&folder, options).unwrap());
             assert_eq!([&kept, &dropped].map(|selected| assert_same(selected, &mut server)), [2, 2]);
             let query = ["HPEXPIRETIME", "large", "FIELDS", "2", "a", "b"].map(Bytes::from);
             let expiries = |selected: &Selected| database_of(&selected.dataset).run(&query, 0).unwrap();
@@ -209,12 +205,12 @@ fn contents_that_consort_cannot_hold_need_an_option() {
         for (command, arguments) in [("vadd", "VALUES 1 1 x"), ("arset", "5 x")] {
             if server.has(command) {
                 server.run(&format!("FLUSHALL\nSET k v\n{command} other {arguments}\nSAVE"));
-                let error = read(&folder.0, "").unwrap_err();
+                let error = read(&folder, "").unwrap_err();
                 assert!(
                     error.contains("the key 'other', which holds") && error.contains("--skip-"),
                     "{error}"
                 );
-                assert_eq!(read(&folder.0, "--skip-unsupported").unwrap().dataset.len(), 1);
+                assert_eq!(read(&folder, "--skip-unsupported").unwrap().dataset.len(), 1);
             }
         }
     }
@@ -225,14 +221,14 @@ fn module_data_and_unloadable_libraries_need_an_option() {
     let module = b"\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x02\x02\x05\x01x\x00";
     let library = string(b"#!js name=other\n");
     let body = [&b"\xf7"[..], module, b"\x07\x03doc", module, b"\xf5", &library, b"\x00\x01k\x01v"].concat();
-    let folder = Folder::with(&[("dump.rdb", &file(10, &body))]);
-    let error = read(&folder.0, "").unwrap_err();
+    let folder = folder_with(&[("dump.rdb", &file(10, &body))]);
+    let error = read(&folder, "").unwrap_err();
     for expected in
         ["'doc', which holds a value of the module type 'ReJSON-RL'", "data of the module", "library 'other'"]
     {
         assert!(error.contains(expected), "{error}");
     }
-    let Selected { dataset, warnings, .. } = read(&folder.0, "--skip-unsupported").unwrap();
+    let Selected { dataset, warnings, .. } = read(&folder, "--skip-unsupported").unwrap();
     assert_eq!((dataset.len(), dataset.libraries.len(), warnings.len()), (1, 0, 3));
 
     let select = |prefix: &[u8]| {

@@ -1,14 +1,14 @@
 //! A real Redis or Valkey on a Unix socket, in a folder of its own.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use consort_resp::{Limits, Value, ValueDecoder, encode_request};
+use bytes::Bytes;
+use consort_resp::Value;
+use consort_testing::{Client, Folder, Process};
 
 use super::words;
 
@@ -29,52 +29,36 @@ pub fn programs() -> BTreeSet<PathBuf> {
     found
 }
 
-/// Deleted when dropped.
-pub struct Folder(pub PathBuf);
-
-impl Folder {
-    pub fn with(files: &[(&str, &[u8])]) -> Folder {
-        let path = std::env::temp_dir().join(format!("consort-redis-{:08x}", crate::store::random() as u32));
-        std::fs::create_dir(&path).unwrap();
-        files.iter().for_each(|(name, bytes)| std::fs::write(path.join(name), bytes).unwrap());
-        Folder(path)
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+pub fn folder_with(files: &[(&str, &[u8])]) -> Folder {
+    let folder = Folder::new("redis");
+    files.iter().for_each(|(name, bytes)| std::fs::write(folder.join(name), bytes).unwrap());
+    folder
 }
 
 pub struct Server {
     pub program: PathBuf,
-    stream: UnixStream,
+    client: Client<UnixStream>,
     _process: Process,
 }
 
 impl Server {
     /// `None` if the program exits, as it does on files that it cannot load.
     pub fn start(program: &Path, folder: &Folder, options: &str) -> Option<Server> {
-        let socket = folder.0.join("socket");
+        let socket = folder.join("socket");
         let mut command = Command::new(program);
         command.args(["--port", "0", "--save", "", "--appendfsync", "no", "--sanitize-dump-payload", "yes"]);
-        command.arg("--dir").arg(&folder.0).arg("--unixsocket").arg(&socket).args(options.split_whitespace());
-        let mut process = Process(command.stdout(Stdio::null()).spawn().unwrap());
-        while process.0.try_wait().unwrap().is_none() {
-            if let Ok(mut stream) = UnixStream::connect(&socket)
-                && request(&mut stream, &words("DBSIZE")).is_some_and(|reply| !reply.is_error())
+        command
+            .arg("--dir")
+            .arg(folder.path())
+            .arg("--unixsocket")
+            .arg(&socket)
+            .args(options.split_whitespace());
+        let mut process = Process::spawn(command.stdout(Stdio::null()));
+        while process.try_wait().unwrap().is_none() {
+            if let Ok(mut client) = UnixStream::connect(&socket).map(Client::over)
+                && client.try_call("DBSIZE").is_ok_and(|reply| !reply.is_error())
             {
-                return Some(Server { program: program.into(), stream, _process: process });
+                return Some(Server { program: program.into(), client, _process: process });
             }
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -82,7 +66,7 @@ impl Server {
     }
 
     pub fn request(&mut self, arguments: &[Bytes]) -> Value {
-        request(&mut self.stream, arguments).expect("the server is running")
+        self.client.try_call_args(arguments).expect("the server is running")
     }
 
     /// Runs one command per line. Each must succeed.
@@ -109,19 +93,5 @@ impl Server {
             }
             std::thread::sleep(Duration::from_millis(10));
         }
-    }
-}
-
-fn request(stream: &mut UnixStream, arguments: &[Bytes]) -> Option<Value> {
-    let (mut buffer, mut decoder) = (BytesMut::new(), ValueDecoder::new(Limits::default()));
-    encode_request(arguments, &mut buffer);
-    stream.write_all(&buffer.split()).ok()?;
-    let mut chunk = [0; 16 << 10];
-    loop {
-        if let Some(reply) = decoder.decode(&mut buffer).unwrap() {
-            return Some(reply);
-        }
-        let count = stream.read(&mut chunk).ok().filter(|count| *count > 0)?;
-        buffer.extend_from_slice(&chunk[..count]);
     }
 }

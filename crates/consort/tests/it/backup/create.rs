@@ -1,19 +1,19 @@
 //! `create`, `list` and `verify` with a folder.
 
 use std::fs;
-use std::io::Write;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+
+use consort_testing::http;
 
 use super::support::*;
 use crate::clients::cluster::Cluster;
 
 /// The metric `consort_backup_age_seconds`.
 fn backup_age(cluster: &Cluster, node: usize) -> Option<f64> {
-    let mut admin = TcpStream::connect(("127.0.0.1", cluster.nodes()[node].client.port() + 2000)).unwrap();
-    admin.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-    let metrics = std::io::read_to_string(admin).unwrap();
+    let metrics =
+        http::get(("127.0.0.1", cluster.nodes()[node].client.port() + 2000), "/metrics").unwrap().text;
     metrics.lines().find_map(|line| line.strip_prefix("consort_backup_age_seconds ")?.parse().ok())
 }
 

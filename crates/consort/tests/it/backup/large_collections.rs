@@ -1,8 +1,9 @@
 //! One large collection goes through a restart, a rebuild, a keyspace move, a backup and a restore.
 
 use std::process::Child;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use consort_testing::Wait;
 use redis::Value;
 
 use super::restore::{connect, create};
@@ -58,11 +59,7 @@ impl Collection {
 }
 
 fn wait_until(description: &str, is_done: impl Fn() -> bool) {
-    let started = Instant::now();
-    while !is_done() {
-        assert!(started.elapsed() < Duration::from_secs(600), "timed out waiting for {description}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    Wait { timeout_secs: 600, pause_ms: 100 }.until(description, is_done);
 }
 
 fn stop(mut node: Child) {

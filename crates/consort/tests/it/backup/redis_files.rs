@@ -1,8 +1,9 @@
 //! Data of all strategies goes to a real Redis in an RDB file, and comes back in Redis' own files.
 
 use std::fs;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use consort_testing::Process;
 use redis::Connection;
 
 use super::support::*;
@@ -20,15 +21,6 @@ const TYPES: [(&str, &str); 7] = [
     ("ZADD @zset 1.5 a -inf b", "ZRANGE @zset 0 -1 WITHSCORES"),
     ("PFADD @sketch a b", "PFCOUNT @sketch"),
 ];
-
-struct Redis(Child);
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn ask(connection: &mut Connection, line: &str) -> Result<redis::Value, String> {
     let mut command = redis::Cmd::new();
@@ -75,7 +67,7 @@ fn data_moves_to_redis_and_back() {
     let mut command = Command::new("redis-server");
     let socket = std::env::temp_dir().join(format!("consort-redis-{}.sock", std::process::id()));
     command.args(["--port", "0", "--save", "", "--dir", &folder, "--unixsocket"]).arg(&socket);
-    let _redis = Redis(command.stdout(Stdio::null()).spawn().unwrap());
+    let _redis = Process::spawn(command.stdout(Stdio::null()));
     let client = redis::Client::open(format!("unix://{}", socket.display())).unwrap();
     let mut redis = eventually("Redis", || {
         let mut connection = client.get_connection().map_err(|error| error.to_string())?;

@@ -4,12 +4,13 @@ use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use consort_testing::Process;
 use redis::FromRedisValue;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -46,7 +47,7 @@ impl Tool {
         let log = cluster.folder().join(format!("backup-{}.log", COUNT.fetch_add(1, Ordering::Relaxed)));
         let file = File::create(&log).unwrap();
         Running {
-            child: self.command(arguments).stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap(),
+            child: Process::spawn(self.command(arguments).stdout(file.try_clone().unwrap()).stderr(file)),
             log,
         }
     }
@@ -79,7 +80,7 @@ impl Tool {
 
 /// A background `consort backup`, killed when dropped.
 pub struct Running {
-    child: Child,
+    child: Process,
     log: PathBuf,
 }
 
@@ -112,8 +113,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.child.kill();
         if thread::panicking() {
             eprintln!("--- {}\n{}", self.log.display(), self.output());
         }

@@ -1,20 +1,21 @@
 //! A three-node cluster for one test.
 
 use std::fs::{self, File};
-use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::net::SocketAddr;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use std::{env, thread};
+
+use consort_testing::{Folder, Process, free_base_port, try_signal};
 
 const NODES: u16 = 3;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running `consort dev`, stopped and removed on drop. If the test fails, its folder is kept for the logs.
 pub struct Cluster {
-    dev: Child,
-    folder: PathBuf,
+    dev: Process,
+    folder: Folder,
     nodes: Vec<Node>,
 }
 
@@ -52,21 +53,21 @@ impl Cluster {
     }
 
     fn start_nodes(test: &str, nodes: u16, options: &[&str]) -> Self {
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{test}-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&folder);
-        fs::create_dir_all(&folder).unwrap();
+        let folder = Folder::within(Path::new(env!("CARGO_TARGET_TMPDIR")), test).kept_on_failure();
         let output = File::create(folder.join("dev.log")).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
         for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CONSORT_")) {
             command.env_remove(name);
         }
-        command.args(["dev", "--nodes", &nodes.to_string(), "--base-port", &base_port().to_string()]);
-        command.arg("--data").arg(&folder).args(options);
+        // A test may add a node.
+        let base_port = free_base_port(NODES + 1);
+        command.args(["dev", "--nodes", &nodes.to_string(), "--base-port", &base_port.to_string()]);
+        command.arg("--data").arg(folder.path()).args(options);
         if !options.iter().any(|option| option.starts_with("partitions=")) {
             command.args(["--set", "partitions=12"]);
         }
         command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
-        let dev = command.spawn().unwrap();
+        let dev = Process::spawn(&mut command);
         let mut cluster = Cluster { dev, folder, nodes: Vec::new() };
         let started = Instant::now();
         while cluster.nodes.is_empty() {
@@ -101,7 +102,7 @@ impl Cluster {
     }
 
     pub fn kill(&self, node: usize) {
-        signal("KILL", &[process_ids(&self.folder)[node]]);
+        try_signal("-KILL", process_ids(&self.folder)[node]);
     }
 
     /// Starts a killed node again. It stops when the returned process's standard input is dropped.
@@ -131,33 +132,18 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         let nodes = process_ids(&self.folder);
-        signal("TERM", &[self.dev.id()]);
+        try_signal("-TERM", self.dev.id());
         let started = Instant::now();
         while matches!(self.dev.try_wait(), Ok(None)) && started.elapsed() < Duration::from_secs(20) {
             thread::sleep(Duration::from_millis(10));
         }
-        let _ = self.dev.kill();
-        let _ = self.dev.wait();
+        self.dev.kill();
         // Nodes that a test restarted itself are not children of `dev`.
-        let left: Vec<u32> = nodes.into_iter().filter(|id| is_node_of(*id, &self.folder)).collect();
-        signal("KILL", &left);
+        for id in nodes.into_iter().filter(|id| is_node_of(*id, &self.folder)) {
+            try_signal("-KILL", id);
+        }
         if thread::panicking() {
             eprintln!("{}", self.logs());
-        } else {
-            let _ = fs::remove_dir_all(&self.folder);
-        }
-    }
-}
-
-/// Finds a base port below the ephemeral range whose client, peer and HTTP ports are free.
-fn base_port() -> u16 {
-    static TRIES: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let number = TRIES.fetch_add(1, Ordering::Relaxed) + std::process::id();
-        let base = 10_000 + (number.wrapping_mul(2_654_435_761) >> 16) as u16 % 2_000 * 10;
-        let ports = (0..=NODES).flat_map(|node| [base + node, base + 1000 + node, base + 2000 + node]);
-        if ports.into_iter().all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
-            return base;
         }
     }
 }
@@ -179,12 +165,6 @@ fn process_ids(folder: &Path) -> Vec<u32> {
 fn is_node_of(id: u32, folder: &Path) -> bool {
     let command = fs::read(format!("/proc/{id}/cmdline")).unwrap_or_default();
     String::from_utf8_lossy(&command).contains(&*folder.to_string_lossy())
-}
-
-fn signal(name: &str, ids: &[u32]) {
-    for id in ids {
-        let _ = Command::new("sh").args(["-c", &format!("kill -{name} {id} 2>/dev/null")]).status();
-    }
 }
 
 fn tail(path: &Path) -> String {

@@ -5,44 +5,27 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{env, thread};
 
+use consort_testing::{Process, StopOnDrop, eventually};
 use redis::cluster::{ClusterClient, ClusterConnection};
 use redis::{Client, Commands, Value};
 
 use crate::clients::cluster::Cluster;
 use crate::clients::tools;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-pub fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "{description}: not within {TIMEOUT:?}");
-        thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// The fourth node; killed when dropped.
 struct Joined {
-    process: Child,
+    _process: Process,
     client: SocketAddr,
-}
-
-impl Drop for Joined {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
 }
 
 fn join(cluster: &Cluster) -> Joined {
     let founder = cluster.nodes()[0].client;
-    // Base ports are multiples of ten, so there is room for a fourth node.
     let client = SocketAddr::new(founder.ip(), founder.port() + 3);
     let peer = SocketAddr::new(founder.ip(), client.port() + 1000);
     let log = File::create(cluster.folder().join("n4.log")).unwrap();
@@ -56,7 +39,7 @@ fn join(cluster: &Cluster) -> Joined {
         .stderr(log)
         .spawn()
         .unwrap();
-    Joined { process, client }
+    Joined { _process: Process(process), client }
 }
 
 fn request(address: SocketAddr, words: &[&str]) -> redis::RedisResult<Value> {
@@ -196,14 +179,6 @@ fn write_and_read_back(
     let found: Option<u64> = client.get(key)?;
     assert!(possible.contains(&found), "{key}: read {found:?}, expected one of {possible:?}");
     Ok(())
-}
-
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, SeqCst);
-    }
 }
 
 /// This client (version 1.8) refreshes its slot map only on a redirect, never when a node is down. The test

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::Duration;
 
+use consort_testing::eventually;
 use redis::cluster::{ClusterClient, ClusterPipeline};
 use redis::{
     Client, Commands, Connection, ConnectionLike, Expiry, RedisResult, SetExpiry, SetOptions, TypedCommands,
@@ -11,7 +12,6 @@ use redis::{
 };
 
 use crate::clients::cluster::Cluster;
-use crate::clients::moves::eventually;
 
 const BIG: usize = 5 << 20;
 

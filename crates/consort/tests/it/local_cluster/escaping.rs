@@ -6,6 +6,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
+use consort_testing::http;
+
 use super::harness::{Dev, Folder, eventually, free_base_port, send, signal};
 
 const HOSTILE: &str = "a\nforged\x1b[2J\u{9b},ack=none\"<b>";
@@ -67,7 +69,7 @@ fn prefix_cannot_forge_lines_or_inject_escapes() {
     assert_escaped(&json, r"\u009b");
     serde_json::from_str::<serde_json::Value>(&json).expect("it stays JSON");
 
-    let get = |path: &str| exchange(port + 2000, format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes());
+    let get = |path: &str| http::get(("127.0.0.1", port + 2000), path).expect("a response").text;
     let metrics = get("/metrics");
     assert_escaped(&metrics, r#"prefix="\\xff""#);
     let series = metrics.lines().filter(|line| line.starts_with("consort_keyspace_writes{"));

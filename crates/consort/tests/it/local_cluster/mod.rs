@@ -64,7 +64,7 @@ fn data_survives_node_kill_and_cluster_restart() {
         Some("+PONG"),
         "an externally started node keeps running"
     );
-    assert_eq!(restarted.stop(), Some(0));
+    assert_eq!(restarted.stop("-TERM"), Some(0));
 
     let dev = Dev::start(&folder, base, 3);
     dev.wait_until_ready();

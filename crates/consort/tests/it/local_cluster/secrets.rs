@@ -1,9 +1,9 @@
 //! The tools on a cluster with secret files, the admin port's password, and the security warnings.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::process::Command;
+
+use consort_testing::http;
 
 use super::harness::{Dev, Folder, eventually, free_base_port, send};
 
@@ -17,11 +17,8 @@ fn consort(arguments: &[&str], environment: &[(&str, &str)]) -> (bool, String) {
 }
 
 fn get(port: u16, path: &str, authorization: &str) -> String {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
-    write!(stream, "GET {path} HTTP/1.0\r\nAuthorization: {authorization}\r\n\r\n").expect("it reads");
-    let mut reply = String::new();
-    stream.read_to_string(&mut reply).expect("it is UTF-8");
-    reply
+    let sent = http::send(("127.0.0.1", port), path, "1.0", &[&format!("Authorization: {authorization}")]);
+    sent.and_then(http::receive).expect("a response").text
 }
 
 #[test]

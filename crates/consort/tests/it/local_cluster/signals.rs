@@ -2,29 +2,30 @@
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+
+use consort_testing::{Process, ephemeral_ports};
 
 use crate::local_cluster::harness::{Folder, eventually, send, signal};
 use crate::local_cluster::retry_until;
 
 /// A single-node cluster; killed when dropped.
 struct Server {
-    child: Child,
+    child: Process,
     port: u16,
 }
 
 impl Server {
     fn start(folder: &Folder, stderr: Stdio) -> Server {
-        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port is free"));
-        let [client, peer] = listeners.map(|listener| listener.local_addr().expect("it is bound"));
+        let ports = ephemeral_ports();
+        let [client, peer] = ports.map(|port| format!("127.0.0.1:{port}"));
         let config = folder.path().join("consort.toml");
         let node = format!("[[nodes]]\nname = \"n\"\nclient = \"{client}\"\npeer = \"{peer}\"\n");
         fs::write(&config, format!("cluster = \"test\"\nname = \"n\"\n{node}")).expect("it is writable");
         let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
         command.args(["server", "--bootstrap", "--config"]).arg(config);
         command.arg("--data").arg(folder.path().join("data")).stdin(Stdio::null()).stderr(stderr);
-        let server = Server { child: command.spawn().expect("it starts"), port: client.port() };
+        let server = Server { child: Process::spawn(&mut command), port: ports[0] };
         retry_until(server.port, &["SET", "k", "v"], "+OK");
         server
     }
@@ -34,25 +35,13 @@ impl Server {
         let reply = send(self.port, &["KEYSPACE", "CREATE", prefix, "STRATEGY", "raft"]);
         assert_eq!(reply.as_deref(), Some("+OK"));
     }
-
-    fn stop(&mut self, name: &str) -> Option<i32> {
-        signal(name, self.child.id());
-        self.child.wait().expect("it can be waited for").code()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 #[test]
 fn stray_signals_are_logged_and_ignored() {
     let folder = Folder::new("signals");
     let log = folder.path().join("log");
-    let mut server = Server::start(&folder, File::create(&log).expect("it is writable").into());
+    let server = Server::start(&folder, File::create(&log).expect("it is writable").into());
     let has_logged = |text: &str| fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
     signal("-PIPE", server.child.id());
     for name in ["HUP", "USR1", "USR2", "ALRM", "IO", "XCPU", "XFSZ"] {
@@ -62,7 +51,7 @@ fn stray_signals_are_logged_and_ignored() {
             has_logged(&format!("SIG{name}"))
         });
     }
-    assert_eq!(server.stop("-QUIT"), Some(0));
+    assert_eq!(server.child.stop("-QUIT"), Some(0));
     assert!(has_logged("SIGQUIT"));
 }
 
@@ -73,7 +62,7 @@ fn closed_log_does_not_stop_the_node() {
     drop(server.child.stderr.take());
     server.create_keyspace("a:");
     retry_until(server.port, &["SET", "a:k", "v"], "+OK");
-    assert_eq!(server.stop("-TERM"), Some(0));
+    assert_eq!(server.child.stop("-TERM"), Some(0));
 }
 
 #[test]

@@ -1,11 +1,12 @@
 //! Tests that `consort verify --cluster` passes on a healthy cluster and leaves nothing behind.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+
+use consort_testing::Client;
 
 use super::harness::{Dev, Folder, eventually, free_base_port, send, signal};
 
@@ -17,10 +18,9 @@ fn verify(node: &str, out: &Path) -> Command {
 
 /// Deletes its keys at the end.
 fn write_until(is_over: &AtomicBool, node: &str) {
-    let mut stream = BufReader::new(TcpStream::connect(node).expect("it listens"));
+    let mut client = Client::over(TcpStream::connect(node).expect("it listens"));
     let mut send_line = |command: String| {
-        stream.get_mut().write_all(command.as_bytes()).expect("it listens");
-        assert!(stream.read_line(&mut String::new()).expect("it answers") > 0);
+        client.send(command.as_bytes()).and_then(|()| client.read()).expect("it answers");
     };
     let keys = 0..100;
     for key in keys.clone().cycle().take_while(|_| !is_over.load(Ordering::Relaxed)) {

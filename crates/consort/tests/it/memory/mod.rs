@@ -9,8 +9,10 @@ mod survival;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use consort_testing::{Folder, Process, Wait};
 
 const CAP_BYTES: u64 = 400 << 20;
 const NODES: usize = 3;
@@ -47,10 +49,10 @@ impl Drop for Cgroup {
 }
 
 struct Cluster {
-    folder: PathBuf,
+    folder: Folder,
     /// A unique loopback address, so that the fixed ports do not collide with other tests.
     host: String,
-    children: [Option<Child>; NODES],
+    children: [Option<Process>; NODES],
     cgroups: [Option<Cgroup>; NODES],
     slow_disk: Option<Cgroup>,
 }
@@ -58,13 +60,11 @@ struct Cluster {
 impl Cluster {
     fn start(number: u8) -> Cluster {
         let process = std::process::id();
-        let name = format!("consort-memory-{process}-{number}");
+        let folder = Folder::new("memory").kept_on_failure();
+        let name = folder.file_name().unwrap().display().to_string();
         let host = format!("127.{}.{}.{number}", 1 + process / 256 % 254, process % 256);
         let cap = || ["memory.limit_in_bytes", "memory.max"].map(|file| (file, CAP_BYTES.to_string()));
         let cgroups = std::array::from_fn(|node| Cgroup::create("memory", &format!("{name}-{node}"), cap()));
-        let folder = std::env::temp_dir().join(name);
-        let _ = fs::remove_dir_all(&folder);
-        fs::create_dir_all(&folder).unwrap();
         let entry = |node| {
             format!(
                 "[[nodes]]\nname = \"n{node}\"\nclient = \"{host}:640{node}\"\npeer = \"{host}:650{node}\"\n"
@@ -93,14 +93,14 @@ impl Cluster {
         command.args([env!("CARGO_BIN_EXE_consort"), "server", "--bootstrap", "--stop-with-stdin"]);
         command
             .args(["--config", "consort.toml", "--name", &name, "--data", &name])
-            .current_dir(&self.folder);
-        let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log.unwrap()).spawn();
-        self.children[node] = Some(child.expect("the binary starts"));
+            .current_dir(self.folder.path());
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log.unwrap());
+        self.children[node] = Some(Process::spawn(&mut command));
     }
 
     /// Throttles the writes of a running node, where the system allows it.
     fn slow_down_disk(&mut self, node: usize) {
-        let device = fs::metadata(&self.folder).unwrap().dev();
+        let device = fs::metadata(self.folder.path()).unwrap().dev();
         let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
         let limits = [
             ("blkio.throttle.write_bps_device", format!("{device} {SLOW_DISK_BYTES_PER_SECOND}")),
@@ -116,10 +116,7 @@ impl Cluster {
     }
 
     fn kill(&mut self, node: usize) {
-        if let Some(mut child) = self.children[node].take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.children[node] = None;
     }
 
     fn address(&self, node: usize) -> String {
@@ -153,18 +150,13 @@ impl Cluster {
     }
 
     fn eventually<T>(&self, description: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-        let deadline = Instant::now() + Duration::from_secs(180);
-        loop {
+        Wait { timeout_secs: 180, pause_ms: 10 }.until(description, || {
             let result = attempt();
             for node in (0..NODES).filter(|node| self.children[*node].is_some()) {
                 self.peak_bytes(node);
             }
-            if let Some(value) = result {
-                return value;
-            }
-            assert!(Instant::now() < deadline, "timed out waiting for {description}");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+            result
+        })
     }
 }
 
@@ -172,9 +164,5 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         (0..NODES).for_each(|node| self.kill(node));
         (0..NODES).for_each(|node| drop(fs::remove_dir_all(self.folder.join(format!("n{node}")))));
-        match std::thread::panicking() {
-            true => eprintln!("the logs are in {}", self.folder.display()),
-            false => drop(fs::remove_dir_all(&self.folder)),
-        }
     }
 }

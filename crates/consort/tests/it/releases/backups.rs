@@ -2,37 +2,28 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
+
+use consort_testing::Process;
 
 use super::cluster::{Cluster, NODES, eventually, text};
 use super::contents::{self, HINTED_KEY};
 use super::{later_releases, lines, this_binary};
 use crate::clients::tools;
-use crate::local_cluster::harness::signal;
 
 const ARCHIVE: &str = "backups.tar.gz";
 /// Holds a time between the creation and the deletion of the key `undone`.
 const TIME_FILE: &str = "before-deletion";
 const NOT_BACKED_UP: [&str; 5] = ["CONFIG ", "KEYSPACE LOST ", "LASTSAVE", "SIBLINGS ", HINTED_KEY];
 
-/// A running `consort backup follow`, killed when dropped.
-pub struct Follower(Child);
-
-impl Drop for Follower {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 fn succeed(mut command: Command) {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", tools::text(&output));
 }
 
-pub fn follow(cluster: &Cluster) -> Follower {
-    let follower = Follower(cluster.tool("backup follow continuous --interval 1s").spawn().unwrap());
+pub fn follow(cluster: &Cluster) -> Process {
+    let follower = Process::spawn(&mut cluster.tool("backup follow continuous --interval 1s"));
     eventually("the base", || {
         Some(text(&cluster.run("LASTSAVE"))).filter(|time| time != "0").ok_or(String::new())
     });
@@ -43,9 +34,8 @@ pub fn follow(cluster: &Cluster) -> Follower {
     follower
 }
 
-pub fn finish(cluster: &Cluster, mut follower: Follower, release: &Path) {
-    signal("-TERM", follower.0.id());
-    assert!(follower.0.wait().unwrap().success());
+pub fn finish(cluster: &Cluster, follower: Process, release: &Path) {
+    assert_eq!(follower.stop("-TERM"), Some(0));
     succeed(cluster.tool("backup create base"));
     cluster.pack(&release.join(ARCHIVE), &["base", "continuous", TIME_FILE]);
 }

@@ -3,10 +3,11 @@
 use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use consort_testing::{Folder, Process, Wait};
 use redis::Value;
 
 pub const NODES: usize = 5;
@@ -25,25 +26,18 @@ membership.replace_after = "0"
 
 pub struct Cluster {
     pub binary: PathBuf,
-    pub folder: PathBuf,
     /// The password with which connections log in.
     pub password: Option<&'static str>,
     /// A unique loopback address, so that the fixed ports do not collide with other tests.
     host: String,
-    children: [Option<Child>; NODES],
+    children: [Option<Process>; NODES],
+    pub folder: Folder,
 }
 
-pub fn eventually<T>(description: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(90);
-    loop {
-        match attempt() {
-            Ok(value) => return value,
-            Err(reason) => {
-                assert!(Instant::now() < deadline, "timed out waiting for {description}: {reason}")
-            }
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
+/// Pauses longer than the default, because many attempts start a process.
+#[track_caller]
+pub fn eventually<T>(description: &str, attempt: impl FnMut() -> Result<T, String>) -> T {
+    Wait { timeout_secs: 90, pause_ms: 100 }.until(description, attempt)
 }
 
 pub fn name(node: usize) -> String {
@@ -63,9 +57,7 @@ impl Cluster {
     pub fn with_nodes(binary: &Path, count: usize) -> Cluster {
         static COUNT: AtomicU32 = AtomicU32::new(1);
         let (process, number) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let folder = std::env::temp_dir().join(format!("consort-release-{process}-{number}"));
-        let _ = fs::remove_dir_all(&folder);
-        fs::create_dir_all(&folder).unwrap();
+        let folder = Folder::new("release").kept_on_failure();
         let host = format!("127.{}.{}.{number}", 1 + process / 256 % 254, process % 256);
         drop(TcpListener::bind((host.as_str(), 0)).expect("all of 127.0.0.0/8 is loopback"));
         let cluster =
@@ -86,7 +78,7 @@ impl Cluster {
     }
 
     pub fn extract(&self, archive: &Path) {
-        let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(&self.folder).status();
+        let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(self.folder.path()).status();
         assert!(tar.expect("tar is installed").success());
     }
 
@@ -101,7 +93,7 @@ impl Cluster {
         }
         let mut tar = Command::new("tar");
         tar.args(["--owner=0", "--group=0", "--numeric-owner", "--sort=name", "-czf"]).arg(archive);
-        assert!(tar.arg("-C").arg(&self.folder).args(entries).status().unwrap().success());
+        assert!(tar.arg("-C").arg(self.folder.path()).args(entries).status().unwrap().success());
     }
 
     /// A space-separated subcommand of the binary, aimed at the first node.
@@ -110,7 +102,7 @@ impl Cluster {
         command
             .args(arguments.split(' '))
             .args(["--addr", &self.client_address(0)])
-            .current_dir(&self.folder);
+            .current_dir(self.folder.path());
         command.env_clear().envs(self.password.map(|password| ("CONSORT_PASSWORD", password)));
         command
     }
@@ -143,8 +135,8 @@ impl Cluster {
         command.args(["server", "--stop-with-stdin", "--name", &name(node)]).args(flags);
         command.arg("--config").arg(self.config()).arg("--data").arg(self.folder.join(name(node)));
         command.args(["--set", &format!("admin.listen={}", self.admin_address(node))]);
-        let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn();
-        self.children[node] = Some(child.expect("the binary starts"));
+        self.children[node] =
+            Some(Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log)));
     }
 
     pub fn start_all(&mut self) {
@@ -160,15 +152,11 @@ impl Cluster {
     }
 
     pub fn kill(&mut self, node: usize) {
-        if let Some(mut child) = self.children[node].take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.children[node] = None;
     }
 
     pub fn signal(&self, node: usize, signal: &str) {
-        let pid = self.children[node].as_ref().expect("the node was started").id();
-        assert!(Command::new("kill").args([signal, &pid.to_string()]).status().unwrap().success());
+        self.children[node].as_ref().expect("the node was started").signal(signal);
     }
 
     /// Waits for the process to exit by itself.
@@ -237,14 +225,4 @@ fn sorted(items: impl Iterator<Item = String>) -> Vec<String> {
 pub fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
     let found = value.as_map_iter().and_then(|mut pairs| pairs.find(|(key, _)| text(key) == name));
     found.unwrap_or_else(|| panic!("no field {name} in {value:?}")).1
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        self.kill_all();
-        match std::thread::panicking() {
-            true => eprintln!("the logs are in {}", self.folder.display()),
-            false => drop(fs::remove_dir_all(&self.folder)),
-        }
-    }
 }

@@ -1,8 +1,6 @@
 //! Lists the programmatic interface of a running cluster and its binary, one name per line.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::process::Command;
 
 use redis::Value;
@@ -229,13 +227,10 @@ fn http(address: &str, found: &mut BTreeSet<String>) {
     for route in
         ["/", "/api/state", "/metrics", "/health/live", "/health/ready", "/health/serving", "/api/history/5m"]
     {
-        let mut stream = TcpStream::connect(address).unwrap();
-        write!(stream, "GET {route} HTTP/1.0\r\nHost: {address}\r\n\r\n").unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        let response = consort_testing::http::get(address, route).unwrap();
+        let (status, body) = (response.status().expect("a status"), response.body());
         // A node that is receiving a replica is not ready.
-        if !matches!(head.split(' ').nth(1), Some("200" | "503")) {
+        if !matches!(status, 200 | 503) {
             continue;
         }
         found.insert(format!("route {route}"));

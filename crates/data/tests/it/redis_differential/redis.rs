@@ -1,21 +1,19 @@
 //! Starts and connects to a real Redis server.
 
-use std::io::{ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::process::{Child, Command as Process, Stdio};
-use std::time::Duration;
+use std::io::ErrorKind;
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
 
-use bytes::{Bytes, BytesMut};
-use consort_resp::{Limits, Value, ValueDecoder};
+use bytes::Bytes;
+use consort_resp::Value;
+use consort_testing::{Client, Process, ephemeral_ports, eventually};
 
 /// A connection to a private Redis server, which is stopped when the first connection is dropped.
 pub struct Redis {
     /// Set only on the first connection.
-    process: Option<Child>,
+    _process: Option<Process>,
     port: u16,
-    stream: TcpStream,
-    decoder: ValueDecoder,
-    buffer: BytesMut,
+    client: Client,
 }
 
 impl Redis {
@@ -40,19 +38,15 @@ impl Redis {
     }
 
     fn start_program(program: &std::path::Path) -> Option<Redis> {
-        // A port that was free a moment ago.
-        let port = TcpListener::bind("127.0.0.1:0")
-            .and_then(|listener| listener.local_addr())
-            .expect("a port")
-            .port();
-        let process = Process::new(program)
+        let [port] = ephemeral_ports();
+        let process = Command::new(program)
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"])
             .args(["--hz", "1", "--dir"])
             .arg(std::env::temp_dir())
             .stdout(Stdio::null())
             .spawn();
         let process = match process {
-            Ok(process) => process,
+            Ok(child) => Process(child),
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let required =
                     std::env::var_os("CONSORT_REQUIRE_CLIENTS").is_some_and(|value| !value.is_empty());
@@ -62,26 +56,13 @@ impl Redis {
             }
             Err(error) => panic!("failed to start redis-server: {error}"),
         };
-        for _ in 0..200 {
-            if let Ok(stream) = TcpStream::connect(("127.0.0.1", port)) {
-                let mut redis = Redis::from_stream(stream, port);
-                redis.process = Some(process);
-                return Some(redis);
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        panic!("redis-server is not accepting connections");
+        let stream = eventually("redis-server", || TcpStream::connect(("127.0.0.1", port)).ok());
+        Some(Redis { _process: Some(process), ..Redis::from_stream(stream, port) })
     }
 
     fn from_stream(stream: TcpStream, port: u16) -> Redis {
         stream.set_nodelay(true).expect("set TCP_NODELAY");
-        Redis {
-            process: None,
-            port,
-            stream,
-            decoder: ValueDecoder::new(Limits::default()),
-            buffer: BytesMut::new(),
-        }
+        Redis { _process: None, port, client: Client::over(stream) }
     }
 
     pub fn connect(&self) -> Redis {
@@ -89,36 +70,14 @@ impl Redis {
     }
 
     pub fn request(&mut self, arguments: &[Bytes]) -> Value {
-        let mut encoded = BytesMut::new();
-        consort_resp::encode_request(arguments, &mut encoded);
-        self.stream.write_all(&encoded).expect("write to Redis");
-        self.read()
+        self.client.try_call_args(arguments).expect("a reply from Redis")
     }
 
     pub fn read(&mut self) -> Value {
-        let mut chunk = [0; 65536];
-        loop {
-            if let Some(value) = self.decoder.decode(&mut self.buffer).expect("valid RESP from Redis") {
-                return value;
-            }
-            let count = self.stream.read(&mut chunk).expect("read from Redis");
-            assert!(count > 0, "Redis closed the connection");
-            self.buffer.extend_from_slice(&chunk[..count]);
-        }
+        self.client.read().expect("a message from Redis")
     }
 
     pub fn request_line(&mut self, words: &str) -> Value {
-        let words: Vec<Bytes> =
-            words.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        self.request(&words)
-    }
-}
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        if let Some(process) = &mut self.process {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
+        self.client.call(words)
     }
 }

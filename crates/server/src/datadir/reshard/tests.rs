@@ -96,7 +96,7 @@ fn contents(config: &Config) -> BTreeMap<PartitionId, impl PartialEq + use<>> {
 
 #[test]
 fn every_kind_of_state_survives_changes_up_and_down() {
-    let (reference, folder) = (Folder::new(), Folder::new());
+    let (reference, folder) = (Folder::default(), Folder::default());
     let expected = contents(&filled(&reference, 2).0);
     assert_eq!(expected.len(), 8);
     let (mut config, mut identity) = filled(&folder, 2);
@@ -114,7 +114,7 @@ fn crash_after_any_rename_leaves_the_old_or_the_new_folder() {
     for workers in [1, 3] {
         let total = 2 + 1 + workers;
         for done in 0..=total {
-            let folder = Folder::new();
+            let folder = Folder::default();
             let (data, (config, identity)) = (folder.path(), filled(&folder, workers));
             let (expected, staging) = (contents(&config), staging_folder(data, &identity));
             stage::write(&config, &identity, &staging).unwrap();
@@ -134,7 +134,7 @@ fn crash_after_any_rename_leaves_the_old_or_the_new_folder() {
 
 #[test]
 fn change_from_before_a_rebuild_is_discarded() {
-    let folder = Folder::new();
+    let folder = Folder::default();
     let (data, (config, identity)) = (folder.path(), filled(&folder, 3));
     let staging = staging_folder(data, &identity);
     stage::write(&config, &identity, &staging).unwrap();
@@ -147,7 +147,7 @@ fn change_from_before_a_rebuild_is_discarded() {
 #[test]
 fn obstacles_are_named_and_change_nothing() {
     let refused = |expected: &str, obstruct: fn(&Path)| {
-        let folder = Folder::new();
+        let folder = Folder::default();
         let (config, identity) = filled(&folder, 3);
         obstruct(folder.path());
         let text = apply(&config, identity.clone()).unwrap_err();

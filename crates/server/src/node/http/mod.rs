@@ -312,22 +312,18 @@ fn keyspace_json(
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Read, Write};
+    use std::io::Read;
     use std::net::TcpStream;
+
+    use consort_testing::{ephemeral_ports, http};
 
     use super::*;
     use crate::config::Address;
     use crate::testing::{context_without_catalogue, load_catalogue, three_nodes};
 
     fn http_get(address: &Address, path: &str) -> (u16, String) {
-        let mut stream = TcpStream::connect((address.host.as_str(), address.port)).expect("connect");
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
-            .expect("send the request");
-        let mut text = String::new();
-        stream.read_to_string(&mut text).expect("read the response");
-        let status = text.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
-        let body = text.split_once("\r\n\r\n").map_or(String::new(), |(_, body)| body.to_owned());
-        (status, body)
+        let response = http::get_1_1((address.host.as_str(), address.port), path).expect("a response");
+        (response.status().expect("a status"), response.body().to_owned())
     }
 
     /// The context of n1 in a three-node cluster, before it has loaded the catalogue.
@@ -339,8 +335,7 @@ mod tests {
     }
 
     fn free_address() -> Address {
-        let free = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
-        Address::loopback(free.expect("a free port").port())
+        Address::loopback(ephemeral_ports::<1>()[0])
     }
 
     /// Idle connections could otherwise exhaust the file descriptors that the log needs.

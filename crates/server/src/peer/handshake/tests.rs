@@ -57,7 +57,7 @@ fn damaged_frames_are_errors() {
 
 #[test]
 fn proxy_can_extract_the_dialer_name() {
-    let folder = Folder::new();
+    let folder = Folder::default();
     let hello = hello(&node(&folder, "n2", None));
     let frame = bytes(MAGIC, VERSIONS, &Frame::Hello(hello));
     let sent = [&(frame.len() as u32).to_le_bytes()[..], &frame].concat();
@@ -107,7 +107,7 @@ const SECRETS: [Option<&str>; 2] = [None, Some("secret")];
 async fn wiped_refusal_is_trusted_by_dialer_and_by_acceptor_only_with_a_secret() {
     let peers = Peers::default();
     for secret in SECRETS {
-        let folders = [Folder::new(), Folder::new()];
+        let folders = [Folder::default(), Folder::default()];
         let (informed, wiped_node) = (node(&folders[0], "n1", secret), node(&folders[1], "n2", secret));
         let before = Identity { format: wiped_node.identity.format ^ 1, ..wiped_node.identity.clone() };
         informed.roster.admit(&before).unwrap();
@@ -131,7 +131,7 @@ async fn wiped_refusal_is_trusted_by_dialer_and_by_acceptor_only_with_a_secret()
 async fn unauthenticated_peer_cannot_stop_a_node() {
     let peers = Peers::default();
     for secret in SECRETS {
-        let folder = Folder::new();
+        let folder = Folder::default();
         let node = node(&folder, "n1", secret);
         // A dialer sends the refusal, immediately or after its hello.
         for introduced in [false, true] {
@@ -163,7 +163,7 @@ async fn unauthenticated_peer_cannot_stop_a_node() {
 #[tokio::test]
 async fn different_founder_lists_are_refused_with_a_reason() {
     let peers = Peers::default();
-    let folders = [Folder::new(), Folder::new()];
+    let folders = [Folder::default(), Folder::default()];
     let (ours, mut grown) = (node(&folders[0], "n1", None), node(&folders[1], "n2", None));
     grown.identity.nodes.push("n4".into());
     let text = "`nodes` differs: n1, n2, n3 on one node and n1, n2, n3, n4 on the other";
@@ -179,7 +179,7 @@ async fn different_founder_lists_are_refused_with_a_reason() {
 #[tokio::test]
 async fn node_learns_of_an_unknown_member_from_another_peer() {
     let peers = Peers::default();
-    let folders = [Folder::new(), Folder::new(), Folder::new()];
+    let folders = [Folder::default(), Folder::default(), Folder::default()];
     let [informed, mut rebuilt, stale] =
         [(0, "n1"), (1, "n2"), (2, "n3")].map(|(index, name)| node(&folders[index], name, None));
     rebuilt.identity.node = 99;
@@ -222,7 +222,7 @@ fn join_request() -> JoinRequest {
 
 #[tokio::test]
 async fn joining_requires_the_secret_and_the_cluster_name() {
-    let folder = Folder::new();
+    let folder = Folder::default();
     let node = node(&folder, "n1", Some("secret"));
     let request = join_request();
     let other = JoinRequest { cluster: "other".into(), ..request.clone() };
@@ -262,7 +262,7 @@ async fn write_v1(stream: &mut Stream, frame: &Frame) {
 
 #[tokio::test]
 async fn dialer_gets_no_proof_before_it_gives_one() {
-    let folders = [Folder::new(), Folder::new()];
+    let folders = [Folder::default(), Folder::default()];
     let (member, other) = (node(&folders[0], "n1", Some("secret")), node(&folders[1], "n2", Some("wrong")));
     let mut replayed = Vec::new();
     for secret in ["wrong", "secret", "replay"] {
@@ -292,7 +292,7 @@ async fn dialer_gets_no_proof_before_it_gives_one() {
 
 #[tokio::test]
 async fn old_handshake_is_accepted_only_until_version_2_is_active() {
-    let folders = [Folder::new(), Folder::new()];
+    let folders = [Folder::default(), Folder::default()];
     let (member, old) = (node(&folders[0], "n1", Some("secret")), node(&folders[1], "n2", Some("secret")));
     for active in [Version::V1, Version::V2] {
         member.version.follow(active, folders[0].path());
@@ -315,7 +315,7 @@ async fn old_handshake_is_accepted_only_until_version_2_is_active() {
 
 #[tokio::test]
 async fn joining_node_refuses_a_member_that_proves_nothing() {
-    let folder = Folder::new();
+    let folder = Folder::default();
     let (other, secret) = (node(&folder, "n1", None), Secret::new(Some("secret")));
     let joined = Joined {
         layout: other.identity.founding_params(),
@@ -362,7 +362,7 @@ async fn nodes_connect_if_they_share_any_secret() {
     for (ours, theirs, connects) in
         [("a", "b\na", true), ("b\na", "a", true), ("a\nb", "b\na", true), ("a\nb", "c\nd", false)]
     {
-        let folders = [Folder::new(), Folder::new()];
+        let folders = [Folder::default(), Folder::default()];
         let (one, other) = (with_file(&folders[0], "n1", ours), with_file(&folders[1], "n2", theirs));
         let (mut dialer, mut acceptor) = connection().await;
         let (dialed, accepted) =
@@ -388,7 +388,7 @@ async fn certified(folder: &Folder, dialer: &str, acceptor: &str) -> (Stream, St
 
 #[tokio::test]
 async fn links_joins_and_probes_need_a_certificate_that_names_the_node() {
-    let (folders, peers, secret) = ([(); 3].map(|()| Folder::new()), Peers::default(), Secret::default());
+    let (folders, peers, secret) = ([(); 3].map(|()| Folder::default()), Peers::default(), Secret::default());
     let issue = consort_tls::issue::Request { folder: folders[0].path(), days: 1, replace: false };
     issue.ca().unwrap();
     issue.node("shared", &["n1".into(), "n2".into()]).unwrap();

@@ -41,7 +41,7 @@ fn batch(number: u64, bytes: usize) -> Batch {
 
 /// The number of the last batch recovered from a copy of the log's current files.
 fn last_in_files(folder: &Folder) -> u64 {
-    let copy = Folder::new();
+    let copy = Folder::default();
     for file in std::fs::read_dir(folder.path().join("log")).unwrap() {
         let file = file.unwrap();
         std::fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
@@ -85,7 +85,7 @@ fn wait_for(handle: &LogHandle, inbox: &Inbox, number: u64) {
 
 #[test]
 fn kernel_thread_and_worker_write_one_log() {
-    let folder = Folder::new();
+    let folder = Folder::default();
     let (handle, inbox) = opened(&folder);
     // An irregular sequence of batch kinds.
     let mixed = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
@@ -125,7 +125,7 @@ fn log_continues_in_a_new_segment_without_free_descriptors() {
         let ended = alone.args(["--exact", name]).env(ALONE, "yes").output().unwrap();
         return assert!(ended.status.success(), "{ended:?}");
     }
-    let folder = Folder::new();
+    let folder = Folder::default();
     let (handle, inbox) = opened(&folder);
     let write = |batch: Batch| {
         let number = batch.number;
@@ -149,7 +149,7 @@ fn log_continues_in_a_new_segment_without_free_descriptors() {
 
 #[test]
 fn soon_batch_syncs_at_once_unless_recently_synced() {
-    let folder = Folder::new();
+    let folder = Folder::default();
     let mut log = log(MemoryDisk::new(), &folder);
     let mut write = |number, urgency| {
         log.batches.push_back(Batch { urgency, ..batch(number, 10) });
@@ -172,7 +172,7 @@ fn soon_batch_syncs_at_once_unless_recently_synced() {
 
 #[test]
 fn thread_retries_batches_after_kernel_write_finds_no_space() {
-    let (disk, folder) = (MemoryDisk::new(), Folder::new());
+    let (disk, folder) = (MemoryDisk::new(), Folder::default());
     let mut log = log(disk.clone(), &folder);
     disk.limit_space(Some(0));
     disk.copy_on_write(true);
@@ -213,7 +213,7 @@ fn full_disk_at_start_does_not_suggest_rebuild() {
 
 #[test]
 fn batch_is_written_once_the_disk_has_space() {
-    let (disk, folder) = (MemoryDisk::new(), Folder::new());
+    let (disk, folder) = (MemoryDisk::new(), Folder::default());
     let mut log = log(disk.clone(), &folder);
     disk.limit_space(Some(0));
     log.batches.push_back(batch(1, 4 * SEGMENT_BYTES as usize));

@@ -3,14 +3,12 @@
 mod operations;
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 
 use consort_resp::Value;
 use consort_server::StartMode;
+use consort_testing::{free_ports, http};
 
 use crate::support::client::{bulk, elements, field};
-use crate::support::process::free_ports;
 use crate::support::{Client, Cluster, eventually};
 
 const AUTO: &str = "auto = \"yes\"\npartitions = \"auto\"\npeer_secret = \"a secret that all nodes share\"";
@@ -71,12 +69,8 @@ fn member_count(cluster: &Cluster, node: usize) -> usize {
 }
 
 fn get(port: u16, path: &str) -> String {
-    eventually("a response", || {
-        let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").ok()?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text).ok().filter(|length| *length > 0).map(|_| text)
-    })
+    let text = || Some(http::get_1_1(("127.0.0.1", port), path).ok()?.text);
+    eventually("a response", || text().filter(|text| !text.is_empty()))
 }
 
 #[test]

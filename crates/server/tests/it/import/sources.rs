@@ -1,36 +1,33 @@
 //! Imports from a Redis Cluster and through Sentinel, while the source fails over and migrates slots.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use consort_resp::Value;
 use consort_server::StartMode;
+use consort_testing::{Folder, free_ports};
 
 use super::phase;
 use super::whole::{self, DEFAULT, assert_same, count, data, while_writing, writes};
 use crate::support::client::{elements, field, text_of};
-use crate::support::process::free_ports;
 use crate::support::redis::{Redis, newer_programs};
 use crate::support::{Client, Cluster, eventually};
 
 /// A file that Redis rewrites. It is deleted when dropped.
-struct ConfigFile(PathBuf);
+struct ConfigFile {
+    path: String,
+    _folder: Folder,
+}
 
 impl ConfigFile {
     fn new(text: &str) -> ConfigFile {
-        let path = std::env::temp_dir().join(format!("consort-test-{}.conf", free_ports(1)[0]));
+        let folder = Folder::new("redis");
+        let path = folder.join("redis.conf").display().to_string();
         std::fs::write(&path, text).unwrap();
-        ConfigFile(path)
+        ConfigFile { path, _folder: folder }
     }
 
     fn path(&self) -> &str {
-        self.0.to_str().unwrap()
-    }
-}
-
-impl Drop for ConfigFile {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.0);
+        &self.path
     }
 }
 

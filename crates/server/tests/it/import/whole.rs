@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use consort_resp::Value;
+use consort_testing::StopOnDrop;
 
 use super::phase;
 use crate::support::client::{bulk, elements, field, text_of};
@@ -94,12 +95,6 @@ pub fn writes(round: usize) -> Vec<String> {
 
 /// Calls `write` with increasing numbers, on another thread, for as long as `faults` runs.
 pub fn while_writing(mut write: impl FnMut(usize) + Send, faults: impl FnOnce()) {
-    struct Stop<'a>(&'a AtomicBool);
-    impl Drop for Stop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -108,7 +103,7 @@ pub fn while_writing(mut write: impl FnMut(usize) + Send, faults: impl FnOnce())
                 std::thread::sleep(Duration::from_millis(3));
             }
         });
-        let _stop = Stop(&is_done);
+        let _stop = StopOnDrop(&is_done);
         faults();
     });
 }

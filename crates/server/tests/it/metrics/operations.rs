@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use consort_server::StartMode;
+use consort_testing::{Process, free_ports};
 use serde_json::Value;
 
 use super::ODD_PREFIXES;
 use crate::support::admin::{get, start_with_admin_ports, try_get};
-use crate::support::process::free_ports;
 use crate::support::{Client, eventually};
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
@@ -39,7 +39,7 @@ fn promtool(arguments: &[&str], input: &str) -> String {
 }
 
 struct Prometheus {
-    process: Child,
+    _process: Process,
     port: u16,
 }
 
@@ -62,7 +62,7 @@ impl Prometheus {
             .current_dir(folder)
             .stderr(fs::File::create(folder.join("prometheus.log")).unwrap())
             .spawn();
-        let prometheus = Prometheus { process: process.expect("Prometheus starts"), port };
+        let prometheus = Prometheus { _process: Process(process.expect("Prometheus starts")), port };
         eventually("Prometheus", || try_get(port, "/-/ready").ok().filter(|text| text.contains("is Ready")));
         prometheus
     }
@@ -98,13 +98,6 @@ impl Prometheus {
             let relevant = last.iter().map(String::as_str).filter(|alert| *alert != "ConsortWritesLost");
             (relevant.collect::<BTreeSet<_>>() == expected.iter().copied().collect()).then_some(())
         });
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

@@ -1,12 +1,11 @@
 //! Clusters with admin ports, and requests to them.
 
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::io;
 
 use consort_server::StartMode;
+use consort_testing::{free_ports, http};
 
 use super::Cluster;
-use super::process::free_ports;
 
 /// Like [`Cluster::start`], and also returns each node's admin port.
 pub fn start_with_admin_ports(count: usize, extra: &str) -> (Cluster, Vec<u16>) {
@@ -22,11 +21,7 @@ pub fn start_with_admin_ports(count: usize, extra: &str) -> (Cluster, Vec<u16>) 
 
 /// Returns the response's body.
 pub fn try_get(port: u16, path: &str) -> io::Result<String> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
-    Ok(text.split_once("\r\n\r\n").map_or("", |(_, body)| body).to_owned())
+    Ok(http::get(("127.0.0.1", port), path)?.body().to_owned())
 }
 
 pub fn get(port: u16, path: &str) -> String {

@@ -1,14 +1,13 @@
 //! Nodes as child processes.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::process::{Command, ExitStatus, Stdio};
 
 use consort_resp::Value;
 use consort_server::StartMode;
 use consort_server::config::{Address, Sources, load};
+use consort_testing::{Folder, Process, free_ports};
 
 use super::client::{elements, field};
 use super::{Client, eventually};
@@ -67,7 +66,7 @@ pub struct Node {
     pub peer: u16,
     folder: PathBuf,
     config: PathBuf,
-    child: Option<Child>,
+    child: Option<Process>,
     pub environment: Vec<(&'static str, PathBuf)>,
     /// A command that executes the node's command line, which is appended to it.
     pub launcher: Vec<String>,
@@ -91,7 +90,7 @@ impl Node {
             .stderr(log)
             .spawn()
             .expect("the process starts");
-        self.child = Some(child);
+        self.child = Some(Process(child));
     }
 
     pub fn pid(&self) -> u32 {
@@ -99,10 +98,7 @@ impl Node {
     }
 
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.child = None;
     }
 
     pub fn terminate(&mut self) {
@@ -118,9 +114,7 @@ impl Node {
     }
 
     fn signal(&self, signal: &str) {
-        let id = self.child.as_ref().expect("the node is running").id();
-        let sent = Command::new("kill").args([signal, &id.to_string()]).status().expect("kill runs");
-        assert!(sent.success());
+        self.child.as_ref().expect("the node is running").signal(signal);
     }
 
     /// Waits for the process to exit by itself.
@@ -163,10 +157,8 @@ impl Node {
 /// A cluster on loopback. Its folder is kept if the test fails.
 pub struct Cluster {
     pub nodes: Vec<Node>,
-    folder: PathBuf,
+    folder: Folder,
 }
-
-static CLUSTERS: AtomicU64 = AtomicU64::new(0);
 
 impl Cluster {
     /// Prepares nodes without starting them. `extra` is added to each node's configuration. There are twelve
@@ -174,10 +166,7 @@ impl Cluster {
     pub fn prepare(count: usize, extra: &str) -> Cluster {
         let sets_partitions = extra.lines().any(|line| line.starts_with("partitions"));
         let extra = if sets_partitions { extra.to_owned() } else { format!("partitions = 12\n{extra}") };
-        let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
-        let folder = std::env::temp_dir().join(format!("consort-cluster-{}-{number}", std::process::id()));
-        // A killed test may have left the folder behind, and process ids are reused.
-        let _ = fs::remove_dir_all(&folder);
+        let folder = Folder::new("cluster").kept_on_failure();
         let ports = free_ports(count * 2);
         let list: String = (0..count)
             .map(|index| {
@@ -338,9 +327,7 @@ impl Drop for Cluster {
         for node in &mut self.nodes {
             node.kill();
         }
-        if !std::thread::panicking() {
-            let _ = fs::remove_dir_all(&self.folder);
-        } else {
+        if std::thread::panicking() {
             for node in &self.nodes {
                 let log = node.log();
                 let tail: Vec<&str> = log.lines().rev().take(15).collect();
@@ -349,20 +336,4 @@ impl Drop for Cluster {
             }
         }
     }
-}
-
-/// Free ports for a test's nodes. Ephemeral ports are avoided, because the system could reassign one before
-/// the node listens on it. Each test process has its own range.
-pub fn free_ports(count: usize) -> Vec<u16> {
-    const FIRST: u32 = 12_000;
-    const PROCESSES: u32 = 1_250;
-    const PORTS_PER_PROCESS: u32 = 16;
-    static ALLOCATED: AtomicU32 = AtomicU32::new(0);
-    let next = || {
-        let allocated = ALLOCATED.fetch_add(1, Ordering::Relaxed);
-        let process = (std::process::id() + allocated / PORTS_PER_PROCESS * 617) % PROCESSES;
-        (FIRST + process * PORTS_PER_PROCESS + allocated % PORTS_PER_PROCESS) as u16
-    };
-    let free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    std::iter::repeat_with(next).filter(free).take(count).collect()
 }

@@ -3,15 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use consort_resp::Value;
+use consort_testing::{Process, free_ports};
 
 use super::{Client, eventually};
 
 pub struct Redis {
-    process: Child,
+    process: Process,
     pub port: u16,
 }
 
@@ -37,7 +38,7 @@ impl Redis {
     pub fn start_program(program: &[&str], arguments: &[&str]) -> Option<Redis> {
         // Another test may have taken the port meanwhile; Redis then exits and the next port is tried.
         let redis = (0..20).find_map(|_| {
-            let port = super::process::free_ports(1)[0];
+            let port = free_ports(1)[0];
             let spawned = Command::new(program[0])
                 .args(&program[1..])
                 .args([
@@ -57,7 +58,7 @@ impl Redis {
                 .stdout(Stdio::null())
                 .spawn();
             let mut redis = match spawned {
-                Ok(process) => Redis { process, port },
+                Ok(child) => Redis { process: Process(child), port },
                 Err(error) if error.kind() == ErrorKind::NotFound => return Some(None),
                 Err(error) => panic!("redis-server does not start: {error}"),
             };
@@ -79,8 +80,7 @@ impl Redis {
     }
 
     pub fn signal(&self, name: &str) {
-        let sent = Command::new("sh").args(["-c", &format!("kill -{name} {}", self.process.id())]).status();
-        assert!(sent.expect("a shell").success());
+        self.process.signal(&format!("-{name}"));
     }
 
     pub fn client(&self) -> Client {
@@ -110,8 +110,7 @@ pub fn newer_programs() -> Vec<String> {
 
 impl Drop for Redis {
     fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        self.process.kill();
         let file = format!("consort-test-{}.rdb", self.port);
         let _ = std::fs::remove_file(std::env::temp_dir().join(file));
     }

@@ -2,9 +2,10 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+
+use consort_testing::{Process, ephemeral_ports};
 
 use crate::backup::support::*;
 use crate::clients::cluster::Cluster;
@@ -14,7 +15,7 @@ const IDENTITIES: &str = r#"{"identities": [{"name": "tester", "actions": ["Admi
     "credentials": [{"accessKey": "tester", "secretKey": "s3-s3cr3t"}]}]}"#;
 
 struct Seaweed {
-    child: Child,
+    child: Process,
     s3_port: u16,
     /// SeaweedFS creates these outside its folder.
     sockets: Vec<String>,
@@ -24,8 +25,7 @@ impl Seaweed {
     fn start(folder: &Path) -> Seaweed {
         fs::create_dir(folder).unwrap();
         fs::write(folder.join("s3.json"), IDENTITIES).unwrap();
-        let listeners: [_; 8] = std::array::from_fn(|_| TcpListener::bind("127.0.0.1:0").unwrap());
-        let ports = listeners.map(|listener| listener.local_addr().unwrap().port());
+        let ports = ephemeral_ports::<8>();
         let weed = || {
             let mut command = Command::new("weed");
             let log = File::options().create(true).append(true).open(folder.join("log")).unwrap();
@@ -46,7 +46,7 @@ impl Seaweed {
                 format!("-{service}.port.grpc={}", ports[1]),
             ]);
         }
-        let seaweed = Seaweed { child: server.spawn().unwrap(), s3_port: ports[6], sockets };
+        let seaweed = Seaweed { child: Process::spawn(&mut server), s3_port: ports[6], sockets };
         eventually("SeaweedFS", || {
             std::net::TcpStream::connect(("127.0.0.1", seaweed.s3_port)).map_err(|error| error.to_string())
         });
@@ -70,8 +70,7 @@ impl Seaweed {
 
 impl Drop for Seaweed {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.child.kill();
         self.sockets.iter().for_each(|socket| _ = fs::remove_file(socket));
     }
 }

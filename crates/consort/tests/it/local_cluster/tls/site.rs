@@ -2,26 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use consort_client::connection::{Connection, Login};
 use consort_resp::Value;
+use consort_testing::Process;
 use consort_tls::Flags;
 
-use super::super::harness::{Folder, eventually, free_base_port, signal};
+use super::super::harness::{Folder, eventually, free_base_port};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Killed with `SIGKILL` when dropped.
-pub struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 pub struct Site {
     pub processes: BTreeMap<u16, Process>,
@@ -94,7 +85,7 @@ impl Site {
     }
 
     pub fn signal(&self, name: &str, node: u16) {
-        signal(name, self.processes[&node].0.id());
+        self.processes[&node].signal(name);
     }
 
     pub fn stop(&mut self, node: u16) {
@@ -103,7 +94,7 @@ impl Site {
     }
 
     pub fn wait_for_success(&mut self, number: u16) {
-        let status = self.processes.remove(&number).unwrap().0.wait().unwrap();
+        let status = self.processes.remove(&number).unwrap().wait().unwrap();
         assert!(status.success(), "{}", self.read(&format!("{number}.log")));
     }
 

@@ -1,15 +1,15 @@
-//! A blocking RESP client.
+//! A blocking RESP client, and accessors for its replies.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 
 use bytes::BytesMut;
-use consort_resp::{Limits, Value, ValueDecoder};
+use consort_resp::{Limits, Value, ValueDecoder, encode_request};
 
-use super::{LIMIT, eventually, request, request_of};
+use crate::wait::{LIMIT, eventually};
 
-pub struct Client {
-    pub stream: TcpStream,
+pub struct Client<S = TcpStream> {
+    pub stream: S,
     decoder: ValueDecoder,
     buffer: BytesMut,
 }
@@ -20,7 +20,23 @@ impl Client {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(LIMIT))?;
         stream.set_write_timeout(Some(LIMIT))?;
-        Ok(Client { stream, decoder: ValueDecoder::new(Limits::default()), buffer: BytesMut::new() })
+        Ok(Client::over(stream))
+    }
+
+    /// Whether more data arrives within a short time.
+    pub fn has_more(&mut self) -> bool {
+        let soon = Some(std::time::Duration::from_millis(200));
+        self.stream.set_read_timeout(soon).expect("set the read timeout");
+        let has_data = !self.buffer.is_empty() || self.stream.peek(&mut [0]).is_ok_and(|count| count > 0);
+        self.stream.set_read_timeout(Some(LIMIT)).expect("set the read timeout");
+        has_data
+    }
+}
+
+impl<S: Read + Write> Client<S> {
+    /// Leaves the stream's options and timeouts as they are.
+    pub fn over(stream: S) -> Self {
+        Client { stream, decoder: ValueDecoder::new(Limits::default()), buffer: BytesMut::new() }
     }
 
     pub fn read(&mut self) -> io::Result<Value> {
@@ -36,19 +52,10 @@ impl Client {
                 count => count?,
             };
             if count == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
+                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed"));
             }
             self.buffer.extend_from_slice(&chunk[..count]);
         }
-    }
-
-    /// Whether more data arrives within a short time.
-    pub fn has_more(&mut self) -> bool {
-        let soon = Some(std::time::Duration::from_millis(200));
-        self.stream.set_read_timeout(soon).expect("set the read timeout");
-        let has_data = !self.buffer.is_empty() || self.stream.peek(&mut [0]).is_ok_and(|count| count > 0);
-        self.stream.set_read_timeout(Some(LIMIT)).expect("set the read timeout");
-        has_data
     }
 
     pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -60,12 +67,17 @@ impl Client {
         self.read()
     }
 
+    pub fn try_call_args(&mut self, words: &[impl AsRef<[u8]>]) -> io::Result<Value> {
+        self.send(&encode(words))?;
+        self.read()
+    }
+
     pub fn call(&mut self, text: &str) -> Value {
         self.try_call(text).unwrap_or_else(|error| panic!("{text}: {error}"))
     }
 
     pub fn call_until_ok(&mut self, text: &str) {
-        eventually(text, || (self.call(text) == Value::OK).then_some(()));
+        eventually(text, || self.call(text) == Value::OK);
     }
 
     /// Returns the first reply that is not an error.
@@ -75,7 +87,7 @@ impl Client {
 
     /// Like [`Client::call`], for arguments that may contain spaces.
     pub fn call_args(&mut self, words: &[&[u8]]) -> Value {
-        self.send(&request_of(words)).and_then(|()| self.read()).expect("the connection is open")
+        self.try_call_args(words).expect("the connection is open")
     }
 
     pub fn pipeline(&mut self, commands: &[String]) -> Vec<Value> {
@@ -83,6 +95,21 @@ impl Client {
         self.send(&bytes).expect("the connection is open");
         commands.iter().map(|_| self.read().expect("the connection is open")).collect()
     }
+}
+
+/// Encodes a command whose words are separated by spaces.
+pub fn request(text: &str) -> Vec<u8> {
+    encode(&text.split(' ').collect::<Vec<_>>())
+}
+
+pub fn request_of(words: &[&[u8]]) -> Vec<u8> {
+    encode(words)
+}
+
+fn encode(words: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let mut bytes = BytesMut::new();
+    encode_request(words, &mut bytes);
+    bytes.into()
 }
 
 pub fn bulk(text: &str) -> Value {

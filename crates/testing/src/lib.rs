@@ -1,0 +1,17 @@
+//! Support for tests that use real ports, folders and processes.
+//!
+//! Most crates' tests wait for this one to compile, so it depends only on the protocol codec.
+#![allow(clippy::disallowed_methods)]
+
+pub mod client;
+mod folder;
+pub mod http;
+mod ports;
+mod process;
+mod wait;
+
+pub use client::Client;
+pub use folder::Folder;
+pub use ports::{ephemeral_ports, free_base_port, free_ports, is_free};
+pub use process::{Process, signal, try_signal};
+pub use wait::{LIMIT, Outcome, StopOnDrop, Wait, eventually};
