@@ -12,6 +12,7 @@
 //! * [`counters`]: grow-only and bounded counters.
 //! * [`expiry`]: keys with a time to live.
 //! * [`durable`]: every acknowledged write is in the final state or listed as lost, and no refused write is.
+//! * [`queue`]: a reliable queue delivers each job once and in order, and loses none.
 //! * [`fenced`](mod@fenced): a deposed primary stops before its successor acknowledges a write.
 //! * [`convergent`](mod@convergent): replicas have the same state once writes have stopped.
 //! * [`picture`]: draws a counterexample as a timeline.
@@ -32,6 +33,7 @@ pub mod linearizable;
 mod map;
 pub mod model;
 pub mod picture;
+pub mod queue;
 mod text;
 mod values;
 
