@@ -109,7 +109,8 @@ pub struct Options {
     /// Test only these keyspaces, by prefix; "default" selects the default keyspace
     #[arg(long, value_name = "PREFIX,...", value_delimiter = ',')]
     keyspaces: Vec<String>,
-    /// Run only these workloads: registers, sessions, lists, counters, transactions, expiry, writes, sets
+    /// Run only these workloads: registers, sessions, lists, counters, transactions, expiry, writes, sets,
+    /// staleness, queues, streams
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = WorkloadKind::parse)]
     workloads: Vec<WorkloadKind>,
     /// Approximate operations per second, across all clients
@@ -634,7 +635,7 @@ fn start_load(
     let kinds =
         if options.workloads.is_empty() { WorkloadKind::ALL.to_vec() } else { options.workloads.clone() };
     let per_keyspace = Load::processes(&kinds, target.addresses.len());
-    let processes = per_keyspace * keyspaces.len() as u64;
+    let processes = Load::paced_processes(&kinds, target.addresses.len()) * keyspaces.len() as u64;
     let pace = Duration::from_secs_f64(processes as f64 / options.rate.max(1) as f64);
     let mut first = 0;
     let mut loaded = Vec::new();

@@ -212,6 +212,7 @@ mod tests {
             values: keys.split_whitespace().map(pair).collect(),
             members: [("set".to_owned(), members.to_vec())].into(),
             sums: [("sum".to_owned(), sum)].into(),
+            ..FinalState::default()
         }
     }
 

@@ -1,5 +1,6 @@
 //! Checks each keyspace's recorded histories against its guarantees (`docs/guarantees.md`).
 
+mod queues;
 #[cfg(test)]
 mod tests;
 mod tolerance;
@@ -190,6 +191,8 @@ impl Exemption {
         exemption.keys.extend(keys_active_during(&histories.counters, &within));
         exemption.keys.extend(keys_active_during(&histories.transactions, &within));
         exemption.keys.extend(keys_active_during(&histories.expiring, &within));
+        exemption.keys.extend(queues::active_during(&histories.queues, &windows));
+        exemption.keys.extend(queues::active_during(&histories.streams, &windows));
         exemption
     }
 
@@ -501,6 +504,8 @@ impl Checker {
                 counters::never_negative(history, &settled.sums)
             });
         }
+        self.check_queues("queues", &histories.queues, &settled.queues);
+        self.check_queues("streams", &histories.streams, &settled.queues);
         (report.listed.len(), lost_with_disks)
     }
 

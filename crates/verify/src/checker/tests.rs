@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use consort_check::durable::WriteOutcome;
+use consort_check::queue::{QueueInput, QueueOutput};
 use consort_resp::Value;
 
 use super::*;
@@ -81,4 +82,33 @@ fn verdict_is_unknown_without_acknowledged_writes() {
     let [only] = checked.verdicts.as_slice() else { panic!("{:?}", checked.verdicts) };
     let Finding::Unknown(reason) = &only.finding else { panic!("{only:?}") };
     assert_eq!(reason, "none of 1 writes was acknowledged (refused: NOPERM 1 times)");
+}
+
+/// Checks the queue `k:q:0`, which ends empty although `jobs` jobs were added between times 10 and 20.
+fn emptied_queue(jobs: u64, lost: &[LostWrite], faults: &[FaultRecord]) -> CheckedKeyspace {
+    let histories = SharedHistories::default();
+    for job in 0..jobs {
+        let queues = &mut histories.lock().queues;
+        let add = queues.invoke(0, "k:q:0", QueueInput::Add(job), 10);
+        queues.done(add, 20, QueueOutput::Added);
+    }
+    let evidence = Evidence { fault_records: faults, settled: &Ok(FinalState::default()), lost };
+    check_keyspace(asynchronous(), Recorder::default(), histories, &evidence)
+}
+
+#[test]
+fn queue_is_exempt_only_after_a_permitted_loss() {
+    let is_valid = |lost: &[LostWrite], faults: &[FaultRecord]| {
+        verdict(&emptied_queue(1, lost, faults), "no job is lost or duplicated").map(Finding::is_valid)
+    };
+    let wipe = |from| FaultRecord { from, to: 30, kind: "wipe".into(), ..FaultRecord::default() };
+    assert_eq!(is_valid(&[listed("k:{q:1}jobs")], &[wipe(5)]), Some(false));
+    assert_eq!(is_valid(&[listed("k:{q:0}processing")], &[]), Some(true));
+    assert_eq!(is_valid(&[], &[wipe(15)]), Some(true));
+}
+
+#[test]
+fn verdict_is_unknown_if_no_job_is_delivered() {
+    let is_vacuous = |jobs| verdict(&emptied_queue(jobs, &[], &[]), "there is something to check").is_some();
+    assert!(is_vacuous(100) && !is_vacuous(3));
 }

@@ -3,6 +3,7 @@
 //! Each workload has a few processes. A key is retired after a few hundred operations, because the cost of a
 //! check grows superlinearly with the operations on one key, especially those with an unknown outcome.
 
+mod queue;
 mod stale;
 #[cfg(test)]
 mod tests;
@@ -18,10 +19,12 @@ use consort_check::expiry::ExpiringInput;
 use consort_check::model::{
     CounterInput, CounterOutput, RegisterInput, RegisterOutput, Step, StringsInput, StringsOutput,
 };
+use consort_check::queue::{QueueHistory, QueueStates};
 use consort_check::{History, Operation, Outcome};
 use consort_core::Random;
 use consort_resp::Value;
 
+use self::queue::Structure;
 use crate::client::{Client, CommandOutcome, Process, Target, TimedOutcome};
 use crate::keyspaces::Keyspace;
 use crate::record::Recorder;
@@ -43,6 +46,10 @@ pub struct Histories {
     /// Additions to sets: set, member, outcome, and start and completion times.
     pub members: Vec<(String, u32, consort_check::durable::WriteOutcome, (u64, u64))>,
     pub staleness: Measurements,
+    /// Reliable queues on lists.
+    pub queues: QueueHistory,
+    /// Reliable queues on streams.
+    pub streams: QueueHistory,
     /// Replies of a type that the command cannot return.
     pub impossible_replies: Vec<String>,
 }
@@ -83,10 +90,14 @@ pub enum WorkloadKind {
     Sets,
     /// Reads on another node shortly after a write.
     Staleness,
+    /// A reliable queue on two lists.
+    Queues,
+    /// A reliable queue on a stream with a consumer group.
+    Streams,
 }
 
 impl WorkloadKind {
-    pub const ALL: [WorkloadKind; 9] = [
+    pub const ALL: [WorkloadKind; 11] = [
         WorkloadKind::Registers,
         WorkloadKind::Sessions,
         WorkloadKind::Lists,
@@ -96,6 +107,8 @@ impl WorkloadKind {
         WorkloadKind::UniqueWrites,
         WorkloadKind::Sets,
         WorkloadKind::Staleness,
+        WorkloadKind::Queues,
+        WorkloadKind::Streams,
     ];
 
     pub fn name(self) -> &'static str {
@@ -109,6 +122,8 @@ impl WorkloadKind {
             WorkloadKind::UniqueWrites => "writes",
             WorkloadKind::Sets => "sets",
             WorkloadKind::Staleness => "staleness",
+            WorkloadKind::Queues => "queues",
+            WorkloadKind::Streams => "streams",
         }
     }
 
@@ -118,13 +133,17 @@ impl WorkloadKind {
         found.ok_or_else(|| format!("accepted: {names}"))
     }
 
+    fn is_queue(self) -> bool {
+        matches!(self, WorkloadKind::Queues | WorkloadKind::Streams)
+    }
+
     pub fn applies_to(self, keyspace: &Keyspace) -> bool {
-        // With weak reads, only session guarantees and the final state can be checked.
+        // With weak reads, only session guarantees, the replies to writes and the final state can be checked.
         let allows_weak_reads = matches!(
             self,
             WorkloadKind::Sessions | WorkloadKind::UniqueWrites | WorkloadKind::Counters | WorkloadKind::Sets
         );
-        if keyspace.freshness.is_some() && !allows_weak_reads {
+        if keyspace.freshness.is_some() && !allows_weak_reads && !self.is_queue() {
             return false;
         }
         match self {
@@ -132,6 +151,8 @@ impl WorkloadKind {
             WorkloadKind::Registers => !keyspace.is_merged || keyspace.regular,
             // A merged keyspace has no total order of operations.
             WorkloadKind::Lists | WorkloadKind::Transactions | WorkloadKind::Expiring => !keyspace.is_merged,
+            // Nor does it have blocking commands or streams.
+            WorkloadKind::Queues | WorkloadKind::Streams => !keyspace.is_merged,
             // Strings cannot be set in a keyspace of bounded counters.
             WorkloadKind::Sessions | WorkloadKind::UniqueWrites => !keyspace.bounded,
             WorkloadKind::Counters | WorkloadKind::Sets => true,
@@ -147,6 +168,7 @@ impl WorkloadKind {
             // Plus a writer pinned to each node, to catch an isolated node that keeps acknowledging writes.
             WorkloadKind::UniqueWrites => UNIQUE_WRITERS + nodes,
             WorkloadKind::Expiring | WorkloadKind::Sets | WorkloadKind::Staleness => 2,
+            WorkloadKind::Queues | WorkloadKind::Streams => queue::PROCESSES,
         }
     }
 }
@@ -193,6 +215,13 @@ impl Load {
         kinds.iter().map(|kind| kind.processes(nodes as u64)).sum()
     }
 
+    /// The number of processes that share the requested rate. Queues are not sampled, so they take no share
+    /// unless they run alone.
+    pub fn paced_processes(kinds: &[WorkloadKind], nodes: usize) -> u64 {
+        let sampled: Vec<WorkloadKind> = kinds.iter().copied().filter(|kind| !kind.is_queue()).collect();
+        Load::processes(if sampled.is_empty() { kinds } else { &sampled }, nodes)
+    }
+
     pub fn start(&self, first: u64) -> Vec<tokio::task::JoinHandle<()>> {
         let mut number = first;
         let mut tasks = Vec::new();
@@ -217,6 +246,7 @@ impl Load {
             led_slots: Vec::new(),
             token: String::new(),
             replays: VecDeque::new(),
+            stream_with_group: None,
             operations,
         }
     }
@@ -236,6 +266,8 @@ struct Worker {
     token: String,
     /// Completed idempotent commands that will be sent again.
     replays: VecDeque<values::Replay>,
+    /// For a consumer, the queue whose consumer group is known to exist.
+    stream_with_group: Option<String>,
     /// The number of operations that the whole workload has run.
     operations: Arc<AtomicU64>,
 }
@@ -258,6 +290,9 @@ impl Worker {
             WorkloadKind::Staleness => (0..self.load.target.addresses.len())
                 .map(|at| Client::pinned_forwarding(&self.load.target, at))
                 .collect(),
+            WorkloadKind::Queues | WorkloadKind::Streams => {
+                vec![Client::new(&self.load.target, self.process.number as usize)]
+            }
             _ => Vec::new(),
         };
         // The staleness curve needs many samples.
@@ -287,6 +322,8 @@ impl Worker {
                 WorkloadKind::UniqueWrites => self.unique_writes(node_clients.first_mut()).await,
                 WorkloadKind::Sets => self.sets().await,
                 WorkloadKind::Staleness => self.staleness(&mut node_clients).await,
+                WorkloadKind::Queues => self.queue(Structure::Lists, &mut node_clients[0]).await,
+                WorkloadKind::Streams => self.queue(Structure::Stream, &mut node_clients[0]).await,
             }
             self.iteration += 1;
             tokio::time::sleep_until(started + pace).await;
@@ -362,6 +399,8 @@ pub struct FinalState {
     pub values: BTreeMap<String, String>,
     pub members: BTreeMap<String, Vec<u32>>,
     pub sums: BTreeMap<String, i64>,
+    /// The queues on both lists and streams.
+    pub queues: QueueStates,
 }
 
 pub async fn read_final_state(

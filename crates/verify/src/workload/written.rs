@@ -178,16 +178,17 @@ pub(super) async fn read_final_state(
         let operation = done(slot, FINAL_READER, steps, times, outputs.collect());
         histories.lock().transactions.push(operation);
     }
+    state.queues = super::queue::read_final_states(&mut reader, prefix, histories).await?;
     Ok(state)
 }
 
-struct RetryingClient {
+pub(super) struct RetryingClient {
     target: Arc<Target>,
     client: Client,
 }
 
 impl RetryingClient {
-    async fn request(&mut self, command: &[&str]) -> Result<(Value, (u64, u64)), String> {
+    pub(super) async fn request(&mut self, command: &[&str]) -> Result<(Value, (u64, u64)), String> {
         let mut last = String::new();
         let deadline = tokio::time::Instant::now() + RETRY_TIMEOUT;
         while tokio::time::Instant::now() < deadline {
@@ -240,6 +241,7 @@ pub(super) fn keys(prefix: &str, all: &Histories) -> Vec<String> {
     keys.extend(all.lists.operations().iter().map(|operation| operation.key.clone()));
     keys.extend(all.expiring.operations().iter().map(|operation| operation.key.clone()));
     keys.extend(all.staleness.keys.iter().cloned());
+    keys.extend(super::queue::keys(prefix, all));
     for operation in all.transactions.operations() {
         keys.extend(NAMES.map(|name| super::in_slot(prefix, &operation.key, name)));
     }
