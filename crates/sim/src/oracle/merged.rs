@@ -165,13 +165,15 @@ impl MergedOracle {
         self.rounds.insert((node, partition, round), vector.unwrap_or_default());
     }
 
-    /// Regularity: the state must have every write acknowledged before the round began.
+    /// Regularity: the state must have every write acknowledged before the round began, except those that one
+    /// replica acknowledged alone before it lost its disk.
     pub fn on_round_completed(
         &self,
         node: NodeId,
         partition: PartitionId,
         round: u64,
         vector: &VersionVector,
+        is_lost: impl Fn(u64) -> bool,
     ) -> Result<(), Violation> {
         let Some(before) = self.rounds.get(&(node, partition, round)) else {
             return Err(Violation::new(
@@ -179,7 +181,10 @@ impl MergedOracle {
                 format!("node {} completes a round that it never began", node.0),
             ));
         };
-        match vector.includes(before) {
+        let mut missing = before.iter().flat_map(|last| {
+            (vector.get(last.origin) + 1..=last.counter).map(move |counter| Dot { counter, ..last })
+        });
+        match missing.all(|dot| is_lost(dot.origin) && !self.surviving.contains(&(partition, dot))) {
             true => Ok(()),
             false => {
                 let text = format!(

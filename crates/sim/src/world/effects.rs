@@ -53,7 +53,8 @@ impl World {
                 });
                 if strict {
                     self.counters.add("check.quorum_reads");
-                    self.merged.on_round_completed(id, partition, round, &vector)?;
+                    let is_lost = |origin| self.has_lost_replica(partition, origin);
+                    self.merged.on_round_completed(id, partition, round, &vector, is_lost)?;
                 }
             }
             ShardEvent::Causal { event: causal::Event::HintsFull { .. }, .. } => {

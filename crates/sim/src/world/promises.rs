@@ -13,6 +13,13 @@ use crate::oracle::Violation;
 use crate::scenario::Fault;
 
 impl World {
+    /// A removed replica's unreplicated writes are lost, but a rolling rebuild is no excuse.
+    pub(super) fn has_lost_replica(&self, partition: PartitionId, origin: u64) -> bool {
+        let replica_set = self.operator.newest().replica_sets.get(&partition);
+        replica_set.is_some_and(|set| set.origins().all(|(_, other)| other != origin))
+            && (self.rolling.rebuilt == 0 || self.rolling.rebuilt < self.removed_nodes().len())
+    }
+
     pub(super) fn on_acknowledged(
         &mut self,
         node: usize,
@@ -155,17 +162,12 @@ impl World {
     pub(super) fn check_merged(&mut self) -> Result<(), Violation> {
         self.check_merged_replicas()?;
         let catalogue = self.operator.newest().clone();
-        for (&partition, replica_set) in &catalogue.replica_sets {
-            let is_member = |origin| replica_set.origins().any(|(_, other)| other == origin);
+        for &partition in catalogue.replica_sets.keys() {
             for node in &self.nodes {
                 let replica = node.process.as_ref().and_then(|process| process.shard.causal(partition));
                 if let Some(replica) = replica {
-                    // A removed replica's unreplicated writes are lost, but a rolling rebuild is no excuse.
-                    let is_excused =
-                        self.rolling.rebuilt == 0 || self.rolling.rebuilt < self.removed_nodes().len();
-                    self.merged.check_acknowledged(partition, replica, |replica_id| {
-                        is_excused && !is_member(replica_id)
-                    })?;
+                    let is_lost = |origin| self.has_lost_replica(partition, origin);
+                    self.merged.check_acknowledged(partition, replica, is_lost)?;
                 }
             }
         }
