@@ -13,17 +13,16 @@ use consort_raft::Bug;
 use consort_replication::causal::Bug as MergedBug;
 use consort_sim::Scenario;
 
-/// Bugs without a stored scenario. Raft's own simulator detects most of them, and `cargo xtask mutants`
-/// detects `VoteNotPersisted`. No test enables `AdmitsWithStaleConfiguration`, `DroppedByRecord` or
-/// `SplitForgottenTooEarly`; the last needs about 2,000 seeds of `Focus::Splits`. The mover's tests detect
-/// `MoveIgnoresHints`, and the shard's detect `ServesWithoutMovedKeys`.
-const UNDETECTED: [Bug; 11] = [
+/// Bugs without a stored scenario. Raft's own tests detect most of them, and `cargo xtask mutants` detects
+/// `VoteNotPersisted`. The tests of `consort-replication` detect the first five.
+const UNDETECTED: [Bug; 12] = [
     Bug::ServesWithoutMovedKeys,
     Bug::MoveIgnoresHints,
-    Bug::AdmitsWithStaleConfiguration,
+    Bug::DroppedTooEarly,
     Bug::DroppedByRecord,
-    Bug::OwnVoteBeforeDurable,
     Bug::SplitForgottenTooEarly,
+    Bug::AdmitsWithStaleConfiguration,
+    Bug::OwnVoteBeforeDurable,
     Bug::VoteNotPersisted,
     Bug::CommitOfEarlierTerm,
     Bug::NoPromiseAfterRestart,
@@ -31,8 +30,7 @@ const UNDETECTED: [Bug; 11] = [
     Bug::SnapshotDropsSuffix,
 ];
 
-/// The same for merged replicas. Unit tests detect them, but no test enables `LeavesAtOnce`,
-/// `RaiseUnconfirmed` or `QuorumsAtOnce`. The simulator misses these bugs because:
+/// The same for merged replicas. Unit tests detect them. The simulator misses these bugs because:
 ///
 /// - mutations that are not relayed are requested once they are compacted;
 /// - other replicas usually have a leaving replica's mutations;
