@@ -9,17 +9,18 @@
 //! A keyspace with its own groups loses its keys with them. Here too, a concurrently written key may be left
 //! behind.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use consort_core::PartitionId;
+use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_data::database::{self, Selection};
 use consort_data::{Command, KeyLocation, KeyLocator, Route};
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::policy::Policy;
 use consort_replication::model::refusal::Refusal;
-use consort_replication::model::request::{Call, RequestOptions};
+use consort_replication::model::request::{Admin, Call, Reply, RequestOptions};
 use consort_replication::model::version::Version;
 use consort_resp::Value;
 use futures_util::future::try_join_all;
@@ -177,12 +178,15 @@ async fn find_key_written_meanwhile(
     await_pending_writes(worker, enclosing).await?;
     let (placement, deadline, fresh) = (worker.placement(), worker.deadline(), Consistency::Bounded(1));
     let merged = || placement.replica_sets.iter().filter(|(group, _)| group.keyspace() == enclosing);
+    let replicas: BTreeSet<NodeId> = merged().flat_map(|(_, set)| set.members.keys().copied()).collect();
+    for node in replicas {
+        let applied = worker.request(CATALOGUE, Call::Admin(Admin::Epoch { node }), deadline).await;
+        if !matches!(applied, Reply::Done(Value::Integer(epoch)) if epoch >= catalogue.epoch as i64) {
+            return Err(Refusal::generic("a replica of the enclosing keyspace has not confirmed it").into());
+        }
+    }
     // No read is fresh in a sloppy keyspace, or in cluster version 1.
     if !merged().any(|(group, _)| placement.refusal(*group, fresh).is_none()) {
-        let state = worker.node.context.cluster.state();
-        if merged().flat_map(|(_, set)| set.members.keys()).any(|node| !state.is_alive(*node)) {
-            return Err(Refusal::generic("a replica of the enclosing keyspace is unreachable").into());
-        }
         return find_hidden_key(worker, catalogue, (enclosing, None), prefix, policy).await;
     }
     loop {
