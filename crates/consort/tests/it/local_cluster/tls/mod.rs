@@ -3,10 +3,13 @@
 mod operations;
 mod site;
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+
 use consort_client::connection::Login;
 
 use self::site::{Site, assert_has, flags};
-use super::harness::{Dev, send};
+use super::harness::Dev;
 
 const FILES: &str = "tls.cert_file=tls/n1.pem tls.key_file=tls/n1.key tls.ca_file=tls/ca.pem";
 
@@ -42,7 +45,9 @@ fn tools_find_the_ca_of_a_dev_cluster() {
     site.ok("consort backup restore backups");
     assert!(site.call(3, "GET k") == large);
     assert_has(site.call_as(&Login::default(), 1, "PING"), "requires TLS; add --tls");
-    assert_has(send(site.base + 2001, &["PING"]).unwrap(), "400 Bad Request");
+    let mut http = TcpStream::connect(("127.0.0.1", site.base + 2001)).unwrap();
+    http.write_all(b"*1\r\n$4\r\nPING\r\n").unwrap();
+    assert_has(BufReader::new(http).lines().next().unwrap().unwrap(), "400 Bad Request");
     let wrong_name = site.run(&format!("consort ctl status --addr {} --sni other", site.address(1)));
     assert_has(wrong_name.unwrap_err(), "does not list other");
     assert_eq!(dev.stop(), Some(0));
