@@ -10,7 +10,7 @@ impl Catalogue {
             || self.keyspaces_numbered != checkpointed.keyspaces_numbered
             // A founder must not reopen a group whose votes it has deleted.
             || !self.raft_groups.keys().eq(checkpointed.raft_groups.keys())
-|| self.former_copies.salvage != checkpointed.former_copies.salvage
+            || self.former_copies.salvage != checkpointed.former_copies.salvage
             || self.replica_sets != checkpointed.replica_sets
             || (&self.users, &self.passwords) != (&checkpointed.users, &checkpointed.passwords)
     }

@@ -18,8 +18,9 @@ use super::{Bug, Causal, Peer, SILENT_AFTER};
 
 #[derive(Debug, Default)]
 pub(super) struct Absence {
-    /// `None` if the log is never truncated and states are never merged.
+    /// `None` if the log is never truncated.
     limit_bytes: Option<u64>,
+    merges_states: bool,
     /// Peers get time to report after a start, when the whole recovered log is retained.
     started_at: Time,
     /// The size of the removal context after it was last pruned.
@@ -39,7 +40,7 @@ impl Absence {
 
     /// Peers must first have the removals that came with the state, before their context is discarded.
     pub fn on_state_installed(&mut self) {
-        if self.is_limited() {
+        if self.merges_states {
             self.all_active_since = None;
         }
     }
@@ -48,10 +49,20 @@ impl Absence {
 impl Causal {
     /// Needs cluster version 2. A `leaderless` group must not set it: its hints come from the retained log.
     pub fn limit_retained(&mut self, limit_bytes: u64) {
-        self.absence.limit_bytes = Some(limit_bytes);
+        (self.absence.limit_bytes, self.absence.merges_states) = (Some(limit_bytes), true);
+    }
+
+    /// A replica retains nothing from before the state that it received. Two that were filled by different
+    /// donors may therefore need a merge, even if no log is truncated, once those donors are gone.
+    pub fn merge_states(&mut self) {
+        self.absence.merges_states |= !planted!(self.options, Bug::FilledReplicasNotMerged);
     }
 
     pub(super) fn merges_states(&self) -> bool {
+        self.absence.merges_states
+    }
+
+    pub(super) fn may_truncate(&self) -> bool {
         self.absence.is_limited()
     }
 
@@ -97,7 +108,7 @@ impl Causal {
         let any_excluded = self.peers.values().any(|peer| peer.excluded);
         let keeps_context =
             (any_excluded || skips_absent) && !planted!(self.options, Bug::RemovalContextDropped);
-        let (peers, vector, merges) = (&self.peers, &self.vector, self.merges_states());
+        let (peers, vector, merges) = (&self.peers, &self.vector, self.may_truncate());
         let own_origin = self.options.origin;
         let is_awaited = |origin: u64, removal: Dot| {
             let is_in_step = |peer: &Peer| {

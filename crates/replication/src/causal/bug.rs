@@ -86,5 +86,7 @@ consort_core::enum_with_all! {
         PollSkipsReplica,
         /// A replica serves a new connection although it lacks what its node has relayed to another.
         RelayedPositionForgotten,
+        /// A `leaderless` replica discards a received state that lacks mutations which it does not retain.
+        FilledReplicasNotMerged,
     }
 }

@@ -507,7 +507,7 @@ impl Causal {
         self.repair(now);
         self.clock.advance(now.time);
         self.run_anti_entropy(now);
-        if self.merges_states() {
+        if self.may_truncate() {
             self.track_exposure(now);
         }
         self.ship(now);

@@ -253,6 +253,9 @@ impl Replica {
         let limit_bytes = self.max_retained_bytes(outbox) / 2 * 3;
         let (Some(causal), replica_set) = (&mut self.causal, &self.replica_set) else { return };
         causal.store_conflicts(outbox.locations.version >= Version::V3);
+        if outbox.locations.version >= Version::V3 {
+            causal.merge_states();
+        }
         if replica_set.leaderless.is_none() {
             causal.limit_retained(limit_bytes);
             let last_origin = self.membership.is_current(replica_set).then_some(replica_set.last_origin);

@@ -206,7 +206,7 @@ impl Survivors<'_> {
         if self.is_stale() {
             notes.push(
                 "keyspaces that only the dead nodes knew of are lost with their keys, and so are the writes \
-                 after such a move"
+                 after a move that only they knew of"
                     .into(),
             );
         }

@@ -39,7 +39,8 @@ const UNDETECTED: [Bug; 12] = [
 ///
 /// `OldCatalogueTaken` is masked because starting nodes wait for the current catalogue; the shard's tests
 /// detect it.
-const UNDETECTED_MERGED: [MergedBug; 12] = [
+const UNDETECTED_MERGED: [MergedBug; 13] = [
+    MergedBug::FilledReplicasNotMerged,
     MergedBug::DeltaEndsBeforeReplacement,
     MergedBug::CountsItself,
     MergedBug::OldCatalogueTaken,

@@ -212,6 +212,9 @@ impl Causal {
         }
         outgoing.requested_at = now.time;
         match request.kind {
+            // A delayed request must not replace the read that the receiver has begun to load.
+            RepairKind::State { from: cursor, .. }
+                if outgoing.slice.as_ref().is_some_and(|slice| slice.from > cursor) => {}
             RepairKind::State { from: cursor, read_id, received } => {
                 if outgoing.since.is_none() {
                     outgoing.since = Some(self.vector.clone());

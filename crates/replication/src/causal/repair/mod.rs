@@ -119,6 +119,8 @@ struct IncomingState {
     /// The tag of the partially received slice and its bytes that are not loaded yet, and the id of its read.
     partial_slice: BytesMut,
     read_id: u64,
+    /// Its pieces that have overtaken an earlier one, by offset.
+    early_pieces: BTreeMap<u64, Bytes>,
     /// The size of its fragments that are loaded.
     loaded_bytes: u64,
     loader: SliceLoader,

@@ -83,7 +83,7 @@ impl Causal {
     /// Starts, continues or applies a repair.
     pub(super) fn advance_incoming(&mut self, now: Now) {
         // Nothing is discarded during a repair, so one from an absent donor must not last for ever.
-        let skips_silent = self.merges_states();
+        let skips_silent = self.may_truncate();
         for peer in self.peers.values_mut() {
             let is_skipped = skips_silent && peer.is_silent(now);
             let lacks_edit = self.edits.needs_delta_from(&peer.durable, &self.vector);
@@ -142,7 +142,7 @@ impl Causal {
                 // Another peer may still retain what this one discarded, possibly uncompacted.
                 let still_retains = |other: &Peer| {
                     other.has_reported
-                        && !(self.merges_states() && other.is_silent(now))
+                        && !(self.may_truncate() && other.is_silent(now))
                         && can_use_delta(&other.base)
                         && other.durable.includes(&peer.compacted)
                 };
@@ -246,25 +246,36 @@ impl Causal {
                 if read_id != state.read_id {
                     state.read_id = read_id;
                     state.partial_slice.clear();
+                    state.early_pieces.clear();
                 }
-                if offset != state.received_bytes() {
+                let before = state.received_bytes();
+                if offset == before
+                    || (offset > before && state.early_pieces.len() < flow_control::MAX_WINDOW)
+                {
+                    state.early_pieces.insert(offset, bytes);
+                }
+                if offset != before {
                     return;
                 }
                 if offset == 0 {
                     // Growing by doubling would leave most slices half empty.
                     state.partial_slice.reserve(total.min(2 * self.options.slice_bytes as u64) as usize);
                 }
-                state.partial_slice.extend_from_slice(&bytes);
-                let is_complete = state.received_bytes() >= total;
-                if (is_complete || state.partial_slice.len() > self.snapshots.fragment_bytes())
-                    && state.load(at.0, is_complete).is_err()
-                {
-                    self.repairs.incoming = None;
-                    return self.effects.events.push(Event::Malformed { from });
+                let mut is_complete = false;
+                while !is_complete && let Some(bytes) = state.early_pieces.remove(&state.received_bytes()) {
+                    state.partial_slice.extend_from_slice(&bytes);
+                    is_complete = state.received_bytes() >= total;
+                    if (is_complete || state.partial_slice.len() > self.snapshots.fragment_bytes())
+                        && state.load(at.0, is_complete).is_err()
+                    {
+                        self.repairs.incoming = None;
+                        return self.effects.events.push(Event::Malformed { from });
+                    }
                 }
                 if !is_complete {
                     return self.send_repair_request(now);
                 }
+                state.early_pieces.clear();
                 state.slices.0.push((at, vector));
                 state.latest = state.latest.max(latest);
                 incoming.stage = next.map_or(Stage::Delta, Stage::Slices);

@@ -17,6 +17,7 @@ use crate::model::replica_set::{
     Conflict, Counters, Leaderless, Level, Quorum, ReplicaSet, ReplicaSetMember,
 };
 use crate::model::request::{Call, Reply, Request, RequestId, RequestOptions};
+use crate::model::version::Version;
 
 mod clocks;
 mod flush;
@@ -35,6 +36,7 @@ struct Cluster {
     now: Now,
     ahead_ms: BTreeMap<NodeId, i64>,
     epoch: u64,
+    version: Version,
     cut: BTreeSet<(NodeId, NodeId)>,
     requests: u64,
     replies: BTreeMap<RequestId, Reply>,
@@ -71,6 +73,7 @@ impl Cluster {
             now,
             ahead_ms: BTreeMap::new(),
             epoch: 1,
+            version: Placement::round_robin(&[CONTROLLER], 1, 1).version,
             cut: BTreeSet::new(),
             requests: 0,
             replies: BTreeMap::new(),
@@ -93,7 +96,7 @@ impl Cluster {
         (placement.epoch, placement.keyspaces_numbered) = (self.epoch, 1);
         placement.catalogue = vec![CONTROLLER];
         placement.members = nodes.iter().copied().chain([CONTROLLER]).collect();
-        placement.active = nodes;
+        (placement.active, placement.version) = (nodes, self.version);
         placement.zones = self.zones.clone();
         placement.replica_sets.insert(GROUP, self.replica_set.clone());
         let placement = Arc::new(placement);

@@ -4,6 +4,10 @@
 use super::*;
 use crate::causal::Bug;
 
+fn quorums(read: Level, write: Level) -> Leaderless {
+    Leaderless { replicas: 3, read, write, conflict: Conflict::Lww, sloppy: false, groups: 0 }
+}
+
 /// Cuts off the first replica, which then acknowledges a write on its own.
 fn with_a_single_copy(replica_set: ReplicaSet, planted: Option<Bug>) -> Cluster {
     let mut cluster = Cluster::with(&[0; 3], replica_set, |options| options.planted = planted);
@@ -32,14 +36,6 @@ fn leaving_replica_hands_over_its_writes_first() {
 
 #[test]
 fn read_quorum_shrinks_only_once_all_replicas_hold_the_earlier_writes() {
-    let quorums = |read, write| Leaderless {
-        replicas: 3,
-        read,
-        write,
-        conflict: Conflict::Lww,
-        sloppy: false,
-        groups: 0,
-    };
     for planted in [None, Some(Bug::QuorumsAtOnce), Some(Bug::RaiseUnconfirmed)] {
         let slots = (0, consort_data::slot::SLOTS - 1);
         let before = quorums(Level::All, Level::Count(1));
@@ -54,5 +50,35 @@ fn read_quorum_shrinks_only_once_all_replicas_hold_the_earlier_writes() {
         cluster.run_for(Duration::from_secs(5));
         assert_eq!(cluster.replica_set.unsettled_version, 0, "{planted:?}: the change completes");
         assert_eq!(cluster.execute(TWO, "GET k", 50), "v", "{planted:?}");
+    }
+}
+
+/// Each new replica retains nothing of the state that it received, so no delta can bring them together.
+#[test]
+fn replicas_that_were_filled_by_different_donors_converge_without_them() {
+    for (planted, keys) in [(None, 3), (Some(Bug::FilledReplicasNotMerged), 2)] {
+        let slots = (0, consort_data::slot::SLOTS - 1);
+        let replica_set =
+            ReplicaSet::founding_leaderless(&[ONE, TWO], slots, quorums(Level::Count(1), Level::Count(1)));
+        let mut cluster = Cluster::with(&[0; 4], replica_set, |options| options.planted = planted);
+        cluster.version = Version::V3;
+        assert_eq!(cluster.execute(ONE, "SET shared v", 3000), "OK");
+        for (one, other) in [(ONE, TWO), (ONE, FOUR), (THREE, TWO), (THREE, FOUR)] {
+            cluster.cut.extend([(one, other), (other, one)]);
+        }
+        assert_eq!(cluster.execute(ONE, "SET one v", 50), "OK");
+        assert_eq!(cluster.execute(TWO, "SET two v", 50), "OK");
+        cluster.replica_set.members.extend([THREE, FOUR].map(|node| (node, ReplicaSetMember::default())));
+        cluster.place();
+        cluster.run_for(Duration::from_secs(5));
+        assert_eq!([THREE, FOUR].map(|node| cluster.keys(node)), [2, 2]);
+        for donor in [ONE, TWO] {
+            cluster.kill(donor);
+            cluster.replica_set.members.remove(&donor);
+        }
+        cluster.cut.clear();
+        cluster.place();
+        cluster.run_for(Duration::from_secs(10));
+        assert_eq!([THREE, FOUR].map(|node| cluster.keys(node)), [keys; 2], "{planted:?}");
     }
 }
