@@ -33,13 +33,15 @@ const UNDETECTED: [Bug; 12] = [
 /// The same for merged replicas. Unit tests detect them. The simulator misses these bugs because:
 ///
 /// - mutations that are not relayed are requested once they are compacted;
+/// - replicas that retain too little still converge, by merging their states;
 /// - other replicas usually have a leaving replica's mutations;
 /// - clients write after healing, and new mutations are sent without a request;
 /// - the rest take hundreds of seeds, and different ones after each change.
 ///
 /// `OldCatalogueTaken` is masked because starting nodes wait for the current catalogue; the shard's tests
 /// detect it.
-const UNDETECTED_MERGED: [MergedBug; 13] = [
+const UNDETECTED_MERGED: [MergedBug; 14] = [
+    MergedBug::RetentionEndsEarly,
     MergedBug::FilledReplicasNotMerged,
     MergedBug::DeltaEndsBeforeReplacement,
     MergedBug::CountsItself,
