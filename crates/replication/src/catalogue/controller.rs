@@ -318,15 +318,6 @@ fn choose_successor(
     order.into_iter().find(|node| others().any(|other| other == *node) && suspects(node))
 }
 
-/// A node may be rebuilt before it has taken up its appointment, since its witnesses hold every acknowledged
-/// write. If no in-sync member is left to suspect it, one of them takes its place and consults the others.
-fn successor_among_witnesses(record: &Configuration, catalogue: &Catalogue) -> Option<NodeId> {
-    let is_member = |node: &NodeId| catalogue.members.contains_key(node);
-    let mut witnesses = record.witnesses.iter().copied().filter(is_member);
-    let is_orphaned = !record.in_sync.iter().any(is_member);
-    (is_orphaned && witnesses.clone().count() >= record.consult as usize).then(|| witnesses.next())?
-}
-
 /// Moves `primary-replica` groups to their desired nodes.
 ///
 /// A former primary stays in its group until it has listed its lost writes. The exceptions are a removed node
@@ -349,10 +340,6 @@ fn next_group_moves(input: &ControllerInput<'_>) -> Option<Change> {
                 .remove(&partition)
                 .unwrap_or_else(|| catalogue.desired_group_nodes(partition, slots, options.replicas));
             let mut next = configuration.clone();
-            if let Some(successor) = successor_among_witnesses(configuration, catalogue) {
-                next.appoint(successor, false);
-                next.in_sync = vec![successor];
-            }
             next.settling.retain(may_return);
             next.dismissed.retain(|node| catalogue.members.contains_key(node));
             if !replicas.is_empty() {

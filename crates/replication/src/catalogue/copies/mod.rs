@@ -109,7 +109,11 @@ impl Catalogue {
         let partitions = self.raft_records().filter(|(_, record)| !keeps_majority(record, node, &counts));
         let groups = self.groups.iter().filter(|(_, group)| {
             let (holders, enough) = group.holders();
-            holders.contains(&node) && holders.iter().filter(|other| counts(**other)).count() < enough
+            // Only an in-sync member can succeed the primary, however many witnesses hold the writes.
+            let is_successor = |other: &NodeId| *other != node && self.members.contains_key(other);
+            (group.in_sync.contains(&node) && !group.in_sync.iter().any(is_successor))
+                || (holders.contains(&node)
+                    && holders.iter().filter(|other| counts(**other)).count() < enough)
         });
         let merged = self.replica_sets.iter().filter(|(_, group)| match group.leaderless {
             Some(_) => !self.can_drop_member(group, node, is_reachable),
