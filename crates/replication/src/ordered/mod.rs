@@ -17,6 +17,7 @@ mod acks;
 mod admin;
 mod apply;
 mod blocking;
+mod catch_up;
 mod chunk_window;
 mod cross_slot;
 mod digests;
@@ -408,6 +409,7 @@ impl Replica {
                 break;
             }
         }
+        self.release_caught_up(now);
         self.acks.answer_due(&self.raft, now.time, outbox);
         if !self.blocked.is_empty() {
             let view = consort_data::View::new(self.state.table(), Some(self.proposals.pending()), 0);

@@ -404,6 +404,13 @@ impl Replica {
         }
     }
 
+    #[inline]
+    pub(super) fn release_caught_up(&mut self, now: Now) {
+        if self.transfers.catch_up.release(&self.raft, self.snapshots.durable_index, now.time) {
+            self.compact();
+        }
+    }
+
     /// Installs a received, durable snapshot.
     pub(super) fn install(&mut self, table: Table, trailer: Trailer, now: Now, outbox: &mut Outbox) -> bool {
         if !self.raft.restore(&trailer.meta, now.time) {

@@ -18,6 +18,7 @@ use consort_raft::throttle::Throttle;
 use consort_raft::{Bug, Raft, SnapshotMeta};
 
 use super::Replica;
+use super::catch_up::CatchUp;
 use super::chunk_window::ChunkWindow;
 use super::snapshot::{Trailer, slice_bytes};
 use super::snapshot_load::Loading;
@@ -106,6 +107,7 @@ impl Transfer {
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     outgoing: BTreeMap<NodeId, Transfer>,
+    pub catch_up: CatchUp,
     throttle: Throttle,
     incoming: Option<Incoming>,
     pub loading: Option<Box<Loading>>,
@@ -114,7 +116,10 @@ pub(super) struct Transfers {
 impl Transfers {
     /// The index after which the log must be kept for outgoing snapshots.
     pub fn needed_after(&self) -> u64 {
-        self.outgoing.values().map(|transfer| transfer.meta.index).min().unwrap_or(u64::MAX)
+        self.outgoing
+            .values()
+            .map(|transfer| transfer.meta.index)
+            .fold(self.catch_up.needed_after(), u64::min)
     }
 
     pub fn step_down(&mut self) {
@@ -284,6 +289,7 @@ impl Replica {
             let index = transfer.meta.index;
             self.transfers.outgoing.remove(&from);
             self.raft.snapshot_delivered(from, Some(ack.index), now.time);
+            self.transfers.catch_up.begin(from, ack.index, &self.raft, now.time);
             outbox.event(Event::SnapshotSent { partition, to: from, index, resumed: false, finished: true });
             return self.compact();
         };

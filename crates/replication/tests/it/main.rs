@@ -336,6 +336,31 @@ fn fill(cluster: &mut Cluster, at: NodeId, round: u32) {
     }
 }
 
+/// The leader takes snapshots of its own during the transfer.
+#[test]
+fn one_snapshot_suffices_for_a_replica_with_a_slow_disk() {
+    let mut cluster = Cluster::with(3, |options| options.snapshot_log_bytes = 100_000);
+    let absent = cluster.follower();
+    cluster.kill(absent);
+    let leader = cluster.leader();
+    (0..6).for_each(|round| fill(&mut cluster, leader, round));
+    cluster.slow_disk = Some(absent);
+    cluster.restart(absent);
+    cluster.run_for(Duration::from_secs(1));
+    assert!(!cluster.unwritten_chunks.is_empty(), "the transfer has begun");
+    let offered_at = cluster.shard(leader).status()[0].applied;
+    (0..24).for_each(|round| fill(&mut cluster, leader, round));
+    cluster.slow_disk = None;
+    (0..cluster.unwritten_chunks.len()).for_each(|_| cluster.write_one_chunk(absent));
+    cluster.converge();
+    let is_installed = |(node, event): &&(NodeId, Event)| {
+        *node == absent && matches!(event, Event::SnapshotInstalled { .. })
+    };
+    assert_eq!(cluster.events.iter().filter(is_installed).count(), 1);
+    cluster.run_for(Duration::from_millis(500));
+    assert!(cluster.shard(leader).status()[0].log_start > offered_at, "the log is trimmed afterwards");
+}
+
 #[test]
 fn long_absent_replica_catches_up_during_writes() {
     let mut cluster = Cluster::with(3, |options| options.snapshot_log_bytes = 100_000);
