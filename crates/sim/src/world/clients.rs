@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::stages::Stage;
-use super::{Event, World};
+use super::{Event, PROGRESS_BOUND, World};
 use crate::client::{Connection, Next, Shared};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::oracle::Violation;
@@ -48,7 +48,12 @@ impl World {
     fn start_next_operation(&mut self, client: usize) -> bool {
         let (node, intent, retry_until_done) = match self.stage {
             Stage::Break | Stage::Calm => {
-                if self.rest_until > self.at {
+                // A slow replica may absorb fewer writes than the others commit, so it is filled without
+                // load at the latest, as in the stages after any other fault.
+                let is_overdue = self.disaster.has_struck()
+                    && self.stage == Stage::Calm
+                    && self.at + PROGRESS_BOUND > self.stage_ends;
+                if self.rest_until > self.at || is_overdue {
                     return false;
                 }
                 self.next_unique += 1;
