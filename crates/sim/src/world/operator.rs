@@ -516,7 +516,11 @@ impl World {
         // Drop changes that have taken effect or become invalid.
         let is_open = |change: &Change| match change.apply(&newest) {
             Ok((_, touched)) => !touched.is_empty() || newest.epoch <= 1,
-            Err(_) => newest.epoch <= 1 || matches!(change, Change::Join { .. }),
+            // The replacement of a leaving node may join and be removed between two calls.
+            Err(_) => {
+                newest.epoch <= 1
+                    || matches!(change, Change::Join { node, .. } if !newest.removed.contains_key(node))
+            }
         };
         // No node has loaded the initial catalogue yet.
         if operator.catalogues.is_empty() {
