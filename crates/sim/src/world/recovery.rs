@@ -56,6 +56,9 @@ pub(super) struct Disaster {
     markers: u64,
     /// The markers that must survive, and a survivor that held each.
     held: BTreeMap<Bytes, NodeId>,
+    /// Those in a snapshot whose parts are newer than its log. It is no state that ever existed, so a
+    /// recovery may discard it for a complete replica.
+    held_inexactly: BTreeMap<(NodeId, PartitionId), BTreeSet<Bytes>>,
     pub earlier: EarlierMarkers,
 }
 
@@ -292,7 +295,12 @@ impl World {
                 // owner. What was committed here before has been collected since the fence.
                 let is_forced =
                     statuses.iter().any(|status| status.partition == group && generation(status.term) > 0);
-                if !is_forced || process.placement.keyspace_of(key) == group.keyspace() {
+                if is_forced && process.placement.keyspace_of(key) != group.keyspace() {
+                    continue;
+                }
+                if process.shard.applied(group).is_some() && !process.shard.is_complete(group) {
+                    self.disaster.held_inexactly.entry((node.id, group)).or_default().insert(key.clone());
+                } else {
                     self.disaster.held.entry(key.clone()).or_insert(node.id);
                 }
             }
@@ -368,6 +376,13 @@ impl World {
             self.counters.add_many("recovery.closed", closed.len() as u64);
         }
         let Order::Replica { partition, end: (_, last_index), action, .. } = order else { return Ok(()) };
+        let has_other_copy = self.nodes.iter().any(|node| {
+            let is_complete = |process: &crate::node::Process| process.shard.is_complete(*partition);
+            self.disaster.fenced.contains(&node.id) && node.process.as_ref().is_some_and(is_complete)
+        });
+        if matches!(action, Action::Discard) && has_other_copy {
+            self.disaster.held_inexactly.remove(&(*to, *partition));
+        }
         self.counters.add(match action {
             Action::Discard => "recovery.discarded",
             Action::Pad => "recovery.padded",
@@ -435,7 +450,9 @@ impl World {
             let partition = placement.group_at(placement.location_of(key));
             shards().any(|shard| holds(shard, partition, key))
         };
-        if let Some((key, holder)) = self.disaster.held.iter().find(|(key, _)| !exists(key)) {
+        let inexact = self.disaster.held_inexactly.iter();
+        let inexact = inexact.flat_map(|((node, _), keys)| keys.iter().map(move |key| (key, node)));
+        if let Some((key, holder)) = self.disaster.held.iter().chain(inexact).find(|(key, _)| !exists(key)) {
             return Err(Violation::new(
                 "survivors' writes",
                 format!("node {} held {key:?}, which is lost", holder.0),
