@@ -329,10 +329,12 @@ fn flushall_is_undone() {
 
     assert_mentions(&restore(&cluster, &backup, &["--to", &before]).unwrap_err(), &["1 key ('changed')"]);
     let manual = include_str!("../../../../../docs/how-to/backup.md");
-    let step =
-        manual.lines().find(|line| line.contains("backup restore") && line.contains("--keep-existing"));
-    let flags: Vec<_> = step.unwrap().split(' ').skip_while(|word| *word != "--to").skip(2).collect();
-    restore(&cluster, &backup, &[&["--to", &before], &flags[..]].concat()).unwrap();
+    for step in
+        manual.lines().filter(|line| line.contains("backup restore") && line.contains("--keep-existing"))
+    {
+        let flags: Vec<_> = step.split(' ').skip_while(|word| *word != "--to").skip(2).collect();
+        restore(&cluster, &backup, &[&["--to", &before], &flags[..]].concat()).unwrap();
+    }
     assert_eq!(call::<Vec<String>>(&cluster, 0, "ACL USERS"), ["default"]);
     assert_eq!(call::<Vec<i64>>(&cluster, 0, "MGET watched cached changed later"), [1, 1, 2, 2]);
 
