@@ -116,8 +116,8 @@ impl DirectWriter {
     }
 
     /// The write must be block-aligned, and the previous one must have been seen to complete.
-    /// `ErrorKind::StorageFull` means too many open files, and that nothing was submitted. After any other
-    /// error the state of the disk is unknown.
+    /// `ErrorKind::StorageFull` means too many open files or an injected fault, and that nothing was
+    /// submitted. After any other error the state of the disk is unknown.
     pub fn submit(&mut self, write: &PreparedWrite<impl File>) -> io::Result<()> {
         let PreparedWrite { segment, file, offset, bytes } = write;
         assert!(self.in_flight_bytes == 0, "one write at a time");
@@ -125,6 +125,10 @@ impl DirectWriter {
             offset.is_multiple_of(BLOCK as u64) && bytes.len().is_multiple_of(BLOCK),
             "write must be block-aligned"
         );
+        if crate::fault::get().is_some() {
+            // The kernel would bypass the fault.
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         if self.file.as_ref().is_none_or(|(open_segment, _)| open_segment != segment) {
             self.file = Some((*segment, file.open_direct()?));
         }

@@ -15,6 +15,7 @@
 mod direct;
 mod disk;
 mod error;
+pub mod fault;
 pub mod journal;
 pub mod log;
 mod lost;

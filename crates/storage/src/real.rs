@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::{fs, io, thread};
 
 use crate::disk::{Disk, File};
+use crate::fault;
 
 const LOCK: &str = "lock";
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -166,6 +167,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_folder(&self) -> io::Result<()> {
+        fault::before_sync();
         self.handle.sync_all()
     }
 }
@@ -185,15 +187,18 @@ impl File for RealFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        fault::before_write(&self.0, offset + bytes.len() as u64)?;
         self.0.write_all_at(bytes, offset).map_err(limits_as_storage_full)
     }
 
     fn sync(&self) -> io::Result<()> {
+        fault::before_sync();
         // On macOS this is `F_FULLFSYNC`, which also flushes the drive's cache.
         self.0.sync_data()
     }
 
     fn allocate(&self, length: u64) -> io::Result<()> {
+        fault::before_resize(&self.0, length)?;
         match reserve(&self.0, length) {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 self.write_zeros(self.length()?, length)
@@ -207,6 +212,7 @@ impl File for RealFile {
     }
 
     fn set_length(&self, length: u64) -> io::Result<()> {
+        fault::before_resize(&self.0, length)?;
         self.0.set_len(length).map_err(limits_as_storage_full)
     }
 

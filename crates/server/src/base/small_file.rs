@@ -36,6 +36,7 @@ impl SmallFile {
 
     /// Replaces the text durably: by renaming a new file over this one, or in place if none can be created.
     pub fn write(&mut self, text: &str) -> Result<(), String> {
+        consort_storage::fault::before_sync();
         let bytes = padded(text, self.length);
         let written = match replace(&self.path, &bytes) {
             Ok(file) => {

@@ -1,5 +1,7 @@
 //! `CONSORT`: Consort's own admin commands and queries, used by `consort ctl` and `consort dev`.
 
+use std::time::Duration;
+
 use consort_core::{NodeId, PartitionId};
 use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::status::PartitionStatus;
@@ -7,6 +9,7 @@ use consort_replication::model::placement::{PartitionPlacement, ReadReplica, Spl
 use consort_replication::model::request::Admin;
 use consort_replication::recovery;
 use consort_resp::Value;
+use consort_storage::fault::{self as disk, DiskFault};
 
 use super::connection::uptime_ms;
 use super::keyspace::keyspaces;
@@ -32,9 +35,10 @@ pub(super) const CONSORT: Container = Container {
         Subcommand {
             name: "fault",
             arity: -2,
-            usage: "FAULT [CUT <node> [...] [IN | OUT] | DELAY <milliseconds> <node> [...] | HEAL [<node> ...]]",
-            about: "Drop or delay traffic to and from nodes, or list the injected faults. Requires \
-                 development.faults.",
+            usage: "FAULT [CUT <node> [...] [IN | OUT] | DELAY <milliseconds> <node> [...] | \
+                 DISK [FULL | NOGROW | HANG | SLOW <milliseconds> | OK] | HEAL [<node> ...]]",
+            about: "Drop or delay traffic to and from nodes, break the disk, or list the injected faults. \
+                 Requires development.faults.",
             run: fault,
         },
         Subcommand {
@@ -96,6 +100,9 @@ fn fault(call: &mut Call<'_>) -> Action {
         )
         .into();
     }
+    if call.arguments.len() > 2 && call.is(2, "disk") {
+        return disk_fault(call).unwrap_or_else(|error| error).into();
+    }
     let state = call.context.cluster.state();
     let others = |from: usize, to: usize| -> Result<Vec<NodeId>, Value> {
         let named: Vec<NodeId> = (from..to).map(|at| node(call, at, &state)).collect::<Result<_, Value>>()?;
@@ -115,9 +122,7 @@ fn fault(call: &mut Call<'_>) -> Action {
             Ok(nodes)
         }
         () if call.is(2, "delay") && end > 4 => {
-            let delay = consort_parse::milliseconds(&call.text(3)).ok().filter(|ms| *ms <= 60_000);
-            let delay =
-                delay.ok_or_else(|| error("ERR the delay must be a number of milliseconds up to 60000"))?;
+            let delay = fault_delay_ms(call, 3)?;
             let nodes = others(4, end)?;
             nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).delay(delay as u32));
             Ok(nodes)
@@ -125,6 +130,7 @@ fn fault(call: &mut Call<'_>) -> Action {
         () if call.is(2, "heal") => {
             let mut nodes = others(3, end)?;
             if nodes.is_empty() {
+                disk::set(None);
                 nodes = call.context.link_faults.all().into_iter().map(|(peer, _)| peer).collect();
             }
             nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).heal());
@@ -151,6 +157,33 @@ fn fault(call: &mut Call<'_>) -> Action {
             Value::Array(faults.map(|(peer, fault)| row(peer, &fault)).collect()).into()
         }
     }
+}
+
+fn fault_delay_ms(call: &Call<'_>, at: usize) -> Result<u64, Value> {
+    let delay = consort_parse::milliseconds(&call.text(at)).ok().filter(|ms| *ms <= 60_000);
+    delay.ok_or_else(|| error("ERR the delay must be a number of milliseconds up to 60000"))
+}
+
+fn disk_fault(call: &Call<'_>) -> Result<Value, Value> {
+    let fault = match call.arguments.len() {
+        3 => {
+            return Ok(match disk::get() {
+                None => bulk("ok"),
+                Some(DiskFault::Full) => bulk("full"),
+                Some(DiskFault::NoGrowth) => bulk("nogrow"),
+                Some(DiskFault::Hung) => bulk("hang"),
+                Some(DiskFault::Slow(delay)) => bulk(format!("slow {}", delay.as_millis())),
+            });
+        }
+        4 if call.is(3, "ok") => None,
+        4 if call.is(3, "full") => Some(DiskFault::Full),
+        4 if call.is(3, "nogrow") => Some(DiskFault::NoGrowth),
+        4 if call.is(3, "hang") => Some(DiskFault::Hung),
+        5 if call.is(3, "slow") => Some(DiskFault::Slow(Duration::from_millis(fault_delay_ms(call, 4)?))),
+        _ => return Err(super::syntax_error()),
+    };
+    disk::set(fault);
+    Ok(Value::OK)
 }
 
 fn catalogue(call: &mut Call<'_>) -> Action {

@@ -82,7 +82,7 @@ pub struct Sentinel {
 /// Settings for test clusters only.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Development {
-    /// Allows clients to inject faults into this node's peer links.
+    /// Allows clients to inject faults into this node's peer links and disk.
     pub faults: bool,
     /// The HTTP address of the process that started this node. The status page offers its controls.
     pub control: Option<Address>,

@@ -17,6 +17,7 @@ mod damage;
 mod databases;
 mod diagnostics;
 mod disk;
+mod disk_faults;
 mod eviction;
 mod export;
 mod faults;

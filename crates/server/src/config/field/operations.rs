@@ -69,7 +69,7 @@ pub(super) const DEVELOPMENT: &[Field] = &[
     Field {
         path: "development.faults",
         about: "Enables CONSORT FAULT, which lets any client that may run it cut or delay this node's peer \
-             links. For test clusters only; consort dev enables it.",
+             links and break its disk. For test clusters only; consort dev enables it.",
         accepts: Accepts::Other("no or yes"),
         set: |draft, text| put(&mut draft.config.development.faults, yes_or_no(text)?),
         get: |config| quoted(if config.development.faults { "yes" } else { "no" }),
