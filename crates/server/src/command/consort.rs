@@ -206,6 +206,7 @@ fn catalogue(call: &mut Call<'_>) -> Action {
         ("moves_at_once", integer(catalogue.settings.moves_at_once)),
         ("move_bytes_per_second", integer(catalogue.settings.move_bytes_per_second)),
         ("voters", ids(&catalogue.voters)),
+        ("leader", state.catalogue_leader.map_or(Value::Null, id)),
         ("members", members(&state, catalogue)),
         ("removed", ids(&catalogue.removed.keys().copied().collect::<Vec<_>>())),
         ("keyspaces", keyspaces(catalogue, &state)),
