@@ -32,6 +32,8 @@ pub struct Status {
     pub counters: BTreeMap<String, u64>,
     /// Weaknesses of the node's setup, such as a port without authentication.
     pub warnings: Vec<String>,
+    /// The unfit nodes and broken links that this node knows of.
+    pub alarms: Vec<String>,
 }
 
 /// Statistics of a keyspace, over the groups that one node leads.
@@ -165,6 +167,7 @@ impl Status {
                 _ => Some(field(reply, "moves").map_or(Some(Vec::new()), |moves| list(moves, Move::parse))?),
             },
             warnings: field(reply, "warnings").map_or(Some(Vec::new()), |warnings| list(warnings, text))?,
+            alarms: field(reply, "alarms").map_or(Some(Vec::new()), |alarms| list(alarms, text))?,
             counters: counters
                 .iter()
                 .filter_map(|(name, value)| Some((text(name)?, number(value)?)))

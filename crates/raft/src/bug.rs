@@ -206,6 +206,18 @@ consort_core::enum_with_all! {
         BusyWithoutLimit,
         /// The watchdog sends notices for a worker that is blocked.
         StuckCountsAsBusy,
+        /// An unfit leader keeps leading.
+        UnfitLeaderStays,
+        /// Leadership returns to the preferred node although that is unfit.
+        UnfitNodePreferred,
+        /// An unfit leader hands over to a node that is just as slow.
+        FitnessNotCompared,
+        /// A primary that hears no other node removes its replicas from the in-sync set.
+        DeafPrimaryExpels,
+        /// A forward is sent again when its link changes its route.
+        ForwardResentOnNewRoute,
+        /// A node outside a keyspace's regions relays between two of its replicas.
+        RelayLeavesRegions,
         /// A follower overlooks its forwarded write in the log, and retries it after the election.
         LoggedReplyIgnored,
         /// A leader answers `GET`s in place although its lease has ended.

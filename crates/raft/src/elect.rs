@@ -182,7 +182,7 @@ impl Raft {
         if self.is_appointed() {
             return self.on_appointed_timeout(now);
         }
-        if self.may_campaign() {
+        if self.may_campaign() && !self.delays_campaign(now) {
             self.start_pre_vote(now);
             return;
         }

@@ -98,6 +98,14 @@ impl PrimaryReplica {
             groups: 0,
         }
     }
+
+    /// The size of the in-sync set below which writes are refused.
+    pub fn needed_in_sync(&self) -> u32 {
+        match self.acknowledgement {
+            Acknowledgement::SemiSync(copies) => self.min_in_sync.max(copies + 1),
+            _ => self.min_in_sync,
+        }
+    }
 }
 
 /// The state of one group, as decided by the catalogue.

@@ -22,6 +22,7 @@ mod busy;
 pub mod distance;
 mod elect;
 mod finish;
+mod fitness;
 mod force;
 pub mod group;
 mod known_leader;
@@ -53,6 +54,7 @@ pub use bug::Bug;
 use consort_core::{Entry, NodeId, PartitionId, PersistToken, Role, Time, planted};
 use elect::Election;
 use finish::{Outbox, TableProgress};
+pub use fitness::Fitness;
 pub use force::ForcedEntry;
 use known_leader::KnownLeader;
 use lead::LeaderState;
@@ -75,6 +77,7 @@ pub struct Raft {
     partition: PartitionId,
     options: Options,
     distances: Arc<distance::Distances>,
+    fitness: Fitness,
 
     ballot: Ballot,
     /// Never `Learner`, which is a follower without a vote; see [`Raft::role`].
@@ -135,6 +138,7 @@ impl Raft {
             id,
             partition,
             distances: Arc::default(),
+            fitness: Fitness::default(),
             ballot: Ballot { term, vote },
             role: Role::Follower,
             leader: KnownLeader::default(),

@@ -18,6 +18,8 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use crate::Certificate;
 use crate::session::Session;
 
+const HAS_SOCKET: &str = "only a consumed stream lacks its socket";
+
 /// A connection that belongs to no runtime, so that it can move to another thread's.
 #[derive(Debug)]
 pub struct Detached {
@@ -55,7 +57,7 @@ impl Stream {
     pub(crate) fn new(socket: TcpStream, session: Option<Arc<Session>>) -> Stream {
         let (reader, writer) = socket.into_split();
         let reader = ReadHalf { socket: reader, session: session.clone() };
-        Stream { reader, writer: WriteHalf { socket: writer, session } }
+        Stream { reader, writer: WriteHalf { socket: Some(writer), session } }
     }
 
     pub fn is_tls(&self) -> bool {
@@ -65,6 +67,13 @@ impl Stream {
     /// The other side's verified certificate.
     pub fn certificate(&self) -> Option<&Certificate> {
         self.reader.session.as_ref()?.certificate.as_ref()
+    }
+
+    /// Leaves TLS without a further byte, so that another connection can begin on the socket. Both sides must
+    /// do so at an agreed point, with nothing unread.
+    pub fn into_socket(mut self) -> io::Result<TcpStream> {
+        self.writer.session = None;
+        self.reader.socket.reunite(self.writer.socket.take().expect(HAS_SOCKET)).map_err(io::Error::other)
     }
 
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
@@ -125,22 +134,28 @@ fn poll_decrypted(
 /// down writing.
 #[derive(Debug)]
 pub struct WriteHalf {
-    socket: OwnedWriteHalf,
+    /// Taken only by [`Stream::into_socket`].
+    socket: Option<OwnedWriteHalf>,
     session: Option<Arc<Session>>,
 }
 
 impl WriteHalf {
     #[inline]
+    fn socket(&self) -> &TcpStream {
+        self.socket.as_ref().expect(HAS_SOCKET).as_ref()
+    }
+
+    #[inline]
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match &self.session {
-            None => self.socket.try_write(bytes),
+            None => self.socket().try_write(bytes),
             Some(session) => self.try_write_encrypted(session, bytes),
         }
     }
 
     #[inline(never)]
     fn try_write_encrypted(&self, session: &Session, bytes: &[u8]) -> io::Result<usize> {
-        session.lock().write(bytes, |records| self.socket.try_write_vectored(records))
+        session.lock().write(bytes, |records| self.socket().try_write_vectored(records))
     }
 
     pub fn write_now(&self, bytes: &[u8]) -> io::Result<usize> {
@@ -151,7 +166,7 @@ impl WriteHalf {
     }
 
     fn send_now(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        SockRef::from(self.socket.as_ref()).send_vectored_with_flags(slices, libc::MSG_NOSIGNAL)
+        SockRef::from(self.socket()).send_vectored_with_flags(slices, libc::MSG_NOSIGNAL)
     }
 
     #[inline(never)]
@@ -161,7 +176,7 @@ impl WriteHalf {
         attempt: impl Fn() -> io::Result<T>,
     ) -> Poll<io::Result<T>> {
         loop {
-            ready!(self.socket.as_ref().poll_write_ready(cx))?;
+            ready!(self.socket().poll_write_ready(cx))?;
             match attempt() {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 done => return Poll::Ready(done),
@@ -174,7 +189,7 @@ impl AsyncWrite for WriteHalf {
     #[inline]
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match &self.session {
-            None => Pin::new(&mut self.socket).poll_write(cx, bytes),
+            None => Pin::new(self.socket.as_mut().expect(HAS_SOCKET)).poll_write(cx, bytes),
             Some(session) => self.when_writable(cx, || self.try_write_encrypted(session, bytes)),
         }
     }
@@ -185,10 +200,10 @@ impl AsyncWrite for WriteHalf {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Some(session) = &self.session {
-            let close = || session.lock().close(|records| self.socket.try_write_vectored(records));
+            let close = || session.lock().close(|records| self.socket().try_write_vectored(records));
             ready!(self.when_writable(cx, close))?;
         }
-        Pin::new(&mut self.socket).poll_shutdown(cx)
+        Pin::new(self.socket.as_mut().expect(HAS_SOCKET)).poll_shutdown(cx)
     }
 }
 

@@ -175,6 +175,7 @@ mod tests {
             };
             Status {
                 warnings: Vec::new(),
+                alarms: Vec::new(),
                 version: String::new(),
                 cluster: String::new(),
                 node: format!("n{node}"),

@@ -250,6 +250,7 @@ impl Report {
             );
         }
         alarms.extend(incomplete_copies(&statuses, lacks_majority));
+        alarms.extend(BTreeSet::from_iter(statuses.values().flat_map(|status| status.alarms.clone())));
         let node = |node: &consort_client::status::Node| {
             let (id, client) = (node.id.clone(), node.client.clone());
             let report = NodeReport { id, client, alive: node.alive, status: statuses.remove(&node.name) };

@@ -32,6 +32,7 @@ fn status(number: u64, leader: Option<u64>, replica: Replica) -> Status {
     };
     Status {
         warnings: Vec::new(),
+        alarms: Vec::new(),
         version: "1".into(),
         cluster: "c".into(),
         node: format!("n{number}"),

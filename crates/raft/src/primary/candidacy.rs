@@ -170,7 +170,7 @@ impl Raft {
         let is_member = appointed.group.involves(self.id);
         let may_succeed_primary = configuration.in_sync.contains(&self.id);
         self.set_leader(None);
-        if may_succeed_primary {
+        if may_succeed_primary && !self.fitness.is_out_of_contact {
             self.request_reconfiguration(Reconfiguration::Suspect, now);
         }
         if is_member {

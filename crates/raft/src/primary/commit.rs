@@ -237,10 +237,7 @@ impl Raft {
         let Some(appointed) = &self.appointed else { return Ok(()) };
         let policy = &appointed.group.policy;
         let have = appointed.group.configuration.in_sync.len() as u32;
-        let need = match policy.acknowledgement {
-            Acknowledgement::SemiSync(copies) => policy.min_in_sync.max(copies + 1),
-            _ => policy.min_in_sync,
-        };
+        let need = policy.needed_in_sync();
         if have < need {
             return Err(ProposeRefused::NotInSync { have, need });
         }

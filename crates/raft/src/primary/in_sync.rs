@@ -16,6 +16,7 @@ impl Raft {
         self.check_stragglers(now);
         let timeout = self.reply_timeout();
         let held_by_all = self.held_by_all();
+        let avoided = self.avoided_members();
         // Failovers may rely on the policy only once writes acknowledged under a weaker one also satisfy it.
         let satisfies_policy =
             self.group().is_some_and(|group| self.held_by(group.policy.acknowledgement) >= self.commit);
@@ -82,7 +83,10 @@ impl Raft {
                     || (not_durable && progress.match_index <= stable)
             })
         };
-        let is_failing = |node: &NodeId| !is_responsive(node) || lags(node);
+        let is_failing = |node: &NodeId| {
+            avoided.contains(node)
+                || (!self.fitness.is_out_of_contact && (!is_responsive(node) || lags(node)))
+        };
         // During a move, the outgoing members leave last.
         let all_in_sync = configuration.replicas.iter().all(|node| configuration.in_sync.contains(node));
         let unwanted = |node: &NodeId| all_in_sync && !configuration.replicas.contains(node);
@@ -121,6 +125,7 @@ impl Raft {
             !configuration.in_sync.contains(node)
                 && **node != self.id
                 && is_responsive(node)
+                && !avoided.contains(node)
                 && leading.progress.get(node).is_some_and(caught_up)
         };
         // A pending admission is requested again until the catalogue decides.

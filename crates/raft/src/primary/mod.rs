@@ -241,6 +241,11 @@ impl Raft {
         self.request_reconfiguration(Reconfiguration::Appoint(to), now);
     }
 
+    /// Asks the catalogue to replace the primary, although it may still send heartbeats.
+    pub fn request_failover(&mut self, now: Time) {
+        self.request_reconfiguration(Reconfiguration::Suspect, now);
+    }
+
     pub(crate) fn has_unwritten_version(&self) -> bool {
         self.appointed.as_ref().is_some_and(|appointed| appointed.version_known > appointed.version_written)
     }

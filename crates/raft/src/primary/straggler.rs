@@ -28,10 +28,12 @@ impl Raft {
     pub(super) fn check_stragglers(&mut self, now: Time) {
         let (Some(leading), Some(appointed)) = (&self.leading, &self.appointed) else { return };
         let timeout = self.reply_timeout();
+        let avoided = self.avoided_members();
         let configuration = &appointed.group.configuration;
         let mut candidates = leading.progress.iter().filter(|(node, progress)| {
             configuration.replicas.contains(node)
                 && !configuration.in_sync.contains(node)
+                && !avoided.contains(node)
                 && progress.is_replicating()
                 && !progress.unreachable
                 && now < progress.last_reply_at + timeout

@@ -33,6 +33,8 @@ pub struct ControllerInput<'a> {
     pub since_region_outage: &'a dyn Fn(NodeId) -> Duration,
     /// Whether this process has ever received a message from a node.
     pub has_contact: &'a dyn Fn(NodeId) -> bool,
+    /// Whether the first node is unfit, while the second is up and does much better.
+    pub is_worse: &'a dyn Fn(NodeId, NodeId) -> bool,
     /// Unprocessed membership reports from partition leaders.
     pub reports: &'a [Report],
     pub requests: &'a [ReconfigurationRequest],
@@ -290,8 +292,8 @@ fn options_of(partition: PartitionId, catalogue: &Catalogue) -> Option<PrimaryRe
 }
 
 /// Chooses a successor for a suspected primary from the in-sync members that suspect it. One suspicion
-/// suffices if the controller also finds the primary silent. Otherwise all members must agree, since a single
-/// one may itself be isolated.
+/// suffices if the controller also finds the primary silent or unfit. Otherwise all members must agree, since
+/// a single one may itself be isolated.
 fn choose_successor(
     request: &ReconfigurationRequest,
     record: &Configuration,
@@ -310,12 +312,18 @@ fn choose_successor(
     let silent = !is_member || (input.silent_for)(record.primary) >= PRIMARY_SILENCE_LIMIT;
     // An appointed primary is expected to be silent until it starts leading.
     let all_suspect = record.witnesses.is_empty() && others().all(|node| suspects(&node));
-    if !silent && !all_suspect {
-        return None;
-    }
+    let is_eligible = |node: NodeId| {
+        let is_outdone = others().any(|other| (input.is_worse)(node, other));
+        let may_depose = silent
+            || (input.is_worse)(record.primary, node)
+            || (all_suspect && !(input.is_worse)(node, record.primary));
+        may_depose && !is_outdone
+    };
     // Use the order of preference, so that leaderships stay spread.
     let order = record.replicas.iter().copied().chain(others());
-    order.into_iter().find(|node| others().any(|other| other == *node) && suspects(node))
+    order
+        .into_iter()
+        .find(|node| others().any(|other| other == *node) && suspects(node) && is_eligible(*node))
 }
 
 /// Moves `primary-replica` groups to their desired nodes.
@@ -536,6 +544,7 @@ mod tests {
                 catalogue,
                 silent_for: &silent_for,
                 since_region_outage: &|_| Duration::MAX,
+                is_worse: &|_, _| false,
                 has_contact: &|_| true,
                 reports: &reports,
                 requests: &[],
@@ -622,6 +631,7 @@ mod tests {
                 catalogue: &catalogue,
                 silent_for: &silent_for,
                 since_region_outage: &|_| Duration::MAX,
+                is_worse: &|_, _| false,
                 has_contact: &|_| true,
                 reports: &[],
                 requests: &requests,
@@ -666,6 +676,7 @@ mod tests {
                 catalogue: &catalogue,
                 silent_for: &|_| Duration::ZERO,
                 since_region_outage: &|_| Duration::MAX,
+                is_worse: &|_, _| false,
                 has_contact: &|_| true,
                 reports: &[],
                 requests: &requests,
@@ -685,6 +696,7 @@ mod tests {
             catalogue,
             silent_for: &|_| Duration::ZERO,
             since_region_outage: &|_| Duration::MAX,
+            is_worse: &|_, _| false,
             has_contact: &|node| heard.contains(&node.0),
             reports: &[],
             requests: &[],

@@ -214,6 +214,8 @@ struct Peer {
     quiesced: bool,
     /// Whether its node's heartbeats stopped after its last message, so that it may have missed messages.
     suspected: bool,
+    /// Until this time its node counts as silent or unable to answer, whatever messages it sends.
+    failed_until: Time,
     returned_at: Time,
     /// When it last reported progress or was fully caught up.
     progress_at: Time,

@@ -17,6 +17,7 @@ use crate::contract::event::Event;
 use crate::contract::wire::Message;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::cross_slot::CrossSlotUses;
+use crate::model::fitness::FitnessView;
 use crate::model::memory::MemoryPressure;
 use crate::model::memory_limit::Headroom;
 use crate::model::placement::Placement;
@@ -145,6 +146,7 @@ pub(crate) struct Outbox {
     pub locations: Arc<Placement>,
     /// The nodes that are short of memory, which replicas consult before they write.
     pub memory: MemoryPressure,
+    pub fitness: FitnessView,
     pub headroom: Headroom,
     /// Whether `CLIENT PAUSE` is in force, during which expired keys are not deleted.
     pub is_paused: bool,

@@ -2,7 +2,8 @@
 //!
 //! A worker that runs a long command neither sends nor receives. Another thread therefore checks it at short
 //! intervals, and sends [`Message::Busy`] while it is overdue but still computing. A worker that is blocked,
-//! or busy beyond a limit, gets no notices and so loses its leaderships like a dead one.
+//! or busy beyond a limit, gets no notices and so loses its leaderships like a dead one. The watchdog reports
+//! it as unfit, because the node's other workers may still send heartbeats.
 
 use std::time::Duration;
 
@@ -11,7 +12,11 @@ use consort_raft::{Bug, Options};
 
 use super::Input;
 use super::wire::Message;
+use crate::model::fitness::{Cause, Condition};
 use crate::model::version::Version;
+
+/// A worker is stuck once it has been overdue without a notice for this many election timeouts.
+const STUCK_AFTER_TIMEOUTS: u32 = 3;
 
 /// A period in which a worker was busy. Its shard must get it as [`Input::Busy`] before any other input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,16 +52,35 @@ pub struct Watchdog {
     limit: Duration,
     period: BusyPeriod,
     notified_at: Time,
+    /// When the overdue batch was due, and the number of checks for which it has had no notice.
+    overdue: (Time, u32),
 }
 
 impl Watchdog {
     pub fn new(options: Options, limit: Duration) -> Watchdog {
-        Watchdog { options, limit, period: BusyPeriod::default(), notified_at: Time(0) }
+        Watchdog {
+            options,
+            limit,
+            period: BusyPeriod::default(),
+            notified_at: Time(0),
+            overdue: (Time(0), 0),
+        }
     }
 
     /// The time between checks. The first notice is thus sent before a follower's election timeout.
     pub fn interval(&self) -> Duration {
         self.options.heartbeat_interval / 2
+    }
+
+    /// Follows each [`Watchdog::check`]. Returns a report for all shards of all nodes if the worker is stuck.
+    /// It counts checks rather than time, which also passes while the whole process is paused.
+    pub fn check_stuck(&mut self, shard: u8, worker: WorkerProgress, now: Time) -> Option<Message> {
+        let is_overdue = worker.due_at < now && self.overdue.0 == worker.due_at && self.notified_at < now;
+        self.overdue = (worker.due_at, if is_overdue { self.overdue.1.saturating_add(1) } else { 0 });
+        let is_stuck =
+            self.interval() * self.overdue.1 >= self.options.election_timeout * STUCK_AFTER_TIMEOUTS;
+        (is_stuck && worker.version >= Version::V3)
+            .then_some(Message::Fitness { shard, condition: Condition::stopped(Cause::Stuck) })
     }
 
     /// Returns the notice for all peers, if one is due.

@@ -299,6 +299,10 @@ impl Replica {
         self.causal.as_mut().is_some_and(|causal| causal.suspect(node, silent_for, now))
     }
 
+    pub fn avoid_donors(&mut self, failed: &[NodeId], now: Time) {
+        self.causal.iter_mut().for_each(|causal| causal.avoid_donors(failed, now));
+    }
+
     pub fn persisted(&mut self, token: PersistToken) {
         if token == STATE_TOKEN {
             self.membership.origin_persisted();

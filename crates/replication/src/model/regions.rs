@@ -73,6 +73,13 @@ impl Regions {
         })
     }
 
+    /// Whether a node may carry the connection between two others: it may hold whatever both of them may.
+    pub fn may_relay(&self, relay: NodeId, ends: [NodeId; 2]) -> bool {
+        let is_shared = |keyspace: &&u16| ends.iter().all(|end| self.allows(**keyspace, *end));
+        !ends.contains(&relay)
+            && self.keyspaces.keys().filter(is_shared).all(|keyspace| self.allows(*keyspace, relay))
+    }
+
     pub fn quorum(&self, keyspace: u16) -> RegionQuorum {
         match self.keyspaces.get(&keyspace).map_or(0, |regions| regions.acknowledging) {
             0 => RegionQuorum::default(),

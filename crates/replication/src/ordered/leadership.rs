@@ -7,6 +7,7 @@ use consort_core::{NodeId, Time};
 use consort_raft::group::Configuration;
 use consort_raft::{Message, Raft};
 
+use crate::model::fitness::FitnessView;
 use crate::model::regions::Unsuitable;
 
 /// How often a leader that is not the preferred one tries to transfer leadership.
@@ -17,6 +18,8 @@ const URGENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// replicas may start slightly later.
 const EAGER_CAMPAIGN_INTERVAL: Duration = Duration::from_millis(20);
 const EAGER_CAMPAIGN_PERIOD: Duration = Duration::from_secs(1);
+/// The longest hold-down of a node that would lead better than this one, rather than being merely preferred.
+const SHORT_HOLD_DOWN: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub(super) struct Leadership {
@@ -31,6 +34,7 @@ pub(super) struct Leadership {
     retiring: bool,
     /// Whether the last check found a faster leader.
     was_slow: bool,
+    last_leader: Option<NodeId>,
 }
 
 impl Leadership {
@@ -43,6 +47,7 @@ impl Leadership {
             eager_until: Time::default(),
             retiring: false,
             was_slow: false,
+            last_leader: None,
         }
     }
 
@@ -61,6 +66,11 @@ impl Leadership {
     /// Lower is better.
     fn rank(&self, node: NodeId) -> Option<Unsuitable> {
         self.unsuitable.get(&node).copied()
+    }
+
+    /// Returns the former leader, if it was another node.
+    pub fn on_leader(&mut self, leader: NodeId) -> Option<NodeId> {
+        self.last_leader.replace(leader).filter(|former| *former != leader)
     }
 
     pub fn take_over(&mut self, now: Time) {
@@ -82,7 +92,15 @@ impl Leadership {
 
     /// Among the most suitable nodes: the preferred one unless it is slow, or else any if this node is not
     /// among them, or else a faster one if this node has been slow twice in a row.
-    fn successor(&mut self, raft: &Raft, alive: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+    fn successor(
+        &mut self,
+        raft: &Raft,
+        alive: &dyn Fn(NodeId) -> bool,
+        fitness: &FitnessView,
+        now: Time,
+    ) -> Option<NodeId> {
+        let pinned = raft.group().and_then(|group| group.configuration.pinned);
+        let is_stable = |node, hold_down| fitness.is_stable(node, hold_down, now);
         // Once a group has moved, its former primary hands over however suitable or fast it is.
         let has_left = |node: &NodeId| {
             raft.group().is_some_and(|group| {
@@ -96,9 +114,14 @@ impl Leadership {
                 let is_distant = !raft.round_trip_to(*node).is_zero();
                 matched + 256 >= raft.last_index() || (is_distant && matched >= raft.commit())
             });
+            let is_required = pinned == Some(*node)
+                || has_left(&self.node)
+                || self.rank(self.node) >= Some(Unsuitable::Witness);
             *node != self.node
                 && alive(*node)
                 && caught_up
+                && !fitness.is_worse(*node, self.node)
+                && (is_required || is_stable(*node, SHORT_HOLD_DOWN))
                 && !has_left(node)
                 && raft.membership().voters.contains(node)
         };
@@ -108,6 +131,7 @@ impl Leadership {
         let is_candidate = |node: &NodeId| is_ready(node) && self.rank(*node) == best;
         let faster_than = |node| raft.faster_leader(node, alive).filter(|other| self.rank(*other) <= best);
         let preferred = self.preferred.filter(|node| is_candidate(node) && faster_than(*node).is_none());
+        let preferred = preferred.filter(|node| pinned == Some(*node) || is_stable(*node, Duration::MAX));
         let suitable = voters().find(is_candidate).filter(|_| own.is_none() || self.rank(self.node) > best);
         let faster = faster_than(self.node).filter(is_ready);
         let was_slow = std::mem::replace(&mut self.was_slow, faster.is_some());
@@ -115,10 +139,16 @@ impl Leadership {
     }
 
     /// Transfers leadership to a better node once that is up and nearly caught up.
-    pub fn wake(&mut self, raft: &mut Raft, now: Time, alive: &dyn Fn(NodeId) -> bool) {
+    pub fn wake(
+        &mut self,
+        raft: &mut Raft,
+        now: Time,
+        alive: &dyn Fn(NodeId) -> bool,
+        fitness: &FitnessView,
+    ) {
         if now >= self.transfer_at(raft) {
             self.checked_at = Some(now);
-            if let Some(successor) = self.successor(raft, alive) {
+            if let Some(successor) = self.successor(raft, alive, fitness, now) {
                 let _ = raft.transfer(successor, now);
             }
         }
@@ -144,9 +174,14 @@ impl Leadership {
         }
     }
 
-    /// Transfers leadership to the most up-to-date live voter and declines it from now on.
+    /// Transfers leadership and declines it from now on.
     pub fn retire(&mut self, raft: &mut Raft, now: Time, alive: &dyn Fn(NodeId) -> bool) {
         self.retiring = true;
+        self.transfer_to_best(raft, now, alive);
+    }
+
+    /// Transfers leadership to the most up-to-date live voter.
+    pub fn transfer_to_best(&self, raft: &mut Raft, now: Time, alive: &dyn Fn(NodeId) -> bool) {
         if !raft.is_leader() {
             return;
         }

@@ -23,6 +23,7 @@ mod cross_slot;
 mod digests;
 mod eviction;
 mod export;
+mod fitness;
 mod former_copies;
 mod idempotency;
 mod keyspace_move;
@@ -47,7 +48,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use consort_core::{CATALOGUE, Lost, NodeId, Now, PartitionId, Role, Time};
+use consort_core::{CATALOGUE, Lost, NodeId, Now, PartitionId, Role, Time, planted};
 use consort_data::Table;
 use consort_raft as raft;
 use consort_raft::group::{Group, ReconfigurationRequest};
@@ -60,6 +61,7 @@ use self::cross_slot::CrossSlot;
 use self::digests::Digests;
 use self::eviction::Evictions;
 use self::export::Changes;
+use self::fitness::UnfitTerms;
 use self::former_copies::FormerCopy;
 use self::keyspace_move::KeyspaceMove;
 use self::leadership::Leadership;
@@ -80,6 +82,7 @@ use crate::contract::outbox::{Outbox, Work};
 use crate::contract::recovered::{Recovered, SnapshotContent};
 use crate::contract::status::{FamilyStatus, OrderedStatus, PartitionStatus};
 use crate::model::consistency::SessionPosition;
+use crate::model::fitness::FitnessView;
 use crate::model::placement::PartitionPlacement;
 use crate::model::regions::Unsuitable;
 use crate::model::request::{Call, Reply};
@@ -107,6 +110,7 @@ pub(crate) struct Replica {
     transfers: Transfers,
     reconfiguration: Reconfiguration,
     leadership: Leadership,
+    unfit_terms: UnfitTerms,
     splits: Splits,
     keyspace_move: KeyspaceMove,
     former: FormerCopy,
@@ -184,6 +188,7 @@ impl Replica {
             transfers: Transfers::default(),
             reconfiguration: Reconfiguration::default(),
             leadership: Leadership::new(options.node, preferred),
+            unfit_terms: UnfitTerms::default(),
             splits: Splits::default(),
             keyspace_move: KeyspaceMove::default(),
             former,
@@ -350,7 +355,13 @@ impl Replica {
         self.expire_readers(now.time);
         self.reroute_reads_if_lagging(now.time, outbox);
         self.transfer_wake(now, outbox);
-        self.leadership.wake(&mut self.raft, now.time, alive);
+        let ignored = FitnessView::default();
+        let fitness = if planted!(self.options.raft, raft::Bug::UnfitNodePreferred) {
+            &ignored
+        } else {
+            &outbox.fitness
+        };
+        self.leadership.wake(&mut self.raft, now.time, alive, fitness);
     }
 
     pub fn wake_at(&self, now: Now) -> Time {
@@ -550,6 +561,9 @@ impl Replica {
         outbox.event(Event::Role { partition: self.partition, term: self.raft.term(), role, leader });
         if leader.is_some() {
             self.reads.on_new_leader();
+        }
+        if let Some(former) = leader.and_then(|leader| self.leadership.on_leader(leader)) {
+            outbox.fitness.on_deposed(former, now.time);
         }
         if role == Role::Leader {
             // A primary may begin a new term, and undo entries, without having been a follower.

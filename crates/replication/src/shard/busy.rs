@@ -23,6 +23,7 @@ impl Shard {
     pub(super) fn on_own_pause(&mut self, period: BusyPeriod, now: Now) {
         let pause = self.peers.on_own_pause(period, now.time);
         self.forwards.postpone_deadlines(None, pause);
+        self.fitness.meter.on_pause(pause);
         self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.on_own_pause(pause, now));
         self.replicas.all_merged_mut().for_each(|(_, replica)| replica.postpone_deadlines(pause));
         // Finishing thousands of idle groups would cause the next pause.

@@ -19,6 +19,7 @@ use crate::contract::options::Options;
 use crate::contract::outbox::{Requester, Work};
 use crate::contract::wire::Message;
 use crate::model::cross_slot::CrossSlotUses;
+use crate::model::fitness::FitnessView;
 use crate::model::replica_set::ReplicaSet;
 use crate::model::request::{Call, RequestOptions};
 use crate::{catalogue, ordered};
@@ -169,6 +170,7 @@ impl Controller {
         &mut self,
         catalogue: &Catalogue,
         peers: &Peers,
+        fitness: &FitnessView,
         options: &Options,
         allowance: Duration,
         now: Time,
@@ -207,6 +209,7 @@ impl Controller {
             silent_for: &silent_for,
             since_region_outage: &|node| self.outages.since(node, now),
             has_contact: &|node| node == options.node || peers.has_been_heard(node),
+            is_worse: &|node, other| is_alive(other) && fitness.is_worse(node, other),
             reports: &self.reports,
             requests: others.as_deref().unwrap_or(&self.requests),
             read_load: read_load.as_ref(),
@@ -339,7 +342,14 @@ impl Shard {
                     return;
                 }
                 let allowance = self.allowance();
-                self.controller.next_change(catalogue, &self.peers, &self.options, allowance, now.time)
+                self.controller.next_change(
+                    catalogue,
+                    &self.peers,
+                    &self.outbox.fitness,
+                    &self.options,
+                    allowance,
+                    now.time,
+                )
             }
         };
         if let Some(change) = change {

@@ -38,7 +38,11 @@ impl Shard {
         self.update_lost_writes();
         self.forwards.follow_logs(now.time, &mut self.outbox);
         self.settle(now, outputs);
+        let emitted = outputs.len();
         self.barrier.flush(&mut self.outbox, outputs);
+        if let [.., Output::Persist(batch)] = &outputs[emitted..] {
+            self.fitness.meter.on_batch(batch, now.time);
+        }
         self.drop_fenced(outputs);
         self.assign_drops_to_batch();
         self.end_reclaim(outputs);

@@ -32,6 +32,8 @@ const MAX_SEQUENCE_RECORDS: usize = 1024;
 const STALL_THRESHOLD_DIVISOR: u32 = 4;
 const STALL_TTL: Duration = Duration::from_secs(60);
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(3);
+/// The limit while only a minority of the nodes stalls. The others should then replace them, not wait.
+const MAX_MINORITY_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A period in which a live shard sent nothing.
 #[derive(Clone, Copy, Debug, Default)]
@@ -72,6 +74,8 @@ pub(crate) struct Peers {
 struct Peer {
     incarnation: Option<u64>,
     heard_at: Time,
+    /// When it was first heard again after missing a heartbeat.
+    resumed_at: Time,
     stall: Stall,
     /// Its wall clock in its latest heartbeat, and when that arrived.
     clock: Option<Now>,
@@ -128,6 +132,10 @@ impl Peers {
         self.peers.get(&node).map_or(Duration::ZERO, |peer| now.since(peer.heard_at))
     }
 
+    pub fn resumed_at(&self, node: NodeId) -> Time {
+        self.peers.get(&node).map_or(Time::default(), |peer| peer.resumed_at)
+    }
+
     pub fn has_been_heard(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.incarnation.is_some())
     }
@@ -145,6 +153,11 @@ impl Peers {
 
     pub fn on_message(&mut self, node: NodeId, incarnation: u64, now: Time) -> SenderState {
         let peer = self.peers.entry(node).or_default();
+        if peer.suspected
+            || (peer.near && now.since(peer.heard_at) > self.heartbeat_interval * 5 / 2 + peer.allowance)
+        {
+            peer.resumed_at = now;
+        }
         peer.heard_at = now;
         (peer.suspected, peer.removed) = (false, false);
         if peer.incarnation == Some(incarnation) {
@@ -206,6 +219,46 @@ impl Peers {
         self.is_alive(node, now) && self.peers.get(&node).is_some_and(|peer| now >= peer.busy_until)
     }
 
+    /// Whether fewer than `needed` peers are heard.
+    pub fn is_isolated(&self, needed: usize, now: Time) -> bool {
+        // The long timeout of the peers that are not near would hide that this node has become deaf.
+        let far_interval = self.heartbeat_interval * (FAR_INTERVAL_FACTOR + 1);
+        let is_heard = |peer: &&Peer| {
+            !peer.removed
+                && !self.is_silent(peer, now)
+                && (peer.near || now.since(peer.heard_at) < far_interval + peer.allowance)
+        };
+        self.peers.values().filter(is_heard).take(needed).count() < needed
+    }
+
+    /// Whether `needed` peers were heard just now, and have been for long enough that others could have
+    /// replied too. One is enough if it is not near, because the heartbeats of those rarely coincide.
+    pub fn is_in_contact(&self, needed: usize, now: Time) -> bool {
+        let is_heard = |peer: &&Peer| {
+            !peer.suspected
+                && now.since(peer.heard_at) < self.heartbeat_interval * 5 / 3 + peer.allowance
+                && now.since(peer.resumed_at) >= self.heartbeat_interval + peer.allowance / 2
+        };
+        let mut heard = (1..).zip(self.peers.values().filter(is_heard));
+        needed == 0 || heard.any(|(count, peer)| count >= needed || !peer.near)
+    }
+
+    /// By how much the next round of heartbeats is overdue, if it is due.
+    pub fn lateness(&self, now: Time) -> Option<Duration> {
+        // The first round follows startup, which is not a stall.
+        (now >= self.next_heartbeat)
+            .then(|| if self.rounds == 0 { Duration::ZERO } else { now.since(self.next_heartbeat) })
+    }
+
+    /// The peers that get a heartbeat in the latest round.
+    pub fn heartbeat_recipients(&self) -> impl Iterator<Item = NodeId> {
+        let has_turn =
+            |node: NodeId| self.rounds.wrapping_add(node.0 as u32).is_multiple_of(FAR_INTERVAL_FACTOR);
+        let due =
+            self.peers.iter().filter(move |(node, peer)| !peer.removed && (peer.near || has_turn(**node)));
+        due.map(|(node, _)| *node)
+    }
+
     pub fn distances(&self) -> &Arc<Distances> {
         &self.distances
     }
@@ -236,12 +289,8 @@ impl Peers {
     /// Sends heartbeats when due, and returns the suspected nodes. They are returned every time, because a
     /// partition may quiesce after its leader has died.
     pub fn wake(&mut self, Now { time: now, wall_ms }: Now, outbox: &mut Outbox) -> Vec<NodeId> {
-        if now < self.next_heartbeat {
-            return Vec::new();
-        }
-        let late = now.since(self.next_heartbeat);
-        // The first round follows startup, which is not a stall.
-        if self.rounds > 0 && late >= self.dead_after / STALL_THRESHOLD_DIVISOR {
+        let Some(late) = self.lateness(now) else { return Vec::new() };
+        if late >= self.dead_after / STALL_THRESHOLD_DIVISOR {
             self.stall.record(late, now);
             // Nothing could be received during the stall, so it does not count as the peers' silence.
             self.peers.values_mut().for_each(|peer| peer.heard_at = now.min(peer.heard_at + late));
@@ -250,9 +299,7 @@ impl Peers {
         self.next_heartbeat = now + self.heartbeat_interval;
         self.rounds = self.rounds.wrapping_add(1);
         let members = || self.peers.iter().filter(|(_, peer)| !peer.removed);
-        for (&node, _) in members().filter(|(node, peer)| {
-            peer.near || self.rounds.wrapping_add(node.0 as u32).is_multiple_of(FAR_INTERVAL_FACTOR)
-        }) {
+        for node in self.heartbeat_recipients() {
             outbox.send(node, Message::NodeHeartbeat { stalled_ms, wall_ms });
         }
         let suspected = |peer: &Peer| peer.suspected || self.is_silent(peer, now);
@@ -307,8 +354,11 @@ impl Peers {
     /// Recomputes the grace period and returns it if it changed.
     pub fn update_grace_period(&mut self, now: Time) -> Option<Duration> {
         let near = self.peers.values().filter(|peer| peer.near && !peer.removed);
-        let longest = near.map(|peer| peer.stall.at(now)).max().unwrap_or_default().max(self.stall.at(now));
-        let grace_period = (longest + longest / 2).min(MAX_GRACE_PERIOD);
+        let stalls = near.map(|peer| peer.stall.at(now)).chain([self.stall.at(now)]);
+        let longest = stalls.clone().max().unwrap_or_default();
+        let is_common = stalls.clone().filter(|stall| *stall * 4 >= longest).count() * 2 >= stalls.count();
+        let limit = if is_common { MAX_GRACE_PERIOD } else { MAX_MINORITY_GRACE_PERIOD };
+        let grace_period = (longest + longest / 2).min(limit);
         (std::mem::replace(&mut self.grace_period, grace_period) != grace_period).then_some(grace_period)
     }
 

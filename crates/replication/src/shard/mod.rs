@@ -10,9 +10,11 @@ mod arrivals;
 mod busy;
 mod clock;
 mod commit_delay;
+mod condition;
 mod controller;
 mod distances;
 mod finish;
+mod fitness;
 mod former_copies;
 mod forward;
 mod group_commit;
@@ -92,6 +94,7 @@ pub struct Shard {
     read_load: ReadLoad,
     limits: Limits,
     pending_children: PendingChildren,
+    fitness: fitness::OwnFitness,
     disk_full: bool,
     reclaim: Option<reclaim::Round>,
     lost: BTreeMap<PartitionId, LostWrites>,
@@ -144,6 +147,7 @@ impl Shard {
             read_load: ReadLoad::new(),
             limits: Limits::default(),
             pending_children,
+            fitness: fitness::OwnFitness::default(),
             disk_full: false,
             reclaim: None,
             lost,
@@ -219,7 +223,8 @@ impl Shard {
         }
         // A message from another local shard proves nothing about other nodes.
         let is_own = from == self.options.node;
-        if !is_own {
+        // A watchdog also reports for a node that does nothing else.
+        if !is_own && !matches!(message, Message::Fitness { .. }) {
             self.on_contact(from, incarnation, now);
         }
         match message {
@@ -238,6 +243,9 @@ impl Shard {
             }
             Message::Busy { elapsed_ms } => {
                 self.on_peer_busy(from, Duration::from_millis(elapsed_ms.into()), now)
+            }
+            Message::Fitness { shard, condition } => {
+                self.outbox.fitness.record(from, shard, condition, now.time)
             }
             Message::Memory(usage) => self.on_peer_memory(from, usage, now),
             Message::Forward {
@@ -325,6 +333,7 @@ impl Shard {
         let has_restarted = self.peers.on_message(from, incarnation, now.time) == SenderState::Restarted;
         self.forwards.on_contact(from, has_restarted, now.time, &mut self.outbox);
         if has_restarted {
+            self.outbox.fitness.forget(from);
             self.suspect(from, now);
         }
         if is_first || has_restarted {
@@ -335,6 +344,7 @@ impl Shard {
     }
 
     fn on_persisted(&mut self, number: u64, now: Now) {
+        self.fitness.meter.on_persisted(number, now.time);
         let released = self.barrier.persisted(number);
         for (partition, token) in released.tokens {
             self.with(partition, |replica, _| replica.persisted(token, now));
@@ -366,6 +376,9 @@ impl Shard {
     }
 
     fn on_peer_lost(&mut self, node: NodeId, now: Now) {
+        if planted!(self.options.raft, raft::Bug::ForwardResentOnNewRoute) {
+            self.forwards.resend_all(node, now.time);
+        }
         self.forwards.on_link_lost(node, now.time, &mut self.outbox);
         if self.peers.on_link_lost(node) {
             self.suspect(node, now);
@@ -373,7 +386,8 @@ impl Shard {
     }
 
     fn wake(&mut self, now: Now) {
-        if self.peers.wake_at() <= now.time {
+        let heartbeats_late = self.peers.lateness(now.time);
+        if heartbeats_late.is_some() {
             self.compare_clocks();
             self.refresh_pressure(now);
             for (partition, replica) in self.replicas.all_ordered_mut() {
@@ -386,12 +400,19 @@ impl Shard {
         if let Some(grace_period) = self.peers.update_grace_period(now.time) {
             self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.set_grace_period(grace_period));
         }
-        for node in silent {
+        for &node in &silent {
             self.suspect(node, now);
         }
+        if let Some(late) = heartbeats_late {
+            self.review_fitness(late, &silent, now);
+        }
+        let is_in_contact = self.placement.groups.is_empty() || self.is_in_contact(now.time);
         while let Some(partition) = self.schedule.pop_due(now.time) {
             if let Some(replica) = self.replicas.get_mut(partition) {
                 self.schedule.touch(partition);
+                if let Replica::Ordered(replica) = replica {
+                    replica.set_in_contact(is_in_contact);
+                }
                 replica.wake(now, &|node| self.peers.is_responsive(node, now.time), &mut self.outbox);
             }
         }
@@ -439,10 +460,11 @@ impl Shard {
         self.replicas.all_merged_mut().for_each(|(_, replica)| replica.hand_over(now));
         let again_at = if self.leads_none() { Time::NEVER } else { now.time + HAND_OVER_INTERVAL };
         self.schedule.hand_over_at(again_at);
-        let peers = &self.peers;
+        let (peers, fitness, me) = (&self.peers, &self.outbox.fitness, self.options.node);
         for (partition, replica) in self.replicas.all_ordered_mut() {
             self.schedule.touch(partition);
-            replica.hand_over(now, &|node| peers.is_responsive(node, now.time));
+            replica
+                .hand_over(now, &|node| peers.is_responsive(node, now.time) && !fitness.is_worse(node, me));
         }
     }
 

@@ -144,12 +144,13 @@ impl Shard {
     ) -> Option<NodeId> {
         let (me, peers) = (self.options.node, &self.peers);
         let others = readable_nodes(&self.placement, partition);
-        let candidates: Vec<NodeId> =
+        let mut candidates: Vec<NodeId> =
             others.filter(|node| *node != me && peers.reachable(*node).is_some()).collect();
         let (suggested, _) = self.forwards.recent_hint(partition, now.time);
         if let Some(suggested) = suggested.filter(|suggested| was_bounced && candidates.contains(suggested)) {
             return Some(suggested);
         }
+        self.outbox.fitness.retain_fit(&mut candidates);
         self.forwards.loads.pick(me, candidates, &self.placement.zones, now.time)
     }
 
@@ -168,6 +169,7 @@ impl Shard {
         if hint.is_some_and(|hint| candidates.contains(&hint)) {
             return hint;
         }
+        self.outbox.fitness.retain_fit(&mut candidates);
         if candidates.len() > 1 {
             candidates.retain(|node| Some(*node) != unhelpful);
         }
@@ -177,7 +179,7 @@ impl Shard {
     }
 
     /// Picks a node that may serve a partition of which this node is not a member.
-    pub(super) fn pick_member(&self, partition: PartitionId) -> Option<NodeId> {
+    pub(super) fn pick_member(&self, partition: PartitionId, now: Now) -> Option<NodeId> {
         let known = self.replicas.ordered(partition).map(|replica| replica.membership().voters.clone());
         let placed = nodes_of(&self.placement, partition);
         let mut candidates: Vec<NodeId> = Vec::new();
@@ -189,6 +191,11 @@ impl Shard {
             {
                 candidates.push(node);
             }
+        }
+        // An unfit node may still lead, in which case the others name it.
+        let (named, _) = self.forwards.recent_hint(partition, now.time);
+        if named.is_none() {
+            self.outbox.fitness.retain_fit(&mut candidates);
         }
         // A node that knew of no leader is retried only after all the others.
         let unhelpful = self.forwards.node_to_avoid(partition);

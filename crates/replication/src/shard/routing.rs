@@ -160,7 +160,7 @@ impl Shard {
                 None if family == Family::Merged => self
                     .tapped_replica(&work.call)
                     .or_else(|| self.pick_merged_replica(partition, work.connection, now)),
-                None => self.pick_member(partition),
+                None => self.pick_member(partition, now),
             };
             return self.outbox.redirected.push((partition, work, to));
         }

@@ -13,6 +13,7 @@ mod notifications;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 mod reads;
+mod routes;
 mod support;
 
 use std::time::Duration;

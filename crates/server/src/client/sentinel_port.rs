@@ -203,7 +203,7 @@ impl Connection {
     fn info(&self) -> Value {
         let state = self.context.cluster.state();
         let name = self.context.config.sentinel.name.as_deref().unwrap_or_default();
-        let (status, master) = match sentinel::master(&state) {
+        let (status, master) = match sentinel::master(&self.context, &state) {
             Some(master) => ("ok", &master.client),
             None => ("sdown", &self.context.config.myself().client),
         };

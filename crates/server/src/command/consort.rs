@@ -300,6 +300,7 @@ fn status(call: &mut Call<'_>) -> Action {
         ),
         ("counters", counters(context, &state)),
         ("warnings", Value::Array(warnings.into_iter().map(bulk).collect())),
+        ("alarms", Value::Array(crate::state::fitness::alarms(&state).into_iter().map(bulk).collect())),
     ])
     .into()
 }

@@ -170,8 +170,10 @@ impl<'a> Service<'a> {
     }
 
     fn describe_replicas(&self) -> Value {
+        let unfit = self.state.unfit();
         let describe = |node: &NodeView| {
-            let is_up = self.is_available && self.reachable.contains(&node.id);
+            let is_up =
+                self.is_available && self.reachable.contains(&node.id) && !unfit.contains_key(&node.id);
             let more = vec![
                 ("info-refresh", "0".into()),
                 ("role-reported", "slave".into()),

@@ -8,10 +8,12 @@ use consort_core::{NodeId, PartitionId};
 use consort_replication::catalogue::{
     Answer, Catalogue, Explanation, Fault, Network, RegionLatency, Side, explain_with_leaders, latencies,
 };
+use consort_replication::model::fitness::Cause;
 
 use crate::base::sync::Mutex;
 use crate::config::Config;
 use crate::state::cluster_view::ClusterState;
+use crate::state::fitness::describe_unfit;
 use crate::state::names::node_name;
 
 const MAX_EVENTS: usize = 100;
@@ -47,6 +49,7 @@ struct Inner {
     /// The nodes with a caught-up read replica at the last sample.
     read_replicas: BTreeMap<PartitionId, BTreeSet<NodeId>>,
     events: VecDeque<Event>,
+    unfit: BTreeMap<NodeId, Cause>,
 }
 
 impl AvailabilityLog {
@@ -54,6 +57,7 @@ impl AvailabilityLog {
         let Some(catalogue) = &state.catalogue else { return };
         let unreachable: BTreeSet<NodeId> = state.unreachable().map(|(node, _)| node).collect();
         let mut inner = self.inner.lock();
+        inner.record_fitness(state, now_ms);
         if inner
             .last_sample
             .as_ref()
@@ -85,6 +89,17 @@ impl AvailabilityLog {
 }
 
 impl Inner {
+    fn record_fitness(&mut self, state: &ClusterState, now_ms: u64) {
+        let unfit = state.unfit();
+        let before = std::mem::replace(&mut self.unfit, unfit.clone());
+        for (node, cause) in unfit.iter().filter(|(node, cause)| before.get(node) != Some(cause)) {
+            self.record(now_ms, describe_unfit(state, *node, *cause));
+        }
+        for node in before.keys().filter(|node| !unfit.contains_key(node) && state.is_reachable(**node)) {
+            self.record(now_ms, format!("node {} is fit again", node_name(state, *node)));
+        }
+    }
+
     fn record_read_replicas(&mut self, state: &ClusterState, now_ms: u64, name: &dyn Fn(&NodeId) -> String) {
         let placed = state
             .placement

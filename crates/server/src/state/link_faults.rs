@@ -31,6 +31,10 @@ impl LinkFault {
         self.drops_incoming.load(Ordering::Relaxed)
     }
 
+    pub fn is_cut(&self) -> bool {
+        self.drops_outgoing() || self.drops_incoming()
+    }
+
     pub fn delay_ms(&self) -> u32 {
         self.delay_ms.load(Ordering::Relaxed)
     }

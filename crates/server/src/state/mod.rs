@@ -7,6 +7,7 @@ pub mod cluster_view;
 mod context;
 pub mod copies;
 pub mod diagnostics;
+pub mod fitness;
 pub mod functions;
 pub mod history;
 pub mod imports;

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{NodeId, PartitionId};
+use consort_core::{NodeId, PartitionId, Time};
 use tokio::sync::broadcast;
 
 use crate::base::sync::Mutex;
@@ -17,6 +18,10 @@ use crate::state::clients::Client;
 use crate::state::cluster_view::{ClusterState, NodeView};
 use crate::state::pubsub::Publication;
 
+/// How long a master that has fallen silent keeps the role. By then the link has another route, or the others
+/// have elected a leader.
+const SILENT_MASTER_GRACE: Duration = Duration::from_secs(3);
+
 /// The nodes that have a link and respond, including this one.
 pub fn reachable(state: &ClusterState) -> BTreeSet<NodeId> {
     let silent: BTreeSet<NodeId> = state.unreachable().map(|(node, _)| node).collect();
@@ -24,22 +29,22 @@ pub fn reachable(state: &ClusterState) -> BTreeSet<NodeId> {
     linked.filter(|node| !silent.contains(node)).chain([state.myself]).collect()
 }
 
-/// The leader of the first available partition or, during an election, its first reachable voter, which holds
-/// commands until there is a leader. `None` unless most partitions are available from here, so that clients
-/// go on to ask a node on the other side of a network partition.
-pub fn master(state: &ClusterState) -> Option<&NodeView> {
+/// The first available partition. `None` unless most partitions are available from here, so that clients go
+/// on to ask a node on the other side of a network partition.
+fn deciding_partition(state: &ClusterState, reachable: &BTreeSet<NodeId>) -> Option<PartitionId> {
     state.catalogue.as_ref()?;
-    let (reachable, count) = (reachable(state), state.placement.partitions.len());
-    let reachable_voters =
-        |partition| state.members(partition).iter().copied().filter(|node| reachable.contains(node));
-    let mut available = (0..count as u32)
-        .map(PartitionId)
-        .filter(|partition| 2 * reachable_voters(*partition).count() > state.members(*partition).len())
-        .peekable();
+    let count = state.placement.partitions.len();
+    let has_majority = |partition: &PartitionId| {
+        let voters = state.members(*partition);
+        2 * voters.iter().filter(|node| reachable.contains(node)).count() > voters.len()
+    };
+    let mut available = (0..count as u32).map(PartitionId).filter(has_majority).peekable();
     let first = *available.peek()?;
-    available.nth(count / 2)?;
-    let leader = state.known_leader(first).filter(|leader| reachable.contains(leader));
-    state.node(leader.into_iter().chain(reachable_voters(first)).find(|node| !state.is_witness(*node))?)
+    available.nth(count / 2).map(|_| first)
+}
+
+pub fn master<'a>(context: &Context, state: &'a ClusterState) -> Option<&'a NodeView> {
+    context.announcer.observe(context.config.sentinel.name.as_deref().unwrap_or_default(), state)
 }
 
 /// The master's address, if this node reports itself as its replica (`sentinel.replica_role`).
@@ -47,7 +52,7 @@ pub fn replica_of<'a>(context: &Context, state: &'a ClusterState) -> Option<&'a 
     if !context.config.sentinel.replica_role {
         return None;
     }
-    master(state).filter(|master| master.id != state.myself).map(|master| &master.client)
+    master(context, state).filter(|master| master.id != state.myself).map(|master| &master.client)
 }
 
 /// Records that the client is reading the node's role.
@@ -65,11 +70,20 @@ pub fn disconnect_misinformed(context: &Context) {
     misinformed.for_each(|client| client.kill());
 }
 
-/// Turns changes of the master into `+switch-master` messages.
+/// Chooses the master, and turns its changes into `+switch-master` messages.
 #[derive(Debug)]
 pub struct Announcer {
-    announced: Mutex<Option<Address>>,
+    announced: Mutex<Announced>,
     switches: broadcast::Sender<Publication>,
+}
+
+#[derive(Debug, Default)]
+struct Announced {
+    /// The latest master, and when it was last seen to work.
+    master: Option<(NodeId, Time)>,
+    address: Option<Address>,
+    /// A node that was named in its place since then.
+    substitute: Option<Address>,
 }
 
 impl Default for Announcer {
@@ -82,10 +96,38 @@ impl Default for Announcer {
 impl Announcer {
     /// Returns the master, and announces it if it has changed. Queries call this too, so that a client hears
     /// of the end of any master that it was given, however briefly that node had the role.
+    ///
+    /// Losing touch with the master announces nothing, because only this node's link may have failed. If the
+    /// connection has closed, as after a crash, queries get a voter, which holds commands during the election.
     pub fn observe<'a>(&self, name: &str, state: &'a ClusterState) -> Option<&'a NodeView> {
-        let master = master(state)?;
-        let (new, mut announced) = (&master.client, self.announced.lock());
-        if let Some(old) = announced.replace(new.clone()).filter(|old| old != new) {
+        let (reachable, unfit) = (reachable(state), state.unfit());
+        let partition = deciding_partition(state, &reachable)?;
+        let may_serve = |node: &NodeId| reachable.contains(node) && !state.is_witness(*node);
+        let voters = state.members(partition).iter().copied().filter(may_serve);
+        let voter = voters.min_by_key(|node| (unfit.contains_key(node), *node == state.myself));
+        let mut announced = self.announced.lock();
+        let recent = announced
+            .master
+            .filter(|(_, seen_at)| state.updated_at < *seen_at + SILENT_MASTER_GRACE)
+            .map(|(node, _)| node);
+        let master = match (state.status(partition), state.known_leader(partition)) {
+            (_, Some(leader)) if may_serve(&leader) => Some(leader),
+            (Some(_), leader) if !leader.is_some_and(|leader| state.is_witness(leader)) => None,
+            // Without a replica this node never learns the leader.
+            _ => voter.filter(|_| recent.is_none_or(|former| reachable.contains(&former))),
+        };
+        let Some(master) = master.and_then(|master| state.node(master)) else {
+            let former = recent.filter(|former| state.is_alive(*former) && !unfit.contains_key(former));
+            let substitute = state.node(former.or(voter)?)?;
+            if former.is_none() {
+                announced.substitute = Some(substitute.client.clone());
+            }
+            return Some(substitute);
+        };
+        let new = &master.client;
+        let named = [announced.address.replace(new.clone()), announced.substitute.take()];
+        announced.master = Some((master.id, state.updated_at));
+        if let Some(old) = named.into_iter().flatten().find(|old| old != new) {
             let payload = format!("{name} {} {} {} {}", old.host, old.port, new.host, new.port).into();
             let channel = Bytes::from_static(b"+switch-master");
             // Sending fails only if nobody listens.
@@ -101,16 +143,12 @@ impl Announcer {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use consort_core::Time;
-
     use super::*;
     use crate::state::cluster_view::ClusterView;
     use crate::state::cluster_view::tests::{load_catalogue, status, three_nodes};
 
     fn name(view: &ClusterView) -> Option<String> {
-        master(&view.state()).map(|master| master.name.clone())
+        Announcer::default().observe("m", &view.state()).map(|master| master.name.clone())
     }
 
     fn silence(view: &ClusterView, nodes: &[u64]) {
@@ -130,6 +168,23 @@ mod tests {
             view.set_alive(NodeId(2), false);
             assert_eq!(name(&view), None);
         }
+    }
+
+    #[test]
+    fn losing_touch_with_the_master_announces_nothing() {
+        let view = three_nodes(1);
+        load_catalogue(&view, view.state().nodes.clone());
+        let announcer = Announcer::default();
+        let mut switches = announcer.subscribe();
+        let named = |leader, seconds| {
+            view.set_status(vec![status(0, leader)], Time(0) + Duration::from_secs(seconds));
+            announcer.observe("m", &view.state()).map(|master| master.id.0)
+        };
+        assert_eq!(named(Some(3), 0), Some(3));
+        silence(&view, &[3]);
+        assert_eq!(named(None, 1), Some(3));
+        assert_eq!(named(None, 4), Some(2), "the node that may still reach it, not this one");
+        assert!(switches.try_recv().is_err());
     }
 
     #[test]

@@ -253,7 +253,7 @@ impl Worker {
         state.outbox.mark = self.node.runs.mark(self.index);
         for output in outputs.drain(..) {
             match output {
-                Output::Send { to, message: message @ Message::Usage(_) }
+                Output::Send { to, message: message @ (Message::Usage(_) | Message::Fitness { .. }) }
                     if to == self.node.identity.node() =>
                 {
                     let incarnation = self.node.context.incarnation;
@@ -393,6 +393,7 @@ impl Worker {
         self.node.context.cluster.set_hints(self.index, state.shard.hints());
         self.node.context.cluster.set_clock(self.index, state.shard.clock_status());
         self.node.context.cluster.set_silent(self.index, state.shard.silent(now));
+        self.node.context.cluster.set_unfit(self.index, state.shard.unfit(now));
         if self.index == 0 {
             // Every shard knows the totals.
             self.node.context.cluster.set_keyspace_usage(state.shard.keyspace_usage());

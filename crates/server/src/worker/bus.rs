@@ -156,9 +156,11 @@ impl Sink for Worker {
                     }
                 }
             }
-            Message::Usage(_) | Message::NodeHeartbeat { .. } | Message::Memory(_) | Message::Busy { .. } => {
-                (0..inboxes.len()).for_each(|owner| send_to(owner, message.clone()))
-            }
+            Message::Usage(_)
+            | Message::NodeHeartbeat { .. }
+            | Message::Memory(_)
+            | Message::Busy { .. }
+            | Message::Fitness { .. } => (0..inboxes.len()).for_each(|owner| send_to(owner, message.clone())),
             Message::Forwarded { sequence, .. } => {
                 // The low byte is the requesting shard's `Options::shard_index`.
                 let owner = (sequence & 0xff) as usize;

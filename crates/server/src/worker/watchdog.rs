@@ -7,12 +7,17 @@ use std::time::Duration;
 use consort_core::Time;
 use consort_replication::contract::Input;
 use consort_replication::contract::watchdog::{BusyPeriod, Watchdog, WorkerProgress};
+use consort_replication::contract::wire::Message;
+use consort_replication::model::fitness::Cause;
 
 use super::bus::Bus;
+use super::inbox::Delivery;
 use super::{State, Worker};
 use crate::base::clock::ThreadClock;
 use crate::base::sync::Mutex;
 use crate::state::Shared;
+
+const OVERDUE: Duration = Duration::from_millis(100);
 
 /// The state that a worker shares with its watchdog.
 #[derive(Debug)]
@@ -73,7 +78,12 @@ pub async fn watch(
             let is_computing = clock.read().is_none_or(|now| now > std::mem::replace(used, now));
             let due_at = Time(bus.pulses[index].due_at.load(Ordering::Relaxed));
             let progress = WorkerProgress { due_at, is_computing, version };
-            let Some((message, period)) = watchdog.check(progress, node.clock.now().time) else { continue };
+            let now = node.clock.time();
+            let busy = watchdog.check(progress, now);
+            if let Some(report) = watchdog.check_stuck(index as u8, progress, now) {
+                report_stuck(&node, &bus, index, &report, now);
+            }
+            let Some((message, period)) = busy else { continue };
             notice.get_or_insert(message);
             // Worker 0 receives the messages of all workers.
             for paused in (0..bus.pulses.len()).filter(|other| index == 0 || *other == index) {
@@ -85,5 +95,21 @@ pub async fn watch(
         if let Some(notice) = notice {
             bus.peers.send_message_now(None, &notice);
         }
+    }
+}
+
+/// The stuck worker replaces the published cause when it runs again.
+fn report_stuck(node: &Shared, bus: &Bus, worker: usize, report: &Message, now: Time) {
+    let (from, incarnation) = (node.identity.node(), node.context.incarnation);
+    node.context.cluster.set_unfit(worker, [(from, Cause::Stuck)].into());
+    bus.peers.send_message_now(None, report);
+    // The inbox of an overdue worker would grow without bound.
+    for (inbox, _) in bus
+        .inboxes
+        .iter()
+        .zip(&bus.pulses)
+        .filter(|(_, pulse)| now < Time(pulse.due_at.load(Ordering::Relaxed)) + OVERDUE)
+    {
+        inbox.push(Delivery::Input(Input::Message { from, incarnation, message: report.clone() }));
     }
 }

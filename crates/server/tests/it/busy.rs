@@ -107,9 +107,7 @@ fn leader_of_an_endless_command_is_replaced_at_the_limit() {
     let is_follower = |node: &usize| cluster.roles_and_terms(*node)[0][0] == bulk("follower");
     let follower = (0..3).find(is_follower).expect("a follower");
     let before = terms(&cluster, follower);
-    // A follower would retry the command at the next leader, which would leave no majority.
-    let is_leader = |node: &usize| cluster.roles_and_terms(*node)[0][0] == bulk("leader");
-    let mut caller = cluster.client(eventually("a leader", || (0..3).find(is_leader)));
+    let mut caller = cluster.client(follower);
     send(&mut caller, &["MULTI"]);
     (0..3000).for_each(|_| send(&mut caller, &["LCS", "k", "k", "LEN"]));
     send(&mut caller, &["SET", "k", "late"]);
@@ -118,6 +116,8 @@ fn leader_of_an_endless_command_is_replaced_at_the_limit() {
     sleep(FAILOVER_TIME);
     assert_eq!(terms(&cluster, follower), before);
     eventually("an election", || (terms(&cluster, follower) != before).then_some(()));
+    // A retry would stall the next leader too, and leave no majority.
+    assert!(is_error(&reply(&mut caller), "BUSY"));
     cluster.client(follower).call_until_ok("SET k after");
 }
 

@@ -39,6 +39,7 @@ mod multi_primary;
 mod notifications;
 mod order;
 mod partial;
+mod partial_failures;
 mod passwords;
 mod patterns;
 mod pause;

@@ -361,7 +361,8 @@ fn leader_of_catalogue(cluster: &Cluster) -> usize {
 /// dropped one.
 #[test]
 fn node_with_a_stale_catalogue_deletes_no_keys_of_other_keyspaces() {
-    let cluster = Cluster::start(3, "partitions = 12\ndevelopment.faults = \"yes\"");
+    // Later versions relay around the cut.
+    let cluster = Cluster::start_at_version(2, 3, "partitions = 12\ndevelopment.faults = \"yes\"");
     let leads = leader_of_catalogue(&cluster);
     let (behind, other) = ((leads + 1) % 3, (leads + 2) % 3);
 

@@ -526,7 +526,8 @@ fn forced_failover_lists_lost_writes_when_the_old_primary_returns() {
 /// A node that reaches both reports that the primary is up.
 #[test]
 fn primary_unreachable_from_only_one_node_is_not_forced_out() {
-    let cluster = Cluster::start(3, "development.faults = \"yes\"\n");
+    // Later versions relay around the cut.
+    let cluster = Cluster::start_at_version(2, 3, "development.faults = \"yes\"\n");
     create(&cluster, "f:", "ACK sync REPLICAS 2");
     let Value::Array(mut nodes) = cluster.client(0).call("NODE LIST") else { panic!("a list") };
     // The first node leads the catalogue, so both others can request changes.

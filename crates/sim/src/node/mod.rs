@@ -47,6 +47,8 @@ pub struct Node {
     pub process: Option<Process>,
     pub paused_until: TrueTime,
     pub slow_faults: u32,
+    /// A factor on the time of its disk operations, until the fault phase ends.
+    pub disk_slowdown: u64,
     pub full_faults: u32,
     /// If set, its next sync fails and it restarts after this long.
     pub sync_fails: Option<TrueTime>,

@@ -43,6 +43,13 @@ impl Leaders {
         self.last(partition).map_or(0, |(term, _)| term)
     }
 
+    /// How often the leadership has passed to another node since `term`.
+    pub fn changes_since(&self, partition: PartitionId, term: u64) -> usize {
+        let leaders =
+            self.by_term.range((partition, term)..=(partition, u64::MAX)).map(|(_, (node, _))| node);
+        leaders.clone().zip(leaders.skip(1)).filter(|(former, next)| former != next).count()
+    }
+
     fn last(&self, partition: PartitionId) -> Option<(u64, NodeId)> {
         let terms = self.by_term.range((partition, 0)..=(partition, u64::MAX));
         terms.last().map(|((_, term), (node, _))| (*term, *node))

@@ -50,6 +50,7 @@ impl Scenario {
     /// Whether nothing but busy and stuck workers can cause an election.
     pub(crate) fn is_only_busy(&self) -> bool {
         self.network == Profile::reliable()
+            && self.partial.is_none()
             && self
                 .faults
                 .iter()

@@ -141,6 +141,8 @@ impl Scenario {
             wall_trusted,
             most_clocks_right: false,
             no_leases: false,
+            relays: false,
+            partial: None,
             faults: schedule(breaks_until, wall_trusted, random),
             breaks_until,
         };
@@ -223,6 +225,10 @@ consort_core::enum_with_all! {
         Busy,
         /// The keyspace has `GROUPS`, in any strategy but mostly `raft`, while members change.
         Groups,
+        /// A minority of the nodes or links stays half broken, and the others must keep serving.
+        Partial,
+        /// Links change their routes around cuts, in any strategy and among its usual faults.
+        Relays,
         /// Two or three sites are far apart, with narrow links that stall.
         Sites,
         /// A keyspace of any strategy is placed by region, while regions fail and its placement changes.
@@ -330,6 +336,8 @@ impl Scenario {
             Focus::Residency => scenario = Scenario::draw_with_lost_regions(random),
             Focus::Apart => scenario = Scenario::draw_apart(random),
             Focus::Fresh => scenario = Scenario::draw_fresh(random),
+            Focus::Partial => scenario = Scenario::draw_with_lasting_faults(random),
+            Focus::Relays => scenario = Scenario::draw_with_relays(random),
             Focus::Busy => scenario = Scenario::draw_with_busy_workers(random),
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
             Focus::Fields => {

@@ -15,6 +15,7 @@ mod groups;
 mod growth;
 mod keyspace_moves;
 mod memory;
+mod partial;
 mod recovery;
 mod regions;
 mod sites;
@@ -24,6 +25,7 @@ pub(crate) use busy::{BUSY_LIMIT, FAILOVER_TIME};
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::replica_set::Leaderless;
 pub use draw::Focus;
+pub use partial::{LastingFault, Partial};
 pub use regions::Regions;
 use serde::{Deserialize, Serialize};
 pub use text::ParseError;
@@ -272,6 +274,9 @@ pub struct Scenario {
     /// Reads rely on no clock (`reads.leases = "no"`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_leases: bool,
+    /// Links change their routes around cuts. Without this the protocols meet every cut unmasked.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub relays: bool,
     /// The end of the fault phase, after which everything is healed.
     #[serde(with = "text::milliseconds")]
     pub breaks_until: TrueTime,
@@ -284,6 +289,8 @@ pub struct Scenario {
     pub sites: Option<Sites>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub regions: Option<Regions>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partial: Option<Partial>,
     pub consensus: RaftSettings,
     #[serde(default)]
     pub faults: Vec<PlannedFault>,

@@ -72,10 +72,17 @@ impl World {
             return self.end_long_batch(node, generation);
         }
         let progress = WorkerProgress { due_at: batch.began.time, is_computing: batch.is_computing, version };
-        if !is_paused && let Some((notice, period)) = batch.watchdog.check(progress, now) {
-            batch.period = Some(period);
+        let mut check = || {
+            let (notice, period) = batch.watchdog.check(progress, now).unzip();
+            batch.period = period.or(batch.period);
+            let report = batch.watchdog.check_stuck(0, progress, now);
+            notice
+                .map(|notice| (notice, "busy.notices"))
+                .or(report.map(|report| (report, "busy.stuck_reports")))
+        };
+        if !is_paused && let Some((notice, counter)) = check() {
             self.check_message_version(node, &notice)?;
-            self.counters.add("busy.notices");
+            self.counters.add(counter);
             for other in (0..self.nodes.len()).filter(|other| *other != node) {
                 self.send(node, self.nodes[other].id, &notice);
             }

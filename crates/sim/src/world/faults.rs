@@ -258,7 +258,7 @@ impl World {
     }
 
     /// The target node, or else the leader of a random partition, or else a random node.
-    fn pick_leader(&mut self) -> usize {
+    pub(super) fn pick_leader(&mut self) -> usize {
         let partition = self.random.below(u64::from(self.scenario.partitions)) as u16;
         let partition =
             PartitionId::of_keyspace(u16::from(self.scenario.acknowledgement.is_some()), partition);

@@ -6,6 +6,7 @@
 //! (a final read of every key), `Converge` (all replicas become equal) and `Rest` (they quiesce). The first
 //! violation ends the run.
 
+mod availability;
 mod backup;
 mod busy;
 mod cache;
@@ -22,6 +23,7 @@ mod former_copies;
 mod growth;
 mod hints;
 mod keyspace_moves;
+mod lasting_faults;
 mod memory;
 mod moving_clients;
 mod nodes;
@@ -32,6 +34,7 @@ mod recovery;
 mod regions;
 mod renames;
 mod rolling;
+mod routes;
 mod sites;
 mod stages;
 mod upgrade;
@@ -141,6 +144,9 @@ enum Event {
     EndFault {
         number: u64,
     },
+    ProbeTurn,
+    RoutesTurn,
+    Intermittent(lasting_faults::Intermittent),
     ExportTurn,
     CacheTurn,
     RenameTurn,
@@ -178,6 +184,8 @@ pub struct World {
     /// The mapping of slots to partitions, and their initial placement.
     placement: Arc<Placement>,
     network: Network,
+    routes: routes::Routes,
+    availability: availability::Availability,
     clients: Vec<Client>,
     next_connection: u64,
     next_unique: u64,
@@ -269,6 +277,8 @@ impl World {
             (0..scenario.clients as u64).map(|number| Client::new(stream(CLIENT_STREAMS + number))).collect();
         let world = World {
             network: Network::new(scenario.network.clone(), stream(NETWORK_STREAM).next()),
+            routes: routes::Routes::default(),
+            availability: availability::Availability::default(),
             stage_began: 0,
             stage_ends: scenario.breaks_until,
             random: stream(WORLD_STREAM),
@@ -361,6 +371,10 @@ impl World {
             }
         }
         self.queue.push(50 * MILLISECOND, Event::Tick);
+        self.start_probes();
+        if self.scenario.relays {
+            self.queue.push(MILLISECOND, Event::RoutesTurn);
+        }
         if self.scenario.renames {
             self.queue.push(MILLISECOND, Event::RenameTurn);
         }
@@ -450,6 +464,15 @@ impl World {
             Event::Watchdog { node, generation } => self.on_watchdog(node, generation),
             Event::Fault { index } => self.on_fault(index),
             Event::EndFault { number } => self.on_fault_end(number),
+            Event::ProbeTurn => self.on_probe_turn(),
+            Event::RoutesTurn => {
+                self.on_routes_turn();
+                Ok(())
+            }
+            Event::Intermittent(fault) => {
+                self.on_intermittent(fault);
+                Ok(())
+            }
             Event::ExportTurn => self.on_export_turn(),
             Event::RenameTurn => {
                 self.on_rename_turn();
@@ -502,6 +525,7 @@ fn new_node(id: NodeId, scenario: &Scenario, mut random: Random) -> Node {
         process: None,
         paused_until: 0,
         slow_faults: 0,
+        disk_slowdown: 1,
         full_faults: 0,
         sync_fails: None,
         lying: false,

@@ -304,7 +304,8 @@ impl World {
                     let Some(process) = self.process(node, generation) else { return Ok(()) };
                     match process.store.fetch(partition, from, to, max_bytes) {
                         Ok(entries) => {
-                            let at = self.at + self.random.between(50_000, 3 * MILLISECOND);
+                            let usual = self.random.between(50_000, 3 * MILLISECOND);
+                            let at = self.at + self.slowed(node, usual);
                             let input = Input::Fetched { partition, from, entries };
                             self.queue.push(at, Event::Completed { node, generation, input });
                         }
@@ -325,6 +326,7 @@ impl World {
                 Output::Snapshot(write) => self.on_snapshot_write(node, generation, write),
                 Output::Reclaim { on_demand, .. } => self.reclaim_journal(node, Some(on_demand)),
                 Output::Reply { id, reply, position } => {
+                    self.on_probe_reply(node, id, &reply);
                     self.on_export_reply((node, generation, id), &reply)?;
                     self.on_cross_slot_reply((node, generation, id), &reply);
                     self.on_backup_reply((node, generation, id), &reply);
@@ -359,7 +361,7 @@ impl World {
                 self.counters.add("readers.asked");
             }
         }
-        let mut delivery = self.network.send((node, target), self.at, frame.len());
+        let mut delivery = self.carry((node, target), message, frame.len());
         if let Some(sites) = &self.scenario.sites {
             self.network.cross(sites, (node, target), &mut delivery, frame.len(), message.is_control());
         }
@@ -463,7 +465,7 @@ impl World {
         let Node { random, slow_faults: slow, .. } = &mut self.nodes[node];
         let usual = random.between(low, high);
         let slow = if *slow > 0 { random.between(20, 400) * MILLISECOND } else { 0 };
-        usual + slow
+        self.slowed(node, usual) + slow
     }
 
     /// Data may become durable at the start or the end of a sync; a node cannot tell, so both occur.

@@ -124,7 +124,7 @@ impl World {
         }
     }
 
-    fn key_in(&self, partition: PartitionId, name: &str) -> String {
+    pub(super) fn key_in(&self, partition: PartitionId, name: &str) -> String {
         let placement = self.operator.newest().placement();
         // A partition may have very few slots.
         let mut keys = (0..1_000_000).map(|number| format!("{name}.{number}"));

@@ -15,6 +15,8 @@ use crate::causal::{Bug, Causal, Event, Message, Peer, flow_control};
 
 pub(super) const REQUEST_RETRY: Duration = Duration::from_millis(300);
 const SUSPECTED_DONOR_TIMEOUT: Duration = Duration::from_secs(3);
+/// A delta is cheap to fetch again, and quorum reads may be waiting for it.
+const FAILED_DONOR_TIMEOUT: Duration = Duration::from_millis(500);
 /// For a donor that is not suspected; a piece may take long on a slow link.
 const DONOR_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long missing mutations may be in flight before a repair starts.
@@ -70,6 +72,13 @@ impl Causal {
         donor.is_some_and(|donor| !donor.suspected)
     }
 
+    /// Makes repairs prefer other donors. The call is repeated while the nodes stay failed.
+    pub fn avoid_donors(&mut self, failed: &[NodeId], now: Time) {
+        for (_, peer) in self.peers.iter_mut().filter(|(node, _)| failed.contains(node)) {
+            peer.failed_until = now + FAILED_DONOR_TIMEOUT;
+        }
+    }
+
     /// A full disk suspends repairs: there is no room for the data, and the donor would retain more.
     pub fn set_disk_full(&mut self, full: bool) {
         self.repairs.disk_full = full;
@@ -122,18 +131,25 @@ impl Causal {
 
     fn has_timed_out(&self, incoming: &IncomingRepair, now: Now) -> bool {
         let Some(donor) = self.peers.get(&incoming.from) else { return true };
-        let timeout = if donor.suspected { SUSPECTED_DONOR_TIMEOUT } else { DONOR_TIMEOUT };
+        let could_donate = |peer: &Peer| peer.failed_until <= now.time && peer.lacking_since.is_some();
+        let is_replaceable = now.time < donor.failed_until && self.peers.values().any(could_donate);
+        let timeout = match () {
+            () if is_replaceable && incoming.state.is_none() => FAILED_DONOR_TIMEOUT,
+            () if is_replaceable || donor.suspected => SUSPECTED_DONOR_TIMEOUT,
+            () => DONOR_TIMEOUT,
+        };
         incoming.last_piece_at + timeout <= now.time
     }
 
     fn begin_repair(&mut self, now: Now) {
         let is_late = |since: Time| since + IN_FLIGHT_GRACE <= now.time || self.is_blank();
         let lacking = self.peers.iter().filter(|(_, peer)| peer.lacking_since.is_some_and(is_late));
-        // Prefer a peer that can send a delta, then an active one, then the one with the most recent message.
+        // Prefer a peer that can send a delta, then one that works, an active one, and the last one heard.
         let can_use_delta =
             |base: &VersionVector| !self.repairs.needs_full_state && self.vector.includes(base);
-        let best =
-            lacking.max_by_key(|(_, peer)| (can_use_delta(&peer.base), !peer.excluded, peer.last_message_at));
+        let best = lacking.max_by_key(|(_, peer)| {
+            (can_use_delta(&peer.base), peer.failed_until <= now.time, !peer.excluded, peer.last_message_at)
+        });
         let is_member = |node: &NodeId| self.peers.contains_key(node);
         let rebuild_from = self.anti_entropy.rebuild_from().filter(is_member);
         let (from, can_use_delta) = match (rebuild_from.or_else(|| self.donor_for_table()), best) {

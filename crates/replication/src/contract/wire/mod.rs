@@ -23,6 +23,7 @@ use consort_raft::group::{Acknowledgement, Reconfiguration, ReconfigurationReque
 use fields::{Reader, put_bytes, put_cursor, put_number, put_option};
 
 use crate::model::cross_slot::CrossSlotUses;
+use crate::model::fitness::{Cause, Condition};
 use crate::model::memory::MemoryUsage;
 use crate::model::version::Version;
 
@@ -100,6 +101,11 @@ pub enum Message {
     Busy {
         elapsed_ms: u32,
     },
+    /// The [fitness](crate::model::fitness) of one of the sender's shards, for every shard of the receiver.
+    Fitness {
+        shard: u8,
+        condition: Condition,
+    },
 }
 
 /// Covers the replies to most writes. Longer ones could fill the link and delay heartbeats.
@@ -111,7 +117,10 @@ impl Message {
         match self {
             Message::Raft { message, .. } => message.is_control(),
             Message::Many(messages) => messages.iter().all(|(_, message)| message.is_control()),
-            Message::NodeHeartbeat { .. } | Message::Busy { .. } | Message::SnapshotAck(_) => true,
+            Message::NodeHeartbeat { .. }
+            | Message::Busy { .. }
+            | Message::Fitness { .. }
+            | Message::SnapshotAck(_) => true,
             // Clients wait for these before they write more, so queueing them leaves the link idle later.
             Message::Forwarded { value, .. } => value.len() <= MAX_CONTROL_REPLY_BYTES,
             Message::Causal { message, .. } => matches!(
@@ -172,6 +181,7 @@ mod tag {
     pub const MEMORY: u8 = 20;
     pub const CROSS_SLOT_USES: u8 = 31;
     pub const BUSY: u8 = 26;
+    pub const FITNESS: u8 = 27;
 }
 
 /// The transport adds the length prefix.
@@ -255,6 +265,10 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
         Message::Busy { elapsed_ms } => {
             out.put_u8(tag::BUSY);
             put_number(out, u64::from(*elapsed_ms));
+        }
+        Message::Fitness { shard, condition } => {
+            out.put_slice(&[tag::FITNESS, *shard, condition.cause.map_or(0, |cause| cause as u8 + 1)]);
+            put_number(out, u64::from(condition.delay_ms));
         }
         Message::Members(report) => {
             out.put_u8(tag::MEMBERS);
@@ -370,6 +384,13 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
             Message::Memory(MemoryUsage { used_bytes: reader.number()?, limit_bytes: reader.number()? })
         }
         tag::BUSY => Message::Busy { elapsed_ms: reader.number_u32()? },
+        tag::FITNESS => {
+            let shard = reader.byte()?;
+            let cause_at =
+                |index| Cause::ALL.get(usize::from(index)).copied().ok_or(Malformed("unknown cause"));
+            let cause = reader.byte()?.checked_sub(1).map(cause_at).transpose()?;
+            Message::Fitness { shard, condition: Condition { cause, delay_ms: reader.number_u32()? } }
+        }
         tag::MEMBERS => Message::Members(crate::catalogue::Report {
             partition: reader.partition()?,
             index: reader.number()?,

@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use super::{Message, SnapshotAck, SnapshotChunk, decode, encode};
 use crate::causal;
 use crate::causal::{Round, state};
+use crate::model::fitness::{Cause, Condition};
 use crate::model::version::Version;
 
 fn encoded(message: &Message) -> Bytes {
@@ -437,6 +438,13 @@ fn fixtures() -> Vec<(Message, &'static str)> {
         ),
         (Message::NodeHeartbeat { stalled_ms: 300, wall_ms: 5 }, "0103ac0205"),
         (Message::Busy { elapsed_ms: 300 }, "011aac02"),
+        (
+            Message::Fitness {
+                shard: 2,
+                condition: Condition { cause: Some(Cause::DiskStalled), delay_ms: 300 },
+            },
+            "011b0203ac02",
+        ),
         (
             Message::Memory(crate::model::memory::MemoryUsage { used_bytes: 300, limit_bytes: 5 }),
             "0114ac0205",

@@ -3,7 +3,7 @@
 //! A follower of a `raft` partition binds each forward to its leader's term, and the leader logs the reply
 //! with the write. The follower's own log then gives the outcome: either it applies the write and answers
 //! from it, or it applies an entry of a later term first, and the request can never take effect. Such a
-//! request is retried, unless that could reorder its flow.
+//! request is retried, unless that could reorder its flow or stall the next leader.
 //!
 //! Any other write to a lost node is unknown, and any other read is refused.
 
@@ -12,15 +12,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId, Time};
+use consort_resp::ErrorCode;
 
 use super::{DONE, Forwards, Sent};
-use crate::contract::outbox::{LogOutcome, Outbox, is_read};
+use crate::contract::outbox::{LogOutcome, Outbox, Work, is_read};
 use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
 
 /// A node that still sends messages this long after its link broke has not failed, so no election will decide
 /// its requests.
 const RECONNECTED_AFTER: Duration = Duration::from_millis(200);
+/// A request may be the cause if its target was busy for this long before it failed.
+const LONG_COMMAND: Duration = Duration::from_millis(250);
+/// Not `TRYAGAIN`, which client libraries retry by themselves.
+const LEADER_WAS_BUSY: Refusal = Refusal::constant(
+    ErrorCode::Busy,
+    "the leader was replaced during a long command, possibly this one; nothing was done",
+);
 
 impl Forwards {
     /// Handles the loss of a target process, or of the link to it.
@@ -44,6 +52,31 @@ impl Forwards {
         } else if self.broken_links.get(&node).is_some_and(|at| now >= *at + RECONNECTED_AFTER) {
             self.broken_links.remove(&node);
             self.end_lost(|sent| sent.to == node, now, outbox);
+        }
+    }
+
+    /// Stops waiting for the selected requests, if they were sent before that time.
+    pub fn abandon(
+        &mut self,
+        is_selected: impl Fn(PartitionId, NodeId, &Work) -> bool,
+        sent_before: Time,
+        now: Time,
+        outbox: &mut Outbox,
+    ) {
+        for sent in self.sent.values_mut().filter(|sent| !sent.is_lost && sent.at < sent_before) {
+            if is_selected(sent.partition, sent.to, &sent.work) {
+                sent.is_lost = true;
+                self.loads.abandoned(sent.to);
+            }
+        }
+        self.end_lost(|sent| sent.work.options.term.is_none(), now, outbox);
+    }
+
+    /// For `Bug::ForwardResentOnNewRoute`.
+    pub fn resend_all(&mut self, node: NodeId, now: Time) {
+        for sequence in self.sequences(|sent| sent.to == node && sent.twin.is_none()) {
+            let Some(Sent { partition, work, .. }) = self.sent.remove(&sequence) else { continue };
+            self.requeue(partition, work, now);
         }
     }
 
@@ -117,6 +150,10 @@ impl Forwards {
             let is_last = answered < sent.work.arrival && !undecided.contains(&connection);
             if is_void && self.leave_to_twin(sent.twin) {
                 self.loads.abandoned(sent.to);
+            } else if is_void && sent.busy_for >= LONG_COMMAND {
+                self.loads.abandoned(sent.to);
+                self.stream(partition).ended(connection, now);
+                outbox.answers.push((sent.work.requester, Reply::Refused(LEADER_WAS_BUSY)));
             } else if is_void && is_last && !sent.work.options.is_retry {
                 // Only once, in case the request itself makes leaders fail.
                 sent.work.options.is_retry = true;

@@ -120,11 +120,23 @@ struct Sent {
     applied: u64,
     /// Whether the target's process or link was lost, so that no reply is expected.
     is_lost: bool,
+    /// For how long the target has been busy since the request was sent.
+    busy_for: Duration,
 }
 
 impl Sent {
     fn new(partition: PartitionId, to: NodeId, work: Work, at: Time) -> Sent {
-        Sent { partition, to, at, work, hedge_at: Time::NEVER, twin: None, applied: 0, is_lost: false }
+        Sent {
+            partition,
+            to,
+            at,
+            work,
+            hedge_at: Time::NEVER,
+            twin: None,
+            applied: 0,
+            is_lost: false,
+            busy_for: Duration::ZERO,
+        }
     }
 }
 
@@ -408,6 +420,9 @@ impl Forwards {
     pub fn postpone_deadlines(&mut self, to: Option<NodeId>, by: Duration) {
         for sent in self.sent.values_mut().filter(|sent| to.is_none_or(|to| to == sent.to)) {
             sent.work.deadline = sent.work.deadline + by;
+            if to.is_some() {
+                sent.busy_for += by;
+            }
         }
     }
 

@@ -19,6 +19,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use consort_core::histogram::Histogram;
 use consort_replication::catalogue::{Answer, Answers, Catalogue, Estimate, Fault};
+use consort_replication::model::fitness::Cause;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
@@ -28,9 +29,12 @@ use crate::config::Config;
 use crate::node::metrics;
 use crate::state::availability::{current_fault, explain, latency};
 use crate::state::cluster_view::ClusterState;
+use crate::state::fitness::describe_unfit;
 use crate::state::lag_history::ReplicaLag;
 use crate::state::{Context, copies, names};
 
+/// How long a node that has just started is not ready because it lacks a link.
+const LINK_GRACE_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
 /// The dashboard needs no build step and loads nothing from other hosts.
 const PAGE: &str = include_str!("page.html");
 const CHARTS: &str = include_str!("charts.js");
@@ -116,6 +120,12 @@ fn health_ready(context: &Context) -> Response {
     let Some(catalogue) = copies::catalogue(&state) else {
         return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not loaded yet\n").into_response();
     };
+    // The next restart may stop the only peer that this node has reached so far.
+    let is_starting = state.linked_at.is_some_and(|at| state.updated_at.since(at) < LINK_GRACE_PERIOD);
+    if let Some(peer) = state.nodes.iter().find(|peer| is_starting && !state.is_reachable(peer.id)) {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("still connecting to {}\n", peer.name))
+            .into_response();
+    }
     let serving = health_of_partitions(context);
     let incomplete = copies::incomplete_at(state.myself, &copies::moves(&state, catalogue), catalogue);
     if incomplete.is_empty() || serving.status() != StatusCode::OK {
@@ -133,11 +143,16 @@ fn health_serving(context: &Context) -> Response {
     }
 }
 
-/// Succeeds if the node has loaded the catalogue and knows a leader for each partition that it holds.
+/// Succeeds if the node is fit, has loaded the catalogue and knows a leader for each of its partitions.
 fn health_of_partitions(context: &Context) -> Response {
     let state = context.cluster.state();
     if state.catalogue.is_none() {
         return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not loaded yet\n").into_response();
+    }
+    // An isolated node may still serve its merged keyspaces, and may be all that its clients can reach.
+    if let Some(cause) = state.unfit().remove(&state.myself).filter(|cause| *cause != Cause::Isolated) {
+        return (StatusCode::SERVICE_UNAVAILABLE, describe_unfit(&state, state.myself, cause) + "\n")
+            .into_response();
     }
     let leaderless: Vec<u32> = state
         .partitions

@@ -19,7 +19,9 @@ use crate::state::{Context, copies};
 const MAX_CODE_BYTES: usize = 32;
 
 pub fn encode(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
-    for section in [identity, clients, commands, memory, disk, cluster, replicas, clocks, backups, tls] {
+    for section in
+        [identity, clients, commands, memory, disk, cluster, replicas, partial_failures, clocks, backups, tls]
+    {
         section(out, context, state);
     }
 }
@@ -221,6 +223,19 @@ fn replicas(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     ] {
         out.counter(name, help, counter.get());
     }
+}
+
+fn partial_failures(out: &mut Encoder<'_>, _: &Context, state: &ClusterState) {
+    out.gauge(
+        "unfit",
+        "1 if this node is up but cannot work properly.",
+        state.unfit().contains_key(&state.myself),
+    );
+    out.gauge(
+        "indirect_links",
+        "Connected peers that this node cannot dial directly.",
+        state.indirect_routes().count() as u64,
+    );
 }
 
 fn clocks(out: &mut Encoder<'_>, _: &Context, state: &ClusterState) {

@@ -32,6 +32,7 @@ mod proof;
 use std::{fmt, io};
 
 use bytes::{BufMut, BytesMut};
+use consort_core::NodeId;
 use consort_replication::Version;
 use consort_replication::catalogue::generation;
 use consort_replication::model::runs::{Position, Record, Report};
@@ -130,8 +131,9 @@ pub struct Joined {
 #[derive(Debug)]
 pub enum Incoming {
     Peer(Box<Hello>),
-    /// The dialer wanted only the member list, or this node's status.
-    MembersOnly,
+    /// The dialer wanted only the member list, or this node's status. A member, whose id this is, may go on
+    /// with a [`RouteRequest`].
+    MembersOnly(Option<NodeId>),
     /// An authenticated node asks to join. Reply with [`answer_join`].
     Join(Box<JoinRequest>),
 }
@@ -166,6 +168,21 @@ pub(super) enum Frame {
     Report(Report),
     /// With the positions that the sender has seen of other nodes.
     Position(Position, Vec<Record>),
+    /// These two may follow a handshake with `members_only`, from cluster version 3 on.
+    Route(RouteRequest),
+    Ready,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum RouteRequest {
+    /// Tests the route of this connection.
+    Probe,
+    /// Asks the acceptor to join this socket to a new connection to that node.
+    RelayTo(NodeId),
+    /// From a relay: another node will dial the acceptor on this socket.
+    Relayed,
+    /// The acceptor has asked to be called back, and will dial on this socket.
+    CalledBack,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -306,7 +323,7 @@ pub async fn accept(stream: &mut Stream, node: &Shared) -> Result<Incoming, Reje
                 return Ok(Incoming::Join(request));
             }
             write(stream, &Frame::Status(Box::new(member_status(node)))).await?;
-            return Ok(Incoming::MembersOnly);
+            return Ok(Incoming::MembersOnly(None));
         }
         other => return Err(unexpected(other)),
     };
@@ -338,7 +355,11 @@ pub async fn accept(stream: &mut Stream, node: &Shared) -> Result<Incoming, Reje
     }
     let members = Some(node.roster.content()).filter(|members| members.epoch > theirs.members_epoch);
     write(stream, &Frame::Accepted(members.map(Box::new))).await?;
-    Ok(if theirs.members_only { Incoming::MembersOnly } else { Incoming::Peer(Box::new(theirs)) })
+    Ok(if theirs.members_only {
+        Incoming::MembersOnly(Some(theirs.identity.node()))
+    } else {
+        Incoming::Peer(Box::new(theirs))
+    })
 }
 
 /// Returns the secret for the rest of the handshake.

@@ -197,7 +197,7 @@ async fn node_learns_of_an_unknown_member_from_another_peer() {
     let (mut ours, mut theirs) = connection().await;
     let (dialed, accepted) =
         tokio::join!(dial(&mut ours, &stale, &peers, "n1", true), accept(&mut theirs, &informed));
-    assert!(dialed.is_ok() && matches!(accepted, Ok(Incoming::MembersOnly)), "{dialed:?}, {accepted:?}");
+    assert!(dialed.is_ok() && matches!(accepted, Ok(Incoming::MembersOnly(_))), "{dialed:?}, {accepted:?}");
     assert!(peers.links().iter().any(|link| link.id.0 == 99), "a link to the rebuilt node exists");
     let (mut ours, mut theirs) = connection().await;
     let (dialed, accepted) =

@@ -3,29 +3,33 @@
 //! It carries pings and, to a distant peer, heartbeats, votes and acknowledgements. Being another TCP stream
 //! than the data, it waits neither for bulk data nor for its retransmissions.
 
+use std::sync::Arc;
+
 use bytes::{Buf, BytesMut};
 use consort_tls::WriteHalf;
 
 use crate::base::sync::Mutex;
+use crate::state::link_faults::LinkFault;
 
 const QUEUE_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub struct ControlLane {
     writer: WriteHalf,
+    fault: Arc<LinkFault>,
     /// The bytes that the socket did not take. They go with the next frames, which are never far off.
     unsent: Mutex<BytesMut>,
 }
 
 impl ControlLane {
-    pub fn new(writer: WriteHalf) -> ControlLane {
-        ControlLane { writer, unsent: Mutex::default() }
+    pub fn new(writer: WriteHalf, fault: Arc<LinkFault>) -> ControlLane {
+        ControlLane { writer, fault, unsent: Mutex::default() }
     }
 
     /// Returns false if the queue was full. The connection's reader sees any error.
     pub fn push(&self, frames: &[u8]) -> bool {
         let mut unsent = self.unsent.lock();
-        let has_room = unsent.len() <= QUEUE_BYTES;
+        let has_room = unsent.len() <= QUEUE_BYTES && !self.fault.drops_outgoing();
         if has_room {
             unsent.extend_from_slice(frames);
         }

@@ -65,16 +65,23 @@ async fn ask<'a>(sink: &impl Sink, link: &'a Link, attempt: usize) -> Option<(Ve
     Some((check(sink.node(), &mut stream, &report).await.err()?, &link.name))
 }
 
-pub async fn dial(node: &Shared, stream: &mut Stream, theirs: &Hello) -> Result<(), Rejection> {
+/// Without `may_stop`, the peer has opened the socket, and is trusted no more than any host that dials.
+pub async fn dial(
+    node: &Shared,
+    stream: &mut Stream,
+    theirs: &Hello,
+    may_stop: bool,
+) -> Result<(), Rejection> {
     if theirs.newest < Version::V3 {
         return Ok(());
     }
     in_time(async {
         let about_us = read_report(stream).await?;
         let checked = check(node, stream, &about_us).await;
-        let ours = checked
-            .inspect_err(|verdict| stop(node, &theirs.identity.name, *verdict))
-            .map_err(|verdict| refusal(&node.identity.name, verdict))?;
+        if let (Err(verdict), true) = (&checked, may_stop) {
+            stop(node, &theirs.identity.name, *verdict);
+        }
+        let ours = checked.map_err(|verdict| refusal(&node.identity.name, verdict))?;
         // The acceptor has just answered at the node's address.
         let report = report(node, theirs, &Probe::default())?;
         write(stream, &position_frame(node, theirs, ours)).await?;

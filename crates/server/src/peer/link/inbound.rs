@@ -12,15 +12,17 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use consort_core::NodeId;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
 use consort_tls::{ReadHalf, Stream};
+use futures_util::future::OptionFuture;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
 use super::control::ControlLane;
 use super::outbound::connect;
-use super::{HANDSHAKE_TIMEOUT, Link, compression, configure_socket, folder_check, ping};
+use super::{HANDSHAKE_TIMEOUT, Link, compression, configure_socket, folder_check, ping, route};
 use crate::base::clock::monotonic_ms;
 use crate::base::planted;
 use crate::base::polled::Polled;
@@ -33,6 +35,7 @@ use crate::state::pubsub::Publication;
 
 const READ_BYTES: usize = 256 << 10;
 const CONTROL_READ_BYTES: usize = 8 << 10;
+const ACK_INTERVAL_MS: u64 = 100;
 /// The minimum interval between member list refreshes triggered by unknown peers.
 const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -41,11 +44,20 @@ const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn receive<S: Sink>(
     sink: &Rc<S>,
     stream: StdStream,
-    mut permit: PreAuthPermit,
+    permit: PreAuthPermit,
+) -> Option<(Stream, JoinRequest, PreAuthPermit)> {
+    accept(sink, TcpStream::from_std(stream).ok()?, Some(permit), None).await
+}
+
+/// A socket that a member has opened for another connection needs no permit.
+async fn accept<S: Sink>(
+    sink: &Rc<S>,
+    stream: TcpStream,
+    mut permit: Option<PreAuthPermit>,
+    relay: Option<NodeId>,
 ) -> Option<(Stream, JoinRequest, PreAuthPermit)> {
     let node = sink.node();
     let address = stream.peer_addr().map_or_else(|_| "?".to_string(), |address| address.to_string());
-    let stream = TcpStream::from_std(stream).ok()?;
     configure_socket(&stream).ok()?;
     let accepting = tokio::time::timeout(HANDSHAKE_TIMEOUT, async {
         let mut stream = handshake::accept_transport(stream, &node.context.config.tls).await?;
@@ -53,7 +65,7 @@ pub async fn receive<S: Sink>(
     });
     let introduced = tokio::select! {
         introduced = accepting => introduced,
-        () = permit.evicted() => {
+        Some(()) = OptionFuture::from(permit.as_mut().map(PreAuthPermit::evicted)) => {
             tracing::debug!(address, "too many pending peer handshakes");
             return None;
         }
@@ -62,8 +74,12 @@ pub async fn receive<S: Sink>(
         introduced.inspect_err(|_| tracing::debug!(address, "peer handshake timed out")).ok()??;
     let hello = match introduced {
         Ok(Incoming::Peer(hello)) => Rc::<Hello>::from(hello),
-        Ok(Incoming::MembersOnly) => return None,
-        Ok(Incoming::Join(request)) => return Some((stream, *request, permit)),
+        Ok(Incoming::MembersOnly(member)) => {
+            drop(permit);
+            let relayed = route::serve(&**sink, stream, member?, relay).await?;
+            return Box::pin(accept(sink, relayed, None, member)).await;
+        }
+        Ok(Incoming::Join(request)) => return Some((stream, *request, permit?)),
         Err(Rejection::WeAreWiped(denial)) => {
             node.fail_rejected(&address, &denial);
             return None;
@@ -87,8 +103,16 @@ pub async fn receive<S: Sink>(
     }
     sink.peers().record_address(&hello);
     let (reader, writer) = stream.into_split();
-    let control = Arc::new(ControlLane::new(writer));
-    let reason = read_frames(sink, reader, Some(control), hello.clone()).await.to_string();
+    let hop = relay.unwrap_or(hello.identity.node());
+    let control = Arc::new(ControlLane::new(writer, node.context.link_faults.for_peer(hop)));
+    let link = sink.peers().get(hello.identity.node());
+    link.iter().for_each(|link| link.replaced.notify_waiters());
+    let replaced = OptionFuture::from(link.as_ref().map(|link| link.replaced.notified()));
+    let reason = tokio::select! {
+        biased;
+        error = read_frames(sink, reader, Some(control), hello.clone(), hop) => error.to_string(),
+        Some(()) = replaced => "the peer has connected again".into(),
+    };
     tracing::info!(peer = hello.identity.name, reason, "inbound peer connection closed");
     sink.on_peer_lost(hello.identity.node());
     None
@@ -108,12 +132,14 @@ async fn refresh_members(sink: &impl Sink) {
     sink.peers().refreshing_members.store(false, Ordering::Release);
 }
 
-/// Reads one of a peer's lanes until it ends. For the data lane, `control` is its reverse direction.
+/// Reads one of a peer's lanes until it ends. For the data lane, `control` is its reverse direction. `hop` is
+/// the node at the other end of the socket.
 pub(super) async fn read_frames<S: Sink>(
     sink: &Rc<S>,
     stream: ReadHalf,
     control: Option<Arc<ControlLane>>,
     hello: Rc<Hello>,
+    hop: NodeId,
 ) -> io::Error {
     let read_bytes = if control.is_some() { READ_BYTES } else { CONTROL_READ_BYTES };
     let inbound = Rc::new(RefCell::new(Inbound {
@@ -125,6 +151,8 @@ pub(super) async fn read_frames<S: Sink>(
         read_bytes,
         buffer: BytesMut::with_capacity(read_bytes),
         fault: sink.node().context.link_faults.for_peer(hello.identity.node()),
+        hop_fault: sink.node().context.link_faults.for_peer(hop),
+        ack_at_ms: u64::MAX,
         delayed: Rc::default(),
         peers_version: sink.peers().version.load(Ordering::Acquire),
         last_forwards: Box::new([0; 256]),
@@ -146,6 +174,10 @@ struct Inbound<S> {
     read_bytes: usize,
     buffer: BytesMut,
     fault: Arc<LinkFault>,
+    /// A cut applies to one hop, and a delay to the peer on any route.
+    hop_fault: Arc<LinkFault>,
+    /// When to acknowledge data next; never, until the peer asks.
+    ack_at_ms: u64,
     delayed: Rc<DelayQueue>,
     peers_version: u64,
     /// The highest sequence forwarded by each shard of the peer. A busy worker refuses forwards without its
@@ -204,8 +236,9 @@ impl<S: Sink> Inbound<S> {
         folder_check::check_sender(node, &self.hello)?;
         node.context.stats.peer_bytes_in.add(count as u64);
         self.link.iter().for_each(|link| link.received_bytes.add(count as u64));
+        let now_ms = monotonic_ms();
         if let (Some(link), Some(_)) = (&self.link, &self.control) {
-            link.received_ms.store(monotonic_ms(), Ordering::Relaxed);
+            link.received_ms.store(now_ms, Ordering::Relaxed);
             link.traffic_bytes.fetch_add(count as u64, Ordering::Relaxed);
         }
         while let Some(frame) = next_frame(&mut self.buffer)? {
@@ -218,28 +251,56 @@ impl<S: Sink> Inbound<S> {
                 self.on_frame(frame)?;
             }
         }
+        if let Some(control) =
+            self.control.as_ref().filter(|_| now_ms >= self.ack_at_ms && !self.hop_fault.drops_incoming())
+        {
+            self.ack_at_ms = now_ms + ACK_INTERVAL_MS;
+            control.push(&ping::Frame::Ack.encode());
+        }
         Ok(())
     }
 
+    /// Handles a frame about the connection itself.
+    fn on_route_frame(&mut self, frame: &ping::Frame) {
+        let Some(link) = self.link.clone().filter(|_| !self.hop_fault.drops_incoming()) else { return };
+        match (frame, &self.control) {
+            (ping::Frame::AckRequest, Some(_)) => self.ack_at_ms = 0,
+            (ping::Frame::Ack, None) => link.selector.lock().on_heard(self.sink.node().clock.time()),
+            (ping::Frame::CallBack, None) => {
+                let sink = self.sink.clone();
+                tokio::task::spawn_local(async move {
+                    accept(&sink, route::call_back(&*sink, &link).await?, None, None).await
+                });
+            }
+            _ => {}
+        }
+    }
+
     fn on_frame(&mut self, frame: Bytes) -> io::Result<()> {
-        let Inbound { sink, hello, fault, delayed, last_forwards, .. } = self;
+        let Inbound { sink, hello, fault, hop_fault, delayed, last_forwards, .. } = self;
         let received = match frame.first() {
             Some(&PUBLISH_TAG) => {
                 if let Some(published) =
-                    Publication::decode(frame.slice(1..)).filter(|_| !fault.drops_incoming())
+                    Publication::decode(frame.slice(1..)).filter(|_| !hop_fault.drops_incoming())
                 {
                     sink.on_publication(&published);
                 }
                 return Ok(());
             }
             Some(&script_exchange::FRAME_TAG) => {
-                if !fault.drops_incoming() {
+                if !hop_fault.drops_incoming() {
                     script_exchange::on_frame(&**sink, hello.identity.node(), &frame[1..]);
                 }
                 return Ok(());
             }
             Some(&folder_check::MARK_TAG) => return folder_check::on_mark(sink.node(), hello, &frame[1..]),
-            Some(&ping::TAG) => Received::Ping(ping::Frame::decode(&frame[1..])?),
+            Some(&ping::TAG) => match ping::Frame::decode(&frame[1..])? {
+                frame @ (ping::Frame::AckRequest | ping::Frame::Ack | ping::Frame::CallBack) => {
+                    self.on_route_frame(&frame);
+                    return Ok(());
+                }
+                frame => Received::Ping(frame),
+            },
             _ => Received::Message(
                 wire::decode(frame)
                     .map_err(|wire::Malformed(reason)| io::Error::new(io::ErrorKind::InvalidData, reason))?,
@@ -253,7 +314,7 @@ impl<S: Sink> Inbound<S> {
             }
             *last = sequence;
         }
-        match (fault.drops_incoming(), fault.total_delay_ms()) {
+        match (hop_fault.drops_incoming(), fault.total_delay_ms()) {
             (true, _) => {}
             (false, 0) if delayed.is_empty() => received.deliver(&**sink, hello),
             (false, delay_ms) => delayed.put(sink, hello, received, delay_ms),

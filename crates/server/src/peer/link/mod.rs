@@ -2,7 +2,8 @@
 //!
 //! Every node dials every other, sends on the connections it dialed ([`outbound`]) and receives on those it
 //! accepted ([`inbound`]). Messages may be lost: one that is sent without a connection, or to a full queue,
-//! is dropped and counted. The reverse direction of each connection is the [`control`] lane.
+//! is dropped and counted. The reverse direction of each connection is the [`control`] lane. A connection
+//! takes another [`route`] while the direct one fails.
 //!
 //! Worker 0 owns the sockets. Each worker encodes a batch's messages into one buffer per peer ([`Outbox`])
 //! and passes it to the peer's [`Link`], which writes it at once if its queue is empty.
@@ -14,6 +15,8 @@ mod inbound;
 mod outbound;
 mod ping;
 mod round_trip;
+mod route;
+mod route_watch;
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,12 +25,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
-use consort_core::NodeId;
+use consort_core::{NodeId, Time};
 use consort_replication::contract::wire::{self, Message};
+use consort_replication::model::route::RouteSelector;
 use consort_replication::model::runs::Mark;
 use consort_tls::{Stream, WriteHalf};
 use tokio::net::TcpStream;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 pub use self::inbound::receive;
 pub use self::outbound::{probe_version, run_links};
@@ -78,7 +82,14 @@ pub struct Link {
     notify: Notify,
     /// Signals that a process of the peer has connected, which may not be the one that was dialed.
     admitted: Notify,
+    /// Ends the peer's earlier inbound connection, which a cut would leave open for seconds.
+    replaced: Notify,
+    selector: Mutex<RouteSelector>,
+    /// The dials that wait for the peer to call back.
+    awaited_calls: Mutex<Vec<oneshot::Sender<TcpStream>>>,
     fault: Arc<LinkFault>,
+    /// The fault of the outbound connection's first hop, which may lead to a relay.
+    hop_fault: RwLock<Arc<LinkFault>>,
     control: Mutex<Weak<control::ControlLane>>,
     /// Whether control messages take the control lane.
     separates_control: AtomicBool,
@@ -116,6 +127,10 @@ impl Link {
             queue: Mutex::default(),
             notify: Notify::new(),
             admitted: Notify::new(),
+            replaced: Notify::new(),
+            selector: Mutex::new(RouteSelector::new(Time::default())),
+            awaited_calls: Mutex::default(),
+            hop_fault: RwLock::new(fault.clone()),
             fault,
             control: Mutex::default(),
             separates_control: AtomicBool::new(false),
@@ -129,7 +144,7 @@ impl Link {
     }
 
     fn is_usable(&self) -> bool {
-        self.connected.load(Ordering::Acquire) && !self.fault.drops_outgoing()
+        self.connected.load(Ordering::Acquire) && !self.hop_fault.read().drops_outgoing()
     }
 
     fn count_sent(&self, bytes: usize, stats: &Stats) {
@@ -513,6 +528,10 @@ fn hexadecimal(id: NodeId) -> String {
 pub(super) async fn open(address: &Address, tls: &Tls) -> io::Result<Stream> {
     let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
     configure_socket(&stream)?;
+    start_tls(stream, address, tls).await
+}
+
+async fn start_tls(stream: TcpStream, address: &Address, tls: &Tls) -> io::Result<Stream> {
     if tls.dials(Port::Peer) { tls.connect_to_node(stream, &address.host).await } else { Ok(stream.into()) }
 }
 

@@ -8,15 +8,19 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use consort_replication::Version;
+use consort_replication::model::route::Route;
 use consort_tls::{Stream, WriteHalf};
 use tokio::io::AsyncWriteExt;
 
 use super::inbound::read_frames;
-use super::{HANDSHAKE_TIMEOUT, Link, folder_check, hexadecimal, open, recycle};
+use super::route_watch::until_rerouted;
+use super::{HANDSHAKE_TIMEOUT, Link, folder_check, hexadecimal, open, recycle, route};
 use crate::base::random;
 use crate::base::stats::Stats;
+use crate::config::Address;
 use crate::peer::handshake::{Hello, Rejection};
 use crate::peer::{Sink, handshake};
+use crate::state::fitness::describe_route;
 use crate::state::or_fail;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
@@ -42,38 +46,70 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
     let node = sink.node();
     let mut backoff = MIN_BACKOFF;
     let mut last_reason = String::new();
+    link.selector.lock().on_heard(node.clock.time());
     for attempt in 0.. {
         if link.closed.load(Ordering::Acquire) {
             return;
         }
-        let connected = connect(&*sink, &link, attempt, false).await;
+        let route = link.selector.lock().route();
+        let connecting = async {
+            match route {
+                Route::Direct => connect(&*sink, &link, attempt, false).await,
+                _ => route::connect_indirectly(&*sink, &link, route, false).await,
+            }
+        };
+        let connected = tokio::select! {
+            biased;
+            () = until_rerouted(&sink, &link) => continue,
+            connected = connecting => connected,
+        };
+        let may_stop = route != Route::Reverse;
         link.has_answered.fetch_or(!matches!(connected, Err(Rejection::Network(_))), Ordering::AcqRel);
         let checked = async {
             let (mut stream, hello) = connected?;
-            folder_check::dial(node, &mut stream, &hello).await.map(|()| (stream, hello))
+            folder_check::dial(node, &mut stream, &hello, may_stop).await.map(|()| (stream, hello))
         };
         match checked.await {
             Ok((stream, hello)) => {
                 backoff = MIN_BACKOFF;
                 last_reason.clear();
                 node.context.stats.peer_connects.add(1);
+                let hop = if let Route::Via(relay) = route { relay } else { link.id };
+                *link.hop_fault.write() = node.context.link_faults.for_peer(hop);
+                link.selector.lock().on_heard(node.clock.time());
+                node.context.cluster.set_route(link.id, route);
                 link.reset();
                 link.connected.store(true, Ordering::Release);
                 node.context.cluster.set_alive(link.id, true);
                 tracing::info!(peer = link.name, id = %hexadecimal(link.id), "connected");
+                if let Some(text) = describe_route(&node.context.cluster.state(), link.id, route) {
+                    tracing::warn!("{text}");
+                }
+                let mut is_rerouted = false;
+                // Later it could wait behind seconds of data.
+                if node.version.get() >= Version::V3 {
+                    link.push_now(&super::ping::Frame::AckRequest.encode());
+                }
                 let (reader, writer) = stream.into_split();
                 let error = tokio::select! {
                     biased;
                     error = send(writer, &link, &node.context.stats) => error,
-                    error = read_frames(&sink, reader, None, Rc::new(hello.clone())) => error,
+                    error = read_frames(&sink, reader, None, Rc::new(hello.clone()), hop) => error,
                     error = folder_check::superseded(node, &link, &hello) => error,
+                    () = until_rerouted(&sink, &link) => {
+                        is_rerouted = true;
+                        io::Error::other("the link changes its route")
+                    }
                 };
                 link.connected.store(false, Ordering::Release);
-                node.context.cluster.set_alive(link.id, false);
                 sink.on_peer_lost(link.id);
                 tracing::info!(peer = link.name, %error, "connection lost");
+                // The peer has just answered a probe, so clients are not told that it is down.
+                if is_rerouted {
+                    continue;
+                }
             }
-            Err(Rejection::WeAreWiped(denial)) => {
+            Err(Rejection::WeAreWiped(denial)) if may_stop => {
                 node.fail_rejected(&format!("node '{}'", link.name), &denial);
             }
             Err(rejection) => {
@@ -84,6 +120,10 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
                 }
             }
         }
+        if node.context.cluster.state().connected.contains(&link.id) {
+            node.context.cluster.set_alive(link.id, false);
+        }
+        link.selector.lock().on_closed(node.clock.time());
         tokio::time::sleep(jittered(backoff)).await;
         backoff = (backoff * 2).min(MAX_BACKOFF);
     }
@@ -102,21 +142,31 @@ pub(super) async fn connect(
     let address =
         link.address(attempt).ok_or_else(|| Rejection::Network("the peer's address is unknown".into()))?;
     let attempt = async {
-        let mut stream = open(&address, &sink.node().context.config.tls).await?;
-        let hello = handshake::dial(&mut stream, sink.node(), sink.peers(), &link.name, probe_only).await?;
-        match hello.identity.node() == link.id {
-            true => Ok((stream, hello)),
-            false => Err(Rejection::WeRefused(format!(
-                "the node '{}' at {address} has id {}, not {}",
-                link.name,
-                hexadecimal(hello.identity.node()),
-                hexadecimal(link.id)
-            ))),
-        }
+        let stream = open(&address, &sink.node().context.config.tls).await?;
+        introduce(sink, link, stream, &address, probe_only).await
     };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt).await {
         Ok(result) => result,
         Err(_) => Err(Rejection::Network(format!("handshake with {address} timed out"))),
+    }
+}
+
+pub(super) async fn introduce(
+    sink: &impl Sink,
+    link: &Link,
+    mut stream: Stream,
+    address: &Address,
+    probe_only: bool,
+) -> Result<(Stream, Hello), Rejection> {
+    let hello = handshake::dial(&mut stream, sink.node(), sink.peers(), &link.name, probe_only).await?;
+    match hello.identity.node() == link.id {
+        true => Ok((stream, hello)),
+        false => Err(Rejection::WeRefused(format!(
+            "the node '{}' at {address} has id {}, not {}",
+            link.name,
+            hexadecimal(hello.identity.node()),
+            hexadecimal(link.id)
+        ))),
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use consort_core::NodeId;
-use consort_raft::distance::Distances;
+use consort_raft::distance::{Distances, allowance};
 use consort_replication::Version;
 use serde::{Deserialize, Serialize};
 
@@ -51,10 +51,16 @@ pub enum Frame {
     /// The sender's measured round trips in microseconds, for estimates of latency. Unlike distances, they
     /// include short links.
     RoundTrips(Vec<(NodeId, u32)>),
+    /// From cluster version 3 on: asks the receiver to acknowledge this connection's data from now on.
+    AckRequest,
+    /// Data has just arrived on this connection.
+    Ack,
+    /// The sender cannot dial the receiver, and asks it to open a connection for that.
+    CallBack,
 }
 
 impl Frame {
-    fn encode(&self) -> BytesMut {
+    pub fn encode(&self) -> BytesMut {
         let body = postcard::to_extend(self, vec![TAG]).expect("numbers can always be encoded");
         header(&body).iter().chain(&body).collect()
     }
@@ -73,6 +79,13 @@ pub struct Measurements {
     /// When the peer last received a byte on the data lane.
     delivered_at: Option<Duration>,
     distances: BTreeMap<NodeId, Duration>,
+}
+
+impl Link {
+    /// The time to add to a wait for this peer.
+    pub(super) fn allowance(&self) -> Duration {
+        allowance(self.measurements.lock().round_trip.distance().unwrap_or_default())
+    }
 }
 
 /// The contents of this node's pongs.
@@ -107,7 +120,7 @@ pub fn on_frame(sink: &impl Sink, link: &Link, frame: Frame) {
             measurements.delivered_at = now.checked_sub(Duration::from_millis(idle_ms));
             measurements.distances = distances.into_iter().map(|(node, ms)| (node, millis(ms))).collect();
         }
-        Frame::KeepAlive => {}
+        Frame::KeepAlive | Frame::AckRequest | Frame::Ack | Frame::CallBack => {}
         Frame::RoundTrips(row) => {
             let row = row.into_iter().map(|(node, us)| (node, Duration::from_micros(us.into()))).collect();
             sink.node().context.cluster.state().links.lock().set_round_trips(link.id, row);

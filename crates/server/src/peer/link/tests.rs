@@ -173,7 +173,10 @@ async fn heartbeats_to_a_distant_peer_overtake_data_and_appends_do_not() {
     use consort_raft::Message::{Append, Heartbeat};
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let lane = Arc::new(control::ControlLane::new(Stream::from(listener.accept().await.unwrap().0).writer));
+    let lane = Arc::new(control::ControlLane::new(
+        Stream::from(listener.accept().await.unwrap().0).writer,
+        Arc::default(),
+    ));
     let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
     let link = link_to_n2(&peers);
     link.connected.store(true, Ordering::Release);

@@ -21,6 +21,8 @@ use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::status::PartitionStatus;
 use consort_replication::merged::leaderless::hints::HintsStatus;
 use consort_replication::model::cluster_clock::ClockStatus;
+use consort_replication::model::fitness::Cause;
+use consort_replication::model::route::Route;
 
 use crate::base::sync::Mutex;
 use crate::config::Address;
@@ -57,6 +59,12 @@ pub struct ClusterState {
     pub hints: BTreeMap<usize, Vec<HintsStatus>>,
     /// By worker: the silent nodes and how long each had been silent at the last update.
     pub silent: BTreeMap<usize, BTreeMap<NodeId, Duration>>,
+    /// By worker: the unfit nodes.
+    pub unfit_by_worker: BTreeMap<usize, BTreeMap<NodeId, Cause>>,
+    /// The route of each link's latest connection.
+    pub routes: BTreeMap<NodeId, Route>,
+    /// When the first link connected.
+    pub linked_at: Option<Time>,
     /// By worker: how the wall clock compares with the peers'.
     pub clocks: BTreeMap<usize, ClockStatus>,
     /// The memory of the keyspaces that have a limit, by prefix and over the whole cluster.
@@ -125,6 +133,16 @@ impl ClusterState {
                 self.silent.values().map(|silent| silent.get(node).copied()).collect();
             Some((*node, per_worker?.into_iter().min()?))
         })
+    }
+
+    pub fn unfit(&self) -> BTreeMap<NodeId, Cause> {
+        self.unfit_by_worker.values().flatten().map(|(node, cause)| (*node, *cause)).collect()
+    }
+
+    /// The connected peers that this node cannot dial directly.
+    pub fn indirect_routes(&self) -> impl Iterator<Item = (NodeId, Route)> {
+        let routes = self.routes.iter().map(|(node, route)| (*node, *route));
+        routes.filter(|(node, route)| *route != Route::Direct && self.is_alive(*node))
     }
 
     /// How the wall clock compares with the peers'. All workers receive the same heartbeats, but their
@@ -313,6 +331,9 @@ impl ClusterView {
             groups,
             hints: BTreeMap::new(),
             silent: BTreeMap::new(),
+            unfit_by_worker: BTreeMap::new(),
+            routes: BTreeMap::new(),
+            linked_at: None,
             clocks: BTreeMap::new(),
             keyspace_usage: BTreeMap::new(),
             links: Arc::default(),
@@ -381,6 +402,21 @@ impl ClusterView {
     pub fn set_silent(&self, worker: usize, silent: BTreeMap<NodeId, Duration>) {
         self.change(|state| {
             state.silent.insert(worker, silent);
+            false
+        });
+    }
+
+    pub fn set_unfit(&self, worker: usize, unfit: BTreeMap<NodeId, Cause>) {
+        self.change(|state| {
+            state.unfit_by_worker.insert(worker, unfit);
+            false
+        });
+    }
+
+    pub fn set_route(&self, peer: NodeId, route: Route) {
+        self.change(|state| {
+            state.routes.insert(peer, route);
+            state.linked_at.get_or_insert(state.updated_at);
             false
         });
     }

@@ -54,6 +54,17 @@ fn tools_find_the_ca_of_a_dev_cluster() {
 }
 
 #[test]
+fn cut_link_is_relayed_with_tls_between_its_ends() {
+    let mut site = Site::new("tls-relay", 3);
+    (1..=3).for_each(|node| site.start(node, "development.faults=yes"));
+    site.wait_for(1, "SET k before", "OK");
+    site.wait_for(1, "CONSORT FAULT CUT n2", "OK");
+    site.wait_for_log(1, "node n1 reaches n2 only through n3");
+    site.wait_for_log(2, "node n2 reaches n1 only through n3");
+    (1..=3).for_each(|node| site.wait_for(node, &format!("SET k {node}"), "OK"));
+}
+
+#[test]
 fn certificates_log_in_enabled_users() {
     let mut site = Site::new("tls-users", 1);
     for line in ["client default", "client alice", "ca --dir other", "client alice --dir other"] {

@@ -1,0 +1,175 @@
+//! Fitness: whether a node that is up can do its work.
+//!
+//! Each shard reports its [`Condition`] with its heartbeats while there is anything to report. A node is as
+//! fit as its worst shard. Work moves away from an unfit node only to one that does much better, so nothing
+//! moves when all nodes suffer alike. Fitness affects availability alone; no guarantee rests on it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use consort_core::{NodeId, Time};
+
+/// A node does much better than an unfit one if its delays are shorter by this factor.
+pub(crate) const MUCH_BETTER_FACTOR: u32 = 4;
+/// Outlasts the stalls of a starved node.
+const REPORT_TTL: Duration = Duration::from_secs(4);
+/// The watchdog does not report that a worker runs again.
+const STUCK_TTL: Duration = Duration::from_millis(500);
+/// After its second failure a node regains leaderships only once it has worked for this long. The time
+/// doubles with each further failure.
+const FIRST_HOLD_DOWN: Duration = Duration::from_secs(8);
+const MAX_HOLD_DOWN: Duration = Duration::from_secs(120);
+/// Failures are forgotten this long after their hold-down.
+const FAILURE_TTL: Duration = Duration::from_secs(60);
+/// Signs of failure that are closer together belong to one failure.
+const SAME_FAILURE: Duration = Duration::from_millis(400);
+
+consort_core::enum_with_all! {
+    /// Why a node is unfit. The order is part of the peer format.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum Cause {
+        DiskSlow,
+        /// A worker often waits for the processor.
+        Starved,
+        DiskStalled,
+        DiskFull,
+        /// It hears no majority.
+        Isolated,
+        /// A worker is blocked, or busy beyond the limit.
+        Stuck,
+    }
+}
+
+impl Cause {
+    pub fn name(self) -> &'static str {
+        match self {
+            Cause::DiskSlow => "disk-slow",
+            Cause::Starved => "starved",
+            Cause::DiskStalled => "disk-stalled",
+            Cause::DiskFull => "disk-full",
+            Cause::Isolated => "isolated",
+            Cause::Stuck => "stuck",
+        }
+    }
+
+    /// Whether requests may wait there for ever.
+    pub(crate) fn blocks_requests(self) -> bool {
+        !matches!(self, Cause::DiskSlow | Cause::Starved)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Condition {
+    /// `None` if it is fit.
+    pub cause: Option<Cause>,
+    /// The longest recent wait for the disk or the processor.
+    pub delay_ms: u32,
+}
+
+impl Condition {
+    pub const fn stopped(cause: Cause) -> Condition {
+        Condition { cause: Some(cause), delay_ms: u32::MAX }
+    }
+
+    fn is_much_worse_than(self, other: Condition) -> bool {
+        self.cause.is_some() && self.delay_ms / MUCH_BETTER_FACTOR >= other.delay_ms
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Failures {
+    count: u32,
+    last_at: Time,
+}
+
+impl Failures {
+    fn hold_down(self) -> Duration {
+        let doubled =
+            |times: u32| FIRST_HOLD_DOWN.saturating_mul(2u32.saturating_pow(times)).min(MAX_HOLD_DOWN);
+        self.count.checked_sub(2).map_or(Duration::ZERO, doubled)
+    }
+}
+
+/// One shard's view of the nodes, including its own.
+#[derive(Debug, Default)]
+pub(crate) struct FitnessView {
+    /// By node and shard, with the time at which each expires.
+    reports: BTreeMap<(NodeId, u8), (Condition, Time)>,
+    failures: BTreeMap<NodeId, Failures>,
+    /// The nodes that have just lost a leadership, and when.
+    deposed: BTreeMap<NodeId, Time>,
+}
+
+impl FitnessView {
+    pub fn record(&mut self, node: NodeId, shard: u8, condition: Condition, now: Time) {
+        let ttl = if condition.cause == Some(Cause::Stuck) { STUCK_TTL } else { REPORT_TTL };
+        match condition == Condition::default() {
+            true => self.reports.remove(&(node, shard)),
+            false => self.reports.insert((node, shard), (condition, now + ttl)),
+        };
+    }
+
+    /// Records that a node is silent or unfit.
+    pub fn record_failure(&mut self, node: NodeId, now: Time) {
+        let failures = self.failures.entry(node).or_insert(Failures { count: 1, last_at: now });
+        failures.count += u32::from(now.since(failures.last_at) >= SAME_FAILURE);
+        failures.last_at = now;
+    }
+
+    pub fn on_deposed(&mut self, node: NodeId, now: Time) {
+        self.deposed.insert(node, now);
+    }
+
+    /// A silence that is too short for suspicion is a failure if it has cost the node a leadership.
+    pub fn record_short_outages(&mut self, resumed_at: impl Fn(NodeId) -> Time, now: Time) {
+        self.deposed.retain(|_, at| now.since(*at) < SAME_FAILURE);
+        let was_silent = |node: &NodeId| now.since(resumed_at(*node)) < SAME_FAILURE;
+        for node in Vec::from_iter(self.deposed.keys().copied().filter(was_silent)) {
+            self.record_failure(node, now);
+        }
+    }
+
+    /// For a node that has restarted, which is how operators repair one.
+    pub fn forget(&mut self, node: NodeId) {
+        self.reports.retain(|(other, _), _| *other != node);
+        self.failures.remove(&node);
+    }
+
+    pub fn expire(&mut self, now: Time) {
+        self.reports.retain(|_, (_, until)| now < *until);
+        self.failures.retain(|_, failures| now < failures.last_at + failures.hold_down() + FAILURE_TTL);
+    }
+
+    pub fn condition(&self, node: NodeId) -> Condition {
+        let shards = self.reports.range((node, 0)..=(node, u8::MAX)).map(|(_, (condition, _))| condition);
+        shards.fold(Condition::default(), |worst, shard| Condition {
+            cause: worst.cause.max(shard.cause),
+            delay_ms: worst.delay_ms.max(shard.delay_ms),
+        })
+    }
+
+    pub fn unfit(&self) -> BTreeMap<NodeId, Cause> {
+        self.reports.keys().filter_map(|(node, _)| Some((*node, self.condition(*node).cause?))).collect()
+    }
+
+    /// Whether `node` is unfit and `other`, if it is up, does much better.
+    pub fn is_worse(&self, node: NodeId, other: NodeId) -> bool {
+        self.condition(node).is_much_worse_than(self.condition(other))
+    }
+
+    /// Whether a node is fit, and has been for its hold-down time or for `at_most`.
+    pub fn is_stable(&self, node: NodeId, at_most: Duration, now: Time) -> bool {
+        let has_waited = |failures: &Failures| now >= failures.last_at + failures.hold_down().min(at_most);
+        self.condition(node).cause.is_none() && self.failures.get(&node).is_none_or(has_waited)
+    }
+
+    /// Removes the nodes that are worse than another one.
+    pub fn retain_fit(&self, nodes: &mut Vec<NodeId>) {
+        if self.reports.is_empty() {
+            return;
+        }
+        if let Some(best) = nodes.iter().copied().min_by_key(|node| self.condition(*node).delay_ms) {
+            nodes.retain(|node| *node == best || !self.is_worse(*node, best));
+        }
+    }
+}

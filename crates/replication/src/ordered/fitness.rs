@@ -1,0 +1,81 @@
+//! Takes a leadership away from an [unfit](crate::model::fitness) node, without a write to that node's disk.
+//!
+//! The leader first tries a transfer, which loses nothing. If that fails, an elected leader steps down, and
+//! the replicas of a primary ask the catalogue for a failover.
+
+use std::time::Duration;
+
+use consort_core::{NodeId, Time, planted};
+use consort_raft::Bug;
+use consort_raft::distance::allowance;
+
+use super::Replica;
+use crate::model::fitness::{Cause, FitnessView};
+
+/// The time for a transfer doubles at most this often.
+const MAX_DOUBLINGS: u32 = 6;
+
+/// The terms that an unfit node has led since all members were last fit.
+#[derive(Debug, Default)]
+pub(super) struct UnfitTerms {
+    /// The latest one, and when its leader was found unfit.
+    latest: Option<(u64, Time)>,
+    earlier: u32,
+}
+
+impl UnfitTerms {
+    /// Returns for how long the leader of `term` has been known to be unfit.
+    fn observe(&mut self, term: u64, now: Time) -> Duration {
+        self.earlier += u32::from(self.latest.take_if(|(latest, _)| *latest != term).is_some());
+        now.since(self.latest.get_or_insert((term, now)).1)
+    }
+}
+
+impl Replica {
+    pub fn set_in_contact(&mut self, is_in_contact: bool) {
+        self.raft.fitness_mut().is_out_of_contact = !is_in_contact;
+    }
+
+    /// Returns true if the replica may have something to do.
+    pub fn follow_fitness(&mut self, view: &FitnessView, is_up: &dyn Fn(NodeId) -> bool, now: Time) -> bool {
+        let me = self.options.node;
+        let can_relieve = |unfit, node| (node == me || is_up(node)) && view.is_worse(unfit, node);
+        let is_unfit = self.raft.could_continue_with(|node| can_relieve(me, node));
+        let mut unfit_members = self.raft.membership().members();
+        unfit_members.retain(|node| view.is_worse(*node, me));
+        if !is_unfit && unfit_members.is_empty() {
+            self.unfit_terms = UnfitTerms::default();
+        }
+        let fitness = self.raft.fitness_mut();
+        (fitness.is_unfit, fitness.unfit_members) = (is_unfit, unfit_members);
+        if self.is_loading() || planted!(self.options.raft, Bug::UnfitLeaderStays) {
+            return false;
+        }
+        if self.raft.is_leader() && view.condition(me).cause == Some(Cause::Isolated) {
+            self.raft.resume_heartbeats(now);
+            return true;
+        }
+        let leader = self.raft.group().map(|group| group.configuration.primary).or(self.raft.leader());
+        let Some(leader) =
+            leader.filter(|leader| self.raft.could_continue_with(|node| can_relieve(*leader, node)))
+        else {
+            return false;
+        };
+        let unfit_for = self.unfit_terms.observe(self.raft.term(), now);
+        // An unfit node that leads again had the longest log, and needs time to pass it on.
+        let transfer_time = (self.options.raft.election_timeout + allowance(self.raft.round_trip()))
+            * (1 << self.unfit_terms.earlier.min(MAX_DOUBLINGS));
+        match (leader == me, unfit_for < transfer_time) {
+            (true, true) => {
+                self.leadership.transfer_to_best(&mut self.raft, now, &|node| can_relieve(me, node))
+            }
+            (true, false) => self.raft.resign(now),
+            (false, false) if self.raft.is_appointed() && self.raft.is_in_sync() => {
+                self.raft.request_failover(now)
+            }
+            // A quiesced follower would not notice that the leader's worker has stopped.
+            (false, _) => self.raft.suspect(leader, now),
+        }
+        true
+    }
+}

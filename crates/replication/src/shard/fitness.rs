@@ -1,0 +1,121 @@
+//! Reports this shard's [fitness](crate::model::fitness), and moves work away from unfit nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use consort_core::{NodeId, Now, PartitionId, Time, planted};
+use consort_raft::Bug;
+
+use super::Shard;
+use super::condition::ConditionMeter;
+use crate::contract::outbox::Work;
+use crate::contract::wire::Message;
+use crate::model::fitness::{Cause, Condition};
+use crate::model::version::Version;
+
+/// The end of a condition is repeated for this long, since some peers get a heartbeat only once a second.
+const REPEAT_RECOVERY_FOR: Duration = Duration::from_millis(1200);
+/// How long a request may wait for a failed node once another one serves its group.
+const ABANDON_AFTER: Duration = Duration::from_millis(1200);
+
+#[derive(Debug, Default)]
+pub(super) struct OwnFitness {
+    pub meter: ConditionMeter,
+    reports_until: Time,
+    /// Whether the replicas were last told of an unfit node.
+    knew_unfit: bool,
+}
+
+impl Shard {
+    /// The unfit nodes that a live node could relieve, and this one if it is isolated.
+    pub fn unfit(&self, now: Time) -> BTreeMap<NodeId, Cause> {
+        let (view, me) = (&self.outbox.fitness, self.options.node);
+        let live =
+            || self.placement.members.iter().filter(|node| **node == me || self.peers.is_alive(**node, now));
+        let mut unfit = view.unfit();
+        unfit.retain(|node, cause| {
+            (*node, *cause) == (me, Cause::Isolated) || live().any(|other| view.is_worse(*node, *other))
+        });
+        unfit
+    }
+
+    /// Runs with each round of heartbeats, which was `late` and found these nodes `silent`.
+    pub(super) fn review_fitness(&mut self, late: Duration, silent: &[NodeId], now: Now) {
+        self.fitness.meter.on_late_timer(late, now.time);
+        if self.placement.version >= Version::V3 {
+            self.report_condition(now.time);
+        }
+        let view = &mut self.outbox.fitness;
+        view.expire(now.time);
+        view.record_short_outages(|node| self.peers.resumed_at(node), now.time);
+        let unfit = view.unfit();
+        let was_up = |node: &&NodeId| self.peers.has_been_heard(**node);
+        unfit
+            .keys()
+            .chain(silent.iter().filter(was_up))
+            .for_each(|node| view.record_failure(*node, now.time));
+        if std::mem::replace(&mut self.fitness.knew_unfit, !unfit.is_empty()) || !unfit.is_empty() {
+            let is_up = |node| self.peers.is_responsive(node, now.time);
+            for (partition, replica) in self.replicas.all_ordered_mut() {
+                if replica.follow_fitness(view, &is_up, now.time) {
+                    self.schedule.touch(partition);
+                }
+            }
+        }
+        let is_blocked =
+            |node: &NodeId| unfit[node].blocks_requests() && view.is_worse(*node, self.options.node);
+        let failed: Vec<NodeId> =
+            unfit.keys().copied().filter(is_blocked).chain(silent.iter().copied()).collect();
+        if !failed.is_empty() {
+            self.abandon_forwards(&failed, now.time);
+            self.replicas.all_merged_mut().for_each(|(_, replica)| replica.avoid_donors(&failed, now.time));
+        }
+    }
+
+    fn report_condition(&mut self, now: Time) {
+        let (me, shard) = (self.options.node, self.options.shard_index);
+        let mut condition = self.fitness.meter.condition(now);
+        if self.peers.is_isolated(self.peers_for_majority(), now) {
+            condition = Condition::stopped(Cause::Isolated);
+        } else if self.disk_full {
+            condition = Condition::stopped(Cause::DiskFull);
+        }
+        self.outbox.fitness.record(me, shard, condition, now);
+        if condition != Condition::default() {
+            self.fitness.reports_until = now + REPEAT_RECOVERY_FOR;
+        }
+        if now < self.fitness.reports_until && !planted!(self.options.raft, Bug::FitnessNotCompared) {
+            let other_shards = (self.options.shard_count > 1).then_some(me);
+            for node in self.peers.heartbeat_recipients().chain(other_shards) {
+                self.outbox.send(node, Message::Fitness { shard, condition });
+            }
+        }
+    }
+
+    /// The fewest peers that a node hears if it is on the side of the catalogue's majority.
+    fn peers_for_majority(&self) -> usize {
+        self.placement.catalogue.len() / 2
+    }
+
+    /// Whether this node may blame others for their silence.
+    pub(super) fn is_in_contact(&self, now: Time) -> bool {
+        self.peers.is_in_contact(self.peers_for_majority(), now)
+            || planted!(self.options.raft, Bug::DeafPrimaryExpels)
+    }
+
+    /// A connection's later requests wait behind these, so they must not run to their deadlines.
+    fn abandon_forwards(&mut self, failed: &[NodeId], now: Time) {
+        let sent_before = now - (ABANDON_AFTER + self.allowance());
+        let (placement, replicas) = (&self.placement, &self.replicas);
+        let is_replaced = |partition: PartitionId, node: NodeId| match placement.groups.get(&partition) {
+            Some(group) => group.configuration.primary != node,
+            None => replicas
+                .ordered(partition)
+                .is_none_or(|replica| replica.leader().is_some_and(|leader| leader != node)),
+        };
+        let is_hopeless = |partition, to, work: &Work| {
+            failed.contains(&to) && Shard::target_node(&work.call).is_none() && is_replaced(partition, to)
+        };
+        self.forwards.abandon(is_hopeless, sent_before, now, &mut self.outbox);
+    }
+}

@@ -1,0 +1,44 @@
+//! The choice of a link's route, over time.
+
+use std::time::Duration;
+
+use consort_core::{NodeId, Time};
+use consort_replication::model::route::{Action, POLL_INTERVAL, Route, RouteSelector};
+
+/// Returns each change of route in a minute, with its second. `works` gets the milliseconds since the start.
+fn changes(works: impl Fn(Route, u128) -> bool) -> Vec<(u64, Route)> {
+    let (mut selector, mut changes) = (RouteSelector::new(Time(0)), Vec::new());
+    for elapsed in (0..1200).map(|poll| POLL_INTERVAL * poll) {
+        let (now, works) = (Time(0) + elapsed, |route: &Route| works(*route, elapsed.as_millis()));
+        if works(&selector.route()) {
+            selector.on_heard(now);
+        }
+        match selector.poll(Duration::ZERO, || (1..=7).map(NodeId).collect(), now) {
+            Some(Action::Probe(routes)) => {
+                routes.into_iter().filter(works).for_each(|route| selector.on_probe_answered(route, now))
+            }
+            Some(Action::Reconnect) => changes.push((elapsed.as_secs(), selector.route())),
+            None => {}
+        }
+    }
+    changes
+}
+
+#[test]
+fn connection_to_a_paused_peer_is_kept() {
+    assert_eq!(changes(|_, ms| !(1000..9000).contains(&ms)), []);
+}
+
+#[test]
+fn best_working_route_is_taken() {
+    assert_eq!(changes(|route, _| route != Route::Direct), [(0, Route::Reverse)]);
+    for relay in (1..=7).map(|node| Route::Via(NodeId(node))) {
+        assert!(matches!(changes(|route, _| route == relay)[..], [(0..=1, route)] if route == relay));
+    }
+}
+
+#[test]
+fn flapping_link_is_retried_once() {
+    let routes = changes(|route, ms| route != Route::Direct || ms % 10_000 >= 3000);
+    assert_eq!(routes, [(0, Route::Reverse), (7, Route::Direct), (10, Route::Reverse)]);
+}

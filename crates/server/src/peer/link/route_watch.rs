@@ -1,0 +1,66 @@
+//! Runs a link's [`RouteSelector`](consort_replication::model::route::RouteSelector).
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use consort_core::NodeId;
+use consort_replication::Version;
+use consort_replication::model::route::{Action, POLL_INTERVAL};
+
+use super::{Link, ping, route};
+use crate::peer::Sink;
+use crate::state::Shared;
+
+/// A connection without an acknowledgement for this long asks for one.
+const IDLE_AFTER: Duration = Duration::from_millis(250);
+/// With more peers, most links carry only one heartbeat a second, and get that much longer.
+const MAX_CLOSELY_WATCHED: usize = 16;
+const LARGE_CLUSTER_ALLOWANCE: Duration = Duration::from_millis(800);
+
+/// Returns when the link should connect again, on the selector's route.
+pub async fn until_rerouted<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
+    let node = sink.node();
+    loop {
+        let now = node.clock.time();
+        if node.version.get() < Version::V3 {
+            link.selector.lock().on_heard(now);
+        }
+        let is_large = sink.peers().links.read().len() > MAX_CLOSELY_WATCHED;
+        let extra = if is_large { LARGE_CLUSTER_ALLOWANCE } else { Duration::ZERO };
+        let action = link.selector.lock().poll(link.allowance() + extra, || relays(node, link.id), now);
+        match action {
+            Some(Action::Reconnect) => return,
+            Some(Action::Probe(routes)) => {
+                for route in routes {
+                    let (sink, link) = (sink.clone(), link.clone());
+                    tokio::task::spawn_local(async move {
+                        if route::probe(&*sink, &link, route).await {
+                            link.selector.lock().on_probe_answered(route, sink.node().clock.time());
+                        }
+                    });
+                }
+            }
+            None => {}
+        }
+        let until_idle = (IDLE_AFTER + extra).saturating_sub(link.selector.lock().silent_for(now));
+        if until_idle.is_zero() && link.is_usable() {
+            link.push_now(&ping::Frame::AckRequest.encode());
+        }
+        tokio::time::sleep(until_idle.max(POLL_INTERVAL)).await;
+    }
+}
+
+/// The nodes that may relay to `peer`. They start after this one, so that not all nodes ask the same.
+fn relays(node: &Shared, peer: NodeId) -> Vec<NodeId> {
+    let state = node.context.cluster.state();
+    let unfit = state.unfit();
+    let may_relay = |relay: &NodeId| state.placement.regions.may_relay(*relay, [state.myself, peer]);
+    let mut relays: Vec<NodeId> = state.nodes.iter().map(|node| node.id).filter(may_relay).collect();
+    if relays.iter().any(|relay| !unfit.contains_key(relay) && state.is_reachable(*relay)) {
+        relays.retain(|relay| !unfit.contains_key(relay));
+    }
+    let before = relays.partition_point(|relay| *relay < state.myself);
+    relays.rotate_left(before);
+    relays
+}

@@ -1,0 +1,124 @@
+//! A node or link half works. With the fault still in place, the healthy nodes serve every strategy.
+
+use consort_resp::Value;
+use consort_server::StartMode;
+use consort_testing::{free_ports, http};
+
+use crate::support::admin::start_with_admin_ports;
+use crate::support::client::{bulk, elements, field, text_of};
+use crate::support::{Cluster, eventually};
+
+const SETTINGS: &str = "partitions = 1\ndevelopment.faults = \"yes\"";
+const KEYSPACES: [&str; 4] = [
+    "s: STRATEGY primary-replica ACK sync",
+    "a: STRATEGY primary-replica ACK async",
+    "m: STRATEGY multi-primary",
+    "l: STRATEGY leaderless",
+];
+
+/// Returns the cluster and its admin ports once node 0 leads all ordered groups.
+fn start(extra: &str) -> (Cluster, Vec<u16>) {
+    let (cluster, admin) = start_with_admin_ports(3, &format!("{SETTINGS}\n{extra}"));
+    for keyspace in KEYSPACES {
+        cluster.client(0).call_until_ok(&format!("KEYSPACE CREATE {keyspace}"));
+    }
+    assert_served(&cluster, &[0, 1, 2]);
+    eventually("the preferred leader", || {
+        cluster.roles_and_terms(0)[..3].iter().all(|[role, _]| *role == bulk("leader"))
+    });
+    (cluster, admin)
+}
+
+fn assert_served(cluster: &Cluster, nodes: &[usize]) {
+    for &node in nodes {
+        let mut client = cluster.client(node);
+        for prefix in ["", "s:", "a:", "m:", "l:"] {
+            let Value::Integer(count) = client.call_until_success(&format!("INCR {prefix}{node}")) else {
+                panic!("a number")
+            };
+            assert_eq!(client.call_until_success(&format!("GET {prefix}{node}")), bulk(&count.to_string()));
+        }
+    }
+}
+
+fn alarms(cluster: &Cluster, node: usize) -> String {
+    elements(field(&cluster.client(node).call("CONSORT STATUS"), "alarms")).iter().map(text_of).collect()
+}
+
+fn assert_leader_is_relieved(fault: &str, extra: &str) {
+    let (cluster, admin) = start(extra);
+    let serves = || http::get(("127.0.0.1", admin[0]), "/health/serving").unwrap().status() == Some(200);
+    assert!(serves());
+    assert_eq!(cluster.client(0).call(&format!("CONSORT FAULT {fault}")), Value::OK);
+    eventually("the alarm", || {
+        ["SET k v", "SET s:k v"].iter().for_each(|write| drop(cluster.client(1).call(write)));
+        alarms(&cluster, 1).contains("node n0 is unfit") && !serves()
+    });
+    eventually("other leaders", || {
+        cluster.client(1).call("SET m:k v");
+        let roles = [1, 2].map(|node| cluster.roles_and_terms(node));
+        (0..3).all(|group| roles.iter().any(|roles| roles[group][0] == bulk("leader")))
+    });
+    assert_served(&cluster, &[1, 2]);
+}
+
+#[test]
+fn leader_with_a_full_disk_is_relieved() {
+    assert_leader_is_relieved("DISK FULL", "");
+}
+
+#[test]
+fn leader_with_a_hung_disk_is_relieved() {
+    assert_leader_is_relieved("DISK HANG", "");
+    assert_leader_is_relieved("DISK HANG", "workers = 2");
+}
+
+#[test]
+fn leader_with_a_slow_disk_is_relieved() {
+    assert_leader_is_relieved("DISK SLOW 1000", "");
+}
+
+#[test]
+fn leader_that_hears_nothing_is_relieved() {
+    assert_leader_is_relieved("CUT n1 n2 IN", "");
+}
+
+#[test]
+fn follower_serves_through_the_third_node_and_keeps_naming_the_master() {
+    // The election timeout is long enough that a loaded machine causes no elections.
+    let (cluster, _) = start("timing.election_timeout = '700ms'");
+    let (mut sentinel, mut subscriber) = (cluster.client(1), cluster.client(1));
+    let mut names_leader = || {
+        let address = sentinel.call("SENTINEL get-master-addr-by-name mymaster");
+        elements(&address)[1] == bulk(&cluster.nodes[0].port.to_string())
+    };
+    eventually("the master", &mut names_leader);
+    subscriber.call("SUBSCRIBE +switch-master");
+    assert_eq!(cluster.client(1).call("CONSORT FAULT CUT n0"), Value::OK);
+    eventually("the relay", || {
+        assert!(names_leader());
+        alarms(&cluster, 1).contains("reaches n0 only through n2")
+            && alarms(&cluster, 0).contains("reaches n1")
+    });
+    assert_served(&cluster, &[0, 1, 2]);
+
+    assert_eq!(cluster.client(1).call("CONSORT FAULT HEAL"), Value::OK);
+    eventually("the direct route", || (0..3).all(|node| alarms(&cluster, node).is_empty()));
+    assert_served(&cluster, &[0, 1, 2]);
+    assert!(names_leader() && !subscriber.has_more());
+}
+
+/// As in a rolling update while a name still resolves to the old address.
+#[test]
+fn node_that_cannot_be_dialed_calls_back() {
+    let (mut cluster, _) = start("");
+    cluster.nodes[2].kill();
+    let moved = format!("listen.peer = \"127.0.0.1:{}\"\npartitions", free_ports(1)[0]);
+    cluster.nodes[2].reconfigure("partitions", &moved);
+    cluster.nodes[2].start(StartMode::Normal);
+    cluster.wait_until_serving(2);
+    cluster.nodes[0].terminate();
+    cluster.nodes[0].wait();
+    assert_served(&cluster, &[1, 2]);
+    assert!(alarms(&cluster, 1).contains("node n1 cannot dial n2"));
+}

@@ -1,0 +1,113 @@
+//! Injects the faults of [`Partial`](crate::scenario::Partial), which never heal while progress is judged.
+
+use consort_core::CATALOGUE;
+
+use super::faults::FaultEnd;
+use super::{Event, Stage, World};
+use crate::clock::{MILLISECOND, TrueTime};
+use crate::network::{Effect, Link};
+use crate::scenario::LastingFault;
+
+/// A fault that comes and goes.
+#[derive(Debug)]
+pub(super) enum Intermittent {
+    Cut(Vec<Link>),
+    Pause { node: usize, lasts: TrueTime },
+}
+
+impl World {
+    /// Returns the nodes that are no longer healthy. Leaders are the likeliest victims.
+    pub(super) fn begin_lasting_faults(&mut self, faults: &[LastingFault]) -> Vec<usize> {
+        let mut healthy: Vec<usize> = (0..self.nodes.len()).collect();
+        for &fault in faults {
+            self.random.shuffle(&mut healthy);
+            let controller = self.leaders.latest(CATALOGUE).map_or(0, |id| self.index_of[&id]);
+            let likely = [self.pick_leader(), self.pick_leader(), controller, healthy[0]];
+            let victim = *self.random.pick(&likely);
+            healthy.sort_by_key(|node| *node != victim);
+            let (node, peer) = (healthy[0], healthy[1]);
+            self.log(|| format!("{fault:?} begins at node {} (peer {})", node + 1, peer + 1));
+            self.begin_lasting_fault(fault, node, peer);
+            match fault {
+                LastingFault::LinkCut | LastingFault::LinkCutOneWay | LastingFault::LinkFlaps => {}
+                LastingFault::AllDisksSlow => healthy.clear(),
+                _ => _ = healthy.remove(0),
+            }
+        }
+        (0..self.nodes.len()).filter(|node| !healthy.contains(node)).collect()
+    }
+
+    fn begin_lasting_fault(&mut self, fault: LastingFault, node: usize, peer: usize) {
+        let (number, lasts) = (self.next_fault, self.scenario.breaks_until.saturating_sub(self.at));
+        self.next_fault += 1;
+        let others = (0..self.nodes.len()).filter(|other| *other != node);
+        let (inbound, outbound): (Vec<Link>, Vec<Link>) =
+            others.map(|other| ((other, node), (node, other))).unzip();
+        let (all, link) = ([&inbound[..], &outbound[..]].concat(), vec![(node, peer), (peer, node)]);
+        match fault {
+            LastingFault::LinkCut => self.network.add(number, Effect::Cut(link)),
+            LastingFault::LinkCutOneWay => {
+                self.network.add(number, Effect::Cut(vec![*self.random.pick(&link)]))
+            }
+            LastingFault::LinkFlaps => self.on_intermittent(Intermittent::Cut(link)),
+            LastingFault::Isolated => self.network.add(number, Effect::Cut(all)),
+            LastingFault::InboundDropped => self.network.add(number, Effect::Cut(inbound)),
+            LastingFault::OutboundDropped => self.network.add(number, Effect::Cut(outbound)),
+            LastingFault::NodeFlaps => {
+                let links = self.random.pick(&[all, inbound, outbound]).clone();
+                self.on_intermittent(Intermittent::Cut(links));
+            }
+            LastingFault::Crashed => {
+                self.kill_node(node, true);
+                self.schedule_restart(node, lasts);
+            }
+            LastingFault::DiskFull => {
+                self.nodes[node].full_faults += 1;
+                self.nodes[node].disk.limit_space(Some(0));
+                self.nodes[node].disk.copy_on_write(self.random.chance(500));
+                self.schedule_fault_end(number, lasts, FaultEnd::RestoreDiskSpace(node));
+            }
+            LastingFault::DiskHung => self.nodes[node].disk_slowdown = TrueTime::MAX,
+            LastingFault::DiskSlow => self.nodes[node].disk_slowdown = *self.random.pick(&[100, 100, 300]),
+            LastingFault::AllDisksSlow => self.nodes.iter_mut().for_each(|node| node.disk_slowdown = 100),
+            LastingFault::Starved => {
+                let lasts = *self.random.pick(&[200, 500, 900, 2500]) * MILLISECOND;
+                self.on_intermittent(Intermittent::Pause { node, lasts });
+            }
+            LastingFault::Stuck => self.begin_long_batch(number, node, lasts, false),
+            LastingFault::MemoryFull => {
+                self.target = Some(node);
+                self.fill_memory(number, lasts);
+                self.target = None;
+            }
+        }
+    }
+
+    pub(super) fn on_intermittent(&mut self, fault: Intermittent) {
+        if self.stage != Stage::Break {
+            return;
+        }
+        let period = match &fault {
+            Intermittent::Cut(links) => {
+                let longest = *self.random.pick(&[700, 5000]);
+                let (number, lasts) = (self.next_fault, self.random.between(100, longest) * MILLISECOND);
+                self.next_fault += 1;
+                self.log(|| format!("#{number} cuts {links:?} for {} ms", lasts / MILLISECOND));
+                self.network.add(number, Effect::Cut(links.clone()));
+                self.schedule_fault_end(number, lasts, FaultEnd::Network);
+                lasts + self.random.between(100, 3000) * MILLISECOND
+            }
+            Intermittent::Pause { node, lasts } => {
+                self.nodes[*node].paused_until = self.at + lasts;
+                lasts + self.random.between(10, 100) * MILLISECOND
+            }
+        };
+        self.queue.push(self.at + period, Event::Intermittent(fault));
+    }
+
+    /// The time that a disk operation takes under these faults.
+    pub(super) fn slowed(&self, node: usize, usual: TrueTime) -> TrueTime {
+        let until_healed = self.scenario.breaks_until.saturating_sub(self.at);
+        usual.saturating_mul(self.nodes[node].disk_slowdown).min(until_healed).max(usual)
+    }
+}
