@@ -240,6 +240,36 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'consort_indirect_links{job="consort",instance="n1"}'
+        values: 1x60
+      - series: 'consort_indirect_links{job="consort-ok",instance="n1"}'
+        values: 0x60
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: ConsortLinkIndirect
+        exp_alerts:
+          - exp_labels: {severity: warning, job: consort, instance: n1}
+            exp_annotations:
+              summary: "n1 cannot dial a peer directly."
+              runbook: docs/runbook.md#consortlinkindirect
+
+  - interval: 1m
+    input_series:
+      - series: 'consort_unfit{job="consort",instance="n1"}'
+        values: 1x60
+      - series: 'consort_unfit{job="consort-ok",instance="n1"}'
+        values: 0x60
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: ConsortNodeUnfit
+        exp_alerts:
+          - exp_labels: {severity: warning, job: consort, instance: n1}
+            exp_annotations:
+              summary: "n1 is up but cannot work properly."
+              runbook: docs/runbook.md#consortnodeunfit
+
+  - interval: 1m
+    input_series:
       - series: 'consort_disk_full{job="consort",instance="n1"}'
         values: 1x60
       - series: 'consort_disk_full{job="consort-ok",instance="n1"}'

@@ -105,6 +105,24 @@ groups:
           summary: "Commands in keyspace {{ $labels.keyspace }} are slow on {{ $labels.instance }}."
           runbook: docs/runbook.md#consorthighlatency
 
+      - alert: ConsortNodeUnfit
+        expr: consort_unfit > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is up but cannot work properly."
+          runbook: docs/runbook.md#consortnodeunfit
+
+      - alert: ConsortLinkIndirect
+        expr: consort_indirect_links > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot dial a peer directly."
+          runbook: docs/runbook.md#consortlinkindirect
+
       - alert: ConsortSlowFsync
         expr: histogram_quantile(0.99, rate(consort_fsync_duration_seconds_bucket[5m])) > 0.1
         for: 10m
