@@ -189,7 +189,7 @@ fn links_and_headings_are_recognized() {
 }
 
 /// The top-level modules of each layered crate, lowest first. Modules in one entry may not import each other.
-const LAYERS: [(&str, &[&str]); 4] = [
+const LAYERS: [(&str, &[&str]); 5] = [
     (
         "data",
         &[
@@ -235,7 +235,19 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "contract",
             "ordered merged",
             "shard",
-            "client backup mover",
+            "backup export mover",
+        ],
+    ),
+    (
+        "session",
+        &[
+            "bug client errors router",
+            "pubsub short_path transaction",
+            "publish tracking",
+            "replies state",
+            "node",
+            "blocking",
+            "dispatch",
         ],
     ),
     ("server", &["base", "config", "datadir", "state", "peer", "worker", "ops", "command", "client", "node"]),

@@ -8,11 +8,11 @@
 
 pub mod backup;
 pub mod causal;
-pub mod client;
 pub mod model;
 
 pub mod catalogue;
 pub mod contract;
+pub mod export;
 pub mod merged;
 pub mod mover;
 pub mod ordered;

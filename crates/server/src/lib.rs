@@ -10,10 +10,10 @@
 //! | `datadir` | the data folder's identity and small files |
 //! | `state` | `Shared`, the state of all threads, and its `Context` for commands |
 //! | `peer` | links to other nodes, which deliver to a `Sink` |
-//! | `worker` | one shard on one thread, its log writer and its reply queues |
+//! | `worker` | one shard on one thread, its log writer and the sending of replies |
 //! | `ops` | operations that span several requests or nodes |
 //! | `command` | commands that touch no key |
-//! | `client` | client connections and command dispatch |
+//! | `client` | client connections, and the host of their `consort-session` dispatch |
 //! | `node` | startup, shutdown, listeners and background tasks |
 #![allow(clippy::disallowed_methods)]
 

@@ -1,4 +1,4 @@
-//! The messages between an [export](crate::client::export) and the leaders of the groups that it follows.
+//! The messages between an [export](crate::export) and the leaders of the groups that it follows.
 
 use bytes::Bytes;
 use consort_data::Position;

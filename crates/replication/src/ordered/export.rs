@@ -1,4 +1,4 @@
-//! The leader's side of an [export](crate::client::export): the keys changed since a log position, pages of
+//! The leader's side of an [export](crate::export): the keys changed since a log position, pages of
 //! all keys, and their values.
 //!
 //! Each answer comes from a single state and, like a read, is released once leadership is confirmed. Written

@@ -2,7 +2,7 @@
 //!
 //! [`Connection::poll`] runs whenever there is something to read, flush or resume. It reads all available
 //! input, runs the commands in it and writes all ready replies with one call. While it waits only for input,
-//! replies are sent without waking it ([`crate::worker::replies`]). [`crate::client::dispatch`] interprets
+//! replies are sent without waking it ([`crate::worker::replies`]). Its [`Dispatch`] interprets
 //! the commands.
 //!
 //! Backpressure: the number and size of commands in flight are limited, and no input is read while too many
@@ -20,19 +20,20 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use consort_resp::{Limits, RequestDecoder, Value};
+use consort_resp::{Limits, RequestDecoder};
+use consort_session::dispatch::{Progress, REPLY_BYTES};
 use consort_tls::{Detached, ReadHalf, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::base::polled::Polled;
-use crate::client::dispatch::{Dispatch, REPLY_BYTES};
+use crate::client::host::{Dispatch, ServerHost};
 use crate::ops::catalogue::wait_for_catalogue;
 use crate::ops::export;
 use crate::state::clients::Client;
 use crate::state::session::Session;
 use crate::worker::Worker;
-use crate::worker::replies::{ReplyStyle, SharedPipeline};
+use crate::worker::replies::{SendReplies, SharedPipeline};
 
 /// The rest of a partial request longer than this is read in place; other reads use the worker's scratch
 /// buffer.
@@ -64,6 +65,7 @@ enum CloseReason {
 }
 
 struct Connection {
+    worker: Rc<Worker>,
     socket: ReadHalf,
     decoder: RequestDecoder,
     input: BytesMut,
@@ -119,14 +121,15 @@ fn open(worker: &Rc<Worker>, stream: Stream, session: Session, pipeline: &Shared
         ..Limits::default()
     };
     let (read_half, write_half) = stream.into_split();
-    pipeline.borrow_mut().attach(write_half);
+    pipeline.borrow_mut().sink.socket = Some(write_half);
     pipeline.borrow_mut().disconnects_on_failover = context.config.disconnect_on_failover;
     Connection {
+        worker: worker.clone(),
         socket: read_half,
         decoder: RequestDecoder::new(limits),
         input: BytesMut::new(),
         pipeline: pipeline.clone(),
-        dispatch: Dispatch::new(worker.clone(), session, pipeline.clone()),
+        dispatch: ServerHost::dispatch(worker.clone(), session, pipeline.clone()),
         output_limit: context.settings.output_buffer_bytes.get() as usize,
         stall_timer: None,
         reading_ended: None,
@@ -146,8 +149,8 @@ async fn run(
     let mut connection = Rc::into_inner(connection).expect("other references are weak").into_inner();
     match reason {
         CloseReason::Done => {
-            let Some(follower) = connection.dispatch.follower.take() else { return };
-            let Some(write_half) = pipeline.borrow_mut().detach() else { return };
+            let Some(follower) = connection.dispatch.host.follower.take() else { return };
+            let Some(write_half) = pipeline.borrow_mut().sink.socket.take() else { return };
             tokio::select! {
                 // Boxed because the future is large and few connections need it.
                 () = Box::pin(export::serve(worker, &client, follower, (connection.socket, write_half))) => {}
@@ -160,7 +163,7 @@ async fn run(
             tracing::info!(client = client.id, peer = %client.peer, "disconnected a client that does not read its replies");
         }
         CloseReason::Protocol => {
-            pipeline.borrow_mut().detach();
+            pipeline.borrow_mut().sink.socket = None;
             let _ = tokio::time::timeout(LINGER, linger(&mut connection.socket)).await;
         }
     }
@@ -184,17 +187,17 @@ impl Polled for RefCell<Connection> {
     fn poll_now(&self) {
         let Ok(mut connection) = self.try_borrow_mut() else { return };
         // A reply from just before the script may be unsent, as on a socket not yet known to be writable.
-        connection.pipeline.borrow_mut().send_now(&connection.dispatch.context().stats);
+        connection.pipeline.borrow_mut().send_now(&connection.dispatch.host.context().stats);
         if connection.reading_ended.is_some() || !connection.dispatch.accepts_more() {
             return;
         }
         let Connection { socket, dispatch, input, .. } = &mut *connection;
-        let count = socket.read_now(&mut dispatch.scratch(), input);
-        dispatch.context().stats.client_bytes_in.add(count as u64);
+        let count = socket.read_now(&mut dispatch.host.scratch(), input);
+        dispatch.host.context().stats.client_bytes_in.add(count as u64);
         if !input.is_empty() {
             connection.run_commands();
             let mut pipeline = connection.pipeline.borrow_mut();
-            pipeline.send_now(&connection.dispatch.context().stats);
+            pipeline.send_now(&connection.dispatch.host.context().stats);
             pipeline.wake();
         }
     }
@@ -215,14 +218,15 @@ impl Connection {
         }
         for _ in 0..READS_PER_TURN {
             let stopped = self.run_commands();
-            let flushed = match self.pipeline.borrow_mut().poll_send(cx, &self.dispatch.context().stats) {
+            let flushed = match self.pipeline.borrow_mut().poll_send(cx, &self.dispatch.host.context().stats)
+            {
                 Poll::Ready(Err(_)) => return Poll::Ready(CloseReason::Broken),
                 flushed => flushed.is_ready(),
             };
             let unsent = self.pipeline.borrow().reply_bytes();
-            self.dispatch.note_unsent(unsent);
+            self.dispatch.host.note_unsent(unsent);
             if !flushed {
-                self.dispatch.mark_active();
+                self.dispatch.host.mark_active();
                 if !self.wait_for_reader(cx, unsent) {
                     return Poll::Ready(CloseReason::TooSlow);
                 }
@@ -234,7 +238,7 @@ impl Connection {
             if stopped && accepts_more {
                 continue; // the flush made room, and buffered input will not trigger a wakeup
             }
-            if self.dispatch.is_draining() && self.reading_ended.is_none() {
+            if self.dispatch.host.is_draining() && self.reading_ended.is_none() {
                 self.reading_ended = Some(CloseReason::Done);
             }
             if let Some(end) = self.reading_ended {
@@ -303,31 +307,17 @@ impl Connection {
         if self.reading_ended.is_some_and(|end| end == CloseReason::Protocol) {
             return false;
         }
-        self.dispatch.note_input(self.input.len());
+        self.dispatch.host.note_input(self.input.len());
         let mut stopped = false;
         while self.dispatch.has_deferred() || !self.input.is_empty() {
-            if !self.dispatch.accepts_more() {
-                stopped = true;
-                break;
-            }
-            if self.decoder.is_between_requests()
-                && self.dispatch.try_short_path(&mut self.input, self.decoder.limits())
-            {
-                continue;
-            }
-            self.decoder.set_authenticated(self.dispatch.is_authenticated());
-            match self.decoder.decode(&mut self.input) {
-                Ok(Some(arguments)) => self.dispatch.submit(arguments, !self.input.is_empty()),
-                Ok(None) => break,
-                Err(error) => {
-                    self.dispatch.context().stats.protocol_errors.add(1);
-                    if let Some(oversized) = self.decoder.skip_oversized(&mut self.input) {
-                        self.dispatch.refuse_oversized(&oversized, self.decoder.limits());
-                        continue;
-                    }
-                    let text = format!("ERR {error}");
-                    let reply_mode = ReplyStyle { protocol: self.dispatch.protocol(), silent: false };
-                    self.pipeline.borrow_mut().ready(reply_mode, Value::error(text));
+            match self.dispatch.run_next(&mut self.decoder, &mut self.input, &*self.worker) {
+                Progress::Ran => {}
+                Progress::NeedsInput => break,
+                Progress::Stopped => {
+                    stopped = true;
+                    break;
+                }
+                Progress::Malformed => {
                     self.input = BytesMut::new();
                     self.reading_ended = Some(CloseReason::Protocol);
                     break;
@@ -342,7 +332,11 @@ impl Connection {
             // Commands in flight share this buffer; the next read gets a new one.
             self.input = BytesMut::new();
         }
-        self.dispatch.end_turn(self.input.len());
+        self.dispatch.end_turn();
+        if !self.input.is_empty() {
+            self.dispatch.host.mark_active();
+        }
+        self.dispatch.host.note_input(self.input.len());
         stopped
     }
 
@@ -351,7 +345,7 @@ impl Connection {
     /// memory from the system, which costs more than the copy.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<usize>> {
         let count = if self.input.len() < LONG_REQUEST_BYTES {
-            let mut scratch = self.dispatch.scratch();
+            let mut scratch = self.dispatch.host.scratch();
             let mut buf = ReadBuf::new(&mut scratch);
             ready!(Pin::new(&mut self.socket).poll_read(cx, &mut buf))?;
             self.input.extend_from_slice(buf.filled());
@@ -360,7 +354,7 @@ impl Connection {
             self.input.reserve(self.input.len().min(LARGE_READ_BYTES));
             ready!(pin!(self.socket.read_buf(&mut self.input)).poll(cx))?
         };
-        self.dispatch.context().stats.client_bytes_in.add(count as u64);
+        self.dispatch.host.context().stats.client_bytes_in.add(count as u64);
         Poll::Ready(Ok(count))
     }
 }

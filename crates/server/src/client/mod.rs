@@ -1,7 +1,5 @@
 //! Client connections.
 
-pub mod blocking;
 pub mod connection;
-pub mod dispatch;
+mod host;
 pub mod sentinel_port;
-pub mod transaction;

@@ -10,17 +10,17 @@ use bytes::{Bytes, BytesMut};
 use consort_data::Command;
 use consort_data::glob::Pattern;
 use consort_resp::{Limits, Protocol, RequestDecoder, Value};
+use consort_session::pubsub::{ChannelKind, Channels, Subscriptions};
 use consort_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::base::aliases::map;
 use crate::base::clock::monotonic_ms;
 use crate::command::{self, Action, REDIS_VERSION};
-use crate::state::Context;
+use crate::state::clients::Client;
 use crate::state::diagnostics::CommandId;
-use crate::state::pubsub::{ChannelKind, Channels, Subscriber, Subscriptions};
-use crate::state::sentinel;
 use crate::state::session::Session;
+use crate::state::{Context, sentinel};
 
 const MAX_REQUEST_BYTES: usize = 4 << 10;
 /// More than Redis Sentinel has kinds of event.
@@ -32,19 +32,19 @@ struct Connection {
     is_authenticated: bool,
     is_closing: bool,
     /// Holds only this connection's subscriptions.
-    channels: Arc<Channels>,
-    subscriptions: Subscriptions,
+    channels: Arc<Channels<Client>>,
+    subscriptions: Subscriptions<Client>,
     output: BytesMut,
 }
 
 pub async fn serve(context: Context, mut stream: Stream, session: Session) {
-    let (client, channels) = (session.client.clone(), Arc::<Channels>::default());
+    let (client, channels) = (session.client.clone(), Arc::<Channels<Client>>::default());
     client.is_plain.store(!stream.is_tls(), Ordering::Relaxed);
     let mut switches = context.announcer.subscribe();
     let mut connection = Connection {
         is_authenticated: !context.config.sentinel.password.is_set(),
         is_closing: false,
-        subscriptions: Subscriptions::new(channels.clone(), Subscriber { worker: 0, client: client.clone() }),
+        subscriptions: Subscriptions::new(channels.clone(), client.clone()),
         channels,
         context,
         session,
@@ -87,7 +87,7 @@ pub async fn serve(context: Context, mut stream: Stream, session: Session) {
 impl Connection {
     fn send(&mut self, mut reply: Value) {
         reply.escape_error();
-        consort_resp::encode(&reply, self.session.protocol, &mut self.output);
+        consort_resp::encode(&reply, self.session.state.protocol, &mut self.output);
     }
 
     fn run(&mut self, arguments: &[Bytes]) {
@@ -123,7 +123,7 @@ impl Connection {
             "psubscribe" => return self.subscribe(ChannelKind::Patterns, rest),
             "unsubscribe" => return self.unsubscribe(ChannelKind::Channels, rest),
             "punsubscribe" => return self.unsubscribe(ChannelKind::Patterns, rest),
-            "ping" if self.subscriptions.has_any() && self.session.protocol == Protocol::Resp2 => {
+            "ping" if self.subscriptions.has_any() && self.session.state.protocol == Protocol::Resp2 => {
                 Value::Array(vec![
                     Value::bulk("pong"),
                     Value::Bulk(rest.first().cloned().unwrap_or_default()),
@@ -163,7 +163,7 @@ impl Connection {
 
     fn hello(&mut self, arguments: &[Bytes]) -> Result<Value, Value> {
         let protocol = match arguments.first().map(|version| &version[..]) {
-            None => self.session.protocol,
+            None => self.session.state.protocol,
             Some(b"2") => Protocol::Resp2,
             Some(b"3") => Protocol::Resp3,
             Some(_) => return Err(Value::error("NOPROTO unsupported protocol version")),

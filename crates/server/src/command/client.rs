@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use consort_replication::Version;
-use consort_replication::client::session::SessionHistory;
 use consort_replication::model::consistency::{Consistency, MAX_BOUND_MS};
 use consort_replication::model::replica_set::Quorum;
 use consort_resp::Value;
+use consort_session::client::Unblock;
+use consort_session::router::SessionHistory;
+use consort_session::state::{ReplyMode, ResumedAt};
 
 use super::subcommand::{Container, row};
 use super::{
@@ -16,8 +18,7 @@ use super::{
 use crate::base::clock::monotonic_ms;
 use crate::config::profile::{parse_ack_level, parse_consistency, parse_quorum};
 use crate::peer::script_exchange::{self, Request};
-use crate::state::clients::{Client, Unblock};
-use crate::state::session::ReplyMode;
+use crate::state::clients::Client;
 
 pub(super) const CLIENT: Container = Container {
     name: "client",
@@ -222,16 +223,17 @@ fn session(call: &mut Call<'_>) -> Action {
                 return error("ERR not a CLIENT SESSION TOKEN of this cluster").into();
             };
             // Accepted even if this node lags: commands on keys are then refused until it has caught up.
-            let before = call.session.resumed_at.unwrap_or_default();
+            let before = call.session.state.resumed_at.unwrap_or_default();
             let generation = (!token.positions.is_empty()).then_some(token.generation);
             let resumed =
                 before.advanced_to(token.partition_count, token.keyspaces).in_generation(generation);
             let epoch = call.context.cluster.state().catalogue.as_ref().map_or(0, |known| known.epoch);
             if resumed.precedes_recovery(epoch) {
-                return error(crate::state::session::ResumedAt::BEFORE_RECOVERY).into();
+                return error(ResumedAt::BEFORE_RECOVERY).into();
             }
-            call.session.resumed_at = Some(resumed);
+            call.session.state.resumed_at = Some(resumed);
             call.session
+                .state
                 .router
                 .resume(SessionHistory { positions: token.positions, ..SessionHistory::default() });
             Value::OK.into()
@@ -288,10 +290,10 @@ pub(crate) fn valid_name(name: &[u8], field: &str) -> Result<String, Value> {
 }
 
 fn reply(call: &mut Call<'_>) -> Action {
-    call.session.reply_mode = match () {
+    call.session.state.reply_mode = match () {
         () if call.is(2, "on") => ReplyMode::On,
         () if call.is(2, "off") => ReplyMode::Off,
-        () if call.is(2, "skip") && call.session.reply_mode == ReplyMode::Off => ReplyMode::Off,
+        () if call.is(2, "skip") && call.session.state.reply_mode == ReplyMode::Off => ReplyMode::Off,
         () if call.is(2, "skip") => ReplyMode::SkipNext,
         () => return syntax_error().into(),
     };

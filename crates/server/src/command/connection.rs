@@ -109,7 +109,7 @@ pub(super) fn hello(call: &mut Call<'_>) -> Action {
 
 /// Applies either all of the options or none.
 fn hello_checked(call: &mut Call<'_>) -> Result<Value, Value> {
-    let mut protocol = call.session.protocol;
+    let mut protocol = call.session.state.protocol;
     if let Some(version) = call.arguments.get(1) {
         protocol = match parse_integer(version) {
             Some(2) => Protocol::Resp2,

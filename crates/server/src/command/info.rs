@@ -9,6 +9,7 @@ use consort_core::PartitionId;
 use consort_replication::contract::status::{MergedStatus, PartitionStatus};
 use consort_replication::merged::leaderless::hints::HintsStatus;
 use consort_resp::Value;
+use consort_session::pubsub::ChannelKind;
 
 use super::cluster_replies::hex_id;
 use super::connection::uptime_ms;
@@ -20,7 +21,6 @@ use crate::config::tls::{Mode, Port};
 use crate::state::clients::ExportProgress;
 use crate::state::cluster_view::ClusterState;
 use crate::state::diagnostics::CommandTotals;
-use crate::state::pubsub::ChannelKind;
 use crate::state::replication_lag::LagReport;
 use crate::state::sentinel;
 

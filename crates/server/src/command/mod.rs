@@ -25,7 +25,7 @@ mod keyspace;
 mod latency;
 mod memory_limit;
 mod node;
-pub mod prefix;
+mod prefix;
 pub(crate) mod process;
 mod pubsub;
 mod save;
@@ -42,7 +42,8 @@ use consort_core::{NodeId, PartitionId};
 use consort_data::Command;
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::request::Admin;
-use consort_resp::{ErrorCode, Value, known_error};
+use consort_resp::{Value, known_error};
+use consort_session::errors::lossy;
 pub use keyspace::dry_run;
 
 use crate::base::aliases::map;
@@ -56,7 +57,7 @@ pub const REDIS_VERSION: &str = "7.4.0";
 /// The connection's next step after a command of kind `Server`.
 #[derive(Debug, PartialEq)]
 pub enum Action {
-    /// Send this reply, if [`Session::sends_reply`] allows it.
+    /// Send this reply, if `CLIENT REPLY` allows it.
     Reply(Value),
     Close(Value),
     /// `RESET`: discard `MULTI` and `WATCH` state, then reply. The session is already reset.
@@ -268,11 +269,6 @@ pub const NO_CATALOGUE: Value = Value::Error(std::borrow::Cow::Borrowed(
     "CLUSTERDOWN this node has not read the catalogue since it started, nothing was done",
 ));
 
-/// Whether the same command may succeed when it is sent again unchanged.
-pub fn is_temporary(reply: &Value) -> bool {
-    reply.is_error() && !reply.error_code().is_some_and(ErrorCode::is_permanent)
-}
-
 pub(crate) use acl::{check_permission, denial_message};
 pub(crate) use client::valid_name;
 
@@ -290,11 +286,6 @@ fn wrong_arity(name: &str) -> Value {
 
 fn not_an_integer() -> Value {
     error("ERR value is not an integer or out of range")
-}
-
-/// Escapes and truncates client bytes for use in a message.
-fn lossy(bytes: &[u8]) -> String {
-    consort_resp::Escaped(&bytes[..bytes.len().min(128)]).to_string()
 }
 
 fn parse_integer(bytes: &[u8]) -> Option<i64> {

@@ -2,10 +2,10 @@
 
 use consort_data::glob::Pattern;
 use consort_resp::Value;
+use consort_session::pubsub::ChannelKind;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, integer, wrong_arity};
-use crate::state::pubsub::ChannelKind;
 
 pub(super) const PUBSUB: Container = Container {
     name: "pubsub",

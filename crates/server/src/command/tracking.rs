@@ -1,11 +1,11 @@
-//! `CLIENT TRACKING` and related subcommands, which configure client-side caching. [`crate::state::tracking`]
-//! sends the invalidations.
+//! `CLIENT TRACKING` and related subcommands, which configure client-side caching.
+//! [`consort_session::tracking`] sends the invalidations.
 
 use bytes::Bytes;
 use consort_resp::Value;
+use consort_session::tracking::{TrackingMode, TrackingState};
 
 use super::{Action, Call, bulk, error, lossy, map, not_an_integer, parse_integer, syntax_error};
-use crate::state::tracking::{TrackingMode, TrackingState};
 
 /// Limited because every write is compared with all prefixes of all clients.
 const MAX_PREFIXES: usize = 100;
@@ -19,7 +19,7 @@ pub(super) fn tracking(call: &mut Call<'_>) -> Action {
             if let Err(error) = Options::parse(call) {
                 return error.into();
             }
-            call.session.tracking = None;
+            call.session.state.tracking = None;
             call.context.tracking.end(call.session.client.id);
             Value::OK.into()
         }
@@ -143,16 +143,16 @@ fn add_prefixes(existing: Vec<Bytes>, added: Vec<Bytes>) -> Result<TrackingMode,
 fn enable(call: &mut Call<'_>) -> Result<Value, Value> {
     let options = Options::parse(call)?;
     let (redirect, no_loop) = (options.redirect, options.no_loop);
-    let mode = options.mode(call.session.tracking.as_ref().map(|state| &state.mode))?;
+    let mode = options.mode(call.session.state.tracking.as_ref().map(|state| &state.mode))?;
     let state = TrackingState::new(mode, redirect, no_loop);
     call.context.tracking.begin(&call.session.client, &state);
-    call.session.tracking = Some(state);
+    call.session.state.tracking = Some(state);
     Ok(Value::OK)
 }
 
 pub(super) fn caching(call: &mut Call<'_>) -> Action {
     let (is_yes, is_no) = (call.is(2, "yes"), call.is(2, "no"));
-    match &mut call.session.tracking {
+    match &mut call.session.state.tracking {
         Some(state) if matches!(state.mode, TrackingMode::OptIn | TrackingMode::OptOut) => {
             if !is_yes && !is_no {
                 return syntax_error().into();
@@ -177,13 +177,13 @@ pub(super) fn getredir(call: &mut Call<'_>) -> Action {
 
 /// The id of the redirect target; 0 without redirection, -1 without tracking.
 fn redirect(call: &Call<'_>) -> i64 {
-    call.session.tracking.as_ref().map_or(-1, |state| state.redirect.unwrap_or(0) as i64)
+    call.session.state.tracking.as_ref().map_or(-1, |state| state.redirect.unwrap_or(0) as i64)
 }
 
 pub(super) fn trackinginfo(call: &mut Call<'_>) -> Action {
-    let mut flags = vec![if call.session.tracking.is_some() { "on" } else { "off" }];
+    let mut flags = vec![if call.session.state.tracking.is_some() { "on" } else { "off" }];
     let mut prefixes = &Vec::new();
-    if let Some(state) = &call.session.tracking {
+    if let Some(state) = &call.session.state.tracking {
         flags.extend(match &state.mode {
             TrackingMode::Read => None,
             TrackingMode::OptIn => Some("optin"),

@@ -132,7 +132,7 @@ async fn sweep_tracking(worker: Rc<Worker>) {
     let context = &worker.node.context;
     loop {
         tokio::time::sleep(TRACKING_SWEEP_INTERVAL).await;
-        worker.bus.send_to_subscribers(context.tracking.sweep(&context.cluster.state()));
+        worker.bus.send_to_subscribers(context.tracking.sweep(&*context.cluster.state()));
     }
 }
 

@@ -6,8 +6,7 @@ use consort_replication::catalogue;
 use consort_replication::model::refusal::{Refusal, Uncertainty};
 use consort_replication::model::request::Reply;
 use consort_resp::Value;
-
-use crate::worker::partial;
+use consort_session::replies::partial;
 
 /// `Display` writes the error as a client sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! `PSYNC`: lets a Redis or Valkey replicate the keys that its user may read, as a way to migrate out of
 //! Consort.
 //!
-//! [`consort_replication::client::export`] decides what is sent and in which order; this module encodes it.
+//! [`consort_replication::export`] decides what is sent and in which order; this module encodes it.
 //! First comes a snapshot, delimited by two markers because its length is not known in advance. Once the
 //! replica has loaded it, each changed key is sent as `RESTORE` and each deleted key as `DEL`.
 //!
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, Bytes, BytesMut};
 use consort_core::{PartitionId, Time};
 use consort_data::rdb::{Dumped, Snapshot};
-use consort_replication::client::export::{Export, Step};
+use consort_replication::export::{Export, Step};
 use consort_replication::{Placement, Reply};
 use consort_resp::{Limits, RequestDecoder, encode_request};
 use consort_tls::{ReadHalf, WriteHalf};

@@ -13,10 +13,11 @@ use consort_core::{NodeId, PartitionId, Watch};
 use consort_data::{Command, KeyLocator, database};
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
+use consort_session::replies::partial;
 
 use crate::base::aliases::map;
 use crate::ops::error::OpError;
-use crate::worker::{Worker, partial};
+use crate::worker::Worker;
 
 /// Replayed writes are removed from the list in batches of this size, because each removal rewrites the rest
 /// of the list.

@@ -23,13 +23,14 @@ use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::{Admin, Call, Reply, RequestOptions};
 use consort_replication::model::version::Version;
 use consort_resp::Value;
+use consort_session::node::Routed;
 use futures_util::future::try_join_all;
 
 use crate::base::planted;
 use crate::ops::catalogue::{change_catalogue, confirmed_catalogue, wait_until_applied, wait_until_counted};
 use crate::ops::error::OpError;
 use crate::ops::keyspace_move::preflight;
-use crate::worker::{Routed, Worker};
+use crate::worker::Worker;
 
 const SCAN_COUNT: &str = "2000";
 const ALL_SLOTS: (u16, u16) = (0, consort_data::slot::SLOTS - 1);

@@ -12,11 +12,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::PartitionId;
 use consort_data::crdt::VersionVector;
 use consort_replication::catalogue::generation;
-use consort_replication::client::session::SessionHistory;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
+use consort_session::router::SessionHistory;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use consort_core::NodeId;
 use consort_raft::distance::Distances;
 use consort_replication::contract::wire::Message;
+use consort_session::pubsub::Publication;
 
 use crate::base::polled::PolledSet;
 use crate::peer::link::Peers;
 use crate::state::Shared;
-use crate::state::pubsub::Publication;
 
 /// The local end of the links, which receives everything that peers send. The worker implements it.
 pub trait Sink: 'static {

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use consort_replication::model::refusal::Refusal;
-use consort_replication::model::request::Reply;
-use consort_resp::{ErrorCode, Protocol};
+use consort_resp::Protocol;
+use consort_session::client::Unblock;
 use tokio::sync::Notify;
 
 use crate::base::clock::monotonic_ms;
@@ -88,21 +87,6 @@ pub struct Client {
     export_progress: Mutex<Option<ExportProgress>>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unblock {
-    /// As if the timeout had expired.
-    Timeout,
-    Error,
-}
-
-impl Unblock {
-    /// The error reply, or `None` if the command's own timeout reply applies.
-    pub fn refusal(self) -> Option<Reply> {
-        let text = "client unblocked via CLIENT UNBLOCK";
-        (self == Unblock::Error).then(|| Reply::Refused(Refusal::new(ErrorCode::Unblocked, text)))
-    }
-}
-
 impl Client {
     pub(crate) fn new(id: u64, peer: SocketAddr, local: SocketAddr, now_ms: u64) -> Client {
         Client {
@@ -156,10 +140,6 @@ impl Client {
         self.blocked.store(blocked, Ordering::Release);
     }
 
-    pub(crate) fn set_awaited_keys(&self, keys: Vec<Bytes>, ends_on_deletion: bool) {
-        *self.awaited.lock() = (keys, ends_on_deletion);
-    }
-
     /// With `on_deletion`, only the keys whose deletion ends the command.
     pub fn awaited_keys(&self, on_deletion: bool) -> Vec<Bytes> {
         let (keys, ends_on_deletion) = &*self.awaited.lock();
@@ -211,16 +191,6 @@ impl Client {
         self.unblock.store(1 + mode as usize, Ordering::Release);
         self.unblocked.notify_one();
         true
-    }
-
-    pub(crate) async fn unblocked(&self) -> Unblock {
-        loop {
-            match self.unblock.load(Ordering::Acquire) {
-                0 => self.unblocked.notified().await,
-                1 => return Unblock::Timeout,
-                _ => return Unblock::Error,
-            }
-        }
     }
 
     pub fn kill(&self) {
@@ -341,6 +311,58 @@ impl Client {
         .filter_map(|(set, letter)| set.then_some(letter))
         .collect();
         if flags.is_empty() { "N".into() } else { flags }
+    }
+}
+
+impl consort_session::client::Client for Client {
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn protocol(&self) -> Protocol {
+        self.protocol()
+    }
+
+    fn kill(&self) {
+        self.kill();
+    }
+
+    async fn unblocked(&self) -> Unblock {
+        loop {
+            match self.unblock.load(Ordering::Acquire) {
+                0 => self.unblocked.notified().await,
+                1 => return Unblock::Timeout,
+                _ => return Unblock::Error,
+            }
+        }
+    }
+
+    fn on_blocked(&self, keys: &[Bytes], ends_on_deletion: bool) {
+        if !self.is_blocked() {
+            *self.awaited.lock() = (keys.to_vec(), ends_on_deletion);
+            self.set_blocked(true);
+        }
+    }
+
+    fn on_unblocked(&self) {
+        self.mark_active();
+        *self.awaited.lock() = (Vec::new(), false);
+        self.set_blocked(false);
+    }
+
+    fn on_transaction(&self, queued: i64, watched: usize) {
+        self.queued.store(queued, Ordering::Relaxed);
+        self.watched.store(watched, Ordering::Relaxed);
+    }
+
+    fn on_subscriptions(&self, counts: [usize; 4]) {
+        for (shown, count) in self.subscription_counts.iter().zip(counts) {
+            shown.store(count, Ordering::Relaxed);
+        }
+    }
+
+    fn on_tracking(&self, redirect: i64) {
+        self.tracking_redirect.store(redirect, Ordering::Relaxed);
     }
 }
 

@@ -7,6 +7,8 @@ use consort_data::Command;
 use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::event::SharedNotificationFilter;
 use consort_resp::Value;
+use consort_session::pubsub::{ChannelKind, Channels, Topic};
+use consort_session::tracking::Tracking;
 
 use crate::base::clock::{monotonic_ms, wall_clock_ms};
 use crate::base::stats::Stats;
@@ -28,13 +30,12 @@ use crate::state::memory::Memory;
 use crate::state::names::KeyspaceNames;
 use crate::state::pause::Pause;
 use crate::state::prefixes::PrefixUsage;
-use crate::state::pubsub::{ChannelKind, Channels, Topic};
 use crate::state::rewrite::Rewrite;
 use crate::state::saves::Saves;
 use crate::state::scripts::Scripts;
 use crate::state::security::Security;
 use crate::state::sentinel::Announcer;
-use crate::state::tracking::Tracking;
+use crate::state::tracking::Connections;
 use crate::state::traffic::Traffic;
 
 #[derive(Clone, Debug)]
@@ -58,10 +59,10 @@ pub struct Context {
     pub availability: Arc<AvailabilityLog>,
     pub imports: Arc<Imports>,
     pub rewrite: Arc<Rewrite>,
-    pub channels: Arc<Channels>,
+    pub channels: Arc<Channels<Client>>,
     pub announcer: Arc<Announcer>,
     pub notification_filter: Arc<SharedNotificationFilter>,
-    pub tracking: Arc<Tracking>,
+    pub tracking: Arc<Tracking<Connections>>,
     pub saves: Arc<Saves>,
     pub scripts: Arc<Scripts>,
     pub long_scripts: Arc<LongScripts>,
@@ -82,7 +83,10 @@ impl Context {
             users.set_passwords(&config.password.accepted());
         }
         Context {
-            tracking: Arc::new(Tracking::new(notification_filter.clone(), clients.clone(), settings.clone())),
+            tracking: Arc::new(Tracking::new(
+                notification_filter.clone(),
+                Connections { clients: clients.clone(), settings: settings.clone() },
+            )),
             memory: Arc::new(Memory::new(settings.clone(), config.workers)),
             traffic: Arc::new(Traffic::new(config.workers)),
             lag: Arc::default(),

@@ -20,8 +20,6 @@ pub mod monitor;
 pub mod names;
 pub mod pause;
 pub mod prefixes;
-pub mod publish;
-pub mod pubsub;
 pub mod replication_lag;
 pub mod rewrite;
 pub mod runs;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId, Time};
+use consort_session::pubsub::Publication;
 use tokio::sync::broadcast;
 
 use crate::base::sync::Mutex;
@@ -16,7 +17,6 @@ use crate::config::Address;
 use crate::state::Context;
 use crate::state::clients::Client;
 use crate::state::cluster_view::{ClusterState, NodeView};
-use crate::state::pubsub::Publication;
 
 /// How long a master that has fallen silent keeps the role. By then the link has another route, or the others
 /// have elected a leader.

@@ -1,34 +1,19 @@
-//! Per-connection state that commands read and change. `MULTI` and `WATCH` state is in the transaction
-//! module.
+//! Per-connection state that commands read and change: the login, the database and the levels.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use consort_raft::group::Acknowledgement;
-use consort_replication::Placement;
-use consort_replication::catalogue::generation;
-use consort_replication::client::session::SessionRouter;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::replica_set::Quorum;
 use consort_resp::Protocol;
+use consort_session::state::{ReplyMode, SessionState};
 
 use crate::config::profile::Profile;
 use crate::state::acl::{Credential, DEFAULT, User, Users};
 use crate::state::clients::{Client, Clients};
 use crate::state::diagnostics::CommandId;
-use crate::state::tracking::TrackingState;
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ReplyMode {
-    #[default]
-    On,
-    Off,
-    /// The replies to this command (`CLIENT REPLY SKIP` itself) and the next are suppressed.
-    SkipNext,
-    /// The reply to the current command is suppressed.
-    Skip,
-}
 
 /// A connection's login state on a node whose users may be out of date.
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,8 +40,8 @@ impl Login {
 #[derive(Debug)]
 pub struct Session {
     pub client: Arc<Client>,
-    /// Change it with [`Session::set_protocol`].
-    pub protocol: Protocol,
+    /// Change the protocol with [`Session::set_protocol`].
+    pub state: SessionState,
     pub authenticated: bool,
     /// Change it with [`Session::become_user`].
     pub user: Arc<User>,
@@ -69,17 +54,11 @@ pub struct Session {
     pub readonly: bool,
     /// The client has sent a command that only cluster-aware clients send.
     pub cluster_aware: bool,
-    pub reply_mode: ReplyMode,
     /// Overrides from `CLIENT CONSISTENCY`, `CLIENT ACK` and `CLIENT QUORUM`.
     pub overrides: Profile,
     /// Overrides from `SELECT`, if its number names a profile. Change it with [`Session::select`].
     pub selected: Profile,
     database: u16,
-    /// Holds the session positions, from replies and `CLIENT SESSION RESUME`.
-    pub router: SessionRouter,
-    /// The placement of the tokens given to `CLIENT SESSION RESUME`.
-    pub(crate) resumed_at: Option<ResumedAt>,
-    pub tracking: Option<TrackingState>,
     pub replconf: ReplconfOptions,
     clients: Arc<Clients>,
 }
@@ -89,7 +68,7 @@ impl Session {
         let (users_version, login, user) = (users.version(), Login::new(users), users.default_user());
         Session {
             client,
-            protocol: Protocol::Resp2,
+            state: SessionState::default(),
             authenticated: user.is_open(),
             user,
             users_version,
@@ -97,13 +76,9 @@ impl Session {
             certified_name: None,
             readonly: false,
             cluster_aware: false,
-            reply_mode: ReplyMode::On,
             overrides: Profile::default(),
             selected: Profile::default(),
             database: 0,
-            router: SessionRouter::default(),
-            resumed_at: None,
-            tracking: None,
             replconf: ReplconfOptions::default(),
             clients,
         }
@@ -214,21 +189,8 @@ impl Session {
         self.client.touch(command, now_ms);
     }
 
-    /// Returns whether to send the reply to the command that just ran, and advances the reply mode. Call it
-    /// exactly once after each command.
-    pub fn sends_reply(&mut self) -> bool {
-        let (sends, next) = match self.reply_mode {
-            ReplyMode::On => (true, ReplyMode::On),
-            ReplyMode::Off => (false, ReplyMode::Off),
-            ReplyMode::SkipNext => (false, ReplyMode::Skip),
-            ReplyMode::Skip => (false, ReplyMode::On),
-        };
-        self.reply_mode = next;
-        sends
-    }
-
     pub fn set_protocol(&mut self, protocol: Protocol) {
-        self.protocol = protocol;
+        self.state.protocol = protocol;
         let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
         self.client.protocol.store(number, Ordering::Relaxed);
     }
@@ -257,12 +219,12 @@ impl Session {
         self.set_readonly(false);
         self.cluster_aware = false;
         self.authenticated = self.user.is_open();
-        self.reply_mode = ReplyMode::On;
+        self.state.reply_mode = ReplyMode::On;
         self.overrides = Profile::default();
         self.select(0, Profile::default());
-        self.router.reset();
-        self.resumed_at = None;
-        self.tracking = None;
+        self.state.router.reset();
+        self.state.resumed_at = None;
+        self.state.tracking = None;
         self.client.no_evict.store(false, Ordering::Relaxed);
         self.client.no_touch.store(false, Ordering::Relaxed);
         self.client.change_names(|names| {
@@ -276,45 +238,6 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.clients.remove(self.client.id);
-    }
-}
-
-/// The placement that a resumed session has seen. A node with an older one would look for its keys in the
-/// wrong groups.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ResumedAt {
-    partitions: u32,
-    keyspaces: u16,
-    /// The generation of the oldest token that has positions.
-    generation: Option<u64>,
-}
-
-impl ResumedAt {
-    pub const BEFORE_RECOVERY: &str = "ERR the session began before a forced recovery, which may have lost \
-        writes that it has seen: start a new session";
-
-    pub fn in_generation(self, generation: Option<u64>) -> ResumedAt {
-        ResumedAt { generation: self.generation.into_iter().chain(generation).min(), ..self }
-    }
-
-    /// Whether a forced recovery lies between the session and the catalogue of this epoch.
-    pub fn precedes_recovery(self, epoch: u64) -> bool {
-        self.generation.is_some_and(|own| own < generation(epoch))
-    }
-
-    pub fn advanced_to(self, partitions: u32, keyspaces: u16) -> ResumedAt {
-        ResumedAt {
-            partitions: self.partitions.max(partitions),
-            keyspaces: self.keyspaces.max(keyspaces),
-            ..self
-        }
-    }
-
-    /// Whether `placement` is at least as recent.
-    pub fn is_covered_by(self, placement: &Placement) -> bool {
-        self.partitions <= placement.partition_count()
-            && self.keyspaces <= placement.keyspaces_numbered
-            && self.generation <= Some(generation(placement.epoch))
     }
 }
 

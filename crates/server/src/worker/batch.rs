@@ -23,16 +23,17 @@ use consort_replication::contract::wire::Message;
 use consort_replication::contract::{Input, Output};
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Reply, RequestId};
-use consort_resp::{Protocol, Value};
+use consort_resp::Value;
+use consort_session::pubsub::Push;
+use consort_session::replies::Outcome;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::{ReplyTo, State, Worker, events};
-use crate::state::pubsub::{Push, Subscriber};
-use crate::state::tracking;
+use crate::state::clients::Client;
 use crate::worker::inbox::{Delivery, KeysInSlot, RemoteRequest};
 use crate::worker::log_writer::{Job, LogHandle};
-use crate::worker::replies::Outcome;
+use crate::worker::replies::SendReplies;
 
 /// The minimum interval between updates of the cluster view, unless roles change.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
@@ -213,19 +214,13 @@ impl Worker {
     }
 
     /// Delivers a message to a subscriber, and disconnects it if its output buffer is over the limit.
-    fn deliver(&self, state: &mut State, push: Push) {
-        let Push { subscriber: Subscriber { client, .. }, topic, message } = push;
-        client.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
-        // The client may have unsubscribed meanwhile, and would mistake the message for the reply to its next
-        // command.
-        let is_invalidation = topic.is_none();
-        let is_subscribed = match topic {
-            Some(topic) => self.node.context.channels.is_subscribed(&topic, client.id),
-            None => client.protocol() == Protocol::Resp3,
-        };
-        if !is_subscribed {
+    fn deliver(&self, state: &mut State, push: Push<Client>) {
+        push.subscriber.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
+        if !self.node.context.channels.is_expected(&push) {
             return;
         }
+        let Push { subscriber: client, topic, message } = push;
+        let is_invalidation = topic.is_none();
         let Some(pipeline) = self.connections.borrow().get(&client.id).cloned() else { return };
         let mut pipeline_ref = pipeline.borrow_mut();
         if pipeline_ref.push_message(
@@ -298,26 +293,24 @@ impl Worker {
                 Output::Event(event) => {
                     let catalogue = state.shard.catalogue().map(|catalogue| &**catalogue);
                     state.roles_changed |= events::record(&event, &self.node.context, catalogue);
-                    let mut may_have_missed = tracking::may_have_missed(&event);
-                    match event {
+                    let context = &self.node.context;
+                    match &event {
                         Event::Catalogue(catalogue, read_at) => {
-                            if let Some(placement) = self.node.apply_catalogue(&catalogue, read_at) {
-                                may_have_missed |= tracking::keys_have_moved(&self.placement(), &placement);
+                            if let Some(placement) = self.node.apply_catalogue(catalogue, *read_at) {
+                                let before = self.placement();
                                 self.bus.share_placement(self.index, &placement);
                                 self.set_placement(&placement);
+                                self.bus
+                                    .send_to_subscribers(context.tracking.on_placement(&before, &placement));
                             }
                         }
-                        Event::Dropped { partition } => self.node.context.cluster.clear_status(partition),
-                        Event::KeyspaceEvents(events) => self.bus.publish_keyspace_events(&events),
-                        Event::Changed(mutation, author) => {
-                            let context = &self.node.context;
-                            let client = author.map(|author| context.client_of(author));
-                            self.bus.send_to_subscribers(context.tracking.changed(&mutation, client));
-                        }
+                        Event::Dropped { partition } => self.node.context.cluster.clear_status(*partition),
+                        Event::KeyspaceEvents(events) => self.bus.publish_keyspace_events(events),
                         _ => {}
                     }
-                    if may_have_missed && self.node.context.notification_filter.reports_changes() {
-                        self.bus.send_to_subscribers(self.node.context.tracking.invalidate_all());
+                    let invalidations = context.tracking.on_event(&event, |author| context.client_of(author));
+                    if !invalidations.is_empty() {
+                        self.bus.send_to_subscribers(invalidations);
                     }
                 }
             }

@@ -11,6 +11,8 @@ use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_replication::Placement;
 use consort_replication::contract::Input;
 use consort_replication::contract::wire::Message;
+use consort_session::publish::Publisher;
+use consort_session::pubsub::{Publication, Push};
 
 use super::Worker;
 use super::watchdog::Pulse;
@@ -18,8 +20,7 @@ use crate::base::polled::PolledSet;
 use crate::peer::Sink;
 use crate::peer::link::Peers;
 use crate::state::Shared;
-use crate::state::publish::Publisher;
-use crate::state::pubsub::{Publication, Push};
+use crate::state::clients::Client;
 use crate::worker::inbox::{Delivery, Inbox};
 
 /// Keyspace notifications are dropped once this much is queued for a peer, since every write may cause some.
@@ -96,16 +97,16 @@ impl Bus {
         count
     }
 
-    pub fn send_to_subscribers(&self, outgoing: Vec<Push>) {
+    pub fn send_to_subscribers(&self, outgoing: Vec<Push<Client>>) {
         for outgoing in outgoing {
             // Bound the queue: one write may delete a million keys.
-            let client = &outgoing.subscriber.client;
+            let client = &outgoing.subscriber;
             if client.pending_deliveries.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_MESSAGES {
                 client.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
                 client.kill();
                 continue;
             }
-            self.inboxes[outgoing.subscriber.worker].push(Delivery::Published(outgoing));
+            self.inboxes[client.worker.load(Ordering::Relaxed)].push(Delivery::Published(outgoing));
         }
     }
 }

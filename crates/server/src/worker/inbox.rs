@@ -8,17 +8,18 @@ use std::sync::Arc;
 
 use consort_core::PartitionId;
 use consort_replication::Placement;
-use consort_replication::client::short_path::RemoteGets;
 use consort_replication::contract::Input;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Reply, Request};
 use consort_replication::recovery::{Order, Survey};
+use consort_session::pubsub::Push;
+use consort_session::short_path::RemoteGets;
 use consort_tls::Detached;
 use tokio::sync::{Notify, oneshot};
 
 use crate::base::preauth::PreAuthPermit;
 use crate::base::sync::Mutex;
-use crate::state::pubsub::Push;
+use crate::state::clients::Client;
 use crate::state::session::Session;
 
 /// A request from another worker's connection.
@@ -72,7 +73,7 @@ pub enum Delivery {
         id: u64,
         query: KeysInSlot,
     },
-    Published(Push),
+    Published(Push<Client>),
     Connection(Accepted),
     /// Carry out the orders of a forced recovery, then survey the shard.
     Recover(Arc<[Order]>, oneshot::Sender<Survey>),

@@ -1,7 +1,7 @@
 //! The worker: one thread's shard and connections.
 //!
 //! This file holds the interface for connections and tasks, which queue inputs and await replies. [`batch`]
-//! steps the shard, [`log_writer`] does its disk I/O, [`replies`] orders each connection's replies, and
+//! steps the shard, [`log_writer`] does its disk I/O, [`replies`] sends each connection's replies, and
 //! [`bus`] reaches the other workers and nodes.
 
 mod batch;
@@ -10,9 +10,10 @@ mod events;
 pub mod inbox;
 pub mod log_writer;
 mod memory;
-pub mod partial;
+pub mod recorder;
 pub mod replies;
 mod script_host;
+mod session;
 mod switch;
 pub mod watchdog;
 
@@ -23,11 +24,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use consort_core::{Now, PartitionId, Time};
-use consort_replication::client::short_path::RemoteGets;
+use consort_core::{PartitionId, Time};
 use consort_replication::contract::{Input, Output};
 use consort_replication::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 use consort_replication::{Placement, Shard};
+use consort_session::node::{ReplyTarget, Routed};
 use tokio::sync::{Notify, oneshot};
 
 use crate::base::planted;
@@ -39,37 +40,11 @@ use crate::state::traffic::Rows;
 use crate::worker::bus::Bus;
 use crate::worker::inbox::{Accepted, Delivery, Inbox, KeysInSlot, RemoteReply, RemoteRequest};
 use crate::worker::log_writer::{Job, LogHandle};
-use crate::worker::replies::{Pipeline, ReplySlot, SharedPipeline};
-
-/// The version of the placement that a request was routed with; see [`Worker::routed`].
-#[derive(Clone, Copy, Debug)]
-pub struct Routed {
-    partition_count: u32,
-    keyspaces: u16,
-}
-
-impl Routed {
-    /// For a command of the node itself that needs no atomicity, and so does not count as a cross-slot use.
-    pub fn without_atomicity(self) -> Routed {
-        if self.partition_count == 1 { Routed { partition_count: 0, ..self } } else { self }
-    }
-}
-
-/// The destination of a reply: one part of a command on one of this worker's connections.
-#[derive(Debug)]
-pub struct ReplyTarget {
-    /// The connection id.
-    pub client: u64,
-    pub pipeline: SharedPipeline,
-    pub slot: ReplySlot,
-    pub part: u32,
-    /// The memory that the command uses until it is answered, charged to its first part.
-    pub bytes: usize,
-}
+use crate::worker::replies::{ClientSink, Pipeline, SharedPipeline};
 
 #[derive(Debug)]
 enum ReplyTo {
-    Connection(ReplyTarget),
+    Connection(ReplyTarget<ClientSink>),
     /// A task on this thread.
     Task(oneshot::Sender<Reply>),
     /// Another worker, with its own id for the request.
@@ -271,29 +246,8 @@ impl Worker {
         }
     }
 
-    /// Submits a request to a partition. The reply goes to `target` in a later batch.
-    pub fn submit(
-        &self,
-        (partition, routed): (PartitionId, Routed),
-        call: Call,
-        options: Option<Box<RequestOptions>>,
-        deadline: Time,
-        ordered: bool,
-        target: ReplyTarget,
-    ) {
-        self.enqueue(
-            Some(target.client),
-            (partition, routed),
-            (call, options),
-            deadline,
-            ordered,
-            ReplyTo::Connection(target),
-        );
-    }
-
     pub fn routed(&self) -> Routed {
-        let placement = self.placement.borrow();
-        Routed { partition_count: placement.partition_count(), keyspaces: placement.keyspaces_numbered }
+        Routed::by(&self.placement.borrow())
     }
 
     /// A request without a `connection` is not ordered with any other.
@@ -351,33 +305,6 @@ impl Worker {
             .unwrap_or_else(|_| Reply::Unknown("the node stopped before the request was answered".into()))
     }
 
-    /// Runs a read between batches. Returns `None` while a long script holds the shard.
-    pub fn read_shard<T>(&self, read: impl FnOnce((&mut Shard, Now)) -> Option<T>) -> Option<T> {
-        let shard = &mut self.state.try_borrow_mut().ok()?.shard;
-        let result = read((shard, self.node.clock.now()));
-        self.node.context.stats.add_counts(shard.take_counts());
-        result
-    }
-
-    /// Whether another worker of this node probably leads the group.
-    pub fn is_led_by_other_worker(&self, group: PartitionId) -> bool {
-        let workers = self.bus.inboxes.len() as u8;
-        usize::from(self.placement.borrow().shard_of(group, workers)) != self.index
-            && self.node.context.cluster.state().known_leader(group) == Some(self.node.identity.node())
-    }
-
-    /// Passes a connection's `GET`s to their group's worker. They return in [`Pipeline::answered_gets`].
-    pub fn send_gets(&self, client: u64, routed: Arc<Placement>, gets: RemoteGets) {
-        let owner = usize::from(routed.shard_of(gets.group, self.bus.inboxes.len() as u8));
-        let delivery = Delivery::Gets { worker: self.index, client, routed, gets: Box::new(gets) };
-        self.state.borrow_mut().for_workers[owner].other.push(delivery);
-        self.schedule();
-    }
-
-    pub fn has_room(&self, requests: usize) -> bool {
-        self.state.borrow().reply_targets.has_room(requests)
-    }
-
     /// Whether a connection with these requests and bytes in flight may accept another command. Above the
     /// worker's total limit, each gets an equal share.
     pub fn has_room_for(&self, requests: usize, bytes: usize) -> bool {
@@ -387,7 +314,7 @@ impl Worker {
     }
 
     /// Counts or lists the keys of a slot in the local replica.
-    pub fn keys_in_slot(&self, query: KeysInSlot, target: ReplyTarget) {
+    pub fn keys_in_slot(&self, query: KeysInSlot, target: ReplyTarget<ClientSink>) {
         let partition = self.placement().partition_of(query.slot);
         let owner = self.node.owner(partition);
         let mut state = self.state.borrow_mut();

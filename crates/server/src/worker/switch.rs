@@ -29,12 +29,6 @@ impl Worker {
         self.pause_end().and_then(|_| self.placement.borrow().moving.clone())
     }
 
-    /// [`Placement::switched_at`].
-    #[inline]
-    pub fn switched_at(&self) -> u16 {
-        self.placement.borrow().switched_at
-    }
-
     pub async fn await_switch(&self) {
         while let Some(until) = self.pause_end().and_then(|until| self.node.clock.instant_of(until)) {
             let _ = tokio::time::timeout_at(until.into(), self.placement_changed.notified()).await;

@@ -17,7 +17,7 @@ use intent::{Intent, Outcome, Step};
 use crate::checks::{History, Interval};
 use crate::clock::{MINUTE, SECOND, TrueTime};
 use crate::counters::Counters;
-use crate::node::front::SessionState;
+use crate::node::front::SessionToken;
 use crate::oracle::Violation;
 use crate::random::Random;
 
@@ -87,7 +87,7 @@ pub struct Client {
     /// A session lasts as long as the client carries its position along.
     pub session: u64,
     /// The session's position as of the last reply.
-    pub session_state: Option<SessionState>,
+    pub session_state: Option<SessionToken>,
     /// For a client without session tokens: the node and replica id that served all its requests.
     pub pinned_to: Option<(NodeId, u64)>,
     /// The generation of the process that the client last connected to.

@@ -3,7 +3,9 @@
 //! background and reports completion.
 
 pub mod front;
+mod host;
 pub mod store;
+mod worker;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,6 +109,7 @@ pub struct StartOptions {
     pub options: Options,
     pub placement: Arc<Placement>,
     pub journal: consort_storage::journal::Options,
+    pub planted_session: Option<consort_session::bug::Bug>,
 }
 
 impl Node {
@@ -154,13 +157,14 @@ impl Node {
         }
         let incarnation = options.incarnation;
         let placement = start.placement.clone();
+        let frontend = Frontend::new(&options, placement.clone(), start.planted_session);
         let shard =
             Shard::new(options, start.placement, self.partitions.clone(), recovered, self.clock.now(at));
         self.process = Some(Process {
             incarnation,
             shard,
             store,
-            frontend: Frontend::default(),
+            frontend,
             placement,
             inbox: Vec::new(),
             step_scheduled: false,

@@ -9,6 +9,7 @@ use super::{Fault, PlannedFault, RaftSettings, Scenario};
 use crate::client::workload::Workload;
 use crate::clock::{MILLISECOND, MINUTE, SECOND, TrueTime};
 use crate::network::Profile;
+use crate::program::Program;
 use crate::random::Random;
 
 const CHURN_STREAM: u64 = 1 << 20;
@@ -102,6 +103,7 @@ impl Scenario {
             planted: None,
             #[cfg(feature = "planted-bugs")]
             planted_merged: None,
+            planted_session: None,
             syncs_lie: false,
             chance: draw_seed(random),
             nodes,
@@ -130,6 +132,7 @@ impl Scenario {
             collections: false,
             sites: None,
             regions: None,
+            program: None,
             hot_reads: 0,
             clients: random.between(4, 9) as usize,
             workload: Workload::draw(random),
@@ -243,6 +246,16 @@ consort_core::enum_with_all! {
         Fresh,
         /// Copies of data folders are put back or started beside their originals, in any strategy.
         Folders,
+        /// Workers take jobs from a list with `BLMOVE`.
+        Blocking,
+        /// Workers take jobs from a stream with `XREADGROUP`.
+        Streams,
+        /// Writers ask `WAIT` for their copies, in any strategy.
+        Wait,
+        /// Writes are announced with `PUBLISH`.
+        PubSub,
+        /// Clients cache what they read, with `CLIENT TRACKING`.
+        Tracking,
     }
 }
 
@@ -328,6 +341,11 @@ impl Scenario {
                 scenario.snapshot_log_bytes = scenario.snapshot_log_bytes.min(1 << 20);
             }
             Focus::Folders => scenario = Scenario::draw_with_copied_folders(random),
+            Focus::Blocking => scenario = Scenario::draw_with_program(Program::ListQueue, random),
+            Focus::Streams => scenario = Scenario::draw_with_program(Program::StreamQueue, random),
+            Focus::Wait => scenario = Scenario::draw_with_program(Program::Waits, random),
+            Focus::PubSub => scenario = Scenario::draw_with_program(Program::Channels, random),
+            Focus::Tracking => scenario = Scenario::draw_with_program(Program::Caches, random),
             Focus::Growth => scenario = Scenario::draw_with_growth(random),
             Focus::Groups => scenario = Scenario::draw_with_groups(random),
             Focus::Sites => scenario = Scenario::draw_with_sites(random),

@@ -16,6 +16,7 @@ mod growth;
 mod keyspace_moves;
 mod memory;
 mod partial;
+mod programs;
 mod recovery;
 mod regions;
 mod sites;
@@ -34,6 +35,7 @@ pub(crate) use text::milliseconds;
 use crate::client::workload::Workload;
 use crate::clock::TrueTime;
 use crate::network::{Profile, Sites};
+use crate::program::Program;
 
 /// A fault or an operator action. Its target is chosen when it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -189,6 +191,8 @@ pub struct Scenario {
     #[cfg(feature = "planted-bugs")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub planted_merged: Option<consort_replication::causal::Bug>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub planted_session: Option<consort_session::bug::Bug>,
     /// Makes every sync a no-op, which no guarantee survives.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub syncs_lie: bool,
@@ -261,6 +265,9 @@ pub struct Scenario {
     /// Collections that exceed a log entry and a fragment are filled and trimmed beside the other keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub collections: bool,
+    /// Runs beside the ordinary clients.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub program: Option<Program>,
     /// The reads per second and replica at which a read replica is added.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hot_reads: u32,

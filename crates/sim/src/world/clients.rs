@@ -101,7 +101,7 @@ impl World {
         let Some(process) = &mut self.nodes[node].process else { return false };
         self.next_connection += 1;
         let checks_sessions = !self.scenario.workload.levels.is_empty();
-        process.frontend.connect(id, node_id, checks_sessions, is_plain);
+        process.frontend.connect(id, checks_sessions, is_plain);
         if checks_sessions {
             let state = &mut self.clients[client];
             let session = state
@@ -187,13 +187,11 @@ impl World {
             return Ok(());
         }
         let now = self.nodes[node].now(self.at);
-        let mut effects = Default::default();
         if let Some(process) = self.process(node, generation) {
-            let placement = process.placement.clone();
             let shard = process.long_batch.is_none().then_some(&mut process.shard);
-            process.frontend.on_bytes(connection, &bytes, (shard, now), &placement, &mut effects)?;
+            let effects = process.frontend.on_bytes(connection, &bytes, (shard, now));
+            self.on_frontend_effects(node, generation, effects);
         }
-        self.on_frontend_effects(node, generation, effects);
         Ok(())
     }
 
@@ -211,7 +209,7 @@ impl World {
         if !self.scenario.workload.levels.is_empty() {
             let node = self.clients[client].connection.as_ref().map_or(0, |open| open.node);
             // If the node has crashed, the session's position is lost.
-            let process = self.nodes[node].process.as_ref();
+            let process = self.nodes[node].process.as_mut();
             self.clients[client].session_state =
                 process.and_then(|process| process.frontend.session(connection));
         }

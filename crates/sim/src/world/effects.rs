@@ -26,6 +26,9 @@ impl World {
         if !matches!(event, ShardEvent::Applied { .. } | ShardEvent::Lease { .. }) {
             self.log(|| format!("node {} reports {event:?}", id.0));
         }
+        if let Some(process) = &self.nodes[node].process {
+            process.frontend.on_event(&event);
+        }
         if self.disaster.has_struck() && self.on_event_after_loss(node, &event)? {
             return Ok(());
         }
@@ -150,6 +153,7 @@ impl World {
                 self.nodes[node].on_catalogue(&catalogue, read_at);
                 if let Some(process) = &mut self.nodes[node].process {
                     process.placement = Arc::new(catalogue.placement());
+                    process.frontend.on_placement(&process.placement);
                 }
                 self.check_catalogue_version(&catalogue)?;
                 self.on_catalogue(node, catalogue)?;
@@ -166,7 +170,7 @@ impl World {
                 touched.push((partition, consort_replication::CHILD_FIRST_INDEX));
             }
             ShardEvent::ControllerProposed(_) => self.counters.add("catalogue.steered"),
-            // The simulator enables neither notifications nor tracking.
+            // These concern only the frontend.
             ShardEvent::KeyspaceEvents(_) | ShardEvent::Changed(..) => {}
             ShardEvent::Opened { partition } => {
                 self.counters.add("catalogue.opened");
@@ -253,8 +257,11 @@ impl World {
                 let at = at.max(*last + 1);
                 *last = at;
                 self.queue.push(at, Event::ToClient { client, connection, bytes });
+            } else {
+                self.answer_program(connection, bytes);
             }
         }
+        self.follow_frontend(node, effects.published);
         for request in effects.requests {
             self.enqueue(node, generation, consort_replication::Input::Request(request));
         }

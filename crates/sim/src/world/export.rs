@@ -1,4 +1,4 @@
-//! A simulated Redis replica that follows the cluster ([`consort_replication::client::export`]) through
+//! A simulated Redis replica that follows the cluster ([`consort_replication::export`]) through
 //! changing nodes, and starts over whenever its export ends.
 //!
 //! The checks are that the initial copy has no key twice, that no reply is older than the writes acknowledged
@@ -11,8 +11,8 @@ use consort_core::{PartitionId, Time};
 use consort_data::KeyLocator;
 use consort_data::rdb::Dumped;
 use consort_replication::Reply;
-use consort_replication::client::export::{Export, Step};
 use consort_replication::contract::Input;
+use consort_replication::export::{Export, Step};
 use consort_replication::model::export::{End, ExportReply};
 use consort_replication::model::request::RequestId;
 

@@ -28,6 +28,7 @@ mod memory;
 mod moving_clients;
 mod nodes;
 mod operator;
+mod program;
 mod promises;
 mod reclaim;
 mod recovery;
@@ -155,6 +156,7 @@ enum Event {
     BackupTurn,
     MoverTurn,
     MovingClientsTurn,
+    Program(program::ProgramEvent),
     /// Periodic checks and stage transitions.
     Tick,
 }
@@ -247,6 +249,7 @@ pub struct World {
     backup: backup::Backup,
     keyspace_moves: keyspace_moves::KeyspaceMoves,
     moving_clients: moving_clients::MovingClients,
+    program: Option<program::RunningProgram>,
     upgrade: upgrade::Upgrade,
     disaster: recovery::Disaster,
     memory: memory::Memory,
@@ -332,6 +335,7 @@ impl World {
             backup: backup::Backup::new(scenario.chance),
             keyspace_moves: keyspace_moves::KeyspaceMoves::new(scenario.chance),
             moving_clients: moving_clients::MovingClients::new(scenario.chance),
+            program: program::RunningProgram::of(&scenario),
             upgrade: upgrade::Upgrade::default(),
             disaster: recovery::Disaster::default(),
             memory: memory::Memory::default(),
@@ -498,6 +502,7 @@ impl World {
                 self.on_moving_clients_turn();
                 Ok(())
             }
+            Event::Program(event) => self.on_program_event(event),
             Event::BackupTurn => self.on_backup_turn(),
             Event::Tick => self.check_automatic_split().and_then(|()| self.on_tick()),
         }

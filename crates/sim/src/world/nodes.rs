@@ -68,7 +68,12 @@ impl World {
         if self.operator.is_founder(options.node) {
             options.founding = Some(self.operator.founding.clone());
         }
-        let start = StartOptions { options, placement: self.placement.clone(), journal };
+        let start = StartOptions {
+            options,
+            placement: self.placement.clone(),
+            journal,
+            planted_session: self.scenario.planted_session,
+        };
         let started = self.nodes[node].start(self.at, start);
         let summary = match started {
             Ok(summary) => summary,
@@ -215,7 +220,9 @@ impl World {
         if process.shard.delays_writes() {
             self.counters.add("client.anticipated");
         }
+        self.observe_for_program(node, &outputs);
         self.on_outputs(node, generation, outputs)?;
+        self.follow_frontend(node, Vec::new());
         if self.process(node, generation).is_some() {
             if more {
                 self.schedule_step(node, generation);
@@ -332,11 +339,9 @@ impl World {
                     self.on_backup_reply((node, generation, id), &reply);
                     self.on_mover_reply((node, generation, id), &reply);
                     self.on_moving_client_reply((node, generation, id), &reply)?;
-                    let mut effects = Default::default();
                     let now = self.nodes[node].now(self.at);
                     let Some(process) = self.process(node, generation) else { return Ok(()) };
-                    let placement = process.placement.clone();
-                    process.frontend.on_reply(id, (reply, position), now, &placement, &mut effects)?;
+                    let effects = process.frontend.on_reply(id, (reply, position), now)?;
                     self.on_frontend_effects(node, generation, effects);
                 }
                 Output::Event(event) => self.on_event(node, event, &mut touched)?,

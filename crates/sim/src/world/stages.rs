@@ -36,6 +36,7 @@ impl World {
         self.step_recovery()?;
         self.step_reclaims();
         self.store_seen();
+        self.tick_program((self.at / TICK).is_multiple_of(10))?;
         if (self.at / TICK).is_multiple_of(5) {
             self.submit_changes();
             self.report_distances();
@@ -45,7 +46,7 @@ impl World {
         let reached = match self.stage {
             Stage::Calm if self.disaster.has_struck() => !self.disaster.is_in_progress(),
             Stage::Break | Stage::Calm => self.at >= self.stage_ends,
-            Stage::Drain => idle,
+            Stage::Drain => idle && !self.program_is_running(),
             Stage::Probe | Stage::Audit => idle && self.tasks.is_empty(),
             Stage::Converge => {
                 self.differences().is_none() && self.backup_is_current() && self.export_is_complete()?
@@ -261,6 +262,9 @@ impl World {
         let mut text = format!("stage {:?} missed its deadline", self.stage);
         for (number, client) in self.clients.iter().enumerate().filter(|(_, client)| !client.is_idle()) {
             text.push_str(&format!("\n    client {number} is running {}", client.describe()));
+        }
+        if self.program_is_running() {
+            text.push_str("\n    the program has not ended");
         }
         if self.stage == Stage::Converge && !matches!(self.export_is_complete(), Ok(true)) {
             text.push_str("\n    the export is not complete");

@@ -3,6 +3,7 @@
 
 use consort_raft::Bug;
 use consort_replication::causal::Bug as MergedBug;
+use consort_session::bug::Bug as SessionBug;
 use consort_sim::{Focus, Scenario, Violation};
 
 #[derive(Clone, Copy, Debug)]
@@ -11,6 +12,7 @@ enum Sabotage {
     SyncsLie,
     Consensus(Bug),
     Merged(MergedBug),
+    Session(SessionBug),
 }
 
 fn scenario(seed: u64, focus: Option<Focus>, sabotage: Sabotage) -> Scenario {
@@ -22,6 +24,7 @@ fn scenario(seed: u64, focus: Option<Focus>, sabotage: Sabotage) -> Scenario {
         Sabotage::SyncsLie => Scenario { syncs_lie: true, ..drawn },
         Sabotage::Consensus(bug) => Scenario { planted: Some(bug), ..drawn },
         Sabotage::Merged(bug) => Scenario { planted_merged: Some(bug), ..drawn },
+        Sabotage::Session(bug) => Scenario { planted_session: Some(bug), ..drawn },
     }
 }
 
@@ -103,6 +106,38 @@ fn detects_token_known_only_to_the_leader() {
 #[ignore = "long: ./test simulator"]
 fn detects_expiry_by_follower_clocks() {
     assert_detected(Sabotage::Consensus(Bug::ExpiryByFollower), 10, &["digest"]);
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn detects_every_bug_of_a_session() {
+    use SessionBug::*;
+    let is_detected = |bug: SessionBug| {
+        // The search starts at a seed that has exposed the bug.
+        let (focus, oracle, first) = match bug {
+            UnknownPopRetried => (Focus::Streams, "job queue", 1),
+            PopsForClosedClient => (Focus::Blocking, "job queue", 1),
+            BlockedCommandOvertaken => (Focus::Blocking, "job queue", 1),
+            WaitsWithoutKeys => (Focus::Blocking, "wakeup", 1),
+            TimesOutAtRenewal => (Focus::Blocking, "timeout", 1),
+            LastIdNotResolved => (Focus::Streams, "wakeup", 1),
+            WaitIgnoresFailover => (Focus::Wait, "wait", 1),
+            WaitAsksOneGroup => (Focus::Wait, "wait", 1),
+            PublishOvertakesWrite => (Focus::PubSub, "pub/sub", 1),
+            PublishesBeforeExec => (Focus::PubSub, "pub/sub", 1),
+            MessageAfterUnsubscribe => (Focus::PubSub, "pub/sub", 1),
+            InvalidationOvertakesReply => (Focus::Tracking, "tracking", 1),
+            UnobservedKeysKept => (Focus::Tracking, "tracking", 1),
+            MissedChangesIgnored => (Focus::Tracking, "tracking", 1),
+        };
+        let alarm = |seed| Some((seed, violation(seed, Some(focus), Sabotage::Session(bug))?));
+        let Some((seed, violation)) = (first..first + 200).find_map(alarm) else { return false };
+        println!("{bug:?} was detected in seed {seed}: {violation}");
+        let control = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
+        assert_eq!(control.violation, None, "seed {seed} of {focus:?} fails without the bug");
+        violation.oracle == oracle
+    };
+    assert_eq!(Vec::from_iter(SessionBug::ALL.into_iter().filter(|bug| !is_detected(*bug))), []);
 }
 
 /// Prints the first seed that exposes each bug of merged replicas.

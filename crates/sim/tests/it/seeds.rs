@@ -182,3 +182,25 @@ fn busy_workers_keep_their_leaderships_and_stuck_ones_lose_them() {
         assert!(counters.get(name) > 0, "{name} never happened");
     }
 }
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn programs_block_wait_subscribe_and_cache_under_faults() {
+    for (focus, expected) in [
+        (Focus::Blocking, &["jobs.acknowledged", "jobs.timed_out", "jobs.never_received"][..]),
+        (Focus::Streams, &["jobs.acknowledged", "jobs.timed_out", "jobs.tailed"]),
+        (Focus::Wait, &["check.waited_writes", "wait.enough", "wait.too_few"]),
+        (Focus::PubSub, &["check.messages", "check.announced_writes"]),
+        (Focus::Tracking, &["check.cached_values", "tracking.keys_invalidated", "tracking.all_invalidated"]),
+    ] {
+        let mut counters = Counters::default();
+        for seed in 1..=8 {
+            let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
+            assert_eq!(outcome.violation, None, "seed {seed} of {focus:?}");
+            counters.merge(&outcome.counters);
+        }
+        for name in expected {
+            assert!(counters.get(name) > 0, "{name} never happened in {focus:?}");
+        }
+    }
+}

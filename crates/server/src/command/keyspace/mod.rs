@@ -11,6 +11,7 @@ use consort_replication::catalogue::{Catalogue, Change, MoveChange, MoveOrder, T
 use consort_replication::model::memory_limit::MemoryLimit;
 use consort_replication::model::policy::StrategyKind;
 use consort_resp::{Value, known_error};
+use consort_session::errors::pattern_error;
 pub(super) use describe::keyspaces;
 use describe::{info, list, of};
 use import::import;
@@ -20,7 +21,7 @@ use options::read_level;
 use regions::placed_policy;
 
 use super::node::no_catalogue;
-use super::prefix::{check_new_prefix, pattern_error};
+use super::prefix::check_new_prefix;
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, error, integer, lossy, memory_limit, simple};
 use crate::ops::lost_writes::LostAction;

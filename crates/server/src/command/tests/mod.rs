@@ -13,12 +13,13 @@ use consort_replication::model::replica_set::{
 };
 use consort_replication::model::request::Admin;
 use consort_resp::{Limits, Protocol, Value, ValueDecoder};
+use consort_session::state::ReplyMode;
 
 use super::cluster_replies::hex_id;
 use super::{Action, COMMANDS, Call, Context};
 use crate::config::{Sources, load};
 use crate::state::cluster_view::tests::{status, three_nodes};
-use crate::state::session::{ReplyMode, Session};
+use crate::state::session::Session;
 
 mod aliases;
 mod cluster;
@@ -107,7 +108,7 @@ fn hello_switches_protocol_and_describes_the_server() {
     assert_eq!(field(&reply, "server"), &Value::bulk("redis"));
     assert_eq!(field(&reply, "proto"), &Value::Integer(3));
     assert_eq!(field(&reply, "mode"), &Value::bulk("cluster"));
-    assert_eq!(fixture.session.protocol, Protocol::Resp3);
+    assert_eq!(fixture.session.state.protocol, Protocol::Resp3);
     assert_eq!(fixture.text("CLIENT GETNAME"), "me");
     assert_eq!(
         field(&fixture.reply("HELLO"), "proto"),
@@ -126,7 +127,7 @@ fn failed_hello_changes_nothing() {
     assert_eq!(fixture.error("HELLO 3 AUTH default wrong SETNAME x"), wrong);
     assert_eq!(fixture.error("HELLO 3 AUTH root secret"), wrong);
     assert_eq!(fixture.error("HELLO 3 AUTH default"), "ERR Syntax error in HELLO option 'AUTH'");
-    assert_eq!(fixture.session.protocol, Protocol::Resp2);
+    assert_eq!(fixture.session.state.protocol, Protocol::Resp2);
     assert!(!fixture.session.authenticated);
     assert_eq!(fixture.reply("CLIENT GETNAME"), Value::Null);
     fixture.reply("HELLO 3 AUTH default secret");
@@ -156,7 +157,7 @@ fn reset_restores_connection_defaults() {
     fixture.reply("READONLY");
     fixture.reply("CLIENT SETINFO LIB-NAME lib");
     assert_eq!(fixture.action("RESET"), Action::Reset(Value::Simple("RESET".into())));
-    assert_eq!(fixture.session.protocol, Protocol::Resp2);
+    assert_eq!(fixture.session.state.protocol, Protocol::Resp2);
     assert!(!fixture.session.authenticated && !fixture.session.readonly);
     let names = fixture.session.client.names();
     assert_eq!((names.name.as_str(), names.library.as_str()), ("", "lib"));
@@ -195,7 +196,7 @@ fn reply_modes_decide_which_replies_are_sent() {
     let mut fixture = Fixture::new(&[]);
     let mut sent = |line: &str| {
         fixture.reply(line);
-        fixture.session.sends_reply()
+        fixture.session.state.sends_reply()
     };
     assert!(sent("PING"));
     assert!(!sent("CLIENT REPLY SKIP"));
@@ -207,7 +208,7 @@ fn reply_modes_decide_which_replies_are_sent() {
     assert!(!sent("PING"));
     assert!(!sent("PING"), "SKIP does not end OFF");
     assert!(sent("CLIENT REPLY ON"));
-    assert_eq!(fixture.session.reply_mode, ReplyMode::On);
+    assert_eq!(fixture.session.state.reply_mode, ReplyMode::On);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use consort_replication::Version;
 use consort_replication::contract::status::PartitionStatus;
 use consort_resp::Escaped;
+use consort_session::pubsub::ChannelKind;
 
 use super::encoder::{Encoder, Labels};
 use crate::base::allocator::allocated_bytes;
@@ -12,7 +13,6 @@ use crate::base::clock::wall_clock_ms;
 use crate::command::process::process;
 use crate::config::tls::Port;
 use crate::state::cluster_view::ClusterState;
-use crate::state::pubsub::ChannelKind;
 use crate::state::{Context, copies};
 
 /// Scripts can invent error codes of any length.

@@ -15,6 +15,7 @@ use bytes::{Bytes, BytesMut};
 use consort_core::NodeId;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
+use consort_session::pubsub::Publication;
 use consort_tls::{ReadHalf, Stream};
 use futures_util::future::OptionFuture;
 use tokio::io::AsyncReadExt;
@@ -31,7 +32,6 @@ use crate::peer::frame::{PUBLISH_TAG, next_frame};
 use crate::peer::handshake::{Hello, Incoming, JoinRequest, Rejection};
 use crate::peer::{Sink, handshake, script_exchange};
 use crate::state::link_faults::LinkFault;
-use crate::state::pubsub::Publication;
 
 const READ_BYTES: usize = 256 << 10;
 const CONTROL_READ_BYTES: usize = 8 << 10;

@@ -29,6 +29,7 @@ use consort_core::{NodeId, Time};
 use consort_replication::contract::wire::{self, Message};
 use consort_replication::model::route::RouteSelector;
 use consort_replication::model::runs::Mark;
+use consort_session::pubsub::Publication;
 use consort_tls::{Stream, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
@@ -45,7 +46,6 @@ use crate::peer::handshake::Hello;
 use crate::peer::script_exchange;
 use crate::state::Shared;
 use crate::state::link_faults::{LinkFault, LinkFaults};
-use crate::state::pubsub::Publication;
 
 /// The queue limit per peer, not counting large replies.
 const QUEUE_BYTES: usize = 256 << 20;

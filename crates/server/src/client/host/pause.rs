@@ -1,0 +1,126 @@
+//! Holds back commands during `CLIENT PAUSE`, and during the switch of a keyspace move.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consort_data::registry::Kind;
+use consort_data::{Command, script};
+use consort_replication::model::keyspace_move::MovingKeys;
+use consort_replication::model::request::Reply;
+use consort_resp::Value;
+use consort_session::dispatch::Scripts;
+
+use super::Dispatch;
+use crate::state::acl;
+use crate::state::pause::Paused;
+
+/// How often a paused command checks whether its client has gone or the node is stopping.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns whether it has taken the command.
+#[inline]
+pub(super) fn hold(
+    dispatch: &mut Dispatch,
+    command: &'static Command,
+    arguments: &mut Vec<Bytes>,
+    now_ms: u64,
+) -> bool {
+    let host = &dispatch.host;
+    if host
+        .context()
+        .pause
+        .current(now_ms)
+        .is_some_and(|paused| is_paused(dispatch, paused, command, arguments))
+    {
+        wait_for_pause(dispatch, std::mem::take(arguments));
+    } else if host.worker.paused_keys().is_some_and(|moving| uses_keys(dispatch, &moving, command, arguments))
+    {
+        wait_for_switch(dispatch, std::mem::take(arguments));
+    } else {
+        return false;
+    }
+    true
+}
+
+/// Malformed commands get their error at once. Queued commands wait at `EXEC`.
+fn is_paused(dispatch: &Dispatch, paused: Paused, command: &'static Command, arguments: &[Bytes]) -> bool {
+    let is_exempt = command.check_arity(arguments).is_err()
+        || matches!(command.resolve(arguments).name, "client|unpause" | "auth" | "hello")
+        || !dispatch.host.session.authenticated
+        || dispatch.host.session.client.names().user == acl::INTERNAL_USER;
+    match (paused, command.name) {
+        _ if is_exempt => false,
+        (Paused::All, _) => true,
+        (Paused::Writes, "exec") => dispatch
+            .transaction()
+            .expanded_commands()
+            .any(|(command, arguments)| may_write(command, arguments)),
+        (Paused::Writes, _) if dispatch.transaction().is_open() => false,
+        (Paused::Writes, _) => {
+            let mut arguments = arguments.to_vec();
+            dispatch
+                .host
+                .expand_script(command, &mut arguments)
+                .is_ok_and(|command| may_write(command, &arguments))
+        }
+    }
+}
+
+/// Whether the command would send a request for the moving keys.
+fn uses_keys(
+    dispatch: &Dispatch,
+    moving: &MovingKeys,
+    command: &'static Command,
+    arguments: &[Bytes],
+) -> bool {
+    let concerns = |(command, arguments): (&Command, &[Bytes])| {
+        command.resolve(arguments).kind != Kind::Server && moving.concerns_command(command, arguments)
+    };
+    match command.name {
+        _ if command.check_arity(arguments).is_err() || !dispatch.host.session.authenticated => false,
+        "exec" => {
+            dispatch.transaction().watches() > 0 || dispatch.transaction().expanded_commands().any(concerns)
+        }
+        _ if dispatch.transaction().is_open() => false,
+        "watch" | "idempotent" | "migrate" | "evalsha" | "evalsha_ro" | "fcall" | "fcall_ro" => true,
+        _ => concerns((command, arguments)),
+    }
+}
+
+fn wait_for_switch(dispatch: &mut Dispatch, arguments: Vec<Bytes>) {
+    let (slot, worker, pipeline) =
+        (dispatch.hold(arguments), dispatch.host.worker.clone(), dispatch.host.pipeline.clone());
+    tokio::task::spawn_local(async move {
+        worker.await_switch().await;
+        pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Null));
+    });
+}
+
+fn wait_for_pause(dispatch: &mut Dispatch, arguments: Vec<Bytes>) {
+    let slot = dispatch.hold(arguments);
+    let (worker, client, pipeline) =
+        (dispatch.host.worker.clone(), dispatch.host.session.client.clone(), dispatch.host.pipeline.clone());
+    client.paused.store(true, Ordering::Relaxed);
+    dispatch.set_blocked();
+    tokio::task::spawn_local(async move {
+        while !worker.node.context.pause.wait(CHECK_INTERVAL).await {
+            if worker.is_draining() || pipeline.borrow().is_abandoned() {
+                return client.kill();
+            }
+        }
+        client.paused.store(false, Ordering::Relaxed);
+        pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Null));
+    });
+}
+
+/// As in Redis, this includes everything that may be replicated, such as `PUBLISH`.
+fn may_write(command: &Command, arguments: &[Bytes]) -> bool {
+    let row = command.resolve(arguments);
+    match row.name {
+        "eval" => !script::declares_no_writes(&arguments[1]),
+        "eval_ro" => false,
+        "publish" | "spublish" | "pfcount" | "idempotent" => true,
+        _ => row.kind == Kind::Write || row.has_flag("write"),
+    }
+}

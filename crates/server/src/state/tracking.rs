@@ -1,0 +1,44 @@
+//! What [client-side caching](consort_session::tracking) needs to know of this node.
+
+use std::sync::Arc;
+
+use consort_core::NodeId;
+use consort_replication::Placement;
+use consort_replication::contract::status::PartitionStatus;
+use consort_session::tracking::{LocalReplicas, Registry};
+
+use crate::config::runtime::Settings;
+use crate::state::clients::{Client, Clients};
+use crate::state::cluster_view::ClusterState;
+
+#[derive(Debug)]
+pub struct Connections {
+    pub clients: Arc<Clients>,
+    pub settings: Arc<Settings>,
+}
+
+impl Registry for Connections {
+    type Client = Client;
+
+    fn find(&self, id: u64) -> Option<Arc<Client>> {
+        self.clients.find(id)
+    }
+
+    fn max_tracked_keys(&self) -> usize {
+        self.settings.tracked_keys.get() as usize
+    }
+}
+
+impl LocalReplicas for ClusterState {
+    fn node(&self) -> NodeId {
+        self.myself
+    }
+
+    fn placement(&self) -> &Placement {
+        &self.placement
+    }
+
+    fn statuses(&self) -> &[Option<PartitionStatus>] {
+        &self.partitions
+    }
+}

@@ -1,0 +1,157 @@
+//! The worker as the [`Node`] of its connections.
+
+use std::cell::Ref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use consort_core::{NodeId, Now, PartitionId, Time};
+use consort_replication::model::request::{Call, Reply, RequestOptions};
+use consort_replication::{Placement, Shard};
+use consort_session::node::{Node, ReplyTarget, Routed, ShardAccess};
+use consort_session::publish::Publisher;
+use consort_session::pubsub::{Channels, Push};
+use consort_session::short_path::RemoteGets;
+use consort_session::tracking::Tracking;
+
+use super::{ReplyTo, Worker};
+use crate::base::clock::monotonic_ms;
+use crate::state::clients::Client;
+use crate::state::cluster_view::ClusterState;
+use crate::state::tracking::Connections;
+use crate::worker::inbox::Delivery;
+use crate::worker::replies::ClientSink;
+
+impl Node for Worker {
+    type Sink = ClientSink;
+    type Registry = Connections;
+    type Replicas = ClusterState;
+
+    fn id(&self) -> NodeId {
+        self.node.identity.node()
+    }
+
+    fn borrow_placement(&self) -> Ref<'_, Arc<Placement>> {
+        self.placement.borrow()
+    }
+
+    fn replicas(&self) -> Arc<ClusterState> {
+        self.node.context.cluster.state()
+    }
+
+    fn now_ms(&self) -> u64 {
+        monotonic_ms()
+    }
+
+    fn request_timeout_ms(&self) -> u64 {
+        self.node.context.settings.request_timeout_ms.get()
+    }
+
+    fn deadline(&self) -> Time {
+        self.deadline()
+    }
+
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> {
+        tokio::time::sleep(duration)
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        tokio::task::spawn_local(task);
+    }
+
+    fn submit(
+        &self,
+        (partition, routed): (PartitionId, Routed),
+        call: Call,
+        options: Option<Box<RequestOptions>>,
+        deadline: Time,
+        ordered: bool,
+        target: ReplyTarget<ClientSink>,
+    ) {
+        self.enqueue(
+            Some(target.client),
+            (partition, routed),
+            (call, options),
+            deadline,
+            ordered,
+            ReplyTo::Connection(target),
+        );
+    }
+
+    fn request(
+        &self,
+        route: (PartitionId, Routed),
+        call: Call,
+        options: Option<Box<RequestOptions>>,
+    ) -> impl Future<Output = Reply> {
+        self.request_with(route, call, options, self.deadline())
+    }
+
+    fn channels(&self) -> &Arc<Channels<Client>> {
+        &self.node.context.channels
+    }
+
+    fn tracking(&self) -> &Tracking<Connections> {
+        &self.node.context.tracking
+    }
+
+    fn push(&self, pushes: Vec<Push<Client>>) {
+        self.bus.send_to_subscribers(pushes);
+    }
+
+    fn publisher(&self) -> Arc<dyn Publisher> {
+        self.bus.clone()
+    }
+
+    fn author_of(&self, client: u64) -> u64 {
+        self.node.context.author_of(client)
+    }
+
+    fn has_room(&self, requests: usize) -> bool {
+        self.state.borrow().reply_targets.has_room(requests)
+    }
+
+    fn has_room_for(&self, requests: usize, bytes: usize) -> bool {
+        self.has_room_for(requests, bytes)
+    }
+
+    async fn await_keys(&self, call: &Call) {
+        if self.paused_keys().is_some_and(|moving| moving.concerns(call)) {
+            self.await_switch().await;
+        }
+    }
+
+    fn is_draining(&self) -> bool {
+        self.is_draining()
+    }
+
+    fn busy_error(&self) -> Option<&'static str> {
+        self.busy_error()
+    }
+
+    fn has_other_workers(&self) -> bool {
+        self.bus.inboxes.len() > 1
+    }
+
+    fn is_led_by_other_worker(&self, group: PartitionId) -> bool {
+        let workers = self.bus.inboxes.len() as u8;
+        usize::from(self.placement.borrow().shard_of(group, workers)) != self.index
+            && self.node.context.cluster.state().known_leader(group) == Some(self.node.identity.node())
+    }
+
+    fn send_gets(&self, client: u64, routed: Arc<Placement>, gets: RemoteGets) {
+        let owner = usize::from(routed.shard_of(gets.group, self.bus.inboxes.len() as u8));
+        let delivery = Delivery::Gets { worker: self.index, client, routed, gets: Box::new(gets) };
+        self.state.borrow_mut().for_workers[owner].other.push(delivery);
+        self.schedule();
+    }
+}
+
+impl ShardAccess for &Worker {
+    /// Runs a read between batches. Returns `None` while a long script holds the shard.
+    fn read<T>(self, read: impl FnOnce((&mut Shard, Now)) -> Option<T>) -> Option<T> {
+        let shard = &mut self.state.try_borrow_mut().ok()?.shard;
+        let result = read((shard, self.node.clock.now()));
+        self.node.context.stats.add_counts(shard.take_counts());
+        result
+    }
+}

@@ -1,0 +1,38 @@
+//! Planted bugs, enabled one at a time to prove that the simulator detects them. A normal build cannot run
+//! them.
+
+use serde::{Deserialize, Serialize};
+
+consort_core::enum_with_all! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    pub enum Bug {
+        /// A blocking pop is repeated although it may have taken an element.
+        UnknownPopRetried,
+        /// A blocking pop continues after its client has disconnected.
+        PopsForClosedClient,
+        /// The commands pipelined behind a blocking command do not wait for it.
+        BlockedCommandOvertaken,
+        /// The leader is not told which keys a client waits for.
+        WaitsWithoutKeys,
+        /// A blocking command times out when its wait should be renewed.
+        TimesOutAtRenewal,
+        /// Each attempt of `XREAD BLOCK` reads `$` anew.
+        LastIdNotResolved,
+        /// `WAIT` counts the copies of a new primary's log, which may lack the writes.
+        WaitIgnoresFailover,
+        /// `WAIT` asks only one of the written groups.
+        WaitAsksOneGroup,
+        /// `PUBLISH` does not wait for the connection's earlier commands.
+        PublishOvertakesWrite,
+        /// A transaction publishes its messages before it is known to have run.
+        PublishesBeforeExec,
+        /// A message that is on its way is sent although the client has unsubscribed.
+        MessageAfterUnsubscribe,
+        /// An invalidation overtakes the reply that it concerns.
+        InvalidationOvertakesReply,
+        /// Keys whose changes the node cannot see are tracked like the others.
+        UnobservedKeysKept,
+        /// Caches are kept when a snapshot replaces the keys, or a replica is dropped or has no leader.
+        MissedChangesIgnored,
+    }
+}

@@ -1,0 +1,210 @@
+//! `WAIT` and `WAITAOF`: count the replicas that hold the connection's writes. Like `BLPOP`, they block the
+//! connection and end if the client disconnects.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consort_core::planted;
+use consort_replication::model::consistency::SessionPosition;
+use consort_replication::model::request::{Admin, Call, Reply, RequestOptions, TERM_CHANGED};
+use consort_resp::Value;
+
+use super::last_write::WaitTarget;
+use super::{COMMAND_OVERHEAD_BYTES, Deferred, Dispatch, Host};
+use crate::blocking::unless;
+use crate::bug::Bug;
+use crate::client::Client;
+use crate::node::Node;
+use crate::replies::{Finisher, ReplyStyle, SharedPipeline};
+use crate::tracking::LocalReplicas;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WaitRequest {
+    copies: i64,
+    /// 0 means no timeout.
+    timeout_ms: i64,
+    /// Whether the command is `WAITAOF`.
+    durable: bool,
+}
+
+impl WaitRequest {
+    /// `copies` excludes the primary for `WAIT` and includes it for `WAITAOF`.
+    fn reply(&self, copies: i64) -> Value {
+        match self.durable {
+            false => Value::Integer(copies),
+            true => Value::Array(vec![Value::Integer(copies.min(1)), Value::Integer((copies - 1).max(0))]),
+        }
+    }
+}
+
+/// The minimum, over the groups, of the in-sync members that hold the connection's writes: those of the given
+/// term, or up to the session position in a merged group. Returns 0 if any group's term has ended. Polls,
+/// because a single request has a limited duration; `progress` receives each round's result.
+async fn count_copies(
+    node: &impl Node,
+    groups: &[(WaitTarget, Option<SessionPosition>)],
+    request: WaitRequest,
+    progress: &Cell<i64>,
+) -> i64 {
+    let started_ms = node.now_ms();
+    loop {
+        // The groups are queried in sequence and share the round's time.
+        let round_started_ms = node.now_ms();
+        let mut min_copies = i64::MAX;
+        // Writes to a dropped keyspace need no copies.
+        for (target, position) in groups.iter().filter(|(target, _)| node.placement().has(target.group)) {
+            let (now, step) = (node.now_ms(), WAIT_STEP_MS);
+            let remaining_ms = match request.timeout_ms {
+                0 => step.saturating_sub(now - round_started_ms),
+                timeout => (timeout as u64)
+                    .saturating_sub(now - started_ms)
+                    .min(step.saturating_sub(now - round_started_ms)),
+            };
+            let copies = request.copies.min(i64::from(u32::MAX)) as u32;
+            let (term, milliseconds, durably) = (target.term, remaining_ms as u32, request.durable);
+            let call = Call::Admin(Admin::Wait { term, copies, milliseconds, durably });
+            let options = RequestOptions { position: position.clone(), ..RequestOptions::default() }.boxed();
+            let route = (target.group, node.routed());
+            let count = match node.request(route, call, options).await {
+                Reply::Done(Value::Integer(TERM_CHANGED)) => {
+                    groups.iter().for_each(|(target, _)| target.mark_reported());
+                    return 0;
+                }
+                Reply::Done(Value::Integer(count)) => count,
+                _ => 0,
+            };
+            min_copies = min_copies.min(count);
+        }
+        progress.set(min_copies);
+        if min_copies >= request.copies {
+            groups.iter().for_each(|(target, _)| target.mark_reported());
+            return min_copies;
+        }
+        if request.timeout_ms > 0 && node.now_ms().saturating_sub(started_ms) >= request.timeout_ms as u64 {
+            return min_copies;
+        }
+        node.sleep(Duration::from_millis(5)).await;
+    }
+}
+
+async fn abandoned<N: Node>(node: &N, pipeline: &SharedPipeline<N::Sink>) {
+    while !pipeline.borrow().is_abandoned() {
+        node.sleep(Duration::from_millis(WAIT_STEP_MS)).await;
+    }
+}
+
+const WAIT_STEP_MS: u64 = 500;
+
+impl<H: Host> Dispatch<H> {
+    /// `WAIT replicas timeout`. For a `raft` partition, an acknowledged write is known only to be on a
+    /// majority. For `primary-replica` groups, the primaries are queried.
+    pub(super) fn on_wait(&mut self, arguments: &[Bytes]) {
+        let number =
+            |bytes: &Bytes| std::str::from_utf8(bytes).ok().and_then(|text| text.parse::<i64>().ok());
+        let (Some(copies), Some(timeout)) = (number(&arguments[1]), number(&arguments[2])) else {
+            return self.fail(Value::error("ERR value is not an integer or out of range"));
+        };
+        if timeout < 0 {
+            return self.fail(Value::error("ERR timeout is negative"));
+        }
+        self.wait_for(WaitRequest { copies: copies.max(0), timeout_ms: timeout, durable: false });
+    }
+
+    /// `WAITAOF numlocal numreplicas timeout`. Counts durable copies: the primary's and the replicas'.
+    pub(super) fn on_wait_aof(&mut self, arguments: &[Bytes]) {
+        let number =
+            |bytes: &Bytes| std::str::from_utf8(bytes).ok().and_then(|text| text.parse::<i64>().ok());
+        let numbers = [number(&arguments[1]), number(&arguments[2]), number(&arguments[3])];
+        let [Some(local), Some(copies), Some(timeout)] = numbers else {
+            return self.fail(Value::error("ERR value is not an integer or out of range"));
+        };
+        if !(0..=1).contains(&local) || copies < 0 {
+            return self.fail(Value::error("ERR value is out of range"));
+        }
+        if timeout < 0 {
+            return self.fail(Value::error("ERR timeout is negative"));
+        }
+        // A replica's durable copy counts only once the primary's is durable too.
+        self.wait_for(WaitRequest {
+            copies: if copies > 0 { copies + 1 } else { local },
+            timeout_ms: timeout,
+            durable: true,
+        });
+    }
+
+    fn wait_for(&mut self, request: WaitRequest) {
+        let reply_mode = self.reply_mode();
+        self.defer(Deferred::Wait(reply_mode, request));
+    }
+
+    /// Queries the written groups, once all earlier commands are answered.
+    pub(super) fn begin_wait(&mut self, reply_mode: ReplyStyle, request: WaitRequest) {
+        let guaranteed = self.raft_followers().unwrap_or_else(|| self.guaranteed_replicas());
+        self.collect_positions();
+        let placement = self.node.placement();
+        let position = |group| match placement.is_merged(group) {
+            // The query may reach a different replica than the writes did.
+            true => self.host.state().router.history().positions.get(&group).cloned(),
+            false => None,
+        };
+        let written = self.written.wait_targets().into_iter().filter(|target| placement.has(target.group));
+        let mut groups: Vec<(WaitTarget, Option<SessionPosition>)> = written
+            .map(|target| {
+                let position = position(target.group);
+                (target, position)
+            })
+            .collect();
+        if planted!(self.options, Bug::WaitAsksOneGroup) {
+            groups.truncate(1);
+        }
+        if planted!(self.options, Bug::WaitIgnoresFailover) {
+            for (target, _) in &mut groups {
+                target.term = placement.groups.get(&target.group).map_or(0, |group| group.configuration.term);
+            }
+        }
+        if groups.is_empty() {
+            let reply = request.reply(guaranteed + i64::from(request.durable));
+            return self.pipeline.borrow_mut().ready(reply_mode, reply);
+        }
+        let slot =
+            self.pipeline.borrow_mut().wait(reply_mode, Finisher::Plain, 1, false, COMMAND_OVERHEAD_BYTES);
+        self.pipeline.borrow_mut().mark_blocking();
+        // A write behind `WAIT` may be meant to run only once the copies exist.
+        (self.exclusive, self.blocked) = (true, true);
+        let (node, client, pipeline) = (self.node.clone(), self.host.client().clone(), self.pipeline.clone());
+        // Writes to `raft` partitions cap the result, because only a majority is known to hold them.
+        let max_copies = self.raft_followers().map_or(i64::MAX, |count| count + i64::from(request.durable));
+        self.node.spawn(async move {
+            client.on_blocked(&[], false);
+            let so_far = Cell::new(0);
+            let counting =
+                unless(abandoned(&*node, &pipeline), count_copies(&*node, &groups, request, &so_far));
+            let copies = match unless(client.unblocked(), counting).await {
+                Ok(copies) => Ok(copies.unwrap_or(0)),
+                Err(mode) => mode.refusal().map_or(Ok(so_far.get()), Err),
+            };
+            client.on_unblocked();
+            let reply = match copies {
+                Ok(i64::MAX) => Reply::Done(request.reply(guaranteed + i64::from(request.durable))),
+                Ok(copies) => Reply::Done(request.reply(copies.min(max_copies))),
+                Err(refused) => refused,
+            };
+            pipeline.borrow_mut().complete(slot, 0, reply);
+        });
+    }
+
+    /// The number of followers guaranteed to hold all `raft` writes of this connection, if it made any.
+    pub(super) fn raft_followers(&self) -> Option<i64> {
+        let in_partitions = self.wrote_partitions.then(|| self.guaranteed_replicas());
+        in_partitions.into_iter().chain(self.group_followers).min()
+    }
+
+    /// The number of followers guaranteed to hold an acknowledged `raft` write.
+    pub(super) fn guaranteed_replicas(&self) -> i64 {
+        let state = self.node.replicas();
+        let copies =
+            state.placement().partitions.iter().map(|partition| partition.replicas.len()).min().unwrap_or(1);
+        (copies / 2) as i64
+    }
+}

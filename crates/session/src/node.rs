@@ -1,0 +1,163 @@
+//! What connections need from the node that they run on: its partitions, its clock and its other clients.
+
+use std::cell::Ref;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use consort_core::{NodeId, Now, PartitionId, Time};
+use consort_replication::model::request::{Call, Reply, RequestOptions};
+use consort_replication::{Placement, Shard};
+
+use crate::publish::Publisher;
+use crate::pubsub::{Channels, Push};
+use crate::replies::{ReplySlot, SharedPipeline, Sink};
+use crate::short_path::RemoteGets;
+use crate::tracking::{LocalReplicas, Registry, Tracking};
+
+/// The version of the placement that a request was routed with.
+#[derive(Clone, Copy, Debug)]
+pub struct Routed {
+    pub partition_count: u32,
+    pub keyspaces: u16,
+}
+
+impl Routed {
+    #[inline]
+    pub fn by(placement: &Placement) -> Routed {
+        Routed { partition_count: placement.partition_count(), keyspaces: placement.keyspaces_numbered }
+    }
+
+    /// For a command of the node itself that needs no atomicity, and so does not count as a cross-slot use.
+    pub fn without_atomicity(self) -> Routed {
+        if self.partition_count == 1 { Routed { partition_count: 0, ..self } } else { self }
+    }
+}
+
+/// The destination of a reply: one part of a command on a connection.
+#[derive(Debug)]
+pub struct ReplyTarget<S: Sink> {
+    /// The connection id.
+    pub client: u64,
+    pub pipeline: SharedPipeline<S>,
+    pub slot: ReplySlot,
+    pub part: u32,
+    /// The memory that the command uses until it is answered, charged to its first part.
+    pub bytes: usize,
+}
+
+pub type ClientOf<N> = <<N as Node>::Registry as Registry>::Client;
+
+/// One thread of a node. Commands that wait are tasks, which await nothing but the futures of this trait and
+/// of their client.
+pub trait Node: Debug + 'static {
+    type Sink: Sink;
+    type Registry: Registry;
+    type Replicas: LocalReplicas;
+
+    fn id(&self) -> NodeId;
+
+    fn borrow_placement(&self) -> Ref<'_, Arc<Placement>>;
+
+    fn placement(&self) -> Arc<Placement> {
+        self.borrow_placement().clone()
+    }
+
+    fn routed(&self) -> Routed {
+        Routed::by(&self.borrow_placement())
+    }
+
+    fn replicas(&self) -> Arc<Self::Replicas>;
+
+    /// A monotonic clock.
+    fn now_ms(&self) -> u64;
+
+    fn request_timeout_ms(&self) -> u64;
+
+    /// The deadline of a request that is made now.
+    fn deadline(&self) -> Time;
+
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
+
+    /// Runs a task on this thread, starting after the caller has returned.
+    fn spawn(&self, task: impl Future<Output = ()> + 'static);
+
+    /// Submits a request to a partition. The reply goes to `target` after the caller has returned.
+    fn submit(
+        &self,
+        route: (PartitionId, Routed),
+        call: Call,
+        options: Option<Box<RequestOptions>>,
+        deadline: Time,
+        ordered: bool,
+        target: ReplyTarget<Self::Sink>,
+    );
+
+    /// Submits a request that is not ordered with any other.
+    fn request(
+        &self,
+        route: (PartitionId, Routed),
+        call: Call,
+        options: Option<Box<RequestOptions>>,
+    ) -> impl Future<Output = Reply>;
+
+    fn channels(&self) -> &Arc<Channels<ClientOf<Self>>>;
+
+    fn tracking(&self) -> &Tracking<Self::Registry>;
+
+    /// Queues pushes for their connections, in order.
+    fn push(&self, pushes: Vec<Push<ClientOf<Self>>>);
+
+    fn publisher(&self) -> Arc<dyn Publisher>;
+
+    /// An id of a connection that is unique in the cluster, to be logged with its writes.
+    fn author_of(&self, client: u64) -> u64;
+
+    /// Whether this many more requests can be submitted.
+    fn has_room(&self, _requests: usize) -> bool {
+        true
+    }
+
+    /// Whether a connection with these requests and bytes in flight may accept another command.
+    fn has_room_for(&self, _requests: usize, _bytes: usize) -> bool {
+        true
+    }
+
+    /// Waits while a keyspace move switches the call's keys, to spare the client a refusal.
+    fn await_keys(&self, _call: &Call) -> impl Future<Output = ()> {
+        async {}
+    }
+
+    /// Whether the node is stopping.
+    fn is_draining(&self) -> bool {
+        false
+    }
+
+    /// The error for commands that arrive while a long script runs.
+    fn busy_error(&self) -> Option<&'static str> {
+        None
+    }
+
+    fn has_other_workers(&self) -> bool {
+        false
+    }
+
+    fn is_led_by_other_worker(&self, _group: PartitionId) -> bool {
+        false
+    }
+
+    /// Passes `GET`s to the worker that leads their group. They return in the pipeline's `answered_gets`.
+    fn send_gets(&self, _client: u64, _routed: Arc<Placement>, _gets: RemoteGets) {}
+}
+
+/// Lends the thread's shard for reads in place.
+pub trait ShardAccess {
+    /// Returns `None` if the shard is in use.
+    fn read<T>(self, read: impl FnOnce((&mut Shard, Now)) -> Option<T>) -> Option<T>;
+}
+
+impl ShardAccess for Option<(&mut Shard, Now)> {
+    fn read<T>(self, read: impl FnOnce((&mut Shard, Now)) -> Option<T>) -> Option<T> {
+        read(self?)
+    }
+}

@@ -1,0 +1,76 @@
+//! Programs that use what a connection offers beyond single requests: blocking commands, `WAIT`, pub/sub and
+//! tracking. Each runs a few clients beside the ordinary ones, and checks what they observe.
+
+mod caches;
+mod channels;
+pub mod io;
+mod queues;
+mod waits;
+
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::Poll;
+
+use consort_resp::Value;
+use serde::{Deserialize, Serialize};
+
+use self::io::Io;
+use crate::clock::{MILLISECOND, SECOND, TrueTime};
+use crate::oracle::Violation;
+use crate::task::Task;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Program {
+    ListQueue,
+    StreamQueue,
+    Waits,
+    Channels,
+    Caches,
+}
+
+pub type Checked = Result<(), Violation>;
+
+/// Without faults, every effect is visible everywhere within this time.
+const PROMPT: TrueTime = 300 * MILLISECOND;
+
+impl Program {
+    /// Ends after the clients have been told to stop, or at the first violation.
+    pub async fn run(self, io: Rc<Io>) -> Checked {
+        if io.is_calm {
+            // Leaderships settle first.
+            io.sleep(4 * SECOND).await;
+        }
+        match self {
+            Program::ListQueue => queues::run(&io, queues::Queue::List).await,
+            Program::StreamQueue => queues::run(&io, queues::Queue::Stream).await,
+            Program::Waits => waits::run(&io).await,
+            Program::Channels => channels::run(&io).await,
+            Program::Caches => caches::run(&io).await,
+        }
+    }
+}
+
+async fn run_all(mut clients: Vec<Task<'_, Checked>>) -> Checked {
+    poll_fn(|_| {
+        for index in (0..clients.len()).rev() {
+            if clients[index].poll()?.is_ready() {
+                clients.remove(index);
+            }
+        }
+        if clients.is_empty() { Poll::Ready(Ok(())) } else { Poll::Pending }
+    })
+    .await
+}
+
+fn number_in(reply: &Value) -> Result<u64, Violation> {
+    let number = match reply {
+        Value::Integer(number) => u64::try_from(*number).ok(),
+        Value::Bulk(bytes) => String::from_utf8_lossy(bytes).parse().ok(),
+        _ => None,
+    };
+    number.ok_or_else(|| unexpected(reply))
+}
+
+fn unexpected(reply: &Value) -> Violation {
+    Violation::new("reply", format!("unexpected reply {reply:?}"))
+}

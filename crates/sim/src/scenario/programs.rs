@@ -1,0 +1,33 @@
+//! Scenarios in which a [`Program`] runs beside the ordinary clients.
+
+use consort_raft::group::Acknowledgement;
+
+use super::{Focus, Scenario};
+use crate::clock::MILLISECOND;
+use crate::network::Profile;
+use crate::program::Program;
+use crate::random::Random;
+
+impl Scenario {
+    pub(super) fn draw_with_program(program: Program, random: &mut Random) -> Scenario {
+        use Focus::{Elections, Leaderless, Merged, Moves, Pauses, Primary, Relaxed, Splits};
+        let bases = match program {
+            Program::Waits => [Primary, Primary, Primary, Relaxed, Merged, Leaderless],
+            _ => [Primary, Elections, Moves, Moves, Pauses, Splits],
+        };
+        let mut scenario = match random.chance(if program == Program::Waits { 150 } else { 350 }) {
+            true => Scenario::draw(random),
+            false => Scenario::draw_focused(*random.pick(&bases), random),
+        };
+        if program != Program::Waits && scenario.acknowledgement == Some(Acknowledgement::Async) {
+            // The other programs rely on every acknowledged write.
+            scenario.acknowledgement = Some(Acknowledgement::Sync);
+        }
+        if random.chance(250) {
+            scenario.faults.clear();
+            scenario.network = Profile::reliable();
+            scenario.sync_time = vec![(50_000, 2 * MILLISECOND); scenario.nodes];
+        }
+        Scenario { program: Some(program), clients: 2, ..scenario }
+    }
+}
