@@ -146,7 +146,7 @@ impl Coordinator {
         let mark = |id| TapVerb::Mark {
             hold_ms: self.hold.as_millis() as u32,
             keyspace_count: self.catalogue.keyspaces_numbered,
-            replica_set_version: self.catalogue.replica_sets.get(&id).map_or(0, |set| set.version),
+            replica_set_version: self.catalogue.groups.merged(id).map_or(0, |set| set.version),
         };
         for (&id, group) in self.groups.iter().filter(|(_, group)| group.in_flight.is_none()) {
             let verb = match (phase, marks.and_then(|marks| marks.get(&id))) {

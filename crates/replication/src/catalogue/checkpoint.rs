@@ -1,6 +1,7 @@
 //! Which catalogues a node must remember having read. Decision 0025 has the reasons.
 
 use super::Catalogue;
+use crate::model::placement::Family;
 
 impl Catalogue {
     /// Whether a node must checkpoint this catalogue before it acts on it, because a restart from the
@@ -9,9 +10,9 @@ impl Catalogue {
         self.keyspaces != checkpointed.keyspaces
             || self.keyspaces_numbered != checkpointed.keyspaces_numbered
             // A founder must not reopen a group whose votes it has deleted.
-            || !self.raft_groups.keys().eq(checkpointed.raft_groups.keys())
+            || !self.groups.ids(Family::Raft).eq(checkpointed.groups.ids(Family::Raft))
             || self.former_copies.salvage != checkpointed.former_copies.salvage
-            || self.replica_sets != checkpointed.replica_sets
+            || !self.groups.all_merged().eq(checkpointed.groups.all_merged())
             || (&self.users, &self.passwords) != (&checkpointed.users, &checkpointed.passwords)
     }
 }

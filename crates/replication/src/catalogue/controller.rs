@@ -124,7 +124,7 @@ fn next_configurations(input: &ControllerInput<'_>) -> Option<Change> {
         if decided.contains_key(&request.partition) || input.catalogue.removed.contains_key(&request.from) {
             continue;
         }
-        let Some(record) = input.catalogue.groups.get(&request.partition) else { continue };
+        let Some(record) = input.catalogue.groups.primary(request.partition) else { continue };
         if record.version != request.version {
             continue;
         }
@@ -149,7 +149,7 @@ fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
     });
     let multi_primary: BTreeMap<u16, Replicas> = multi_primary.collect();
     let mut spread = catalogue.spread_groups();
-    for (&partition, record) in &catalogue.replica_sets {
+    for (partition, record) in catalogue.groups.all_merged() {
         let mut next = record.clone();
         let is_current = |request: &&ReconfigurationRequest| {
             request.partition == partition && request.version == record.version
@@ -607,14 +607,13 @@ mod tests {
         let create =
             Change::CreateKeyspace { prefix: "p:".into(), policy: policy(true), read: None, regions: None };
         catalogue = create.apply(&catalogue).expect("there are four nodes").0;
-        for (node, set_member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
+        for (node, set_member) in catalogue.groups.all_merged_mut().flat_map(|(_, set)| &mut set.members) {
             (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
         }
         let alter =
             Change::AlterKeyspace { prefix: "p:".into(), policy: policy(false), read: None, regions: None };
         catalogue = alter.apply(&catalogue).expect("the change is valid").0;
-        let (&partition, record) =
-            catalogue.replica_sets.first_key_value().expect("the keyspace has one group");
+        let (partition, record) = catalogue.groups.all_merged().next().expect("the keyspace has one group");
         let is_settled = |released: &[u64]| {
             let release =
                 released.iter().map(|node| (*node, Reconfiguration::Release { shard: 0, shard_count: 1 }));
@@ -658,11 +657,10 @@ mod tests {
         let policy = Policy::MultiPrimary { number: 0, options };
         let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None, regions: None };
         catalogue = create.apply(&catalogue).expect("there are three nodes").0;
-        for (node, set_member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
+        for (node, set_member) in catalogue.groups.all_merged_mut().flat_map(|(_, set)| &mut set.members) {
             (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
         }
-        let (&partition, record) =
-            catalogue.replica_sets.first_key_value().expect("the keyspace has one group");
+        let (partition, record) = catalogue.groups.all_merged().next().expect("the keyspace has one group");
         let is_excluded = |requesters: &[u64]| {
             let reconfiguration = Reconfiguration::Exclude(NodeId(3));
             let request = |from: &u64| ReconfigurationRequest {
@@ -751,10 +749,10 @@ mod tests {
         let policy = Policy::MultiPrimary { number: 0, options };
         let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None, regions: None };
         catalogue = create.apply(&catalogue).expect("there are four nodes").0;
-        for (node, set_member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
+        for (node, set_member) in catalogue.groups.all_merged_mut().flat_map(|(_, set)| &mut set.members) {
             (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
         }
-        assert!(catalogue.replica_sets.values().any(|set| set.members.contains_key(&down)));
+        assert!(catalogue.groups.all_merged().any(|(_, set)| set.members.contains_key(&down)));
         run(&mut catalogue, &[down]);
         assert_eq!(catalogue.members[&down].state, MemberState::Active);
         let leave = Change::State { node: down, state: MemberState::Leaving };

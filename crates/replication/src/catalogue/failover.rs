@@ -49,7 +49,7 @@ pub(super) fn failover(
         return refuse("the node is a witness, which never stays primary");
     }
     let (mut is_held, members) = (false, &catalogue.members);
-    for (partition, group) in catalogue.groups.range_mut(PartitionId::all_of_keyspace(number)) {
+    for (partition, group) in catalogue.groups.all_primary_mut().filter(|(id, _)| id.keyspace() == number) {
         let before = group.clone();
         match target {
             Target::Back => group.pinned = None,
@@ -71,7 +71,7 @@ pub(super) fn failover(
                 is_held = true;
                 let is_alive = |other: &NodeId| members.contains_key(other) && !dead.contains(other);
                 match is_orphaned(group, *node, is_alive) {
-                    true if except.contains(partition) => continue,
+                    true if except.contains(&partition) => continue,
                     true => appoint_by_force(group, *node, is_alive),
                     // The node might never get in sync if a replica presumed alive is dead.
                     false if !group.in_sync.contains(node) => continue,
@@ -82,7 +82,7 @@ pub(super) fn failover(
         }
         if *group != before {
             group.version += 1;
-            touched.insert(Record::Group(*partition));
+            touched.insert(Record::Group(partition));
         }
     }
     if let (Target::Node(node) | Target::Forced { node, .. }, false) = (target, is_held) {
@@ -158,7 +158,7 @@ mod tests {
             Change::CreateKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None, regions: None };
         let (mut catalogue, _) =
             create.apply(&Catalogue::genesis(members, 1, settings)).expect("the keyspace is valid");
-        let group = catalogue.groups.get_mut(&GROUP).expect("the group exists");
+        let group = catalogue.groups.primary_mut(GROUP).expect("the group exists");
         (group.primary, group.replicas) = (ONE, vec![ONE, TWO, THREE]);
         change(group);
         catalogue
@@ -168,7 +168,7 @@ mod tests {
         let target = Target::Forced { node, dead: dead.to_vec(), except: except.to_vec() };
         let command = Change::Failover { prefix: Bytes::from_static(b"p:"), target };
         let (after, _) = command.apply(catalogue).expect("the node holds a replica");
-        after.groups[&GROUP].clone()
+        after.groups.primary(GROUP).unwrap().clone()
     }
 
     /// A primary stays unconfirmed while fewer replicas are in sync than the keyspace requires.
@@ -179,7 +179,7 @@ mod tests {
             group.appoint(TWO, false);
             group.in_sync = vec![TWO];
         });
-        let before = &alone.groups[&GROUP];
+        let before = alone.groups.primary(GROUP).unwrap();
         assert_eq!((before.primary, before.witnesses.as_slice()), (TWO, &[ONE, TWO][..]));
         assert_eq!(forced(&alone, THREE, &[ONE], &[]), *before);
         let dead = forced(&alone, THREE, &[ONE, TWO], &[]);
@@ -195,7 +195,7 @@ mod tests {
         let dying = with_group(|group| group.in_sync = vec![ONE, TWO]);
         for node in [TWO, THREE] {
             let after = forced(&dying, node, &[ONE], &[]);
-            let is_taken = after.term > dying.groups[&GROUP].term;
+            let is_taken = after.term > dying.groups.primary(GROUP).unwrap().term;
             // An out-of-sync node is not pinned: it would never catch up if the other replica were dead.
             assert_eq!((is_taken, after.pinned), (node == TWO, (node == TWO).then_some(node)));
         }
@@ -216,9 +216,9 @@ mod tests {
             group.appoint(TWO, false);
             group.in_sync = vec![TWO, THREE];
         });
-        assert_eq!(appointed.groups[&GROUP].holders(), (&[ONE, TWO, THREE][..], 2));
+        assert_eq!(appointed.groups.primary(GROUP).unwrap().holders(), (&[ONE, TWO, THREE][..], 2));
         let after = forced(&appointed, TWO, &[ONE], &[]);
-        assert_eq!((after.primary, after.term), (TWO, appointed.groups[&GROUP].term + 1));
+        assert_eq!((after.primary, after.term), (TWO, appointed.groups.primary(GROUP).unwrap().term + 1));
         assert_eq!((after.holders(), after.in_sync.as_slice()), ((&[TWO, THREE][..], 2), &[TWO, THREE][..]));
         let alone = forced(&appointed, TWO, &[ONE, THREE], &[]);
         assert_eq!(
@@ -239,8 +239,12 @@ mod tests {
     #[test]
     fn unusable_replica_is_not_promoted() {
         let orphaned = with_group(|group| group.in_sync = vec![ONE]);
-        assert_eq!(forced(&orphaned, TWO, &[ONE], &[GROUP]), orphaned.groups[&GROUP]);
+        assert_eq!(forced(&orphaned, TWO, &[ONE], &[GROUP]), *orphaned.groups.primary(GROUP).unwrap());
         assert_eq!(forced(&orphaned, TWO, &[ONE], &[PartitionId(7)]).primary, TWO);
-        assert_eq!(forced(&orphaned, TWO, &[], &[]), orphaned.groups[&GROUP], "nothing is forced");
+        assert_eq!(
+            forced(&orphaned, TWO, &[], &[]),
+            *orphaned.groups.primary(GROUP).unwrap(),
+            "nothing is forced"
+        );
     }
 }

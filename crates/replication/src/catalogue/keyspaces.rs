@@ -9,7 +9,7 @@ use consort_raft::group::{Acknowledgement, Configuration, PrimaryReplica};
 use consort_resp::known_error::KEYSPACE_EXISTS;
 
 use super::change::{Refusal, no_keyspace, refuse};
-use super::{Catalogue, DEFAULT_PARTITIONS, Record, plan, regions};
+use super::{Catalogue, DEFAULT_PARTITIONS, GroupRecord, Record, plan, regions};
 use crate::model::consistency::Consistency;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, Placement, RaftGroup};
@@ -265,27 +265,23 @@ fn create_group(
             let ((first_slot, last_slot), replicas) = (slots, founders.clone());
             let placed =
                 PartitionPlacement { first_slot, last_slot, replicas, settled_at: 0, moving_to: Vec::new() };
-            catalogue.raft_groups.insert(partition, RaftGroup { placed, founders });
-            Record::RaftGroup(partition)
+            catalogue.groups.insert(partition, GroupRecord::Raft(RaftGroup { placed, founders }))
         }
         Policy::PrimaryReplica { options, .. } => {
             let nodes =
                 nodes.unwrap_or_else(|| catalogue.desired_group_nodes(partition, slots, options.replicas));
-            catalogue.groups.insert(partition, Configuration::initial(slots, nodes, options.acknowledgement));
-            Record::Group(partition)
+            let group = Configuration::initial(slots, nodes, options.acknowledgement);
+            catalogue.groups.insert(partition, GroupRecord::PrimaryReplica(group))
         }
         Policy::MultiPrimary { options, .. } => {
             let nodes = nodes.unwrap_or_else(|| plan::multi_primary_nodes(catalogue, options.replicas, &[]));
             let set = ReplicaSet { slots, ..ReplicaSet::founding(&nodes, options.counters) };
-            catalogue.replica_sets.insert(partition, set);
-            Record::ReplicaSet(partition)
+            catalogue.groups.insert(partition, GroupRecord::Merged(set))
         }
         Policy::Leaderless { options, .. } => {
             let nodes = nodes.unwrap_or_else(|| plan::leaderless_nodes(catalogue, slots.0, options.replicas));
-            catalogue
-                .replica_sets
-                .insert(partition, ReplicaSet::founding_leaderless(&nodes, slots, *options));
-            Record::ReplicaSet(partition)
+            let set = ReplicaSet::founding_leaderless(&nodes, slots, *options);
+            catalogue.groups.insert(partition, GroupRecord::Merged(set))
         }
     }
 }
@@ -294,9 +290,7 @@ fn create_group(
 pub(super) fn drop_groups(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, number: u16) {
     touched.extend(catalogue.region_policies.remove(&number).map(|_| Record::RegionPolicy(number)));
     for id in Vec::from_iter(catalogue.group_ids(number)) {
-        touched.extend(catalogue.raft_groups.remove(&id).map(|_| Record::RaftGroup(id)));
-        touched.extend(catalogue.groups.remove(&id).map(|_| Record::Group(id)));
-        touched.extend(catalogue.replica_sets.remove(&id).map(|_| Record::ReplicaSet(id)));
+        touched.extend(catalogue.groups.remove(id));
         touched.extend(catalogue.read_replicas.remove(&id).map(|_| Record::ReadReplicas(id)));
     }
 }
@@ -324,7 +318,7 @@ fn alter_leaderless_sets(
 ) -> Result<(), Refusal> {
     // REPLICAS cannot change, and exceeds the number of nodes after a forced recovery.
     check_levels(catalogue, options)?;
-    for (partition, group) in catalogue.replica_sets.range_mut(PartitionId::all_of_keyspace(number)) {
+    for (partition, group) in catalogue.groups.all_merged_mut().filter(|(id, _)| id.keyspace() == number) {
         if group.former_quorums.len() >= MAX_FORMER_QUORUMS {
             return refuse(
                 "R and W were changed too often while a replica was unreachable, and not all replicas have \
@@ -332,7 +326,7 @@ fn alter_leaderless_sets(
             );
         }
         group.alter(*options);
-        touched.insert(Record::ReplicaSet(*partition));
+        touched.insert(Record::ReplicaSet(partition));
     }
     Ok(())
 }
@@ -377,7 +371,7 @@ pub(super) fn update_replica_set(
     partition: PartitionId,
     next: &ReplicaSet,
 ) -> Result<(), Refusal> {
-    let Some(record) = catalogue.replica_sets.get_mut(&partition) else {
+    let Some(record) = catalogue.groups.merged_mut(partition) else {
         return refuse(format!("there is no merged group {:08x}", partition.0));
     };
     if next.version != record.version + 1 {
@@ -427,11 +421,13 @@ fn alter_groups(
     number: u16,
     options: &PrimaryReplica,
 ) {
-    for (partition, configuration) in catalogue.groups.range_mut(PartitionId::all_of_keyspace(number)) {
+    for (partition, configuration) in
+        catalogue.groups.all_primary_mut().filter(|(id, _)| id.keyspace() == number)
+    {
         if options.acknowledgement.rank() < configuration.guaranteed.rank() {
             configuration.guaranteed = options.acknowledgement;
             configuration.version += 1;
-            touched.insert(Record::Group(*partition));
+            touched.insert(Record::Group(partition));
         }
     }
 }
@@ -442,7 +438,7 @@ pub(super) fn configure(
     partition: PartitionId,
     configuration: &Configuration,
 ) -> Result<(), Refusal> {
-    let Some(record) = catalogue.groups.get_mut(&partition) else {
+    let Some(record) = catalogue.groups.primary_mut(partition) else {
         return refuse(format!("there is no group {:08x}", partition.0));
     };
     if configuration.version != record.version + 1 {

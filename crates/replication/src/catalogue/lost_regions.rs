@@ -73,7 +73,7 @@ pub(super) fn reopen(
     keyspace.policy.set_number(number);
     add_groups(catalogue, touched, &mut keyspace.policy)?;
     // Quorums must not shrink to the nodes that happen to be back first.
-    for (_, set) in catalogue.replica_sets.iter_mut().filter(|(group, _)| group.keyspace() == number) {
+    for (_, set) in catalogue.groups.all_merged_mut().filter(|(group, _)| group.keyspace() == number) {
         let factor = catalogue.settings.replication_factor;
         set.copies = set.leaderless.map_or(set.copies, |options| options.copies(factor) as u32);
     }

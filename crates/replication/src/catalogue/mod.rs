@@ -25,6 +25,7 @@ mod copies;
 mod explain;
 mod failover;
 mod former_copies;
+mod groups;
 mod growth;
 mod keyspace_moves;
 mod keyspaces;
@@ -59,6 +60,7 @@ pub use explain::latency::{Estimate, Network, RegionLatency, latencies};
 pub use explain::{Answer, Answers, Explanation, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
 pub use former_copies::Successor;
+pub use groups::{GroupRecord, Groups};
 pub use growth::Growth;
 pub use keyspace_moves::{KeyspaceMove, KeyspaceMoves, MAX_RETRIES, MoveChange, MoveOrder, MoveProgress};
 pub use keyspaces::MAX_GROUPS;
@@ -72,7 +74,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::consistency::Consistency;
 use crate::model::former_copies::FormerCopies;
 use crate::model::memory_limit::MemoryLimit;
-use crate::model::placement::{PartitionPlacement, Placement, RaftGroup, ReadReplica, Split};
+use crate::model::placement::{PartitionPlacement, Placement, ReadReplica, Split};
 use crate::model::policy::{Keyspace, Policy};
 use crate::model::regions::{RegionPolicy, Regions};
 use crate::model::replica_set::ReplicaSet;
@@ -127,14 +129,10 @@ pub struct Catalogue {
     pub growth: Option<Growth>,
     /// See [`Placement::parents`].
     pub parents: Vec<PartitionId>,
-    /// The groups of `primary-replica` keyspaces.
-    pub groups: BTreeMap<PartitionId, Configuration>,
-    /// The groups of `raft` keyspaces that have their own.
-    pub raft_groups: BTreeMap<PartitionId, RaftGroup>,
+    pub groups: Groups,
     pub keyspaces_numbered: u16,
     pub keyspace_moves: KeyspaceMoves,
     pub former_copies: FormerCopies,
-    pub replica_sets: BTreeMap<PartitionId, ReplicaSet>,
     /// Read replicas by partition or group. No list is empty.
     pub read_replicas: BTreeMap<PartitionId, Vec<ReadReplica>>,
 }
@@ -210,7 +208,7 @@ impl Catalogue {
     /// Returns true if any keyspace may have hints. Hints can remain after sloppy quorums are turned off, so
     /// every `leaderless` keyspace counts.
     pub fn may_have_hints(&self) -> bool {
-        self.replica_sets.values().any(|group| group.leaderless.is_some())
+        self.groups.all_merged().any(|(_, group)| group.leaderless.is_some())
     }
 
     /// Returns the part of the catalogue that shards need.
@@ -226,8 +224,8 @@ impl Catalogue {
             parents: self.parents.clone(),
             groups: self.placed_groups(&regions),
             regions,
-            raft_groups: self.raft_groups.clone(),
-            replica_sets: self.replica_sets.clone(),
+            raft_groups: self.groups.all_raft().map(|(id, group)| (id, group.clone())).collect(),
+            replica_sets: self.groups.all_merged().map(|(id, set)| (id, set.clone())).collect(),
             read_replicas: self.read_replicas.clone(),
             zones: self.numbered_zones(),
             active: self
@@ -261,9 +259,7 @@ impl Catalogue {
 
     /// The groups of any kind that have this keyspace number, in slot order. Partitions are not included.
     pub fn group_ids(&self, number: u16) -> impl Iterator<Item = PartitionId> {
-        let raft = self.raft_groups.range(PartitionId::all_of_keyspace(number)).map(|(id, _)| *id);
-        raft.chain(self.groups_of(number).map(|(id, _)| id))
-            .chain(self.replica_sets_of(number).map(|(id, _)| id))
+        self.groups.of(number).map(|(id, _)| id)
     }
 
     fn numbered_zones(&self) -> BTreeMap<NodeId, u16> {
@@ -290,16 +286,11 @@ impl Catalogue {
     }
 
     pub fn groups_of(&self, number: u16) -> impl Iterator<Item = (PartitionId, &Configuration)> {
-        // No group has keyspace number 0.
-        self.groups
-            .range(PartitionId::all_of_keyspace(number))
-            .map(|(partition, configuration)| (*partition, configuration))
+        self.groups.primary_of(number)
     }
 
     pub fn replica_sets_of(&self, number: u16) -> impl Iterator<Item = (PartitionId, &ReplicaSet)> {
-        self.replica_sets
-            .range(PartitionId::all_of_keyspace(number))
-            .map(|(partition, group)| (*partition, group))
+        self.groups.merged_of(number)
     }
 
     fn numbered_prefixes(&self) -> BTreeMap<Bytes, u16> {
@@ -357,10 +348,9 @@ impl Catalogue {
 
     /// Returns true if the node holds or is assigned any replica.
     pub fn has_replicas(&self, node: NodeId) -> bool {
-        self.raft_records().any(|(_, record)| record.includes(node))
-            || self.groups.values().any(|configuration| configuration.involves(node))
+        self.partitions.iter().any(|record| record.includes(node))
+            || self.groups.all().any(|(_, group)| group.involves(node))
             || self.read_replicas.values().flatten().any(|reader| reader.node == node)
-            || self.replica_sets.values().any(|set| set.members.contains_key(&node))
     }
 
     pub fn moves(&self) -> usize {

@@ -9,23 +9,23 @@ use crate::model::placement::PartitionPlacement;
 impl Catalogue {
     /// The partitions, followed by the groups of `raft` keyspaces.
     pub fn raft_records(&self) -> impl Iterator<Item = (PartitionId, &PartitionPlacement)> {
-        let groups = self.raft_groups.iter().map(|(partition, group)| (*partition, &group.placed));
+        let groups = self.groups.all_raft().map(|(partition, group)| (partition, &group.placed));
         (0..).map(PartitionId).zip(&self.partitions).chain(groups)
     }
 
     /// The groups of a `raft` keyspace, which for number 0 are the partitions.
     pub fn raft_records_of(&self, number: u16) -> impl Iterator<Item = (PartitionId, &PartitionPlacement)> {
         let partitions = if number == 0 { &self.partitions[..] } else { &[] };
-        let groups = self.raft_groups.range(PartitionId::all_of_keyspace(number));
-        (0..).map(PartitionId).zip(partitions).chain(groups.map(|(id, group)| (*id, &group.placed)))
+        let groups = self.groups.raft_of(number);
+        (0..).map(PartitionId).zip(partitions).chain(groups.map(|(id, group)| (id, &group.placed)))
     }
 
     pub fn raft_record(&self, partition: PartitionId) -> Option<&PartitionPlacement> {
-        self.partitions.get(partition.0 as usize).or_else(|| Some(&self.raft_groups.get(&partition)?.placed))
+        self.partitions.get(partition.0 as usize).or_else(|| Some(&self.groups.raft(partition)?.placed))
     }
 
     pub(super) fn raft_record_mut(&mut self, partition: PartitionId) -> Option<&mut PartitionPlacement> {
-        let group = self.raft_groups.get_mut(&partition).map(|group| &mut group.placed);
+        let group = self.groups.raft_mut(partition).map(|group| &mut group.placed);
         group.or(self.partitions.get_mut(partition.0 as usize))
     }
 

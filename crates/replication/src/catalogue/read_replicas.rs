@@ -24,7 +24,7 @@ fn holders(catalogue: &Catalogue, partition: PartitionId) -> Option<BTreeSet<Nod
     if let Some(record) = catalogue.raft_record(partition) {
         return Some(record.replicas.iter().chain(&record.moving_to).copied().collect());
     }
-    let group = catalogue.groups.get(&partition)?;
+    let group = catalogue.groups.primary(partition)?;
     Some(catalogue.members.keys().copied().filter(|node| group.involves(*node)).collect())
 }
 
@@ -48,7 +48,7 @@ pub(super) fn set(
             false => catalogue.read_replicas.insert(*partition, read_replicas.clone()),
         };
         touched.insert(Record::ReadReplicas(*partition));
-        if let Some(group) = catalogue.groups.get_mut(partition) {
+        if let Some(group) = catalogue.groups.primary_mut(*partition) {
             // A group's replicas notice changes only by its version.
             group.version += 1;
             touched.insert(Record::Group(*partition));
@@ -113,7 +113,7 @@ fn wanted(
             let read = catalogue.read_replicas.iter().filter(|entry| reads(*entry)).count()
                 + decided.iter().filter(|entry| reads(*entry)).count();
             let held = catalogue.raft_records().filter(|(_, record)| record.includes(*node)).count()
-                + catalogue.groups.values().filter(|group| group.involves(*node)).count();
+                + catalogue.groups.all_primary().filter(|(_, group)| group.involves(*node)).count();
             (read, held)
         };
         next.extend(free.min_by_key(load).map(|node| ReadReplica { node, ready: false }));

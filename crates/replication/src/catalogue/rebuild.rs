@@ -27,7 +27,7 @@ pub(super) fn replace_member(
     touched.insert(Record::Member(old));
     catalogue.removed.insert(old, former.name);
     touched.insert(Record::Removed(old));
-    let groups = catalogue.raft_groups.iter_mut().map(|(partition, group)| (*partition, &mut group.placed));
+    let groups = catalogue.groups.all_raft_mut().map(|(partition, group)| (partition, &mut group.placed));
     // The new node may be in another region, so the controller places these once the node has named it.
     let groups = groups.filter(|(group, _)| !catalogue.region_policies.contains_key(&group.keyspace()));
     for (partition, record) in (0..).map(PartitionId).zip(&mut catalogue.partitions).chain(groups) {
@@ -152,27 +152,28 @@ mod tests {
         let options = PrimaryReplica::new(Acknowledgement::SemiSync(1));
         let founded = founded(5, 3);
         let mut catalogue = after(&founded, create(Policy::PrimaryReplica { number: 0, options }));
-        let group = catalogue.groups.values_mut().next().expect("the keyspace has a group");
+        let group = catalogue.groups.all_primary_mut().next().expect("the keyspace has a group").1;
         let replicas = group.in_sync.clone();
         let needs_first = |catalogue: &Catalogue| needs(catalogue, replicas[0].0);
         assert_eq!(needs_first(&catalogue), None);
-        catalogue.groups.values_mut().for_each(|group| group.in_sync = vec![replicas[0]]);
+        catalogue.groups.all_primary_mut().for_each(|(_, group)| group.in_sync = vec![replicas[0]]);
         assert_eq!(needs_first(&catalogue).as_deref(), Some("the keyspace 'p:'"), "the others are behind");
 
         let (read, write) = (Level::Quorum, Level::Quorum);
         let options =
             Leaderless { replicas: 3, read, write, conflict: Conflict::Lww, sloppy: false, groups: 0 };
         let mut catalogue = after(&founded, create(Policy::Leaderless { number: 0, options }));
-        for set_member in catalogue.replica_sets.values_mut().flat_map(|group| group.members.values_mut()) {
+        for set_member in catalogue.groups.all_merged_mut().flat_map(|(_, group)| group.members.values_mut())
+        {
             (set_member.origin, set_member.joined) = (1, true);
         }
-        let group = catalogue.replica_sets.values().next().expect("the keyspace has a group");
+        let group = catalogue.groups.all_merged().next().expect("the keyspace has a group").1;
         let nodes: Vec<NodeId> = group.members.keys().copied().collect();
         assert_eq!(needs(&catalogue, nodes[0].0), None);
-        let last = |group: &mut crate::model::replica_set::ReplicaSet| {
+        let last = |(_, group): (_, &mut crate::model::replica_set::ReplicaSet)| {
             group.members.get_mut(&nodes[2]).into_iter().for_each(|set_member| set_member.joined = false);
         };
-        catalogue.replica_sets.values_mut().for_each(last);
+        catalogue.groups.all_merged_mut().for_each(last);
         assert!(needs(&catalogue, nodes[0].0).is_some(), "one of the others has not caught up");
     }
 }

@@ -1,7 +1,7 @@
 //! The records in the catalogue's table. Each has its own key; its value is a version byte followed by
 //! postcard.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use consort_core::{NodeId, PartitionId};
@@ -10,7 +10,7 @@ use consort_raft::group::Configuration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Catalogue, Member};
+use super::{Catalogue, GroupRecord, Member};
 use crate::model::consistency::Consistency;
 use crate::model::placement::PartitionPlacement;
 use crate::model::policy::{Keyspace, Policy};
@@ -197,9 +197,9 @@ impl Record {
             }
             Record::Split => catalogue.split.as_ref().map(encode),
             Record::Growth => catalogue.growth.as_ref().map(encode),
-            Record::Group(number) => catalogue.groups.get(number).map(encode_group),
-            Record::RaftGroup(number) => catalogue.raft_groups.get(number).map(encode),
-            Record::ReplicaSet(number) => catalogue.replica_sets.get(number).map(encode),
+            Record::Group(number) => catalogue.groups.primary(*number).map(encode_group),
+            Record::RaftGroup(number) => catalogue.groups.raft(*number).map(encode),
+            Record::ReplicaSet(number) => catalogue.groups.merged(*number).map(encode),
             Record::ReadReplicas(number) => catalogue.read_replicas.get(number).map(encode),
             Record::KeyspacesNumbered => {
                 (catalogue.keyspaces_numbered > 0).then(|| encode(&catalogue.keyspaces_numbered))
@@ -237,8 +237,7 @@ impl Record {
         let libraries = catalogue.libraries.keys().map(|name| Record::Library(name.clone()));
         let partitions = (0..catalogue.partitions.len() as u32).map(Record::Partition);
         let single = [Record::Epoch, Record::Settings, Record::Voters];
-        let groups = catalogue.groups.keys().map(|number| Record::Group(*number));
-        let replica_sets = catalogue.replica_sets.keys().map(|number| Record::ReplicaSet(*number));
+        let groups = BTreeSet::from_iter(catalogue.groups.all().map(|(id, group)| group.record(id)));
         let read_replicas = catalogue.read_replicas.keys().map(|number| Record::ReadReplicas(*number));
         let optional = [
             Record::PartitionsWanted,
@@ -269,8 +268,6 @@ impl Record {
             .chain(libraries)
             .chain(partitions)
             .chain(groups)
-            .chain(catalogue.raft_groups.keys().copied().map(Record::RaftGroup))
-            .chain(replica_sets)
             .chain(read_replicas)
             .collect()
     }
@@ -434,10 +431,10 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::LastBackup => catalogue.last_backup = decode(&record, bytes)?,
             Record::Version => catalogue.version = decode(&record, bytes)?,
             Record::RaftGroup(number) => {
-                catalogue.raft_groups.insert(*number, decode(&record, bytes)?);
+                catalogue.groups.insert(*number, GroupRecord::Raft(decode(&record, bytes)?));
             }
             Record::Group(number) => {
-                catalogue.groups.insert(*number, decode_group(&record, bytes)?);
+                catalogue.groups.insert(*number, GroupRecord::PrimaryReplica(decode_group(&record, bytes)?));
             }
             Record::ReadReplicas(number) => {
                 catalogue.read_replicas.insert(*number, decode(&record, bytes)?);
@@ -446,7 +443,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
                 // Records written before former quorums were tracked lack the trailing fields.
                 let group =
                     decode(&record, bytes).or_else(|_| decode(&record, &[bytes, &[0, 0]].concat()))?;
-                catalogue.replica_sets.insert(*number, group);
+                catalogue.groups.insert(*number, GroupRecord::Merged(group));
             }
         }
     }

@@ -62,8 +62,7 @@ impl Catalogue {
     /// Whether a node holds or is assigned any kind of replica of a group.
     pub fn involves(&self, group: PartitionId, node: NodeId) -> bool {
         self.raft_record(group).is_some_and(|record| record.includes(node))
-            || self.groups.get(&group).is_some_and(|group| group.involves(node))
-            || self.replica_sets.get(&group).is_some_and(|set| set.members.contains_key(&node))
+            || self.groups.get(group).is_some_and(|group| group.involves(node))
             || self.read_replicas.get(&group).into_iter().flatten().any(|reader| reader.node == node)
     }
 
@@ -136,9 +135,7 @@ impl Catalogue {
     /// The members that a group's record wants it on.
     pub(crate) fn present_nodes(&self, group: PartitionId) -> Vec<NodeId> {
         let raft = self.raft_record(group).map(|record| record.wanted().to_vec());
-        let merged = self.replica_sets.get(&group).map(|set| set.members.keys().copied().collect());
-        let primary = self.groups.get(&group).map(|group| group.replicas.clone());
-        let mut nodes = raft.or(merged).or(primary).unwrap_or_default();
+        let mut nodes = raft.or_else(|| Some(self.groups.get(group)?.wanted())).unwrap_or_default();
         nodes.retain(|node| self.members.contains_key(node));
         nodes
     }

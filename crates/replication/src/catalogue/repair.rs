@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::change::{end_split, place, refuse};
 use super::{Catalogue, Record, Refusal, keyspace_moves, lost_regions, plan};
 use crate::model::former_copies::Salvage;
-use crate::model::placement::Split;
+use crate::model::placement::{Family, Split};
 
 const GENERATION_STEP: u64 = 1_000_000_000_000;
 /// Replica ids are stored with every mutation, so they skip fewer numbers.
@@ -134,7 +134,7 @@ impl Finish {
             record.moving_to.clear();
         }
         for (partition, primary, others) in &self.primaries {
-            let Some(group) = catalogue.groups.get_mut(partition) else { continue };
+            let Some(group) = catalogue.groups.primary_mut(*partition) else { continue };
             (group.version, group.term) = (self.epoch, self.epoch);
             (group.primary, group.in_sync, group.handed_over) = (*primary, vec![*primary], false);
             // The primary consults every other copy, and yields to one that has grown since the survey.
@@ -151,9 +151,12 @@ impl Finish {
         }
         let inside = |number: u16| survivors.iter().find(|node| catalogue.is_in_regions(number, **node));
         let homes: Vec<NodeId> = Vec::from_iter(
-            catalogue.replica_sets.keys().map(|group| *inside(group.keyspace()).unwrap_or(&survivors[0])),
+            catalogue
+                .groups
+                .ids(Family::Merged)
+                .map(|group| *inside(group.keyspace()).unwrap_or(&survivors[0])),
         );
-        for (set, home) in catalogue.replica_sets.values_mut().zip(homes) {
+        for ((_, set), home) in catalogue.groups.all_merged_mut().zip(homes) {
             set.version = self.epoch;
             set.last_origin += REPLICA_ID_STEP;
             if set.members.keys().all(survives) {

@@ -95,7 +95,7 @@ impl Cluster<'_> {
         let mut groups = Vec::new();
         for id in self.placement.all_with_staged().filter(|id| id.keyspace() == keyspace) {
             let mut replicas = vec![(None, 0)];
-            if let Some(set) = self.catalogue.replica_sets.get(&id) {
+            if let Some(set) = self.catalogue.groups.merged(id) {
                 let mut members: Vec<_> =
                     set.origins().filter(|(node, _)| !skips_silent || (self.is_alive)(*node)).collect();
                 members.sort_by_key(|(node, _)| {
@@ -126,7 +126,7 @@ impl Cluster<'_> {
 
     /// The nodes that may store hints for a group. A hint may be the only copy of an acknowledged write.
     pub fn hint_holders(&self, group: PartitionId, is_forced: bool) -> impl Iterator<Item = NodeId> {
-        let set = self.catalogue.replica_sets.get(&group);
+        let set = self.catalogue.groups.merged(group);
         let is_sloppy =
             set.is_some_and(|set| set.awaits_hints() || set.leaderless.is_some_and(|options| options.sloppy));
         // Hints are kept until every replica has them, which a forced move does not wait for.

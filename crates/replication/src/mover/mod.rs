@@ -236,7 +236,7 @@ fn awaited(attempt: &Attempt, cluster: &Cluster<'_>, active: &KeyspaceMove, now:
         attempt.round.unanswered().next().filter(|_| now > attempt.round.began + SLOW_ROUND)?.address;
     // A merged replica may itself wait for a peer.
     let mut members =
-        cluster.catalogue.replica_sets.get(&group).into_iter().flat_map(|set| set.members.keys().copied());
+        cluster.catalogue.groups.merged(group).into_iter().flat_map(|set| set.members.keys().copied());
     Some(match members.find(|node| !(cluster.is_alive)(*node)).or(node) {
         Some(node) => cluster.name_of(node),
         None => format!("the leader of group {}", group.position()),

@@ -41,7 +41,7 @@ impl Releases {
             self.asked.iter().zip(&self.round.requests).filter(|(_, request)| request.reply.is_some());
         self.confirmed.extend(answered.map(|(condition, _)| *condition));
         let catalogue = cluster.catalogue;
-        let is_met = |condition: &Condition| match catalogue.replica_sets.get(&condition.0) {
+        let is_met = |condition: &Condition| match catalogue.groups.merged(condition.0) {
             Some(set) => set.counted().any(|node| node == condition.1),
             None => self.confirmed.contains(condition),
         };

@@ -152,7 +152,7 @@ impl Salvaging {
     ) {
         let request = |(group, verb)| {
             // Every mover picks the same replica of a merged group. Two would each add a counter's value.
-            let members = cluster.catalogue.replica_sets.get(&group).into_iter().flat_map(|set| &set.members);
+            let members = cluster.catalogue.groups.merged(group).into_iter().flat_map(|set| &set.members);
             let writer =
                 members.min_by_key(|(_, member)| (member.leaving, member.origin == 0, member.origin));
             let request = MoveRequest::new(writer.map(|(node, _)| *node), verb);

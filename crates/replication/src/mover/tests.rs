@@ -32,7 +32,7 @@ fn moving_from_sloppy() -> Catalogue {
 /// Whether the move begins to switch while `holder` keeps a hint.
 fn pauses(holder: Option<NodeId>, planted: Option<Bug>) -> bool {
     let mut catalogue = moving_from_sloppy();
-    for (node, member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
+    for (node, member) in catalogue.groups.all_merged_mut().flat_map(|(_, set)| &mut set.members) {
         member.origin = node.0;
     }
     let (placement, active) = (catalogue.placement(), catalogue.keyspace_moves.active.as_ref().unwrap());

@@ -153,11 +153,11 @@ impl Recovery {
                 orders.push(repair(Repair::Open(partition, node.unwrap_or(survivors.any_for(partition)))));
             }
         }
-        for (partition, group) in &survivors.catalogue.groups {
-            let best = survivors.best(*partition).filter(|_| survivors.needs_primary(*partition, group));
+        for (partition, group) in survivors.catalogue.groups.all_primary() {
+            let best = survivors.best(partition).filter(|_| survivors.needs_primary(partition, group));
             is_waiting |= best.is_some_and(|(_, log)| log.is_busy);
             let inexact = best.filter(|(_, log)| !log.is_exact);
-            orders.extend(inexact.into_iter().flat_map(|best| survivors.make_exact(*partition, best)));
+            orders.extend(inexact.into_iter().flat_map(|best| survivors.make_exact(partition, best)));
         }
         orders.extend(survivors.drop_orphaned_hints(&self.dead));
         if is_waiting || !orders.is_empty() {
@@ -240,7 +240,7 @@ impl Survivors<'_> {
     /// and they would block later hints and the removal of their node.
     fn drop_orphaned_hints(&self, dead: &BTreeSet<NodeId>) -> Vec<(NodeId, Order)> {
         let is_lost = |group: &PartitionId| {
-            let set = self.catalogue.replica_sets.get(group);
+            let set = self.catalogue.groups.merged(*group);
             set.is_some_and(|set| set.members.keys().all(|node| dead.contains(node)))
         };
         let mut orders = Vec::new();
@@ -259,8 +259,8 @@ impl Survivors<'_> {
             let (_, log) = self.leader(partition)?;
             Some((partition, log.membership_index, log.membership.voters.clone()))
         });
-        let groups = self.catalogue.groups.iter().filter(|(id, group)| self.needs_primary(**id, group));
-        let primaries = groups.map(|(&partition, _)| {
+        let groups = self.catalogue.groups.all_primary().filter(|(id, group)| self.needs_primary(*id, group));
+        let primaries = groups.map(|(partition, _)| {
             let primary = self.best(partition).map_or(self.any_for(partition), |(node, _)| node);
             let holds = |(node, log): &Holder<'_>| *node != primary && log.last_index > 0 && log.is_exact;
             (partition, primary, self.holders(partition).filter(holds).map(|(node, _)| node).collect())

@@ -11,6 +11,7 @@ use super::salvage::Candidate;
 use super::survey::{Survey, encode};
 use super::survivors::Survivors;
 use crate::catalogue::Catalogue;
+use crate::model::placement::Family;
 use crate::model::policy::Policy;
 use crate::model::version::Version;
 
@@ -49,14 +50,15 @@ impl Plan {
         let catalogue = &survivors.catalogue;
         let partitions = [CATALOGUE].into_iter().chain(survivors.electing());
         let partitions = partitions.filter(|partition| !survivors.has_majority(*partition));
-        let primaries = catalogue.groups.iter().filter(|(id, group)| {
+        let primaries = catalogue.groups.all_primary().filter(|(id, group)| {
             let is_async = group.guaranteed == Acknowledgement::Async;
-            survivors.has_lost_group(**id, group) || (is_async && !survivors.includes(group.primary))
+            survivors.has_lost_group(*id, group) || (is_async && !survivors.includes(group.primary))
         });
-        let ordered = partitions.chain(primaries.map(|(partition, _)| *partition));
+        let ordered = partitions.chain(primaries.map(|(partition, _)| partition));
         let mut groups: Vec<LostGroup> = ordered.map(|partition| survivors.ordered_loss(partition)).collect();
-        groups
-            .extend(catalogue.replica_sets.keys().filter_map(|partition| survivors.merged_loss(*partition)));
+        groups.extend(
+            catalogue.groups.ids(Family::Merged).filter_map(|partition| survivors.merged_loss(partition)),
+        );
         // The target of a move holds no write that its source never had.
         groups.retain(|group| !survivors.placement.is_staged(group.partition));
         if !planted!(survivors, Bug::PlanOmitsMovedKeys) {
@@ -85,8 +87,7 @@ impl Survivors<'_> {
         let catalogue = &self.catalogue;
         let record = catalogue.raft_record(partition);
         let slots = (record.map(|record| (record.first_slot, record.last_slot)))
-            .or(catalogue.groups.get(&partition).map(|group| (group.first_slot, group.last_slot)))
-            .or(catalogue.replica_sets.get(&partition).map(|set| set.slots));
+            .or_else(|| Some(catalogue.groups.get(partition)?.slots()));
         let slots = slots.map_or(String::new(), |(first, last)| format!(", slots {first}-{last}"));
         catalogue.describe(partition) + &slots
     }
@@ -113,7 +114,7 @@ impl Survivors<'_> {
 
     /// `None` if a surviving replica has every acknowledged write.
     fn merged_loss(&self, partition: PartitionId) -> Option<LostGroup> {
-        let set = &self.catalogue.replica_sets[&partition];
+        let set = self.catalogue.groups.merged(partition)?;
         let counted = set.counted().filter(|node| self.includes(*node)).count();
         let is_covered = set.leaderless.is_some_and(|options| !options.sloppy)
             && !self.is_stale()
@@ -217,7 +218,7 @@ impl Survivors<'_> {
                     .into(),
             );
         }
-        if !catalogue.groups.is_empty() || !catalogue.keyspace_moves.retired.is_empty() {
+        if catalogue.groups.all_primary().next().is_some() || !catalogue.keyspace_moves.retired.is_empty() {
             notes.push("the writes that the dead nodes had listed for KEYSPACE LOST are lost".into());
         }
         notes

@@ -10,7 +10,7 @@ use consort_raft::Bug;
 
 use super::survey::CopySurvey;
 use super::survivors::Survivors;
-use crate::catalogue::{MoveOrder, Successor, first_of_generation, generation};
+use crate::catalogue::{GroupRecord, MoveOrder, Successor, first_of_generation, generation};
 use crate::model::former_copies::{PastMove, Salvage, SalvagedCopy, Selection, overlap};
 use crate::model::placement::Placement;
 use crate::model::version::Version;
@@ -56,9 +56,9 @@ impl<'a> Survivors<'a> {
     }
 
     fn may_lose_writes(&self, group: PartitionId) -> bool {
-        match (self.catalogue.groups.get(&group), self.catalogue.replica_sets.get(&group)) {
-            (Some(configuration), _) => self.needs_primary(group, configuration),
-            (_, Some(set)) => !set.members.keys().all(|node| self.includes(*node)),
+        match self.catalogue.groups.get(group) {
+            Some(GroupRecord::PrimaryReplica(configuration)) => self.needs_primary(group, configuration),
+            Some(GroupRecord::Merged(set)) => !set.members.keys().all(|node| self.includes(*node)),
             _ => !self.has_majority(group) || self.is_forced(group),
         }
     }
@@ -72,7 +72,7 @@ impl<'a> Survivors<'a> {
         if counts.1 == 0 || !self.may_lose_writes(group) {
             return None;
         }
-        if let Some(set) = self.catalogue.replica_sets.get(&group) {
+        if let Some(set) = self.catalogue.groups.merged(group) {
             let selection = self.copies_in(group).next().map_or(Selection::All, |_| Selection::Missing);
             return (!set.counted().any(|node| self.includes(node))).then_some(selection);
         }

@@ -10,7 +10,7 @@ use consort_raft::{Bug, Membership};
 
 use super::survey::{LogSurvey, Survey};
 use crate::catalogue::{Catalogue, generation};
-use crate::model::placement::Placement;
+use crate::model::placement::{Family, Placement};
 use crate::model::replica_set::ReplicaSet;
 
 /// A survivor's replica of an ordered group.
@@ -105,7 +105,7 @@ impl<'a> Survivors<'a> {
             return self.holders(partition).min_by_key(|(_, log)| (log.last_index == 0, log.last_index));
         }
         self.holders(partition).max_by_key(|(node, log)| {
-            let elects = partition.is_raft() || self.catalogue.raft_groups.contains_key(&partition);
+            let elects = partition.is_raft() || self.catalogue.groups.raft(partition).is_some();
             let is_sound = elects.then(|| (log.covers(committed), log.is_exact));
             (is_sound, log.end(), log.is_exact, Reverse(*node))
         })
@@ -144,7 +144,7 @@ impl<'a> Survivors<'a> {
 
     /// The partitions, followed by the groups of `raft` keyspaces.
     pub fn electing(&self) -> impl Iterator<Item = PartitionId> {
-        self.partitions().chain(self.catalogue.raft_groups.keys().copied())
+        self.partitions().chain(self.catalogue.groups.ids(Family::Raft))
     }
 
     /// Whether a recovery has begun and the catalogue has not recorded it.
@@ -155,10 +155,10 @@ impl<'a> Survivors<'a> {
     }
 
     pub fn needs_recovery(&self) -> bool {
-        let Catalogue { groups, replica_sets, .. } = &self.catalogue;
+        let groups = &self.catalogue.groups;
         self.is_unfinished()
             || self.electing().chain([CATALOGUE]).any(|partition| !self.has_majority(partition))
-            || groups.iter().any(|(partition, group)| self.has_lost_group(*partition, group))
-            || replica_sets.values().any(|set| self.has_lost_set(set))
+            || groups.all_primary().any(|(partition, group)| self.has_lost_group(partition, group))
+            || groups.all_merged().any(|(_, set)| self.has_lost_set(set))
     }
 }

@@ -166,7 +166,7 @@ fn the_plan_names_an_asynchronous_group_whose_primary_is_dead() {
         let policy = Policy::PrimaryReplica { number: 0, options: PrimaryReplica::new(acknowledgement) };
         let create = Change::CreateKeyspace { prefix: "p:".into(), policy, read: None, regions: None };
         let (mut catalogue, _) = create.apply(&catalogue()).unwrap();
-        let (&partition, group) = catalogue.groups.iter_mut().next().unwrap();
+        let (partition, group) = catalogue.groups.all_primary_mut().next().unwrap();
         (group.primary, group.in_sync) = (NodeId(3), nodes(&[1, 2, 3]));
         group.witnesses.clear();
         // The catalogue has lost nothing.

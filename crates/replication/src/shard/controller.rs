@@ -151,8 +151,8 @@ impl Controller {
         let awaits_others = |request: &ReconfigurationRequest| {
             let is_new = |set: &&ReplicaSet| set.version == request.version && set.counted().next().is_none();
             let mut members = catalogue
-                .replica_sets
-                .get(&request.partition)
+                .groups
+                .merged(request.partition)
                 .filter(is_new)
                 .into_iter()
                 .flat_map(|set| &set.members);
@@ -231,9 +231,8 @@ impl Controller {
                 readers.any(|reader| reader.node == request.from && !reader.ready)
             }
             _ => {
-                let group = catalogue.groups.get(&request.partition).map(|record| record.version);
-                let replica_set = catalogue.replica_sets.get(&request.partition).map(|record| record.version);
-                group.or(replica_set) == Some(request.version)
+                catalogue.groups.get(request.partition).and_then(|group| group.version())
+                    == Some(request.version)
             }
         });
         self.reports.retain(|report| {
@@ -410,7 +409,8 @@ mod tests {
     fn claims_wait_for_the_other_live_members_of_a_distant_group() {
         let (partition, nodes) = (PartitionId(1 << 16), [1, 2, 3].map(NodeId));
         let mut catalogue = Catalogue::default();
-        catalogue.replica_sets.insert(partition, ReplicaSet::founding(&nodes, Default::default()));
+        let set = ReplicaSet::founding(&nodes, Default::default());
+        catalogue.groups.insert(partition, crate::catalogue::GroupRecord::Merged(set));
         let (mut controller, start, limit) = (Controller::new(), Time(0), Duration::from_millis(500));
         let claim = |from| ReconfigurationRequest {
             partition,

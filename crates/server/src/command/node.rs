@@ -339,9 +339,7 @@ fn entry(id: NodeId, member: &Member, state: &ClusterState, catalogue: &Catalogu
         !record.moving_to.is_empty() && record.replicas.contains(&id) && !record.moving_to.contains(&id)
     });
     // Replicas in keyspaces that have their own groups.
-    let groups = catalogue.groups.values().filter(|group| group.involves(id)).count()
-        + catalogue.raft_groups.values().filter(|group| group.placed.includes(id)).count()
-        + catalogue.replica_sets.values().filter(|replica_set| replica_set.members.contains_key(&id)).count();
+    let groups = catalogue.groups.all().filter(|(_, group)| group.involves(id)).count();
     map([
         ("name", bulk(member.name.as_str())),
         ("id", bulk(format!("{:016x}", id.0))),

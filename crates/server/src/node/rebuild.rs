@@ -96,9 +96,9 @@ fn own_writes(state: &ClusterState) -> BTreeMap<PartitionId, u64> {
 /// Whether any of the `written` writes are on no other replica. `None` until all local replicas are open.
 fn has_unreplicated(state: &ClusterState, written: &BTreeMap<PartitionId, u64>) -> Option<bool> {
     let mut is_known = true;
-    let groups = copies::catalogue(state)?.replica_sets.iter();
+    let groups = copies::catalogue(state)?.groups.all_merged();
     for (group, _) in groups.filter(|(_, group)| group.members.contains_key(&state.myself)) {
-        match (state.groups.get(group).and_then(|status| status.merged()), written.get(group)) {
+        match (state.groups.get(&group).and_then(|status| status.merged()), written.get(&group)) {
             (Some(merged), Some(written)) if merged.replicated < *written => return Some(true),
             (Some(_), Some(_)) => {}
             _ => is_known = false,

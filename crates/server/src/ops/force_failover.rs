@@ -56,7 +56,7 @@ pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<()
     let number = catalogue.keyspaces.get(prefix).map_or(0, |keyspace| keyspace.policy.number());
     for (partition, group) in catalogue.groups_of(number) {
         let slots = state.describe_slots(partition);
-        if after.groups[&partition].term == group.term {
+        if after.groups.primary(partition).is_some_and(|after| after.term == group.term) {
             if group.replicas.contains(&node) && !group.in_sync.contains(&node) {
                 let alive = group.in_sync.iter().filter(|other| !dead.contains(other));
                 led_slots.push(format!("{slots} ({})", alive.map(name).collect::<Vec<_>>().join(", ")));

@@ -42,7 +42,7 @@ impl Copies {
     /// Marks entries that no current in-sync member has after this restart.
     pub fn on_start(&mut self, node: NodeId, recovered: &RecoveredGroups, catalogue: &Catalogue) {
         let in_sync = |partition: &PartitionId| {
-            catalogue.groups.get(partition).map_or(&[][..], |group| group.in_sync.as_slice())
+            catalogue.groups.primary(*partition).map_or(&[][..], |group| group.in_sync.as_slice())
         };
         for (id, copies) in &mut self.entries {
             if copies.held_by.contains(&node) && !recovered.contains(id) {
@@ -123,7 +123,7 @@ mod tests {
         let acknowledgement = Acknowledgement::Sync;
         let founding = Configuration::initial((0, 16383), vec![NodeId(1), NodeId(2)], acknowledgement);
         let mut catalogue = Catalogue::default();
-        catalogue.groups.insert(group, founding);
+        catalogue.groups.insert(group, consort_replication::catalogue::GroupRecord::PrimaryReplica(founding));
         let nothing = RecoveredGroups::default();
         copies.on_start(NodeId(1), &nothing, &catalogue);
         assert!(!copies.is_gone(&id), "another member has it");

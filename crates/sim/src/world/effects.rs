@@ -43,7 +43,7 @@ impl World {
             }
             ShardEvent::Covered { partition, round, needed, vector } => {
                 self.counters.add("quorum.covered");
-                let strict = self.operator.newest().replica_sets.get(&partition).is_some_and(|group| {
+                let strict = self.operator.newest().groups.merged(partition).is_some_and(|group| {
                     let copies = group.copies as usize;
                     group.leaderless.is_some_and(|options| {
                         // A replica that still uses earlier quorum sizes must also consult enough replicas.

@@ -452,7 +452,7 @@ impl World {
     fn partition_or_group(&self, number: u16) -> (PartitionId, Vec<NodeId>) {
         let catalogue = self.operator.newest();
         let group = PartitionId::of_keyspace(1, number);
-        match catalogue.groups.get(&group) {
+        match catalogue.groups.primary(group) {
             Some(configuration) => (group, configuration.replicas.clone()),
             None => {
                 let partition = self.raft_group_for(PartitionId(number.into()));

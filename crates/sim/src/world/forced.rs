@@ -4,6 +4,7 @@
 use consort_core::{NodeId, PartitionId};
 use consort_replication::catalogue::{Catalogue, Change, Target};
 use consort_replication::contract::Input;
+use consort_replication::model::placement::Family;
 
 use super::World;
 use crate::oracle::Violation;
@@ -20,8 +21,8 @@ impl World {
         let change = |&node: &usize| {
             // Like `KEYSPACE FAILOVER ... FORCE`, skip the groups of which the node has an incomplete copy.
             let is_incomplete =
-                |group: &&PartitionId| !shard(node).is_some_and(|shard| shard.is_complete(**group));
-            let except = known.groups.keys().filter(is_incomplete).copied().collect();
+                |group: &PartitionId| !shard(node).is_some_and(|shard| shard.is_complete(*group));
+            let except = known.groups.ids(Family::PrimaryReplica).filter(is_incomplete).collect();
             let target = Target::Forced { node: self.nodes[node].id, dead: dead.clone(), except };
             let change = Change::Failover { prefix: bytes::Bytes::new(), target };
             let (after, _) = change.apply(&known).ok()?;
@@ -45,7 +46,8 @@ impl World {
     /// A failover is forced if it does not consult every member that may hold more.
     pub(super) fn record_forced_failovers(&mut self, before: &Catalogue, after: &Catalogue) {
         let skips_holder = |(partition, _): &(PartitionId, u64)| {
-            let (former, next) = (&before.groups[partition], &after.groups[partition]);
+            let [former, next] =
+                [before, after].map(|known| known.groups.primary(*partition).expect("its term was raised"));
             let holders = if former.witnesses.is_empty() { &former.in_sync } else { &former.witnesses };
             holders.iter().any(|holder| !next.witnesses.contains(holder))
         };
@@ -81,8 +83,8 @@ impl World {
 
 fn terms_raised(before: &Catalogue, after: &Catalogue) -> Vec<(PartitionId, u64)> {
     let is_later = |partition: &PartitionId, term: u64| {
-        before.groups.get(partition).is_some_and(|former| former.term < term)
+        before.groups.primary(*partition).is_some_and(|former| former.term < term)
     };
-    let raised = after.groups.iter().filter(|(partition, group)| is_later(partition, group.term));
-    raised.map(|(partition, group)| (*partition, group.term)).collect()
+    let raised = after.groups.all_primary().filter(|(partition, group)| is_later(partition, group.term));
+    raised.map(|(partition, group)| (partition, group.term)).collect()
 }

@@ -36,7 +36,7 @@ impl World {
         let newest = self.operator.newest();
         let (acknowledged, removed) = self.merged.at_loss();
         let everywhere = |partition: &PartitionId| {
-            let Some(group) = newest.replica_sets.get(partition) else { return true };
+            let Some(group) = newest.groups.merged(*partition) else { return true };
             group.members.keys().all(|id| {
                 let node = self.nodes.iter().find(|node| node.id == *id);
                 let replica = node.and_then(|node| node.process.as_ref()?.shard.causal(*partition));
@@ -58,7 +58,7 @@ impl World {
                 self.merged.on_loss(*node, removed.len());
             }
         }
-        for (&partition, group) in &newest.replica_sets {
+        for (partition, group) in newest.groups.all_merged() {
             for node in &self.nodes {
                 let Some(process) = &node.process else {
                     self.merged.on_down(node.id, partition);

@@ -150,7 +150,7 @@ impl World {
         let (moves, random) = (&catalogue.keyspace_moves, &mut state.random);
         if std::mem::replace(&mut state.seen_switch, moves.switched_at) != moves.switched_at {
             self.counters.add("keyspace.switched");
-            let mut members = catalogue.replica_sets.values().flat_map(|set| set.members.values());
+            let mut members = catalogue.groups.all_merged().flat_map(|(_, set)| set.members.values());
             if members.any(|member| member.origin == 0) {
                 self.counters.add("keyspace.switched_without_replica");
             }

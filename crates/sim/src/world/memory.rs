@@ -56,8 +56,9 @@ impl World {
             let used_bytes =
                 if is_full { LIMIT_BYTES + 1 } else { LIMIT_BYTES / 20 * if is_near { 19 } else { 10 } };
             let shard = self.nodes[node].process.as_ref().map(|process| &process.shard);
-            let mut replicas = self.operator.newest().replica_sets.keys().filter_map(|id| shard?.causal(*id));
-            let has_dropped = replicas.any(|causal| !causal.has_table());
+            let groups = self.operator.newest().groups.all_merged();
+            let has_dropped =
+                groups.filter_map(|(id, _)| shard?.causal(id)).any(|causal| !causal.has_table());
             self.counters.add_many("memory.table_dropped", u64::from(has_dropped));
             let (generation, usage) =
                 (self.nodes[node].generation, MemoryUsage { used_bytes, limit_bytes: LIMIT_BYTES });

@@ -135,7 +135,7 @@ impl Operator {
 
     /// Whether a node has ever had a replica of a merged group.
     pub fn was_member(&self, group: PartitionId, node: NodeId) -> bool {
-        let mut sets = self.catalogues.values().filter_map(|catalogue| catalogue.replica_sets.get(&group));
+        let mut sets = self.catalogues.values().filter_map(|catalogue| catalogue.groups.merged(group));
         sets.any(|set| set.members.contains_key(&node))
     }
 
@@ -163,11 +163,7 @@ impl Operator {
     /// The family of a group, which may have been dropped.
     pub fn family_of(&self, group: PartitionId) -> Family {
         let mut all = self.catalogues.values().rev().chain([&self.founding]);
-        let found = all.find_map(|catalogue| match catalogue.replica_sets.contains_key(&group) {
-            true => Some(Family::Merged),
-            false => catalogue.groups.contains_key(&group).then_some(Family::PrimaryReplica),
-        });
-        found.unwrap_or(Family::Raft)
+        all.find_map(|catalogue| catalogue.groups.get(group)).map_or(Family::Raft, |record| record.family())
     }
 
     pub fn is_founder(&self, node: NodeId) -> bool {
@@ -215,7 +211,7 @@ impl Operator {
         let spread = catalogue.spread_groups();
         let planned = plan::plan(catalogue)
             .into_iter()
-            .chain(catalogue.raft_groups.keys().map(|id| spread[id].clone()));
+            .chain(catalogue.groups.ids(Family::Raft).map(|id| spread[&id].clone()));
         for ((partition, record), planned) in catalogue.raft_records().zip(planned) {
             if !record.moving_to.is_empty() || record.replicas != planned {
                 return Some(format!("partition {} should be on {planned:?}: {record:?}", partition.0));
@@ -230,7 +226,7 @@ impl Operator {
                 return Some(format!("partition {} has {members:?} at {index}: {record:?}", partition.0));
             }
         }
-        for (partition, group) in &catalogue.groups {
+        for (partition, group) in catalogue.groups.all_primary() {
             let mut replicas = group.replicas.clone();
             replicas.sort_unstable();
             let policies = catalogue.policies().map(|(_, policy)| policy);
@@ -242,18 +238,18 @@ impl Operator {
             });
             let copies = copies.max().unwrap_or(0);
             let planned =
-                catalogue.desired_group_nodes(*partition, (group.first_slot, group.last_slot), copies);
-            let planned = spread.get(partition).cloned().unwrap_or(planned);
+                catalogue.desired_group_nodes(partition, (group.first_slot, group.last_slot), copies);
+            let planned = spread.get(&partition).cloned().unwrap_or(planned);
             let is_complete =
                 replicas == group.in_sync && group.witnesses.is_empty() && group.settling.is_empty();
             if !is_complete || planned != group.replicas {
                 return Some(format!("group {:x} should be on {planned:?}: {group:?}", partition.0));
             }
         }
-        for (partition, replica_set) in &catalogue.replica_sets {
+        for (partition, replica_set) in catalogue.groups.all_merged() {
             let present: Vec<NodeId> = replica_set.members.keys().copied().collect();
             let mut planned = match replica_set.leaderless {
-                _ if spread.contains_key(partition) => spread[partition].clone(),
+                _ if spread.contains_key(&partition) => spread[&partition].clone(),
                 Some(options) => plan::leaderless_nodes(catalogue, replica_set.slots.0, options.replicas),
                 None => plan::multi_primary_nodes(catalogue, Replicas::Count(0), &present),
             };
@@ -464,8 +460,8 @@ impl World {
 
     /// The group that faults aimed at a partition hit instead, if the keys are in `raft` groups.
     pub(super) fn raft_group_for(&self, partition: PartitionId) -> PartitionId {
-        let mut groups = self.operator.founding.raft_groups.keys().cycle();
-        groups.nth(partition.position() as usize).copied().unwrap_or(partition)
+        let groups = Vec::from_iter(self.operator.founding.groups.ids(Family::Raft));
+        groups.iter().cycle().nth(partition.position() as usize).copied().unwrap_or(partition)
     }
 
     pub(super) fn request_move(&mut self) {
@@ -553,14 +549,12 @@ impl World {
         self.counters.add("catalogue.read");
         self.check_region_outage(&catalogue)?;
         // The founders of a group are not in its log.
-        for (group, record) in catalogue
-            .raft_groups
-            .iter()
-            .filter(|_| self.scenario.keyspace_moves || self.disaster.has_struck())
+        for (group, record) in
+            catalogue.groups.all_raft().filter(|_| self.scenario.keyspace_moves || self.disaster.has_struck())
         {
             let mut voters = record.founders.clone();
             voters.sort_unstable();
-            self.members.entry(*group).or_insert_with(|| (0, Members { voters, learners: Vec::new() }));
+            self.members.entry(group).or_insert_with(|| (0, Members { voters, learners: Vec::new() }));
         }
         let operator = &mut self.operator;
         let epoch = catalogue.epoch;
@@ -642,7 +636,7 @@ impl World {
             }
             for status in process.shard.status() {
                 let placed = catalogue.raft_record(status.partition);
-                let group = catalogue.groups.get(&status.partition);
+                let group = catalogue.groups.primary(status.partition);
                 if placed.is_some_and(|record| !record.replicas.contains(&node.id))
                     || group.is_some_and(|group| !group.involves(node.id))
                 {

@@ -15,7 +15,7 @@ use crate::scenario::Fault;
 impl World {
     /// A removed replica's unreplicated writes are lost, but a rolling rebuild is no excuse.
     pub(super) fn has_lost_replica(&self, partition: PartitionId, origin: u64) -> bool {
-        let replica_set = self.operator.newest().replica_sets.get(&partition);
+        let replica_set = self.operator.newest().groups.merged(partition);
         replica_set.is_some_and(|set| set.origins().all(|(_, other)| other != origin))
             && (self.rolling.rebuilt == 0 || self.rolling.rebuilt < self.removed_nodes().len())
     }
@@ -136,10 +136,9 @@ impl World {
     }
 
     pub(super) fn check_merged_replicas(&mut self) -> Result<(), Violation> {
-        let groups: Vec<PartitionId> = self.operator.newest().replica_sets.keys().copied().collect();
         let newest = self.operator.newest().clone();
-        for partition in groups {
-            let members = newest.replica_sets[&partition].members.values();
+        for (partition, set) in newest.groups.all_merged() {
+            let members = set.members.values();
             self.counters.add_many("merged.away", members.filter(|member| member.excluded).count() as u64);
             for node in &self.nodes {
                 let replica = node.process.as_ref().and_then(|process| process.shard.causal(partition));
@@ -162,7 +161,7 @@ impl World {
     pub(super) fn check_merged(&mut self) -> Result<(), Violation> {
         self.check_merged_replicas()?;
         let catalogue = self.operator.newest().clone();
-        for &partition in catalogue.replica_sets.keys() {
+        for partition in catalogue.groups.ids(Family::Merged) {
             for node in &self.nodes {
                 let replica = node.process.as_ref().and_then(|process| process.shard.causal(partition));
                 if let Some(replica) = replica {

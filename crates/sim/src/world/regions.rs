@@ -138,7 +138,7 @@ impl World {
             let statuses = node.process.iter().flat_map(|process| process.shard.status());
             for group in statuses.filter(|status| status.role == Role::Leader).map(|status| status.partition)
             {
-                let configuration = catalogue.groups.get(&group);
+                let configuration = catalogue.groups.primary(group);
                 let voters = (catalogue.raft_record(group).map(|record| &record.replicas))
                     .or(configuration.map(|group| &group.replicas));
                 let is_pinned = configuration.is_some_and(|group| group.pinned == Some(node.id));
@@ -147,7 +147,7 @@ impl World {
                     !is_inside(&node.id)
                         && voters.into_iter().flatten().any(|id| is_inside(id) && is_eligible(id))
                 });
-                if !catalogue.replica_sets.contains_key(&group)
+                if catalogue.groups.merged(group).is_none()
                     && (regions.witness == index + 1 || (is_outside && !is_pinned))
                 {
                     return Some(format!("node {} still leads {:x}", node.id.0, group.0));

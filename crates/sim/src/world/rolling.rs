@@ -142,8 +142,8 @@ impl World {
         // `--rebuild` is refused while the node has writes that no other replica holds.
         let mut held = BTreeMap::new();
         let id = self.nodes[node].id;
-        let groups = self.operator.newest().replica_sets.iter();
-        for (&partition, group) in groups.filter(|(_, group)| group.members.contains_key(&id)) {
+        let groups = self.operator.newest().groups.all_merged();
+        for (partition, group) in groups.filter(|(_, group)| group.members.contains_key(&id)) {
             let Some(replica) = process.shard.causal(partition) else { return };
             let (written, replicated) = replica.own_writes();
             if replicated < written {
@@ -228,7 +228,7 @@ impl World {
             let is_listed = moves.iter().any(|pending| pending.partition == partition);
             let process = self.index_of.get(&id).and_then(|&node| self.nodes[node].process.as_ref());
             let replica = process.and_then(|process| process.shard.causal(partition));
-            let is_member = catalogue.replica_sets[&partition].members.contains_key(&id);
+            let is_member = catalogue.groups.get(partition).is_some_and(|group| group.involves(id));
             let Some(replica) = replica.filter(|_| is_member && !is_listed) else { continue };
             if !replica.durable().includes(&required) {
                 let held = replica.durable();

@@ -1,6 +1,7 @@
 //! The stages of a run, and the goal that each must reach before its deadline.
 
 use consort_core::PartitionId;
+use consort_replication::model::placement::Family;
 
 use super::{Event, PROGRESS_BOUND, World};
 use crate::client::intent::Intent;
@@ -174,15 +175,15 @@ impl World {
         if let Some(text) = self.undelivered_hints() {
             return Some(text);
         }
-        let different = |partition: &PartitionId| self.merged_difference(*partition);
-        if let Some(text) = self.operator.newest().replica_sets.keys().find_map(different) {
+        let different = |partition| self.merged_difference(partition);
+        if let Some(text) = self.operator.newest().groups.ids(Family::Merged).find_map(different) {
             return Some(text);
         }
         let groups =
-            self.operator.newest().groups.keys().chain(self.operator.newest().raft_groups.keys()).copied();
+            self.operator.newest().groups.all().filter(|(_, group)| group.family() != Family::Merged);
         (0..self.scenario.partitions)
             .map(PartitionId)
-            .chain(groups)
+            .chain(groups.map(|(id, _)| id))
             .find_map(|partition| self.difference(partition))
     }
 
@@ -205,7 +206,7 @@ impl World {
 
     fn merged_difference(&self, partition: PartitionId) -> Option<String> {
         let catalogue = self.operator.newest();
-        let members = catalogue.replica_sets.get(&partition)?.members.keys();
+        let members = catalogue.groups.merged(partition)?.members.keys();
         let mut first: Option<(u64, u128)> = None;
         for id in members {
             let node = self.nodes.iter().find(|node| node.id == *id);

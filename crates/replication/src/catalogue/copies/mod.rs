@@ -107,7 +107,7 @@ impl Catalogue {
         let counts =
             |other: NodeId| other != node && self.members.contains_key(&other) && is_reachable(other);
         let partitions = self.raft_records().filter(|(_, record)| !keeps_majority(record, node, &counts));
-        let groups = self.groups.iter().filter(|(_, group)| {
+        let groups = self.groups.all_primary().filter(|(_, group)| {
             let (holders, enough) = group.holders();
             // Only an in-sync member can succeed the primary, however many witnesses hold the writes.
             let is_successor = |other: &NodeId| *other != node && self.members.contains_key(other);
@@ -115,14 +115,14 @@ impl Catalogue {
                 || (holders.contains(&node)
                     && holders.iter().filter(|other| counts(**other)).count() < enough)
         });
-        let merged = self.replica_sets.iter().filter(|(_, group)| match group.leaderless {
+        let merged = self.groups.all_merged().filter(|(_, group)| match group.leaderless {
             Some(_) => !self.can_drop_member(group, node, is_reachable),
             None => !self.can_rebuild_primary(group, node, &counts),
         });
         let mut short = partitions
             .map(|(partition, _)| partition)
-            .chain(groups.map(|(partition, _)| *partition))
-            .chain(merged.map(|(partition, _)| *partition));
+            .chain(groups.map(|(partition, _)| partition))
+            .chain(merged.map(|(partition, _)| partition));
         short.next().map(|partition| self.describe(partition))
     }
 
@@ -151,8 +151,8 @@ impl Catalogue {
     /// Ordered groups never drop such a node on their own, so they are not checked.
     pub fn blocks_removal_of(&self, node: NodeId, is_reachable: &dyn Fn(NodeId) -> bool) -> Option<String> {
         let short =
-            self.replica_sets.iter().find(|(_, group)| !self.can_drop_member(group, node, is_reachable));
-        short.map(|(partition, _)| self.describe(*partition))
+            self.groups.all_merged().find(|(_, group)| !self.can_drop_member(group, node, is_reachable));
+        short.map(|(partition, _)| self.describe(partition))
     }
 
     /// Returns true if the other replicas of a merged group hold enough data without this node.
@@ -219,10 +219,10 @@ pub(super) fn abandon(
     node: NodeId,
 ) -> Result<(), Refusal> {
     Change::State { node, state: MemberState::Leaving }.edit(catalogue, touched)?;
-    for (partition, group) in &mut catalogue.replica_sets {
+    for (partition, group) in catalogue.groups.all_merged_mut() {
         if group.members.remove(&node).is_some() {
             group.version += 1;
-            touched.insert(Record::ReplicaSet(*partition));
+            touched.insert(Record::ReplicaSet(partition));
         }
     }
     Ok(())

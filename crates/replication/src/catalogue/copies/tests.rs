@@ -58,7 +58,7 @@ impl Cluster {
         let members = (1..=nodes).map(|number| (NodeId(number), member(number))).collect();
         let mut cluster = Cluster { catalogue: Catalogue::genesis(members, 1, settings), down: Vec::new() };
         cluster.apply(Change::CreateKeyspace { prefix: "k:".into(), policy, read: None, regions: None });
-        for group in cluster.catalogue.replica_sets.values_mut() {
+        for (_, group) in cluster.catalogue.groups.all_merged_mut() {
             for node in group.members.keys().copied().collect::<Vec<_>>() {
                 group.claim(node, node.0);
                 group.join(node);
@@ -101,8 +101,7 @@ impl Cluster {
     }
 
     fn request(&mut self, from: u64, reconfiguration: Reconfiguration) {
-        let merged = self.catalogue.replica_sets.get(&GROUP).map(|group| group.version);
-        let version = merged.unwrap_or_else(|| self.catalogue.groups[&GROUP].version);
+        let version = self.catalogue.groups.get(GROUP).unwrap().version().unwrap();
         self.run(&[ReconfigurationRequest {
             partition: GROUP,
             version,
@@ -126,7 +125,7 @@ impl Cluster {
     }
 
     fn set_member(&self, number: u64) -> Option<ReplicaSetMember> {
-        self.catalogue.replica_sets[&GROUP].members.get(&NodeId(number)).copied()
+        self.catalogue.groups.merged(GROUP).unwrap().members.get(&NodeId(number)).copied()
     }
 
     fn set_state(&mut self, number: u64, state: MemberState) {
@@ -157,7 +156,7 @@ fn rebuilt_merged_replica_blocks_next_rebuild_until_it_joins() {
 #[test]
 fn excluded_replica_is_incomplete() {
     let mut cluster = Cluster::new(3, multi_primary(0));
-    cluster.catalogue.replica_sets.values_mut().for_each(|group| group.exclude(NodeId(3)));
+    cluster.catalogue.groups.all_merged_mut().for_each(|(_, group)| group.exclude(NodeId(3)));
     assert_eq!(cluster.incomplete(), [3]);
     assert!(!cluster.may_rebuild(1) && cluster.may_rebuild(3));
 }
@@ -180,7 +179,7 @@ fn five_replicas_allow_a_rebuild_with_one_down_but_not_two_rebuilds() {
 #[test]
 fn out_of_sync_replica_is_incomplete() {
     let mut cluster = Cluster::new(3, primary_replica(Acknowledgement::SemiSync(1)));
-    let group = &cluster.catalogue.groups[&GROUP];
+    let group = cluster.catalogue.groups.primary(GROUP).unwrap();
     let (primary, replica) = (group.primary.0, group.replicas[1].0);
     cluster.rebuild(replica);
     assert_eq!(cluster.incomplete(), [10 + replica]);
@@ -195,10 +194,10 @@ fn out_of_sync_replica_is_incomplete() {
 #[test]
 fn late_request_from_rebuilt_primary_does_not_shrink_in_sync_set() {
     let mut cluster = Cluster::new(3, primary_replica(Acknowledgement::Sync));
-    let group = cluster.catalogue.groups[&GROUP].clone();
+    let group = cluster.catalogue.groups.primary(GROUP).unwrap().clone();
     cluster.rebuild(group.primary.0);
     cluster.request(group.primary.0, Reconfiguration::Remove(group.replicas[1..].to_vec()));
-    assert_eq!(cluster.catalogue.groups[&GROUP].in_sync, group.in_sync);
+    assert_eq!(cluster.catalogue.groups.primary(GROUP).unwrap().in_sync, group.in_sync);
 }
 
 /// The move may already have completed in the partition's log.
@@ -286,7 +285,8 @@ fn dead_node_with_only_complete_copy_is_removed_only_by_force() {
 #[test]
 fn dead_leaderless_replica_stays_while_it_may_hold_the_only_copy_of_a_write() {
     let mut cluster = Cluster::new(5, leaderless());
-    let holders: Vec<NodeId> = cluster.catalogue.replica_sets[&GROUP].members.keys().copied().collect();
+    let holders: Vec<NodeId> =
+        cluster.catalogue.groups.merged(GROUP).unwrap().members.keys().copied().collect();
     cluster.down.extend(&holders[..2]);
     cluster.set_state(holders[0].0, MemberState::Leaving);
     assert!(cluster.set_member(holders[0].0).is_some());
@@ -299,7 +299,7 @@ fn dead_leaderless_replica_stays_while_it_may_hold_the_only_copy_of_a_write() {
 fn previous_release_replicas_are_neither_listed_nor_relied_on() {
     let mut cluster = Cluster::new(4, multi_primary(0));
     cluster.catalogue.version = Version::V1;
-    let members = cluster.catalogue.replica_sets.values_mut().flat_map(|group| group.members.values_mut());
+    let members = cluster.catalogue.groups.all_merged_mut().flat_map(|(_, group)| group.members.values_mut());
     members.for_each(|member| member.joined = false);
     assert_eq!(cluster.incomplete(), [0; 0]);
     let moves = cluster.catalogue.pending_moves(&|node| node == NodeId(2));

@@ -38,7 +38,7 @@ fn with_keyspace(catalogue: &Catalogue, policy: Policy) -> Catalogue {
     let change =
         Change::CreateKeyspace { prefix: Bytes::from_static(b"k:"), policy, read: None, regions: None };
     let (mut after, _) = change.apply(catalogue).expect("the change is valid");
-    for group in after.replica_sets.values_mut() {
+    for (_, group) in after.groups.all_merged_mut() {
         for (number, member) in group.members.values_mut().enumerate() {
             *member = ReplicaSetMember { origin: number as u64 + 1, joined: true, ..*member };
         }
@@ -106,7 +106,7 @@ fn primary_fails_over_on_the_side_with_the_catalogue_majority() {
         outcomes(catalogue, fault).into_iter().map(|(writes, reads, _)| (writes, reads)).collect()
     };
     let catalogue = with_options(Acknowledgement::Sync, 1);
-    let primary = catalogue.groups.values().next().unwrap().primary.0;
+    let primary = catalogue.groups.all_primary().next().unwrap().1.primary.0;
     let others: Vec<u64> = (1..=3).filter(|number| *number != primary).collect();
     let primary_alone = Fault::Partitioned(nodes(&[primary]), nodes(&others));
     let primary_with_one = Fault::Partitioned(nodes(&[primary, others[0]]), nodes(&others[1..]));
@@ -143,7 +143,7 @@ fn multi_primary_accepts_writes_on_every_side_with_a_replica() {
     };
     let catalogue = with_keyspace(&cluster(4, 3), Policy::MultiPrimary { number: 0, options });
     let holders: Vec<u64> =
-        catalogue.replica_sets.values().next().unwrap().members.keys().map(|node| node.0).collect();
+        catalogue.groups.all_merged().next().unwrap().1.members.keys().map(|node| node.0).collect();
     let without: Vec<u64> = (1..=4).filter(|number| !holders.contains(number)).collect();
     let partitioned = Fault::Partitioned(nodes(&holders[..1]), nodes(&without));
     let stale = "bounded refused; session possibly stale; eventual possibly stale";
@@ -180,7 +180,7 @@ fn leaderless_availability_follows_r_and_w() {
     // Three of five nodes are replicas; the other two act as fallback nodes.
     let sloppy = with_keyspace(&cluster(5, 3), leaderless_policy(Level::Quorum, Level::Quorum, true));
     let holders: Vec<u64> =
-        sloppy.replica_sets.values().next().unwrap().members.keys().map(|node| node.0).collect();
+        sloppy.groups.all_merged().next().unwrap().1.members.keys().map(|node| node.0).collect();
     let without: Vec<u64> = (1..=5).filter(|number| !holders.contains(number)).collect();
     let with_one = [&holders[..1], &without[..]].concat();
     let partitioned = Fault::Partitioned(nodes(&with_one), nodes(&holders[1..]));
@@ -196,7 +196,7 @@ fn leaderless_availability_follows_r_and_w() {
 fn semi_sync_primary_with_its_replica_refuses_writes_without_the_catalogue() {
     let options = PrimaryReplica::new(Acknowledgement::SemiSync(1));
     let catalogue = with_keyspace(&cluster(5, 3), Policy::PrimaryReplica { number: 0, options });
-    let group = catalogue.groups.values().next().unwrap();
+    let group = catalogue.groups.all_primary().next().unwrap().1;
     let replica = group.in_sync.iter().find(|node| **node != group.primary).unwrap();
     let (side, rest) = catalogue.members.keys().partition(|node| [&group.primary, replica].contains(node));
     let (writes, reads, _) = outcomes(&catalogue, &Fault::Partitioned(side, rest))[0];
@@ -207,7 +207,7 @@ fn semi_sync_primary_with_its_replica_refuses_writes_without_the_catalogue() {
 fn two_regions(policy: Policy) -> Catalogue {
     let mut catalogue = with_keyspace(&cluster(3, 3), policy);
     catalogue.regions = (1..).map(NodeId).zip(["eu", "eu", "us"].map(String::from)).collect();
-    catalogue.groups.values_mut().for_each(|group| group.primary = NodeId(1));
+    catalogue.groups.all_primary_mut().for_each(|(_, group)| group.primary = NodeId(1));
     catalogue
 }
 

@@ -31,7 +31,7 @@ fn groups_are_created_per_partition_and_dropped_with_the_keyspace() {
     assert_eq!(load(&table), Ok(catalogue.clone()));
     // Numbers are never reused, because a dropped keyspace's data may remain on some disk.
     let dropped = changed(&catalogue, &Change::DropKeyspace { prefix: Bytes::from_static(b"p:") });
-    assert!(dropped.groups.is_empty() && dropped.placement().prefixes.is_empty());
+    assert!(dropped.groups.all().next().is_none() && dropped.placement().prefixes.is_empty());
     let again = with_keyspace(&dropped, "p:", PrimaryReplica::new(Acknowledgement::Async));
     assert_eq!(again.groups_of(1).count(), 0);
     assert_eq!(again.groups_of(2).count(), 2);
@@ -43,7 +43,7 @@ fn after_requests(
     silent: &[u64],
     reconfigurations: &[(u64, Reconfiguration)],
 ) -> Option<Catalogue> {
-    let version = catalogue.groups[&GROUP].version;
+    let version = catalogue.groups.primary(GROUP).unwrap().version;
     let request = |(from, reconfiguration): &(u64, Reconfiguration)| {
         let (from, reconfiguration) = (NodeId(*from), reconfiguration.clone());
         ReconfigurationRequest { partition: GROUP, version, from, reconfiguration }
@@ -62,7 +62,7 @@ fn primary_is_deposed_if_suspected_by_all_or_by_one_and_the_controller() {
         [(Acknowledgement::Async, 1), (Acknowledgement::SemiSync(1), 2), (Acknowledgement::Sync, 1)]
     {
         let catalogue = with_groups(acknowledgement);
-        let primary = catalogue.groups[&GROUP].primary.0;
+        let primary = catalogue.groups.primary(GROUP).unwrap().primary.0;
         let others: Vec<u64> = (1..=3).filter(|node| *node != primary).collect();
         let suspect = |node: u64| (node, Reconfiguration::Suspect);
         assert_eq!(
@@ -80,7 +80,7 @@ fn primary_is_deposed_if_suspected_by_all_or_by_one_and_the_controller() {
         let alone = after_requests(&catalogue, &[primary], &[suspect(others[1])])
             .expect("the controller also finds it silent");
         for (after, successor) in [(&both, None), (&alone, Some(others[1]))] {
-            let group = &after.groups[&GROUP];
+            let group = after.groups.primary(GROUP).unwrap();
             assert!(successor.is_none_or(|successor| group.primary.0 == successor));
             assert!(others.contains(&group.primary.0));
             assert_eq!((group.term, group.version, group.consult), (2, 2, consult), "{acknowledgement:?}");
@@ -90,7 +90,7 @@ fn primary_is_deposed_if_suspected_by_all_or_by_one_and_the_controller() {
             assert!(!group.handed_over);
         }
         // The new primary is unconfirmed, so the same witnesses must be consulted if it fails too.
-        let appointed = alone.groups[&GROUP].primary.0;
+        let appointed = alone.groups.primary(GROUP).unwrap().primary.0;
         let third = others.iter().copied().find(|node| *node != appointed).unwrap();
         assert_eq!(
             after_requests(&alone, &[], &[suspect(third)]),
@@ -99,14 +99,14 @@ fn primary_is_deposed_if_suspected_by_all_or_by_one_and_the_controller() {
         );
         let next =
             after_requests(&alone, &[appointed], &[suspect(third)]).expect("the third node takes over");
-        let group = &next.groups[&GROUP];
+        let group = next.groups.primary(GROUP).unwrap();
         assert_eq!(
             (group.primary.0, group.term, group.consult, group.witnesses.len()),
             (third, 3, consult, 3)
         );
         let confirmed = after_requests(&next, &[], &[(third, Reconfiguration::Confirm(acknowledgement))])
             .expect("the primary is confirmed");
-        let group = &confirmed.groups[&GROUP];
+        let group = confirmed.groups.primary(GROUP).unwrap();
         assert!(group.witnesses.is_empty() && group.consult == 0 && group.settling.len() == 2);
         assert_eq!(
             after_requests(&confirmed, &[], &[(third, Reconfiguration::Confirm(acknowledgement))]),
@@ -119,14 +119,14 @@ fn primary_is_deposed_if_suspected_by_all_or_by_one_and_the_controller() {
 #[test]
 fn only_the_primary_changes_the_in_sync_set_at_the_current_version() {
     let catalogue = with_groups(Acknowledgement::Sync);
-    let primary = catalogue.groups[&GROUP].primary;
-    let other = *catalogue.groups[&GROUP].replicas.last().unwrap();
+    let primary = catalogue.groups.primary(GROUP).unwrap().primary;
+    let other = *catalogue.groups.primary(GROUP).unwrap().replicas.last().unwrap();
     let remove = Reconfiguration::Remove(vec![other]);
     assert_eq!(after_requests(&catalogue, &[], &[(other.0, Reconfiguration::Remove(vec![primary]))]), None);
     let removed =
         after_requests(&catalogue, &[], &[(primary.0, remove.clone())]).expect("the replica is removed");
-    assert!(!removed.groups[&GROUP].in_sync.contains(&other));
-    assert_eq!(removed.groups[&GROUP].term, 1, "the primary keeps its term");
+    assert!(!removed.groups.primary(GROUP).unwrap().in_sync.contains(&other));
+    assert_eq!(removed.groups.primary(GROUP).unwrap().term, 1, "the primary keeps its term");
     // A primary can neither remove itself nor admit a node that is not a replica.
     assert_eq!(after_requests(&removed, &[], &[(primary.0, Reconfiguration::Remove(vec![primary]))]), None);
     assert_eq!(after_requests(&removed, &[], &[(primary.0, Reconfiguration::Admit(NodeId(9)))]), None);
@@ -143,14 +143,17 @@ fn only_the_primary_changes_the_in_sync_set_at_the_current_version() {
     assert_eq!(next_change(&input), None);
     let readmitted = after_requests(&removed, &[], &[(primary.0, Reconfiguration::Admit(other))])
         .expect("the replica is readmitted");
-    assert!(readmitted.groups[&GROUP].in_sync.contains(&other));
+    assert!(readmitted.groups.primary(GROUP).unwrap().in_sync.contains(&other));
     let handed = after_requests(&readmitted, &[], &[(primary.0, Reconfiguration::Appoint(other))])
         .expect("handed over");
-    let group = &handed.groups[&GROUP];
+    let group = handed.groups.primary(GROUP).unwrap();
     assert_eq!((group.primary, group.term, group.handed_over), (other, 2, true));
     assert!(group.in_sync.contains(&primary), "the former primary holds every entry");
     let renewed = after_requests(&handed, &[], &[(other.0, Reconfiguration::Renew)]).expect("another term");
-    assert_eq!((renewed.groups[&GROUP].primary, renewed.groups[&GROUP].term), (other, 3));
+    assert_eq!(
+        (renewed.groups.primary(GROUP).unwrap().primary, renewed.groups.primary(GROUP).unwrap().term),
+        (other, 3)
+    );
 }
 
 #[test]
@@ -160,10 +163,10 @@ fn weaker_ack_level_applies_immediately_and_stronger_once_confirmed() {
         Change::AlterKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None, regions: None }
     };
     let catalogue = with_groups(Acknowledgement::SemiSync(1));
-    let primary = catalogue.groups[&GROUP].primary.0;
+    let primary = catalogue.groups.primary(GROUP).unwrap().primary.0;
     let stronger = changed(&catalogue, &alter(Acknowledgement::Sync));
     assert_eq!(
-        stronger.groups[&GROUP].guaranteed,
+        stronger.groups.primary(GROUP).unwrap().guaranteed,
         Acknowledgement::SemiSync(1),
         "earlier writes have fewer copies"
     );
@@ -172,10 +175,13 @@ fn weaker_ack_level_applies_immediately_and_stronger_once_confirmed() {
     let confirmed =
         after_requests(&stronger, &[], &[(primary, Reconfiguration::Confirm(Acknowledgement::Sync))])
             .expect("all members hold every write");
-    assert_eq!(confirmed.groups[&GROUP].guaranteed, Acknowledgement::Sync);
+    assert_eq!(confirmed.groups.primary(GROUP).unwrap().guaranteed, Acknowledgement::Sync);
     let weaker = changed(&confirmed, &alter(Acknowledgement::Async));
-    assert_eq!(weaker.groups[&GROUP].guaranteed, Acknowledgement::Async);
-    assert_eq!(weaker.groups[&GROUP].version, confirmed.groups[&GROUP].version + 1);
+    assert_eq!(weaker.groups.primary(GROUP).unwrap().guaranteed, Acknowledgement::Async);
+    assert_eq!(
+        weaker.groups.primary(GROUP).unwrap().version,
+        confirmed.groups.primary(GROUP).unwrap().version + 1
+    );
 }
 
 #[test]
@@ -197,7 +203,7 @@ fn groups_follow_their_partition_and_primaries_can_be_pinned() {
         assert_eq!(group.replicas, catalogue.partitions[(partition.0 & 1) as usize].wanted());
     }
     let prefix = Bytes::from_static(b"p:");
-    let group = &catalogue.groups[&GROUP];
+    let group = catalogue.groups.primary(GROUP).unwrap();
     let (first, second) = (group.replicas[0], group.replicas[1]);
     assert_eq!(group.preferred(), Some(first));
     let forced = |node: NodeId, dead: &[NodeId]| Change::Failover {
@@ -209,24 +215,27 @@ fn groups_follow_their_partition_and_primaries_can_be_pinned() {
     assert!(refused(&catalogue, &raft).contains("raft keyspace has no primaries"));
     let single = genesis([member(1, 1, 1), member(2, 2, 1)], 1, 2);
     let single = with_keyspace(&single, "p:", PrimaryReplica::new(Acknowledgement::Sync));
-    let (one, two) = (single.groups[&GROUP].replicas[0], single.groups[&GROUP].replicas[1]);
+    let (one, two) = (
+        single.groups.primary(GROUP).unwrap().replicas[0],
+        single.groups.primary(GROUP).unwrap().replicas[1],
+    );
     let pinned = changed(&single, &Change::Failover { prefix: prefix.clone(), target: Target::Another });
-    assert_eq!(pinned.groups[&GROUP].preferred(), Some(two));
+    assert_eq!(pinned.groups.primary(GROUP).unwrap().preferred(), Some(two));
     let back = changed(&pinned, &Change::Failover { prefix: prefix.clone(), target: Target::Back });
-    assert_eq!(back.groups[&GROUP].preferred(), Some(one));
+    assert_eq!(back.groups.primary(GROUP).unwrap().preferred(), Some(one));
     let healthy = changed(&single, &forced(two, &[]));
-    let group = &healthy.groups[&GROUP];
+    let group = healthy.groups.primary(GROUP).unwrap();
     assert_eq!((group.primary, group.preferred()), (one, Some(two)), "a live primary hands over instead");
     let after_death = changed(&single, &forced(two, &[one]));
-    let group = &after_death.groups[&GROUP];
+    let group = after_death.groups.primary(GROUP).unwrap();
     assert_eq!((group.primary, group.in_sync.as_slice(), group.consult), (two, &[two][..], 0));
     assert_eq!(group.settling, [one], "its lost writes are listed when it returns");
     // An appointed primary that is waiting for witnesses continues without them.
     let mut waiting = single.clone();
-    waiting.groups.get_mut(&GROUP).unwrap().appoint(two, false);
-    assert_eq!(waiting.groups[&GROUP].witnesses, [one, two]);
+    waiting.groups.primary_mut(GROUP).unwrap().appoint(two, false);
+    assert_eq!(waiting.groups.primary(GROUP).unwrap().witnesses, [one, two]);
     let continued = changed(&waiting, &forced(two, &[one]));
-    let (group, before) = (&continued.groups[&GROUP], &waiting.groups[&GROUP]);
+    let (group, before) = (continued.groups.primary(GROUP).unwrap(), waiting.groups.primary(GROUP).unwrap());
     assert_eq!((group.primary, group.term, group.witnesses.len()), (two, before.term + 1, 0));
     let _ = second;
 }
@@ -236,8 +245,8 @@ fn groups_follow_their_partition_and_primaries_can_be_pinned() {
 fn dead_leaving_former_primary_is_removed() {
     let catalogue = genesis((1..=4).map(|number| member(number, 0, 1)), 1, 3);
     let catalogue = with_keyspace(&catalogue, "p:", PrimaryReplica::new(Acknowledgement::Async));
-    let one = catalogue.groups[&GROUP].primary;
-    let two = catalogue.groups[&GROUP].replicas[1];
+    let one = catalogue.groups.primary(GROUP).unwrap().primary;
+    let two = catalogue.groups.primary(GROUP).unwrap().replicas[1];
     let prefix = Bytes::from_static(b"p:");
     let dead = (1..=4).map(NodeId).filter(|node| *node != two).collect();
     let target = Target::Forced { node: two, dead, except: Vec::new() };
@@ -259,19 +268,25 @@ fn dead_leaving_former_primary_is_removed() {
     };
     run_controller(&mut catalogue, limit - Duration::from_millis(1));
     assert!(catalogue.members.contains_key(&one), "its lost writes are still awaited");
-    assert!(catalogue.groups[&GROUP].settling.contains(&one));
+    assert!(catalogue.groups.primary(GROUP).unwrap().settling.contains(&one));
     run_controller(&mut catalogue, limit);
-    assert!(catalogue.removed.contains_key(&one) && !catalogue.groups[&GROUP].settling.contains(&one));
+    assert!(
+        catalogue.removed.contains_key(&one)
+            && !catalogue.groups.primary(GROUP).unwrap().settling.contains(&one)
+    );
 }
 
 #[test]
 fn dismissed_replica_is_consulted_until_the_primary_confirms() {
     let catalogue = with_groups(Acknowledgement::Sync);
-    let primary = catalogue.groups[&GROUP].primary.0;
+    let primary = catalogue.groups.primary(GROUP).unwrap().primary.0;
     let other = (1..=3).find(|node| *node != primary).unwrap();
     let remove = [(primary, Reconfiguration::Remove(vec![NodeId(other)]))];
     let durable = after_requests(&catalogue, &[], &remove).unwrap();
-    assert!(durable.groups[&GROUP].dismissed.is_empty(), "its acknowledged writes are on its disk");
+    assert!(
+        durable.groups.primary(GROUP).unwrap().dismissed.is_empty(),
+        "its acknowledged writes are on its disk"
+    );
     let options = PrimaryReplica { relaxed: true, ..PrimaryReplica::new(Acknowledgement::Sync) };
     let policy = Policy::PrimaryReplica { number: 0, options };
     let relaxed = changed(
@@ -279,16 +294,16 @@ fn dismissed_replica_is_consulted_until_the_primary_confirms() {
         &Change::AlterKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None, regions: None },
     );
     let removed = after_requests(&relaxed, &[], &remove).unwrap();
-    let group = &removed.groups[&GROUP];
+    let group = removed.groups.primary(GROUP).unwrap();
     assert_eq!((group.dismissed.as_slice(), group.in_sync.len()), (&[NodeId(other)][..], 2));
     assert!(group.consulted().contains(&NodeId(other)) && group.involves(NodeId(other)));
     assert_eq!(round_trip(&removed), removed, "the records preserve it");
     let appointed = after_requests(&removed, &[], &[(primary, Reconfiguration::Appoint(NodeId(other)))])
         .expect("it holds more entries");
-    assert_eq!(appointed.groups[&GROUP].primary, NodeId(other));
+    assert_eq!(appointed.groups.primary(GROUP).unwrap().primary, NodeId(other));
     let confirmed =
         after_requests(&removed, &[], &[(primary, Reconfiguration::Confirm(Acknowledgement::Sync))]).unwrap();
-    assert!(confirmed.groups[&GROUP].dismissed.is_empty());
+    assert!(confirmed.groups.primary(GROUP).unwrap().dismissed.is_empty());
     assert_eq!(after_requests(&confirmed, &[], &[(primary, Reconfiguration::Appoint(NodeId(other)))]), None);
 }
 

@@ -50,7 +50,7 @@ fn keys_of_a_single_group_need_not_share_a_slot() {
     // Single-group keyspaces are spread over partitions, so that no node is primary of all, and are not moved
     // later.
     for node in 1..=3 {
-        let led = catalogue.groups.iter().filter(|(partition, _)| partition.keyspace() > 1);
+        let led = catalogue.groups.all_primary().filter(|(partition, _)| partition.keyspace() > 1);
         let led = led.filter(|(_, group)| group.primary == NodeId(node)).count();
         assert!((1..=5).contains(&led), "node {node} leads {led}");
     }

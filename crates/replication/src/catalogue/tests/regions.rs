@@ -50,11 +50,11 @@ fn groups_have_their_copies_in_each_region_and_a_witness_last() {
     let cluster = founded(&["eu", "eu", "eu", "us", "us", "w"], 1);
     let copies = [("eu", 2), ("us", 2), ("w", 1)];
     let led = after(&cluster, create("k:", &copies, Some("us")));
-    for group in led.raft_groups.values() {
+    for (_, group) in led.groups.all_raft() {
         assert_eq!(regions_of(&led, &group.founders), ["us", "us", "eu", "eu", "w"]);
     }
     let free = after(&cluster, create("k:", &copies, None));
-    let leading = free.raft_groups.values().map(|group| regions_of(&free, &group.founders)[0]);
+    let leading = free.groups.all_raft().map(|(_, group)| regions_of(&free, &group.founders)[0]);
     assert_eq!(BTreeSet::from_iter(leading), ["eu", "us"].into());
 }
 
@@ -112,11 +112,11 @@ fn keys_do_not_leave_their_regions_by_omission() {
     let refused = |order| placed.after_move(&order).expect_err("the keys would leave").0;
     assert!(refused(order("k:a", Some(raft(2)))).contains("give the new one REGIONS too"));
     assert!(refused(order("k:", None)).contains("REGIONS ANY first"));
-    let group = *placed.raft_groups.keys().next().expect("there are groups");
+    let group = placed.groups.all_raft().next().expect("there are groups").0;
     assert!(refusal(&placed, Change::Place(vec![(group, vec![NodeId(1), NodeId(3)])])).contains("outside"));
 
     let regrouped = Policy::RaftGroups { number: 0, options: RaftGroups { groups: 2, replicas: 2 } };
     let moved = placed.after_move(&order("k:", Some(regrouped))).expect("the order is valid");
-    assert!(moved.raft_groups.values().all(|group| regions_of(&moved, &group.founders) == ["eu", "eu"]));
+    assert!(moved.groups.all_raft().all(|(_, group)| regions_of(&moved, &group.founders) == ["eu", "eu"]));
     assert_eq!(moved.region_policies.len(), 1, "the former number's record is gone");
 }
