@@ -352,7 +352,7 @@ impl<'a> Context<'a> {
     }
 
     /// Stops buffering beyond the size limit, because a short command can repeat a long key many times.
-    fn change(&mut self, operation: &Operation<'_>) {
+    pub fn change(&mut self, operation: &Operation<'_>) {
         match self.changes.len() > MAX_BYTES {
             true => self.changes_overflowed = true,
             false => self.changes.push(operation),

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use super::value::{counter, digest_of_elements, lasting_digest};
-use super::{Header, Mode, PARTIAL_EXPIRY_MS, Packed, Step, increment, invalid, shifted};
+use super::{Header, Loader, Mode, PARTIAL_EXPIRY_MS, Packed, Step, invalid, shifted};
 use crate::collection::{Kind, block, expiry};
-use crate::context::{Context, Increment};
+use crate::context::Context;
 use crate::errors::{self, Malformed};
 use crate::mutation::{MAX_BYTES, Operation};
 use crate::view::Found;
@@ -124,9 +124,13 @@ fn put(
     match value.kind {
         _ if header.mode == Mode::Check => {}
         Some(Kind::Stream) if context.merges() => return Err(errors::NO_MERGED_STREAMS),
-        Some(kind) => context.set_collection(key, kind, value.bytes, expire_at_ms),
-        None if header.bounded => set_counter(context, key, value.bytes, found, expire_at_ms)?,
-        None => context.set(key, value.bytes, expire_at_ms),
+        _ => {
+            write(context, header, found, [value.operation(key, expire_at_ms)])?;
+            if header.bounded && value.kind.is_none() && expire_at_ms.is_some() {
+                // A keyspace of bounded counters refuses this, with its reason.
+                context.expire(key, expire_at_ms);
+            }
+        }
     }
     Ok(Outcome::Loaded)
 }
@@ -141,28 +145,16 @@ fn has_field_expiries_of(found: &Found<'_>, value: Packed<'_>) -> bool {
     block::fields(value.bytes).all(|field| is_same_expiry(expiry_of(field.name), field.expire_at_ms))
 }
 
-fn set_counter(
+/// Loads operations on one key, which holds `found`. Their expiries are already in the target's time.
+fn write<'a>(
     context: &mut Context<'_>,
-    key: &Bytes,
-    value: &[u8],
-    found: Option<Found<'_>>,
-    expire_at_ms: Option<u64>,
+    header: Header,
+    mut found: Option<Found<'a>>,
+    operations: impl IntoIterator<Item = Operation<'a>>,
 ) -> Result<(), Value> {
-    let current = match &found {
-        Some(Found::String(string)) => counter(&string.bytes()),
-        _ => None,
-    };
-    if found.is_some() && current.is_none() {
-        context.delete(key);
-    }
-    let amount = counter(value).and_then(|wanted| increment(current, wanted)).ok_or(errors::NOT_FLOAT)?;
-    let increment = Increment { kind: None, name: b"", value, amount, is_new: current.is_none() };
-    context.increase(key, increment, None)?;
-    if expire_at_ms.is_some() {
-        // A keyspace of bounded counters refuses this, with its reason.
-        context.expire(key, expire_at_ms);
-    }
-    Ok(())
+    let is_bounded = header.bounded && context.merges();
+    let mut loader = Loader::new(0, is_bounded, |operation| context.change(operation));
+    operations.into_iter().try_for_each(|operation| loader.load(operation, |_| found.take())).map_err(invalid)
 }
 
 fn extend(
@@ -176,20 +168,19 @@ fn extend(
         (Some(Found::String(string)), &Operation::SetRange { offset, bytes, .. })
             if offset <= string.len() =>
         {
-            context.set_range(key, offset, bytes);
+            write(context, header, None, [Operation::SetRange { key, offset, bytes }])?;
         }
         (Some(Found::Collection(found)), &Operation::SetCollection { kind, content, .. })
             if found.kind == kind =>
         {
-            let mut bytes = found.bytes();
-            for element in block::fields(content) {
-                let is_new = !found.contains(element.name);
-                bytes += if is_new { element.name.len() + element.value.len() } else { 0 };
-                context.set_element(key, kind, element, is_new);
-            }
-            if bytes > context.max_collection_bytes() {
+            let added = block::fields(content).filter(|element| !found.contains(element.name));
+            let bytes: usize = added.map(|element| element.name.len() + element.value.len()).sum();
+            if found.bytes() + bytes > context.max_collection_bytes() {
                 return Err(errors::COLLECTION_TOO_LARGE);
             }
+            let elements =
+                block::fields(content).map(|element| Operation::set_element(key, kind, element, true));
+            write(context, header, Some(Found::Collection(found)), elements)?;
         }
         _ => return Ok(Outcome::Skipped),
     }

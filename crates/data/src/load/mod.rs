@@ -1,8 +1,8 @@
 //! Bulk loading: turns a batch of absolute operations from elsewhere into a mutation of the target.
 //!
-//! `moved` takes the batches of keyspace moves, which come from other replicas and always overwrite.
-//! `handler` takes those of a client, and checks them for conflicts. Its command, `BACKUP LOAD`, writes many
-//! keys of a backup in one log entry per group:
+//! Every operation passes through the [`Loader`]. Those of a keyspace move or a forced recovery come from
+//! other replicas and always overwrite. `handler` first checks those of a client for conflicts. Its command,
+//! `BACKUP LOAD`, writes many keys of a backup in one log entry per group:
 //!
 //! ```text
 //! BACKUP LOAD CHECK|KEEP|REPLACE [BOUNDED] VALUES | FIRST <digest> | NEXT | LAST <digest> <batch> ...
@@ -18,7 +18,7 @@
 //! its digest, the key has the expiry [`PARTIAL_EXPIRY_MS`], by which a later attempt recognises it.
 
 mod handler;
-pub(crate) mod moved;
+mod loader;
 #[cfg(test)]
 mod tests;
 mod value;
@@ -26,12 +26,12 @@ mod value;
 use bytes::Bytes;
 use consort_resp::Value;
 pub(crate) use handler::{check, load};
+pub(crate) use loader::Loader;
 pub use value::Packed;
 
 use crate::commands::is_word;
 use crate::errors::Malformed;
 use crate::mutation::Mutation;
-use crate::number::Decimal;
 
 /// An arbitrary time in the year 9999. Applications use round ones, such as its last second, for "never".
 pub const PARTIAL_EXPIRY_MS: u64 = 253_388_117_437_613;
@@ -121,9 +121,4 @@ pub(crate) fn invalid(Malformed(reason): Malformed) -> Value {
 /// Converts an expiry from wall-clock time to the target's time.
 fn shifted(expire_at_ms: Option<u64>, ahead_ms: u64) -> Option<u64> {
     expire_at_ms.map(|at_ms| at_ms.saturating_add(ahead_ms).min(MAX_EXPIRY_MS))
-}
-
-/// A bounded counter changes only by increments, so loading it adds the difference.
-fn increment(current: Option<Decimal>, wanted: Decimal) -> Option<Decimal> {
-    wanted.add(current.unwrap_or(Decimal::ZERO).negated())
 }

@@ -18,7 +18,7 @@ use crate::collection::Kind;
 use crate::crdt::{CrdtKind, Element};
 use crate::entry::Entry;
 use crate::errors::Malformed;
-use crate::load::{Packed, moved};
+use crate::load::{Loader, Packed};
 pub use crate::location::Scope;
 use crate::mutation::{Mutation, MutationBuilder, Operation};
 use crate::table::Position;
@@ -113,7 +113,12 @@ fn page<'a>(
 
 /// The target's mutation for a batch of a [`Reader`].
 pub fn load(batch: &Mutation, view: &View<'_>, rules: Rules) -> Result<Option<Mutation>, Malformed> {
-    moved::load(batch, view, rules.to_bounded)
+    let mut mutation = MutationBuilder::new();
+    let mut loader = Loader::new(view.ahead_ms, rules.to_bounded, |operation| mutation.push(operation));
+    for operation in batch.operations() {
+        loader.load(operation?, |key| view.find(None, key))?;
+    }
+    Ok(mutation.finish())
 }
 
 /// The deletion of one page of keys, and the start of the next page.

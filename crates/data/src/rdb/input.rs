@@ -40,6 +40,9 @@ pub enum Error {
     Truncated,
     /// The file was saved during a slot migration, so a later one may be readable.
     UnfinishedMigration,
+    /// The version or checksum of a `DUMP` payload is wrong.
+    BadFooter,
+    TooLarge,
     Malformed(Cow<'static, str>),
 }
 
@@ -57,6 +60,8 @@ impl fmt::Display for Error {
             Error::UnfinishedMigration => {
                 f.write_str("an unfinished slot migration; save again once it has ended")
             }
+            Error::BadFooter => f.write_str("a payload with a wrong version or checksum"),
+            Error::TooLarge => f.write_str(TOO_LARGE),
             Error::Malformed(text) => f.write_str(text),
         }
     }
@@ -210,7 +215,7 @@ impl<S: Source> Input<S> {
             Length::Encoded(LZF) => {
                 let (packed, plain) = (self.length().await?, self.length().await?);
                 let plain =
-                    usize::try_from(plain).ok().filter(|plain| *plain <= max_bytes).ok_or(TOO_LARGE)?;
+                    usize::try_from(plain).ok().filter(|plain| *plain <= max_bytes).ok_or(Error::TooLarge)?;
                 return Ok(packed::lzf(&self.take(packed).await?, plain)?.into());
             }
             Length::Encoded(0) => i8::from_le_bytes(self.array().await?).into(),

@@ -103,7 +103,6 @@ mod opcode {
 }
 
 const TOO_LARGE: DecodeError = "a value of more than 512 MiB";
-const BAD_FOOTER: DecodeError = "a payload with a wrong version or checksum";
 
 /// A key's value and expiry, as `RESTORE ... ABSTTL` takes them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -205,8 +204,8 @@ fn put_number(out: &mut Vec<u8>, length: u64) {
 /// Reads the payload of `RESTORE`. List elements take their positions from `positions`.
 pub(crate) fn read(payload: &Bytes, positions: impl Iterator<Item = Vec<u8>>) -> Result<Restored, Value> {
     let reply = |error| match error {
-        Error::Malformed(text) if text == BAD_FOOTER => errors::DUMP_CHECKSUM,
-        Error::Malformed(text) if text == TOO_LARGE => errors::PAYLOAD_TOO_LARGE,
+        Error::BadFooter => errors::DUMP_CHECKSUM,
+        Error::TooLarge => errors::PAYLOAD_TOO_LARGE,
         _ => errors::DUMP_FORMAT,
     };
     let (mut reader, value_type) = Reader::for_payload(payload).map_err(reply)?;

@@ -15,7 +15,7 @@ pub use value::Restored;
 
 use super::input::{Error, Input, Source, complete, malformed};
 use super::packed::{self, DecodeError};
-use super::{BAD_FOOTER, FOOTER_BYTES, LATEST_VERSION, VALKEY_VERSION, checksum, code, opcode};
+use super::{FOOTER_BYTES, LATEST_VERSION, VALKEY_VERSION, checksum, code, opcode};
 use crate::collection::Kind;
 use crate::collection::stream::Id;
 
@@ -105,11 +105,11 @@ fn kind_of(code: u8) -> Option<Kind> {
 impl Reader<Bytes> {
     /// Checks the footer of a `DUMP` payload, and returns a reader for its value.
     pub fn for_payload(payload: &Bytes) -> Result<(Reader<Bytes>, Type), Error> {
-        let end = payload.len().checked_sub(FOOTER_BYTES).ok_or(BAD_FOOTER)?;
+        let end = payload.len().checked_sub(FOOTER_BYTES).ok_or(Error::BadFooter)?;
         let version = u16::from_le_bytes([payload[end], payload[end + 1]]);
         let (summed, stored) = payload.split_at(end + 2);
         if stored != checksum(summed).to_le_bytes() || version > LATEST_VERSION && version != VALKEY_VERSION {
-            return Err(BAD_FOOTER.into());
+            return Err(Error::BadFooter);
         }
         let mut reader = Reader::new(Input::new(payload.slice(..end)), version);
         let code = complete(reader.input.byte())?;
@@ -355,10 +355,10 @@ impl<S: Source> Reader<S> {
 /// Adds the key to the description of a malformed value.
 pub fn in_key(key: &[u8], error: Error) -> Error {
     match error {
-        Error::Malformed(text) => {
+        Error::BadFooter | Error::TooLarge | Error::Malformed(_) => {
             // A damaged length can make a key of everything that follows.
             let shown = Escaped(&key[..key.len().min(200)]);
-            Error::Malformed(format!("the key '{shown}' has {text}").into())
+            Error::Malformed(format!("the key '{shown}' has {error}").into())
         }
         other => other,
     }

@@ -65,7 +65,8 @@ impl<S: Source> Reader<S> {
             max_bytes,
         };
         while self.has_parts() {
-            self.parts(&mut |part| elements.add(part)).await?;
+            let read = self.parts(&mut |part| elements.add(part)).await;
+            read.map_err(|error| if elements.bytes > max_bytes { Error::TooLarge } else { error })?;
         }
         Ok(elements.finish()?)
     }

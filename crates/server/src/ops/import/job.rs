@@ -40,7 +40,9 @@ impl From<rdb::Error> for Interruption {
             rdb::Error::UnfinishedMigration => {
                 Interruption::Broken("the source's snapshot has an unfinished slot migration".into())
             }
-            rdb::Error::Malformed(text) => Interruption::Failed(format!("the source's snapshot: {text}")),
+            rdb::Error::BadFooter | rdb::Error::TooLarge | rdb::Error::Malformed(_) => {
+                Interruption::Failed(format!("the source's snapshot: {error}"))
+            }
         }
     }
 }
