@@ -255,9 +255,9 @@ impl MergedOracle {
         if found != replica.table().recompute_digest() {
             return violation("the running digest is wrong".into());
         }
-        // Skip unchanged replicas, as in long idle periods: replaying all mutations is slow.
-        let verified = self.verified.get(&(node, partition));
-        if verified.is_some_and(|(vector, digest)| vector == replica.vector() && *digest == found) {
+        // Replaying all mutations is slow, so skip a state that this or another replica has passed with.
+        let mut verified = self.verified.iter().filter(|((_, group), _)| *group == partition);
+        if verified.any(|(_, (vector, digest))| vector == replica.vector() && *digest == found) {
             return Ok(());
         }
         let (table, all) = match self.state_of(partition, replica.vector()) {
