@@ -158,6 +158,12 @@ consort_core::enum_with_all! {
         SnapshotReplacesFormerCopy,
         /// The copy that is kept before a snapshot lacks the writes that were logged but not applied.
         UnappliedWritesNotKept,
+        /// A forced recovery commits the purge of a move's target without keeping the keys.
+        TargetPurgeNotKept,
+        /// A snapshot transfer continues inside a value that has been replaced.
+        TransferMixesValues,
+        /// A voter that missed a split does not vote in the child once the child's membership has changed.
+        MissedSplitCostsVote,
         /// A forced recovery ignores the keys that only the target of an unfinished move holds.
         MoveTargetNotSalvaged,
         /// A forced recovery reopens a keyspace outside its regions.

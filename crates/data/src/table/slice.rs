@@ -31,6 +31,8 @@ use crate::varint::{self, Reader};
 const PART: u8 = 0x20;
 /// Applies to every part but the last, regardless of the requested size.
 const MIN_PART_BYTES: usize = 1024;
+/// The longest string that is written again in one piece. A slice delays other messages while in transit.
+const MAX_REPEATED_BYTES: usize = 8 << 20;
 
 /// Start of a slice: the first entry at or after a position, or a point inside a long entry at that position.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,6 +54,44 @@ impl Table {
     /// element is longer. Returns the next cursor, or `None` at the end.
     pub fn slice(&self, from: &Cursor, max_bytes: usize, out: &mut BytesMut) -> Option<Cursor> {
         self.slice_except(from, max_bytes, out, |_| false)
+    }
+
+    /// Like [`Table::slice`], for a reader that may never replay the log. If the value that `from` points
+    /// into has changed, its earlier parts are overwritten instead of continued, unless it is now a long
+    /// collection or a string above 8 MiB. `is_latest` means that no earlier slice is from a later state.
+    pub fn slice_unmixed(
+        &self,
+        from: &Cursor,
+        max_bytes: usize,
+        is_latest: bool,
+        out: &mut BytesMut,
+    ) -> Option<Cursor> {
+        let replacement = from.within.as_ref().and_then(|(key, resume_at)| match self.get(key) {
+            // A slice cannot delete a key, but it can let it expire.
+            None => is_latest.then_some(Entry { key, value: ValueRef::String(b""), expire_at_ms: Some(1) }),
+            Some(entry) => match entry.value {
+                ValueRef::String(bytes) => {
+                    bytes.len() <= MAX_REPEATED_BYTES
+                        && !resume_at.ends_with(&self.digest_of(key).to_le_bytes())
+                }
+                ValueRef::Collection(_) => entry.value.bytes() <= max_bytes.max(MIN_PART_BYTES),
+            }
+            .then_some(entry),
+        });
+        if let Some(entry) = &replacement {
+            out.reserve(entry.encoded_bytes());
+            entry.write(out);
+        }
+        let is_replaced = |key: &[u8]| replacement.as_ref().is_some_and(|entry| entry.key == key);
+        let mut next = self.slice_except(from, max_bytes, out, is_replaced)?;
+        // The digest follows the offset, so that any replica can continue.
+        if let Some((key, resume_at)) = &mut next.within
+            && !resume_at.is_empty()
+            && self.get(key).is_some_and(|entry| entry.value.as_string().is_some())
+        {
+            *resume_at = [&resume_at[..], &self.digest_of(key).to_le_bytes()].concat().into();
+        }
+        Some(next)
     }
 
     /// All of one entry as it is now, in slices of about `max_bytes`.

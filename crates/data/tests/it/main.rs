@@ -4,3 +4,4 @@ mod large_collections;
 mod limits;
 mod redis_differential;
 mod renames;
+mod slices;

@@ -114,7 +114,7 @@ impl Placement {
 pub struct KeptBatch {
     /// The applied index at which the table had these values.
     pub index: u64,
-    /// At least the count of the move that took the keys.
+    /// At least the count of the move that took the keys, or that of the attempt that purged its target.
     pub seal: u16,
     /// The partition count after the split that took them, or 0.
     pub partition_count: u32,

@@ -240,9 +240,15 @@ impl Replica {
         let max_bytes = batch_bytes(self.options.snapshot_log_bytes);
         let (session, placement) = (self.keyspace_move.session.as_ref()?, &outbox.locations);
         let (mutation, reply) = session.prepare(verb, &view, max_bytes);
-        // The seal tells a replica that lacks the new groups to keep the purged keys.
-        let is_source = session.moving.source == self.partition.keyspace();
-        let seal = (is_source && placement.version >= Version::V3).then_some(placement.switched_at);
+        // The seal tells a replica to keep the purged keys if their owner may lack them.
+        let seal = match verb {
+            _ if placement.version < Version::V3 => None,
+            _ if session.moving.source == self.partition.keyspace() => Some(placement.switched_at),
+            MoveVerb::Purge(_) if !planted!(self.options.raft, Bug::TargetPurgeNotKept) => {
+                Some(session.moving.attempt)
+            }
+            _ => None,
+        };
         match mutation {
             Some(_) => {
                 self.propose_own_payload(Payload { mutation, seal, ..Payload::default() }, Vec::new(), now)?

@@ -26,6 +26,7 @@ use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::contract::wire::{Message, SnapshotAck, SnapshotChunk};
+use crate::model::version::Version;
 
 /// The maximum number of received chunks not yet on disk. Beyond it acknowledgements are withheld, to bound
 /// memory.
@@ -254,7 +255,16 @@ impl Replica {
                 return self.send_chunk(to, TRAILER, None, trailer, outbox);
             };
             let mut out = BytesMut::new();
-            let next = self.state.table().slice(&from, slice_bytes(&self.options), &mut out);
+            let (table, max_bytes) = (self.state.table(), slice_bytes(&self.options));
+            let next = if outbox.locations.version < Version::V3
+                || planted!(self.options.raft, Bug::TransferMixesValues)
+            {
+                table.slice(&from, max_bytes, &mut out)
+            } else {
+                // A new leader may be behind the slices of its predecessor.
+                let is_latest = self.state.applied_term() == self.raft.term();
+                table.slice_unmixed(&from, max_bytes, is_latest, &mut out)
+            };
             transfer.cursor = next.clone();
             transfer.exact_at = None;
             transfer.unacknowledged.on_send(from.clone(), now.time);

@@ -190,6 +190,11 @@ impl<'a> Survivors<'a> {
                 false if successor.counts.1 > 0 => lacking.and(Some(Selection::Missing))?,
                 false => self.lacks_copied_keys(group, copy)?,
             };
+            if !past.has_switched {
+                // Each attempt of the move has purged the target under its own count.
+                let counts = self.catalogue.former_copies.moves.iter().map(|other| other.count);
+                candidate.copy.min_seal = counts.filter(|count| *count < past.count).max().unwrap_or(0) + 1;
+            }
             candidate.is_certain = past.keepers.contains(&node)
                 || !placement.has(former)
                 || placement.hidden_in(former).is_some_and(|scope| scope.prefix == past.scope.prefix);

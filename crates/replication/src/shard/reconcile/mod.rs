@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use consort_core::{CATALOGUE, NodeId, Now, PartitionId, SnapshotWrite, Time};
+use consort_core::{CATALOGUE, NodeId, Now, PartitionId, SnapshotWrite, Time, planted};
 use consort_raft::HardState;
 use consort_raft::group::{Configuration, Group};
 
@@ -425,10 +425,12 @@ impl Shard {
     }
 
     /// Whether this node is an initial member of a split child and only missed the split. It has cast no vote
-    /// there and lost no state, so it may vote, which is necessary if the split reached few members.
+    /// there and lost no state, so it may vote, which is necessary if the split reached few members. Any
+    /// other voter has stored state, because it was admitted before its promotion.
     fn is_initial_member(&self, partition: PartitionId, placed: &PartitionPlacement) -> bool {
         self.placement.parent_of(partition).is_some()
-            && placed.settled_at <= 1
+            && (placed.settled_at <= 1
+                || !planted!(self.options.raft, consort_raft::Bug::MissedSplitCostsVote))
             && placed.replicas.contains(&self.options.node)
     }
 
