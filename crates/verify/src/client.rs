@@ -212,7 +212,7 @@ impl Client {
     }
 }
 
-fn moved_to(text: &str) -> Option<&str> {
+pub fn moved_to(text: &str) -> Option<&str> {
     let (ErrorCode::Moved, slot_and_address) = ErrorCode::split(text)? else { return None };
     slot_and_address.split(' ').nth(1)
 }

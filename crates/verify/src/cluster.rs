@@ -293,6 +293,10 @@ impl Cluster {
         if self.machines { Machine::data(folder) } else { folder.join("data") }
     }
 
+    pub fn data_of(&self, node: usize) -> PathBuf {
+        self.data(&self.nodes[node].folder)
+    }
+
     pub fn has_machines(&self) -> bool {
         self.machines
     }
@@ -333,6 +337,7 @@ impl Cluster {
     pub async fn stop(&mut self) {
         for node in &mut self.nodes {
             node.resume().await;
+            node.set_fault(HostFault::SyncSlow(0));
             if let Some(child) = &mut node.child {
                 drop(child.stdin.take());
             }

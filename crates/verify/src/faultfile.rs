@@ -41,7 +41,10 @@ pub enum HostFault {
     SyncFails(bool),
     /// The extra latency of `fsync`, in microseconds.
     SyncSlow(i64),
+    /// No file can grow.
     Full(bool),
+    /// Even reserved space cannot be written, as on a full copy-on-write file system.
+    Unwritable(bool),
 }
 
 /// One node's control file. Its layout matches `struct control`.
@@ -72,6 +75,7 @@ impl FaultFile {
             HostFault::SyncFails(fails) => (2, i64::from(fails)),
             HostFault::SyncSlow(microseconds) => (3, microseconds),
             HostFault::Full(full) => (4, i64::from(full)),
+            HostFault::Unwritable(full) => (4, 2 * i64::from(full)),
         };
         // Overwriting an open 56-byte file can fail only on a full disk, which ruins the run anyway.
         let _ = self.file.write_all_at(&value.to_le_bytes(), index * 8);

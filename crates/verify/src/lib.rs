@@ -7,6 +7,7 @@
 #![allow(clippy::disallowed_methods)]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod availability;
 mod backup;
 mod checker;
 mod client;
@@ -17,6 +18,7 @@ mod faults;
 mod folder;
 mod keyspace_moves;
 mod keyspaces;
+mod lasting;
 mod machine;
 mod members;
 mod plan;
@@ -25,6 +27,7 @@ mod proxy;
 mod record;
 mod report;
 mod residency;
+mod rot;
 mod shown;
 mod signals;
 mod staleness;
@@ -94,7 +97,8 @@ pub struct Options {
     /// Replay the faults of an earlier run from its plan.json, instead of generating them
     #[arg(long, value_name = "FILE")]
     plan: Option<PathBuf>,
-    /// Inject only these kinds of faults, as named in the report; "none" disables faults
+    /// Inject only these kinds of faults, as named in the report; "none" disables faults, and "lasting"
+    /// selects those under which availability is checked
     #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
     faults: Vec<String>,
     /// A custom fault: the shell command that starts it
@@ -151,6 +155,7 @@ pub async fn run(mut options: Options, framing: PeerFraming) -> Result<ExitCode,
     } else if options.login.tls.is_on() {
         return Err("TLS needs --cluster: the local cluster's network faults must read the traffic".into());
     }
+    raise_file_limit();
     let seed = options.seed.unwrap_or_else(new_seed);
     let screen = Screen { is_terminal: std::io::stderr().is_terminal() };
     std::fs::create_dir_all(&options.out)
@@ -201,6 +206,15 @@ pub async fn run(mut options: Options, framing: PeerFraming) -> Result<ExitCode,
     }
     summarise(&run, &options.out);
     Ok(if run.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// During an outage, workloads and probes hold more connections than the usual soft limit of 1,024.
+fn raise_file_limit() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.unwrap_or(u64::MAX).min(10_240);
+    let _ =
+        setrlimit(Resource::Nofile, Rlimit { current: current.map(|current| current.max(wanted)), maximum });
 }
 
 fn new_seed() -> u64 {
@@ -437,6 +451,8 @@ async fn test(
     let listed = std::mem::take(&mut injector.saved_lost_writes);
     let transient_violations = std::mem::take(&mut injector.transient_violations);
     fault_records.sort_by_key(|fault| fault.from);
+    left_out.append(&mut injector.skipped);
+    let rot_verdict = injector.rot.verdict();
     drop(injector);
     for load in &mut loads {
         for task in load.tasks.drain(..) {
@@ -494,6 +510,10 @@ async fn test(
         (transient_count > 0).then(|| checker::transient_verdict(&transient_violations, transient_count)),
     );
     verdicts.extend(move_verdict);
+    verdicts.extend(rot_verdict);
+    verdicts.extend(
+        availability::vacuous_verdict(&fault_records).filter(|_| local && !options.faults.is_empty()),
+    );
     verdicts.extend(residency.and_then(residency::Watcher::verdict));
     match restored {
         Some(backup::Outcome::Skipped(reason)) => {

@@ -7,6 +7,8 @@ use std::time::Duration;
 use consort_core::Random;
 use serde::{Deserialize, Serialize};
 
+use crate::lasting::{self, Lasting};
+
 /// A fault. Nodes are identified by their zero-based index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "fault", rename_all = "kebab-case")]
@@ -206,6 +208,14 @@ pub enum Fault {
         upgrades: bool,
     },
     Finalize,
+    /// A partial fault under which availability is checked. It hits the `controller`, or else the first node
+    /// from `node` on that leads a partition.
+    Lasting {
+        kind: Lasting,
+        node: usize,
+        #[serde(default)]
+        controller: bool,
+    },
     /// A custom fault, given as shell commands.
     User {
         name: String,
@@ -265,6 +275,7 @@ impl Fault {
             Fault::Swap { upgrades: true, .. } => "upgrade",
             Fault::Swap { upgrades: false, .. } => "rollback",
             Fault::Finalize => "finalize",
+            Fault::Lasting { kind, .. } => kind.kind(),
             Fault::User { name, .. } => name,
         }
     }
@@ -321,6 +332,7 @@ impl Fault {
                 | Fault::Overlap { .. }
                 | Fault::KillSlow { .. }
                 | Fault::KillGiver { .. }
+                | Fault::Lasting { .. }
                 | Fault::LateEars { .. }
                 | Fault::LateFailover { .. }
                 | Fault::ClocksApart { .. }
@@ -336,6 +348,7 @@ impl Fault {
             Fault::Overlap { .. } | Fault::CutMove { .. } | Fault::WipeOverlap { .. } => 6_000,
             Fault::KillGiver { .. } | Fault::MoveBack { .. } => 12_000,
             Fault::CutRegion { .. } | Fault::KillRegion { .. } => 9_000,
+            Fault::Lasting { kind, .. } => kind.bound().as_millis() as u64 + 5_000,
             _ => 0,
         }
     }
@@ -478,6 +491,7 @@ impl fmt::Display for Fault {
             Fault::Swap { node, upgrades: true } => write!(f, "{} is upgraded", n(node)),
             Fault::Swap { node, upgrades: false } => write!(f, "{} is rolled back", n(node)),
             Fault::Finalize => f.write_str("the upgrade is finalized"),
+            Fault::Lasting { kind, .. } => f.write_str(&kind.describe("a leader", "another node")),
             Fault::User { name, .. } => f.write_str(name),
         }
     }
@@ -533,13 +547,19 @@ pub fn generate(
         let alias = KIND_ALIASES.iter().find(|(_, standard)| *standard == name);
         alias.map_or(name, |(released, _)| (*released).to_owned())
     };
-    let only: Vec<String> = only.iter().map(released).collect();
+    let mut only: Vec<String> = only.iter().map(released).collect();
     let mut probe = Random::new(1);
     let total = KINDS as u64 + user.len() as u64;
     let mut possible: BTreeMap<String, u64> = BTreeMap::new();
     for kind in 0..total {
         let fault = fault(kind, &mut probe, capabilities, user);
         possible.extend(fault.map(|fault| (fault.kind().to_owned(), kind)));
+    }
+    let lasting = Lasting::ALL.map(|fault| fault.kind().to_owned());
+    if let Some(at) = only.iter().position(|name| name == lasting::ALL_KINDS && !possible.contains_key(name))
+        && lasting.iter().any(|kind| possible.contains_key(kind))
+    {
+        only.splice(at..=at, lasting.into_iter().filter(|kind| possible.contains_key(kind)));
     }
     if let Some(unknown) = only.iter().find(|name| !possible.contains_key(*name)) {
         let names: Vec<&str> = possible.keys().map(String::as_str).collect();
@@ -608,7 +628,8 @@ fn schedule(
     }
 }
 
-const KINDS: usize = 44;
+const FIRST_LASTING: u64 = 44;
+const KINDS: usize = FIRST_LASTING as usize + Lasting::ALL.len();
 const REGION_KINDS: [u64; 2] = [42, 43];
 
 fn fault(kind: u64, rng: &mut Random, capabilities: Capabilities<'_>, user: &[Fault]) -> Option<Fault> {
@@ -688,6 +709,11 @@ fn fault(kind: u64, rng: &mut Random, capabilities: Capabilities<'_>, user: &[Fa
         25 => Fault::PowerCut { node },
         26 => Fault::PowerCutAll,
         23 => Fault::Mix { node, one_of: rng.between(2, 40) },
+        FIRST_LASTING.. => Fault::Lasting {
+            kind: Lasting::ALL[(kind - FIRST_LASTING) as usize],
+            node,
+            controller: rng.one_in(2),
+        },
         _ => Fault::Alter,
     };
     let possible = match fault {
@@ -701,6 +727,9 @@ fn fault(kind: u64, rng: &mut Random, capabilities: Capabilities<'_>, user: &[Fa
         }
         Fault::Kill { .. } | Fault::KillAll | Fault::Stop { .. } => true,
         Fault::Pause { .. } | Fault::Stutter { .. } => true,
+        Fault::Lasting { kind, .. } => {
+            capabilities.nodes >= 3 && (capabilities.preload || !kind.is_of_disk())
+        }
         // In a ring of three, all nodes are neighbours.
         Fault::Ring => capabilities.nodes > 3,
         // With three nodes, replicas have nowhere to move.
@@ -760,6 +789,15 @@ mod tests {
         let alone =
             generate(1, Duration::from_secs(60), CAPABILITIES, &[], &["keyspaces".into()]).expect("a plan");
         assert!(alone.len() > 3 && alone.iter().all(|planned| planned.fault == Fault::Keyspaces));
+    }
+
+    #[test]
+    fn one_name_selects_all_lasting_faults() {
+        let plan =
+            generate(1, Duration::from_secs(200), CAPABILITIES, &[], &["lasting".into()]).expect("a plan");
+        let kinds: std::collections::BTreeSet<&str> =
+            plan.iter().map(|planned| planned.fault.kind()).collect();
+        assert_eq!(kinds, Lasting::ALL.map(Lasting::kind).into());
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::record::{Sample, SampleOutcome};
 /// How long after the start of a fault behaviour is steady.
 const SETTLE_TIME_US: u64 = 3_000_000;
 /// Failure detection waits five round trips longer, and a failover takes several more.
-const SETTLE_ROUND_TRIPS: u64 = 15;
+pub const SETTLE_ROUND_TRIPS: u64 = 15;
 /// How long the cluster may need to recover from an earlier fault.
 const RECOVERY_TIME_US: u64 = 4_000_000;
 pub const EXPLAIN_TIMEOUT: Duration = Duration::from_millis(1500);

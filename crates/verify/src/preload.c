@@ -22,7 +22,7 @@ struct control {
     volatile int64_t drift_ppm; /* how much faster both clocks run */
     volatile int64_t sync_error; /* 1: fsync and fdatasync fail with EIO */
     volatile int64_t sync_us;    /* how much longer they take */
-    volatile int64_t full;       /* 1: no room on the disk */
+    volatile int64_t full;       /* 1: no room on the disk; 2: not even to overwrite */
     volatile int64_t suspended_ns; /* taken from CLOCK_MONOTONIC, which does not count suspend */
     volatile int64_t paused_ns;    /* taken from that and from CLOCK_BOOTTIME, as in a paused virtual machine */
 };
@@ -89,9 +89,9 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 }
 
 static int slow(void) {
-    int64_t us = control->sync_us;
-    if (us > 0) {
-        struct timespec pause = {us / 1000000, us % 1000000 * 1000};
+    /* In steps, so that a hung sync returns when the fault ends. */
+    for (int64_t slept = 0, left; (left = control->sync_us - slept) > 0; slept += 50000) {
+        struct timespec pause = {0, (left < 50000 ? left : 50000) * 1000};
         nanosleep(&pause, 0);
     }
     if (control->sync_error) {
@@ -105,10 +105,10 @@ int fsync(int file) { return slow() ? -1 : real_fsync(file); }
 int fdatasync(int file) { return slow() ? -1 : real_fdatasync(file); }
 
 /* Is there no room for bytes of this file up to `end`? */
-static int no_room(int file, off_t end) {
+static int no_room(int file, off_t end, int writes) {
     struct stat found;
     if (!control->full || file <= 2 || fstat(file, &found) != 0 || !S_ISREG(found.st_mode)) return 0;
-    if (end <= found.st_size) return 0;
+    if (end <= found.st_size && !(writes && control->full == 2)) return 0;
     errno = ENOSPC;
     return 1;
 }
@@ -116,19 +116,19 @@ static int no_room(int file, off_t end) {
 ssize_t write(int file, const void *bytes, size_t count) {
     if (control->full && file > 2) {
         off_t at = lseek(file, 0, SEEK_CUR);
-        if (at >= 0 && no_room(file, at + (off_t)count)) return -1;
+        if (at >= 0 && no_room(file, at + (off_t)count, 1)) return -1;
     }
     return real_write(file, bytes, count);
 }
 
 ssize_t pwrite64(int file, const void *bytes, size_t count, off_t at) {
-    return no_room(file, at + (off_t)count) ? -1 : real_pwrite(file, bytes, count, at);
+    return no_room(file, at + (off_t)count, 1) ? -1 : real_pwrite(file, bytes, count, at);
 }
 
-int ftruncate64(int file, off_t length) { return no_room(file, length) ? -1 : real_ftruncate(file, length); }
+int ftruncate64(int file, off_t length) { return no_room(file, length, 0) ? -1 : real_ftruncate(file, length); }
 
 int fallocate64(int file, int mode, off_t offset, off_t length) {
-    return no_room(file, offset + length) ? -1 : real_fallocate(file, mode, offset, length);
+    return no_room(file, offset + length, 0) ? -1 : real_fallocate(file, mode, offset, length);
 }
 
 /* Another boot than the system's: of a machine that lost power in a test. */

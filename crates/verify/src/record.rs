@@ -30,7 +30,7 @@ pub struct Sample {
 }
 
 /// The slot of a workload's command, whose first argument is a key.
-fn slot_of(command: &[&str]) -> u16 {
+pub fn slot_of(command: &[&str]) -> u16 {
     static CRC16: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
     let (["IDEMPOTENT", _, _, key, ..] | [_, key, ..]) = command else { return 0 };
     let tag = split_hash_tag(key).map(|(_, tag)| tag).filter(|tag| !tag.is_empty());

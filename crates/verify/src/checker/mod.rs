@@ -23,7 +23,7 @@ use crate::keyspaces::{Freshness, Keyspace, Loss, LostWrite};
 use crate::record::{Recorder, Samples};
 use crate::staleness::Point;
 use crate::workload::{FinalState, Histories, SharedHistories, UniqueWrite, split_hash_tag};
-use crate::{prediction, record};
+use crate::{availability, prediction, record};
 
 /// The result of one check on one workload.
 #[derive(Clone, Debug)]
@@ -105,6 +105,7 @@ pub fn check_keyspace(
         evidence.fault_records,
         &recorder.lock().all,
     ));
+    checker.verdicts.extend(availability::check(&keyspace.prefix, evidence.fault_records));
     let Checker { mut verdicts, exemption, .. } = checker;
     if let Some(vacuous) = vacuous_verdict(&recorder.lock()) {
         verdicts.retain(|verdict| !verdict.finding.is_valid());

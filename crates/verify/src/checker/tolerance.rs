@@ -8,6 +8,7 @@ use consort_check::expiry::{ExpiringInput, Tolerance};
 use consort_check::model::RegisterOutput;
 
 use crate::faults::FaultRecord;
+use crate::lasting::Lasting;
 
 /// How long nodes take to use the current time again, once their clocks have caught up with it.
 const CLOCK_RECOVERY_US: u64 = 1_000_000;
@@ -62,7 +63,8 @@ fn key_tolerance(
     // Accumulated drift persists.
     let drifted: u64 =
         faults.iter().filter(|fault| fault.from <= last_read).map(|fault| fault.drifted_us).sum();
-    let disk_full = faults.iter().filter(|fault| fault.kind == "disk full");
+    let disk_full =
+        faults.iter().filter(|fault| ["disk full", Lasting::FullDisk.kind()].contains(&&*fault.kind));
     let undeletable = disk_full
         .map(|fault| (fault.from, fault.to + DISK_RECOVERY_US))
         .chain(refused_at.iter().map(|at| (at.saturating_sub(UNOBSERVED_US), at + UNOBSERVED_US)))

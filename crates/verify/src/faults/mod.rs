@@ -1,5 +1,6 @@
 //! Executes a fault plan: starts each fault when it is due and undoes it when its time is up.
 
+mod lasting;
 mod targeted;
 mod transient;
 mod upgrade;
@@ -13,6 +14,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 use transient::TransientKeyspaces;
 
+use crate::availability::Observed;
 use crate::cluster::{Cluster, StartMode};
 use crate::faultfile::HostFault;
 use crate::keyspaces::LostWrite;
@@ -20,6 +22,7 @@ use crate::plan::{Fault, Planned};
 use crate::prediction;
 use crate::prediction::Prediction;
 use crate::proxy::LinkFault;
+use crate::rot::Rot;
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct FaultRecord {
@@ -41,6 +44,8 @@ pub struct FaultRecord {
     pub foretold: Vec<Prediction>,
     /// The simulated round trip between regions, which delays failovers.
     pub round_trip_us: u64,
+    #[serde(skip)]
+    pub observed: Observed,
 }
 
 /// How long a node may take to recover, or a member to be removed.
@@ -80,6 +85,9 @@ pub struct FaultInjector<'a> {
     pub transient_violations: Vec<String>,
     /// The simulated round trip between regions.
     pub round_trip: Duration,
+    /// The checks that could not be made, with reasons.
+    pub skipped: Vec<String>,
+    pub rot: Rot,
 }
 
 struct ActiveFault {
@@ -117,6 +125,8 @@ impl<'a> FaultInjector<'a> {
             transient: None,
             transient_violations: Vec::new(),
             round_trip: Duration::ZERO,
+            skipped: Vec::new(),
+            rot: Rot::default(),
         }
     }
 
@@ -146,6 +156,13 @@ impl<'a> FaultInjector<'a> {
         while plan.first().is_some_and(|planned| may_begin(&self.active, planned, self.now() / 1000)) {
             let mut planned = plan.remove(0);
             let due_ms = planned.end_ms();
+            if let Fault::Lasting { kind, node, controller } = planned.fault {
+                // Only an edited plan has other faults at this time.
+                self.heal(log).await;
+                self.run_lasting((kind, node, controller), Duration::from_millis(planned.lasts_ms), log)
+                    .await;
+                break;
+            }
             planned.at_ms = self.now() / 1000;
             log(format!("{:>7.1} s  {}", self.now() as f64 / 1e6, planned.fault));
             let predictions = self.predict(&planned.fault).await;
@@ -253,6 +270,7 @@ impl<'a> FaultInjector<'a> {
             until,
             foretold,
             round_trip_us,
+            observed: Observed::default(),
         });
     }
 

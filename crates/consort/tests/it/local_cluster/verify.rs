@@ -1,11 +1,15 @@
-//! Tests that `consort verify --cluster` passes on a healthy cluster and leaves nothing behind.
+//! Tests that `consort verify --cluster` passes on a healthy cluster and leaves nothing behind, and that it
+//! fails on broken queues.
 
 use std::fs;
-use std::net::TcpStream;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::{Bytes, BytesMut};
+use consort_resp::{Limits, RequestDecoder, encode_request};
 use consort_testing::Client;
 
 use super::harness::{Dev, Folder, eventually, free_base_port, send, signal};
@@ -81,4 +85,84 @@ fn external_cluster_is_checked_and_left_unchanged() {
     assert!(!fault.exists(), "the fault is undone");
     assert_eq!(keys().as_deref(), Some(":0"));
     assert_eq!(dev.stop(), Some(0));
+}
+
+/// Starts a proxy to `port` that applies `change` to each command with this `name`. Returns its address.
+fn altering_proxy(port: u16, name: &'static str, change: fn(&mut Vec<Bytes>)) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    let serve = move |mut client: TcpStream| -> io::Result<()> {
+        let mut node = TcpStream::connect(("127.0.0.1", port))?;
+        let (mut replies, mut to_client) = (node.try_clone()?, client.try_clone()?);
+        std::thread::spawn(move || io::copy(&mut replies, &mut to_client));
+        let (mut decoder, mut input, mut chunk) =
+            (RequestDecoder::new(Limits::default()), BytesMut::new(), [0; 4096]);
+        decoder.set_authenticated(true);
+        while let Ok(length @ 1..) = client.read(&mut chunk) {
+            input.extend_from_slice(&chunk[..length]);
+            let mut out = BytesMut::new();
+            while let Some(mut words) = decoder.decode(&mut input).expect("a request") {
+                if words[0] == name {
+                    change(&mut words);
+                }
+                encode_request(&words, &mut out);
+            }
+            node.write_all(&out)?;
+        }
+        node.shutdown(Shutdown::Both)
+    };
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            std::thread::spawn(move || serve(client));
+        }
+    });
+    address
+}
+
+#[test]
+#[ignore = "long: ./test verify"]
+fn broken_queues_are_detected() {
+    const ONCE: &str = "no job is lost or duplicated";
+    // The workload, the command that is altered and how, and the check that must fail.
+    let bugs: [(&str, &str, fn(&mut Vec<Bytes>), &str); 8] = [
+        ("queues,streams", "", |_| {}, ""),
+        ("queues", "LPUSH", |words| words[0] = "RPUSH".into(), "jobs are delivered in order"),
+        ("queues", "LPUSH", |words| words.push(words[2].clone()), ONCE),
+        ("queues", "LPUSH", |words| words[1] = "elsewhere".into(), ONCE),
+        ("queues", "LPUSH", |words| words.push("999999".into()), "no job is invented"),
+        ("streams", "XADD", |words| words[4] = "999999".into(), "no job is invented"),
+        ("streams", "XREADGROUP", |words| words.insert(4, "NOACK".into()), ONCE),
+        ("streams", "XACK", |words| words[3] = "1-1".into(), ONCE),
+    ];
+    let (folder, out, base) = (Folder::new("queues"), Folder::new("queues-report"), free_base_port(1));
+    let dev = Dev::run(&mut Dev::command(&folder, base, 1), &folder);
+    dev.wait_until_ready();
+    let mut runs = Vec::new();
+    for (seed, (workload, name, change, check)) in bugs.into_iter().enumerate() {
+        let seed = seed.to_string();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
+        command.args(["verify", "--cluster", &altering_proxy(base + 1, name, change), "--seed", &seed]);
+        command.args([
+            "--minutes",
+            "5s",
+            "--rate",
+            "200",
+            "--workloads",
+            &format!("sets,{workload}"),
+            "--out",
+        ]);
+        command.arg(out.path().join(seed));
+        runs.push((std::thread::spawn(move || command.output().expect("it runs")), workload, name, check));
+    }
+    for (run, workload, name, check) in runs {
+        let output = run.join().expect("it ends");
+        let text = String::from_utf8_lossy(&output.stdout);
+        let has_failed =
+            text.lines().any(|line| ["invalid ", workload, check].iter().all(|part| line.contains(part)));
+        assert_eq!(
+            (output.status.success(), has_failed),
+            (name.is_empty(), !name.is_empty()),
+            "{name}: {output:?}"
+        );
+    }
 }
