@@ -38,6 +38,10 @@ enum Task {
     /// Benchmarks Consort against etcd, Redis and a bare server that shows the hardware limit, all on this
     /// machine.
     Bench(bench::Arguments),
+    /// Measures the seconds without writes that each fault costs Consort, etcd and Valkey (needs root).
+    Outages(bench::OutageArguments),
+    /// Measures the figures of docs/benchmarks.md, and rewrites its tables and chart (needs root).
+    BenchPage(bench::PageArguments),
     /// Counts the instructions per write, which do not depend on machine load (needs valgrind).
     Instructions(instructions::Arguments),
     /// Checks that no command's cost grows faster than Redis documents (needs valgrind).
@@ -57,6 +61,9 @@ enum Task {
     /// One process of the hardware-limit server; started by `bench`.
     #[command(hide = true)]
     BenchLimit(bench::LimitArguments),
+    /// One fault in one cluster; started by `outages`.
+    #[command(hide = true)]
+    OutageCase(bench::CaseArguments),
 }
 
 fn main() -> ExitCode {
@@ -64,6 +71,9 @@ fn main() -> ExitCode {
         Task::Sim(arguments) => sim::run(&arguments),
         Task::Large(arguments) => exit_code(large::run(&arguments)),
         Task::Bench(arguments) => exit_code(bench::run(&arguments)),
+        Task::Outages(arguments) => exit_code(bench::run_outages(&arguments)),
+        Task::OutageCase(arguments) => exit_code(bench::run_case(&arguments)),
+        Task::BenchPage(arguments) => exit_code(bench::run_page(&arguments)),
         Task::Instructions(arguments) => exit_code(instructions::run(&arguments)),
         Task::Scaling(arguments) => exit_code(scaling::run(&arguments)),
         Task::Fuzz(arguments) => exit_code(fuzz::run(&arguments)),

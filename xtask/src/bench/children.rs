@@ -91,6 +91,10 @@ impl Server {
         }
     }
 
+    pub fn log(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
+    }
+
     pub fn log_tail(&self) -> String {
         tail(&self.log)
     }

@@ -29,7 +29,7 @@ pub fn measure(
         let Some(program) = program else { break };
         let supervisor = Supervisor::new(folder)?;
         let (name, ..) = keyspace.describe();
-        let system = System::consort(&supervisor, name, program, Route::Leader, KEYS, keyspace, "")?;
+        let system = System::consort_nodes(3, &supervisor, name, program, Route::Any, KEYS, keyspace, "")?;
         // Rebuild progress is reported only for raft partitions.
         report.footprints.push(footprint(&supervisor, system, keyspace == Keyspace::Raft)?);
     }

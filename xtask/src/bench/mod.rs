@@ -17,6 +17,8 @@ mod keyspace_move;
 mod limit;
 mod load;
 mod memory;
+mod outage;
+mod page;
 mod process;
 mod rejoin;
 mod report;
@@ -35,6 +37,8 @@ use children::Supervisor;
 pub use children::run_reaper;
 pub use limit::{Arguments as LimitArguments, run as run_limit};
 use load::KeyOrder;
+pub use outage::{CaseArguments, run_case};
+pub use page::{Arguments as PageArguments, run as run_page};
 use report::{Load, Measurement, Report, Round};
 use share::CpuLimits;
 use systems::{Keyspace, Peer, Route, System};
@@ -145,8 +149,38 @@ pub struct Arguments {
     folder: Option<PathBuf>,
 }
 
+#[derive(Debug, clap::Args)]
+pub struct OutageArguments {
+    /// The Consort binary to measure [default: build it]
+    #[arg(long)]
+    program: Option<PathBuf>,
+    /// Parent of the temporary folders for the servers' data [default: target/bench]
+    #[arg(long)]
+    folder: Option<PathBuf>,
+    #[command(flatten)]
+    options: outage::Options,
+}
+
+impl OutageArguments {
+    fn program_and_folder(&self) -> Result<(PathBuf, PathBuf), String> {
+        let program = self.program.clone().map_or_else(|| build(root()), Ok)?;
+        Ok((program, self.folder.clone().unwrap_or_else(|| target_folder(root()).join("bench"))))
+    }
+}
+
+pub fn run_outages(arguments: &OutageArguments) -> Result<(), String> {
+    let (program, folder) = arguments.program_and_folder()?;
+    let (table, complete) = outage::measure(&arguments.options, &program, &folder)?;
+    print!("\nSeconds without writes\n\n{table}");
+    complete
+}
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("."))
+}
+
 pub fn run(arguments: &Arguments) -> Result<(), String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("."));
+    let root = root();
     let folder = arguments.folder.clone().unwrap_or_else(|| target_folder(root).join("bench"));
     let program = match &arguments.program {
         _ if arguments.without_consort => None,
@@ -271,7 +305,10 @@ fn start(
 /// Writes every key once.
 fn fill(system: &System, timeout: Duration) -> Result<(), String> {
     const PIPELINE: usize = 256;
-    let outcome = load::run(system.filling_plans(), PIPELINE, timeout, KeyOrder::Once, 0)?;
+    let mut plans = system.filling_plans();
+    // With `Route::Any`, every node is given all keys.
+    plans.dedup_by(|plan, first| first.keys.contains(&plan.keys[0]));
+    let outcome = load::run(plans, PIPELINE, timeout, KeyOrder::Once, 0)?;
     match outcome.failure {
         Some(failure) => Err(format!("{}: {failure}", system.name)),
         None => Ok(()),
@@ -279,13 +316,16 @@ fn fill(system: &System, timeout: Duration) -> Result<(), String> {
 }
 
 fn measure_all(systems: &mut [System], arguments: &Arguments, report: &mut Report) -> Result<(), String> {
+    let rounds = if arguments.quick { 1 } else { arguments.rounds.max(1) };
+    let seconds = if arguments.quick { 1 } else { arguments.seconds };
+    let duration = Duration::from_secs(seconds.into()) / rounds;
     for operation in arguments.operations.iter().copied() {
         settle(systems)?;
         for connections in &arguments.connections {
             for pipeline in &arguments.pipeline {
                 let load =
                     Load { operation: operation.name(), connections: *connections, pipeline: *pipeline };
-                let measurement = measure(systems, operation, load, arguments)?;
+                let measurement = measure(systems, operation, load, rounds, duration)?;
                 print!("{}", measurement.table());
                 report.measurements.push(measurement);
             }
@@ -315,11 +355,9 @@ fn measure(
     systems: &mut [System],
     operation: Operation,
     load: Load,
-    arguments: &Arguments,
+    rounds: u32,
+    duration: Duration,
 ) -> Result<Measurement, String> {
-    let rounds = if arguments.quick { 1 } else { arguments.rounds.max(1) };
-    let seconds = if arguments.quick { 1 } else { arguments.seconds };
-    let duration = Duration::from_secs(seconds.into()) / rounds;
     let mut measurement = Measurement::new(load, systems.iter().map(|system| system.name))?;
     for round in 0..rounds as usize {
         for turn in 0..systems.len() {

@@ -51,19 +51,19 @@ struct Collected {
 
 /// The summary of one system under one load.
 #[derive(Debug, Serialize)]
-struct Figures {
-    system: &'static str,
+pub struct Figures {
+    pub system: &'static str,
     /// Operations per second: the median over rounds.
-    throughput: f64,
-    rounds: Vec<f64>,
+    pub throughput: f64,
+    pub rounds: Vec<f64>,
     p50_us: f64,
-    p99_us: f64,
+    pub p99_us: f64,
     p999_us: f64,
     /// The system's CPU time per operation.
-    server_cpu_us: f64,
+    pub server_cpu_us: f64,
     /// The load generator's CPU time per operation.
-    client_cpu_us: f64,
-    failures: u64,
+    pub client_cpu_us: f64,
+    pub failures: u64,
     failure: Option<String>,
 }
 
@@ -129,7 +129,7 @@ impl Measurement {
         out
     }
 
-    fn figures(&self) -> Vec<Figures> {
+    pub fn figures(&self) -> Vec<Figures> {
         self.results.iter().map(Collected::figures).collect()
     }
 }
@@ -153,6 +153,11 @@ impl Collected {
     }
 }
 
+pub fn markdown_table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
+    let head = format!("| {} |\n{}|\n", head.join(" | "), "|---".repeat(head.len()));
+    rows.fold(head, |table, row| format!("{table}| {} |\n", row.join(" | ")))
+}
+
 fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -164,7 +169,7 @@ fn median(values: &[f64]) -> f64 {
 }
 
 /// The range of the values, as a fraction of their median.
-fn spread(values: &[f64]) -> f64 {
+pub fn spread(values: &[f64]) -> f64 {
     let largest = values.iter().copied().fold(f64::MIN, f64::max);
     let smallest = values.iter().copied().fold(f64::MAX, f64::min);
     if values.is_empty() { 0.0 } else { (largest - smallest) / median(values).max(1e-9) }

@@ -11,6 +11,7 @@ use super::http2::{Http2, grpc_headers};
 use super::{OpResult, Operation, Wire};
 use crate::bench::keys::Key;
 
+pub const NOT_FOUND: &str = "key not found";
 /// A gRPC message begins with a flags byte and its length.
 const MESSAGE_HEADER_BYTES: usize = 5;
 /// Protobuf wire type 2: a length followed by bytes.
@@ -71,7 +72,7 @@ impl Wire for Etcd {
         for body in self.closed.drain(..) {
             results.push(match (message(&body), self.operation) {
                 (Ok(message), Operation::Get) if field(message, RANGE_RESPONSE_KVS).is_none() => {
-                    Err("key not found".into())
+                    Err(NOT_FOUND.into())
                 }
                 (outcome, _) => outcome.map(|_| ()),
             });
@@ -90,10 +91,16 @@ fn message(body: &[u8]) -> Result<&[u8], String> {
     if message.len() == length as usize { Ok(message) } else { Err("gRPC message length mismatch".into()) }
 }
 
-/// Appends a bytes field. Its number must be below 16 and its length below 128.
+/// Appends a bytes field. Its number must be below 16.
 fn put_field(number: u8, bytes: &[u8], out: &mut Vec<u8>) {
-    debug_assert!(number < 16 && bytes.len() < 128);
-    out.extend_from_slice(&[number << 3 | LENGTH_DELIMITED, bytes.len() as u8]);
+    debug_assert!(number < 16);
+    out.push(number << 3 | LENGTH_DELIMITED);
+    let mut length = bytes.len();
+    while length >= 0x80 {
+        out.push(length as u8 | 0x80);
+        length >>= 7;
+    }
+    out.push(length as u8);
     out.extend_from_slice(bytes);
 }
 
