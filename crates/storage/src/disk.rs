@@ -19,6 +19,10 @@ pub trait Disk: std::fmt::Debug {
 pub trait File: std::fmt::Debug + Send + Clone {
     /// Reads fewer than `buffer.len()` bytes only at the end of the file.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
+    /// Like [`File::read_at`], but bypasses the page cache where that is possible.
+    fn read_uncached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        self.read_at(offset, buffer)
+    }
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes the content durable (`fdatasync`).
@@ -52,6 +56,13 @@ impl<D: Disk> Disk for Arc<D> {
     }
     fn sync_folder(&self) -> io::Result<()> {
         (**self).sync_folder()
+    }
+}
+
+pub(crate) fn remove_if_present(disk: &impl Disk, name: &str) -> io::Result<()> {
+    match disk.remove(name) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::{fmt, io};
 
-/// Corruption on disk. It cannot be repaired locally: the node must be rebuilt from its peers.
+/// Corruption on disk. An open journal can be repaired from memory. Otherwise the node must be rebuilt from
+/// its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// The file's name in the folder.
@@ -21,6 +22,14 @@ impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} is damaged at offset {}: {}", self.file, self.offset, self.reason)
     }
+}
+
+/// Each damaged file of an open journal is found once, and repaired at most once.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DamageEvent {
+    Found(Damage),
+    /// Recovery no longer needs the file of this name.
+    Repaired(String),
 }
 
 /// A fatal I/O error. The durable state is unknown, so the process must stop and recover on its next start.

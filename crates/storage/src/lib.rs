@@ -9,7 +9,7 @@
 //! - There is no clock or randomness, so the same calls on the same disk write the same bytes.
 //!
 //! Start with `journal` (the interface for workers), then `log` and `snapshot` (the two file types and their
-//! guarantees), `disk` and `memory`.
+//! guarantees), `scrub`, `disk` and `memory`.
 
 #[cfg(target_os = "linux")]
 mod direct;
@@ -23,17 +23,19 @@ pub mod memory;
 #[cfg(not(target_os = "linux"))]
 mod no_direct;
 mod real;
+pub mod scrub;
 pub mod snapshot;
 pub mod transfer;
+mod verify;
 
 #[cfg(target_os = "linux")]
 pub use direct::DirectWriter;
 pub use disk::{Disk, File};
-pub use error::{AppendError, Damage, Failure, OpenError, ReadError};
+pub use error::{AppendError, Damage, DamageEvent, Failure, OpenError, ReadError};
 pub use journal::Journal;
 pub use log::{Log, PreparedWrite, Record};
 pub use memory::MemoryDisk;
 #[cfg(not(target_os = "linux"))]
 pub use no_direct::DirectWriter;
-pub use real::{FolderLock, RealDisk, RealFile};
+pub use real::{FolderLock, RealDisk, RealFile, read_uncached};
 pub use snapshot::{SnapshotError, Snapshots};

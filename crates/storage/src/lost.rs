@@ -17,13 +17,18 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::{Lost, Watch};
 
-use crate::disk::{Disk, File, read_exact_at};
+use crate::disk::{Disk, File, read_exact_at, remove_if_present};
 use crate::error::{Damage, Failure, OpenError};
+use crate::verify::{self, Layout, Part};
 
 const PREFIX: &str = "lost-";
 const TEMP_SUFFIX: &str = ".tmp";
 const MAGIC: &[u8; 6] = b"CLOST\x01";
 const HEAD_BYTES: usize = 26;
+
+pub(crate) fn name(partition: u32) -> String {
+    format!("{PREFIX}{partition:08x}")
+}
 
 fn partition_of(name: &str) -> Option<u32> {
     let name = name.strip_suffix(TEMP_SUFFIX).unwrap_or(name);
@@ -112,13 +117,39 @@ fn decode(mut bytes: Bytes) -> Option<Vec<Lost>> {
     Some(entries)
 }
 
+#[derive(Debug)]
+pub(crate) struct LostLayout;
+
+impl Layout for LostLayout {
+    fn part(&mut self, offset: u64, head: &[u8; verify::HEAD_BYTES]) -> Result<Part, &'static str> {
+        if offset == 0 {
+            return head
+                .starts_with(MAGIC)
+                .then(|| Part::header(MAGIC.len()))
+                .ok_or("the header is not valid");
+        }
+        let mut head = &head[..];
+        let length = 8 + u64::from(head.get_u32_le());
+        if length < 8 + HEAD_BYTES as u64 {
+            return Err("a length is wrong");
+        }
+        Ok(Part { length, summed: 8..length, seed: 0, crc: head.get_u32_le() })
+    }
+}
+
+pub(crate) fn file_bytes(entries: &[Lost]) -> u64 {
+    let keys = |before: &Vec<Watch>| 4 + before.iter().map(|watch| 20 + watch.key.len()).sum::<usize>();
+    let entry = |lost: &Lost| 8 + HEAD_BYTES + lost.before.as_ref().map_or(0, keys) + lost.payload.len();
+    (MAGIC.len() + entries.iter().map(entry).sum::<usize>()) as u64
+}
+
 /// Durably replaces the partition's lost writes. On [`io::ErrorKind::StorageFull`] nothing was stored; any
 /// other error is fatal.
 pub(crate) fn write<D: Disk>(disk: &D, partition: u32, entries: &[Lost]) -> Result<(), Failure> {
     if entries.is_empty() {
         return remove(disk, partition);
     }
-    let name = format!("{PREFIX}{partition:08x}");
+    let name = name(partition);
     let unfinished = format!("{name}{TEMP_SUFFIX}");
     let bytes = encode(entries);
     let file = disk.open(&unfinished, true).map_err(Failure::during("create", &unfinished))?;
@@ -162,10 +193,7 @@ pub(crate) fn remove<D: Disk>(disk: &D, partition: u32) -> Result<(), Failure> {
     // Remove by name, because listing the folder would need a free file descriptor.
     for suffix in ["", TEMP_SUFFIX] {
         let name = format!("{PREFIX}{partition:08x}{suffix}");
-        match disk.remove(&name) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            removed => removed.map_err(Failure::during("remove", &name))?,
-        }
+        remove_if_present(disk, &name).map_err(Failure::during("remove", &name))?;
     }
     disk.sync_folder().map_err(Failure::during("sync", "folder"))
 }

@@ -82,9 +82,26 @@ struct Inode {
     dirty: BTreeMap<usize, Sector>,
     /// On-disk content of sectors lost by a failed sync, to which a crash always reverts.
     lost: BTreeMap<usize, Sector>,
+    /// The flipped bits at each offset, until it is overwritten.
+    rot: BTreeMap<usize, u8>,
 }
 
 impl Inode {
+    fn flip(&mut self, offset: usize, bits: u8) {
+        self.bytes[offset] ^= bits;
+        for sectors in [&mut self.dirty, &mut self.lost] {
+            if let Some(sector) = sectors.get_mut(&(offset / SECTOR_BYTES)) {
+                sector[offset % SECTOR_BYTES] ^= bits;
+            }
+        }
+    }
+
+    fn undo_rot(&mut self, from: usize, to: usize) {
+        for (offset, bits) in self.rot.extract_if(from..to, |_, _| true).collect::<Vec<_>>() {
+            self.flip(offset, bits);
+        }
+    }
+
     fn sector(&self, sector: usize) -> Sector {
         let mut copy = Box::new([0; SECTOR_BYTES]);
         let start = (sector * SECTOR_BYTES).min(self.bytes.len());
@@ -95,6 +112,7 @@ impl Inode {
 
     /// Saves the on-disk content of the sectors covering `from..to` before the cache changes.
     fn mark_dirty(&mut self, from: usize, to: usize) {
+        self.undo_rot(from, to);
         for sector in from / SECTOR_BYTES..to.div_ceil(SECTOR_BYTES) {
             if !self.dirty.contains_key(&sector) {
                 let old = self.lost.remove(&sector).unwrap_or_else(|| self.sector(sector));
@@ -323,6 +341,29 @@ impl MemoryDisk {
         let offset = random.below(used as u64) as usize;
         bytes[offset] ^= 1 << random.below(8);
         Some(format!("{name} at offset {offset}"))
+    }
+
+    /// Flips `bits` in each of these durable bytes, and syncs nothing.
+    pub fn rot(&self, name: &str, bytes: std::ops::Range<u64>, bits: u8) -> io::Result<()> {
+        let mut inner = self.lock();
+        let node = inner.node_of(name)?;
+        for offset in bytes {
+            inner.nodes[node].flip(offset as usize, bits);
+            *inner.nodes[node].rot.entry(offset as usize).or_default() ^= bits;
+        }
+        Ok(())
+    }
+
+    /// The files in which bits are still flipped by [`MemoryDisk::rot`].
+    pub fn rotten_files(&self) -> Vec<String> {
+        let inner = self.lock();
+        let rotten = inner.names.iter().filter(|(_, node)| !inner.nodes[**node].rot.is_empty());
+        rotten.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Flips those bits back, as if only the path to the disk had been faulty.
+    pub fn undo_rot(&self) {
+        self.lock().nodes.iter_mut().for_each(|node| node.undo_rot(0, usize::MAX));
     }
 
     /// Simulates a process that stops mid-operation: after this many more writes, syncs and folder

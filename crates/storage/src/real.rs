@@ -174,16 +174,11 @@ impl Disk for RealDisk {
 
 impl File for RealFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut filled = 0;
-        while filled < buffer.len() {
-            match self.0.read_at(&mut buffer[filled..], offset + filled as u64) {
-                Ok(0) => break,
-                Ok(n) => filled += n,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(filled)
+        read_cached(&self.0, offset, buffer)
+    }
+
+    fn read_uncached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        read_uncached(&self.0, offset, buffer)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
@@ -233,18 +228,57 @@ impl File for RealFile {
 
     #[cfg(target_os = "linux")]
     fn open_direct(&self) -> io::Result<fs::File> {
-        use std::os::unix::fs::OpenOptionsExt;
-
         if !supports_async_writes(&self.0)? {
             return Err(io::ErrorKind::Unsupported.into());
         }
-        let path = format!("/proc/self/fd/{}", self.0.as_raw_fd());
-        fs::OpenOptions::new()
-            .write(true)
-            .custom_flags(libc::O_DIRECT)
-            .open(path)
-            .map_err(limits_as_storage_full)
+        reopen_direct(&self.0, fs::OpenOptions::new().write(true)).map_err(limits_as_storage_full)
     }
+}
+
+fn read_cached(file: &fs::File, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match file.read_at(&mut buffer[filled..], offset + filled as u64) {
+            Ok(0) => break,
+            Ok(n) => filled += n,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(filled)
+}
+
+/// Reads from the device and leaves the page cache as it is. Without direct I/O, it reads from the cache.
+/// Reads fewer than `buffer.len()` bytes only at the end of the file.
+pub fn read_uncached(file: &fs::File, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+    const BLOCK: usize = crate::log::BLOCK_BYTES as usize;
+    let Ok(direct) = reopen_direct(file, fs::OpenOptions::new().read(true)) else {
+        return read_cached(file, offset, buffer);
+    };
+    let skipped = (offset % BLOCK as u64) as usize;
+    let length = (skipped + buffer.len()).next_multiple_of(BLOCK);
+    let mut memory = vec![0; length + BLOCK];
+    let start = memory.as_ptr().align_offset(BLOCK);
+    let blocks = &mut memory[start..start + length];
+    let read = match direct.read_at(blocks, offset - skipped as u64) {
+        Ok(read) => read.saturating_sub(skipped).min(buffer.len()),
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Interrupted) => 0,
+        Err(error) => return Err(error),
+    };
+    buffer[..read].copy_from_slice(&blocks[skipped..skipped + read]);
+    Ok(read + read_cached(file, offset + read as u64, &mut buffer[read..])?)
+}
+
+#[cfg(target_os = "linux")]
+fn reopen_direct(file: &fs::File, options: &mut fs::OpenOptions) -> io::Result<fs::File> {
+    use std::os::unix::fs::OpenOptionsExt;
+
+    options.custom_flags(libc::O_DIRECT).open(format!("/proc/self/fd/{}", file.as_raw_fd()))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn reopen_direct(_file: &fs::File, _options: &mut fs::OpenOptions) -> io::Result<fs::File> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Other file systems accept an asynchronous direct write but block the caller.

@@ -17,6 +17,8 @@
 
 use bytes::Bytes;
 
+use crate::verify::{HEAD_BYTES, Layout, Part};
+
 pub const VERSION: u32 = 1;
 
 pub(super) const SEGMENT_HEADER_BYTES: usize = 64;
@@ -198,10 +200,13 @@ pub(super) fn record_bytes(payload: usize) -> u64 {
 /// A checksum that is valid only at this location. At a given offset it differs between any two segments,
 /// because the multiplier is odd and CRC-32 is injective in its initial value.
 fn checksum(segment: u32, offset: u64, bytes: &[u8]) -> u32 {
-    let seed = segment.wrapping_mul(0x9e37_79b1) ^ (offset / ALIGNMENT) as u32;
-    let mut hasher = crc32fast::Hasher::new_with_initial(seed);
+    let mut hasher = crc32fast::Hasher::new_with_initial(seed(segment, offset));
     hasher.update(bytes);
     hasher.finalize()
+}
+
+fn seed(segment: u32, offset: u64) -> u32 {
+    segment.wrapping_mul(0x9e37_79b1) ^ (offset / ALIGNMENT) as u32
 }
 
 pub(super) fn encode_segment_header(
@@ -387,5 +392,46 @@ impl GroupEncoder {
     pub fn next_part(&mut self) {
         self.offset += self.buffer.len() as u64;
         self.buffer.clear();
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct SegmentLayout {
+    segment: u32,
+    next_sequence: u64,
+    generation: u32,
+    /// The records left in the current group.
+    records: u32,
+}
+
+impl SegmentLayout {
+    pub fn new(segment: u32) -> SegmentLayout {
+        SegmentLayout { segment, ..SegmentLayout::default() }
+    }
+}
+
+impl Layout for SegmentLayout {
+    fn part(&mut self, offset: u64, head: &[u8; HEAD_BYTES]) -> Result<Part, &'static str> {
+        if offset == 0 {
+            (self.next_sequence, _) =
+                decode_segment_header(head, self.segment).map_err(|_| "the segment's header is not valid")?;
+            return Ok(Part::header(FIRST_GROUP as usize));
+        }
+        if self.records == 0 {
+            let group = decode_group_header(head, GROUP_MAGIC, self.segment, offset)
+                .filter(|group| group.sequence == self.next_sequence && group.generation >= self.generation)
+                .ok_or("the group's header is not valid")?;
+            self.next_sequence += 1;
+            (self.generation, self.records) = (group.generation, group.records);
+            return Ok(Part::header(GROUP_HEADER_BYTES));
+        }
+        self.records -= 1;
+        let payload = payload_bytes(head);
+        Ok(Part {
+            length: record_bytes(payload),
+            summed: 4..RECORD_HEADER_BYTES as u64 + payload as u64,
+            seed: seed(self.segment, offset),
+            crc: u32_at(head, 0),
+        })
     }
 }

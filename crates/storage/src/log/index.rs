@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bytes::Bytes;
+
 use super::format::{Kind, Location, RecordHeader};
 
 /// Takes 9 bytes per entry.
@@ -16,6 +18,8 @@ pub(super) struct Partition {
     /// Location of the record that set `start`.
     pub start_at: Option<Location>,
     pub state_at: Option<Location>,
+    /// The payload of that record. A vote has no other copy from which to repair it.
+    pub state: Bytes,
     /// Locations of the entries from `start + 1`.
     pub entries: VecDeque<Location>,
 }
@@ -105,7 +109,8 @@ impl Index {
         }
     }
 
-    pub fn apply(&mut self, header: &RecordHeader, at: Location) {
+    /// `state` is the payload of a state record.
+    pub fn apply(&mut self, header: &RecordHeader, at: Location, state: Option<Bytes>) {
         if header.kind == Kind::Forget {
             if let Some(removed) = self.partitions.remove(&header.partition) {
                 let all = removed.entries.into_iter().chain(removed.start_at).chain(removed.state_at);
@@ -127,7 +132,10 @@ impl Index {
                 let index = (header.position - partition.start - 1) as usize;
                 self.live.remove(Some(std::mem::replace(&mut partition.entries[index], at)));
             }
-            Kind::State => self.live.remove(partition.state_at.replace(at)),
+            Kind::State => {
+                partition.state = state.expect("a state record has a payload");
+                self.live.remove(partition.state_at.replace(at));
+            }
             Kind::Reset => {
                 partition.entries.drain(..).for_each(|at| self.live.remove(Some(at)));
                 partition.start = header.position;

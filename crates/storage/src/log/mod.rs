@@ -29,14 +29,15 @@
 //! middle. Only the oldest segment is freed, once it has no live records and their replacements are durable.
 //! If a few live records from rarely written partitions pin it, they are rewritten at the head (`rewrite`).
 //!
-//! See also `format` (encoding), `segments` (files), `index` (live records), `recovery`, `rewrite`, `reclaim`
-//! and `read`.
+//! See also `format` (encoding), `segments` (files), `index` (live records), `recovery`, `rewrite`,
+//! `reclaim`, `repair` and `read`.
 
 mod format;
 mod index;
 mod read;
 mod reclaim;
 mod recovery;
+mod repair;
 mod replay;
 mod rewrite;
 mod segments;
@@ -46,6 +47,7 @@ use std::io;
 
 use bytes::Bytes;
 use consort_core::Payloads;
+pub(crate) use format::SegmentLayout;
 pub use format::{Entry, Record, VERSION};
 use format::{GROUP_HEADER_BYTES, GroupEncoder, GroupHeader, Kind, Location, RecordHeader};
 use index::Index;
@@ -79,6 +81,9 @@ pub struct Options {
     /// Bytes that one [`Log::maintain`] call reads from old segments and zeroes in new ones, unless more were
     /// appended since the last call.
     pub maintain_bytes: u64,
+    /// Whether the caller runs [`Journal::repair`](crate::Journal::repair). Otherwise it is fatal when a
+    /// fetch or a rewrite meets damage.
+    pub repairs: bool,
 }
 
 impl Default for Options {
@@ -88,6 +93,7 @@ impl Default for Options {
             min_segment_bytes: 2 << 20,
             rewrite_segments: 4,
             maintain_bytes: 256 << 10,
+            repairs: false,
         }
     }
 }
@@ -160,7 +166,7 @@ pub struct Log<D: Disk> {
     /// Set after a failed write or sync, when the state of the disk is unknown.
     poisoned: bool,
     group: GroupEncoder,
-    records: Vec<(RecordHeader, Location)>,
+    records: Vec<(RecordHeader, Location, Option<Bytes>)>,
     /// When set, appended bytes go here instead of to the file.
     prepared: Option<Vec<u8>>,
     last_block: LastBlock,
@@ -170,6 +176,7 @@ pub struct Log<D: Disk> {
     cached: (u32, u64),
     rewrite: rewrite::Cursor,
     reclaim: reclaim::State,
+    repair: repair::State,
     /// Bytes appended since the last [`Log::maintain`].
     unmaintained_bytes: u64,
     unsynced_bytes: u64,
@@ -274,7 +281,8 @@ impl<D: Disk> Log<D> {
                 self.write_part()?;
             }
             let location = self.group.push(&header, payload);
-            self.records.push((header, location));
+            let state = (header.kind == Kind::State).then(|| Bytes::copy_from_slice(payload));
+            self.records.push((header, location, state));
         }
         self.write_part()?;
         assert_eq!(self.group.offset, self.segments.newest().tail + size);
@@ -291,8 +299,8 @@ impl<D: Disk> Log<D> {
         self.unmaintained_bytes += size;
         self.unsynced_bytes += size;
         self.reclaim.appended_bytes += size;
-        for (header, location) in &self.records {
-            self.index.apply(header, *location);
+        for (header, location, state) in self.records.drain(..) {
+            self.index.apply(&header, location, state);
         }
         if self.group.buffer.capacity() > BUFFER_BYTES {
             self.group = GroupEncoder::default();
@@ -361,7 +369,9 @@ impl<D: Disk> Log<D> {
         self.check_not_poisoned()?;
         assert!(self.is_durable(), "replacements must be durable before old segments are freed");
         while self.segments.list().len() > 1 && self.index.live(self.segments.list()[0].id) == 0 {
-            self.segments.release_oldest().map_err(|failure| self.poison(failure))?;
+            let (oldest, may_recycle) = (self.segments.list()[0].id, !self.is_oldest_damaged());
+            self.segments.release_oldest(may_recycle).map_err(|failure| self.poison(failure))?;
+            self.repair.on_released(oldest);
             self.index.remove_oldest_segment();
         }
         Ok(())

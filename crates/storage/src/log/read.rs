@@ -43,6 +43,24 @@ impl<D: Disk> Log<D> {
         Ok(entries)
     }
 
+    /// Like [`Log::read`], but with [`Options::repairs`](super::Options) it ends before a damaged entry.
+    pub(crate) fn read_intact(
+        &mut self,
+        partition: u32,
+        from: u64,
+        mut to: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<Entry>, ReadError> {
+        loop {
+            let read = self.read(partition, from, to, max_bytes);
+            match self.tolerate(read)? {
+                Some(entries) => return Ok(entries),
+                None if to == from => return Ok(Vec::new()),
+                None => to = from.midpoint(to),
+            }
+        }
+    }
+
     fn read_extent(&self, first: Location, end: u64) -> Result<Bytes, Failure> {
         let segment = self.segments.get(first.segment);
         let mut bytes = vec![0; (end.min(segment.tail) - first.offset()) as usize];

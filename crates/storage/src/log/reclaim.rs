@@ -34,7 +34,7 @@ impl<D: Disk> Log<D> {
         self.sync().map_err(AppendError::Failed)?;
         let appended_bytes = std::mem::take(&mut self.reclaim.appended_bytes);
         // On a full disk, smaller segments would use up the space that snapshots need to trim the log.
-        if self.reclaim.first_kept.is_some() || self.is_full() {
+        if self.reclaim.first_kept.is_some() || self.is_full() || self.is_damaged() {
             return Ok(());
         }
         let recent_bytes = if on_demand { 0 } else { appended_bytes };
@@ -71,7 +71,7 @@ impl<D: Disk> Log<D> {
         };
         let should_rewrite = |log: &Self| is_pinned(log) && !log.is_full();
         let rewritten = self.rewrite_while(self.options.maintain_bytes, should_rewrite)?;
-        let is_stopped = rewritten.was_refused || self.is_full();
+        let is_stopped = rewritten.was_refused || self.is_full() || self.is_damaged();
         if rewritten.bytes > 0 || !is_pinned(self) {
             self.sync().map_err(AppendError::Failed)?;
         }

@@ -211,6 +211,7 @@ impl<D: Disk> Log<D> {
             cached: (0, 0),
             rewrite: Cursor::default(),
             reclaim: Default::default(),
+            repair: Default::default(),
             unmaintained_bytes: 0,
             unsynced_bytes: 0,
             bytes_per_sync: 0,

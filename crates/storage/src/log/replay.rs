@@ -200,7 +200,7 @@ impl ReplayedPartition {
         self.runs.close();
         let entries = self.runs.closed.into_values().collect();
         let state = self.state.map(|(at, bytes)| {
-            indexed.state_at = Some(at);
+            (indexed.state_at, indexed.state) = (Some(at), bytes.clone());
             bytes
         });
         index.insert(partition, indexed);

@@ -57,11 +57,12 @@ impl<D: Disk> Log<D> {
     ) -> Result<Rewritten, AppendError> {
         let appended_bytes = self.reclaim.appended_bytes;
         let (mut written, mut read, mut was_refused) = (0, 0, false);
-        while read < budget && should_rewrite(self) {
+        while read < budget && !self.is_oldest_damaged() && should_rewrite(self) {
             // Coalesce small groups, whose headers could otherwise take as much space as their contents.
             let (mut groups, mut size) = (Vec::new(), 0);
             while read < budget && size < BATCH_BYTES {
-                let Some(group) = self.next_live_group(&mut read)? else { break };
+                let group = self.next_live_group(&mut read);
+                let Some(group) = self.tolerate(group)?.flatten() else { break };
                 let lengths = group.records.iter().map(|(_, payload)| format::record_bytes(payload.len()));
                 size += lengths.sum::<u64>();
                 groups.push(group);

@@ -16,7 +16,7 @@ use std::ops::RangeInclusive;
 
 use super::Options;
 use super::format::{self, FIRST_GROUP, GroupEncoder};
-use crate::disk::{Disk, File};
+use crate::disk::{Disk, File, remove_if_present};
 use crate::error::{AppendError, Failure};
 
 const PREFIX: &str = "wal-";
@@ -242,17 +242,17 @@ impl<D: Disk> Segments<D> {
     }
 
     /// Syncs the folder, or a crash could restore this segment but not one that was freed after it.
-    pub fn release_oldest(&mut self) -> Result<(), Failure> {
+    pub fn release_oldest(&mut self, may_recycle: bool) -> Result<(), Failure> {
         let oldest = self.list.pop_front().expect("log has an older segment");
         let old_name = oldest.name();
-        if self.wants_spare(oldest.length) {
+        if may_recycle && self.wants_spare(oldest.length) {
             let name = self.spare_name();
             self.disk.rename(&old_name, &name).map_err(Failure::during("rename", &old_name))?;
             self.sync_folder()?;
             let length = oldest.length;
             self.spares.push(Spare { name, file: oldest.file, length, written: length });
         } else {
-            self.disk.remove(&old_name).map_err(Failure::during("remove", &old_name))?;
+            remove_if_present(&self.disk, &old_name).map_err(Failure::during("remove", &old_name))?;
             self.sync_folder()?;
         }
         Ok(())

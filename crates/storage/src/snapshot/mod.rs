@@ -19,9 +19,10 @@ use std::{fmt, io};
 
 pub use format::VERSION;
 use format::{HEADER_BYTES, Kind};
+pub(crate) use read::SnapshotLayout;
 pub use read::{read, read_chunk};
 
-use crate::disk::{Disk, File};
+use crate::disk::{Disk, File, remove_if_present};
 use crate::error::Failure;
 
 const PREFIX: &str = "snap-";
@@ -165,6 +166,10 @@ impl<D: Disk> Snapshots<D> {
         self.finished.iter().map(|(partition, order)| Finished { partition: *partition, order: *order })
     }
 
+    pub(crate) fn length(&self, finished: Finished) -> u64 {
+        self.lengths[&finished.partition]
+    }
+
     /// The size of the finished files.
     pub fn bytes(&self) -> u64 {
         self.lengths.values().sum()
@@ -216,8 +221,7 @@ impl<D: Disk> Snapshots<D> {
         self.sync_folder().map_err(SnapshotError::Failed)?;
         if let Some(older) = self.finished.insert(partition, order) {
             let name = finished_name(Finished { partition, order: older });
-            self.disk
-                .remove(&name)
+            remove_if_present(&self.disk, &name)
                 .map_err(Failure::during("remove", &name))
                 .map_err(SnapshotError::Failed)?;
         }
@@ -242,7 +246,7 @@ impl<D: Disk> Snapshots<D> {
         if let Some(order) = self.finished.remove(&partition) {
             self.lengths.remove(&partition);
             let name = finished_name(Finished { partition, order });
-            self.disk.remove(&name).map_err(Failure::during("remove", &name))?;
+            remove_if_present(&self.disk, &name).map_err(Failure::during("remove", &name))?;
             self.sync_folder()?;
         }
         Ok(())

@@ -6,6 +6,7 @@ use super::format::{self, FOOTER_BYTES, FRAME_BYTES, HEADER_BYTES, HeaderError, 
 use super::{Finished, finished_name};
 use crate::disk::{Disk, File, read_exact_at};
 use crate::error::{Damage, Failure, OpenError};
+use crate::verify::{HEAD_BYTES, Layout, Part};
 
 /// Calls `load` for each validated chunk in order, and returns the snapshot's number and metadata. Only `Ok`
 /// shows that the snapshot is complete. A chunk that `load` rejects counts as corruption.
@@ -109,5 +110,37 @@ pub fn read_chunk<D: Disk>(
     match format::is_intact(seed, &head, &content) {
         true => Ok(Some((content.into(), after + frame.length))),
         false => Err(damage(offset, "the checksum of a chunk does not match")),
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct SnapshotLayout {
+    finished: Finished,
+    seed: u32,
+    total: crc32fast::Hasher,
+}
+
+impl SnapshotLayout {
+    pub fn new(finished: Finished) -> SnapshotLayout {
+        SnapshotLayout { finished, seed: 0, total: crc32fast::Hasher::new() }
+    }
+}
+
+impl Layout for SnapshotLayout {
+    fn part(&mut self, offset: u64, head: &[u8; HEAD_BYTES]) -> Result<Part, &'static str> {
+        if offset == 0 {
+            (_, self.seed) = format::decode_header(head, self.finished.partition)
+                .map_err(|_| "the header is not valid")?;
+            return Ok(Part::header(HEADER_BYTES));
+        }
+        let (head, content) = head.split_first_chunk().expect("a frame's header is shorter");
+        let frame = format::decode_frame(head);
+        let footer = format::encode_footer(self.finished.order, self.total.clone().finalize());
+        if frame.kind != Kind::Chunk as u32 && !content.starts_with(&footer) {
+            return Err("the footer does not match the preceding chunks");
+        }
+        self.total.update(&frame.crc.to_le_bytes());
+        let length = frame.length.saturating_add(FRAME_BYTES as u64);
+        Ok(Part { length, summed: 4..length, seed: self.seed, crc: frame.crc })
     }
 }

@@ -79,7 +79,7 @@ fn batches_and_snapshots_are_recovered() {
     write(&mut journal, 3, vec![Write::Trim { partition: P, index: 2 }]);
     journal.sync().unwrap();
     disk.crash(1);
-    let (journal, found) = open(&disk);
+    let (mut journal, found) = open(&disk);
     assert_eq!(found.len(), 1);
     assert_eq!((found[0].partition, found[0].log_start, meta(&found[0])), (P, 2, Some(&b"up to 2"[..])));
     assert_eq!(found[0].state.as_deref(), Some(&b"s"[..]));

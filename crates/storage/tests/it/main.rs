@@ -5,3 +5,4 @@ mod damage;
 mod fixtures;
 mod journal;
 mod log;
+mod scrub;

@@ -85,6 +85,7 @@ impl World {
             min_segment_bytes: 4096 << random.below(2),
             rewrite_segments: 2 + random.below(4) as usize,
             maintain_bytes: 512 << random.below(6),
+            repairs: false,
         };
         let candidates = VecDeque::from([Model::new()]);
         let disk = MemoryDisk::new();

@@ -86,6 +86,7 @@ impl World {
             min_segment_bytes: 4096 << random.below(2),
             rewrite_segments: 2 + random.below(4) as usize,
             maintain_bytes: 512 << random.below(6),
+            repairs: false,
         };
         let candidates = VecDeque::from([Model::default()]);
         World { random, disk: MemoryDisk::new(), options, candidates, coverage: Coverage::default() }

@@ -9,6 +9,8 @@
 //! A forgotten partition's snapshot is removed after the `Forget` record is durable and before anything else
 //! is written for the partition. Recovery therefore never mixes two incarnations of a partition.
 
+mod repair;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -18,6 +20,7 @@ use consort_core::{
     SnapshotWrite, Write,
 };
 
+pub use self::repair::Needs;
 use crate::disk::Disk;
 use crate::error::{AppendError, Damage, Failure, OpenError, ReadError};
 pub use crate::log::Options;
@@ -43,6 +46,7 @@ pub struct Journal<D: Disk> {
     last_prepared: u64,
     /// Number of a batch that was cut short by a full disk, and how many of its records were written.
     partial_batch: (u64, usize),
+    repair: repair::State,
 }
 
 impl<D: Disk> Journal<D> {
@@ -85,7 +89,9 @@ impl<D: Disk> Journal<D> {
             );
             return Err(Damage::new(format!("snap-{partition:08x}"), 0, reason).into());
         }
+        let mut repair = repair::State::default();
         for (partition, entries) in lost::read_all(&disk)? {
+            repair.on_lost_replaced(partition, &entries);
             let empty_partition = || Recovered::empty(PartitionId(partition));
             found.entry(partition).or_insert_with(empty_partition).lost.extend(entries);
         }
@@ -98,6 +104,7 @@ impl<D: Disk> Journal<D> {
             last_batch: 0,
             last_prepared: 0,
             partial_batch: (0, 0),
+            repair,
         };
         Ok((journal, found.into_values().collect()))
     }
@@ -128,9 +135,11 @@ impl<D: Disk> Journal<D> {
                         self.log.release_spares(true).map_err(AppendError::Failed)?;
                     }
                     stored?;
+                    self.repair.on_lost_replaced(partition.0, entries);
                 }
                 Write::Forget { partition } if !stores_lost(&batch.writes[index..], *partition) => {
                     lost::remove(&self.disk, partition.0).map_err(AppendError::Failed)?;
+                    self.repair.on_lost_replaced(partition.0, &[]);
                 }
                 _ => {}
             }
@@ -239,6 +248,7 @@ impl<D: Disk> Journal<D> {
         self.log.flush()?;
         for partition in std::mem::take(&mut self.forgetting) {
             self.snapshots.remove(partition)?;
+            self.repair.on_snapshot_replaced(partition);
             self.forgotten.insert(partition);
         }
         self.log.release()?;
@@ -246,15 +256,15 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Reads `from..=to` until the payloads reach `max_bytes`: at least one entry, unless they are no longer
-    /// in the log. All errors are fatal.
+    /// in the log or await repair. All errors are fatal.
     pub fn fetch(
-        &self,
+        &mut self,
         partition: PartitionId,
         from: u64,
         to: u64,
         max_bytes: usize,
     ) -> Result<Vec<consort_core::Entry>, ReadError> {
-        let entries = self.log.read(partition.0, from, to, max_bytes)?;
+        let entries = self.log.read_intact(partition.0, from, to, max_bytes)?;
         entries.into_iter().map(|entry| raft_entry(partition.0, entry).map_err(ReadError::from)).collect()
     }
 
@@ -292,12 +302,11 @@ impl<D: Disk> Journal<D> {
             ),
             SnapshotWrite::Finish { partition, snapshot, sequence, meta } => {
                 self.revive(partition.0)?;
-                (
-                    partition,
-                    snapshot,
-                    sequence,
-                    self.snapshots.finish(partition.0, snapshot, sequence, &meta)?,
-                )
+                let is_finished = self.snapshots.finish(partition.0, snapshot, sequence, &meta)?;
+                if is_finished {
+                    self.repair.on_snapshot_replaced(partition.0);
+                }
+                (partition, snapshot, sequence, is_finished)
             }
             SnapshotWrite::Abort { partition, snapshot } => {
                 self.snapshots.abort(partition.0, snapshot);
@@ -306,6 +315,7 @@ impl<D: Disk> Journal<D> {
             SnapshotWrite::Discard { partition } => {
                 self.snapshots.abort_all(partition.0);
                 self.snapshots.remove(partition.0).map_err(SnapshotError::Failed)?;
+                self.repair.on_snapshot_replaced(partition.0);
                 return Ok(None);
             }
         };
