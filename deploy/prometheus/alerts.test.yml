@@ -285,6 +285,40 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'consort_damaged_files{job="consort",instance="n1"}'
+        values: 1x60
+      - series: 'consort_damaged_files{job="consort-ok",instance="n1"}'
+        values: 0x38 1x2 0x20
+    alert_rule_test:
+      - eval_time: 30s
+        alertname: ConsortFileDamaged
+      - eval_time: 40m
+        alertname: ConsortFileDamaged
+        exp_alerts:
+          - exp_labels: {severity: critical, job: consort, instance: n1}
+            exp_annotations:
+              summary: "n1 has a damaged file that it has not repaired."
+              runbook: docs/runbook.md#consortfiledamaged
+
+  - interval: 1m
+    input_series:
+      - series: 'consort_repaired_files_total{job="consort",instance="n1"}'
+        values: 0x20 1x40
+      - series: 'consort_repaired_files_total{job="consort-ok",instance="n1"}'
+        values: 3x60
+    alert_rule_test:
+      - eval_time: 30s
+        alertname: ConsortFileRepaired
+      - eval_time: 40m
+        alertname: ConsortFileRepaired
+        exp_alerts:
+          - exp_labels: {severity: warning, job: consort, instance: n1}
+            exp_annotations:
+              summary: "n1 has repaired a damaged file. Its disk may be failing."
+              runbook: docs/runbook.md#consortfilerepaired
+
+  - interval: 1m
+    input_series:
       - series: 'consort_memory_used_bytes{job="consort",instance="n1"}'
         values: 95x60
       - series: 'consort_memory_limit_bytes{job="consort",instance="n1"}'

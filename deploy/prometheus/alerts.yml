@@ -140,6 +140,23 @@ groups:
           summary: "The disk of {{ $labels.instance }} is full."
           runbook: docs/runbook.md#consortdiskfull
 
+      - alert: ConsortFileDamaged
+        expr: consort_damaged_files > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has a damaged file that it has not repaired."
+          runbook: docs/runbook.md#consortfiledamaged
+
+      - alert: ConsortFileRepaired
+        expr: increase(consort_repaired_files_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has repaired a damaged file. Its disk may be failing."
+          runbook: docs/runbook.md#consortfilerepaired
+
       - alert: ConsortMemoryNearLimit
         expr: |
           consort_memory_used_bytes / (consort_memory_limit_bytes > 0) > 0.9

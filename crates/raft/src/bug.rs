@@ -192,6 +192,12 @@ consort_core::enum_with_all! {
         LoadRefusedForever,
         /// A forward that arrives out of order gets no reply.
         OvertakenForwardDropped,
+        /// The repair of a damaged segment logs the terms again, but not the votes.
+        RepairForgetsVote,
+        /// Damaged entries are trimmed before the snapshot that replaces them is durable.
+        RepairFreesSegmentEarly,
+        /// A node that finds damage at startup is rebuilt whether or not its groups have other copies.
+        DamagedCopiesAllDiscarded,
         /// A run of a copied folder is taken for the original's run of the same number.
         RunsComparedByNumber,
         /// A copied folder counts its own later writes towards the position that its peers have seen.

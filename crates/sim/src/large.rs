@@ -268,6 +268,7 @@ impl LargeCluster {
             Output::Snapshot(_)
             | Output::ReadSnapshot { .. }
             | Output::Reclaim { .. }
+            | Output::Restore { .. }
             | Output::Reply { .. } => {}
             Output::Event(Event::Catalogue(catalogue, _)) => {
                 self.counts.catalogue_loads += 1;

@@ -84,6 +84,14 @@ impl Footprint {
         (self.is_requested, self.is_reclaimed) = (true, false);
     }
 
+    /// After a snapshot has found the disk full, each call counts as an interval of the pause instead.
+    pub fn request_repair(&mut self) {
+        match &mut self.pause {
+            Some((intervals @ 1.., _)) => *intervals -= 1,
+            _ => self.request(),
+        }
+    }
+
     /// A request lapses if the replica cannot begin a snapshot at once.
     pub fn take_request(&mut self) -> bool {
         std::mem::take(&mut self.is_requested)

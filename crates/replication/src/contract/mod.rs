@@ -3,8 +3,8 @@
 //! ```text
 //! Input  : Request | Message | Persisted | Written | Fetched | SnapshotWritten | SnapshotFailed
 //!        | Disk | Reclaim | Memory | PeerLost | Placement | AppliedEpoch | RebuildWithdrawn | Wake
-//!        | ShortenLogs | SnapshotRead | Busy | Distances
-//! Output : Send | Persist | Fetch | Snapshot | ReadSnapshot | Reclaim | Reply | Event
+//!        | ShortenLogs | SnapshotRead | Busy | Distances | Damaged
+//! Output : Send | Persist | Fetch | Snapshot | ReadSnapshot | Reclaim | Restore | Reply | Event
 //! ```
 //!
 //! The worker calls [`Shard::step`](crate::Shard::step) for each available input and then
@@ -62,7 +62,7 @@ pub enum Input {
         number: u64,
     },
     /// The response to [`Output::Fetch`]: as many consecutive entries as fit, starting at `from`. There is at
-    /// least one unless they are no longer in the log.
+    /// least one unless they are no longer in the log, or damaged.
     Fetched {
         partition: PartitionId,
         from: u64,
@@ -90,6 +90,14 @@ pub enum Input {
     /// with `on_demand` to have every replica take a snapshot.
     Reclaim {
         on_demand: bool,
+    },
+    /// Stored data is damaged, and must be written again from memory. The worker repeats this at intervals
+    /// until it has been. `entries` has the ascending indexes of the unreadable entries in `segment`.
+    Damaged {
+        snapshots: Vec<PartitionId>,
+        lost_writes: Vec<PartitionId>,
+        entries: Vec<(PartitionId, Vec<u64>)>,
+        segment: u32,
     },
     /// A restart would need too much memory for the logs: takes snapshots that replace this much of them.
     ShortenLogs {
@@ -152,6 +160,12 @@ pub enum Output {
     Reclaim {
         on_demand: bool,
         is_complete: bool,
+    },
+    /// Copies of entries that [`Input::Damaged`] has named. Unlike appended entries, they truncate nothing.
+    Restore {
+        partition: PartitionId,
+        segment: u32,
+        entries: Vec<Entry>,
     },
     /// Answers a request. If it asked for one, `position` is the resulting session position and its group.
     Reply {

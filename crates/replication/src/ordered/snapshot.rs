@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use consort_core::{Now, PartitionId, SnapshotWrite, planted};
+use consort_core::{Entry, Now, PartitionId, SnapshotWrite, planted};
 use consort_data::table::{EntrySlices, position_of};
 use consort_data::{Cursor, Mutation, Table};
 use consort_raft::group::Group;
@@ -362,20 +362,42 @@ impl Replica {
         let min_bytes =
             if is_degraded { self.options.snapshot_log_bytes } else { Footprint::min_bytes(&self.options) };
         let mut is_due = self.snapshots.footprint.check(self.state.table().bytes(), min_bytes) || on_demand;
-        if self.snapshots.is_untrimmed
-            && !self.is_needed_by_children()
-            && self.needed_for_split() >= self.raft.log_start()
-        {
-            self.snapshots.is_untrimmed = false;
-            self.raft.repeat_trim();
-            is_due = true;
-        }
+        is_due |= self.repeat_trim();
         // Without a stable entry there is nothing to trim.
         is_due &= self.state.applied().min(self.raft.stable()) > 0;
         if is_due {
             self.snapshots.footprint.request();
         }
         is_due
+    }
+
+    /// Returns true if it trimmed entries that the recovered snapshot covers.
+    fn repeat_trim(&mut self) -> bool {
+        let is_due = self.snapshots.is_untrimmed
+            && !self.is_needed_by_children()
+            && self.needed_for_split() >= self.raft.log_start();
+        if is_due {
+            self.snapshots.is_untrimmed = false;
+            self.raft.repeat_trim();
+        }
+        is_due
+    }
+
+    /// Beyond the durable index, the disk may still hold a former leader's entries.
+    pub fn durable_entry(&self, index: u64) -> Option<Entry> {
+        self.raft.entry_at(index).filter(|_| index <= self.raft.durable_index()).cloned()
+    }
+
+    /// Trims the log as far as it may. Returns true if a new snapshot would be the first to cover `index`.
+    pub fn trim_damaged(&mut self, index: u64) -> bool {
+        self.repeat_trim();
+        self.compact();
+        let covered = self.snapshots.durable_index.max(self.raft.log_start());
+        let needs_snapshot = covered < index && index <= self.state.applied().min(self.raft.stable());
+        if needs_snapshot && planted!(self.options.raft, Bug::RepairFreesSegmentEarly) {
+            self.raft.compact(index);
+        }
+        needs_snapshot
     }
 
     pub(crate) fn footprint(&mut self) -> &mut Footprint {

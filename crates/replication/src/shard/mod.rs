@@ -12,6 +12,7 @@ mod clock;
 mod commit_delay;
 mod condition;
 mod controller;
+mod damage;
 mod distances;
 mod finish;
 mod fitness;
@@ -195,6 +196,9 @@ impl Shard {
             }
             Input::Memory(usage) => self.on_memory(usage, now),
             Input::Reclaim { on_demand } => self.on_reclaim(on_demand),
+            Input::Damaged { snapshots, lost_writes, entries, segment } => {
+                self.on_damaged(snapshots, lost_writes, entries, segment);
+            }
             Input::ShortenLogs { bytes } => self.shorten_logs(bytes),
             Input::SnapshotRead { partition, snapshot, bytes, next } => {
                 self.with_ordered(partition, |replica, outbox| {

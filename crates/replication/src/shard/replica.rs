@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consort_core::{CATALOGUE, NodeId, Now, PartitionId, PersistToken};
+use consort_core::{CATALOGUE, Entry, NodeId, Now, PartitionId, PersistToken};
 use consort_raft::Deferral;
 
 use super::Shard;
@@ -112,6 +112,25 @@ impl Replica {
             Replica::Ordered(replica) => replica.snapshot_progress(),
             Replica::Merged(replica) => replica.snapshot_progress(),
             Replica::Hints(_) => None,
+        }
+    }
+
+    /// A replacement for the entry that the disk holds at `index`, if memory has one.
+    pub fn durable_entry(&self, index: u64) -> Option<Entry> {
+        match self {
+            Replica::Ordered(replica) => replica.durable_entry(index),
+            Replica::Merged(_) => None,
+            Replica::Hints(hints) => hints.durable_entry(index),
+        }
+    }
+
+    /// Trims a damaged entry from the log as soon as that is safe. Returns true if that takes a snapshot.
+    pub fn trim_damaged(&mut self, index: u64) -> bool {
+        match self {
+            Replica::Ordered(replica) => replica.trim_damaged(index),
+            // A snapshot also holds the writes that no other replica has.
+            Replica::Merged(_) => true,
+            Replica::Hints(_) => false,
         }
     }
 

@@ -468,7 +468,7 @@ impl Cluster {
                 let bytes = node.disk.snapshots[&partition].2[offset as usize].clone();
                 node.inputs.push_back(Input::SnapshotRead { partition, snapshot, bytes, next: offset + 1 });
             }
-            Output::Reclaim { .. } => {}
+            Output::Reclaim { .. } | Output::Restore { .. } => {}
             Output::Event(event) => self.events.push((id, event)),
         }
     }

@@ -7,6 +7,7 @@ pub mod clock;
 pub mod denial;
 pub mod disposer;
 pub mod fd_limit;
+pub mod file_copies;
 pub mod log;
 pub mod planted;
 pub mod polled;

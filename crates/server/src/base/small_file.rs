@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use crate::base::file_copies;
+
 /// Keeps the file and its folder open, so that a write never depends on opening something.
 #[derive(Debug)]
 pub struct SmallFile {
@@ -38,14 +40,14 @@ impl SmallFile {
     pub fn write(&mut self, text: &str) -> Result<(), String> {
         consort_storage::fault::before_sync();
         let bytes = padded(text, self.length);
-        let written = match replace(&self.path, &bytes) {
+        let write = || match replace(&self.path, &bytes) {
             Ok(file) => {
                 self.file = file;
                 self.folder.sync_all()
             }
             Err(_) => self.file.write_all_at(&bytes, 0).and_then(|()| self.file.sync_all()),
         };
-        written.map_err(|error| cannot_write(&self.path, &error))
+        file_copies::write(&self.path, &bytes, write).map_err(|error| cannot_write(&self.path, &error))
     }
 }
 

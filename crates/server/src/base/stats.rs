@@ -64,6 +64,11 @@ pub struct Stats {
     pub disk_bytes: Counter,
     /// Logs waiting for disk space (a gauge; each worker has one log).
     pub full_logs: Counter,
+    pub scrub_passes: Counter,
+    pub scrubbed_bytes: Counter,
+    /// Damaged files that await repair (a gauge).
+    pub damaged_files: Counter,
+    pub repaired_files: Counter,
     /// 1 while this node serves from its catalogue checkpoint because no catalogue majority is reachable.
     pub serving_from_checkpoint: Counter,
     /// Slow reads that were also sent to a second replica.

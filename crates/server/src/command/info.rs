@@ -403,6 +403,10 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("disk_full", u64::from(stats.full_logs.get() != 0));
     lines.add("fitness", state.unfit().get(&state.myself).map_or("fit", |cause| cause.name()));
     lines.add("indirect_links", state.indirect_routes().count());
+    lines.add("scrub_passes", stats.scrub_passes.get());
+    lines.add("scrubbed_bytes", stats.scrubbed_bytes.get());
+    lines.add("damaged_files", stats.damaged_files.get());
+    lines.add("repaired_files", stats.repaired_files.get());
     let last_backup = context.saves.last(state);
     lines.add("backup_last_time_seconds", last_backup.time_ms / 1000);
     lines.add("backup_last_failed", u8::from(last_backup.has_failed));

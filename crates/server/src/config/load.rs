@@ -126,7 +126,12 @@ fn defaults() -> Config {
             commit_delay: consort_replication::contract::options::Options::COMMIT_DELAY,
             ship_interval: consort_replication::contract::options::Options::SHIP_INTERVAL,
         },
-        storage: Storage { snapshot_log_bytes: 64 << 20, segment_bytes: 64 << 20 },
+        storage: Storage {
+            snapshot_log_bytes: 64 << 20,
+            segment_bytes: 64 << 20,
+            scrub_interval: Duration::from_secs(10),
+            scrub_bytes_per_second: 4 << 20,
+        },
         tokens: Tokens { retention: Duration::from_secs(600), limit: 100_000 },
         hints: Hints { bytes: 64 << 20, window: Duration::from_secs(3 * 3600) },
         membership: Membership {

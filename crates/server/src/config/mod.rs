@@ -265,6 +265,9 @@ pub struct Storage {
     /// A partition takes a snapshot when its log exceeds this size.
     pub snapshot_log_bytes: u64,
     pub segment_bytes: u64,
+    /// Zero turns scrubbing off.
+    pub scrub_interval: Duration,
+    pub scrub_bytes_per_second: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -27,7 +27,7 @@ use crate::datadir::identity::hexadecimal;
 const FILE_BYTES: usize = 256;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Position {
+pub(super) struct Position {
     #[serde(with = "hexadecimal")]
     epoch: u64,
     /// The index of the log entry that produced this epoch.

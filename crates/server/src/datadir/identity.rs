@@ -22,7 +22,7 @@ use consort_core::NodeId;
 use consort_replication::Version;
 use serde::{Deserialize, Serialize};
 
-use crate::base::random;
+use crate::base::{file_copies, random};
 use crate::config::{Address, Config, NodeConfig};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -112,13 +112,16 @@ impl Identity {
     }
 
     fn read(path: PathBuf) -> Result<Option<Identity>, String> {
+        let damaged = |error: &dyn std::fmt::Display| {
+            format!("{} is damaged or incomplete, which --rebuild repairs: {error}", path.display())
+        };
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(damaged(&error)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
         };
-        let identity: Identity = toml::from_str(&text)
-            .map_err(|error| format!("{} is damaged or incomplete: {error}", path.display()))?;
+        let identity: Identity = toml::from_str(&text).map_err(|error| damaged(&error))?;
         let (oldest, newest) = (layout_version(Version::OLDEST), layout_version(Version::NEWEST));
         if !(oldest..=newest).contains(&identity.version) {
             return Err(format!(
@@ -266,7 +269,8 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
         let folder = path.parent().unwrap_or(Path::new("."));
         fs::File::open(folder)?.sync_all()
     };
-    write().map_err(|error| format!("cannot write {}: {error}", path.display()))
+    file_copies::write(path, bytes, write)
+        .map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
 /// Like [`replace_file`], for a text padded to a fixed `length` of less than a sector. If no temporary file
@@ -279,7 +283,7 @@ pub fn replace_in_place(path: &Path, text: &str, length: usize) -> Result<(), St
             file.write_all(text.as_bytes())?;
             file.sync_all()
         };
-        overwrite().map_err(|_| reason)
+        file_copies::write(path, text.as_bytes(), overwrite).map_err(|_| reason)
     })
 }
 

@@ -1,6 +1,7 @@
 //! The node's data folder: its identity and the small files beside the logs.
 
 pub mod catalogue_checkpoint;
+pub mod damage;
 pub mod first_start;
 pub mod format;
 pub mod identity;

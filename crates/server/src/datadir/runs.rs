@@ -7,13 +7,14 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
 use consort_replication::model::runs::{History, KEPT_RUNS, Seen};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::base::file_copies;
 use crate::datadir::identity::replace_file;
 
 const RUNS: &str = "runs";
@@ -39,9 +40,14 @@ pub fn begin(data: &Path, incarnation: u64, ends: Vec<u64>) -> Result<History, S
     }
     let run = history.next(incarnation, ends);
     let write = || {
+        let (slot, offset) = (slot(&run, RUN_BYTES), (run.number % KEPT_RUNS) as usize * RUN_BYTES);
+        let mut bytes = fs::read(&path)?;
+        bytes.resize(bytes.len().max(offset + RUN_BYTES), 0);
+        bytes[offset..offset + RUN_BYTES].copy_from_slice(&slot);
         let file = File::options().write(true).open(&path)?;
-        file.write_all_at(&slot(&run, RUN_BYTES), run.number % KEPT_RUNS * RUN_BYTES as u64)?;
-        file.sync_data()
+        file_copies::write(&path, &bytes, || {
+            file.write_all_at(&slot, offset as u64).and_then(|()| file.sync_data())
+        })
     };
     write().map_err(|error| format!("cannot write {}: {error}", path.display()))?;
     history.insert(run);
@@ -68,6 +74,18 @@ pub fn open_seen(data: &Path) -> io::Result<File> {
     let file = File::options().write(true).create(true).truncate(false).open(data.join(SEEN))?;
     File::open(data)?.sync_all()?;
     Ok(file)
+}
+
+/// Does not sync.
+pub fn write_seen(data: &Path, file: &File, bytes: &[u8]) -> io::Result<()> {
+    file_copies::write(&data.join(SEEN), bytes, || {
+        // The file was deleted, and scrubbing may have created another.
+        let reopened = (file.metadata()?.nlink() == 0).then(|| open_seen(data)).transpose()?;
+        let file = reopened.as_ref().unwrap_or(file);
+        file.write_all_at(bytes, 0)?;
+        let length = bytes.len() as u64;
+        if file.metadata()?.len() > length { file.set_len(length) } else { Ok(()) }
+    })
 }
 
 fn slot(value: &impl Serialize, length: usize) -> Vec<u8> {

@@ -104,7 +104,7 @@ pub fn is_unused(folder: &Path) -> Result<bool, String> {
     }
 }
 
-fn path(folder: &Path) -> PathBuf {
+pub fn path(folder: &Path) -> PathBuf {
     folder.join(NAMES[0])
 }
 

@@ -28,7 +28,7 @@ const TMPFS_DIR: &str = "/dev/shm";
 const FILE_BYTES: usize = 256;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct BootRecord {
+pub(super) struct BootRecord {
     /// The boot id of the current or last run. Empty if that run's writes cannot be trusted.
     boot: String,
     /// Whether the node shut down cleanly, with everything synced.

@@ -9,7 +9,9 @@ mod auto;
 mod http;
 mod metrics;
 mod rebuild;
+mod restart;
 mod runs;
+mod scrub;
 mod secrets;
 mod startup;
 mod tasks;
@@ -64,7 +66,7 @@ impl Node {
 /// the requests in flight. Needs a tokio runtime with I/O and time enabled, and also starts threads of its
 /// own. `on_ready` is called once all ports are open.
 ///
-/// With `auto`, a node whose peers reject its data folder executes the process's command line again.
+/// With `auto`, a node whose data folder is damaged or rejected executes the process's command line again.
 pub async fn run(
     config: Config,
     start: StartMode,
@@ -92,7 +94,13 @@ pub async fn run(
     };
     let node = Arc::new(Shared::new(config, opened));
     node.context.saves.writer.get_or_init(|| backup_writer);
-    let mut workers = Workers::start(&node).await.map_err(Failure)?;
+    let started = Workers::start(&node).await;
+    // A folder that has just been rebuilt is not rebuilt again.
+    if let Some(damage) = node.damage_at_start.get().filter(|_| restarts && restart::damage().is_none()) {
+        restart::execute(Some(damage));
+    }
+    let mut workers = started.map_err(Failure)?;
+    let scrubber = scrub::start(&node, workers.logs()).map_err(Failure)?;
     let recorder = runs::Recorder::start(&node).map_err(Failure)?;
     early_admin.into_iter().for_each(http::AdminServer::stop);
     http::start(&node.context).map_err(Failure)?;
@@ -123,7 +131,7 @@ pub async fn run(
             return Err(Failure(reason));
         }
     }
-    drop((clients, peers));
+    drop((clients, peers, scrubber));
     workers.stop().await.map_err(Failure)?;
     if let Err(reason) = recorder.flush() {
         tracing::warn!(reason, "outdated data folders may go undetected");

@@ -3,9 +3,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::os::unix::process::CommandExt;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -92,7 +89,9 @@ impl Recorder {
         if !bytes.is_empty() && self.seen_file.get().is_none() {
             let _ = self.seen_file.set(runs::open_seen(&self.node.context.config.data)?);
         }
-        self.seen_file.get().map_or(Ok(()), |file| file.write_all_at(&bytes, 0))?;
+        self.seen_file
+            .get()
+            .map_or(Ok(()), |file| runs::write_seen(&self.node.context.config.data, file, &bytes))?;
         Ok(bytes.len())
     }
 
@@ -120,9 +119,6 @@ pub fn on_failure(node: &Shared, restarts: bool) {
     if let Err(error) = verdict::record(&node.context.config.data, found) {
         tracing::warn!(%error, "cannot record that this data folder was rejected");
     } else if restarts {
-        tracing::warn!("--auto: restarting this process");
-        let restart = |program| Command::new(program).args(std::env::args_os().skip(1)).exec();
-        let error = std::env::current_exe().map_or_else(|error| error, restart);
-        tracing::warn!(%error, "cannot restart this process; start the node again");
+        super::restart::execute(None);
     }
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use consort_core::NodeId;
+use consort_replication::Version;
 use consort_replication::model::runs::Verdict;
 use consort_storage::FolderLock;
 
@@ -13,10 +14,10 @@ use crate::datadir::identity::{Identity, StartMode};
 use crate::datadir::recovery::{OpenError, RecoveryFile};
 use crate::datadir::roster::Roster;
 use crate::datadir::{
-    DataFolder, format, rebuild, removal, reshard, shard_marker, unclean_shutdown, verdict,
+    DataFolder, damage, format, rebuild, removal, reshard, shard_marker, unclean_shutdown, verdict,
 };
-use crate::node::auto;
 use crate::node::waiting::Waiting;
+use crate::node::{auto, restart};
 use crate::peer::handshake::Rebuilds;
 use crate::peer::{join, probe};
 
@@ -39,17 +40,28 @@ pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Resul
     };
     let found = Identity::load(folder).or_else(|reason| ignore_if_rebuilding(reason).map(|()| None))?;
     let found = found.map(|found| reshard::resume(folder, found)).transpose()?;
-    let roster = Roster::load(folder)
-        .or_else(|reason| ignore_if_rebuilding(reason).map(|()| Roster::empty(folder)))?;
+    let may_repair = is_auto && !has_force_flag && verdict::load(folder).is_none();
+    let damage = found
+        .as_ref()
+        .filter(|found| may_repair && !found.rebuilding)
+        .and_then(|found| restart::damage().or_else(|| damage::find(config, found)));
+    let roster = match Roster::load(folder) {
+        Err(_) if damage.is_some() => Roster::empty(folder),
+        loaded => loaded.or_else(|reason| ignore_if_rebuilding(reason).map(|()| Roster::empty(folder)))?,
+    };
     let finished = found.as_ref().is_some_and(|found| !found.rebuilding);
     let is_outdated = is_auto && !has_force_flag && verdict::load(folder) == Some(Verdict::Outdated);
-    let is_new = !finished || is_outdated || matches!(start, StartMode::Rebuild(_));
+    let is_new = !finished || is_outdated || damage.is_some() || matches!(start, StartMode::Rebuild(_));
     let identity = match (found, start) {
         (found, StartMode::Rebuild(seed)) => {
             join::join_cluster(config, &roster, found, seed, Rebuilds::Kept).await?
         }
         (Some(found), start) if finished && is_outdated => {
             replace_outdated(config, &roster, found, start, waiting).await
+        }
+        (Some(found), start) if damage.is_some() => {
+            found.check(config)?;
+            replace_damaged(config, &roster, found, start, waiting, &damage.unwrap_or_default()).await
         }
         (Some(found), _) if finished => {
             found.check(config)?;
@@ -109,7 +121,6 @@ pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Resul
     Ok(DataFolder { identity, roster, founding, losses, checkpoint, recovery, pending_rebuild, lock })
 }
 
-/// Rebuilds the node once that loses nothing.
 async fn replace_outdated(
     config: &Config,
     roster: &Roster,
@@ -117,18 +128,51 @@ async fn replace_outdated(
     start: StartMode,
     waiting: &Waiting,
 ) -> Identity {
-    let seed = if let StartMode::Join(seed) = start { Some(seed) } else { None };
-    let kind = Rebuilds::Outdated { node: found.node };
     waiting.set("for the cluster to admit this node in place of its outdated data folder");
-    match join::join_cluster(config, roster, Some(found), seed, kind).await {
-        Ok(identity) => {
-            waiting.clear();
-            identity
-        }
+    match replace(config, roster, found, start, waiting).await {
+        Ok(identity) => identity,
         Err(reason) => {
             waiting.hold(&format!("for an operator: the data folder is outdated, and {reason}")).await
         }
     }
+}
+
+/// The damage may have taken votes with it, so the node cannot keep its id.
+async fn replace_damaged(
+    config: &Config,
+    roster: &Roster,
+    found: Identity,
+    start: StartMode,
+    waiting: &Waiting,
+    damage: &str,
+) -> Identity {
+    let advice = format!("Nothing has been deleted; see {}", damage::MANUAL);
+    let reason = if found.cluster_version() < Version::V3 {
+        "before cluster version 3 that takes a start with --rebuild".to_owned()
+    } else {
+        waiting.set(&format!(
+            "for the cluster to admit this node in place of its damaged data folder ({damage}). That needs \
+             enough other nodes with complete copies. {advice}"
+        ));
+        match replace(config, roster, found, start, waiting).await {
+            Ok(identity) => return identity,
+            Err(reason) => reason,
+        }
+    };
+    waiting.hold(&format!("for an operator: {damage}. The node cannot be rebuilt: {reason}. {advice}")).await
+}
+
+/// Rebuilds the node once that loses nothing.
+async fn replace(
+    config: &Config,
+    roster: &Roster,
+    found: Identity,
+    start: StartMode,
+    waiting: &Waiting,
+) -> Result<Identity, String> {
+    let seed = if let StartMode::Join(seed) = start { Some(seed) } else { None };
+    let kind = Rebuilds::Outdated { node: found.node };
+    join::join_cluster(config, roster, Some(found), seed, kind).await.inspect(|_| waiting.clear())
 }
 
 fn pending_rebuild(folder: &Path, identity: &Identity) -> Result<Option<NodeId>, String> {
@@ -161,7 +205,6 @@ mod tests {
 
     use consort_core::CATALOGUE;
     use consort_raft::HardState;
-    use consort_replication::Version;
 
     use super::*;
     use crate::config::Address;

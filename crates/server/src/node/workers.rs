@@ -80,6 +80,10 @@ impl Workers {
         Ok(workers)
     }
 
+    pub fn logs(&self) -> Vec<LogHandle> {
+        self.logs.clone()
+    }
+
     /// Tells the peers whenever a worker is busy, until it is cancelled.
     pub fn watchdog(&self) -> impl Future<Output = ()> + use<> {
         watchdog::watch(self.node.clone(), self.bus.clone(), raft_options(&self.node), self.clocks.clone())

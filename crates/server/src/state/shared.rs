@@ -1,7 +1,7 @@
 //! The state that all threads of a node share: identity, membership, placement and the stop signals.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use consort_core::{NodeId, PartitionId};
 use consort_data::events::NotificationFilter;
@@ -55,6 +55,8 @@ pub struct Shared {
     pub recovery: RecoveryFile,
     /// [`DataFolder::pending_rebuild`], as found at the start.
     pub pending_rebuild: Option<NodeId>,
+    /// The damage that has kept a worker from opening its log.
+    pub damage_at_start: OnceLock<String>,
     /// Keeps other processes out of the data folder.
     _folder: FolderLock,
     pub clock: Clock,
@@ -101,6 +103,7 @@ impl Shared {
             checkpoint,
             recovery,
             pending_rebuild,
+            damage_at_start: OnceLock::new(),
             _folder: lock,
             clock: Clock::start(),
             stop_now: AtomicBool::new(false),

@@ -286,6 +286,9 @@ impl Worker {
                     state.jobs.push(Job::ReadSnapshot { partition, snapshot, offset });
                 }
                 Output::Snapshot(write) => state.jobs.push(Job::Snapshot(write)),
+                Output::Restore { partition, segment, entries } => {
+                    state.jobs.push(Job::Restore { partition, segment, entries });
+                }
                 Output::Reclaim { on_demand, is_complete } => {
                     state.jobs.push(Job::Reclaim { on_demand, is_complete, has_begun: false });
                 }

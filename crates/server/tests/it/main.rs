@@ -55,6 +55,7 @@ mod regions;
 mod sampling;
 mod scan;
 mod scripts;
+mod scrub;
 mod secrets;
 mod sentinel;
 mod short_path;

@@ -256,6 +256,8 @@ consort_core::enum_with_all! {
         PubSub,
         /// Clients cache what they read, with `CLIENT TRACKING`.
         Tracking,
+        /// Files rot on several running nodes, which crash during the repair, in any strategy.
+        Scrub,
     }
 }
 
@@ -340,6 +342,7 @@ impl Scenario {
                 // The garbage that a replica may keep scales with this threshold.
                 scenario.snapshot_log_bytes = scenario.snapshot_log_bytes.min(1 << 20);
             }
+            Focus::Scrub => scenario = Scenario::draw_with_rot(random),
             Focus::Folders => scenario = Scenario::draw_with_copied_folders(random),
             Focus::Blocking => scenario = Scenario::draw_with_program(Program::ListQueue, random),
             Focus::Streams => scenario = Scenario::draw_with_program(Program::StreamQueue, random),

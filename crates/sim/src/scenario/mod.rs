@@ -19,6 +19,7 @@ mod partial;
 mod programs;
 mod recovery;
 mod regions;
+mod scrub;
 mod sites;
 mod text;
 
@@ -130,6 +131,9 @@ pub enum Fault {
     RestoreFolder,
     /// A second process starts on that copy.
     CloneNode,
+    /// Files of several running nodes are damaged. If `lasts` is set, each of them crashes within that time
+    /// after it has found the damage.
+    Rot,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

@@ -141,6 +141,7 @@ impl World {
             Fault::HastyRebuild => self.begin_rolling_rebuild(false),
             Fault::LyingSync => self.lie_about_syncs(number, lasts),
             Fault::BitRot => self.corrupt_disk(number, lasts),
+            Fault::Rot => self.rot_files(lasts),
             Fault::Members => self.request_change(),
             Fault::Join => self.request_join(),
             Fault::CrossSlot => self.send_cross_slot_request(),

@@ -36,6 +36,7 @@ mod regions;
 mod renames;
 mod rolling;
 mod routes;
+mod scrub;
 mod sites;
 mod stages;
 mod upgrade;
@@ -246,6 +247,7 @@ pub struct World {
     cache: cache::Cache,
     growth: growth::Growth,
     folders: folders::Folders,
+    scrub: scrub::Scrub,
     backup: backup::Backup,
     keyspace_moves: keyspace_moves::KeyspaceMoves,
     moving_clients: moving_clients::MovingClients,
@@ -332,6 +334,7 @@ impl World {
             cache: cache::Cache::new(scenario.chance),
             growth: growth::Growth::default(),
             folders: folders::Folders::default(),
+            scrub: scrub::Scrub::default(),
             backup: backup::Backup::new(scenario.chance),
             keyspace_moves: keyspace_moves::KeyspaceMoves::new(scenario.chance),
             moving_clients: moving_clients::MovingClients::new(scenario.chance),

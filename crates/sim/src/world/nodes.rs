@@ -63,6 +63,7 @@ impl World {
             segment_bytes: self.scenario.segment_bytes,
             min_segment_bytes: if self.scenario.reclaims { 4 << 10 } else { self.scenario.segment_bytes },
             maintain_bytes: self.scenario.segment_bytes / 4,
+            repairs: self.scenario.scrubs(),
             ..consort_storage::journal::Options::default()
         };
         if self.operator.is_founder(options.node) {
@@ -81,6 +82,10 @@ impl World {
             Err(_) if self.nodes[node].full_faults > 0 => {
                 self.counters.add("disk.too_full_to_start");
                 self.schedule_restart(node, 300 * MILLISECOND);
+                return Ok(());
+            }
+            Err(StoreError(text)) if self.has_rot(node) => {
+                self.on_damage_at_start(node, &text);
                 return Ok(());
             }
             Err(StoreError(text)) if self.nodes[node].corrupted => {
@@ -117,6 +122,7 @@ impl World {
 
     /// With `power_lost` the machine crashes too, losing unsynced data.
     pub(super) fn kill_node(&mut self, node: usize, power_lost: bool) {
+        self.record_unreplicated(node);
         let victim = &mut self.nodes[node];
         let seed = victim.random.next();
         let Some(process) = victim.process.take() else { return };
@@ -331,6 +337,9 @@ impl World {
                     }
                 }
                 Output::Snapshot(write) => self.on_snapshot_write(node, generation, write),
+                Output::Restore { partition, segment, entries } => {
+                    self.restore_entries(node, partition, segment, entries)
+                }
                 Output::Reclaim { on_demand, .. } => self.reclaim_journal(node, Some(on_demand)),
                 Output::Reply { id, reply, position } => {
                     self.on_probe_reply(node, id, &reply);

@@ -12,8 +12,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use consort_core::{CATALOGUE, NodeId, PartitionId};
+use consort_core::{CATALOGUE, NodeId, PartitionId, planted};
 use consort_data::crdt::VersionVector;
+use consort_raft::Bug;
 use consort_replication::catalogue::Change;
 use consort_replication::contract::Input;
 
@@ -40,7 +41,7 @@ pub(super) struct RollingRebuild {
     /// The new id in each node's `asked.toml`.
     pub asked: BTreeMap<usize, NodeId>,
     /// The ids that were requested and not admitted.
-    unadmitted: BTreeSet<NodeId>,
+    pub unadmitted: BTreeSet<NodeId>,
     /// Its version vectors when it stopped.
     held: BTreeMap<PartitionId, VersionVector>,
     /// The mutations that rebuilt nodes must hold once their copies count as complete.
@@ -74,7 +75,7 @@ impl World {
         } else if let Some(since) = self.rolling.stopped_at {
             match self.at < since + ADMISSION_TIMEOUT && self.stage == Stage::Break {
                 true if self.rolling.is_delayed => {}
-                true => self.request_admission(node),
+                true => self.request_admission(node, self.rolling.ids),
                 false => {
                     let delay =
                         if self.rolling.is_delayed { self.rolling_random().below(MAX_DELAY) } else { 0 };
@@ -89,7 +90,7 @@ impl World {
             self.stop_for_rebuild(node);
         } else if self.stage == Stage::Break && self.at + ADMISSION_TIMEOUT / 2 >= self.rolling.retry_at {
             self.counters.add("rolling.late_requests");
-            self.request_admission(node);
+            self.request_admission(node, self.rolling.ids);
         }
         Ok(())
     }
@@ -162,8 +163,8 @@ impl World {
     }
 
     /// Asks a random member, which decides from its own catalogue as the server does.
-    fn request_admission(&mut self, node: usize) {
-        let Some((old, new)) = self.rolling.ids else { return };
+    pub(super) fn request_admission(&mut self, node: usize, ids: Option<(NodeId, NodeId)>) {
+        let Some((old, new)) = ids else { return };
         let seed = self.random.index(self.nodes.len());
         let (generation, now) = (self.nodes[seed].generation, self.nodes[seed].now(self.at));
         let Some(process) = self.nodes[seed].process.as_ref().filter(|_| seed != node) else { return };
@@ -175,7 +176,9 @@ impl World {
         let catalogue_status =
             process.shard.status().into_iter().find(|status| status.partition == CATALOGUE);
         let voting = catalogue_status.and_then(|status| status.membership().cloned()).unwrap_or_default();
-        if catalogue.blocks_rebuild_of(old, &voting, &is_reachable).is_some() {
+        if catalogue.blocks_rebuild_of(old, &voting, &is_reachable).is_some()
+            && !planted!(self.scenario.raft(), Bug::DamagedCopiesAllDiscarded)
+        {
             return self.counters.add("rolling.refused");
         }
         let Some(member) = catalogue.members.get(&old).cloned() else { return };
@@ -187,7 +190,7 @@ impl World {
         self.enqueue(seed, generation, Input::Request(request));
     }
 
-    fn discard_disk(&mut self, node: usize, new: NodeId) {
+    pub(super) fn replace_disk(&mut self, node: usize, new: NodeId) {
         let old = self.nodes[node].id;
         self.log(|| format!("node {} is rebuilt as node {}", old.0, new.0));
         self.counters.add("rolling.rebuilt");
@@ -201,6 +204,10 @@ impl World {
         (rebuilt.id, rebuilt.disk) = (new, consort_storage::MemoryDisk::new());
         self.operator.format(rebuilt);
         rebuilt.outside = false;
+    }
+
+    fn discard_disk(&mut self, node: usize, new: NodeId) {
+        self.replace_disk(node, new);
         let rolling = &mut self.rolling;
         let held = std::mem::take(&mut rolling.held);
         rolling.required.extend(held.into_iter().map(|(partition, vector)| ((new, partition), vector)));

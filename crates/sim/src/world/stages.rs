@@ -25,7 +25,7 @@ pub enum Stage {
     Over,
 }
 
-const CALM: TrueTime = 3 * SECOND;
+pub(super) const CALM: TrueTime = 3 * SECOND;
 const TICK: TrueTime = 100 * MILLISECOND;
 
 impl World {
@@ -36,6 +36,7 @@ impl World {
         self.step_rolling_rebuild()?;
         self.step_recovery()?;
         self.step_reclaims();
+        self.step_scrubbing()?;
         self.store_seen();
         self.tick_program((self.at / TICK).is_multiple_of(10))?;
         if (self.at / TICK).is_multiple_of(5) {
@@ -46,6 +47,7 @@ impl World {
         let idle = self.clients.iter().all(crate::client::Client::is_idle);
         let reached = match self.stage {
             Stage::Calm if self.disaster.has_struck() => !self.disaster.is_in_progress(),
+            Stage::Calm if self.scenario.scrubs() => self.restart_all_once_repaired()?,
             Stage::Break | Stage::Calm => self.at >= self.stage_ends,
             Stage::Drain => idle && !self.program_is_running(),
             Stage::Probe | Stage::Audit => idle && self.tasks.is_empty(),
@@ -88,6 +90,7 @@ impl World {
         };
         let duration = match self.stage {
             Stage::Calm if self.disaster.has_struck() => super::recovery::RECOVERY_BOUND,
+            Stage::Calm if self.scenario.scrubs() => 2 * PROGRESS_BOUND,
             Stage::Calm => CALM,
             // Merged replicas scan 500 keys a second before they quiesce, and may have to start over.
             Stage::Rest => PROGRESS_BOUND + 4 * MILLISECOND * self.max_keys(),

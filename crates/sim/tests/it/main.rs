@@ -5,4 +5,5 @@ mod moves;
 mod planted;
 mod recovery;
 mod scenarios;
+mod scrub;
 mod seeds;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use consort_core::{CATALOGUE, NodeId, Now, PartitionId, SnapshotWrite, Time, planted};
+use consort_core::{CATALOGUE, Entry, NodeId, Now, PartitionId, SnapshotWrite, Time, planted};
 use consort_raft::HardState;
 use consort_raft::group::{Configuration, Group};
 
@@ -64,6 +64,12 @@ impl Reconciler {
     /// either, the state is empty.
     pub fn take_recovered(&mut self, partition: PartitionId) -> Recovered {
         self.dropped.remove(&partition).unwrap_or_else(|| Recovered::empty(partition))
+    }
+
+    /// The entries at these ascending indexes, of a replica that is not open.
+    pub fn recovered_entries(&self, partition: PartitionId, indexes: &[u64]) -> Vec<Entry> {
+        let entries = self.dropped.get(&partition).into_iter().flat_map(|found| found.entries.iter());
+        entries.filter(|entry| indexes.binary_search(&entry.index).is_ok()).collect()
     }
 
     /// The groups with recovered hints that have not been opened yet.

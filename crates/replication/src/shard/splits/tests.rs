@@ -99,6 +99,7 @@ impl Node {
                 | Output::Fetch { .. }
                 | Output::ReadSnapshot { .. }
                 | Output::Reclaim { .. }
+                | Output::Restore { .. }
                 | Output::Event(_) => {}
             }
         }

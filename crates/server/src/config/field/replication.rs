@@ -108,6 +108,26 @@ pub(super) const RETENTION: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "storage.scrub_interval",
+        about: "The pause between two passes of scrubbing, which rereads the data folder and repairs damaged \
+             files from memory. 0 turns scrubbing off.",
+        accepts: Accepts::Duration("a duration up to 720h, 0 for never"),
+        set: |draft, text| put(&mut draft.config.storage.scrub_interval, duration(text, 0, 720 * 3_600_000)?),
+        get: |config| quoted(&format_duration(config.storage.scrub_interval)),
+        secret: false,
+    },
+    Field {
+        path: "storage.scrub_bytes_per_second",
+        about: "The rate limit for scrubbing, for all workers together. The default checks 240MiB in a minute, \
+             and over 300GiB in a day.",
+        accepts: Accepts::Size("a size from 64KiB to 4GiB"),
+        set: |draft, text| {
+            put(&mut draft.config.storage.scrub_bytes_per_second, size(text, 64 << 10, 4 << 30)?)
+        },
+        get: |config| quoted(&format_bytes(config.storage.scrub_bytes_per_second)),
+        secret: false,
+    },
+    Field {
         path: "tokens.retention",
         about: "How long the token of an IDEMPOTENT write is retained. A later retry runs again, so this must \
              be longer than the clients' retry period.",

@@ -110,7 +110,7 @@ pub enum Rebuilds {
     /// The node is empty, and replaces the member of its name if there is one whose data has enough other
     /// copies. Sent only to a member that has answered a probe.
     IfMember,
-    /// The node has an outdated copy of the folder of the member `node`. It replaces only that member, and
+    /// The node has an outdated or damaged folder of the member `node`. It replaces only that member, and
     /// only if its data has enough other copies. Sent from cluster version 3 on.
     Outdated {
         node: u64,

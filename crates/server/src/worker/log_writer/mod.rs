@@ -2,7 +2,7 @@
 //!
 //! The log thread takes everything queued, appends all batches, syncs once and reports the number of the last
 //! batch (group commit). Between two syncs it does at most one other job (a snapshot chunk, a fetch or a
-//! step of a compaction), so that those do not delay commits for long.
+//! step of a compaction or repair), so that those do not delay commits for long.
 //!
 //! Batches with a lower [`Urgency`] are written at once and synced a little later. The worker writes relaxed
 //! batches itself when the log is free ([`LogHandle::write_now`]), which is cheaper than two thread wakeups.
@@ -25,11 +25,12 @@ use std::sync::{Arc, Condvar};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use consort_core::{Batch, PartitionId, RELAXED_SYNC, SnapshotWrite, Urgency, Write};
+use consort_core::{Batch, Entry, PartitionId, RELAXED_SYNC, SnapshotWrite, Urgency, Write};
 use consort_data::Table;
 use consort_replication::contract::recovered::{Recovered, SnapshotContent};
 use consort_storage::journal::{Journal, Options};
-use consort_storage::{AppendError, DirectWriter, Disk, OpenError, RealDisk};
+use consort_storage::scrub::{Pass, Suspect};
+use consort_storage::{AppendError, DamageEvent, DirectWriter, Disk, OpenError, RealDisk};
 
 use self::thread::{LogThread, run_or_exit};
 use crate::base::sync::Mutex;
@@ -78,6 +79,13 @@ pub enum Job {
         on_demand: bool,
         is_complete: bool,
         has_begun: bool,
+    },
+    /// Repairs damaged files. It is queued again until the rest depends on the shard.
+    Repair,
+    Restore {
+        partition: PartitionId,
+        segment: u32,
+        entries: Vec<Entry>,
     },
 }
 
@@ -171,6 +179,25 @@ impl LogHandle {
         true
     }
 
+    pub fn begin_scrub(&self) -> Pass<RealDisk> {
+        self.writer.journal.lock().begin_scrub()
+    }
+
+    pub fn confirm(&self, suspect: Suspect) {
+        self.writer.journal.lock().confirm(suspect);
+    }
+
+    /// Queues a repair if a file is damaged, and returns the events since the last call.
+    pub fn repair(&self) -> Vec<DamageEvent> {
+        let mut journal = self.writer.journal.lock();
+        let (events, is_damaged) = (journal.take_damage_events(), journal.is_damaged());
+        drop(journal);
+        if is_damaged {
+            self.push(&mut vec![Job::Repair]);
+        }
+        events
+    }
+
     /// Finishes the queued jobs and joins the thread. Fails if the thread panicked, which leaves the state of
     /// the disk unknown.
     pub fn stop(&self) -> Result<(), String> {
@@ -197,13 +224,20 @@ pub fn open(
 ) -> Result<(LogHandle, Vec<Recovered>), String> {
     let disk =
         RealDisk::open(folder).map_err(|error| format!("cannot open {}: {error}", folder.display()))?;
-    let options = Options { segment_bytes: node.context.config.storage.segment_bytes, ..Options::default() };
+    let options = Options {
+        segment_bytes: node.context.config.storage.segment_bytes,
+        repairs: true,
+        ..Options::default()
+    };
     let placement = node.first_placement.clone();
     let make_table = |partition| match placement.get(partition) {
         Some(placed) => Table::with_slots(placed.first_slot, placed.last_slot),
         None => Table::new(),
     };
     let opened = Journal::open(disk, options, |partition| SnapshotContent::Table(make_table(partition)));
+    if let Err(OpenError::Corrupt(damage)) = &opened {
+        node.damage_at_start.get_or_init(|| format!("{}/{damage}", folder.display()));
+    }
     let (journal, recovered) = opened.map_err(|error| open_error(folder, &error))?;
     node.runs.set_recovered(index, journal.recovered_sequence());
     node.runs.set_durable(index, journal.durable_sequence());

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use consort_core::{Batch, Urgency};
 use consort_replication::contract::Input;
+use consort_storage::journal::Needs;
 use consort_storage::{AppendError, Disk, File as _, SnapshotError};
 
 use super::{HOUSEKEEPING_INTERVAL, Job, RELAXED_BYTES, SharedQueue, Turn, Writer, exit_process};
@@ -214,11 +215,29 @@ impl<D: Disk> LogThread<D> {
             Some(Job::Reclaim { on_demand, is_complete, has_begun }) => {
                 return self.reclaim(on_demand, is_complete, has_begun);
             }
+            Some(Job::Repair) => self.repair(),
+            Some(Job::Restore { partition, segment, entries }) => {
+                let restored = self.writer.journal.lock().restore(partition, segment, entries);
+                return restored.unwrap_or_else(|error| self.writer.die(&error));
+            }
             Some(Job::Persist(_)) | None => None,
         };
         if let Some(input) = input {
             self.report(input);
         }
+    }
+
+    fn repair(&mut self) -> Option<Input> {
+        self.other_jobs.retain(|job| !matches!(job, Job::Repair));
+        let needs = self.writer.journal.lock().repair().unwrap_or_else(|error| self.writer.die(&error));
+        let Some(Needs { snapshots, lost_writes, entries, segment }) = needs else {
+            self.other_jobs.push_back(Job::Repair);
+            return None;
+        };
+        if self.writer.journal.lock().is_full() {
+            self.set_full(true);
+        }
+        Some(Input::Damaged { snapshots, lost_writes, entries, segment })
     }
 
     fn reclaim(&mut self, on_demand: bool, is_complete: bool, has_begun: bool) {

@@ -355,6 +355,14 @@ impl Hints {
         self.hints.push_back(Hint { index, dot, bytes, since: now.time });
     }
 
+    /// A replacement for the entry at `index`. A delivered hint is no longer in memory, and the log can have
+    /// no gap, so the oldest undelivered one takes its place. Members ignore duplicates.
+    pub fn durable_entry(&self, index: u64) -> Option<Entry> {
+        let hint = self.hints.get(self.hints.partition_point(|hint| hint.index < index))?;
+        let entry = Entry { index, term: TERM, kind: EntryKind::Normal, payload: hint.bytes.clone() };
+        (hint.index <= self.persisted).then_some(entry)
+    }
+
     pub fn persisted(&mut self, token: PersistToken) {
         self.persisted = self.persisted.max(token.0);
         while let Some((_, dot)) = self.unpersisted.pop_front_if(|(index, _)| *index <= self.persisted) {

@@ -4,6 +4,8 @@
 //! Where the journal allows it, every other batch is written directly to the file, as the server does with
 //! asynchronous kernel writes.
 
+mod scrub;
+
 use std::collections::VecDeque;
 use std::io::ErrorKind;
 
@@ -37,6 +39,7 @@ pub struct RecoverySummary {
 pub struct Store {
     journal: Journal<MemoryDisk>,
     held_back: VecDeque<Batch>,
+    scrub: Option<scrub::Scrub>,
     /// Whether the last snapshot failed for lack of space.
     snapshot_failed: bool,
     /// The file of a direct write that is not yet durable.
@@ -57,8 +60,9 @@ impl Store {
             Some(place) => Table::with_slots(place.first_slot, place.last_slot),
             None => Table::new(),
         };
-        let (journal, recovered) =
-            Journal::open(disk.clone(), options, |partition| SnapshotContent::Table(make_table(partition)))?;
+        let (journal, recovered) = Journal::open(disk.clone(), options.clone(), |partition| {
+            SnapshotContent::Table(make_table(partition))
+        })?;
         let found = RecoverySummary {
             entries: recovered.iter().map(|found| found.entries.count()).sum(),
             snapshots: recovered.iter().filter(|found| found.snapshot.is_some()).count() as u64,
@@ -68,6 +72,7 @@ impl Store {
             Store {
                 journal,
                 held_back: VecDeque::new(),
+                scrub: options.repairs.then(|| scrub::Scrub::new(options, &recovered)),
                 snapshot_failed: false,
                 direct_write: None,
                 written: 0,
@@ -81,6 +86,7 @@ impl Store {
     /// Does not sync. Holds the batch back if the disk is full.
     pub fn write(&mut self, batch: Batch) -> Result<(), StoreError> {
         self.finish_direct_write()?;
+        self.scrub.iter_mut().for_each(|scrub| scrub.on_batch(&batch));
         self.held_back.push_back(batch);
         let [batch] = self.held_back.make_contiguous() else { return self.write_held_back() };
         if batch.number.is_multiple_of(2)
@@ -165,6 +171,7 @@ impl Store {
     pub fn sync(&mut self) -> Result<(), StoreError> {
         self.finish_direct_write()?;
         self.journal.sync()?;
+        self.scrub.iter_mut().for_each(|scrub| scrub.on_sync(&self.journal));
         Ok(())
     }
 
