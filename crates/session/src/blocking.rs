@@ -106,7 +106,7 @@ async fn wait<N: Node>(
         }
         if remaining_ms == 0
             || node.is_draining()
-            || planted!(waiting, Bug::TimesOutAtRenewal) && waited >= RENEW_INTERVAL_MS
+            || (planted!(waiting, Bug::TimesOutAtRenewal) && waited >= RENEW_INTERVAL_MS)
         {
             return Reply::Done(null_reply);
         }

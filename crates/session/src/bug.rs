@@ -32,7 +32,7 @@ consort_core::enum_with_all! {
         InvalidationOvertakesReply,
         /// Keys whose changes the node cannot see are tracked like the others.
         UnobservedKeysKept,
-        /// Caches are kept when a snapshot replaces the keys, or a replica is dropped or has no leader.
+        /// Caches are kept when a snapshot replaces the keys, or their partition moves away.
         MissedChangesIgnored,
     }
 }

@@ -1,7 +1,7 @@
 //! Selects the partitions that a command without keys covers.
 //!
-//! With a scope of one node, each partition is reported by the node that `CLUSTER SLOTS` names as the primary
-//! of its first slot, so the replies of all primaries add up to the whole cluster.
+//! With a [scope](Host::scan_scope), each partition is reported by the node that `CLUSTER SLOTS` names as the
+//! primary of its first slot, so the replies of all primaries add up to the whole cluster.
 
 use std::collections::BTreeSet;
 

@@ -296,7 +296,6 @@ impl<R: Registry> Tracking<R> {
     pub fn on_event(&self, event: &Event, client_of: impl FnOnce(u64) -> u64) -> Pushes<R> {
         match event {
             Event::Changed(mutation, author) => self.changed(mutation, author.map(client_of)),
-            _ if planted!(self, Bug::MissedChangesIgnored) => Vec::new(),
             // This node may have missed changes, or may miss them from now on.
             Event::SnapshotInstalled { .. } | Event::Dropped { .. } | Event::Role { leader: None, .. } => {
                 self.invalidate_all()
@@ -312,7 +311,7 @@ impl<R: Registry> Tracking<R> {
     }
 
     fn invalidate_all(&self) -> Pushes<R> {
-        if !self.notifications.reports_changes() {
+        if !self.notifications.reports_changes() || planted!(self, Bug::MissedChangesIgnored) {
             return Vec::new();
         }
         self.invalidate_table(&mut self.table())

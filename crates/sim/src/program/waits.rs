@@ -12,15 +12,19 @@ use crate::oracle::Violation;
 use crate::task::Task;
 
 pub async fn run(io: &Io) -> Checked {
-    run_all((0..5).map(|_| Task::new(write(io))).collect()).await
+    // Writers that rarely wait let a failover pass between a write and its `WAIT`.
+    run_all([600, 600, 30, 30, 30].map(|per_mille| Task::new(write(io, per_mille))).into()).await
 }
 
-async fn write(io: &Io) -> Checked {
+async fn write(io: &Io, waits_per_mille: u32) -> Checked {
     while io.is_running() {
         let mut socket = io.connect().await;
         // The acknowledged writes on which no `WAIT` has reported yet.
         let mut keys = Vec::new();
-        while io.is_running() && io.chance(950) && write_and_wait(io, &mut socket, &mut keys).await? {}
+        while io.is_running()
+            && io.chance(990)
+            && write_and_wait(io, io.chance(waits_per_mille), &mut socket, &mut keys).await?
+        {}
         forget(io, &mut keys);
     }
     Ok(())
@@ -33,14 +37,19 @@ fn forget(io: &Io, keys: &mut Vec<String>) {
 }
 
 /// Returns whether the connection is still usable.
-async fn write_and_wait(io: &Io, socket: &mut Socket<'_>, keys: &mut Vec<String>) -> Result<bool, Violation> {
-    // A long pause lets a failover pass between the writes and the `WAIT`.
-    io.think(if io.chance(100) { 4000 } else { 100 }).await;
-    let new: Vec<_> = (0..io.between(0, 3)).map(|_| format!("waited<{}>", io.unique())).collect();
+async fn write_and_wait(
+    io: &Io,
+    waits: bool,
+    socket: &mut Socket<'_>,
+    keys: &mut Vec<String>,
+) -> Result<bool, Violation> {
+    io.think(300).await;
+    let new: Vec<_> =
+        (0..if waits { io.between(0, 3) } else { 1 }).map(|_| format!("waited<{}>", io.unique())).collect();
     io.shared.borrow_mut().holders.extend(new.iter().map(|key| (key.clone(), BTreeSet::new())));
     let mut commands: Vec<_> = new.iter().map(|key| format!("SET {key} 1")).collect();
     let (wanted, timeout_ms) = (io.between(1, 2), io.between(1, 1500));
-    if new.is_empty() || io.chance(400) {
+    if waits {
         commands.push(format!("{} {wanted} {timeout_ms}", if io.chance(200) { "WAITAOF 1" } else { "WAIT" }));
     }
     let replies = socket.pipeline(&commands).await;

@@ -2,8 +2,9 @@
 
 use consort_raft::group::Acknowledgement;
 
-use super::{Focus, Scenario};
-use crate::clock::MILLISECOND;
+use super::draw::planned;
+use super::{Fault, Focus, Scenario};
+use crate::clock::{MILLISECOND, SECOND};
 use crate::network::Profile;
 use crate::program::Program;
 use crate::random::Random;
@@ -27,6 +28,21 @@ impl Scenario {
             scenario.faults.clear();
             scenario.network = Profile::reliable();
             scenario.sync_time = vec![(50_000, 2 * MILLISECOND); scenario.nodes];
+        } else if matches!(program, Program::Waits | Program::Caches) && random.chance(400) {
+            // Cuts that outlast a failover, in which an `async` primary loses writes, or the limit on stale
+            // caches.
+            let (cut_ms, mut at) = (if program == Program::Waits { 1200 } else { 6000 }, 2 * SECOND);
+            if program == Program::Waits {
+                scenario.acknowledgement = scenario.acknowledgement.and(Some(Acknowledgement::Async));
+            }
+            scenario.faults.clear();
+            while at < scenario.breaks_until {
+                let fault =
+                    *random.pick(&[Fault::CutIsolated, Fault::CutIsolated, Fault::CutOneWay, Fault::CutRing]);
+                let lasts = random.between(cut_ms, 2 * cut_ms) * MILLISECOND;
+                scenario.faults.push(planned(fault, at, lasts, random));
+                at += lasts + random.between(500, 3000) * MILLISECOND;
+            }
         }
         Scenario { program: Some(program), clients: 2, ..scenario }
     }

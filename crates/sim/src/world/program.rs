@@ -203,6 +203,9 @@ impl World {
     /// Shows a batch to the node's frontend, and notes which of the program's keys the node now holds.
     pub(super) fn observe_for_program(&mut self, node: usize, outputs: &[Output]) {
         let (Some(io), Some(process)) = (self.program_io(), &self.nodes[node].process) else { return };
+        if outputs.iter().all(|output| matches!(output, Output::Send { .. } | Output::Reply { .. })) {
+            return;
+        }
         let mut logged = Vec::new();
         for output in outputs {
             match output {

@@ -115,23 +115,23 @@ fn detects_every_bug_of_a_session() {
     let is_detected = |bug: SessionBug| {
         // The search starts at a seed that has exposed the bug.
         let (focus, oracle, first) = match bug {
-            UnknownPopRetried => (Focus::Streams, "job queue", 1),
-            PopsForClosedClient => (Focus::Blocking, "job queue", 1),
+            UnknownPopRetried => (Focus::Streams, "job queue", 5),
+            PopsForClosedClient => (Focus::Blocking, "job queue", 4),
             BlockedCommandOvertaken => (Focus::Blocking, "job queue", 1),
             WaitsWithoutKeys => (Focus::Blocking, "wakeup", 1),
-            TimesOutAtRenewal => (Focus::Blocking, "timeout", 1),
+            TimesOutAtRenewal => (Focus::Blocking, "timeout", 2),
             LastIdNotResolved => (Focus::Streams, "wakeup", 1),
-            WaitIgnoresFailover => (Focus::Wait, "wait", 1),
+            WaitIgnoresFailover => (Focus::Wait, "wait", 9),
             WaitAsksOneGroup => (Focus::Wait, "wait", 1),
             PublishOvertakesWrite => (Focus::PubSub, "pub/sub", 1),
             PublishesBeforeExec => (Focus::PubSub, "pub/sub", 1),
             MessageAfterUnsubscribe => (Focus::PubSub, "pub/sub", 1),
             InvalidationOvertakesReply => (Focus::Tracking, "tracking", 1),
-            UnobservedKeysKept => (Focus::Tracking, "tracking", 1),
-            MissedChangesIgnored => (Focus::Tracking, "tracking", 1),
+            UnobservedKeysKept => (Focus::Tracking, "tracking", 4),
+            MissedChangesIgnored => (Focus::Tracking, "tracking", 9),
         };
         let alarm = |seed| Some((seed, violation(seed, Some(focus), Sabotage::Session(bug))?));
-        let Some((seed, violation)) = (first..first + 200).find_map(alarm) else { return false };
+        let Some((seed, violation)) = (first..first + 100).find_map(alarm) else { return false };
         println!("{bug:?} was detected in seed {seed}: {violation}");
         let control = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
         assert_eq!(control.violation, None, "seed {seed} of {focus:?} fails without the bug");

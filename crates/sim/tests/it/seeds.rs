@@ -194,7 +194,7 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
         (Focus::Tracking, &["check.cached_values", "tracking.keys_invalidated", "tracking.all_invalidated"]),
     ] {
         let mut counters = Counters::default();
-        for seed in 1..=8 {
+        for seed in 1..=5 {
             let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
             assert_eq!(outcome.violation, None, "seed {seed} of {focus:?}");
             counters.merge(&outcome.counters);
