@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 /// The faults on one direction of a pair of nodes.
@@ -125,6 +125,8 @@ pub struct Proxies {
 struct Shared {
     framing: PeerFraming,
     faults: Mutex<BTreeMap<Pair, LinkFault>>,
+    /// Wakes the connections that wait behind a cut. Nodes that look for a route open hundreds.
+    changed: Notify,
     /// Counts the requests to reset all connections, and those of each pair.
     drops: watch::Sender<(u64, BTreeMap<Pair, u64>)>,
     listeners: Mutex<BTreeMap<String, (Backend, tokio::task::AbortHandle)>>,
@@ -147,6 +149,7 @@ impl Proxies {
         let shared = Shared {
             framing,
             faults: Mutex::default(),
+            changed: Notify::new(),
             drops: watch::channel((0, BTreeMap::new())).0,
             listeners: Mutex::default(),
             random: AtomicU64::new(0x9e37_79b9_7f4a_7c15),
@@ -187,6 +190,7 @@ impl Proxies {
     pub fn change(&self, from: &str, to: &str, change: impl FnOnce(&mut LinkFault)) {
         let mut faults = lock(&self.shared.faults);
         change(faults.entry((from.to_owned(), to.to_owned())).or_default());
+        self.shared.changed.notify_waiters();
     }
 
     /// Resets the connections that `from` dialed to `to`. The node will redial.
@@ -196,6 +200,11 @@ impl Proxies {
 
     pub fn heal(&self) {
         lock(&self.shared.faults).clear();
+        self.shared.changed.notify_waiters();
+    }
+
+    pub fn runtime(&self) -> Handle {
+        self.runtime.clone()
     }
 
     pub fn corrupted(&self) -> u64 {
@@ -233,7 +242,6 @@ const QUEUE_CHUNKS: usize = 256;
 const CHUNK_BYTES: usize = 64 << 10;
 /// The number of writes per second on a throttled link.
 const WRITES_PER_SECOND: usize = 50;
-const CUT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 async fn serve(shared: Arc<Shared>, backend: Backend, mut stream: TcpStream) {
     let mut first = Vec::new();
@@ -345,10 +353,12 @@ async fn deliver(
 ) {
     while let Some((due, chunk)) = chunks.recv().await {
         tokio::time::sleep_until(due).await;
-        let mut fault = shared.fault(pair);
-        while fault.cut {
-            tokio::time::sleep(CUT_POLL_INTERVAL).await;
-            fault = shared.fault(pair);
+        loop {
+            let changed = shared.changed.notified();
+            if !shared.fault(pair).cut {
+                break;
+            }
+            changed.await;
         }
         let mut rest = chunk.as_slice();
         while !rest.is_empty() {

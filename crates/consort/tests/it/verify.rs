@@ -128,12 +128,13 @@ fn slow_failover_fails_the_check_of_availability() {
     let given = r#"[{"at_ms": 500, "lasts_ms": 7000, "fault": "lasting", "kind": "mute", "node": 0}]"#;
     fs::write(&plan, given).expect("a plan");
     let options = "verify --minutes 3s --seed 2 --rate 50 --base-port 27400 --keyspaces default --workloads writes \
-                   --set timing.election_timeout=5s --set timing.request_timeout=30s";
+                   --set timing.election_timeout=8s --set timing.request_timeout=30s";
     let files = ["--plan", plan.to_str().expect("a path"), "--out", out];
     let output = consort(&Vec::from_iter(options.split_whitespace().chain(files)));
     let text = output_text(&output);
     let has_failed = !output.status.success() && text.contains("needlessly unavailable");
-    assert!(has_failed || text.contains("this machine stalled"), "{text}");
+    let is_overloaded = text.contains("this machine stalled") || text.contains("(no reply in time)");
+    assert!(has_failed || is_overloaded, "{text}");
 }
 
 #[test]

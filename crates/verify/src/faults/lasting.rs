@@ -56,7 +56,8 @@ impl FaultInjector<'_> {
             Lasting::Link | Lasting::OneWay | Lasting::StalledClient | Lasting::Rot => Vec::new(),
             _ => vec![node],
         };
-        let (folder, tags) = (cluster.folder().to_owned(), hash_tags(&statuses));
+        let (folder, proxies, tags) =
+            (cluster.folder().to_owned(), cluster.proxies.runtime(), hash_tags(&statuses));
         let probes = match settled {
             Ok(()) => self.probes(node, &unhealthy, &tags).await,
             Err(reason) => Err(reason),
@@ -67,7 +68,7 @@ impl FaultInjector<'_> {
         log(format!("{:>7.1} s  {what}", from as f64 / 1e6));
         let (held, stalls, waits) = tokio::join!(
             self.hold(lasting, node, other, &tags, end),
-            stalls::watch(&folder, started, end),
+            stalls::watch(&folder, proxies, started, end),
             probe::run_all(probes.as_deref().unwrap_or_default(), started, end, true),
         );
         let until = (end - started).as_micros() as u64;
