@@ -193,8 +193,8 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "data",
         &[
-            "counts disposal errors eviction number",
-            "database glob varint",
+            "counts defrag disposal errors eviction number",
+            "database glob reply_memory varint",
             "slot",
             "location",
             "collection sketch",

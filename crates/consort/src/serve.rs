@@ -138,6 +138,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     };
     let start = if options.force_new_cluster { StartMode::ForceNewCluster(Box::new(start)) } else { start };
     let stop = stop_signal(options.stop_with_stdin)?;
+    consort_server::set_page_release(release_pages);
     tokio::spawn(release_memory());
     notify_systemd(&[NotifyState::Status("opening the data folder, or waiting for the other nodes")]);
     let on_ready = |node| {
@@ -188,11 +189,15 @@ async fn release_memory() {
     let mut timer = tokio::time::interval(std::time::Duration::from_secs(1));
     loop {
         timer.tick().await;
-        // SAFETY: `mi_collect` may be called from any thread at any time.
-        #[allow(unsafe_code)]
-        unsafe {
-            libmimalloc_sys::mi_collect(false);
-        }
+        release_pages(false);
+    }
+}
+
+fn release_pages(at_once: bool) {
+    // SAFETY: `mi_collect` may be called from any thread at any time.
+    #[allow(unsafe_code)]
+    unsafe {
+        libmimalloc_sys::mi_collect(at_once);
     }
 }
 

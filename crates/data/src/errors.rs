@@ -56,8 +56,11 @@ pub(crate) const COPY_TOO_LARGE: Value = text(
     "ERR the write takes more than one log entry, nothing was done: copy the collection's elements in batches",
 );
 pub(crate) const INVALID_SELECTOR: Value = text("ERR a selector is hexadecimal, as listed by KEYSPACE LOST");
-pub const REPLY_TOO_LARGE: Value =
-    text("ERR the reply would hold more than 512MB, nothing was done: ask for less at once");
+pub const REPLY_TOO_LARGE: Value = text(
+    "ERR the reply would hold more than 512MB or exceed maxmemory-clients, nothing was done: ask for less at once",
+);
+pub(crate) const NO_ROOM_FOR_REPLY: Value =
+    text("TRYAGAIN unsent replies fill maxmemory-clients on the serving node, nothing was done");
 pub(crate) const TOO_MANY_REPEATS: Value =
     text("ERR the command would process the same data too many times, nothing was done");
 pub(crate) const INFINITE_INCREMENT: Value = text("ERR value is NaN or Infinity");

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use crate::commands::listing;
-use crate::context::{Context, Handler, Outcome, bytes_in};
+use crate::context::{Context, Handler, Outcome, bytes_in, max_reply_bytes};
 use crate::counts::Counts;
 use crate::errors;
 use crate::events::{self, KeyspaceEvent};
@@ -12,6 +12,7 @@ use crate::location::{KeyLocation, SingleLocation};
 use crate::mutation::{MAX_BYTES, Mutation, MutationBuilder};
 use crate::number::splitmix64;
 use crate::registry::{Command, Spread};
+use crate::reply_memory;
 use crate::route::{self, Route};
 use crate::stamp::Stamp;
 use crate::view::{Pending, View};
@@ -53,10 +54,13 @@ impl Prepared {
 
     /// A committed mutation that cannot be decoded would crash the leader and each of its successors.
     #[inline]
-    pub(crate) fn checked(self) -> Prepared {
+    pub(crate) fn checked(mut self) -> Prepared {
         match &self.mutation {
             Some(mutation) if mutation.check().is_err() => Prepared::reply_only(errors::UNDECODABLE_MUTATION),
-            _ => self,
+            mutation => {
+                reply_memory::admit(&mut self.reply, mutation.is_some());
+                self
+            }
         }
     }
 }
@@ -192,7 +196,7 @@ impl<'a> Transaction<'a> {
         let Outcome { reply, mutation, counts, .. } = context.run(handler, arguments);
         self.counts += counts_of(command, counts, mutation.is_some());
         let reply_bytes = self.reply_bytes + bytes_in(&reply);
-        if reply_bytes > MAX_BYTES || reply == errors::REPLY_TOO_LARGE {
+        if reply_bytes > max_reply_bytes() || reply == errors::REPLY_TOO_LARGE {
             return Err(errors::REPLY_TOO_LARGE);
         }
         if reply == errors::COPY_TOO_LARGE {

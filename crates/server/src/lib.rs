@@ -31,7 +31,7 @@ mod testing;
 mod worker;
 
 pub use base::aliases::standard_name;
-pub use base::allocator::CountingAllocator;
+pub use base::allocator::{CountingAllocator, set_page_release};
 pub use base::fd_limit::cap_max_clients;
 pub use base::log;
 pub use consort_storage::FolderLock;

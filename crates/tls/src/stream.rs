@@ -88,6 +88,11 @@ pub struct ReadHalf {
 }
 
 impl ReadHalf {
+    /// For setting options.
+    pub fn socket(&self) -> &TcpStream {
+        self.socket.as_ref()
+    }
+
     /// Appends available input and returns its length. The socket's task sees an error or the end later.
     pub fn read_now(&mut self, scratch: &mut [u8], into: &mut BytesMut) -> usize {
         let (socket, mut scratch) = (SockRef::from(self.socket.as_ref()), ReadBuf::new(scratch));

@@ -35,6 +35,7 @@ pub(crate) use selector::{Criterion, Selector};
 pub(crate) use tree::{Order, Tree};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
+use crate::defrag::Defragmenter;
 use crate::errors::Malformed;
 
 /// The wrapping sum of the hashes of elements or entries, maintained incrementally.
@@ -404,6 +405,21 @@ impl Collection {
             + self.elements.memory_bytes()
             + self.by_score.as_ref().map_or(0, Tree::memory_bytes)
             + self.by_expiry.as_deref().map_or(0, Tree::memory_bytes)
+    }
+
+    /// Defragments the runs of all trees from this index on. Returns the next one if the step ends first.
+    pub fn defragment(&mut self, mut run: usize, defrag: &mut Defragmenter) -> Option<usize> {
+        self.by_expiry = self.by_expiry.take().map(|tree| defrag.boxed(tree));
+        loop {
+            let mut has_more = self.elements.defragment(run, defrag);
+            for index in self.by_score.iter_mut().chain(self.by_expiry.as_deref_mut()) {
+                has_more |= index.defragment(run, defrag);
+            }
+            run += 1;
+            if !has_more || defrag.is_step_over() {
+                return has_more.then_some(run);
+            }
+        }
     }
 
     fn update_digests(&mut self, field: Field<'_>, combine: impl Fn(Digest, Digest) -> Digest) {

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::block::{self, Element, ElementSpan, Field};
+use crate::defrag::Defragmenter;
 use crate::disposal;
 
 const SPLIT_BYTES: usize = 1536;
@@ -101,6 +102,19 @@ impl Tree {
     /// The runs as they are now, whatever changes later.
     pub fn shared_runs(&self) -> impl Iterator<Item = Arc<Vec<u8>>> {
         self.runs.iter().cloned()
+    }
+
+    /// Defragments one run, and the arrays with the first. Returns whether more runs follow.
+    pub fn defragment(&mut self, run_index: usize, defrag: &mut Defragmenter) -> bool {
+        if run_index == 0 {
+            defrag.deque(&mut self.starts);
+            defrag.deque(&mut self.counts);
+            defrag.deque(&mut self.runs);
+        }
+        if let Some(run) = self.runs.get_mut(run_index) {
+            defrag.shared(run);
+        }
+        run_index + 1 < self.runs.len()
     }
 
     fn run_mut(&mut self, run_index: usize) -> &mut Vec<u8> {

@@ -130,7 +130,7 @@ fn sort_respects_the_reply_limit() {
         (&format!("RPUSH l{}", many(1000, " 1")), ":1000"),
         (
             &format!("SORT l{}", many(1000, " GET none_*")),
-            "-ERR the reply would hold more than 512MB, nothing was done: ask for less at once",
+            "-ERR the reply would hold more than 512MB or exceed maxmemory-clients, nothing was done: ask for less at once",
         ),
     ]);
 }

@@ -18,7 +18,7 @@ use crate::mutation::{MAX_BYTES, Mutation, MutationBuilder, Operation};
 use crate::number::Decimal;
 use crate::table::{Position, Table};
 use crate::view::{Found, FoundCollection, FoundString, Pending, View};
-use crate::{database, errors};
+use crate::{database, errors, reply_memory};
 
 /// An `Err` is the error reply and discards the changes.
 pub(crate) type Handler = fn(&mut Context<'_>, &[Bytes]) -> Result<Value, Value>;
@@ -119,7 +119,7 @@ impl<'a> Context<'a> {
     /// Counts `bytes` more of the reply. If this returns false, the command fails whatever it returns.
     pub fn has_room(&self, bytes: usize) -> bool {
         self.reply_bytes.set(self.reply_bytes.get().saturating_add(bytes));
-        self.reply_bytes.get() <= MAX_BYTES
+        self.reply_bytes.get() <= max_reply_bytes()
     }
 
     /// Counts parts of the reply before any of them is copied.
@@ -135,7 +135,7 @@ impl<'a> Context<'a> {
         found: &FoundCollection<'_>,
         sizes: impl FnOnce() -> I,
     ) -> Result<(), Value> {
-        if found.bytes() > MAX_BYTES { self.reserve(sizes()) } else { Ok(()) }
+        if found.bytes() > max_reply_bytes() { self.reserve(sizes()) } else { Ok(()) }
     }
 
     /// [`View::max_collection_bytes`].
@@ -514,7 +514,7 @@ impl<'a> Context<'a> {
 
     pub fn run(mut self, handler: Handler, arguments: &[Bytes]) -> Outcome {
         let mut result = handler(&mut self, arguments);
-        if result.as_ref().is_ok_and(|reply| !self.has_room(0) || bytes_in(reply) > MAX_BYTES) {
+        if result.as_ref().is_ok_and(|reply| !self.has_room(0) || bytes_in(reply) > max_reply_bytes()) {
             result = Err(errors::REPLY_TOO_LARGE);
         }
         if result.is_ok() && self.changes_overflowed {
@@ -559,18 +559,10 @@ pub(crate) fn bytes_in(reply: &Value) -> usize {
     }
 }
 
-/// Includes per-value overhead.
-pub(crate) fn memory_of(reply: &Value) -> usize {
-    let inner = match reply {
-        Value::Bulk(bytes) => bytes.len(),
-        Value::Simple(text) | Value::Error(text) => text.len(),
-        Value::Array(values) | Value::Set(values) => values.iter().map(memory_of).sum(),
-        Value::Map(pairs) | Value::Pairs(pairs) | Value::Keyed(pairs) => {
-            pairs.iter().map(|(one, other)| memory_of(one) + memory_of(other)).sum()
-        }
-        _ => 0,
-    };
-    size_of::<Value>() + inner
+/// The limit on the payload of one reply.
+#[inline]
+pub(crate) fn max_reply_bytes() -> usize {
+    MAX_BYTES.min(reply_memory::max_reply_bytes())
 }
 
 pub(crate) fn delete_all(keys: &[Bytes]) -> MutationBuilder {

@@ -19,9 +19,10 @@ use super::view::{value_of, visible_kind};
 use super::{Change, Conflicts, CrdtKind, Dot, field_expiry};
 use crate::collection::{CollectionRef, Content, Digest, Kind, block, score};
 use crate::database::KeyCounts;
+use crate::defrag::Defragmenter;
 use crate::entry::{Entry, ValueRef};
 use crate::errors::Malformed;
-use crate::table::{ExpiryCursor, FrozenSlice, Marks, Position, Table, position_of};
+use crate::table::{DefragCursor, ExpiryCursor, FrozenSlice, Marks, Position, Table, position_of};
 
 pub(crate) const NEVER: u64 = u64::MAX;
 /// Marks an expiry value as a marker rather than a deadline (see [`created_after`]).
@@ -73,6 +74,16 @@ impl MergedTable {
     pub(super) fn strings_mut(&mut self, key: &[u8]) -> &mut Table {
         self.forget_outlived(key);
         &mut self.tables[CrdtKind::String as usize]
+    }
+
+    /// Like [`Table::defragment`]. The cursor begins with the index of a table.
+    pub fn defragment(
+        &mut self,
+        (index, from): (usize, DefragCursor),
+        defrag: &mut Defragmenter,
+    ) -> Option<(usize, DefragCursor)> {
+        let next = self.tables.get_mut(index)?.defragment(from, defrag);
+        Some(next.map_or((index + 1, DefragCursor::default()), |next| (index, next)))
     }
 
     pub fn conflicts(&self) -> &Conflicts {

@@ -12,12 +12,13 @@ use bytes::Bytes;
 use consort_core::Watch;
 use consort_resp::Value;
 
-use crate::context::{Context, Handler, Outcome, UNMEASURED_BYTES, delete_all, memory_of};
+use crate::context::{Context, Handler, Outcome, UNMEASURED_BYTES, delete_all};
 use crate::counts::Counts;
 use crate::crdt::{Dot, MergedTable};
 use crate::events::{self, NotificationFilter};
 use crate::mutation::MAX_BYTES;
 use crate::registry::Command;
+use crate::reply_memory::{self, memory_of};
 use crate::stamp::Stamp;
 use crate::table::Table;
 pub use crate::transaction::Prepared;
@@ -167,7 +168,8 @@ pub fn prepare_merged_transaction(
 
 pub fn answer(command: &Command, arguments: &[Bytes], view: &View<'_>, seed: u64) -> Answer {
     let context = Context::new(view, None, view.now_ms, seed, command.name);
-    let Outcome { reply, expired, counts, .. } = context.run(handler_of(command), arguments);
+    let Outcome { mut reply, expired, counts, .. } = context.run(handler_of(command), arguments);
+    reply_memory::admit(&mut reply, false);
     Answer { reply, expired, counts: counts.lookups() }
 }
 

@@ -3,6 +3,7 @@
 //! Equal-sized chunks do not fragment the heap as leaves grow and shrink, and growing copies nothing. An
 //! allocation never spans two chunks.
 
+use crate::defrag::Defragmenter;
 use crate::table::prefetch::prefetch;
 
 /// Small relative to a leaf, whose last chunk is half empty on average.
@@ -41,6 +42,11 @@ impl Arena {
 
     pub fn tail_mut(&mut self, start: usize) -> &mut [u8] {
         &mut self.chunks[start / CHUNK_BYTES][start % CHUNK_BYTES..]
+    }
+
+    pub fn defragment(&mut self, defrag: &mut Defragmenter) {
+        defrag.vector(&mut self.chunks);
+        self.chunks.iter_mut().for_each(|chunk| defrag.bytes(chunk));
     }
 
     pub fn used(&self) -> usize {

@@ -1,6 +1,7 @@
 //! The leaves of a table in position order: two flat arrays with binary search. A table of a million keys has
 //! a few thousand leaves, so the searched positions stay in cache, whereas tree nodes would not.
 
+use crate::defrag::Defragmenter;
 use crate::table::Position;
 use crate::table::leaf::Leaf;
 
@@ -90,6 +91,20 @@ impl Directory {
                 self.merge_with_next(before);
             }
         }
+    }
+
+    /// Defragments the leaf at a position and run, or part of it. Returns the next ones.
+    pub fn defragment(
+        &mut self,
+        from: (Position, usize),
+        defrag: &mut Defragmenter,
+    ) -> Option<(Position, usize)> {
+        let leaf_index = self.find(from.0);
+        let leaf = &mut self.leaves[leaf_index];
+        leaf.defragment(from, defrag).or_else(|| {
+            *leaf = defrag.boxed(std::mem::take(leaf));
+            Some((*self.starts.get(leaf_index + 1)?, 0))
+        })
     }
 
     fn merge_with_next(&mut self, leaf_index: usize) {

@@ -10,6 +10,7 @@
 use bytes::BufMut;
 
 use crate::database::number_of;
+use crate::defrag::Defragmenter;
 use crate::entry::{Entry, OUT_OF_LINE, ValueRef};
 use crate::table::arena::Arena;
 use crate::table::out_of_line::OutOfLine;
@@ -347,6 +348,37 @@ impl Leaf {
         }
         self.update_bounds();
         self.compact();
+    }
+
+    /// Returns the position and run at which the step ended, unless the leaf is done.
+    pub fn defragment(
+        &mut self,
+        from: (Position, usize),
+        defrag: &mut Defragmenter,
+    ) -> Option<(Position, usize)> {
+        let mut last = None;
+        for index in self.lower_bound(from.0)..self.len() {
+            let Some(number) = self.out_of_line_index(index) else { continue };
+            let position = self.position(index);
+            // A cursor cannot name the second entry at a position.
+            if last.replace(position) == Some(position) {
+                continue;
+            }
+            let run = if position == from.0 { from.1 } else { 0 };
+            if defrag.is_step_over() {
+                return Some((position, run));
+            }
+            let stored = &mut self.out_of_line[number];
+            let entry = defrag.boxed(stored.take().expect("stub refers to an existing entry"));
+            if let Some(run) = stored.insert(entry).defragment(run, defrag) {
+                return Some((position, run));
+            }
+        }
+        self.arena.defragment(defrag);
+        defrag.vector(&mut self.slots);
+        defrag.vector(&mut self.out_of_line);
+        defrag.vector(&mut self.free);
+        None
     }
 
     fn update_bounds(&mut self) {

@@ -4,6 +4,7 @@
 use std::ops::Range;
 
 use crate::collection::{Collection, CollectionRef, Content, Kind};
+use crate::defrag::Defragmenter;
 use crate::entry::{DIGEST_CHUNK_BYTES, Entry, ValueRef, chunk_count, chunk_digest};
 use crate::table::Digest;
 
@@ -152,6 +153,24 @@ impl OutOfLine {
             }
             _ => None,
         }
+    }
+
+    /// See [`Collection::defragment`].
+    pub fn defragment(&mut self, run: usize, defrag: &mut Defragmenter) -> Option<usize> {
+        defrag.bytes(&mut self.key);
+        let (empty, mut next) =
+            (LargeValue::String { bytes: Vec::new(), digests: ChunkDigests::EMPTY }, None);
+        self.value = match std::mem::replace(&mut self.value, empty) {
+            LargeValue::String { mut bytes, digests } => {
+                defrag.vector(&mut bytes);
+                LargeValue::String { bytes, digests }
+            }
+            LargeValue::Collection(mut collection) => {
+                next = collection.defragment(run, defrag);
+                LargeValue::Collection(defrag.boxed(collection))
+            }
+        };
+        next
     }
 
     pub fn memory_bytes(&self) -> usize {

@@ -1,5 +1,6 @@
 //! Integration tests, in one binary so that they link once.
 
+mod defrag;
 mod large_collections;
 mod limits;
 mod redis_differential;

@@ -57,6 +57,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
+use consort_data::defrag::Defragmenter;
+use consort_data::table::DefragCursor;
 use consort_raft::distance::allowance;
 
 use self::absence::Absence;
@@ -396,6 +398,14 @@ impl Causal {
             // Nothing has been sent under the new id.
             self.peers.values_mut().for_each(|peer| (peer.sent, peer.waiting_since) = (0, None));
         }
+    }
+
+    pub fn defragment(
+        &mut self,
+        from: (usize, DefragCursor),
+        defrag: &mut Defragmenter,
+    ) -> Option<(usize, DefragCursor)> {
+        self.table.defragment(from, defrag)
     }
 
     pub fn table(&self) -> &MergedTable {

@@ -7,6 +7,8 @@
 
 use consort_core::{NodeId, planted};
 use consort_data::crdt::MergedTable;
+use consort_data::defrag::Defragmenter;
+use consort_data::table::DefragCursor;
 use consort_raft::Bug;
 use consort_resp::ErrorCode;
 
@@ -45,6 +47,14 @@ impl Replica {
     pub(super) fn usage_for_scripts(&self, outbox: &Outbox) -> Option<MemoryUsage> {
         let (_, usage) = self.memory_pressure(outbox)?;
         (usage.is_full() && !outbox.memory.retains_too_much).then_some(usage)
+    }
+
+    pub fn defragment(
+        &mut self,
+        from: (usize, DefragCursor),
+        defrag: &mut Defragmenter,
+    ) -> Option<(usize, DefragCursor)> {
+        self.causal.as_mut()?.defragment(from, defrag)
     }
 
     fn memory_pressure(&self, outbox: &Outbox) -> Option<(NodeId, MemoryUsage)> {

@@ -16,6 +16,7 @@ use consort_data::crdt::bounded::EscrowError;
 use consort_data::crdt::{Dot, VersionVector, bounded};
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_data::prepare::merged::Prepared;
+use consort_data::reply_memory::HeldReply;
 use consort_data::{Answer, Stamp, View, crdt, events};
 use consort_raft::Bug;
 use consort_raft::group::Acknowledgement;
@@ -67,7 +68,7 @@ pub(super) struct PendingReplies {
 #[derive(Debug)]
 struct Waiting {
     requester: Requester,
-    reply: Value,
+    reply: HeldReply,
     deadline: Time,
     written: Option<(Dot, AckRequirement)>,
 }
@@ -154,7 +155,7 @@ impl PendingReplies {
 
     pub fn answer_when_durable(&mut self, index: u64, requester: Requester, reply: Value, now: Now) {
         let deadline = now.time + POSITION_TIMEOUT;
-        self.wait(index, Waiting { requester, reply, deadline, written: None }, now);
+        self.wait(index, Waiting { requester, reply: reply.into(), deadline, written: None }, now);
     }
 
     pub fn queue_notifications(&mut self, index: u64, notifications: Vec<KeyspaceEvent>) {
@@ -409,7 +410,7 @@ impl Replica {
         }
         let Work { requester, deadline, options: RequestOptions { ack_level, quorum, .. }, .. } = work;
         let written = written.map(|dot| (dot, AckRequirement { ack_level, level: self.write_level(quorum) }));
-        self.replies.wait(index, Waiting { requester, reply, deadline, written }, now);
+        self.replies.wait(index, Waiting { requester, reply: reply.into(), deadline, written }, now);
     }
 
     fn write(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
@@ -643,7 +644,7 @@ impl Replica {
                 let ack_level = requirement.ack_level.or(on_peers.map(Acknowledgement::SemiSync));
                 outbox.event(Event::Acknowledged { partition, index, term, ack_level });
             }
-            outbox.answers.push((requester, Reply::Done(reply)));
+            outbox.answers.push((requester, Reply::Done(reply.release())));
         }
         // The replica that accepted the write counts only for `WAITAOF`.
         let copies_of = |wait: &PendingWait| {

@@ -4,6 +4,7 @@
 //! when the higher level is met too. If the primary is deposed before that, the outcome is unknown.
 
 use consort_core::{PartitionId, Time};
+use consort_data::reply_memory::HeldReply;
 use consort_raft::Raft;
 use consort_raft::group::Acknowledgement;
 use consort_resp::{ErrorCode, Value};
@@ -20,7 +21,7 @@ struct DeferredReply {
     term: u64,
     ack_level: Acknowledgement,
     requester: Requester,
-    reply: Value,
+    reply: HeldReply,
     deadline: Time,
 }
 
@@ -85,7 +86,7 @@ impl Acks {
                     term,
                     ack_level,
                     requester,
-                    reply,
+                    reply: reply.into(),
                     deadline,
                 });
             }
@@ -126,7 +127,7 @@ impl Acks {
                     let (index, term, ack_level) = (deferred.index, deferred.term, Some(deferred.ack_level));
                     outbox.event(Event::Acknowledged { partition, index, term, ack_level });
                 }
-                outbox.answers.push((deferred.requester, Reply::Done(deferred.reply)));
+                outbox.answers.push((deferred.requester, Reply::Done(deferred.reply.release())));
             } else if deferred.deadline <= now {
                 outbox.answers.push((deferred.requester, too_few_copies()));
             } else {

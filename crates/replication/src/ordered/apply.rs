@@ -81,7 +81,14 @@ impl Replica {
             }
             if let Some(requester) = proposal.requester {
                 let (ack_level, to) = (proposal.ack_level, (requester, proposal.deadline));
-                self.acks.answer_write((index, term), ack_level, to, proposal.reply, &self.raft, outbox);
+                self.acks.answer_write(
+                    (index, term),
+                    ack_level,
+                    to,
+                    proposal.reply.release(),
+                    &self.raft,
+                    outbox,
+                );
             }
         });
         if self.state.is_exact() && self.digests.wants(index) {

@@ -2,6 +2,8 @@
 
 use consort_core::{CATALOGUE, NodeId, Time, planted};
 use consort_data::Prepared;
+use consort_data::defrag::Defragmenter;
+use consort_data::table::DefragCursor;
 use consort_raft::Bug;
 
 use super::Replica;
@@ -19,6 +21,10 @@ impl Replica {
             return None;
         }
         outbox.memory.highest(|node| self.has_replica_on(node))
+    }
+
+    pub fn defragment(&mut self, from: DefragCursor, defrag: &mut Defragmenter) -> Option<DefragCursor> {
+        self.state.defragment(from, defrag)
     }
 
     fn has_replica_on(&self, node: NodeId) -> bool {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::{Bytes, BytesMut};
 use consort_core::Time;
 use consort_data::events::KeyspaceEvent;
+use consort_data::reply_memory::HeldReply;
 use consort_data::{Mutation, Pending, Table};
 use consort_raft::group::{Acknowledgement, Group, PrimaryReplica};
-use consort_resp::Value;
 
 use crate::contract::outbox::{Outbox, Requester};
 use crate::model::payload::Payload;
@@ -21,7 +21,7 @@ pub(super) struct Proposal {
     /// `None` if no client is waiting.
     pub requester: Option<Requester>,
     pub deadline: Time,
-    pub reply: Value,
+    pub reply: HeldReply,
     pub ack_level: Option<Acknowledgement>,
     /// Keyspace events to emit once the write is stable.
     pub events: Vec<KeyspaceEvent>,

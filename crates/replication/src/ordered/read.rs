@@ -29,6 +29,7 @@ use bytes::Bytes;
 use consort_core::histogram::{Histogram, RecentHistogram};
 use consort_core::{Now, PartitionId, Time, planted};
 use consort_data::events::NotificationFilter;
+use consort_data::reply_memory::HeldReply;
 use consort_data::{Answer, Counts, Prepared, View, events};
 use consort_raft::Raft;
 use consort_resp::Value;
@@ -134,19 +135,19 @@ enum Stage {
     },
     /// The reply holds once Raft confirms leadership in `term` and `min_index` is applied.
     Confirm {
-        reply: Value,
+        reply: HeldReply,
         term: u64,
     },
     /// The reply holds once `min_index` is applied.
     Wait {
-        reply: Value,
+        reply: HeldReply,
     },
 }
 
 impl PendingRead {
     /// A known reply that holds once the proposal at `index` is applied.
     pub fn for_proposal(work: Work, reply: Value, index: u64) -> PendingRead {
-        PendingRead { work, min_index: index, stage: Stage::Wait { reply } }
+        PendingRead { work, min_index: index, stage: Stage::Wait { reply: reply.into() } }
     }
 
     /// Whether this retries a write that was proposed or done, and so must never be reported as refused.
@@ -550,7 +551,7 @@ impl Replica {
         outbox: &mut Outbox,
     ) {
         if !self.raft.has_lease(now.time) {
-            let stage = Stage::Confirm { reply, term: self.raft.term() };
+            let stage = Stage::Confirm { reply: reply.into(), term: self.raft.term() };
             return self.reads.open.push(PendingRead { work, min_index, stage });
         }
         // Under the lease, no other node can have acknowledged anything.
@@ -560,7 +561,11 @@ impl Replica {
         if min_index <= self.state.applied() {
             outbox.answers.push((work.requester, Reply::Done(reply)));
         } else {
-            self.reads.wait_applied(PendingRead { work, min_index, stage: Stage::Wait { reply } });
+            self.reads.wait_applied(PendingRead {
+                work,
+                min_index,
+                stage: Stage::Wait { reply: reply.into() },
+            });
         }
     }
 
@@ -657,11 +662,11 @@ impl Replica {
                 true
             }
             Stage::Wait { reply } if is_retry => {
-                self.answer_retry(waiting.work, reply, outbox);
+                self.answer_retry(waiting.work, reply.release(), outbox);
                 false
             }
             Stage::Wait { reply } => {
-                outbox.answers.push((waiting.work.requester, Reply::Done(reply)));
+                outbox.answers.push((waiting.work.requester, Reply::Done(reply.release())));
                 false
             }
             Stage::NeedsIndex | Stage::Confirm { .. } => {

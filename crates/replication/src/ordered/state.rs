@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use consort_core::{CommandClock, EntryKind, Packed, PartitionId, Time};
+use consort_data::defrag::Defragmenter;
 use consort_data::slot::SLOTS;
+use consort_data::table::DefragCursor;
 use consort_data::table::{AccountingRules, Hint, Malformed, Position};
 use consort_data::{Inverse, Mutation, Table};
 use consort_raft::{HardState, Initial, SnapshotMeta};
@@ -176,6 +178,10 @@ impl StateMachine {
         self.clock = CommandClock::after(last_stamp_ms, now);
         self.note_renames();
         log_bytes
+    }
+
+    pub fn defragment(&mut self, from: DefragCursor, defrag: &mut Defragmenter) -> Option<DefragCursor> {
+        self.table.defragment(from, defrag)
     }
 
     pub fn table(&self) -> &Table {

@@ -85,7 +85,11 @@ impl Replica {
             return None;
         }
         if let Some(proposal) = self.proposals.with_token(token) {
-            self.reads.wait_applied(PendingRead::for_proposal(work, proposal.reply.clone(), proposal.index));
+            self.reads.wait_applied(PendingRead::for_proposal(
+                work,
+                proposal.reply.value().clone(),
+                proposal.index,
+            ));
             return None;
         }
         if work.call.earlier_token().is_some_and(|earlier| self.state.tokens().reply(earlier).is_none()) {
@@ -330,7 +334,7 @@ impl Replica {
                     term: self.raft.term(),
                     requester,
                     deadline,
-                    reply,
+                    reply: reply.into(),
                     ack_level,
                     events,
                     has_several_entries,
@@ -409,7 +413,7 @@ impl Replica {
                     term: self.raft.term(),
                     requester: None,
                     deadline: Time::NEVER,
-                    reply: Value::Null,
+                    reply: Value::Null.into(),
                     ack_level: None,
                     events,
                     has_several_entries: false,

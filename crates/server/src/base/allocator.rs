@@ -5,12 +5,14 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
 /// How far the count of one batching thread may be off.
 const BATCH_BYTES: isize = 32 << 10;
 
 static ALLOCATED: AtomicIsize = AtomicIsize::new(0);
+static RELEASE_PAGES: OnceLock<fn(bool)> = OnceLock::new();
 
 thread_local! {
     /// The bytes not yet added to the total, and the size at which they are added.
@@ -24,6 +26,18 @@ pub struct CountingAllocator<A>(pub A);
 
 pub fn allocated_bytes() -> u64 {
     ALLOCATED.load(Ordering::Relaxed).max(0) as u64
+}
+
+/// Sets the allocator's function that collects the calling thread's free pages. If its argument is true, it
+/// also returns all free pages to the system at once.
+pub fn set_page_release(release: fn(bool)) {
+    let _ = RELEASE_PAGES.set(release);
+}
+
+pub fn release_pages(at_once: bool) {
+    if let Some(release) = RELEASE_PAGES.get() {
+        release(at_once);
+    }
 }
 
 /// Spares the calling thread an atomic operation per allocation. Only for threads that live as long as the

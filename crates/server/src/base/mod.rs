@@ -8,6 +8,7 @@ pub mod denial;
 pub mod disposer;
 pub mod fd_limit;
 pub mod file_copies;
+pub mod keepalive;
 pub mod log;
 pub mod planted;
 pub mod polled;

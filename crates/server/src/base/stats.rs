@@ -80,6 +80,9 @@ pub struct Stats {
     pub splits: Counter,
     /// Keys that this node evicted as their leader.
     pub evicted_keys: Counter,
+    /// Allocations that defragmentation moved, and those that it left in place.
+    pub defrag_hits: Counter,
+    pub defrag_misses: Counter,
     /// Lookups by the reads that this node's replicas answered.
     pub keyspace_hits: Counter,
     pub keyspace_misses: Counter,
@@ -232,6 +235,8 @@ impl Stats {
             &self.output_buffer_disconnections,
             &self.protocol_errors,
             &self.evicted_keys,
+            &self.defrag_hits,
+            &self.defrag_misses,
             &self.keyspace_hits,
             &self.keyspace_misses,
             &self.expired_keys,

@@ -67,6 +67,7 @@ enum CloseReason {
 struct Connection {
     worker: Rc<Worker>,
     socket: ReadHalf,
+    keepalive_seconds: u64,
     decoder: RequestDecoder,
     input: BytesMut,
     pipeline: SharedPipeline,
@@ -126,6 +127,7 @@ fn open(worker: &Rc<Worker>, stream: Stream, session: Session, pipeline: &Shared
     Connection {
         worker: worker.clone(),
         socket: read_half,
+        keepalive_seconds: 0,
         decoder: RequestDecoder::new(limits),
         input: BytesMut::new(),
         pipeline: pipeline.clone(),
@@ -212,6 +214,7 @@ impl Connection {
         if killed.poll(cx).is_ready() {
             return Poll::Ready(CloseReason::Killed);
         }
+        self.worker.node.context.settings.keepalive.apply(self.socket.socket(), &mut self.keepalive_seconds);
         let all_replies_sent = self.pipeline.borrow_mut().begin_poll(cx.waker());
         if all_replies_sent && self.input.is_empty() {
             self.dispatch.on_all_replies_sent();

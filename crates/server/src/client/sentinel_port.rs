@@ -41,6 +41,7 @@ pub async fn serve(context: Context, mut stream: Stream, session: Session) {
     let (client, channels) = (session.client.clone(), Arc::<Channels<Client>>::default());
     client.is_plain.store(!stream.is_tls(), Ordering::Relaxed);
     let mut switches = context.announcer.subscribe();
+    let (mut keepalive_changes, mut keepalive_seconds) = (context.settings.keepalive.changes(), 0);
     let mut connection = Connection {
         is_authenticated: !context.config.sentinel.password.is_set(),
         is_closing: false,
@@ -60,10 +61,12 @@ pub async fn serve(context: Context, mut stream: Stream, session: Session) {
     let mut input = BytesMut::new();
     let exchange = async {
         while !connection.is_closing {
+            connection.context.settings.keepalive.apply(stream.reader.socket(), &mut keepalive_seconds);
             match decoder.decode(&mut input) {
                 Ok(Some(arguments)) => connection.run(&arguments),
                 Ok(None) => tokio::select! {
                     read = stream.read_buf(&mut input) => connection.is_closing = read? == 0,
+                    _ = keepalive_changes.changed() => {}
                     switch = switches.recv() => {
                         let pushes = switch.map(|switch| connection.channels.deliveries_for(&switch));
                         pushes.into_iter().flatten().for_each(|push| connection.send(push.message));

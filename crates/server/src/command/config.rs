@@ -51,6 +51,8 @@ enum Setter {
     /// used.
     OutputBuffer,
     MaxMemory,
+    Switch(fn(&Settings) -> &Counter),
+    Keepalive,
     LogLevel,
     /// `maxmemory-clients`, which accepts only no limit.
     ClientMemory,
@@ -84,13 +86,46 @@ const fn busy_reply_threshold(name: &'static str) -> Parameter {
     }
 }
 
+const fn up_to(high: i64, setting: fn(&Settings) -> &Counter) -> Setter {
+    Setter::Number { setting, low: 0, high, unit: None }
+}
+
 const fn fixed(name: &'static str, get: fn(&Context) -> String, reason: &'static str) -> Parameter {
     Parameter { name, get, setter: Setter::Never(reason) }
 }
 
 /// The parameters that have an effect or are immutable; see [`tuning`] for the others.
 const PARAMETERS: &[Parameter] = &[
-    fixed("activedefrag", |_| "no".into(), NOT_APPLICABLE),
+    Parameter {
+        name: "active-defrag-cycle-max",
+        get: |context| context.settings.defrag.max_effort_percent.get().to_string(),
+        setter: up_to(100, |settings| &settings.defrag.max_effort_percent),
+    },
+    Parameter {
+        name: "active-defrag-cycle-min",
+        get: |context| context.settings.defrag.min_effort_percent.get().to_string(),
+        setter: up_to(100, |settings| &settings.defrag.min_effort_percent),
+    },
+    Parameter {
+        name: "active-defrag-ignore-bytes",
+        get: |context| context.settings.defrag.ignored_bytes.get().to_string(),
+        setter: Setter::Bytes { setting: |settings| &settings.defrag.ignored_bytes, low: 0, high: u64::MAX },
+    },
+    Parameter {
+        name: "active-defrag-threshold-lower",
+        get: |context| context.settings.defrag.lower_percent.get().to_string(),
+        setter: up_to(i64::MAX, |settings| &settings.defrag.lower_percent),
+    },
+    Parameter {
+        name: "active-defrag-threshold-upper",
+        get: |context| context.settings.defrag.upper_percent.get().to_string(),
+        setter: up_to(i64::MAX, |settings| &settings.defrag.upper_percent),
+    },
+    Parameter {
+        name: "activedefrag",
+        get: |context| if context.settings.defrag.enabled.get() == 0 { "no" } else { "yes" }.into(),
+        setter: Setter::Switch(|settings| &settings.defrag.enabled),
+    },
     fixed("appendfsync", |_| "always".into(), ALWAYS_DURABLE),
     fixed("appendonly", |_| "yes".into(), ALWAYS_DURABLE),
     fixed("bind", |context| context.config.listen_client.host.clone(), SET_IN_FILE),
@@ -231,7 +266,11 @@ const PARAMETERS: &[Parameter] = &[
             unit: None,
         },
     },
-    fixed("tcp-keepalive", |_| crate::config::KEEPALIVE.as_secs().to_string(), NOT_APPLICABLE),
+    Parameter {
+        name: "tcp-keepalive",
+        get: |context| context.settings.keepalive.seconds().to_string(),
+        setter: Setter::Keepalive,
+    },
     Parameter {
         name: "timeout",
         get: |context| (context.settings.idle_timeout_ms.get() / 1000).to_string(),
@@ -410,6 +449,12 @@ impl Parameter {
                 let scale = if *unit == Some(SECOND) { 1000 } else { 1 };
                 Ok(Checked::Number(integer_between(&number, *low, *high)? as u64 * scale))
             }
+            Setter::Switch(_) => Ok(Checked::Number(
+                consort_parse::boolean(value).ok_or("argument must be 'yes' or 'no'")?.into(),
+            )),
+            Setter::Keepalive => {
+                Ok(Checked::Number(integer_between(&count_of(value, SECOND)?, 0, i32::MAX.into())? as u64))
+            }
             Setter::Clients => {
                 let number = integer_between(value, 1, 1_000_000)? as u64;
                 match fd_limit::raise_limit(number as usize) {
@@ -467,6 +512,8 @@ impl Parameter {
                 setting(settings).set(number);
             }
             (Checked::Number(number), Setter::MaxMemory) => settings.maxmemory_bytes.set(number),
+            (Checked::Number(number), Setter::Switch(setting)) => setting(settings).set(number),
+            (Checked::Number(number), Setter::Keepalive) => settings.keepalive.set(number),
             (Checked::Number(number), Setter::Clients) => settings.max_clients.set(number),
             (Checked::Number(number), _) => settings.output_buffer_bytes.set(number),
             (Checked::Password(password), _) => {

@@ -213,6 +213,8 @@ fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("maxmemory_policy", state.maxmemory_policy().name());
     lines
         .add("mem_fragmentation_ratio", format!("{:.2}", process.resident_bytes as f64 / used.max(1) as f64));
+    lines.add("mem_fragmentation_bytes", process.resident_bytes as i64 - used as i64);
+    lines.add("active_defrag_running", context.defrag.effort_percent.get());
     // Deleted values are freed at once.
     lines.add("lazyfree_pending_objects", 0);
     lines.add("lazyfreed_objects", 0);
@@ -262,6 +264,8 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("expired_keys", stats.expired_keys.get());
     lines.add("expired_subkeys", stats.expired_subkeys.get());
     lines.add("evicted_keys", stats.evicted_keys.get());
+    lines.add("active_defrag_hits", stats.defrag_hits.get());
+    lines.add("active_defrag_misses", stats.defrag_misses.get());
     lines.add("keyspace_hits", stats.keyspace_hits.get());
     lines.add("keyspace_misses", stats.keyspace_misses.get());
     lines.add("pubsub_channels", context.channels.names(ChannelKind::Channels).len());

@@ -95,6 +95,8 @@ fn defaults() -> Config {
         replication_factor: 3,
         workers: 1,
         maxmemory: super::MaxMemory::Percent(super::MaxMemory::DEFAULT_PERCENT),
+        activedefrag: true,
+        tcp_keepalive: Duration::from_secs(300),
         password: super::Secret::default(),
         redirect: super::Redirect::Aware,
         scan_scope: super::ScanScope::Cluster,

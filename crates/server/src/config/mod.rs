@@ -43,10 +43,6 @@ pub(crate) use nodes::MAX_WEIGHT;
 pub use redis_names::advice as redis_advice;
 pub use secret::Secret;
 
-/// The idle time after which a client is probed, as with Redis's `tcp-keepalive`. Otherwise a blocked client
-/// whose machine has vanished would wait forever, and be handed elements.
-pub(crate) const KEEPALIVE: Duration = Duration::from_secs(300);
-
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
     /// Unique in the cluster.
@@ -122,6 +118,9 @@ pub struct Config {
     pub replication_factor: usize,
     pub workers: usize,
     pub maxmemory: MaxMemory,
+    pub activedefrag: bool,
+    /// The silence after which a client is probed; zero means never.
+    pub tcp_keepalive: Duration,
     pub password: Secret,
     pub redirect: Redirect,
     pub scan_scope: ScanScope,

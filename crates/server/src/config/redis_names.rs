@@ -19,6 +19,7 @@ const ADVICE: &[(&str, &str)] = &[
     ("databases", "use `databases`"),
     ("maxmemory", "use `maxmemory`"),
     ("maxmemory-policy", "use `maxmemory_policy`"),
+    ("activedefrag", "use `activedefrag`"),
     ("maxclients", "use `limits.max_clients`"),
     ("timeout", "use `limits.idle_timeout`, with a unit such as 300s"),
     ("proto-max-bulk-len", "use `limits.bulk_bytes`"),
@@ -75,7 +76,8 @@ const ADVICE: &[(&str, &str)] = &[
     ),
     ("notify-keyspace-events", "use the command CONFIG SET, which stores it on all nodes"),
     (
-        "slowlog-log-slower-than slowlog-max-len latency-monitor-threshold tracking-table-max-keys",
+        "slowlog-log-slower-than slowlog-max-len latency-monitor-threshold tracking-table-max-keys \
+         active-defrag-cycle-* active-defrag-ignore-bytes active-defrag-threshold-*",
         "use the command CONFIG SET, which lasts until the node stops",
     ),
     (
@@ -83,7 +85,8 @@ const ADVICE: &[(&str, &str)] = &[
         "there is no equivalent: a node runs in the foreground, under a service manager such as systemd",
     ),
     ("unixsocket*", "there is no equivalent: clients connect over TCP"),
-    ("tcp-backlog tcp-keepalive", "there is no equivalent: the socket options are fixed"),
+    ("tcp-keepalive", "use `tcp_keepalive`"),
+    ("tcp-backlog", "there is no equivalent: the backlog is fixed"),
     ("include", "there is no equivalent: override the one file with CONSORT_ variables or --set"),
     ("loadmodule enable-module-command", "there is no equivalent: Consort does not load modules"),
     (
@@ -91,7 +94,7 @@ const ADVICE: &[(&str, &str)] = &[
         "there is no equivalent: deny commands with ACL SETUSER",
     ),
     (
-        "repl-* replica-* slave-* activedefrag acllog-max-len always-show-logo crash-* disable-thp \
+        "repl-* replica-* slave-* acllog-max-len always-show-logo crash-* disable-thp \
          latency-tracking* locale-collate proc-title-template set-proc-title shutdown-*",
         INTERNAL,
     ),

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
+use crate::base::keepalive::Keepalive;
 use crate::base::log;
 use crate::base::stats::Counter;
 use crate::base::sync::RwLock;
@@ -29,11 +30,25 @@ pub struct Settings {
     pub latency_threshold_ms: Counter,
     /// 0 means no limit.
     pub tracked_keys: Counter,
+    pub keepalive: Keepalive,
+    pub defrag: DefragSettings,
     pub tuning: TuningValues,
     log_filter: RwLock<log::Filter>,
     redirect: AtomicU8,
     scans_by_node: AtomicBool,
     password: RwLock<Option<String>>,
+}
+
+/// `activedefrag` and the `active-defrag-*` parameters.
+#[derive(Debug, Default)]
+pub struct DefragSettings {
+    /// 0 or 1.
+    pub enabled: Counter,
+    pub ignored_bytes: Counter,
+    pub lower_percent: Counter,
+    pub upper_percent: Counter,
+    pub min_effort_percent: Counter,
+    pub max_effort_percent: Counter,
 }
 
 impl Settings {
@@ -46,7 +61,14 @@ impl Settings {
         settings.idle_timeout_ms.set(config.limits.idle_timeout.as_millis() as u64);
         settings.request_timeout_ms.set(config.timing.request_timeout.as_millis() as u64);
         settings.busy_reply_threshold_ms.set(config.timing.busy_reply_threshold.as_millis() as u64);
+        settings.keepalive.set(config.tcp_keepalive.as_secs());
+        settings.defrag.enabled.set(config.activedefrag.into());
         // Redis' defaults.
+        settings.defrag.ignored_bytes.set(100 << 20);
+        settings.defrag.lower_percent.set(10);
+        settings.defrag.upper_percent.set(100);
+        settings.defrag.min_effort_percent.set(1);
+        settings.defrag.max_effort_percent.set(25);
         settings.slow_log_micros.set(10_000);
         settings.slow_log_entries.set(128);
         settings.tracked_keys.set(1_000_000);

@@ -38,12 +38,7 @@ const fn row(names: &'static [&'static str], accepted: Accepted, default: &'stat
 
 /// With the defaults of Redis 7.4.
 pub const PARAMETERS: &[Tuning] = &[
-    row(&["active-defrag-cycle-max"], PERCENT, "25"),
-    row(&["active-defrag-cycle-min"], PERCENT, "1"),
-    row(&["active-defrag-ignore-bytes"], BYTES, "104857600"),
     row(&["active-defrag-max-scan-fields"], COUNT, "1000"),
-    row(&["active-defrag-threshold-lower"], COUNT, "10"),
-    row(&["active-defrag-threshold-upper"], COUNT, "100"),
     row(&["active-expire-effort"], Accepted::Between(1, 10), "1"),
     row(&["activerehashing"], SWITCH, "yes"),
     row(&["aof-rewrite-incremental-fsync"], SWITCH, "yes"),

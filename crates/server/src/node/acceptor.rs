@@ -17,7 +17,7 @@ use crate::base::clock::monotonic_ms;
 use crate::base::preauth::PreAuthLimiter;
 use crate::client::sentinel_port;
 use crate::config::tls::{Mode, Port};
-use crate::config::{Address, Config, KEEPALIVE};
+use crate::config::{Address, Config};
 use crate::node::workers::Workers;
 use crate::state::session::Session;
 use crate::state::{Context, Shared};
@@ -140,11 +140,8 @@ fn register(
         reject(context.config.clone(), port, stream);
         return None;
     }
-    let keepalive =
-        socket2::TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3).with_retries(3);
     let local = stream
         .set_nodelay(true)
-        .and_then(|()| socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive))
         .and_then(|()| stream.local_addr())
         .inspect_err(|error| tracing::debug!(%error, "client disconnected before it was served"));
     Some((stream, context.clients.register(peer, local.ok()?, &context.users)))
@@ -169,8 +166,13 @@ fn reject(config: Arc<Config>, port: Port, socket: TcpStream) {
 
 const SAMPLES_PER_AVAILABILITY_CHECK: u32 = 5;
 
-/// Samples the counters and closes idle connections until cancelled.
+/// Runs until cancelled.
 pub async fn run_housekeeping(node: &Shared) {
+    tokio::join!(sample_and_sweep(node), node.context.defrag.run(&node.context.settings));
+}
+
+/// Samples the counters and closes idle connections.
+async fn sample_and_sweep(node: &Shared) {
     let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut lag_version = 0;

@@ -179,6 +179,8 @@ fn run_worker(
     let worker = Worker::new(index, node.clone(), bus, shard, log.clone(), start_connection);
     worker.supervise_scripts(crate::command::info::reply);
     local.spawn_local(or_fail(node.clone(), worker.clone().watch_log(log)));
+    local.spawn_local(or_fail(node.clone(), worker.clone().defragment()));
+    local.spawn_local(or_fail(node.clone(), worker.clone().follow_keepalive()));
     if index == 0 {
         super::tasks::spawn(&worker, &local);
     }

@@ -19,6 +19,7 @@ use crate::state::acl::{Denied, LogEntry, Users, passwords};
 use crate::state::availability::AvailabilityLog;
 use crate::state::clients::{Client, Clients};
 use crate::state::cluster_view::ClusterView;
+use crate::state::defrag::Defrag;
 use crate::state::diagnostics::Diagnostics;
 use crate::state::functions::Functions;
 use crate::state::history::History;
@@ -52,6 +53,7 @@ pub struct Context {
     pub prefixes: Arc<PrefixUsage>,
     pub pause: Arc<Pause>,
     pub memory: Arc<Memory>,
+    pub defrag: Arc<Defrag>,
     pub cluster: Arc<ClusterView>,
     pub users: Arc<Users>,
     pub security: Arc<Security>,
@@ -88,6 +90,7 @@ impl Context {
                 Connections { clients: clients.clone(), settings: settings.clone() },
             )),
             memory: Arc::new(Memory::new(settings.clone(), config.workers)),
+            defrag: Arc::new(Defrag::new(config.workers)),
             traffic: Arc::new(Traffic::new(config.workers)),
             lag: Arc::default(),
             history: Arc::default(),

@@ -6,6 +6,7 @@ pub mod clients;
 pub mod cluster_view;
 mod context;
 pub mod copies;
+pub mod defrag;
 pub mod diagnostics;
 pub mod fitness;
 pub mod functions;

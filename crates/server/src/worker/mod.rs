@@ -6,6 +6,7 @@
 
 mod batch;
 pub mod bus;
+mod defrag;
 mod events;
 pub mod inbox;
 pub mod log_writer;
@@ -351,6 +352,14 @@ impl Worker {
     pub fn remove_connection(&self, client: u64) {
         self.connections.borrow_mut().remove(&client);
         self.node.context.tracking.end(client);
+    }
+
+    /// Wakes the connections whenever `tcp-keepalive` changes, so that they apply it.
+    pub async fn follow_keepalive(self: Rc<Self>) {
+        let mut changes = self.node.context.settings.keepalive.changes();
+        while changes.changed().await.is_ok() {
+            self.connections.borrow().values().for_each(|pipeline| pipeline.borrow().wake());
+        }
     }
 
     fn schedule(&self) {

@@ -27,6 +27,7 @@ mod folders;
 mod groups;
 mod growth;
 mod import;
+mod keepalive;
 mod key_permissions;
 mod keyspace_moves;
 mod leaderless;

@@ -1,9 +1,10 @@
-//! Nodes with default settings under a hard memory cap.
+//! The memory of real nodes, as the system sees it.
 //!
-//! Each node gets a cgroup of its own below the test's. Where the test may not create one, it sets the
+//! A capped node gets a cgroup of its own below the test's. Where the test may not create one, it sets the
 //! `maxmemory` that the cap would give and checks the peak resident set instead.
 #![allow(clippy::disallowed_methods)]
 
+mod defrag;
 mod survival;
 
 use std::fs;
@@ -55,25 +56,40 @@ struct Cluster {
     children: [Option<Process>; NODES],
     cgroups: [Option<Cgroup>; NODES],
     slow_disk: Option<Cgroup>,
+    is_capped: bool,
 }
 
 impl Cluster {
     fn start(number: u8) -> Cluster {
+        Cluster::launch(number, NODES, "partitions = 12", true)
+    }
+
+    /// Returns once all nodes serve.
+    fn uncapped(number: u8, count: usize, settings: &str) -> Cluster {
+        let cluster = Cluster::launch(number, count, settings, false);
+        (0..count).for_each(|node| cluster.eventually("a read", || cluster.call::<()>(node, "DBSIZE")));
+        cluster
+    }
+
+    fn launch(number: u8, count: usize, settings: &str, is_capped: bool) -> Cluster {
         let process = std::process::id();
         let folder = Folder::new("memory").kept_on_failure();
         let name = folder.file_name().unwrap().display().to_string();
         let host = format!("127.{}.{}.{number}", 1 + process / 256 % 254, process % 256);
         let cap = || ["memory.limit_in_bytes", "memory.max"].map(|file| (file, CAP_BYTES.to_string()));
-        let cgroups = std::array::from_fn(|node| Cgroup::create("memory", &format!("{name}-{node}"), cap()));
+        let cgroups = std::array::from_fn(|node| {
+            is_capped.then(|| Cgroup::create("memory", &format!("{name}-{node}"), cap()))?
+        });
         let entry = |node| {
             format!(
                 "[[nodes]]\nname = \"n{node}\"\nclient = \"{host}:640{node}\"\npeer = \"{host}:650{node}\"\n"
             )
         };
-        let nodes: String = (0..NODES).map(entry).collect();
-        fs::write(folder.join("consort.toml"), format!("partitions = 12\n{nodes}")).unwrap();
-        let mut cluster = Cluster { folder, host, children: Default::default(), cgroups, slow_disk: None };
-        (0..NODES).for_each(|node| cluster.start_node(node));
+        let nodes: String = (0..count).map(entry).collect();
+        fs::write(folder.join("consort.toml"), format!("{settings}\n{nodes}")).unwrap();
+        let mut cluster =
+            Cluster { folder, host, children: Default::default(), cgroups, slow_disk: None, is_capped };
+        (0..count).for_each(|node| cluster.start_node(node));
         cluster
     }
 
@@ -81,6 +97,7 @@ impl Cluster {
         let mut command = Command::new("sh");
         match &self.cgroups[node] {
             Some(group) => command.args(["-c", r#"echo $$ > "$0/cgroup.procs" && exec "$@""#]).arg(&group.0),
+            None if !self.is_capped => command.args(["-c", r#"exec "$@""#, "sh"]),
             None => {
                 println!("no cgroup can be created: checking the peak resident set instead");
                 command
@@ -139,13 +156,18 @@ impl Cluster {
         info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.parse().ok())
     }
 
-    /// The peak resident set of a node, which must be running and below the cap.
-    fn peak_bytes(&self, node: usize) -> u64 {
+    /// A size that the kernel reports for a node, which must be running.
+    fn status_bytes(&self, node: usize, field: &str) -> u64 {
         let pid = self.children[node].as_ref().expect("the node was started").id();
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
-        let peak = peak.unwrap_or_else(|| panic!("node {node} died")).parse::<u64>().unwrap() << 10;
-        assert!(peak <= CAP_BYTES, "node {node} used {peak} bytes");
+        let size = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().nth(1));
+        size.unwrap_or_else(|| panic!("node {node} died")).parse::<u64>().unwrap() << 10
+    }
+
+    /// The peak resident set of a node, which must be below its cap.
+    fn peak_bytes(&self, node: usize) -> u64 {
+        let peak = self.status_bytes(node, "VmHWM");
+        assert!(!self.is_capped || peak <= CAP_BYTES, "node {node} used {peak} bytes");
         peak
     }
 

@@ -1,10 +1,12 @@
 //! Fields that govern how clients are served.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use consort_parse::{number, word};
+use consort_parse::{duration_in, number, word};
 
 use super::{Field, put, quoted};
+use crate::base::keepalive;
 use crate::config::parse::{between, name, secret, select_profiles, size, yes_or_no};
 use crate::config::units::{Accepts, format_bytes, format_duration, parse_duration};
 use crate::config::{Redirect, ScanScope};
@@ -93,6 +95,30 @@ pub(super) const PROTOCOL: &[Field] = &[
             put(&mut draft.config.maxmemory_policy, consort_data::Eviction::parse(word(text).as_bytes())?)
         },
         get: |config| quoted(config.maxmemory_policy.name()),
+        secret: false,
+    },
+    Field {
+        path: "activedefrag",
+        about: "Whether the node moves data in memory, in short steps, so that it can return partly used pages \
+                to the system. CONFIG SET activedefrag changes it.",
+        accepts: Accepts::Other("yes or no"),
+        set: |draft, text| put(&mut draft.config.activedefrag, yes_or_no(text)?),
+        get: |config| quoted(if config.activedefrag { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
+        path: "tcp_keepalive",
+        about: "The silence after which a client's machine is probed. If it has vanished, the connection is \
+                closed after about twice this time; until then, a blocking command such as BRPOP can take \
+                an element for it. 0 means never. CONFIG SET tcp-keepalive changes it, also for open \
+                connections.",
+        accepts: Accepts::Other("whole seconds up to 32767, such as 60 or 5m"),
+        set: |draft, text| {
+            let seconds =
+                between(duration_in(text, Duration::from_secs(1)).ok()?, 0, keepalive::MAX_SECONDS)?;
+            put(&mut draft.config.tcp_keepalive, Duration::from_secs(seconds))
+        },
+        get: |config| config.tcp_keepalive.as_secs().to_string(),
         secret: false,
     },
 ];
