@@ -197,18 +197,37 @@ pub struct Subscriptions<C: Client> {
     subscriber: Arc<C>,
     names: BTreeSet<Topic>,
     name_bytes: usize,
+    /// About how many of its topics had no subscriber before.
+    new_topics: usize,
     /// Indexed by `ChannelKind`.
     counts: [usize; 4],
 }
 
 impl<C: Client> Subscriptions<C> {
     pub fn new(channels: Arc<Channels<C>>, subscriber: Arc<C>) -> Self {
-        Subscriptions { channels, subscriber, names: BTreeSet::new(), name_bytes: 0, counts: [0; 4] }
+        Subscriptions {
+            channels,
+            subscriber,
+            names: BTreeSet::new(),
+            name_bytes: 0,
+            new_topics: 0,
+            counts: [0; 4],
+        }
     }
 
     /// Whether there is any subscription other than `MONITOR`.
     pub fn has_any(&self) -> bool {
         self.counts[..3] != [0; 3]
+    }
+
+    /// Approximate; includes the node's index.
+    #[inline]
+    pub fn memory_bytes(&self) -> usize {
+        const SUBSCRIPTION_BYTES: usize = 112;
+        const TOPIC_BYTES: usize = 304;
+        self.name_bytes
+            + self.names.len() * SUBSCRIPTION_BYTES
+            + self.new_topics.min(self.names.len()) * TOPIC_BYTES
     }
 
     /// Fails if subscribing to all of `names` would exceed the connection's limits.
@@ -234,7 +253,10 @@ impl<C: Client> Subscriptions<C> {
             self.name_bytes += name.len();
             let subscriber = self.subscriber.clone();
             self.channels.change(|topics| {
-                topics.entry((kind, name)).or_default().insert(subscriber.id(), subscriber);
+                let subscribers = topics.entry((kind, name)).or_default();
+                self.new_topics =
+                    (self.new_topics + usize::from(subscribers.is_empty())).min(self.names.len());
+                subscribers.insert(subscriber.id(), subscriber);
             });
         }
         self.count(kind)

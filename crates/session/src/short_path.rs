@@ -24,6 +24,7 @@ const MAX_SET_BYTES: usize = 16 << 10;
 /// The limits on [`RemoteGets`], whose replies may be 16 KiB each.
 const MAX_REMOTE_GETS: usize = 4 * Table::PREFETCH_BATCH;
 const MAX_REMOTE_GET_BYTES: usize = 16 << 10;
+const MAX_REMOTE_REPLY_BYTES: usize = 1 << 20;
 
 /// A connection's settings.
 #[derive(Debug)]
@@ -65,10 +66,14 @@ impl RemoteGets {
             let encode = |value: Option<&[u8]>| encode_value(value, self.protocol, &mut self.replies);
             let answered = shard.get_leased(now, self.group, routed, keys, encode);
             self.answered += answered;
-            if answered < keys.len() {
+            if answered < keys.len() || self.replies.len() >= MAX_REMOTE_REPLY_BYTES {
                 break;
             }
         }
+    }
+
+    pub fn reply_bytes(&self) -> usize {
+        self.replies.capacity()
     }
 
     pub fn is_complete(&self) -> bool {

@@ -116,6 +116,18 @@ impl Transaction {
         self.watches.len()
     }
 
+    /// The memory of the queued commands, whose arguments are slices of the input.
+    #[inline]
+    pub fn queued_bytes(&self) -> usize {
+        self.bytes + self.queued.capacity() * size_of::<Queued>()
+    }
+
+    /// Approximate: the nodes of a tree are about half empty.
+    #[inline]
+    pub fn watch_bytes(&self) -> usize {
+        self.watched_bytes + (self.watches.len() + self.refused_watches.len()) * 2 * size_of::<Bytes>()
+    }
+
     pub fn open(&mut self) -> Result<Value, Value> {
         if self.open {
             return Err(Value::error("ERR MULTI calls can not be nested"));
@@ -171,8 +183,8 @@ impl Transaction {
         limit: usize,
         locator: &dyn KeyLocator,
     ) -> Result<Value, Value> {
-        self.bytes += arguments.iter().map(weight).sum::<usize>();
-        if self.bytes > limit {
+        let bytes = self.bytes + arguments.iter().map(weight).sum::<usize>();
+        if bytes > limit {
             return Err(Value::error("ERR the transaction exceeds the request size limit"));
         }
         if command.kind == Kind::Server {
@@ -182,6 +194,7 @@ impl Transaction {
         } else if let Some(location) = single_location(command, &arguments, locator)? {
             self.set_location(location, locator)?;
         }
+        self.bytes = bytes;
         self.queued.push(Queued { original, command, arguments });
         Ok(Value::Simple("QUEUED".into()))
     }

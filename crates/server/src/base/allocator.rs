@@ -1,4 +1,4 @@
-//! Counts the bytes that the process has allocated, which is the figure that `maxmemory` limits.
+//! Counts the bytes that the process has allocated. `maxmemory` limits those that are not client memory.
 //!
 //! The resident set would not do: it shrinks long after a delete, or never if the allocator reuses the pages.
 #![allow(unsafe_code)]
@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicIsize, Ordering};
 /// How far the count of one batching thread may be off.
 const BATCH_BYTES: isize = 32 << 10;
 
-static ALLOCATED: AtomicIsize = AtomicIsize::new(0);
+static COUNTED: AtomicIsize = AtomicIsize::new(0);
+static CLIENTS: AtomicIsize = AtomicIsize::new(0);
 static RELEASE_PAGES: OnceLock<fn(bool)> = OnceLock::new();
 
 thread_local! {
@@ -25,7 +26,19 @@ thread_local! {
 pub struct CountingAllocator<A>(pub A);
 
 pub fn allocated_bytes() -> u64 {
-    ALLOCATED.load(Ordering::Relaxed).max(0) as u64
+    counted_bytes() + client_bytes()
+}
+
+/// See [`Charge`](super::charge::Charge).
+#[inline]
+pub fn client_bytes() -> u64 {
+    CLIENTS.load(Ordering::Relaxed).max(0) as u64
+}
+
+/// The allocated bytes that are not client memory.
+#[inline]
+pub fn counted_bytes() -> u64 {
+    COUNTED.load(Ordering::Relaxed).max(0) as u64
 }
 
 /// Sets the allocator's function that collects the calling thread's free pages. If its argument is true, it
@@ -46,12 +59,45 @@ pub fn batch_counts() {
     THRESHOLD.set(BATCH_BYTES as usize);
 }
 
+pub(super) fn assign_to_clients(bytes: isize) {
+    CLIENTS.fetch_add(bytes, Ordering::Relaxed);
+    count(-bytes);
+}
+
+/// Keeps this thread's allocations out of the total until it is dropped. It holds the former threshold.
+#[derive(Debug)]
+#[must_use]
+pub struct DeferredCounts(usize);
+
+#[inline]
+pub fn defer_counts() -> DeferredCounts {
+    DeferredCounts(THRESHOLD.replace(usize::MAX))
+}
+
+impl DeferredCounts {
+    /// Counts the allocations so far.
+    #[inline]
+    pub fn publish(&self) {
+        if UNCOUNTED.get().unsigned_abs() > self.0 {
+            COUNTED.fetch_add(UNCOUNTED.replace(0), Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for DeferredCounts {
+    #[inline]
+    fn drop(&mut self) {
+        self.publish();
+        THRESHOLD.set(self.0);
+    }
+}
+
 #[inline(always)]
 fn count(bytes: isize) {
     let uncounted = UNCOUNTED.get() + bytes;
     UNCOUNTED.set(uncounted);
     if uncounted.unsigned_abs() > THRESHOLD.get() {
-        ALLOCATED.fetch_add(UNCOUNTED.replace(0), Ordering::Relaxed);
+        COUNTED.fetch_add(UNCOUNTED.replace(0), Ordering::Relaxed);
     }
 }
 

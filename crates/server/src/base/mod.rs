@@ -3,6 +3,7 @@
 pub(crate) mod aliases;
 pub mod allocator;
 pub mod buckets;
+pub mod charge;
 pub mod clock;
 pub mod denial;
 pub mod disposer;

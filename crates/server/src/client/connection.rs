@@ -7,8 +7,10 @@
 //!
 //! Backpressure: the number and size of commands in flight are limited, and no input is read while too many
 //! reply bytes are unsent. For a client that sends everything before reading, replies may accumulate up to a
-//! higher limit; if it still reads nothing for a while, it is disconnected. An oversized request gets an
-//! error and is skipped; a malformed one gets an error and closes the connection.
+//! higher limit; if it still reads nothing for a while, it is disconnected. When the node's
+//! [budget](crate::state::client_memory) has no room for them, its requests are buffered instead, as long as
+//! they are smaller. An oversized request gets an error and is skipped; a malformed one gets an error and
+//! closes the connection.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -19,7 +21,6 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::BytesMut;
 use consort_resp::{Limits, RequestDecoder};
 use consort_session::dispatch::{Progress, REPLY_BYTES};
 use consort_tls::{Detached, ReadHalf, Stream};
@@ -27,19 +28,26 @@ use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::base::polled::Polled;
+use crate::base::{allocator, charge};
 use crate::client::host::{Dispatch, ServerHost};
+use crate::client::input::Input;
+use crate::client::stall::StallTimer;
 use crate::ops::catalogue::wait_for_catalogue;
 use crate::ops::export;
+use crate::state::client_memory::NEGLIGIBLE_BYTES;
 use crate::state::clients::Client;
 use crate::state::session::Session;
 use crate::worker::Worker;
+use crate::worker::account::{self, Account};
 use crate::worker::replies::{SendReplies, SharedPipeline};
 
 /// The rest of a partial request longer than this is read in place; other reads use the worker's scratch
 /// buffer.
 const LONG_REQUEST_BYTES: usize = 32 << 10;
-/// The maximum buffer space reserved for one read of a long request.
-const LARGE_READ_BYTES: usize = 1 << 20;
+/// A connection yields once it has published this much, so that the messages are delivered.
+const PUBLISH_BYTES_PER_TURN: usize = 4 << 20;
+/// A parsed request is at most this many times as large as its text.
+const MAX_PARSED_FACTOR: usize = 6;
 /// A client with many pending replies that reads nothing for this long is assumed to be blocked on sending.
 const SEND_BLOCKED_AFTER: Duration = Duration::from_millis(300);
 /// A client at the output limit that reads nothing for this long is disconnected. The kernel reports a socket
@@ -69,10 +77,17 @@ struct Connection {
     socket: ReadHalf,
     keepalive_seconds: u64,
     decoder: RequestDecoder,
-    input: BytesMut,
+    client: Arc<Client>,
+    input: Input,
+    received_bytes: u64,
+    progress: StallTimer,
+    /// The turn ends when the replies and messages in transit exceed this.
+    max_transit_bytes: usize,
     pipeline: SharedPipeline,
     dispatch: Dispatch,
     output_limit: usize,
+    /// The limit on unsent replies while the budget has room.
+    reply_limit: usize,
     /// While many replies are unsent: the bytes sent when the client last made progress, and the stall timer.
     stall_timer: Option<(u64, Pin<Box<Sleep>>)>,
     reading_ended: Option<CloseReason>,
@@ -89,6 +104,7 @@ impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         if let Ok(mut pipeline) = self.pipeline.try_borrow_mut() {
             pipeline.abandon();
+            account::update(&mut pipeline);
         }
         self.worker.remove_connection(self.client);
     }
@@ -123,13 +139,20 @@ fn open(worker: &Rc<Worker>, stream: Stream, session: Session, pipeline: &Shared
     };
     let (read_half, write_half) = stream.into_split();
     pipeline.borrow_mut().sink.socket = Some(write_half);
+    pipeline.borrow_mut().sink.account =
+        Some(Account::new(session.client.clone(), context.client_memory.clone()));
     pipeline.borrow_mut().disconnects_on_failover = context.config.disconnect_on_failover;
     Connection {
         worker: worker.clone(),
         socket: read_half,
         keepalive_seconds: 0,
         decoder: RequestDecoder::new(limits),
-        input: BytesMut::new(),
+        client: session.client.clone(),
+        input: Input::default(),
+        received_bytes: 0,
+        progress: StallTimer::default(),
+        max_transit_bytes: usize::MAX,
+        reply_limit: REPLY_BYTES,
         pipeline: pipeline.clone(),
         dispatch: ServerHost::dispatch(worker.clone(), session, pipeline.clone()),
         output_limit: context.settings.output_buffer_bytes.get() as usize,
@@ -194,9 +217,9 @@ impl Polled for RefCell<Connection> {
             return;
         }
         let Connection { socket, dispatch, input, .. } = &mut *connection;
-        let count = socket.read_now(&mut dispatch.host.scratch(), input);
+        let count = socket.read_now(&mut dispatch.host.scratch(), &mut input.unparsed);
         dispatch.host.context().stats.client_bytes_in.add(count as u64);
-        if !input.is_empty() {
+        if !input.unparsed.is_empty() {
             connection.run_commands();
             let mut pipeline = connection.pipeline.borrow_mut();
             pipeline.send_now(&connection.dispatch.host.context().stats);
@@ -215,8 +238,58 @@ impl Connection {
             return Poll::Ready(CloseReason::Killed);
         }
         self.worker.node.context.settings.keepalive.apply(self.socket.socket(), &mut self.keepalive_seconds);
+        let _counts = allocator::defer_counts();
+        self.max_transit_bytes = charge::transit_bytes() + PUBLISH_BYTES_PER_TURN;
+        let closed = self.take_turn(cx);
+        self.max_transit_bytes = usize::MAX;
+        self.report_memory(cx);
+        closed
+    }
+
+    fn has_published_enough(&self) -> bool {
+        charge::transit_bytes() > self.max_transit_bytes
+    }
+
+    fn report_memory(&mut self, cx: &mut Context<'_>) {
+        let Connection { client, input, dispatch, .. } = self;
+        let (mut pipeline, transaction) = (self.pipeline.borrow_mut(), dispatch.transaction());
+        input.release(pipeline.in_flight() > 0 || transaction.is_open());
+        // The bytes in flight include the expected replies, which may never come.
+        let in_flight = pipeline.in_flight_bytes().min(MAX_PARSED_FACTOR * input.shared_bytes());
+        let commands = input.shared_bytes().max(in_flight + transaction.queued_bytes());
+        // An idle decoder keeps a little memory, which is no reason to close its connection.
+        let unparsed = if input.unparsed.is_empty() {
+            0
+        } else {
+            input.allocated_bytes() + self.decoder.allocated_bytes()
+        };
+        if let Some(account) = &mut pipeline.sink.account {
+            account.request_bytes = unparsed + commands + dispatch.state_bytes() + client.name_bytes();
+        }
+        if client.is_tracking() {
+            dispatch.host.context().charge_tracking();
+        }
+        let waits_for_node = pipeline.in_flight() > 0 && !pipeline.has_output() && !dispatch.is_blocked();
+        let is_awaited = account::update(&mut pipeline) >= NEGLIGIBLE_BYTES && !waits_for_node;
+        let is_stalled = self.progress.is_stalled(cx, is_awaited, self.received_bytes + pipeline.sent());
+        client.is_stalled.store(is_stalled, Ordering::Relaxed);
+    }
+
+    /// Lowers the limit on unsent replies to the budget's room. Returns true if that holds back commands, so
+    /// that a client that is still sending needs its input buffered.
+    fn limit_replies(&mut self, unsent: usize) -> bool {
+        let mut limit = self.reply_limit;
+        if limit > REPLY_BYTES {
+            let affordable = unsent + self.worker.node.context.client_memory.room_bytes().min(REPLY_BYTES);
+            limit = affordable.max(self.input.unparsed.len()).clamp(REPLY_BYTES, limit);
+        }
+        self.dispatch.max_reply_bytes = limit;
+        (limit..self.reply_limit).contains(&unsent)
+    }
+
+    fn take_turn(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         let all_replies_sent = self.pipeline.borrow_mut().begin_poll(cx.waker());
-        if all_replies_sent && self.input.is_empty() {
+        if all_replies_sent && self.input.unparsed.is_empty() {
             self.dispatch.on_all_replies_sent();
         }
         for _ in 0..READS_PER_TURN {
@@ -234,8 +307,12 @@ impl Connection {
                     return Poll::Ready(CloseReason::TooSlow);
                 }
             }
-            if flushed && std::mem::replace(&mut self.dispatch.max_reply_bytes, REPLY_BYTES) > REPLY_BYTES {
+            if flushed && std::mem::replace(&mut self.reply_limit, REPLY_BYTES) > REPLY_BYTES {
                 self.pipeline.borrow_mut().encode_more(0);
+            }
+            let buffers_input = self.limit_replies(unsent);
+            if self.has_published_enough() {
+                break;
             }
             let accepts_more = self.dispatch.accepts_more();
             if stopped && accepts_more {
@@ -249,16 +326,18 @@ impl Connection {
                 return if answered { Poll::Ready(end) } else { Poll::Pending };
             }
             // A blocked command may wait forever, and only reading detects a disconnect.
-            let watches_for_close = self.dispatch.is_blocked() && self.input.len() < LONG_REQUEST_BYTES;
+            let watches_for_close =
+                self.dispatch.is_blocked() && self.input.unparsed.len() < LONG_REQUEST_BYTES;
             // A client usually sends nothing until a lone read is answered, so keep waiting for input and let
             // the worker send the reply.
             let awaits_input = !stopped && (accepts_more || self.dispatch.is_exclusive());
-            if !awaits_input && !watches_for_close {
+            if !awaits_input && !watches_for_close && !buffers_input {
                 return Poll::Pending; // woken by the pipeline, or by the stream if it is not flushed
             }
             match self.poll_read(cx) {
                 Poll::Pending => {
-                    if awaits_input && flushed {
+                    // Only this task can release the input's memory once its commands are answered.
+                    if awaits_input && flushed && self.input.shared_bytes() == 0 {
                         self.pipeline.borrow_mut().await_input();
                     }
                     return Poll::Pending;
@@ -277,7 +356,7 @@ impl Connection {
     /// reading, which would deadlock, so the limit is raised once for a client that reads nothing. Returns
     /// false if it still reads nothing.
     fn wait_for_reader(&mut self, cx: &mut Context<'_>, unsent: usize) -> bool {
-        let limit = self.dispatch.max_reply_bytes;
+        let limit = self.reply_limit;
         if unsent < limit {
             self.stall_timer = None;
             return true;
@@ -295,7 +374,7 @@ impl Connection {
         }
         self.stall_timer = None;
         if !is_last_chance {
-            self.dispatch.max_reply_bytes = unsent + self.output_limit;
+            self.reply_limit = unsent + self.output_limit;
             self.pipeline.borrow_mut().encode_more(unsent + self.output_limit);
         }
         !is_last_chance
@@ -304,42 +383,40 @@ impl Connection {
     /// Runs the buffered commands up to the in-flight limits. Returns true if a limit stopped it, so that
     /// more may remain.
     fn run_commands(&mut self) -> bool {
-        if self.input.is_empty() && !self.dispatch.has_deferred() {
+        if self.input.unparsed.is_empty() && !self.dispatch.has_deferred() {
             return false;
         }
         if self.reading_ended.is_some_and(|end| end == CloseReason::Protocol) {
             return false;
         }
-        self.dispatch.host.note_input(self.input.len());
+        self.dispatch.host.note_input(self.input.unparsed.len());
         let mut stopped = false;
-        while self.dispatch.has_deferred() || !self.input.is_empty() {
-            match self.dispatch.run_next(&mut self.decoder, &mut self.input, &*self.worker) {
-                Progress::Ran => {}
-                Progress::NeedsInput => break,
-                Progress::Stopped => {
-                    stopped = true;
-                    break;
+        while !stopped && (self.dispatch.has_deferred() || !self.input.unparsed.is_empty()) {
+            match self.dispatch.run_next(&mut self.decoder, &mut self.input.unparsed, &*self.worker) {
+                Progress::Ran => {
+                    self.input.on_command();
+                    stopped = self.has_published_enough();
                 }
+                Progress::NeedsInput => break,
+                Progress::Stopped => stopped = true,
                 Progress::Malformed => {
-                    self.input = BytesMut::new();
+                    self.input.unparsed.clear();
                     self.reading_ended = Some(CloseReason::Protocol);
                     break;
                 }
             }
         }
         if self.dispatch.is_closing() {
-            self.input = BytesMut::new();
+            self.input.unparsed.clear();
             self.reading_ended.get_or_insert(CloseReason::Done);
         }
-        if self.input.is_empty() {
-            // Commands in flight share this buffer; the next read gets a new one.
-            self.input = BytesMut::new();
-        }
+        self.input.are_commands_kept = self.dispatch.transaction().is_open() || self.dispatch.is_blocked();
+        self.input.shrink();
         self.dispatch.end_turn();
-        if !self.input.is_empty() {
+        if !self.input.unparsed.is_empty() {
             self.dispatch.host.mark_active();
         }
-        self.dispatch.host.note_input(self.input.len());
+        self.dispatch.host.note_input(self.input.unparsed.len());
         stopped
     }
 
@@ -347,17 +424,18 @@ impl Connection {
     /// connections then hold no buffer, commands in flight hold no more than they need, and reads avoid fresh
     /// memory from the system, which costs more than the copy.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<usize>> {
-        let count = if self.input.len() < LONG_REQUEST_BYTES {
+        let count = if self.input.unparsed.len() < LONG_REQUEST_BYTES {
             let mut scratch = self.dispatch.host.scratch();
             let mut buf = ReadBuf::new(&mut scratch);
             ready!(Pin::new(&mut self.socket).poll_read(cx, &mut buf))?;
-            self.input.extend_from_slice(buf.filled());
+            self.input.append(buf.filled());
             buf.filled().len()
         } else {
-            self.input.reserve(self.input.len().min(LARGE_READ_BYTES));
-            ready!(pin!(self.socket.read_buf(&mut self.input)).poll(cx))?
+            self.input.reserve();
+            ready!(pin!(self.socket.read_buf(&mut self.input.unparsed)).poll(cx))?
         };
         self.dispatch.host.context().stats.client_bytes_in.add(count as u64);
+        self.received_bytes += count as u64;
         Poll::Ready(Ok(count))
     }
 }

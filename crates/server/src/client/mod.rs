@@ -2,4 +2,6 @@
 
 pub mod connection;
 mod host;
+mod input;
 pub mod sentinel_port;
+mod stall;

@@ -54,7 +54,6 @@ enum Setter {
     Switch(fn(&Settings) -> &Counter),
     Keepalive,
     LogLevel,
-    /// `maxmemory-clients`, which accepts only no limit.
     ClientMemory,
     Password,
     Redirect,
@@ -197,7 +196,16 @@ const PARAMETERS: &[Parameter] = &[
         get: |context| context.cluster.state().maxmemory_policy().name().into(),
         setter: Setter::Eviction,
     },
-    Parameter { name: "maxmemory-clients", get: |_| "0".into(), setter: Setter::ClientMemory },
+    Parameter {
+        name: "maxmemory-clients",
+        get: |context| match *context.settings.maxmemory_clients.read() {
+            Some(MaxMemory::Bytes(bytes)) => bytes.to_string(),
+            Some(share) => share.to_string(),
+            // Tools expect a number.
+            None => context.client_memory.budget_bytes().to_string(),
+        },
+        setter: Setter::ClientMemory,
+    },
     fixed("min-replicas-max-lag", |_| "10".into(), SET_BY_KEYSPACE),
     fixed("min-replicas-to-write", |_| "0".into(), SET_BY_KEYSPACE),
     Parameter {
@@ -340,6 +348,7 @@ fn get(call: &mut Call<'_>) -> Action {
 
 fn resetstat(call: &mut Call<'_>) -> Action {
     call.context.stats.reset();
+    call.context.client_memory.evicted_clients.set(0);
     *call.context.diagnostics.commands.lock() = CommandStats::default();
     Value::OK.into()
 }
@@ -395,6 +404,7 @@ fn set_checked(call: &Call<'_>) -> Result<Action, Value> {
             value => parameter.apply(value, call.context),
         }
     }
+    call.context.check_client_memory();
     Ok(match shared.len() {
         0 | 1 => shared.pop().map_or(action, Action::Change),
         _ => Action::Change(catalogue::Change::Sequence(shared)),
@@ -418,6 +428,7 @@ fn failure(name: &str, reason: &str) -> Value {
 enum Checked {
     Same,
     Number(u64),
+    ClientMemory(Option<MaxMemory>),
     Password(Option<String>),
     LogLevel(log::Filter),
     Redirect(Redirect),
@@ -520,6 +531,7 @@ impl Parameter {
                 context.users.set_password(password.as_deref());
                 settings.set_password(password);
             }
+            (Checked::ClientMemory(limit), _) => *settings.maxmemory_clients.write() = limit,
             (Checked::LogLevel(filter), _) => settings.set_log_filter(filter),
             (Checked::Redirect(redirect), _) => settings.set_redirect(redirect),
             (Checked::ScanScope(scope), _) => settings.set_scan_scope(scope),
@@ -549,16 +561,12 @@ fn count_of(value: &str, unit: Duration) -> Result<String, String> {
 }
 
 fn check_client_memory(value: &str) -> Result<Checked, String> {
-    let limit = match value.strip_suffix('%').map(str::parse::<u64>) {
-        Some(Ok(101..)) => return Err("percentage argument must be less or equal to 100".into()),
-        Some(percentage) => percentage.ok(),
-        None => consort_parse::size(value).ok(),
-    };
-    match limit {
-        Some(0) => Ok(Checked::Same),
-        Some(_) => Err("clients are not evicted; use client-output-buffer-limit".into()),
-        None => Err("argument must be a memory or percent value".into()),
+    if let Some(Ok(101..)) = value.strip_suffix('%').map(str::parse::<u64>) {
+        return Err("percentage argument must be less or equal to 100".into());
     }
+    Ok(Checked::ClientMemory(
+        MaxMemory::parse_for_clients(value).ok_or("argument must be a memory or percent value")?,
+    ))
 }
 
 /// Parses groups of `class hard soft seconds`. Other classes are accepted but ignored: the limit for `normal`

@@ -218,7 +218,11 @@ fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
     // Deleted values are freed at once.
     lines.add("lazyfree_pending_objects", 0);
     lines.add("lazyfreed_objects", 0);
-    lines.add("mem_not_counted_for_evict", 0);
+    lines.add("mem_not_counted_for_evict", allocator::client_bytes());
+    lines.add(
+        "mem_clients_normal",
+        context.clients.all().iter().map(|client| client.held_bytes()).sum::<usize>(),
+    );
     lines.add("mem_allocator", "mimalloc");
 }
 
@@ -264,6 +268,7 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("expired_keys", stats.expired_keys.get());
     lines.add("expired_subkeys", stats.expired_subkeys.get());
     lines.add("evicted_keys", stats.evicted_keys.get());
+    lines.add("evicted_clients", context.client_memory.evicted_clients.get());
     lines.add("active_defrag_hits", stats.defrag_hits.get());
     lines.add("active_defrag_misses", stats.defrag_misses.get());
     lines.add("keyspace_hits", stats.keyspace_hits.get());

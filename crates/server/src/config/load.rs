@@ -95,6 +95,7 @@ fn defaults() -> Config {
         replication_factor: 3,
         workers: 1,
         maxmemory: super::MaxMemory::Percent(super::MaxMemory::DEFAULT_PERCENT),
+        maxmemory_clients: None,
         activedefrag: true,
         tcp_keepalive: Duration::from_secs(300),
         password: super::Secret::default(),

@@ -25,6 +25,15 @@ impl MaxMemory {
         (bytes <= 1 << 60).then_some(MaxMemory::Bytes(bytes))
     }
 
+    /// Parses `maxmemory-clients`, for which `Some(None)` is `auto`.
+    pub fn parse_for_clients(text: &str) -> Option<Option<MaxMemory>> {
+        match consort_parse::word(text).as_str() {
+            "auto" => Some(None),
+            "0%" => Some(Some(MaxMemory::Bytes(0))),
+            _ => MaxMemory::parse(text).map(Some),
+        }
+    }
+
     /// 0 means no limit, which is also the share of a system that does not report its memory.
     pub fn bytes(self) -> u64 {
         match self {

@@ -118,6 +118,8 @@ pub struct Config {
     pub replication_factor: usize,
     pub workers: usize,
     pub maxmemory: MaxMemory,
+    /// A percentage refers to `maxmemory`; `None` is `auto`.
+    pub maxmemory_clients: Option<MaxMemory>,
     pub activedefrag: bool,
     /// The silence after which a client is probed; zero means never.
     pub tcp_keepalive: Duration,

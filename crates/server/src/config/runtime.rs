@@ -7,7 +7,7 @@ use crate::base::log;
 use crate::base::stats::Counter;
 use crate::base::sync::RwLock;
 use crate::config::tuning::TuningValues;
-use crate::config::{Config, Redirect, ScanScope};
+use crate::config::{Config, MaxMemory, Redirect, ScanScope};
 
 /// Initialized from the configuration and not persisted.
 #[derive(Debug, Default)]
@@ -15,6 +15,7 @@ pub struct Settings {
     pub max_clients: Counter,
     /// 0 means no limit.
     pub maxmemory_bytes: Counter,
+    pub maxmemory_clients: RwLock<Option<MaxMemory>>,
     /// A change applies only to new connections.
     pub bulk_bytes: Counter,
     pub output_buffer_bytes: Counter,
@@ -56,6 +57,7 @@ impl Settings {
         let settings = Settings::default();
         settings.max_clients.set(config.limits.max_clients as u64);
         settings.maxmemory_bytes.set(config.maxmemory.bytes());
+        *settings.maxmemory_clients.write() = config.maxmemory_clients;
         settings.bulk_bytes.set(config.limits.bulk_bytes as u64);
         settings.output_buffer_bytes.set(config.limits.output_buffer_bytes as u64);
         settings.idle_timeout_ms.set(config.limits.idle_timeout.as_millis() as u64);

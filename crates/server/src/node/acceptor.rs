@@ -181,6 +181,7 @@ async fn sample_and_sweep(node: &Shared) {
         let now_ms = monotonic_ms();
         node.context.stats.sample(now_ms);
         node.context.memory.sample(now_ms);
+        node.context.check_client_memory();
         let sampled = std::mem::replace(&mut lag_version, node.context.cluster.state().lag_version);
         if sampled != lag_version || node.context.lag.has_lag() {
             node.context.lag.sample(node.context.cluster.state().statuses(), now_ms);

@@ -10,6 +10,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
 
+use crate::base::charge::Charge;
 use crate::base::planted;
 
 pub const HEADER_BYTES: usize = 12;
@@ -18,6 +19,37 @@ pub const PUBLISH_TAG: u8 = 0xca;
 /// Frames up to this length are copied out of the read buffer so that it can be reused. Fresh memory costs
 /// more than the copy, because the kernel zeroes it.
 const COPY_BYTES: usize = 64 << 10;
+/// A longer request, reply or published message gets a read buffer of its own, which is freed with it.
+const OWN_BUFFER_BYTES: usize = 1 << 20;
+/// A shorter one is not worth charging.
+const CHARGED_BYTES: usize = 1 << 10;
+
+struct ClientFrame {
+    bytes: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for ClientFrame {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+fn is_for_client(message: &[u8]) -> bool {
+    message.first() == Some(&PUBLISH_TAG) || wire::is_forwarding(message)
+}
+
+/// If [`next_frame`] has left the start of a long frame for a client, makes room for all of it and
+/// `spare_bytes`. Returns the client memory that the buffer then is.
+pub fn reserve_client_frame(buffer: &mut BytesMut, spare_bytes: usize) -> usize {
+    let length = buffer.first_chunk().map_or(0, |length| u32::from_le_bytes(*length) as usize);
+    if length <= OWN_BUFFER_BYTES || !buffer.get(HEADER_BYTES..).is_some_and(is_for_client) {
+        return 0;
+    }
+    let bytes = HEADER_BYTES + length + spare_bytes;
+    buffer.reserve(bytes - buffer.len());
+    bytes
+}
 
 pub fn put_frame(message: &Message, bytes: &mut BytesMut) {
     let start = bytes.len();
@@ -62,10 +94,21 @@ pub fn next_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
     if crc32fast::hash(&buffer[..length]) != sum {
         return Err(damaged("a message"));
     }
-    if length > COPY_BYTES {
-        return Ok(Some(buffer.split_to(length).freeze()));
+    let is_charged = length >= CHARGED_BYTES && is_for_client(buffer);
+    // A frame that shared the read buffer would hold more than its charge.
+    let copy_bytes = if is_charged { OWN_BUFFER_BYTES } else { COPY_BYTES };
+    let bytes = if length > copy_bytes {
+        buffer.split_to(length).freeze()
+    } else {
+        let bytes = Bytes::copy_from_slice(&buffer[..length]);
+        buffer.advance(length);
+        bytes
+    };
+    if !is_charged {
+        return Ok(Some(bytes));
     }
-    let frame = Bytes::copy_from_slice(&buffer[..length]);
-    buffer.advance(length);
-    Ok(Some(frame))
+    if length > OWN_BUFFER_BYTES {
+        *buffer = BytesMut::from(&buffer[..]);
+    }
+    Ok(Some(Bytes::from_owner(ClientFrame { bytes, _charge: Charge::new(length) })))
 }

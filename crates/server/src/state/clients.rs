@@ -47,6 +47,11 @@ pub struct Client {
     pub watched: AtomicUsize,
     pub output_bytes: AtomicUsize,
     pub input_bytes: AtomicUsize,
+    /// Its buffers, requests, transaction and subscriptions.
+    pub(crate) held_bytes: AtomicUsize,
+    name_bytes: AtomicUsize,
+    /// It holds memory, but neither sends nor reads.
+    pub(crate) is_stalled: AtomicBool,
     /// Subscription counts: channels, patterns, shard channels and `MONITOR`.
     pub(crate) subscription_counts: [AtomicUsize; 4],
     /// The number of messages in flight to the connection's worker.
@@ -97,6 +102,9 @@ impl Client {
             watched: AtomicUsize::new(0),
             output_bytes: AtomicUsize::new(0),
             input_bytes: AtomicUsize::new(0),
+            held_bytes: AtomicUsize::new(0),
+            name_bytes: AtomicUsize::new(0),
+            is_stalled: AtomicBool::new(false),
             subscription_counts: Default::default(),
             pending_deliveries: AtomicUsize::new(0),
             worker: AtomicUsize::new(0),
@@ -235,7 +243,18 @@ impl Client {
     }
 
     pub(crate) fn change_names(&self, change: impl FnOnce(&mut Names)) {
-        change(&mut self.names.lock());
+        let mut names = self.names.lock();
+        change(&mut names);
+        self.name_bytes
+            .store(names.name.len() + names.library.len() + names.library_version.len(), Ordering::Relaxed);
+    }
+
+    pub fn name_bytes(&self) -> usize {
+        self.name_bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn held_bytes(&self) -> usize {
+        self.held_bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn touch(&self, command: CommandId, now_ms: u64) {
@@ -284,7 +303,7 @@ impl Client {
             self.local,
             names.name,
             self.flags(queued),
-            input + output + size_of::<Client>(),
+            self.held_bytes().max(input + output) + size_of::<Client>(),
             command.map_or("NULL", |bits| CommandId::from_bits(bits).command().name),
             consort_resp::Escaped(&names.user),
             self.tracking_redirect.load(Ordering::Relaxed),

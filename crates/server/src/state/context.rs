@@ -17,6 +17,7 @@ use crate::config::Config;
 use crate::config::runtime::Settings;
 use crate::state::acl::{Denied, LogEntry, Users, passwords};
 use crate::state::availability::AvailabilityLog;
+use crate::state::client_memory::ClientMemory;
 use crate::state::clients::{Client, Clients};
 use crate::state::cluster_view::ClusterView;
 use crate::state::defrag::Defrag;
@@ -53,6 +54,7 @@ pub struct Context {
     pub prefixes: Arc<PrefixUsage>,
     pub pause: Arc<Pause>,
     pub memory: Arc<Memory>,
+    pub client_memory: Arc<ClientMemory>,
     pub defrag: Arc<Defrag>,
     pub cluster: Arc<ClusterView>,
     pub users: Arc<Users>,
@@ -84,12 +86,18 @@ impl Context {
         if config.password.is_set() {
             users.set_passwords(&config.password.accepted());
         }
-        Context {
+        let client_memory = Arc::new(ClientMemory::new(clients.clone()));
+        let context = Context {
             tracking: Arc::new(Tracking::new(
                 notification_filter.clone(),
-                Connections { clients: clients.clone(), settings: settings.clone() },
+                Connections {
+                    clients: clients.clone(),
+                    settings: settings.clone(),
+                    memory: client_memory.clone(),
+                },
             )),
             memory: Arc::new(Memory::new(settings.clone(), config.workers)),
+            client_memory,
             defrag: Arc::new(Defrag::new(config.workers)),
             traffic: Arc::new(Traffic::new(config.workers)),
             lag: Arc::default(),
@@ -119,7 +127,22 @@ impl Context {
             started: std::time::Instant::now(),
             incarnation,
             cluster_replies: Arc::default(),
-        }
+        };
+        context.check_client_memory();
+        context
+    }
+
+    /// Follows the settings and the free memory, and closes the clients above the limits.
+    pub fn check_client_memory(&self) {
+        let (setting, maxmemory) =
+            (*self.settings.maxmemory_clients.read(), self.settings.maxmemory_bytes.get());
+        self.client_memory.set_limits(setting, maxmemory, self.memory.available_bytes.get());
+        self.charge_tracking();
+        self.client_memory.enforce();
+    }
+
+    pub fn charge_tracking(&self) {
+        self.client_memory.tracking.lock().set(self.tracking.memory_bytes());
     }
 
     /// An id of a connection that is unique in the cluster, to be logged with its writes.
@@ -159,7 +182,8 @@ impl Context {
             context: log_context,
             object: object.slice(..object.len().min(128)),
             user: user.slice(..user.len().min(128)),
-            client: client.row(monotonic_ms()),
+            // The entry outlives the client, whose names may take megabytes.
+            client: client.row(monotonic_ms()).chars().take(4 << 10).collect(),
             created_ms: now_ms,
             updated_ms: now_ms,
         });

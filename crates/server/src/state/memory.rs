@@ -1,7 +1,8 @@
 //! The node's memory as `maxmemory` counts it.
 //!
-//! That is the allocated memory, with a surcharge in two cases in which it understates the danger: the logs
-//! have grown so long that a restart could not load them, or the resident set is close to the system's limit.
+//! That is the allocated memory without [that of clients](super::client_memory), with a surcharge in two
+//! cases in which it understates the danger: the logs have grown so long that a restart could not load them,
+//! or the resident set is close to the system's limit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use consort_data::disposal::Garbage;
 use consort_replication::model::memory::MemoryUsage;
 
-use crate::base::allocator::allocated_bytes;
+use crate::base::allocator::{allocated_bytes, client_bytes, counted_bytes};
 use crate::base::disposer;
 use crate::base::stats::Counter;
 use crate::base::system_memory;
@@ -48,7 +49,7 @@ impl Memory {
 
     #[inline]
     pub fn usage(&self) -> MemoryUsage {
-        let used_bytes = allocated_bytes() + self.surcharge_bytes.get();
+        let used_bytes = counted_bytes() + self.surcharge_bytes.get();
         MemoryUsage { used_bytes, limit_bytes: self.settings.maxmemory_bytes.get() }
     }
 
@@ -72,7 +73,7 @@ impl Memory {
     pub fn record_logs(&self, worker: usize, bytes: u64) -> u64 {
         self.log_bytes[worker].set(bytes);
         let total = self.log_bytes();
-        let excess = log_excess(allocated_bytes(), total, self.settings.maxmemory_bytes.get());
+        let excess = log_excess(counted_bytes(), total, self.settings.maxmemory_bytes.get());
         (u128::from(bytes) * u128::from(excess)).checked_div(u128::from(total)).unwrap_or(0) as u64
     }
 
@@ -89,10 +90,11 @@ impl Memory {
 
     /// Updates the surcharge and logs changes. Call it about every 100 ms.
     pub fn sample(&self, now_ms: u64) {
-        let (used_bytes, limit_bytes) = (allocated_bytes(), self.settings.maxmemory_bytes.get());
+        let (used_bytes, limit_bytes) = (counted_bytes(), self.settings.maxmemory_bytes.get());
         self.peak_bytes.set(self.peak_bytes());
         let resident_bytes = system_memory::anonymous_bytes();
-        let is_near_cap = self.is_near_cap(resident_bytes, system_memory::available_bytes);
+        let is_near_cap =
+            self.is_near_cap(resident_bytes.saturating_sub(client_bytes()), system_memory::available_bytes);
         let logs = unloadable_log_bytes(self.log_bytes(), limit_bytes, self.available_bytes.get());
         self.surcharge_bytes.set(surcharge(logs, limit_bytes, used_bytes, is_near_cap));
         let (is_full, logged_at_ms) = (self.usage().is_full(), self.logged_at_ms.get());

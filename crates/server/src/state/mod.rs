@@ -2,6 +2,7 @@
 
 pub mod acl;
 pub mod availability;
+pub mod client_memory;
 pub mod clients;
 pub mod cluster_view;
 mod context;

@@ -8,6 +8,7 @@ use consort_replication::contract::status::PartitionStatus;
 use consort_session::tracking::{LocalReplicas, Registry};
 
 use crate::config::runtime::Settings;
+use crate::state::client_memory::ClientMemory;
 use crate::state::clients::{Client, Clients};
 use crate::state::cluster_view::ClusterState;
 
@@ -15,6 +16,7 @@ use crate::state::cluster_view::ClusterState;
 pub struct Connections {
     pub clients: Arc<Clients>,
     pub settings: Arc<Settings>,
+    pub memory: Arc<ClientMemory>,
 }
 
 impl Registry for Connections {
@@ -22,6 +24,10 @@ impl Registry for Connections {
 
     fn find(&self, id: u64) -> Option<Arc<Client>> {
         self.clients.find(id)
+    }
+
+    fn max_tracked_bytes(&self) -> usize {
+        self.memory.budget_bytes() / 4
     }
 
     fn max_tracked_keys(&self) -> usize {

@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use consort_core::{CATALOGUE, PartitionId, Time, Urgency};
+use consort_data::reply_memory::memory_of;
 use consort_replication::Shard;
 use consort_replication::contract::event::Event;
 use consort_replication::contract::wire::Message;
@@ -29,7 +30,10 @@ use consort_session::replies::Outcome;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::{ReplyTo, State, Worker, events};
+use super::{ReplyTo, State, Worker, account, events};
+use crate::base::allocator;
+use crate::base::charge::TransitCharge;
+use crate::state::client_memory::NEGLIGIBLE_BYTES;
 use crate::state::clients::Client;
 use crate::worker::inbox::{Delivery, KeysInSlot, RemoteRequest};
 use crate::worker::log_writer::{Job, LogHandle};
@@ -45,6 +49,9 @@ const SENDS_PER_BATCH: usize = 256;
 /// The output buffer limit for subscribers, as in Redis. It is lower because other clients control the volume
 /// and the fan-out.
 const MAX_SUBSCRIBER_BYTES: usize = 32 << 20;
+
+/// A burst of messages for subscribers must not enlarge the inbox for good.
+const RETAINED_DELIVERIES: usize = 4096;
 
 /// Inputs left after this time wait for the next batch, so that outputs go out before peers consider the node
 /// dead.
@@ -99,6 +106,7 @@ impl Worker {
 
     /// Runs one batch and returns when the next is due if nothing wakes the worker.
     fn batch(self: &Rc<Self>) -> Time {
+        let counts = allocator::defer_counts();
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
         let mut deliveries = std::mem::take(&mut state.deliveries);
@@ -107,6 +115,7 @@ impl Worker {
         for delivery in deliveries.drain(..) {
             self.on_delivery(state, delivery);
         }
+        deliveries.shrink_to(RETAINED_DELIVERIES);
         state.deliveries = deliveries;
 
         let now = self.node.clock.now();
@@ -121,21 +130,26 @@ impl Worker {
         let is_late = || began.elapsed() > MAX_BATCH_TIME;
         while !state.inputs.is_empty() && !is_late() {
             while let Some(input) = state.inputs.pop_front() {
+                counts.publish();
                 self.report_memory(state, now);
+                state.replies.before_step(&input);
                 state.shard.step(now, input, &mut state.outputs);
-                if is_late() {
+                if state.replies.after_step() || is_late() {
                     break;
                 }
             }
             state.shard.finish(now, &mut state.outputs);
             self.node.context.stats.add_counts(state.shard.take_counts());
             state.dirty = true;
+            state.replies.on_dispatch();
             self.dispatch_outputs(state);
             state.inputs.extend(state.written.take().map(|number| Input::Written { number }));
         }
         self.flush_to_workers(state);
         for pipeline in state.answered.drain(..) {
-            pipeline.borrow_mut().send(&self.node.context.stats);
+            let mut pipeline = pipeline.borrow_mut();
+            pipeline.send(&self.node.context.stats);
+            account::update(&mut pipeline);
         }
         self.publish(state, now.time);
         if state.handing_over {
@@ -168,7 +182,7 @@ impl Worker {
                     state.inputs.push_back(Input::Request(request));
                 }
             }
-            Delivery::Replies(replies) => {
+            Delivery::Replies(replies, _charge) => {
                 for (id, reply, position) in replies {
                     self.reply(state, id, reply, position);
                 }
@@ -176,12 +190,15 @@ impl Worker {
             Delivery::Gets { worker, client, routed, mut gets } => {
                 gets.answer(&mut state.shard, self.node.clock.now(), &routed);
                 self.node.context.stats.add_counts(state.shard.take_counts());
-                state.for_workers[worker].other.push(Delivery::GetsAnswered { client, gets });
+                let charge = TransitCharge::new(gets.reply_bytes() / NEGLIGIBLE_BYTES * NEGLIGIBLE_BYTES);
+                state.for_workers[worker].other.push(Delivery::GetsAnswered { client, gets, charge });
             }
-            Delivery::GetsAnswered { client, gets } => {
+            Delivery::GetsAnswered { client, gets, charge } => {
+                drop(charge);
                 if let Some(pipeline) = self.connections.borrow().get(&client) {
                     let mut pipeline = pipeline.borrow_mut();
                     pipeline.answered_gets = Some(gets);
+                    account::update(&mut pipeline);
                     pipeline.wake();
                 }
             }
@@ -190,7 +207,7 @@ impl Worker {
                 let answer = keys_in_slot(&state.shard, partition, query);
                 state.for_workers[worker].replies.push((id, Reply::Done(answer), None));
             }
-            Delivery::Published(delivery) => self.deliver(state, delivery),
+            Delivery::Published(delivery, _charge) => self.deliver(state, delivery),
             Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
             Delivery::Recover(orders, reply) => {
                 let now = self.node.clock.now();
@@ -216,7 +233,7 @@ impl Worker {
     /// Delivers a message to a subscriber, and disconnects it if its output buffer is over the limit.
     fn deliver(&self, state: &mut State, push: Push<Client>) {
         push.subscriber.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
-        if !self.node.context.channels.is_expected(&push) {
+        if push.subscriber.is_killed() || !self.node.context.channels.is_expected(&push) {
             return;
         }
         let Push { subscriber: client, topic, message } = push;
@@ -238,6 +255,7 @@ impl Worker {
             self.node.context.stats.output_buffer_disconnections.add(1);
             client.kill();
         }
+        account::update(&mut pipeline_ref);
     }
 
     /// Dispatches the shard's outputs. Peer messages take longest, so they are sent before the local sync
@@ -329,7 +347,10 @@ impl Worker {
                 batch.other.push(Delivery::Requests(std::mem::take(&mut batch.requests)));
             }
             if !batch.replies.is_empty() {
-                batch.other.push(Delivery::Replies(std::mem::take(&mut batch.replies)));
+                batch.other.push(Delivery::Replies(
+                    std::mem::take(&mut batch.replies),
+                    std::mem::take(&mut batch.replies_charge),
+                ));
             }
             self.bus.inboxes[worker].append(&mut batch.other);
         }
@@ -355,6 +376,7 @@ impl Worker {
                     Outcome::Refused => self.node.context.stats.replies_refused.add(1),
                     Outcome::Unknown => self.node.context.stats.replies_unknown.add(1),
                 }
+                account::update(&mut pipeline);
                 drop(pipeline);
                 if sends {
                     state.answered.push(target.pipeline);
@@ -362,6 +384,11 @@ impl Worker {
             }
             Some(ReplyTo::Task(sender)) => drop(sender.send(reply)),
             Some(ReplyTo::Worker { worker, id }) => {
+                if let Reply::Done(value) = &reply
+                    && let bytes @ NEGLIGIBLE_BYTES.. = memory_of(value)
+                {
+                    state.for_workers[worker].replies_charge.add(bytes);
+                }
                 state.for_workers[worker].replies.push((id, reply, position))
             }
             None => tracing::error!(id, "reply to an unknown request"),

@@ -8,14 +8,17 @@ use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId};
 use consort_data::database;
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
+use consort_data::reply_memory::memory_of;
 use consort_replication::Placement;
 use consort_replication::contract::Input;
 use consort_replication::contract::wire::Message;
+use consort_resp::Value;
 use consort_session::publish::Publisher;
 use consort_session::pubsub::{Publication, Push};
 
 use super::Worker;
 use super::watchdog::Pulse;
+use crate::base::charge::{self, TransitCharge};
 use crate::base::polled::PolledSet;
 use crate::peer::Sink;
 use crate::peer::link::Peers;
@@ -27,6 +30,8 @@ use crate::worker::inbox::{Delivery, Inbox};
 const MAX_QUEUED_EVENT_BYTES: usize = 32 << 20;
 /// A connection with more undelivered messages than this is closed.
 const MAX_PENDING_MESSAGES: usize = 250_000;
+/// The same, while the messages of all connections are far above `maxmemory-clients`.
+const MAX_PENDING_WHEN_FULL: usize = 100;
 
 /// The inboxes of all workers and the links to all peers.
 #[derive(Debug)]
@@ -98,15 +103,24 @@ impl Bus {
     }
 
     pub fn send_to_subscribers(&self, outgoing: Vec<Push<Client>>) {
-        for outgoing in outgoing {
+        let (budget, recipients) = (&self.node.context.client_memory, outgoing.len());
+        for outgoing in outgoing.into_iter().filter(|push| !push.subscriber.is_killed()) {
             // Bound the queue: one write may delete a million keys.
             let client = &outgoing.subscriber;
-            if client.pending_deliveries.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_MESSAGES {
+            let is_full = charge::transit_bytes() > budget.transit_limit_bytes() + MAX_QUEUED_EVENT_BYTES;
+            let max_pending = if is_full { MAX_PENDING_WHEN_FULL } else { MAX_PENDING_MESSAGES };
+            if client.pending_deliveries.fetch_add(1, Ordering::Relaxed) >= max_pending {
                 client.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
-                client.kill();
+                budget.evict(client);
                 continue;
             }
-            self.inboxes[client.worker.load(Ordering::Relaxed)].push(Delivery::Published(outgoing));
+            // The recipients of a published message share its payload. The inbox is partly empty.
+            let bytes = match &outgoing.message {
+                message @ Value::Push(parts) => size_of_val(&parts[..]) + memory_of(message) / recipients,
+                message => memory_of(message),
+            };
+            let charge = TransitCharge::new(bytes + 2 * size_of::<Delivery>());
+            self.inboxes[client.worker.load(Ordering::Relaxed)].push(Delivery::Published(outgoing, charge));
         }
     }
 }
@@ -114,7 +128,9 @@ impl Bus {
 impl Publisher for Bus {
     /// As in Redis Cluster, the count includes only local subscribers.
     fn publish(&self, message: &Publication) -> usize {
-        self.peers.publish(message, usize::MAX);
+        // A slow peer must leave room for replies.
+        let share = self.node.context.client_memory.transit_limit_bytes() / 2;
+        self.peers.publish(message, share.max(MAX_QUEUED_EVENT_BYTES));
         self.deliver(message)
     }
 }

@@ -17,6 +17,7 @@ use consort_session::short_path::RemoteGets;
 use consort_tls::Detached;
 use tokio::sync::{Notify, oneshot};
 
+use crate::base::charge::TransitCharge;
 use crate::base::preauth::PreAuthPermit;
 use crate::base::sync::Mutex;
 use crate::state::clients::Client;
@@ -54,7 +55,7 @@ pub enum Accepted {
 pub enum Delivery {
     Input(Input),
     Requests(Vec<RemoteRequest>),
-    Replies(Vec<RemoteReply>),
+    Replies(Vec<RemoteReply>, TransitCharge),
     /// `GET`s of another worker's connection, and the placement that routed them.
     Gets {
         worker: usize,
@@ -66,6 +67,7 @@ pub enum Delivery {
     GetsAnswered {
         client: u64,
         gets: Box<RemoteGets>,
+        charge: TransitCharge,
     },
     /// A query from another worker's connection; that worker assigned `id`.
     KeysInSlot {
@@ -73,7 +75,7 @@ pub enum Delivery {
         id: u64,
         query: KeysInSlot,
     },
-    Published(Push<Client>),
+    Published(Push<Client>, TransitCharge),
     Connection(Accepted),
     /// Carry out the orders of a forced recovery, then survey the shard.
     Recover(Arc<[Order]>, oneshot::Sender<Survey>),

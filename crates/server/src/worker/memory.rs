@@ -1,14 +1,51 @@
-//! Tells the shard about the node's memory.
+//! Tells the shard about the node's memory, and measures the replies that it builds.
 
 use std::time::Duration;
 
 use consort_core::{Now, Time};
+use consort_data::reply_memory;
 use consort_replication::contract::Input;
+use consort_replication::contract::wire::Message;
 use consort_replication::model::memory::MemoryUsage;
 
 use super::{InFlight, State, Worker};
+use crate::base::charge::{self, TransitCharge};
 
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Replies are dispatched once they reach this size, so that they count against their connections.
+const DISPATCH_BYTES: usize = 1 << 20;
+const CHARGE_STEP_BYTES: usize = 32 << 10;
+
+/// The replies within the shard and its outputs.
+#[derive(Debug, Default)]
+pub(super) struct ShardReplies {
+    undispatched_bytes: usize,
+    charge: TransitCharge,
+}
+
+impl ShardReplies {
+    #[inline]
+    pub fn before_step(&mut self, input: &Input) {
+        if let Input::Message { message: Message::Forwarded { value, .. }, .. } = input {
+            self.undispatched_bytes += value.len();
+        }
+    }
+
+    /// Returns whether the outputs must be dispatched before the next step.
+    #[inline]
+    pub fn after_step(&mut self) -> bool {
+        self.undispatched_bytes += reply_memory::take_built_bytes();
+        let bytes = self.undispatched_bytes + reply_memory::held_bytes();
+        self.charge.set(bytes / CHARGE_STEP_BYTES * CHARGE_STEP_BYTES);
+        self.undispatched_bytes >= DISPATCH_BYTES
+    }
+
+    pub fn on_dispatch(&mut self) {
+        reply_memory::take_built_bytes();
+        self.undispatched_bytes = 0;
+        self.after_step();
+    }
+}
 
 /// The usage that the shard knows, as the range of values that need no new report.
 #[derive(Debug, Default)]
@@ -44,6 +81,10 @@ impl Worker {
     /// Runs before every input, because one batch of large writes can use up all the room.
     #[inline]
     pub(super) fn report_memory(&self, state: &mut State, now: Now) {
+        let limit = self.node.context.client_memory.transit_limit_bytes();
+        // Whatever can be written can be read.
+        let max_reply_bytes = limit.max(self.node.context.config.limits.request_bytes);
+        reply_memory::set_limits(max_reply_bytes, max_reply_bytes.saturating_sub(charge::transit_bytes()));
         let usage = self.node.context.memory.usage();
         if !state.memory.covers(usage) {
             state.memory.set(usage);

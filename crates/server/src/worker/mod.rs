@@ -4,6 +4,7 @@
 //! steps the shard, [`log_writer`] does its disk I/O, [`replies`] sends each connection's replies, and
 //! [`bus`] reaches the other workers and nodes.
 
+pub mod account;
 mod batch;
 pub mod bus;
 mod defrag;
@@ -32,6 +33,7 @@ use consort_replication::{Placement, Shard};
 use consort_session::node::{ReplyTarget, Routed};
 use tokio::sync::{Notify, oneshot};
 
+use crate::base::charge::TransitCharge;
 use crate::base::planted;
 use crate::base::polled::PolledSet;
 use crate::base::slab::Slab;
@@ -60,6 +62,7 @@ enum ReplyTo {
 struct ForWorker {
     requests: Vec<RemoteRequest>,
     replies: Vec<RemoteReply>,
+    replies_charge: TransitCharge,
     other: Vec<Delivery>,
 }
 
@@ -109,6 +112,7 @@ struct State {
     in_flight: InFlight,
     in_flight_limit: InFlight,
     memory: memory::Reported,
+    replies: memory::ShardReplies,
     for_workers: Vec<ForWorker>,
     outbox: Outbox,
     jobs: Vec<Job>,
@@ -187,6 +191,7 @@ impl Worker {
             in_flight: InFlight::default(),
             in_flight_limit: MAX_IN_FLIGHT,
             memory: memory::Reported::default(),
+            replies: memory::ShardReplies::default(),
             for_workers: (0..workers).map(|_| ForWorker::default()).collect(),
             outbox: Outbox::default(),
             jobs: Vec::new(),

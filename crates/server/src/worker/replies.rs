@@ -11,6 +11,7 @@ use consort_tls::WriteHalf;
 use tokio::io::AsyncWrite;
 
 use crate::base::stats::Stats;
+use crate::worker::account::Account;
 use crate::worker::recorder::{Invocation, Recorder};
 
 pub type Pipeline = consort_session::replies::Pipeline<ClientSink>;
@@ -21,6 +22,7 @@ pub struct ClientSink {
     /// Dropping it shuts down writing.
     pub socket: Option<WriteHalf>,
     pub recorder: Option<Recorder>,
+    pub account: Option<Account>,
     /// Error replies from partitions not yet added to the statistics.
     errors: Vec<Cow<'static, str>>,
 }

@@ -85,12 +85,12 @@ impl Worker {
                 Delivery::Requests(requests) => {
                     for remote in requests {
                         let reply = (remote.request.id.0, Reply::Refused(refusal.clone()), None);
-                        self.bus.inboxes[remote.worker].push(Delivery::Replies(vec![reply]));
+                        self.bus.inboxes[remote.worker].push(Delivery::Replies(vec![reply], Default::default()));
                     }
                 }
                 // They return as requests, which are refused.
                 Delivery::Gets { worker, client, gets, .. } => {
-                    self.bus.inboxes[worker].push(Delivery::GetsAnswered { client, gets });
+                    self.bus.inboxes[worker].push(Delivery::GetsAnswered { client, gets, charge: Default::default() });
                 }
                 Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
                 _ => {}

@@ -197,6 +197,13 @@ impl<H: Host> Dispatch<H> {
         self.closing
     }
 
+    /// The memory of the watches, subscriptions and tracked prefixes.
+    #[inline]
+    pub fn state_bytes(&self) -> usize {
+        let prefixes = self.host.state().tracking.as_ref().map_or(0, |tracking| tracking.memory_bytes());
+        self.transaction.watch_bytes() + self.subscriptions.memory_bytes() + prefixes
+    }
+
     pub fn has_deferred(&self) -> bool {
         !self.deferred.is_empty() || self.awaited_gets.is_some()
     }

@@ -10,6 +10,7 @@
 //! with the table and its encoding never does. [`Pipeline::reply_bytes`] counts all unsent replies, including
 //! those stuck behind an unanswered command, so that the connection can apply backpressure.
 
+mod output;
 pub mod partial;
 mod scan;
 
@@ -22,13 +23,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Poll, Waker, ready};
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use consort_core::{PartitionId, planted};
 use consort_data::route::Gather;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::Reply;
 use consort_resp::{ErrorCode, Protocol, Value};
 
+use self::output::Output;
 use self::partial::join;
 pub use self::scan::ScanProgress;
 use crate::bug::Bug;
@@ -61,8 +63,6 @@ pub type ReplySlot = u64;
 
 /// Replies are encoded ahead of the client's reading up to about this many bytes.
 pub const ENCODE_BYTES: usize = 1 << 20;
-/// An output buffer that grew beyond this is freed once it is sent.
-const MAX_RETAINED_OUTPUT_BYTES: usize = 64 << 10;
 /// The assumed size of a connection's first reply.
 const FIRST_REPLY_BYTES: usize = 256 << 10;
 /// The limit on the combined size of a multi-part reply's parts.
@@ -161,7 +161,7 @@ pub enum Outcome {
 pub struct Pipeline<S: Sink> {
     first: ReplySlot,
     entries: VecDeque<Entry<S::Invocation>>,
-    output: BytesMut,
+    output: Output,
     in_flight: usize,
     in_flight_parts: usize,
     in_flight_bytes: usize,
@@ -201,7 +201,7 @@ impl<S: Sink> Default for Pipeline<S> {
         Pipeline {
             first: 0,
             entries: VecDeque::new(),
-            output: BytesMut::new(),
+            output: Output::default(),
             in_flight: 0,
             in_flight_parts: 0,
             in_flight_bytes: 0,
@@ -239,7 +239,7 @@ impl<S: Sink> Pipeline<S> {
         }
         reply.escape_error();
         if self.entries.is_empty() {
-            consort_resp::encode(&reply, style.protocol, &mut self.output);
+            self.output.encode(reply, style.protocol);
         } else {
             let reply_bytes = value_bytes(&reply);
             self.ready_bytes += reply_bytes;
@@ -262,7 +262,7 @@ impl<S: Sink> Pipeline<S> {
     /// The buffer for replies that are encoded in place. No command may be queued.
     pub fn output(&mut self) -> &mut BytesMut {
         assert!(self.entries.is_empty(), "replies are sent in command order");
-        &mut self.output
+        self.output.tail(0)
     }
 
     /// Queues a known reply with messages to publish once all earlier commands are answered.
@@ -297,7 +297,7 @@ impl<S: Sink> Pipeline<S> {
             || planted!(self, Bug::InvalidationOvertakesReply)
             || self.entries.front().is_none_or(|entry| entry.is_waiting);
         if is_push && overtakes && self.in_flight == self.entries.len() {
-            consort_resp::encode(&message, protocol, &mut self.output);
+            self.output.encode(message, protocol);
         } else {
             self.ready(ReplyStyle { protocol, silent: false }, message);
         }
@@ -365,7 +365,7 @@ impl<S: Sink> Pipeline<S> {
                 self.entries.get(1)
             && style.protocol == Protocol::Resp3
         {
-            consort_resp::encode(push, Protocol::Resp3, &mut self.output);
+            consort_resp::encode(push, Protocol::Resp3, self.output.tail(*reply_bytes));
             self.ready_bytes -= reply_bytes;
             self.entries.remove(1);
             self.wake();
@@ -528,9 +528,14 @@ impl<S: Sink> Pipeline<S> {
             if let Some(deferred) = entry.deferred {
                 deferred.publish(&mut reply);
             }
-            if !entry.style.silent {
+            if entry.style.silent {
+                continue;
+            }
+            if entry.commands == 1 {
+                self.output.encode(reply, entry.style.protocol);
+            } else {
                 for reply in replies_of(&reply, entry.commands as usize) {
-                    consort_resp::encode(reply, entry.style.protocol, &mut self.output);
+                    consort_resp::encode(reply, entry.style.protocol, self.output.tail(0));
                 }
             }
         }
@@ -555,17 +560,12 @@ impl<S: Sink> Pipeline<S> {
             return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));
         }
         while !self.output.is_empty() {
-            let count = ready!(write(&mut self.sink, &self.output))?;
+            let count = ready!(write(&mut self.sink, self.output.front()))?;
             self.sent += count as u64;
             self.output.advance(count);
             if self.output.is_empty() {
                 self.advance();
             }
-        }
-        if self.output.capacity() > MAX_RETAINED_OUTPUT_BYTES {
-            self.output = BytesMut::new();
-        } else {
-            self.output.clear();
         }
         Poll::Ready(Ok(()))
     }
@@ -623,11 +623,39 @@ impl<S: Sink> Pipeline<S> {
         self.output.len() + self.ready_bytes
     }
 
+    /// The allocated memory that unsent replies use, and that of empty buffers.
+    #[inline]
+    pub fn memory_bytes(&self) -> (usize, usize) {
+        let entry_bytes = size_of::<Entry<S::Invocation>>();
+        let output_bytes = if self.output.is_empty() { 0 } else { self.output.capacity() };
+        let used = output_bytes + self.entries.len() * entry_bytes;
+        let gets_bytes = self.answered_gets.as_ref().map_or(0, |gets| gets.reply_bytes());
+        (
+            used + self.ready_bytes + gets_bytes,
+            self.output.capacity() + self.entries.capacity() * entry_bytes - used,
+        )
+    }
+
+    /// Frees the empty buffers.
+    pub fn shrink(&mut self) {
+        if self.output.is_empty() {
+            self.output = Output::default();
+        }
+        if self.entries.len() < self.entries.capacity() / 8 {
+            self.entries.shrink_to_fit();
+        }
+    }
+
     /// Raises the encoding limit by `extra_encode_bytes`, to make room for commands from a client that is not
     /// reading yet.
     pub fn encode_more(&mut self, extra_encode_bytes: usize) {
         self.extra_encode_bytes = extra_encode_bytes;
         self.advance();
+    }
+
+    /// Whether encoded replies wait for the client to read.
+    pub fn has_output(&self) -> bool {
+        !self.output.is_empty()
     }
 
     /// Whether every reply has been encoded.
@@ -653,7 +681,7 @@ impl<S: Sink> Pipeline<S> {
         self.abandoned = true;
         self.waker = None;
         self.sink.close();
-        self.output = BytesMut::new();
+        self.output = Output::default();
         if !self.entries.iter().any(Entry::may_publish) {
             self.entries.clear();
             self.ready_bytes = 0;

@@ -9,7 +9,7 @@ const NORMAL: ReplyStyle = ReplyStyle { protocol: Protocol::Resp2, silent: false
 const SILENT: ReplyStyle = ReplyStyle { protocol: Protocol::Resp2, silent: true };
 
 fn text(pipeline: &mut Pipeline) -> String {
-    String::from_utf8_lossy(&pipeline.output.split()).into_owned()
+    String::from_utf8_lossy(&pipeline.output.take()).into_owned()
 }
 
 fn done(number: i64) -> Reply {
@@ -188,7 +188,7 @@ fn replies_behind_a_missing_one_are_counted() {
     assert_eq!((pipeline.len(), pipeline.in_flight(), pipeline.in_flight_parts()), (5, 1, 1));
     pipeline.complete(missing, 0, done(1));
     assert_eq!((pipeline.len(), pipeline.reply_bytes()), (0, pipeline.output.len()));
-    pipeline.output.clear();
+    pipeline.output.take();
     assert_eq!(pipeline.reply_bytes(), 0, "sent replies are no longer counted");
 }
 
@@ -215,7 +215,7 @@ fn encoding_keeps_pace_with_the_client() {
     }
     pipeline.ready(NORMAL, Value::Integer(7));
     for unread in (1..=50).rev() {
-        let output = pipeline.output.split();
+        let output = pipeline.output.take();
         assert_eq!((output.len(), pipeline.len()), (value.len() + "$16777216\r\n\r\n".len(), unread));
         drop(output);
         pipeline.advance();

@@ -78,6 +78,11 @@ impl TrackingState {
         TrackingState { mode, redirect, no_loop, caching_next: false, caching_now: false }
     }
 
+    pub fn memory_bytes(&self) -> usize {
+        let TrackingMode::Broadcast(prefixes) = &self.mode else { return 0 };
+        prefixes.iter().map(|prefix| prefix.len() + ENTRY_BYTES).sum()
+    }
+
     /// Starts a command. `CLIENT CACHING` applies to a whole transaction.
     pub fn begin_command(&mut self, in_transaction: bool) {
         if !in_transaction {
@@ -104,6 +109,11 @@ pub trait Registry {
 
     /// `tracking-table-max-keys`; 0 for no limit.
     fn max_tracked_keys(&self) -> usize;
+
+    /// The table's share of the memory for clients.
+    fn max_tracked_bytes(&self) -> usize {
+        MAX_TRACKED_BYTES
+    }
 }
 
 /// A node's replicas of the `raft` partitions, as last reported by its shards.
@@ -227,7 +237,8 @@ impl<R: Registry> Tracking<R> {
         if key.len() > MAX_KEY_BYTES {
             return self.invalidation(&table, client, None).into_iter().collect();
         }
-        let over_limit = table.read.bytes + table.unobserved.bytes + key.len() > MAX_TRACKED_BYTES;
+        let over_limit = table.read.bytes + table.unobserved.bytes + key.len()
+            > self.clients.max_tracked_bytes().min(MAX_TRACKED_BYTES);
         let mut invalidation = if over_limit { self.invalidate_table(&mut table) } else { Vec::new() };
         if !table.read.by_key.contains_key(key) {
             invalidation.extend(self.evict(&mut table, 1));
@@ -279,6 +290,15 @@ impl<R: Registry> Tracking<R> {
             );
         }
         invalidations
+    }
+
+    /// Approximate. A key also takes a share of its tree's half-empty nodes.
+    pub fn memory_bytes(&self) -> usize {
+        let table = self.table();
+        [&table.read, &table.unobserved]
+            .map(|readers| readers.bytes + readers.by_key.len() * ENTRY_BYTES)
+            .iter()
+            .sum()
     }
 
     /// The numbers of tracked keys, of their readers and of `BCAST` prefixes.

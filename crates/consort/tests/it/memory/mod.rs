@@ -4,6 +4,7 @@
 //! `maxmemory` that the cap would give and checks the peak resident set instead.
 #![allow(clippy::disallowed_methods)]
 
+mod clients;
 mod defrag;
 mod survival;
 
@@ -152,7 +153,7 @@ impl Cluster {
     }
 
     fn info(&self, node: usize, field: &str) -> Option<u64> {
-        let info: String = self.call(node, "INFO memory stats")?;
+        let info: String = self.call(node, "INFO memory stats consort")?;
         info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.parse().ok())
     }
 

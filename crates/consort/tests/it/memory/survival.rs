@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use consort_testing::client::{request, request_of};
+
 use super::{CAP_BYTES, Cluster, NODES};
 
 const VALUE_BYTES: usize = 4000;
@@ -105,4 +107,26 @@ fn multi_primary_survives_a_memory_cap() {
 #[ignore = "long: ./test survival"]
 fn leaderless_survives_a_memory_cap() {
     survives(104, "leaderless");
+}
+
+#[test]
+#[ignore = "long: ./test survival"]
+fn clients_cannot_exhaust_a_memory_cap() {
+    let cluster = Cluster::start(105);
+    if cluster.cgroups.iter().any(Option::is_none) {
+        return println!("without a cap, the default limit on clients follows the machine's memory");
+    }
+    cluster.eventually("a value", || cluster.call::<()>(0, &format!("SET large {}", "v".repeat(1 << 20))));
+    let burst = [request("GET none").repeat(2000), request("GET large").repeat(500)].concat();
+    let mget = |count| request(&format!("MGET{}", " large".repeat(count))).repeat(2);
+    let unfinished = request_of(&[b"SET", b"k", &vec![0; 10 << 20]])[..8 << 20].to_vec();
+    for (count, bytes) in [(2, burst), (2, mget(450)), (6, mget(70)), (120, unfinished)] {
+        // At least one of the two nodes forwards.
+        let mut clients: Vec<_> = (0..count).map(|client| cluster.connect(client % 2).unwrap()).collect();
+        clients.iter_mut().for_each(|client| drop(client.send_packed_command(&bytes)));
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        cluster.eventually("a write", || cluster.call::<()>(0, "SET k v"));
+        println!("peaks of {:?} MiB", [0, 1, 2].map(|node| cluster.peak_bytes(node) >> 20));
+    }
+    assert_eq!(cluster.info(0, "oom_refusals"), Some(0));
 }

@@ -160,8 +160,10 @@ pub struct Malformed(pub &'static str);
 /// A log entry holding the largest request, plus framing.
 pub const MAX_MESSAGE_BYTES: usize = (1 << 30) + (2 << 20);
 
-/// The first bytes with which a [`Message::Forwarded`] can begin.
-pub const REPLY_TAGS: [u8; 2] = [tag::FORWARDED, tag::FORWARDED_WITH_POSITION];
+/// Whether `bytes` begin a [`Message::Forward`] or a [`Message::Forwarded`].
+pub fn is_forwarding(bytes: &[u8]) -> bool {
+    matches!(bytes, [VERSION, tag::FORWARD | tag::FORWARDED | tag::FORWARDED_WITH_POSITION, ..])
+}
 
 const VERSION: u8 = 1;
 

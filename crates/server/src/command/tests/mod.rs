@@ -312,7 +312,7 @@ fn config_set_remembers_tuning_parameters_and_refuses_promises() {
     for (refused, reason) in [
         ("hz 20 lazyfree-lazy-expire perhaps", "'yes' or 'no'"),
         ("hz 20 zset-max-ziplist-value 1 zset-max-listpack-value 2", "duplicate"),
-        ("hz 20 maxmemory-clients 10%", "not evicted"),
+        ("hz 20 maxmemory-clients 101%", "less or equal to 100"),
         ("hz 20 appendfsync no", "immutable"),
         ("hz 20 min-replicas-to-write 2", "strategy"),
     ] {

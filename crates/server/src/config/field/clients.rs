@@ -9,7 +9,7 @@ use super::{Field, put, quoted};
 use crate::base::keepalive;
 use crate::config::parse::{between, name, secret, select_profiles, size, yes_or_no};
 use crate::config::units::{Accepts, format_bytes, format_duration, parse_duration};
-use crate::config::{Redirect, ScanScope};
+use crate::config::{MaxMemory, Redirect, ScanScope};
 
 pub(super) const PROTOCOL: &[Field] = &[
     Field {
@@ -95,6 +95,18 @@ pub(super) const PROTOCOL: &[Field] = &[
             put(&mut draft.config.maxmemory_policy, consort_data::Eviction::parse(word(text).as_bytes())?)
         },
         get: |config| quoted(config.maxmemory_policy.name()),
+        secret: false,
+    },
+    Field {
+        path: "maxmemory_clients",
+        about: "The memory that all clients of this node may hold, in addition to maxmemory. Above it, the \
+                largest are closed. A percentage is a share of maxmemory, and 0 means no limit. auto is a \
+                quarter of maxmemory, but at least 64MiB and at most an eighth of the available memory, \
+                and lets clients that keep sending or reading exceed it while memory is free. CONFIG SET \
+                maxmemory-clients changes it.",
+        accepts: Accepts::Other("auto, a size such as 1GiB, a percentage from 1% to 100%, or 0"),
+        set: |draft, text| put(&mut draft.config.maxmemory_clients, MaxMemory::parse_for_clients(text)?),
+        get: |config| quoted(&config.maxmemory_clients.map_or("auto".into(), |limit| limit.to_string())),
         secret: false,
     },
     Field {

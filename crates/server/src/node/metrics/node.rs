@@ -8,7 +8,7 @@ use consort_resp::Escaped;
 use consort_session::pubsub::ChannelKind;
 
 use super::encoder::{Encoder, Labels};
-use crate::base::allocator::allocated_bytes;
+use crate::base::allocator::{allocated_bytes, client_bytes};
 use crate::base::clock::wall_clock_ms;
 use crate::command::process::process;
 use crate::config::tls::Port;
@@ -90,6 +90,7 @@ fn clients(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {
             "Clients closed for unread replies.",
             &stats.output_buffer_disconnections,
         ),
+        ("evicted_clients", "Clients closed at maxmemory-clients.", &context.client_memory.evicted_clients),
         ("client_received_bytes", "Bytes received from clients.", &stats.client_bytes_in),
         ("client_sent_bytes", "Bytes sent to clients.", &stats.client_bytes_out),
     ] {
@@ -129,6 +130,7 @@ fn memory(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {
     let (memory, usage) = (&context.memory, context.memory.usage());
     for (name, help, bytes) in [
         ("memory_used_bytes", "Allocated memory.", allocated_bytes()),
+        ("memory_clients_bytes", "The allocated memory that clients hold.", client_bytes()),
         ("memory_peak_bytes", "The peak of the allocated memory.", memory.peak_bytes()),
         ("memory_resident_bytes", "The resident set size.", process().resident_bytes),
         ("memory_limit_bytes", "The maxmemory setting, or 0 for no limit.", usage.limit_bytes),

@@ -24,11 +24,12 @@ use tokio::net::TcpStream;
 use super::control::ControlLane;
 use super::outbound::connect;
 use super::{HANDSHAKE_TIMEOUT, Link, compression, configure_socket, folder_check, ping, route};
+use crate::base::charge::Charge;
 use crate::base::clock::monotonic_ms;
-use crate::base::planted;
 use crate::base::polled::Polled;
 use crate::base::preauth::PreAuthPermit;
-use crate::peer::frame::{PUBLISH_TAG, next_frame};
+use crate::base::{allocator, planted};
+use crate::peer::frame::{PUBLISH_TAG, next_frame, reserve_client_frame};
 use crate::peer::handshake::{Hello, Incoming, JoinRequest, Rejection};
 use crate::peer::{Sink, handshake, script_exchange};
 use crate::state::link_faults::LinkFault;
@@ -156,6 +157,7 @@ pub(super) async fn read_frames<S: Sink>(
         delayed: Rc::default(),
         peers_version: sink.peers().version.load(Ordering::Acquire),
         last_forwards: Box::new([0; 256]),
+        buffer_charge: Charge::default(),
         error: None,
     }));
     sink.polled().insert(Rc::<RefCell<Inbound<S>>>::downgrade(&inbound));
@@ -183,6 +185,7 @@ struct Inbound<S> {
     /// The highest sequence forwarded by each shard of the peer. A busy worker refuses forwards without its
     /// shard, which is safe only if it never gets one twice.
     last_forwards: Box<[u64; 256]>,
+    buffer_charge: Charge,
     /// An error found while a script ran.
     error: Option<io::Error>,
 }
@@ -227,6 +230,7 @@ impl<S: Sink> Inbound<S> {
     }
 
     fn on_read(&mut self, count: usize) -> io::Result<()> {
+        let _counts = allocator::defer_counts();
         let version = self.sink.peers().version.load(Ordering::Acquire);
         if std::mem::replace(&mut self.peers_version, version) != version && !self.attach() {
             return Err(io::Error::other("the peer is no longer a member"));
@@ -251,6 +255,7 @@ impl<S: Sink> Inbound<S> {
                 self.on_frame(frame)?;
             }
         }
+        self.buffer_charge.set(reserve_client_frame(&mut self.buffer, self.read_bytes));
         if let Some(control) =
             self.control.as_ref().filter(|_| now_ms >= self.ack_at_ms && !self.hop_fault.drops_incoming())
         {

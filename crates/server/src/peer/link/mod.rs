@@ -37,6 +37,7 @@ use tokio::sync::{Notify, oneshot};
 pub use self::inbound::receive;
 pub use self::outbound::{probe_version, run_links};
 pub use self::ping::measure_links;
+use crate::base::charge::TransitCharge;
 use crate::base::stats::{Counter, Stats};
 use crate::base::sync::{Mutex, RwLock};
 use crate::config::Address;
@@ -56,6 +57,7 @@ const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 const LOW_PRIORITY_QUEUE_BYTES: usize = 512 << 20;
 /// Frames are compressed and sent once this much is buffered, because the peer needs a whole block.
 const COMPRESSED_BATCH_BYTES: usize = 64 << 10;
+const REPLY_HEADER_BYTES: usize = HEADER_BYTES + 64;
 const MAX_RETAINED_BYTES: usize = 1 << 20;
 /// The timeout for connecting and completing the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -111,6 +113,10 @@ struct Queue {
     low_priority: VecDeque<BytesMut>,
     /// The socket, while the link's task is not writing to it.
     idle: Option<WriteHalf>,
+    /// The client memory in `frames`, in `low_priority`, and in the frames that the link's task has taken.
+    frames_charge: TransitCharge,
+    low_priority_charge: TransitCharge,
+    taken_charge: TransitCharge,
 }
 
 impl Link {
@@ -224,6 +230,7 @@ impl Link {
             return false;
         }
         self.traffic_bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
+        queue.low_priority_charge.add(frame.capacity());
         queue.low_priority.push_back(frame);
         drop(queue);
         self.notify.notify_one();
@@ -234,7 +241,12 @@ impl Link {
     fn append_low_priority(&self, frame: &[u8], max_queued_bytes: usize) -> bool {
         let mut queue = self.queue.lock();
         match queue.low_priority.back_mut().filter(|last| last.len() + frame.len() <= LARGE_MESSAGE_BYTES) {
-            Some(last) => last.extend_from_slice(frame),
+            Some(last) => {
+                let before = last.capacity();
+                last.extend_from_slice(frame);
+                let added = last.capacity() - before;
+                queue.low_priority_charge.add(added);
+            }
             None => {
                 drop(queue);
                 return self.push_low_priority(frame.into(), max_queued_bytes);
@@ -247,7 +259,21 @@ impl Link {
     fn take(&self, into: &mut BytesMut) -> Option<BytesMut> {
         let mut queue = self.queue.lock();
         std::mem::swap(&mut queue.frames, into);
-        queue.low_priority.pop_front()
+        let Queue { low_priority, frames_charge, low_priority_charge, taken_charge, .. } = &mut *queue;
+        let bytes = low_priority.front().map_or(0, BytesMut::capacity);
+        taken_charge.set(frames_charge.bytes() + bytes);
+        frames_charge.set(0);
+        low_priority_charge.set(low_priority_charge.bytes() - bytes);
+        low_priority.pop_front()
+    }
+
+    /// Charges requests and replies that were just pushed, and the space that they may have added.
+    fn charge_clients(&self, bytes: usize) {
+        let Queue { frames, frames_charge, .. } = &mut *self.queue.lock();
+        if !frames.is_empty() {
+            let spare_bytes = frames.capacity() - frames.len();
+            frames_charge.set((frames_charge.bytes() + bytes + spare_bytes).min(frames.capacity()));
+        }
     }
 
     fn reset(&self) {
@@ -423,7 +449,13 @@ impl Outbox {
             self.version = version;
             let links = peers.links().into_iter();
             self.links = links
-                .map(|link| Batch { link, data: BytesMut::new(), control: BytesMut::new(), mark: None })
+                .map(|link| Batch {
+                    link,
+                    data: BytesMut::new(),
+                    control: BytesMut::new(),
+                    client_bytes: 0,
+                    mark: None,
+                })
                 .collect();
         }
     }
@@ -450,6 +482,8 @@ struct Batch {
     link: Arc<Link>,
     data: BytesMut,
     control: BytesMut,
+    /// The forwarded requests and replies in `data`.
+    client_bytes: usize,
     /// The last one sent. A new connection begins with the whole position.
     mark: Option<Mark>,
 }
@@ -486,16 +520,19 @@ impl Batch {
 
     fn add_data(&mut self, message: &Message, stats: &Stats) {
         let Batch { link, data: bytes, .. } = self;
-        if let Message::Forwarded { value, .. } = message
+        if let Message::Forwarded { value, position, .. } = message
             && value.len() > LARGE_MESSAGE_BYTES
         {
-            let mut frame = BytesMut::with_capacity(value.len() + LARGE_MESSAGE_BYTES);
+            let mut frame = BytesMut::with_capacity(value.len() + position.len() + REPLY_HEADER_BYTES);
             put_frame(message, &mut frame);
             link.compress(&mut frame);
             return stats.peer_drops.add(u64::from(!link.push_low_priority(frame, LOW_PRIORITY_QUEUE_BYTES)));
         }
         let start = bytes.len();
         put_frame(message, bytes);
+        if matches!(message, Message::Forward { .. } | Message::Forwarded { .. }) {
+            self.client_bytes += bytes.len() - start;
+        }
         // Drop a large message on its own, so that it does not take the rest of the batch with it.
         if bytes.len() - start > LARGE_MESSAGE_BYTES
             && start + link.queue.lock().frames.len() > QUEUE_BYTES / 2
@@ -517,6 +554,9 @@ impl Batch {
         link.compress(data);
         if !data.is_empty() && !link.push(data, stats) {
             stats.peer_drops.add(1);
+        }
+        if self.client_bytes > 0 {
+            link.charge_clients(std::mem::take(&mut self.client_bytes));
         }
     }
 }

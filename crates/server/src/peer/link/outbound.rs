@@ -211,6 +211,7 @@ pub(super) async fn send(mut writer: WriteHalf, link: &Link, stats: &Stats) -> i
             }
             recycle(&mut frames);
             if low_priority.is_none() {
+                link.queue.lock().taken_charge.set(0);
                 break;
             }
         }

@@ -13,6 +13,8 @@ use crate::state::clients::Client;
 use crate::state::monitor;
 
 const MAX_ARGUMENT_BYTES: usize = 128;
+/// An entry outlives its client, whose name may take megabytes.
+const MAX_NAME_BYTES: usize = 1 << 10;
 const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
 /// Longer pipelines are decoded at once, which truncates their arguments.
 const MAX_PIPELINE_BYTES: usize = 16 << 10;
@@ -91,7 +93,7 @@ impl SlowLog {
             duration: call.duration,
             arguments,
             address: call.client.peer,
-            client_name: call.client.names().name,
+            client_name: call.client.names().name.chars().take(MAX_NAME_BYTES).collect(),
         };
         let pipeline = requests.map(|requests| (call.command, requests));
         self.records.push_front(Record { entry, pipeline, count });

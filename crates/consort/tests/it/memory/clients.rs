@@ -1,0 +1,177 @@
+//! Clients that hold much memory are slowed or closed, and cost neither keys nor other clients' writes.
+
+use std::io::Write;
+use std::net::TcpStream;
+use std::time::Duration;
+
+use consort_testing::client::{request, request_of};
+use redis::Commands;
+
+use super::Cluster;
+
+const KEYS: u64 = 20_000;
+const LARGE_BYTES: usize = 100_000;
+/// The default for a small `maxmemory`.
+const BUDGET_BYTES: u64 = 64 << 20;
+
+/// A cache with 20 MB of data, and a follower of it if there are several nodes.
+struct Cache {
+    cluster: Cluster,
+    nodes: usize,
+    node: usize,
+}
+
+impl Cache {
+    /// The limit leaves less room than the budget, so client memory that counted as data would evict keys.
+    fn start(number: u8, nodes: usize, settings: &str) -> Cache {
+        let cluster = Cluster::uncapped(number, nodes, settings);
+        let mut fill = redis::pipe();
+        for key in 0..KEYS {
+            fill.set(key, &[b'v'; 1000][..]).ignore();
+        }
+        fill.set("large", vec![b'v'; LARGE_BYTES]).set("probe", 0);
+        cluster.eventually("the keys", || fill.exec(&mut cluster.connect(0)?).ok());
+        for node in 0..nodes {
+            let limit = "CONFIG SET maxmemory 80mb maxmemory-policy allkeys-lru";
+            cluster.eventually("the limit", || cluster.call::<()>(node, limit));
+        }
+        let node = (0..nodes).find(|node| cluster.info(*node, "partitions_led") == Some(0)).unwrap_or(0);
+        Cache { cluster, nodes, node }
+    }
+
+    fn connect(&self) -> redis::Connection {
+        self.cluster.connect(self.node).unwrap()
+    }
+
+    fn info(&self, field: &str) -> u64 {
+        self.cluster.info(self.node, field).unwrap()
+    }
+
+    /// Clients that send `bytes` and read nothing. The node may close them at any time.
+    fn hoarders(&self, count: usize, bytes: &[u8]) -> Vec<TcpStream> {
+        let open = |_| {
+            let mut stream = TcpStream::connect(self.cluster.address(self.node)).unwrap();
+            stream.set_write_timeout(Some(Duration::from_secs(60))).unwrap();
+            let _ = stream.write_all(bytes);
+            stream
+        };
+        (0..count).map(open).collect()
+    }
+
+    /// Writes while it waits.
+    fn unharmed_until(&self, description: &str, mut condition: impl FnMut() -> bool) {
+        let mut writer = self.connect();
+        self.cluster.eventually(description, || {
+            let (is_done, written) = (condition(), writer.set::<_, _, ()>("probe", 1));
+            let is_harmed = |error: &redis::RedisError| error.code() == Some("OOM") || error.is_io_error();
+            assert!(!written.as_ref().is_err_and(is_harmed), "{description}: {written:?}");
+            assert_eq!(self.cluster.call::<u64>(self.node, "DBSIZE")?, KEYS + 2, "{description}");
+            written.ok().filter(|()| is_done)
+        });
+    }
+
+    /// Waits until some of the clients are closed and the rest fit into the budget.
+    fn closes(&self, description: &str, budget_bytes: u64, hoard: impl FnOnce() -> Vec<TcpStream>) {
+        let (before, clients) = (self.info("evicted_clients"), hoard());
+        self.unharmed_until(description, || {
+            self.info("evicted_clients") > before && self.info("mem_clients_normal") <= budget_bytes
+        });
+        drop(clients);
+        self.frees_all();
+    }
+
+    fn frees_all(&self) {
+        let is_free = |node| self.cluster.info(node, "mem_not_counted_for_evict").unwrap() < 256 << 10;
+        self.unharmed_until("client memory to return", || (0..self.nodes).all(is_free));
+    }
+}
+
+#[test]
+fn unread_replies_through_a_follower_cost_no_keys() {
+    let cache = Cache::start(112, 3, "[timing]\nelection_timeout = \"2s\"\nrequest_timeout = \"60s\"");
+    let mut client = cache.connect();
+    client.send_packed_command(&request("GET large").repeat(3000)).unwrap();
+    cache.unharmed_until("unread replies", || cache.info("mem_clients_normal") > BUDGET_BYTES / 4);
+    std::thread::sleep(Duration::from_secs(3));
+    assert!(cache.info("mem_not_counted_for_evict") < BUDGET_BYTES);
+    let large = redis::Value::BulkString(vec![b'v'; LARGE_BYTES]);
+    (0..3000).for_each(|number| assert!(client.recv_response().unwrap() == large, "reply {number}"));
+    drop(client);
+    cache.frees_all();
+
+    // After short replies the follower forwards many reads at once, whose replies queue on the leader's link.
+    let burst = [request("GET none").repeat(2000), request("GET large").repeat(1000)].concat();
+    cache.closes("bursts", BUDGET_BYTES, || cache.hoarders(2, &burst));
+    let transaction =
+        [request("MULTI"), request("INCR probe"), request("GET large").repeat(900), request("EXEC")];
+    cache.closes("a reply that waits for its commit", BUDGET_BYTES, || {
+        cache.hoarders(1, &transaction.concat())
+    });
+    let blocked = request(&format!("BLPOP {} 0", "k".repeat(4 << 20)));
+    cache.closes("keys that the leader waits for", BUDGET_BYTES, || cache.hoarders(20, &blocked));
+    let values: Vec<Vec<u8>> = cache.connect().mget(vec!["large"; 900]).unwrap();
+    assert!(values.len() == 900 && values.iter().all(|value| value.len() == LARGE_BYTES));
+    cache.frees_all();
+}
+
+#[test]
+fn every_kind_of_client_memory_counts() {
+    let cache = Cache::start(113, 1, "workers = 2\npartitions = 1");
+    let long = "x".repeat(LARGE_BYTES);
+    let numbered = |command: &str| {
+        (0..40).flat_map(|number| request(&format!("{command} {number}{long}"))).collect::<Vec<_>>()
+    };
+    let unfinished = request_of(&[b"SET", b"k", &vec![0; 10 << 20]]);
+    let kinds = [
+        ("half-sent requests", 10, unfinished[..8 << 20].to_vec()),
+        ("many small requests", 400, unfinished[..200 << 10].to_vec()),
+        ("transactions", 20, [request("MULTI"), numbered("GET")].concat()),
+        ("watches", 20, numbered("WATCH")),
+        ("subscriptions", 20, numbered("SUBSCRIBE")),
+        ("names", 20, request(&format!("CLIENT SETNAME {}", long.repeat(40)))),
+        ("MGET", 2, request(&format!("MGET{}", " large".repeat(500)))),
+    ];
+    for (kind, count, bytes) in kinds {
+        cache.closes(kind, BUDGET_BYTES, || cache.hoarders(count, &bytes));
+    }
+    for (listen, flag) in [("SUBSCRIBE news", "flags=P"), ("MONITOR", "flags=O")] {
+        cache.closes(listen, BUDGET_BYTES, || {
+            let (listeners, mut publisher) = (cache.hoarders(20, &request(listen)), cache.connect());
+            let list = || cache.cluster.call::<String>(0, "CLIENT LIST").unwrap();
+            cache.unharmed_until(listen, || list().matches(flag).count() == 20);
+            (0..500).for_each(|_| publisher.publish("news", &long[..20_000]).unwrap());
+            listeners
+        });
+    }
+    let (mut tracker, mut most) = (cache.connect(), 0);
+    redis::cmd("CLIENT").arg(&["TRACKING", "ON"]).exec(&mut tracker).unwrap();
+    for number in 0..1000 {
+        tracker.get::<_, ()>(format!("{number}{}", &long[..60_000])).unwrap();
+        most = most.max(if number % 50 == 0 { cache.info("mem_not_counted_for_evict") } else { 0 });
+    }
+    assert!((BUDGET_BYTES / 8..BUDGET_BYTES / 2).contains(&most), "{most} bytes of tracked keys");
+    drop(tracker);
+    cache.frees_all();
+}
+
+#[test]
+fn only_a_configured_budget_limits_clients_that_keep_up() {
+    let cache = Cache::start(114, 1, "");
+    let (mut client, long) = (cache.connect(), vec![b'x'; LARGE_BYTES]);
+    let mut echoes = redis::pipe();
+    for _ in 0..1200 {
+        echoes.cmd("ECHO").arg(&long);
+    }
+    assert!(echoes.query::<Vec<Vec<u8>>>(&mut client).unwrap().iter().all(|reply| *reply == long));
+    assert_eq!(cache.info("evicted_clients"), 0);
+
+    cache.cluster.call::<()>(0, "CONFIG SET maxmemory-clients 10%").unwrap();
+    let refusal = client.mget::<_, ()>(vec!["large"; 900]).unwrap_err().to_string();
+    assert!(refusal.contains("maxmemory-clients"), "{refusal}");
+    assert!(echoes.exec(&mut cache.connect()).is_err_and(|error| error.is_io_error()));
+    redis::cmd("CLIENT").arg(&["NO-EVICT", "ON"]).exec(&mut client).unwrap();
+    echoes.exec(&mut client).unwrap();
+    assert_eq!(cache.info("evicted_clients"), 1);
+    drop(client);
+    cache.frees_all();
+}

@@ -1,0 +1,100 @@
+//! A connection's input buffer, and the memory behind it.
+//!
+//! Arguments are slices of the buffer, so its allocation outlives the bytes that were taken from it.
+
+use std::collections::VecDeque;
+
+use bytes::{Bytes, BytesMut};
+
+const MIN_GROWTH_BYTES: usize = 64 << 10;
+/// A smaller buffer is never followed.
+const SMALL_BYTES: usize = 1 << 10;
+/// A smaller buffer whose commands are about to be answered is not worth following.
+const LARGE_BYTES: usize = 256 << 10;
+
+#[derive(Debug, Default)]
+pub struct Input {
+    pub unparsed: BytesMut,
+    /// The size and end address of the allocation of which `unparsed` is a part.
+    allocated_bytes: usize,
+    end: usize,
+    /// An empty reference to that allocation, once commands share it.
+    reference: Option<Bytes>,
+    /// Earlier allocations that commands still use, with their sizes.
+    shared: VecDeque<(Bytes, usize)>,
+    shared_bytes: usize,
+    /// Whether commands may stay for long, as in a transaction.
+    pub are_commands_kept: bool,
+}
+
+impl Input {
+    pub fn append(&mut self, bytes: &[u8]) {
+        if self.spare_bytes() < bytes.len() {
+            self.reallocate(bytes.len().max(self.unparsed.len() / 2));
+        }
+        self.unparsed.extend_from_slice(bytes);
+    }
+
+    /// Makes room for a read in place.
+    pub fn reserve(&mut self) {
+        if self.spare_bytes() == 0 {
+            self.reallocate((self.unparsed.len() / 2).max(MIN_GROWTH_BYTES));
+        }
+    }
+
+    #[inline]
+    pub fn on_command(&mut self) {
+        if self.allocated_bytes >= SMALL_BYTES && self.reference.is_none() {
+            self.reference = Some(self.unparsed.split_to(0).freeze());
+        }
+    }
+
+    /// Gives up an allocation that is mostly parsed. Call it after decoding, which may also grow the buffer.
+    pub fn shrink(&mut self) {
+        self.follow_allocation();
+        if self.unparsed.is_empty() || self.allocated_bytes > LARGE_BYTES.max(4 * self.unparsed.len()) {
+            self.reallocate(0);
+        }
+    }
+
+    fn spare_bytes(&self) -> usize {
+        self.unparsed.capacity() - self.unparsed.len()
+    }
+
+    fn reallocate(&mut self, spare_bytes: usize) {
+        let mut fresh = BytesMut::with_capacity(self.unparsed.len() + spare_bytes);
+        fresh.extend_from_slice(&self.unparsed);
+        self.unparsed = fresh;
+        self.follow_allocation();
+    }
+
+    fn follow_allocation(&mut self) {
+        let end = self.unparsed.as_ptr().addr() + self.unparsed.capacity();
+        if std::mem::replace(&mut self.end, end) == end {
+            return;
+        }
+        let bytes = std::mem::replace(&mut self.allocated_bytes, self.unparsed.capacity());
+        if let Some(old) = self.reference.take()
+            && (self.are_commands_kept || bytes >= LARGE_BYTES)
+            && !old.is_unique()
+        {
+            self.shared.push_back((old, bytes));
+            self.shared_bytes += bytes;
+        }
+    }
+
+    /// Stops following the allocations that no command of the connection uses.
+    pub fn release(&mut self, has_commands: bool) {
+        while let Some((_, bytes)) = self.shared.pop_front_if(|(old, _)| !has_commands || old.is_unique()) {
+            self.shared_bytes -= bytes;
+        }
+    }
+
+    pub fn allocated_bytes(&self) -> usize {
+        self.allocated_bytes
+    }
+
+    pub fn shared_bytes(&self) -> usize {
+        self.shared_bytes
+    }
+}

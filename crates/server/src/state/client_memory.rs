@@ -1,0 +1,133 @@
+//! The budget for the memory that clients hold, and the choice of the clients to close.
+//!
+//! Stalled clients may hold the budget between them. By default, clients that keep sending or reading may
+//! exceed it up to a hard limit, which follows the free memory, because their memory soon returns. A
+//! configured `maxmemory-clients` is itself the hard limit, as in Redis.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::base::allocator;
+use crate::base::charge::Charge;
+use crate::base::stats::Counter;
+use crate::base::sync::Mutex;
+use crate::config::MaxMemory;
+use crate::state::clients::{Client, Clients};
+
+/// Twice the default size of the largest request.
+const MIN_DEFAULT_BYTES: u64 = 64 << 20;
+/// The default hard limit is at most this multiple of the budget.
+const MAX_OVERDRAFT: u64 = 8;
+const UNLIMITED: u64 = usize::MAX as u64 >> 4;
+/// A connection that holds less is never closed.
+pub const NEGLIGIBLE_BYTES: usize = 1 << 10;
+
+#[derive(Debug, Default)]
+pub struct ClientMemory {
+    clients: Arc<Clients>,
+    budget_bytes: Counter,
+    hard_limit_bytes: Counter,
+    transit_limit_bytes: Counter,
+    /// The total at which the clients are examined before the next periodic check.
+    next_check_bytes: Counter,
+    /// Keeps two threads from closing clients for the same excess.
+    checking: Mutex<()>,
+    /// The table of `CLIENT TRACKING`, which all connections share.
+    pub tracking: Mutex<Charge>,
+    pub evicted_clients: Counter,
+}
+
+impl ClientMemory {
+    pub fn new(clients: Arc<Clients>) -> ClientMemory {
+        ClientMemory { clients, ..ClientMemory::default() }
+    }
+
+    /// `None` selects the default. The sizes are 0 if there is no limit.
+    pub fn set_limits(&self, setting: Option<MaxMemory>, maxmemory_bytes: u64, available_bytes: u64) {
+        let or_unlimited = |bytes: u64| if bytes == 0 { UNLIMITED } else { bytes.min(UNLIMITED) };
+        let (maxmemory, available) = (or_unlimited(maxmemory_bytes), or_unlimited(available_bytes));
+        let budget = match setting {
+            None => (maxmemory / 4).max(MIN_DEFAULT_BYTES).min(available / 8),
+            Some(MaxMemory::Bytes(bytes)) => or_unlimited(bytes),
+            Some(MaxMemory::Percent(percent)) => maxmemory / 100 * u64::from(percent),
+        };
+        let most = if setting.is_none() { budget * MAX_OVERDRAFT } else { budget };
+        let free = (available / 10 * 9).saturating_sub(allocator::counted_bytes() / 4 * 5);
+        self.budget_bytes.set(budget);
+        self.hard_limit_bytes.set((free / 2).clamp(budget, most));
+        // A forwarded reply briefly exists in several forms.
+        self.transit_limit_bytes.set((free / 4).clamp(budget, most));
+    }
+
+    #[inline]
+    pub fn budget_bytes(&self) -> usize {
+        self.budget_bytes.get() as usize
+    }
+
+    /// The limit on the replies and messages that have not reached their connections.
+    #[inline]
+    pub fn transit_limit_bytes(&self) -> usize {
+        self.transit_limit_bytes.get() as usize
+    }
+
+    /// The room for replies that their clients are not reading yet.
+    pub fn room_bytes(&self) -> usize {
+        (self.budget_bytes() / 2).saturating_sub(allocator::client_bytes() as usize)
+    }
+
+    /// Whether idle connections may keep their empty buffers.
+    #[inline]
+    pub fn is_plentiful(&self) -> bool {
+        allocator::client_bytes() < self.budget_bytes.get() / 4
+    }
+
+    /// Call it after a connection has grown.
+    #[inline]
+    pub fn on_growth(&self) {
+        if allocator::client_bytes() > self.hard_limit_bytes.get().max(self.next_check_bytes.get()) {
+            self.enforce();
+        }
+    }
+
+    /// Closes the largest clients until the rest are within the limits. Call it about every 100 ms.
+    pub fn enforce(&self) {
+        let _checking = self.checking.lock();
+        let (budget, hard_limit) = (self.budget_bytes(), self.hard_limit_bytes.get() as usize);
+        let total = allocator::client_bytes() as usize;
+        self.next_check_bytes.set((total + hard_limit / 16) as u64);
+        if total <= budget {
+            return;
+        }
+        let mut clients: Vec<_> =
+            self.clients.all().into_iter().map(|client| (client.held_bytes(), client)).collect();
+        clients
+            .retain(|(bytes, client)| *bytes >= NEGLIGIBLE_BYTES && !client.no_evict.load(Ordering::Relaxed));
+        clients.sort_unstable_by_key(|(bytes, _)| *bytes);
+        // Near the hard limit, stalled clients give way to the others.
+        let stalled_limit = if total > hard_limit { budget / 2 } else { budget };
+        self.close_above(
+            stalled_limit,
+            clients.iter().filter(|(_, client)| client.is_stalled.load(Ordering::Relaxed)),
+        );
+        self.close_above(hard_limit, clients.iter());
+    }
+
+    fn close_above<'a>(&self, limit_bytes: usize, ascending: impl Iterator<Item = &'a (usize, Arc<Client>)>) {
+        let (mut held_bytes, mut clients, mut largest) = (0, 0, None);
+        for (bytes, client) in ascending.filter(|(_, client)| !client.is_killed()) {
+            held_bytes += bytes;
+            if held_bytes > limit_bytes {
+                self.evict(client);
+                (clients, largest) = (clients + 1, Some(client.peer));
+            }
+        }
+        if let Some(largest) = largest {
+            tracing::warn!(clients, %largest, held_bytes, limit_bytes, "closed clients above maxmemory-clients");
+        }
+    }
+
+    pub fn evict(&self, client: &Client) {
+        self.evicted_clients.add(u64::from(!client.is_killed()));
+        client.kill();
+    }
+}
