@@ -451,6 +451,23 @@ fn cleaning(active: KeyspaceMove, keyspace: u16) -> KeyspaceMove {
     KeyspaceMove { stage: Stage::Cleaning { keyspace }, attempt: 0, mover: 0, progress, ..active }
 }
 
+/// Called before `prefix` becomes a keyspace, which takes its keys out of the deferred cleanings around it.
+pub(super) fn inherit_cleanings(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, prefix: &Bytes) {
+    for mut deferred in catalogue.keyspace_moves.deferred.clone() {
+        let owner = Stage::Cleaning { keyspace: catalogue.ends_of(&deferred.order).0.number() };
+        if deferred.stage != owner
+            && deferred.order.prefix != prefix
+            && catalogue.keys_of(&deferred.order).0.contains(prefix)
+        {
+            deferred.order.prefix = prefix.clone();
+            let all = &mut catalogue.keyspace_moves.deferred;
+            all.retain(|other| (&other.order.prefix, other.stage) != (prefix, deferred.stage));
+            all.push(deferred);
+            touched.insert(Record::KeyspaceMoves);
+        }
+    }
+}
+
 fn roll_back(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
@@ -507,6 +524,7 @@ fn set_keyspace(
 ) -> Result<(), Refusal> {
     let MoveOrder { prefix, read, limit, .. } = order;
     let Some(policy) = &order.policy else { return drop_keyspace(catalogue, touched, prefix) };
+    inherit_cleanings(catalogue, touched, prefix);
     let former = catalogue.keyspaces.remove(prefix);
     if let Some(former) = &former {
         drop_groups(catalogue, touched, former.policy.number());

@@ -50,6 +50,7 @@ pub(super) fn create_keyspace(
     check_new_keyspace(catalogue, prefix)?;
     let (mut policy, regions) = (policy.clone(), catalogue.regions_for(prefix, regions)?);
     create_groups_for(catalogue, touched, &mut policy, &regions)?;
+    super::keyspace_moves::inherit_cleanings(catalogue, touched, prefix);
     let keyspace = Keyspace { policy, created_epoch: catalogue.epoch + 1 };
     catalogue.keyspaces.insert(prefix.clone(), keyspace);
     touched.insert(Record::Keyspace(prefix.clone()));
