@@ -68,6 +68,8 @@ pub(crate) struct BlockedClients {
     by_key: BTreeMap<Bytes, BTreeSet<QueuePosition>>,
     next: u64,
     handovers: Vec<Handover>,
+    /// When to look at a stream again, in case the reader that was woken for its entry has disconnected.
+    stream_checks: BTreeMap<Bytes, Time>,
     withheld: Vec<(Requester, Reply)>,
     /// The log index of the last retry that took an element.
     handed_over_at: u64,
@@ -90,6 +92,7 @@ impl BlockedClients {
                 positions.remove(&position);
                 if positions.is_empty() {
                     self.by_key.remove(key);
+                    self.stream_checks.remove(key);
                 }
             }
         }
@@ -98,7 +101,13 @@ impl BlockedClients {
 
     pub fn wake_at(&self) -> Time {
         let handovers = self.handovers.iter().map(|handover| handover.cause.until);
-        self.waiting.values().map(|client| client.until).chain(handovers).min().unwrap_or(Time::NEVER)
+        self.waiting
+            .values()
+            .map(|client| client.until)
+            .chain(handovers)
+            .chain(self.stream_checks.values().copied())
+            .min()
+            .unwrap_or(Time::NEVER)
     }
 
     #[inline]
@@ -183,11 +192,20 @@ impl BlockedClients {
     pub fn on_applied(&mut self, mutation: &Mutation, view: &View<'_>, now: Time, outbox: &mut Outbox) {
         for key in self.awaited_keys(mutation) {
             self.wake_key(&key, Cause::new(Requester::Internal, now), view, outbox);
-            let positions = self.by_key.get(&key).into_iter().flatten().copied();
-            for position in self.ready_stream_readers(view.table, &key, positions) {
-                if let Some(client) = self.remove(position) {
-                    outbox.answers.push((client.requester, Reply::Done(Value::Integer(1))));
-                }
+            self.wake_stream_readers(&key, view.table, now, outbox);
+        }
+    }
+
+    fn wake_stream_readers(&mut self, key: &Bytes, table: &Table, now: Time, outbox: &mut Outbox) {
+        let positions = self.by_key.get(key).into_iter().flatten().copied();
+        let ready = self.ready_stream_readers(table, key, positions);
+        match ready.is_empty() {
+            true => self.stream_checks.remove(key),
+            false => self.stream_checks.insert(key.clone(), now + HANDOVER_TIMEOUT),
+        };
+        for position in ready {
+            if let Some(client) = self.remove(position) {
+                outbox.answers.push((client.requester, Reply::Done(Value::Integer(1))));
             }
         }
     }
@@ -251,6 +269,13 @@ impl BlockedClients {
         let missed: Vec<_> = self.handovers.extract_if(.., |handover| handover.cause.until <= now).collect();
         for handover in missed {
             self.wake_key(&handover.key, Cause::new(Requester::Internal, now), view, outbox);
+        }
+        let due: Vec<_> = self.stream_checks.extract_if(.., |_, due| *due <= now).collect();
+        for (key, _) in due {
+            // A stream with a pending write is checked when that write is applied.
+            if view.pending.is_none_or(|pending| pending.position_of(&key).is_none()) {
+                self.wake_stream_readers(&key, view.table, now, outbox);
+            }
         }
         outbox.answers.append(&mut self.withheld);
         let is_cause = |(requester, _): &mut (Requester, Reply)| {
