@@ -15,6 +15,7 @@ pub fn cause(error: &str) -> String {
         Some((ErrorCode::Unknown, message)) => message,
         _ => error,
     };
+    let error = error.strip_suffix(": it did not happen and never will").unwrap_or(error);
     let claims = ["nothing was done in it", "nothing was done", "nothing was written"];
     let without =
         |text: String, claim| text.replace(&format!(", {claim}"), "").replace(&format!("; {claim}"), "");
@@ -85,6 +86,7 @@ mod tests {
         for (replies, expected) in cases {
             assert_eq!(join(&Gather::AllOk, replies.to_vec(), true), Value::error(expected));
         }
+        assert_eq!(cause("TRYAGAIN deposed: it did not happen and never will"), "TRYAGAIN deposed");
         assert_eq!(join(&Gather::Sum, vec![applied(), refused()], false), refused().0);
     }
 }
