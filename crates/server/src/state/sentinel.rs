@@ -98,7 +98,8 @@ impl Announcer {
     /// of the end of any master that it was given, however briefly that node had the role.
     ///
     /// Losing touch with the master announces nothing, because only this node's link may have failed. If the
-    /// connection has closed, as after a crash, queries get a voter, which holds commands during the election.
+    /// connection has closed, as after a crash, queries get a voter, which holds commands during the
+    /// election.
     pub fn observe<'a>(&self, name: &str, state: &'a ClusterState) -> Option<&'a NodeView> {
         let (reachable, unfit) = (reachable(state), state.unfit());
         let partition = deciding_partition(state, &reachable)?;

@@ -98,7 +98,8 @@ fn write_waits_for_weak_reads_even_after_a_reset() {
 
 #[test]
 fn children_of_an_untracked_partition_are_untracked() {
-    let placement = Placement { parents: vec![ONE, TWO, PartitionId(2)], ..Placement::with_equal_ranges(5) };
+    let mut placement = Placement::with_equal_ranges(5);
+    placement.parents = vec![ONE, TWO, PartitionId(2)];
     let mut router = SessionRouter::default();
     router.record_untracked(ONE);
     router.on_split(&placement, 2);

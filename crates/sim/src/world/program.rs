@@ -104,13 +104,15 @@ impl World {
                 }
                 self.run_program()?;
             }
-            ProgramEvent::Frontend { node, .. } if self.nodes[node].paused_until > self.at => {
-                self.queue.push(self.nodes[node].paused_until, Event::Program(event));
-            }
             ProgramEvent::Frontend { node, generation, message } => {
-                let now = self.nodes[node].now(self.at);
-                if let Some(process) = self.process(node, generation) {
-                    message.iter().for_each(|message| process.frontend.on_publication(message));
+                let (at, now, paused_until) =
+                    (self.at, self.nodes[node].now(self.at), self.nodes[node].paused_until);
+                let Some(process) = self.process(node, generation) else { return Ok(()) };
+                // A paused node queues its messages, so that they keep their order if the pause ends early.
+                message.iter().for_each(|message| process.frontend.on_publication(message));
+                if paused_until > at {
+                    self.set_program_timer(paused_until, Some(node));
+                } else {
                     let effects = process.frontend.wake(now);
                     self.on_frontend_effects(node, generation, effects);
                 }

@@ -133,8 +133,11 @@ fn detects_every_bug_of_a_session() {
         let alarm = |seed| Some((seed, violation(seed, Some(focus), Sabotage::Session(bug))?));
         let Some((seed, violation)) = (first..first + 100).find_map(alarm) else { return false };
         println!("{bug:?} was detected in seed {seed}: {violation}");
-        let control = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
-        assert_eq!(control.violation, None, "seed {seed} of {focus:?} fails without the bug");
+        // `seeds.rs` runs the first five without a bug.
+        if seed > 5 {
+            let control = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
+            assert_eq!(control.violation, None, "seed {seed} of {focus:?} fails without the bug");
+        }
         violation.oracle == oracle
     };
     assert_eq!(Vec::from_iter(SessionBug::ALL.into_iter().filter(|bug| !is_detected(*bug))), []);
