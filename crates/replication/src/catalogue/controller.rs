@@ -135,8 +135,8 @@ fn next_configurations(input: &ControllerInput<'_>) -> Option<Change> {
     (!decided.is_empty()).then(|| Change::Configure(decided.into_iter().collect()))
 }
 
-/// A merged replica may be excluded once it has been silent for this long, or if it reports that it cannot
-/// accept mutations.
+/// A merged replica may be excluded once it has been silent for this long, or if it reports that it is unfit
+/// or cannot accept mutations.
 const REPLICA_SILENCE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Handles the requests of merged replicas and moves replica sets towards their desired nodes.
@@ -171,11 +171,17 @@ fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
                 Reconfiguration::Claim(claim) => next.claim(request.from, claim),
                 Reconfiguration::Exclude(node)
                     if node != request.from
-                        && (silent_for(node) >= REPLICA_SILENCE_LIMIT || reports_full(node)) =>
+                        && (silent_for(node) >= REPLICA_SILENCE_LIMIT
+                            || reports_full(node)
+                            || (input.is_worse)(node, request.from)) =>
                 {
                     next.exclude(node)
                 }
-                Reconfiguration::Reactivate => next.reactivate(request.from),
+                Reconfiguration::Reactivate
+                    if !record.members.keys().any(|other| (input.is_worse)(request.from, *other)) =>
+                {
+                    next.reactivate(request.from)
+                }
                 Reconfiguration::Join => next.join(request.from),
                 Reconfiguration::ConfirmQuorums
                     if !record.awaits_hints() || catalogue.members.keys().all(holds_no_hints) =>
@@ -661,6 +667,7 @@ mod tests {
             (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
         }
         let (partition, record) = catalogue.groups.all_merged().next().expect("the keyspace has one group");
+        let unfit = std::cell::Cell::new(None);
         let is_excluded = |requesters: &[u64]| {
             let reconfiguration = Reconfiguration::Exclude(NodeId(3));
             let request = |from: &u64| ReconfigurationRequest {
@@ -674,7 +681,7 @@ mod tests {
                 catalogue: &catalogue,
                 silent_for: &|_| Duration::ZERO,
                 since_region_outage: &|_| Duration::MAX,
-                is_worse: &|_, _| false,
+                is_worse: &|node, _| unfit.get() == Some(node),
                 has_contact: &|_| true,
                 reports: &[],
                 requests: &requests,
@@ -686,6 +693,8 @@ mod tests {
         assert!(!is_excluded(&[1, 2]), "they may merely be cut off from it");
         assert!(!is_excluded(&[3]), "no peer retains much for it");
         assert!(is_excluded(&[3, 1]) && is_excluded(&[1, 3]));
+        unfit.set(Some(NodeId(3)));
+        assert!(is_excluded(&[1]), "a hung or deaf node cannot ask for its exclusion");
     }
 
     /// Returns the next change just after a process start, when no node has been silent for long.

@@ -164,7 +164,9 @@ impl Causal {
             return None;
         }
         let lacks = |peer: &Peer| !peer.durable.includes(&self.retained.compacted);
-        let is_gone = |node, peer: &Peer| !peer.is_live(silent, now) || self.is_stalled(node, peer, now);
+        let is_gone = |node, peer: &Peer| {
+            !peer.is_live(silent, now) || self.is_stalled(node, peer, now) || now.time < peer.failed_until
+        };
         let peer =
             self.peers.iter().find(|(node, peer)| !peer.excluded && is_gone(**node, peer) && lacks(peer));
         peer.map(|(node, _)| *node)

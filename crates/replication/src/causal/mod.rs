@@ -216,7 +216,7 @@ struct Peer {
     quiesced: bool,
     /// Whether its node's heartbeats stopped after its last message, so that it may have missed messages.
     suspected: bool,
-    /// Until this time its node counts as silent or unable to answer, whatever messages it sends.
+    /// Until this time its node counts as silent or unfit, whatever messages it sends.
     failed_until: Time,
     returned_at: Time,
     /// When it last reported progress or was fully caught up.

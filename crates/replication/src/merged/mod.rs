@@ -299,8 +299,8 @@ impl Replica {
         self.causal.as_mut().is_some_and(|causal| causal.suspect(node, silent_for, now))
     }
 
-    pub fn avoid_donors(&mut self, failed: &[NodeId], now: Time) {
-        self.causal.iter_mut().for_each(|causal| causal.avoid_donors(failed, now));
+    pub fn mark_failed(&mut self, failed: &[NodeId], now: Time) {
+        self.causal.iter_mut().for_each(|causal| causal.mark_failed(failed, now));
     }
 
     pub fn persisted(&mut self, token: PersistToken) {

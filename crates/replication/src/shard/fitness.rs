@@ -62,13 +62,12 @@ impl Shard {
                 }
             }
         }
-        let is_blocked =
-            |node: &NodeId| unfit[node].blocks_requests() && view.is_worse(*node, self.options.node);
-        let failed: Vec<NodeId> =
-            unfit.keys().copied().filter(is_blocked).chain(silent.iter().copied()).collect();
+        let worse = unfit.keys().filter(|node| view.is_worse(**node, self.options.node));
+        let mut failed: Vec<NodeId> = worse.chain(silent).copied().collect();
         if !failed.is_empty() {
+            self.replicas.all_merged_mut().for_each(|(_, replica)| replica.mark_failed(&failed, now.time));
+            failed.retain(|node| silent.contains(node) || unfit[node].blocks_requests());
             self.abandon_forwards(&failed, now.time);
-            self.replicas.all_merged_mut().for_each(|(_, replica)| replica.avoid_donors(&failed, now.time));
         }
     }
 

@@ -72,8 +72,8 @@ impl Causal {
         donor.is_some_and(|donor| !donor.suspected)
     }
 
-    /// Makes repairs prefer other donors. The call is repeated while the nodes stay failed.
-    pub fn avoid_donors(&mut self, failed: &[NodeId], now: Time) {
+    /// Makes repairs prefer other donors, and allows exclusion. It is repeated while the nodes stay failed.
+    pub fn mark_failed(&mut self, failed: &[NodeId], now: Time) {
         for (_, peer) in self.peers.iter_mut().filter(|(node, _)| failed.contains(node)) {
             peer.failed_until = now + FAILED_DONOR_TIMEOUT;
         }
