@@ -27,7 +27,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, BytesMut};
 use consort_core::{NodeId, Time};
 use consort_replication::contract::wire::{self, Message};
-use consort_replication::model::route::RouteSelector;
+use consort_replication::model::route::{Route, RouteSelector};
 use consort_replication::model::runs::Mark;
 use consort_session::pubsub::Publication;
 use consort_tls::{Stream, WriteHalf};
@@ -87,6 +87,8 @@ pub struct Link {
     /// Ends the peer's earlier inbound connection, which a cut would leave open for seconds.
     replaced: Notify,
     selector: Mutex<RouteSelector>,
+    /// The routes of the probes in flight.
+    probes: Mutex<Vec<Route>>,
     /// The dials that wait for the peer to call back.
     awaited_calls: Mutex<Vec<oneshot::Sender<TcpStream>>>,
     fault: Arc<LinkFault>,
@@ -135,6 +137,7 @@ impl Link {
             admitted: Notify::new(),
             replaced: Notify::new(),
             selector: Mutex::new(RouteSelector::new(Time::default())),
+            probes: Mutex::default(),
             awaited_calls: Mutex::default(),
             hop_fault: RwLock::new(fault.clone()),
             fault,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use consort_core::NodeId;
 use consort_replication::Version;
-use consort_replication::model::route::{Action, POLL_INTERVAL};
+use consort_replication::model::route::{Action, POLL_INTERVAL, Route};
 
 use super::{Link, ping, route};
 use crate::peer::Sink;
@@ -17,6 +17,9 @@ const IDLE_AFTER: Duration = Duration::from_millis(250);
 /// With more peers, most links carry only one heartbeat a second, and get that much longer.
 const MAX_CLOSELY_WATCHED: usize = 16;
 const LARGE_CLUSTER_ALLOWANCE: Duration = Duration::from_millis(800);
+/// Handshakes would otherwise pile up on nodes that are silent because they are overloaded. The direct route
+/// has no limit, so that a peer that returns is not reached through a relay first.
+const MAX_PROBES_PER_ROUTE: usize = 2;
 
 /// Returns when the link should connect again, on the selector's route.
 pub async fn until_rerouted<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
@@ -32,14 +35,7 @@ pub async fn until_rerouted<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
         match action {
             Some(Action::Reconnect) => return,
             Some(Action::Probe(routes)) => {
-                for route in routes {
-                    let (sink, link) = (sink.clone(), link.clone());
-                    tokio::task::spawn_local(async move {
-                        if route::probe(&*sink, &link, route).await {
-                            link.selector.lock().on_probe_answered(route, sink.node().clock.time());
-                        }
-                    });
-                }
+                routes.into_iter().for_each(|route| start_probe(sink, link, route))
             }
             None => {}
         }
@@ -49,6 +45,24 @@ pub async fn until_rerouted<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
         }
         tokio::time::sleep(until_idle.max(POLL_INTERVAL)).await;
     }
+}
+
+fn start_probe<S: Sink>(sink: &Rc<S>, link: &Arc<Link>, route: Route) {
+    let in_flight = link.probes.lock().iter().filter(|other| **other == route).count();
+    if route != Route::Direct && in_flight >= MAX_PROBES_PER_ROUTE {
+        return;
+    }
+    link.probes.lock().push(route);
+    let (sink, link) = (sink.clone(), link.clone());
+    tokio::task::spawn_local(async move {
+        if route::probe(&*sink, &link, route).await {
+            link.selector.lock().on_probe_answered(route, sink.node().clock.time());
+        }
+        let mut probes = link.probes.lock();
+        if let Some(at) = probes.iter().position(|other| *other == route) {
+            probes.swap_remove(at);
+        }
+    });
 }
 
 /// The nodes that may relay to `peer`. They start after this one, so that not all nodes ask the same.
