@@ -33,7 +33,7 @@ pub struct ControllerInput<'a> {
     pub since_region_outage: &'a dyn Fn(NodeId) -> Duration,
     /// Whether this process has ever received a message from a node.
     pub has_contact: &'a dyn Fn(NodeId) -> bool,
-    /// Whether the first node is unfit, while the second is up and does much better.
+    /// Whether the first node is unfit or flapping, while the second is up and does much better.
     pub is_worse: &'a dyn Fn(NodeId, NodeId) -> bool,
     /// Unprocessed membership reports from partition leaders.
     pub reports: &'a [Report],

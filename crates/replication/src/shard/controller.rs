@@ -201,6 +201,8 @@ impl Controller {
             catalogue = &unplaced;
         }
         let is_alive = |node| node == options.node || peers.is_alive(node, now);
+        // Each silence of a flapping node may be too short for a failover.
+        let fails_again = |node| peers.is_overdue(node, now) && !fitness.is_stable(node, Duration::MAX, now);
         let others: Option<Vec<_>> = self
             .gathers(catalogue, is_alive, allowance / 2, now)
             .then(|| self.requests.iter().filter(|request| !starts_replica(request)).cloned().collect());
@@ -209,7 +211,9 @@ impl Controller {
             silent_for: &silent_for,
             since_region_outage: &|node| self.outages.since(node, now),
             has_contact: &|node| node == options.node || peers.has_been_heard(node),
-            is_worse: &|node, other| is_alive(other) && fitness.is_worse(node, other),
+            is_worse: &|node, other| {
+                is_alive(other) && !fails_again(other) && (fails_again(node) || fitness.is_worse(node, other))
+            },
             reports: &self.reports,
             requests: others.as_deref().unwrap_or(&self.requests),
             read_load: read_load.as_ref(),

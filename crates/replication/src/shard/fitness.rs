@@ -49,10 +49,13 @@ impl Shard {
         view.expire(now.time);
         view.record_short_outages(|node| self.peers.resumed_at(node), now.time);
         let unfit = view.unfit();
-        let was_up = |node: &&NodeId| self.peers.has_been_heard(**node);
+        let has_failed = |node: &&NodeId| {
+            self.peers.has_been_heard(**node)
+                && (silent.contains(node) || self.peers.is_overdue(**node, now.time))
+        };
         unfit
             .keys()
-            .chain(silent.iter().filter(was_up))
+            .chain(self.placement.members.iter().filter(has_failed))
             .for_each(|node| view.record_failure(*node, now.time));
         if std::mem::replace(&mut self.fitness.knew_unfit, !unfit.is_empty()) || !unfit.is_empty() {
             let is_up = |node| self.peers.is_responsive(node, now.time);

@@ -132,6 +132,12 @@ impl Peers {
         self.peers.get(&node).map_or(Duration::ZERO, |peer| now.since(peer.heard_at))
     }
 
+    /// Whether a near peer has been silent for long enough to interrupt the groups that need it.
+    pub fn is_overdue(&self, node: NodeId, now: Time) -> bool {
+        let limit = |peer: &Peer| (self.dead_after / 2 + peer.allowance).max(self.grace_period);
+        self.peers.get(&node).is_some_and(|peer| peer.near && now.since(peer.heard_at) >= limit(peer))
+    }
+
     pub fn resumed_at(&self, node: NodeId) -> Time {
         self.peers.get(&node).map_or(Time::default(), |peer| peer.resumed_at)
     }
