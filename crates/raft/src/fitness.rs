@@ -52,13 +52,14 @@ impl Raft {
             && now < self.election.promise_until() + self.reply_timeout() * CAMPAIGN_DELAY_TIMEOUTS
     }
 
-    /// The members to keep out of the in-sync set. There are none if writes would then be refused.
+    /// The members to keep out of the in-sync set. There are none if writes would then be refused, or
+    /// the primary would have no successor.
     pub(super) fn avoided_members(&self) -> Vec<NodeId> {
         let unfit = &self.fitness.unfit_members;
         let Some(group) = self.group().filter(|_| !unfit.is_empty()) else { return Vec::new() };
         let fit = || group.configuration.in_sync.iter().copied().filter(|node| !unfit.contains(node));
-        let are_enough =
-            fit().count() as u32 >= group.policy.needed_in_sync() && group.regions.shortfall(fit()).is_none();
+        let are_enough = fit().count() as u32 >= group.policy.needed_in_sync().max(2)
+            && group.regions.shortfall(fit()).is_none();
         if are_enough { unfit.clone() } else { Vec::new() }
     }
 }

@@ -72,7 +72,9 @@ impl Condition {
     }
 
     fn is_much_worse_than(self, other: Condition) -> bool {
-        self.cause.is_some() && self.delay_ms / MUCH_BETTER_FACTOR >= other.delay_ms
+        self.cause.is_some()
+            && !other.cause.is_some_and(Cause::blocks_requests)
+            && self.delay_ms / MUCH_BETTER_FACTOR >= other.delay_ms
     }
 }
 

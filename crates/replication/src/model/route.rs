@@ -18,6 +18,8 @@ const DECIDE_AFTER: Duration = Duration::from_millis(150);
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const RELAYS_PER_PROBE: usize = 3;
+/// A new direct connection that falls silent this soon may pass handshakes, but no large packets.
+const SILENT_AGAIN_WITHIN: Duration = Duration::from_secs(2);
 /// How long the direct route must work before a link returns to it. This doubles when it soon fails again.
 const MIN_HOLD_DOWN: Duration = Duration::from_secs(4);
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(256);
@@ -54,6 +56,8 @@ pub struct RouteSelector {
     /// The first and the last of the direct route's consecutive answers.
     direct_answers: Option<(Time, Time)>,
     returned_at: Option<Time>,
+    /// Until this time, a silent connection probes only relays.
+    avoids_direct_until: Time,
     hold_down: Duration,
 }
 
@@ -116,7 +120,10 @@ impl RouteSelector {
         let relays = relays();
         let turns = relays.len().div_ceil(RELAYS_PER_PROBE).max(1);
         let relays = relays.into_iter().skip(self.probes % turns).step_by(turns).map(Route::Via);
-        Some(Action::Probe([Route::Direct, Route::Reverse].into_iter().chain(relays).collect()))
+        let direct = [Route::Direct, Route::Reverse]
+            .into_iter()
+            .filter(|_| self.is_closed || now >= self.avoids_direct_until);
+        Some(Action::Probe(direct.chain(relays).collect()))
     }
 
     fn poll_working(&mut self, now: Time) -> Option<Action> {
@@ -138,6 +145,9 @@ impl RouteSelector {
         if let Some(returned_at) = self.returned_at.take_if(|_| route != Route::Direct) {
             let flaps = now.since(returned_at) < MAX_HOLD_DOWN;
             self.hold_down = if flaps { (self.hold_down * 2).min(MAX_HOLD_DOWN) } else { MIN_HOLD_DOWN };
+        }
+        if route == Route::Direct && !self.is_closed {
+            self.avoids_direct_until = now + SILENT_AGAIN_WITHIN;
         }
         (self.route, self.direct_answers) = (route, None);
         self.on_heard(now);

@@ -14,18 +14,24 @@ use crate::model::fitness::{Cause, FitnessView};
 
 /// The time for a transfer doubles at most this often.
 const MAX_DOUBLINGS: u32 = 6;
+const FORGET_AFTER: Duration = Duration::from_secs(3);
 
-/// The terms that an unfit node has led since all members were last fit.
+/// The terms that an unfit node has led in close succession.
 #[derive(Debug, Default)]
 pub(super) struct UnfitTerms {
     /// The latest one, and when its leader was found unfit.
     latest: Option<(u64, Time)>,
     earlier: u32,
+    observed_at: Time,
 }
 
 impl UnfitTerms {
     /// Returns for how long the leader of `term` has been known to be unfit.
     fn observe(&mut self, term: u64, now: Time) -> Duration {
+        if now.since(self.observed_at) >= FORGET_AFTER {
+            *self = UnfitTerms::default();
+        }
+        self.observed_at = now;
         self.earlier += u32::from(self.latest.take_if(|(latest, _)| *latest != term).is_some());
         now.since(self.latest.get_or_insert((term, now)).1)
     }

@@ -22,6 +22,7 @@ use crate::model::cross_slot::CrossSlotUses;
 use crate::model::fitness::FitnessView;
 use crate::model::replica_set::ReplicaSet;
 use crate::model::request::{Call, RequestOptions};
+use crate::model::version::Version;
 use crate::{catalogue, ordered};
 
 /// How often the controller runs when idle.
@@ -202,7 +203,11 @@ impl Controller {
         }
         let is_alive = |node| node == options.node || peers.is_alive(node, now);
         // Each silence of a flapping node may be too short for a failover.
-        let fails_again = |node| peers.is_overdue(node, now) && !fitness.is_stable(node, Duration::MAX, now);
+        let fails_again = |node| {
+            catalogue.version >= Version::V3
+                && peers.is_overdue(node, now)
+                && !fitness.is_stable(node, Duration::MAX, now)
+        };
         let others: Option<Vec<_>> = self
             .gathers(catalogue, is_alive, allowance / 2, now)
             .then(|| self.requests.iter().filter(|request| !starts_replica(request)).cloned().collect());

@@ -27,14 +27,16 @@ pub(super) struct OwnFitness {
 }
 
 impl Shard {
-    /// The unfit nodes that a live node could relieve, and this one if it is isolated.
+    /// The unfit nodes that do worse than half of the live ones, and this one if it is isolated. A single
+    /// better node may just be idle.
     pub fn unfit(&self, now: Time) -> BTreeMap<NodeId, Cause> {
         let (view, me) = (&self.outbox.fitness, self.options.node);
         let live =
             || self.placement.members.iter().filter(|node| **node == me || self.peers.is_alive(**node, now));
         let mut unfit = view.unfit();
         unfit.retain(|node, cause| {
-            (*node, *cause) == (me, Cause::Isolated) || live().any(|other| view.is_worse(*node, *other))
+            (*node, *cause) == (me, Cause::Isolated)
+                || live().filter(|other| view.is_worse(*node, **other)).count() * 2 >= live().count()
         });
         unfit
     }

@@ -7,10 +7,14 @@ use consort_replication::model::route::{Action, POLL_INTERVAL, Route, RouteSelec
 
 /// Returns each change of route in a minute, with its second. `works` gets the milliseconds since the start.
 fn changes(works: impl Fn(Route, u128) -> bool) -> Vec<(u64, Route)> {
+    changes_with(works, |_| true)
+}
+
+fn changes_with(works: impl Fn(Route, u128) -> bool, carries_data: fn(Route) -> bool) -> Vec<(u64, Route)> {
     let (mut selector, mut changes) = (RouteSelector::new(Time(0)), Vec::new());
     for elapsed in (0..1200).map(|poll| POLL_INTERVAL * poll) {
         let (now, works) = (Time(0) + elapsed, |route: &Route| works(*route, elapsed.as_millis()));
-        if works(&selector.route()) {
+        if works(&selector.route()) && carries_data(selector.route()) {
             selector.on_heard(now);
         }
         match selector.poll(Duration::ZERO, || (1..=7).map(NodeId).collect(), now) {
@@ -41,4 +45,13 @@ fn best_working_route_is_taken() {
 fn flapping_link_is_retried_once() {
     let routes = changes(|route, ms| route != Route::Direct || ms % 10_000 >= 3000);
     assert_eq!(routes, [(0, Route::Reverse), (7, Route::Direct), (10, Route::Reverse)]);
+}
+
+#[test]
+fn link_that_passes_only_handshakes_is_relayed() {
+    let routes = changes_with(|_, _| true, |route| matches!(route, Route::Via(_)));
+    assert!(
+        matches!(routes[..], [(0, Route::Direct), (1, Route::Via(_)), ..]) && routes.len() <= 8,
+        "{routes:?}"
+    );
 }

@@ -25,7 +25,9 @@ pub fn find(config: &Config, identity: &Identity) -> Option<String> {
     let data = &config.data;
     // Such an error, like a missing permission, says nothing about the content.
     let is_inaccessible = |path| fs::read(path).is_err_and(|error| error.kind() != ErrorKind::NotFound);
-    if small_files(data, identity).into_iter().any(is_inaccessible) {
+    // A disk that is not mounted yet still has its data.
+    let is_absent = |index| !shard_marker::path(&shard_folder(data, index as usize)).exists();
+    if small_files(data, identity).into_iter().any(is_inaccessible) || (0..identity.workers).any(is_absent) {
         return None;
     }
     Roster::load(data)

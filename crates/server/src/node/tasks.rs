@@ -142,7 +142,7 @@ async fn announce_master(worker: Rc<Worker>) {
     let Some(name) = &context.config.sentinel.name else { return };
     let mut switches = context.announcer.subscribe();
     loop {
-        let master = context.announcer.observe(name, &context.cluster.state()).map(|master| master.id);
+        let master = context.announcer.poll(name, &context.cluster.state()).map(|master| master.id);
         if context.config.sentinel.replica_role && master == Some(worker.node.identity.node()) {
             sentinel::disconnect_misinformed(context);
         }

@@ -101,6 +101,15 @@ impl Announcer {
     /// connection has closed, as after a crash, queries get a voter, which holds commands during the
     /// election.
     pub fn observe<'a>(&self, name: &str, state: &'a ClusterState) -> Option<&'a NodeView> {
+        self.choose(name, state, true)
+    }
+
+    /// Like [`Announcer::observe`], when no client gets the answer.
+    pub fn poll<'a>(&self, name: &str, state: &'a ClusterState) -> Option<&'a NodeView> {
+        self.choose(name, state, false)
+    }
+
+    fn choose<'a>(&self, name: &str, state: &'a ClusterState, is_query: bool) -> Option<&'a NodeView> {
         let (reachable, unfit) = (reachable(state), state.unfit());
         let partition = deciding_partition(state, &reachable)?;
         let may_serve = |node: &NodeId| reachable.contains(node) && !state.is_witness(*node);
@@ -120,7 +129,7 @@ impl Announcer {
         let Some(master) = master.and_then(|master| state.node(master)) else {
             let former = recent.filter(|former| state.is_alive(*former) && !unfit.contains_key(former));
             let substitute = state.node(former.or(voter)?)?;
-            if former.is_none() {
+            if former.is_none() && is_query {
                 announced.substitute = Some(substitute.client.clone());
             }
             return Some(substitute);

@@ -82,7 +82,7 @@ impl Worker {
     #[inline]
     pub(super) fn report_memory(&self, state: &mut State, now: Now) {
         let limit = self.node.context.client_memory.transit_limit_bytes();
-        // Whatever can be written can be read.
+        // Whatever one request can write can be read.
         let max_reply_bytes = limit.max(self.node.context.config.limits.request_bytes);
         reply_memory::set_limits(max_reply_bytes, max_reply_bytes.saturating_sub(charge::transit_bytes()));
         let usage = self.node.context.memory.usage();
