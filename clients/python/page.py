@@ -100,7 +100,7 @@ def browse(browser):
         page = opened(PAGES[1])
         page.locator("#way-n1-n2 line.hit").dispatch_event("click")
         expect(page.locator("#map line.cut")).to_have_count(1, timeout=LIMIT)
-        expect(page.locator("#banner")).to_contain_text("n1 has been unreachable for", timeout=LIMIT)
+        expect(page.locator("#banner")).to_contain_text("n2 reaches n1 only through n3", timeout=LIMIT)
         # Both still reach n3.
         until(lambda: writes(1, "b"), "writes by way of n3")
         # With keys, too.

@@ -246,7 +246,7 @@ fn state(context: &Context) -> Value {
         .collect();
     let hints: u64 = state.hints.values().flatten().map(|status| status.hints).sum();
     json!({
-        "node": context.config.node, "cluster": context.config.cluster, "ready": true, "control": control,
+        "node": context.config.node, "cluster": context.config.cluster, "ready": true, "alarms": crate::state::fitness::alarms(&state), "control": control,
         "epoch": catalogue.epoch, "fault": fault_text,
         "times": { "read": latency_summary(&stats.recent_latencies(false)), "write": latency_summary(&stats.recent_latencies(true)) },
         "rates": { "commands": rates.commands, "in": rates.bytes_in, "out": rates.bytes_out },
