@@ -60,7 +60,10 @@ pub struct History {
 impl History {
     /// For keys that lost writes, as their keyspace permits.
     pub fn forget(&mut self, keys: &BTreeSet<String>) {
-        self.registers.retain(|key, _| !keys.contains(key));
+        self.registers.retain(|name, _| {
+            let hash = name.split_once(crate::client::field::SEPARATOR).map(|(hash, _)| hash);
+            !keys.contains(name) && !hash.is_some_and(|hash| keys.contains(hash))
+        });
         self.counters.retain(|key, _| !keys.contains(key));
         self.lists.retain(|key, _| !keys.contains(key));
         self.queues.retain(|key, _| !keys.contains(key));

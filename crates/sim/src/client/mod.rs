@@ -5,7 +5,7 @@
 //! operation with an idempotency token and an unknown outcome is retried, at any node, until the outcome is
 //! known. Occasionally a completed operation is repeated too, and must get the same reply.
 
-mod field;
+pub mod field;
 pub mod intent;
 pub mod workload;
 
