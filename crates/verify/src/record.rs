@@ -43,8 +43,8 @@ pub struct Samples {
     pub all: Vec<Sample>,
     /// Counts by error code.
     pub refusals: BTreeMap<String, u64>,
-    /// When a write was refused because too few replicas were in sync.
-    pub too_few_replicas_at: Vec<u64>,
+    /// When a write was refused because a disk was full or too few replicas were in sync.
+    pub writes_refused_at: Vec<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -74,8 +74,8 @@ impl Recorder {
                     false => "(no connection)",
                 };
                 *samples.refusals.entry(reason.to_owned()).or_default() += 1;
-                if is_write && reason == "NOREPLICAS" {
-                    samples.too_few_replicas_at.push(to);
+                if is_write && matches!(reason, "NOREPLICAS" | "DISKFULL") {
+                    samples.writes_refused_at.push(to);
                 }
                 SampleOutcome::Refused
             }

@@ -85,7 +85,7 @@ pub fn check_keyspace(
     histories: SharedHistories,
     evidence: &Evidence<'_>,
 ) -> CheckedKeyspace {
-    let refused_at = recorder.lock().too_few_replicas_at.clone();
+    let refused_at = recorder.lock().writes_refused_at.clone();
     tolerance::assign(&mut histories.lock().expiring, evidence.fault_records, &refused_at);
     let mut checker = Checker {
         shades: evidence

@@ -8,18 +8,15 @@ use consort_check::expiry::{ExpiringInput, Tolerance};
 use consort_check::model::RegisterOutput;
 
 use crate::faults::FaultRecord;
-use crate::lasting::Lasting;
 
 /// How long nodes take to use the current time again, once their clocks have caught up with it.
 const CLOCK_RECOVERY_US: u64 = 1_000_000;
-/// How long a node takes to notice that its disk has space again.
-const DISK_RECOVERY_US: u64 = 2_000_000;
 /// How long before and after a refused write the primary may have refused unobserved. Every client may be
 /// waiting this long for another node.
 const UNOBSERVED_US: u64 = 5_000_000;
 
 /// Sets, on every `SET`, how early or late the key may expire given the faults during its lifetime.
-/// `refused_at` has the times at which the keyspace refused a write for lack of replicas.
+/// `refused_at` has the times at which the keyspace refused a write for lack of replicas or disk space.
 pub fn assign(
     history: &mut History<ExpiringInput, RegisterOutput>,
     faults: &[FaultRecord],
@@ -63,11 +60,9 @@ fn key_tolerance(
     // Accumulated drift persists.
     let drifted: u64 =
         faults.iter().filter(|fault| fault.from <= last_read).map(|fault| fault.drifted_us).sum();
-    let disk_full =
-        faults.iter().filter(|fault| ["disk full", Lasting::FullDisk.kind()].contains(&&*fault.kind));
-    let undeletable = disk_full
-        .map(|fault| (fault.from, fault.to + DISK_RECOVERY_US))
-        .chain(refused_at.iter().map(|at| (at.saturating_sub(UNOBSERVED_US), at + UNOBSERVED_US)))
+    let undeletable = refused_at
+        .iter()
+        .map(|at| (at.saturating_sub(UNOBSERVED_US), at + UNOBSERVED_US))
         .filter(|&(from, until)| overlaps(from, until))
         .map(|(_, until)| until.saturating_sub(ends_at))
         .max()
@@ -119,15 +114,16 @@ mod tests {
     }
 
     #[test]
-    fn full_disk_delays_expiry() {
-        let full = FaultRecord {
-            from: 10 * SECOND,
-            to: 20 * SECOND,
-            kind: "disk full".into(),
-            ..FaultRecord::default()
-        };
-        assert_eq!(leeway(12, std::slice::from_ref(&full)), (0, 9));
-        assert_eq!(leeway(30, &[full]), (0, 0));
+    fn full_disk_alone_does_not_excuse_late_expiry() {
+        for kind in ["disk full", crate::lasting::Lasting::FullDisk.kind()] {
+            let full = FaultRecord {
+                from: 10 * SECOND,
+                to: 20 * SECOND,
+                kind: kind.into(),
+                ..FaultRecord::default()
+            };
+            assert_eq!(leeway(12, &[full]), (0, 0));
+        }
     }
 
     #[test]
