@@ -41,14 +41,14 @@ pub(super) struct Position {
 pub struct CatalogueCheckpoint {
     at_start: Position,
     state: Mutex<State>,
+    /// The file and its epoch. They have their own lock, so that a periodic write does not block the worker.
+    file: Mutex<(SmallFile, u64)>,
 }
 
 #[derive(Debug)]
 struct State {
-    file: SmallFile,
     /// The catalogue whose keyspaces the file covers.
     catalogue: Option<Arc<Catalogue>>,
-    written: Position,
     /// The newest position, possibly not yet written.
     latest: Position,
 }
@@ -69,8 +69,12 @@ impl CatalogueCheckpoint {
         };
         let text = toml::to_string(&at_start).map_err(|error| error.to_string())?;
         let file = SmallFile::open(&file, FILE_BYTES, &text)?;
-        let state = State { file, catalogue: None, written: at_start, latest: at_start };
-        Ok(CatalogueCheckpoint { at_start, state: Mutex::new(state) })
+        let state = State { catalogue: None, latest: at_start };
+        Ok(CatalogueCheckpoint {
+            at_start,
+            state: Mutex::new(state),
+            file: Mutex::new((file, at_start.epoch)),
+        })
     }
 
     /// The minimum epoch that the local catalogue must reach to cover what the node used before it stopped,
@@ -99,21 +103,19 @@ impl CatalogueCheckpoint {
         if state.catalogue.as_ref().is_some_and(|checkpointed| !catalogue.needs_checkpoint(checkpointed)) {
             return Ok(());
         }
-        self.write(&mut state)?;
-        state.catalogue = Some(catalogue.clone());
+        drop(state);
+        self.flush()?;
+        self.state.lock().catalogue = Some(catalogue.clone());
         Ok(())
     }
 
     /// Makes the latest recorded position durable.
     pub fn flush(&self) -> Result<(), String> {
-        self.write(&mut self.state.lock())
-    }
-
-    fn write(&self, state: &mut State) -> Result<(), String> {
-        if state.latest.epoch > state.written.epoch {
-            let text = toml::to_string(&state.latest).map_err(|error| error.to_string())?;
-            state.file.write(&text)?;
-            state.written = state.latest;
+        let (file, written_epoch) = &mut *self.file.lock();
+        let latest = self.state.lock().latest;
+        if latest.epoch > *written_epoch {
+            file.write(&toml::to_string(&latest).map_err(|error| error.to_string())?)?;
+            *written_epoch = latest.epoch;
         }
         Ok(())
     }

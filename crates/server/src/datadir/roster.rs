@@ -13,6 +13,7 @@ use std::{fs, io};
 use consort_core::NodeId;
 use consort_replication::catalogue::Catalogue;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
 use crate::base::denial::Denial;
 use crate::base::sync::Mutex;
@@ -86,9 +87,13 @@ fn hexadecimal_text(id: u64) -> String {
 pub struct Roster {
     path: PathBuf,
     content: Mutex<MemberList>,
-    /// The latest list could not be written, for example on a full disk. The node carries on, and would
-    /// relearn it from peers after a restart.
+    /// Held during a write. It is taken under the lock of `content`, so lists are written in order.
+    writing: Mutex<()>,
+    /// The latest list is not written yet. The node carries on, so that a full or hung disk does not stop it,
+    /// and would relearn the list from peers after a restart.
     is_unsaved: AtomicBool,
+    /// Signals that [`Roster::flush`] has work.
+    pub changed: Notify,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,7 +130,13 @@ impl Roster {
     /// Ignores any existing file.
     pub fn empty(folder: &Path) -> Roster {
         let path = folder.join("peers.toml");
-        Roster { path, content: Mutex::default(), is_unsaved: AtomicBool::new(false) }
+        Roster {
+            path,
+            content: Mutex::default(),
+            writing: Mutex::default(),
+            is_unsaved: AtomicBool::new(false),
+            changed: Notify::new(),
+        }
     }
 
     pub fn content(&self) -> MemberList {
@@ -181,7 +192,7 @@ impl Roster {
         let same = MemberList { epoch: content.epoch, ..next.clone() } == *content;
         // Most catalogue changes do not affect members and need no write.
         if !same {
-            self.save_if_possible(&next);
+            self.save_later();
         }
         *content = next;
     }
@@ -195,27 +206,33 @@ impl Roster {
             return false;
         }
         let next = members.with_formats_of(&content);
-        self.save_if_possible(&next);
+        self.save_later();
         *content = next;
         true
     }
 
-    pub fn retry_save(&self) {
+    /// Makes an adopted list durable, without blocking the roster's readers.
+    pub fn flush(&self) -> Result<(), String> {
         let content = self.content.lock();
-        if self.is_unsaved.load(Ordering::Relaxed) && self.save(&content).is_ok() {
-            self.is_unsaved.store(false, Ordering::Relaxed);
+        if !self.is_unsaved.swap(false, Ordering::Relaxed) {
+            return Ok(());
         }
+        let (_writing, latest) = (self.writing.lock(), content.clone());
+        drop(content);
+        self.write(&latest).inspect_err(|_| self.is_unsaved.store(true, Ordering::Relaxed))
     }
 
-    fn save_if_possible(&self, content: &MemberList) {
-        let saved = self.save(content);
-        self.is_unsaved.store(saved.is_err(), Ordering::Relaxed);
-        if let Err(reason) = saved {
-            tracing::warn!(reason, "cannot save the member list; will retry");
-        }
+    fn save_later(&self) {
+        self.is_unsaved.store(true, Ordering::Relaxed);
+        self.changed.notify_one();
     }
 
     fn save(&self, content: &MemberList) -> Result<(), String> {
+        let _writing = self.writing.lock();
+        self.write(content)
+    }
+
+    fn write(&self, content: &MemberList) -> Result<(), String> {
         let text = toml::to_string(content).map_err(|error| format!("cannot encode the roster: {error}"))?;
         replace_file(&self.path, text.as_bytes())
     }
@@ -281,6 +298,7 @@ mod tests {
         catalogue.members = [(NodeId(id), member("n2")), (NodeId(9), member("n9"))].into();
         catalogue.removed = [(NodeId(7), "n3".to_string())].into();
         roster.follow(&catalogue);
+        roster.flush().unwrap();
         let roster = Roster::load(folder.path()).unwrap();
         assert_eq!(
             roster.admit(&identity("n2", id, 5)),
@@ -299,6 +317,7 @@ mod tests {
         later.epoch = 5;
         assert!(!roster.learn(later.clone(), NodeId(9)), "the list lacks this node");
         assert!(roster.learn(later.clone(), NodeId(id)));
+        roster.flush().unwrap();
         assert_eq!(Roster::load(folder.path()).unwrap().content(), later);
     }
 
@@ -313,10 +332,10 @@ mod tests {
         let own = NodeId(later.nodes.values().next().unwrap().node);
         assert!(roster.learn(later, own));
         assert_eq!(roster.content().epoch, 7);
-        roster.retry_save();
+        assert!(roster.flush().is_err());
         assert_eq!(fs::read(folder.path().join("peers.toml")).unwrap(), before);
         fs::remove_dir(folder.path().join("peers.new")).unwrap();
-        roster.retry_save();
+        roster.flush().unwrap();
         assert_eq!(Roster::load(folder.path()).unwrap().content().epoch, 7);
     }
 }

@@ -47,6 +47,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     local.spawn_local(or_fail(node.clone(), fetch_startup_epoch(worker.clone())));
     local.spawn_local(or_fail(node.clone(), freshness::track(worker.clone())));
     local.spawn_local(or_fail(node.clone(), passwords::keep_published(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), flush_roster(node.clone())));
     local.spawn_local(or_fail(node.clone(), flush_checkpoint_periodically(node.clone())));
     local.spawn_local(or_fail(node.clone(), sweep_tracking(worker.clone())));
     local.spawn_local(or_fail(node.clone(), announce_master(worker.clone())));
@@ -103,12 +104,29 @@ async fn fetch_startup_epoch(worker: Rc<Worker>) {
     }
 }
 
+async fn flush_roster(node: Arc<Shared>) {
+    let mut was_failing = false;
+    loop {
+        node.roster.changed.notified().await;
+        let shared = node.clone();
+        let flushed = tokio::task::spawn_blocking(move || shared.roster.flush()).await;
+        let failure = flushed.ok().and_then(Result::err);
+        if failure.is_some() && !was_failing {
+            tracing::warn!(reason = failure, "cannot save the member list; will retry");
+        }
+        was_failing = failure.is_some();
+        if was_failing {
+            tokio::time::sleep(CHECKPOINT_INTERVAL).await;
+            node.roster.changed.notify_one();
+        }
+    }
+}
+
 async fn flush_checkpoint_periodically(node: Arc<Shared>) {
     loop {
         tokio::time::sleep(CHECKPOINT_INTERVAL).await;
         let shared = node.clone();
         let flushed = tokio::task::spawn_blocking(move || {
-            shared.roster.retry_save();
             // The first failure was logged.
             let _ = shared.version.save(&shared.context.config.data);
             shared.checkpoint.flush()

@@ -31,8 +31,6 @@ fn writes_wait_for_a_slow_or_hung_disk() {
     for wrong in ["SLOW", "SLOW 60001", "FULL 1", "WET"] {
         assert!(is_error(&operator.call(&format!("CONSORT FAULT DISK {wrong}")), "ERR"), "{wrong}");
     }
-    // The worker itself stores the catalogue changes that follow a start. Hung there, it could not be healed.
-    std::thread::sleep(Duration::from_secs(3));
     assert_eq!(operator.call("CONSORT FAULT DISK SLOW 200"), Value::OK);
     let start = Instant::now();
     client.call_until_ok("SET key slow");

@@ -6,7 +6,7 @@ use consort_testing::{free_ports, http};
 
 use crate::support::admin::start_with_admin_ports;
 use crate::support::client::{bulk, elements, field, text_of};
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, eventually, request};
 
 const SETTINGS: &str = "partitions = 1\ndevelopment.faults = \"yes\"";
 const KEYSPACES: [&str; 4] = [
@@ -41,7 +41,7 @@ fn assert_served(cluster: &Cluster, nodes: &[usize]) {
     }
 }
 
-fn alarms(cluster: &Cluster, node: usize) -> String {
+pub fn alarms(cluster: &Cluster, node: usize) -> String {
     elements(field(&cluster.client(node).call("CONSORT STATUS"), "alarms")).iter().map(text_of).collect()
 }
 
@@ -71,6 +71,24 @@ fn leader_with_a_full_disk_is_relieved() {
 fn leader_with_a_hung_disk_is_relieved() {
     assert_leader_is_relieved("DISK HANG", "");
     assert_leader_is_relieved("DISK HANG", "workers = 2");
+}
+
+/// A new user must be in the catalogue checkpoint before it applies, so the worker waits for the disk.
+#[test]
+fn leader_that_hangs_in_its_checkpoint_is_relieved() {
+    let (cluster, _) = start("");
+    assert_eq!(cluster.client(0).call("CONSORT FAULT DISK HANG"), Value::OK);
+    // The reply would wait for the hung node.
+    let mut operators = Vec::new();
+    eventually("the user", || {
+        let mut operator = cluster.client(1);
+        operator.send(&request("ACL SETUSER new")).unwrap();
+        operator.has_more();
+        operators.push(operator);
+        elements(&cluster.client(2).call("ACL USERS")).contains(&bulk("new"))
+    });
+    assert_served(&cluster, &[1, 2]);
+    eventually("the alarm", || alarms(&cluster, 1).contains("node n0 is unfit"));
 }
 
 #[test]
