@@ -98,8 +98,8 @@ impl Announcer {
     /// of the end of any master that it was given, however briefly that node had the role.
     ///
     /// Losing touch with the master announces nothing, because only this node's link may have failed. If the
-    /// connection has closed, as after a crash, queries get a voter, which holds commands during the
-    /// election.
+    /// connection has closed and no other route answers, as after a crash, queries get a voter, which holds
+    /// commands during the election.
     pub fn observe<'a>(&self, name: &str, state: &'a ClusterState) -> Option<&'a NodeView> {
         self.choose(name, state, true)
     }
@@ -127,7 +127,8 @@ impl Announcer {
             _ => voter.filter(|_| recent.is_none_or(|former| reachable.contains(&former))),
         };
         let Some(master) = master.and_then(|master| state.node(master)) else {
-            let former = recent.filter(|former| state.is_alive(*former) && !unfit.contains_key(former));
+            let may_be_up = |node: &NodeId| state.is_alive(*node) || state.rerouting.contains(node);
+            let former = recent.filter(|former| may_be_up(former) && !unfit.contains_key(former));
             let substitute = state.node(former.or(voter)?)?;
             if former.is_none() && is_query {
                 announced.substitute = Some(substitute.client.clone());

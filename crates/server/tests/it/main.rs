@@ -53,6 +53,7 @@ mod read_replicas;
 mod rebuild;
 mod refusals;
 mod regions;
+mod routes;
 mod sampling;
 mod scan;
 mod scripts;

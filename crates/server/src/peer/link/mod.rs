@@ -18,7 +18,7 @@ mod round_trip;
 mod route;
 mod route_watch;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -89,6 +89,10 @@ pub struct Link {
     selector: Mutex<RouteSelector>,
     /// The routes of the probes in flight.
     probes: Mutex<Vec<Route>>,
+    /// How long the last successful probe of each route took.
+    probe_times: Mutex<BTreeMap<Route, Duration>>,
+    /// The route of a new connection that is in the check of the data folders.
+    checking: Mutex<Option<Route>>,
     /// The dials that wait for the peer to call back.
     awaited_calls: Mutex<Vec<oneshot::Sender<TcpStream>>>,
     fault: Arc<LinkFault>,
@@ -138,6 +142,8 @@ impl Link {
             replaced: Notify::new(),
             selector: Mutex::new(RouteSelector::new(Time::default())),
             probes: Mutex::default(),
+            probe_times: Mutex::default(),
+            checking: Mutex::default(),
             awaited_calls: Mutex::default(),
             hop_fault: RwLock::new(fault.clone()),
             fault,

@@ -13,7 +13,7 @@ use consort_tls::{Stream, WriteHalf};
 use tokio::io::AsyncWriteExt;
 
 use super::inbound::read_frames;
-use super::route_watch::until_rerouted;
+use super::route_watch::{confirm_loss, until_rerouted};
 use super::{HANDSHAKE_TIMEOUT, Link, folder_check, hexadecimal, open, recycle, route};
 use crate::base::random;
 use crate::base::stats::Stats;
@@ -46,30 +46,40 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
     let node = sink.node();
     let mut backoff = MIN_BACKOFF;
     let mut last_reason = String::new();
+    let mut is_rerouted = false;
     link.selector.lock().on_heard(node.clock.time());
     for attempt in 0.. {
         if link.closed.load(Ordering::Acquire) {
             return;
         }
         let route = link.selector.lock().route();
+        // On a slow route, late answers to other probes would end the attempt before it could succeed.
+        let was_probed = std::mem::take(&mut is_rerouted);
+        let probe_time = link.probe_times.lock().remove(&route).filter(|_| was_probed).unwrap_or_default();
+        let may_stop = route != Route::Reverse;
         let connecting = async {
-            match route {
+            let connected = match route {
                 Route::Direct => connect(&*sink, &link, attempt, false).await,
                 _ => route::connect_indirectly(&*sink, &link, route, false).await,
-            }
-        };
-        let connected = tokio::select! {
-            biased;
-            () = until_rerouted(&sink, &link) => continue,
-            connected = connecting => connected,
-        };
-        let may_stop = route != Route::Reverse;
-        link.has_answered.fetch_or(!matches!(connected, Err(Rejection::Network(_))), Ordering::AcqRel);
-        let checked = async {
+            };
+            link.has_answered.fetch_or(!matches!(connected, Err(Rejection::Network(_))), Ordering::AcqRel);
             let (mut stream, hello) = connected?;
+            link.selector.lock().on_heard(node.clock.time());
+            *link.checking.lock() = Some(route);
             folder_check::dial(node, &mut stream, &hello, may_stop).await.map(|()| (stream, hello))
         };
-        match checked.await {
+        let checked = tokio::select! {
+            biased;
+            () = until_rerouted(&sink, &link, probe_time) => None,
+            checked = connecting => Some(checked),
+        };
+        *link.checking.lock() = None;
+        let Some(checked) = checked else {
+            tracing::info!(peer = link.name, ?route, "abandoned an attempt to connect");
+            is_rerouted = true;
+            continue;
+        };
+        match checked {
             Ok((stream, hello)) => {
                 backoff = MIN_BACKOFF;
                 last_reason.clear();
@@ -85,7 +95,6 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
                 if let Some(text) = describe_route(&node.context.cluster.state(), link.id, route) {
                     tracing::warn!("{text}");
                 }
-                let mut is_rerouted = false;
                 // Later it could wait behind seconds of data.
                 if node.version.get() >= Version::V3 {
                     link.push_now(&super::ping::Frame::AckRequest.encode());
@@ -96,7 +105,7 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
                     error = send(writer, &link, &node.context.stats) => error,
                     error = read_frames(&sink, reader, None, Rc::new(hello.clone()), hop) => error,
                     error = folder_check::superseded(node, &link, &hello) => error,
-                    () = until_rerouted(&sink, &link) => {
+                    () = until_rerouted(&sink, &link, Duration::ZERO) => {
                         is_rerouted = true;
                         io::Error::other("the link changes its route")
                     }
@@ -121,6 +130,7 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
             }
         }
         if node.context.cluster.state().connected.contains(&link.id) {
+            confirm_loss(&sink, &link);
             node.context.cluster.set_alive(link.id, false);
         }
         link.selector.lock().on_closed(node.clock.time());

@@ -7,6 +7,8 @@ use std::time::Duration;
 use consort_core::NodeId;
 use consort_replication::Version;
 use consort_replication::model::route::{Action, POLL_INTERVAL, Route};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 
 use super::{Link, ping, route};
 use crate::peer::Sink;
@@ -20,9 +22,11 @@ const LARGE_CLUSTER_ALLOWANCE: Duration = Duration::from_millis(800);
 /// Handshakes would otherwise pile up on nodes that are silent because they are overloaded. The direct route
 /// has no limit, so that a peer that returns is not reached through a relay first.
 const MAX_PROBES_PER_ROUTE: usize = 2;
+/// The relays that are asked whether a peer is down.
+const CONFIRMING_RELAYS: usize = 3;
 
-/// Returns when the link should connect again, on the selector's route.
-pub async fn until_rerouted<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
+/// Returns when the link should connect again, on the selector's route. `delay` extends its timeouts.
+pub async fn until_rerouted<S: Sink>(sink: &Rc<S>, link: &Arc<Link>, delay: Duration) {
     let node = sink.node();
     loop {
         let now = node.clock.time();
@@ -31,7 +35,8 @@ pub async fn until_rerouted<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
         }
         let is_large = sink.peers().links.read().len() > MAX_CLOSELY_WATCHED;
         let extra = if is_large { LARGE_CLUSTER_ALLOWANCE } else { Duration::ZERO };
-        let action = link.selector.lock().poll(link.allowance() + extra, || relays(node, link.id), now);
+        let allowance = link.allowance() + extra + delay;
+        let action = link.selector.lock().poll(allowance, || relays(node, link.id), now);
         match action {
             Some(Action::Reconnect) => return,
             Some(Action::Probe(routes)) => {
@@ -47,6 +52,24 @@ pub async fn until_rerouted<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
     }
 }
 
+/// Finds out whether a closed connection means that the peer is down. After a crash all routes fail at once.
+pub fn confirm_loss<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
+    if sink.node().version.get() < Version::V3 {
+        return;
+    }
+    sink.node().context.cluster.set_rerouting(link.id, true);
+    let (sink, link) = (sink.clone(), link.clone());
+    tokio::task::spawn_local(async move {
+        let state = sink.node().context.cluster.state();
+        let relays = relays(sink.node(), link.id).into_iter().filter(|relay| state.is_reachable(*relay));
+        let routes = relays.take(CONFIRMING_RELAYS).map(Route::Via).chain([Route::Direct]);
+        let probes: FuturesUnordered<_> = routes.map(|route| route::probe(&*sink, &link, route)).collect();
+        if !probes.any(std::future::ready).await {
+            sink.node().context.cluster.set_rerouting(link.id, false);
+        }
+    });
+}
+
 fn start_probe<S: Sink>(sink: &Rc<S>, link: &Arc<Link>, route: Route) {
     let in_flight = link.probes.lock().iter().filter(|other| **other == route).count();
     if route != Route::Direct && in_flight >= MAX_PROBES_PER_ROUTE {
@@ -55,8 +78,16 @@ fn start_probe<S: Sink>(sink: &Rc<S>, link: &Arc<Link>, route: Route) {
     link.probes.lock().push(route);
     let (sink, link) = (sink.clone(), link.clone());
     tokio::task::spawn_local(async move {
+        let began = sink.node().clock.time();
         if route::probe(&*sink, &link, route).await {
-            link.selector.lock().on_probe_answered(route, sink.node().clock.time());
+            let now = sink.node().clock.time();
+            link.probe_times.lock().insert(route, now.since(began));
+            // The peer may need seconds for the check, and would need them again on a new connection.
+            if *link.checking.lock() == Some(route) {
+                link.selector.lock().on_heard(now);
+            } else {
+                link.selector.lock().on_probe_answered(route, now);
+            }
         }
         let mut probes = link.probes.lock();
         if let Some(at) = probes.iter().position(|other| *other == route) {

@@ -63,6 +63,8 @@ pub struct ClusterState {
     pub unfit_by_worker: BTreeMap<usize, BTreeMap<NodeId, Cause>>,
     /// The route of each link's latest connection.
     pub routes: BTreeMap<NodeId, Route>,
+    /// The peers whose connection has closed, but which may still answer on another route.
+    pub rerouting: BTreeSet<NodeId>,
     /// When the first link connected.
     pub linked_at: Option<Time>,
     /// By worker: how the wall clock compares with the peers'.
@@ -333,6 +335,7 @@ impl ClusterView {
             silent: BTreeMap::new(),
             unfit_by_worker: BTreeMap::new(),
             routes: BTreeMap::new(),
+            rerouting: BTreeSet::new(),
             linked_at: None,
             clocks: BTreeMap::new(),
             keyspace_usage: BTreeMap::new(),
@@ -421,6 +424,16 @@ impl ClusterView {
         });
     }
 
+    pub fn set_rerouting(&self, peer: NodeId, is_rerouting: bool) {
+        self.change(|state| {
+            match is_rerouting {
+                true => state.rerouting.insert(peer),
+                false => state.rerouting.remove(&peer),
+            };
+            false
+        });
+    }
+
     /// Records a worker's clock status, and logs when the skew alarm starts or ends.
     pub fn set_clock(&self, worker: usize, clock: ClockStatus) {
         let mut had_alarm = false;
@@ -449,7 +462,10 @@ impl ClusterView {
     pub fn set_alive(&self, node: NodeId, alive: bool) {
         self.change(|state| {
             match alive {
-                true => state.connected.insert(node),
+                true => {
+                    state.rerouting.remove(&node);
+                    state.connected.insert(node)
+                }
                 false => state.connected.remove(&node),
             };
             match state.nodes.iter_mut().find(|known| known.id == node) {
