@@ -75,6 +75,12 @@ pub fn defer_counts() -> DeferredCounts {
 }
 
 impl DeferredCounts {
+    /// This thread's allocations that are not in the total yet.
+    #[inline]
+    pub fn pending_bytes(&self) -> isize {
+        UNCOUNTED.get()
+    }
+
     /// Counts the allocations so far.
     #[inline]
     pub fn publish(&self) {

@@ -3,9 +3,11 @@
 //! Other threads must never take client memory for data, not even briefly, because they would evict keys.
 //! Allocate and charge under one [`allocator::defer_counts`], and drop a charge after its memory.
 
+use std::pin::Pin;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
 use crate::base::allocator;
+use crate::base::sync::Mutex;
 
 static IN_TRANSIT: AtomicIsize = AtomicIsize::new(0);
 
@@ -50,5 +52,41 @@ impl<const IS_IN_TRANSIT: bool> Charge<IS_IN_TRANSIT> {
 impl<const IS_IN_TRANSIT: bool> Drop for Charge<IS_IN_TRANSIT> {
     fn drop(&mut self) {
         self.set(0);
+    }
+}
+
+/// A charge for buffers whose size only the allocator knows, such as those of TLS.
+#[derive(Debug, Default)]
+pub struct MeasuredCharge(Mutex<Charge>);
+
+impl MeasuredCharge {
+    pub fn bytes(&self) -> usize {
+        self.0.lock().bytes()
+    }
+
+    /// Charges what `work` allocates, less what it frees. Memory that other code frees stays charged.
+    pub fn measure<T>(&self, work: impl FnOnce() -> T) -> T {
+        let counts = allocator::defer_counts();
+        let before = counts.pending_bytes();
+        let result = work();
+        self.change(counts.pending_bytes() - before);
+        result
+    }
+
+    pub async fn measure_future<F: Future>(&self, mut future: Pin<&mut F>) -> F::Output {
+        std::future::poll_fn(|cx| self.measure(|| future.as_mut().poll(cx))).await
+    }
+
+    /// For memory that passes to another owner.
+    pub fn release(&self, bytes: usize) {
+        self.change(-(bytes as isize));
+    }
+
+    fn change(&self, by_bytes: isize) {
+        if by_bytes != 0 {
+            let mut charge = self.0.lock();
+            let bytes = charge.bytes().saturating_add_signed(by_bytes);
+            charge.set(bytes);
+        }
     }
 }

@@ -269,7 +269,8 @@ impl Connection {
         if client.is_tracking() {
             dispatch.host.context().charge_tracking();
         }
-        let waits_for_node = pipeline.in_flight() > 0 && !pipeline.has_output() && !dispatch.is_blocked();
+        let is_listening = || client.is_subscribed() && unparsed == 0 && !transaction.is_open();
+        let waits_for_node = !pipeline.has_output() && (pipeline.in_flight() > 0 || is_listening());
         let is_awaited = account::update(&mut pipeline) >= NEGLIGIBLE_BYTES && !waits_for_node;
         let is_stalled = self.progress.is_stalled(cx, is_awaited, self.received_bytes + pipeline.sent());
         client.is_stalled.store(is_stalled, Ordering::Relaxed);
@@ -427,12 +428,13 @@ impl Connection {
         let count = if self.input.unparsed.len() < LONG_REQUEST_BYTES {
             let mut scratch = self.dispatch.host.scratch();
             let mut buf = ReadBuf::new(&mut scratch);
-            ready!(Pin::new(&mut self.socket).poll_read(cx, &mut buf))?;
+            ready!(self.client.transfer(|| Pin::new(&mut self.socket).poll_read(cx, &mut buf)))?;
             self.input.append(buf.filled());
             buf.filled().len()
         } else {
             self.input.reserve();
-            ready!(pin!(self.socket.read_buf(&mut self.input.unparsed)).poll(cx))?
+            let read = pin!(self.socket.read_buf(&mut self.input.unparsed));
+            ready!(self.client.transfer(|| read.poll(cx)))?
         };
         self.dispatch.host.context().stats.client_bytes_in.add(count as u64);
         self.received_bytes += count as u64;

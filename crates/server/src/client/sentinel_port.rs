@@ -3,6 +3,7 @@
 //! The port has its own password, or none, so it shares nothing with the client port but the topology: no
 //! keys, no users and no published messages.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -81,8 +82,9 @@ pub async fn serve(context: Context, mut stream: Stream, session: Session) {
         }
         std::io::Result::Ok(())
     };
+    let exchange = pin!(exchange);
     tokio::select! {
-        _ = exchange => {}
+        _ = client.buffers.measure_future(exchange) => {}
         () = client.killed() => {}
     }
 }

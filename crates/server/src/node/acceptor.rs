@@ -4,6 +4,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -99,8 +100,9 @@ async fn handshake(
     session: Session,
 ) -> Option<(Detached, Session)> {
     let client = session.client.clone();
+    let accepting = pin!(config.tls.accept(port, socket, TLS_REQUIRED.as_bytes()));
     tokio::select! {
-        stream = config.tls.accept(port, socket, TLS_REQUIRED.as_bytes()) => Some((stream?, session)),
+        stream = client.buffers.measure_future(accepting) => Some((stream?, session)),
         () = client.killed() => None,
     }
 }

@@ -8,11 +8,12 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use consort_replication::Version;
-use consort_replication::backup::{Batch, Coordinator};
+use consort_replication::backup::{Batch, Coordinator, MAX_QUEUED_BATCHES};
 use consort_replication::model::refusal::Refusal;
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 
+use crate::base::charge::MeasuredCharge;
 use crate::base::random;
 use crate::ops::catalogue::confirmed_catalogue;
 use crate::ops::error::OpError;
@@ -33,6 +34,8 @@ pub struct Stream {
 #[derive(Debug)]
 struct Shared {
     coordinator: RefCell<Coordinator>,
+    /// The batches that have not been taken.
+    charge: MeasuredCharge,
     /// The reason, once the stream has ended.
     end: RefCell<Option<String>>,
     taken_at: Cell<Instant>,
@@ -53,6 +56,7 @@ impl Stream {
         let permit = worker.node.context.saves.admit_stream()?;
         let shared = Rc::new(Shared {
             coordinator: RefCell::new(Coordinator::new(random::number(), catalogue)),
+            charge: MeasuredCharge::default(),
             end: RefCell::new(None),
             taken_at: Cell::new(Instant::now()),
             produced: Notify::new(),
@@ -72,7 +76,7 @@ impl Stream {
     /// Returns the next batch, which may be empty, or the prefixed reason why the stream has ended. Nothing
     /// is lost if the future is dropped.
     pub async fn next(&self) -> Result<Batch, Refusal> {
-        let Shared { coordinator, end, taken_at, produced, taken } = &*self.shared;
+        let Shared { coordinator, charge, end, taken_at, produced, taken } = &*self.shared;
         let until = tokio::time::Instant::now() + MAX_WAIT;
         while !coordinator.borrow().has_batch() {
             if let Some(reason) = &*end.borrow() {
@@ -86,7 +90,11 @@ impl Stream {
         }
         taken_at.set(Instant::now());
         taken.notify_one();
-        Ok(coordinator.borrow_mut().take_batch())
+        let batch = coordinator.borrow_mut().take_batch();
+        let bytes: usize = batch.records.iter().map(|record| record.len()).sum();
+        // The records' lengths omit their overhead, which must not accumulate in the charge.
+        charge.release(bytes.max(charge.bytes() / MAX_QUEUED_BATCHES));
+        Ok(batch)
     }
 }
 
@@ -113,7 +121,9 @@ async fn run(worker: &Rc<Worker>, shared: &Shared) -> String {
             }
             for (group, call) in coordinator.poll(clock.now().time) {
                 let (worker, deadline) = (worker.clone(), worker.deadline());
-                requests.spawn_local(async move { (group, worker.request(group, call, deadline).await) });
+                requests.spawn_local(async move {
+                    (group, worker.request_charged((group, worker.routed()), call, None, deadline).await)
+                });
             }
             if coordinator.has_batch() {
                 shared.produced.notify_one();
@@ -128,8 +138,9 @@ async fn run(worker: &Rc<Worker>, shared: &Shared) -> String {
         };
         for answered in first.into_iter().chain(std::iter::from_fn(|| requests.try_join_next())) {
             let handled = answered.map_err(|error| error.to_string()).and_then(|(group, reply)| {
-                let outcome = shared.coordinator.borrow_mut().handle_reply(group, &reply, clock.now().time);
-                outcome.map_err(|end| end.to_string())
+                let handle =
+                    || shared.coordinator.borrow_mut().handle_reply(group, &reply.0, clock.now().time);
+                shared.charge.measure(handle).map_err(|end| end.to_string())
             });
             if let Err(reason) = handled {
                 return reason;

@@ -9,11 +9,12 @@
 //! gets a full copy again.
 //!
 //! Backpressure: no values are requested while [`UNSENT_BYTES`] are unsent. The keys that change meanwhile
-//! may use up to `limits.output_buffer_bytes`.
+//! may use up to `limits.output_buffer_bytes`. Both are client memory.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -26,6 +27,7 @@ use consort_tls::{ReadHalf, WriteHalf};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
+use crate::base::charge::TransitCharge;
 use crate::base::random;
 use crate::ops::catalogue::confirmed_catalogue;
 use crate::state::acl::User;
@@ -64,6 +66,7 @@ pub async fn serve(
     (mut reader, mut writer): (ReadHalf, WriteHalf),
 ) {
     client.set_waiting(true);
+    client.is_stalled.store(false, Ordering::Relaxed);
     let max_bytes = worker.node.context.settings.output_buffer_bytes.get() as usize;
     let begin =
         |placed| Export::new(replica.patterns.clone(), max_bytes, placed).map_err(|end| format!("ERR {end}"));
@@ -96,7 +99,7 @@ async fn confirmed_placement(worker: Rc<Worker>, pause: Duration) -> Result<(Arc
 }
 
 enum Response {
-    Group(PartitionId, Reply),
+    Group(PartitionId, (Reply, TransitCharge)),
     Catalogue(Option<(Arc<Placement>, Time)>),
 }
 
@@ -108,7 +111,7 @@ async fn run_export(
     mut export: Export,
     (reader, writer): (&mut ReadHalf, &mut WriteHalf),
 ) -> Result<(), String> {
-    let clock = &worker.node.clock;
+    let (clock, buffers) = (&worker.node.clock, &client.buffers);
     let confirm =
         |worker| async { Response::Catalogue(confirmed_placement(worker, CONFIRM_INTERVAL).await.ok()) };
     let mut requests = JoinSet::new();
@@ -118,12 +121,16 @@ async fn run_export(
     let (mut decoder, mut input) = (RequestDecoder::new(limits), BytesMut::new());
     let (mut received_at, mut sent_at) = (Instant::now(), Instant::now());
     loop {
-        for (group, call) in export.poll(clock.now().time, stream.has_room(), &mut steps) {
+        let calls = buffers.measure(|| export.poll(clock.now().time, stream.has_room(), &mut steps));
+        // Shards get copies, because what they free would stay charged.
+        for (group, call) in calls.iter().cloned() {
             let (worker, deadline) = (worker.clone(), worker.deadline());
             requests.spawn_local(async move {
-                Response::Group(group, worker.request(group, call, deadline).await)
+                let route = (group, worker.routed());
+                Response::Group(group, worker.request_charged(route, call, None, deadline).await)
             });
         }
+        buffers.measure(|| drop(calls));
         // An online replica acknowledges every second. A successful send only shows that the buffers have
         // room.
         let is_online = stream.progress.acknowledged.is_some();
@@ -134,26 +141,30 @@ async fn run_export(
             if is_online { received_at } else { received_at.max(sent_at) },
         )?;
         for step in steps.drain(..) {
-            match step {
+            buffers.measure(|| match step {
                 Step::Key(key, dumped) => stream.key(&key, dumped),
                 Step::Copied => stream.end_snapshot(),
                 Step::Complete(time) => {
                     clock.instant_of(time).into_iter().for_each(|at| stream.checkpoint(at))
                 }
-            }
+            });
         }
+        client.held_bytes.store(buffers.bytes(), Ordering::Relaxed);
+        client.reply_bytes.store(stream.peak_unsent_bytes.max(stream.unsent.capacity()), Ordering::Relaxed);
         if replica.options.wants_only_snapshot && stream.has_sent_snapshot() {
             return Ok(());
         }
         if sent_at.elapsed() >= PING_INTERVAL {
-            stream.ping();
+            buffers.measure(|| stream.ping());
         }
         client.set_export_progress(stream.progress);
         let pause_ends = Instant::now() + PING_INTERVAL;
         let wake_at = clock.instant_of(export.wake_at()).map_or(pause_ends, |at| at.min(pause_ends));
         tokio::select! {
             Some(response) = requests.join_next() => match response.map_err(|error| error.to_string())? {
-                Response::Group(group, reply) => export.handle_reply(group, &reply, clock.now().time, &mut steps),
+                Response::Group(group, reply) => {
+                    buffers.measure(|| export.handle_reply(group, &reply.0, clock.now().time, &mut steps))
+                }
                 Response::Catalogue(placed) => {
                     requests.spawn_local(confirm(worker.clone()));
                     placed.map_or(Ok(()), |placed| export.update_placement(placed))
@@ -161,7 +172,8 @@ async fn run_export(
             }
             .map_err(|end| end.to_string())?,
             sent = writer.write(&stream.unsent), if !stream.unsent.is_empty() => {
-                stream.unsent.advance(sent.map_err(|error| error.to_string())?);
+                let count = sent.map_err(|error| error.to_string())?;
+                buffers.measure(|| stream.on_sent(count));
                 sent_at = Instant::now();
             }
             read = reader.read_buf(&mut input) => {
@@ -170,7 +182,7 @@ async fn run_export(
                 }
                 received_at = Instant::now();
                 while let Some(command) = decoder.decode(&mut input).map_err(|error| error.to_string())? {
-                    stream.on_command(&command);
+                    buffers.measure(|| stream.on_command(&command));
                 }
             }
             () = tokio::time::sleep_until(wake_at.into()) => {}
@@ -196,6 +208,8 @@ fn check_continue(
 /// The bytes for a replica, and its acknowledgements.
 struct Stream {
     unsent: BytesMut,
+    /// The largest capacity of `unsent`, whose allocation does not shrink as it is sent.
+    peak_unsent_bytes: usize,
     /// The snapshot in progress, and the marker that delimits it.
     snapshot: Option<Snapshot>,
     eof_marker: String,
@@ -227,6 +241,7 @@ impl Stream {
         let (held_back, field_expiries, checkpoints) = Default::default();
         Stream {
             unsent,
+            peak_unsent_bytes: 0,
             snapshot,
             eof_marker,
             held_back,
@@ -235,6 +250,15 @@ impl Stream {
             keys_end: 0,
             checkpoints,
             progress,
+        }
+    }
+
+    fn on_sent(&mut self, bytes: usize) {
+        self.peak_unsent_bytes = self.peak_unsent_bytes.max(self.unsent.capacity());
+        self.unsent.advance(bytes);
+        // One large value must not use up the client budget for good.
+        if self.unsent.is_empty() && self.peak_unsent_bytes > 4 * UNSENT_BYTES {
+            (self.unsent, self.peak_unsent_bytes) = (BytesMut::new(), 0);
         }
     }
 

@@ -1,8 +1,9 @@
 //! The budget for the memory that clients hold, and the choice of the clients to close.
 //!
 //! Stalled clients may hold the budget between them. By default, clients that keep sending or reading may
-//! exceed it up to a hard limit, which follows the free memory, because their memory soon returns. A
-//! configured `maxmemory-clients` is itself the hard limit, as in Redis.
+//! exceed it up to a hard limit, which follows the free memory, because their memory soon returns. The
+//! replies of one client may exceed that too, so that any reply that fits into memory is served. A configured
+//! `maxmemory-clients` is itself the hard limit, as in Redis.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,6 +19,8 @@ use crate::state::clients::{Client, Clients};
 const MIN_DEFAULT_BYTES: u64 = 64 << 20;
 /// The default hard limit is at most this multiple of the budget.
 const MAX_OVERDRAFT: u64 = 8;
+/// Twice the size of the largest reply.
+const MAX_EXEMPT_BYTES: usize = 2 << 30;
 const UNLIMITED: u64 = usize::MAX as u64 >> 4;
 /// A connection that holds less is never closed.
 pub const NEGLIGIBLE_BYTES: usize = 1 << 10;
@@ -28,6 +31,8 @@ pub struct ClientMemory {
     budget_bytes: Counter,
     hard_limit_bytes: Counter,
     transit_limit_bytes: Counter,
+    /// The available memory that data leaves; 0 with a configured budget, which is strict.
+    spare_bytes: Counter,
     /// The total at which the clients are examined before the next periodic check.
     next_check_bytes: Counter,
     /// Keeps two threads from closing clients for the same excess.
@@ -53,6 +58,8 @@ impl ClientMemory {
         };
         let most = if setting.is_none() { budget * MAX_OVERDRAFT } else { budget };
         let free = (available / 10 * 9).saturating_sub(allocator::counted_bytes() / 4 * 5);
+        let spare = available.saturating_sub(allocator::counted_bytes());
+        self.spare_bytes.set(if setting.is_none() { spare } else { 0 });
         self.budget_bytes.set(budget);
         self.hard_limit_bytes.set((free / 2).clamp(budget, most));
         // A forwarded reply briefly exists in several forms.
@@ -68,6 +75,12 @@ impl ClientMemory {
     #[inline]
     pub fn transit_limit_bytes(&self) -> usize {
         self.transit_limit_bytes.get() as usize
+    }
+
+    /// The largest reply that fits beside this much client memory. It exists twice while it is encoded.
+    #[inline]
+    pub fn fitting_reply_bytes(&self, client_bytes: u64) -> usize {
+        (self.spare_bytes.get().saturating_sub(client_bytes) / 2) as usize
     }
 
     /// The room for replies that their clients are not reading yet.
@@ -109,7 +122,10 @@ impl ClientMemory {
             stalled_limit,
             clients.iter().filter(|(_, client)| client.is_stalled.load(Ordering::Relaxed)),
         );
-        self.close_above(hard_limit, clients.iter());
+        let open = clients.iter().filter(|(_, client)| !client.is_killed());
+        let exempt = open.map(|(_, client)| client.reply_bytes.load(Ordering::Relaxed)).max().unwrap_or(0);
+        let ceiling = hard_limit.max(self.spare_bytes.get() as usize / 3 * 2);
+        self.close_above(ceiling.min(hard_limit + exempt.min(MAX_EXEMPT_BYTES)), clients.iter());
     }
 
     fn close_above<'a>(&self, limit_bytes: usize, ascending: impl Iterator<Item = &'a (usize, Arc<Client>)>) {

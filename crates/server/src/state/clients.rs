@@ -10,6 +10,7 @@ use consort_resp::Protocol;
 use consort_session::client::Unblock;
 use tokio::sync::Notify;
 
+use crate::base::charge::MeasuredCharge;
 use crate::base::clock::monotonic_ms;
 use crate::base::sync::Mutex;
 use crate::state::acl::{Credential, DEFAULT, Users};
@@ -49,6 +50,10 @@ pub struct Client {
     pub input_bytes: AtomicUsize,
     /// Its buffers, requests, transaction and subscriptions.
     pub(crate) held_bytes: AtomicUsize,
+    /// The unsent replies among them.
+    pub(crate) reply_bytes: AtomicUsize,
+    /// Its TLS state, and all buffers of a Redis replica or of a connection to the Sentinel port.
+    pub(crate) buffers: MeasuredCharge,
     name_bytes: AtomicUsize,
     /// It holds memory, but neither sends nor reads.
     pub(crate) is_stalled: AtomicBool,
@@ -103,6 +108,8 @@ impl Client {
             output_bytes: AtomicUsize::new(0),
             input_bytes: AtomicUsize::new(0),
             held_bytes: AtomicUsize::new(0),
+            reply_bytes: AtomicUsize::new(0),
+            buffers: MeasuredCharge::default(),
             name_bytes: AtomicUsize::new(0),
             is_stalled: AtomicBool::new(false),
             subscription_counts: Default::default(),
@@ -168,6 +175,12 @@ impl Client {
 
     pub fn is_subscribed(&self) -> bool {
         self.subscription_counts[..3].iter().any(|count| count.load(Ordering::Relaxed) > 0)
+    }
+
+    /// Reads or writes the client's socket, and charges what TLS buffers.
+    #[inline]
+    pub fn transfer<T>(&self, io: impl FnOnce() -> T) -> T {
+        if self.is_plain.load(Ordering::Relaxed) { io() } else { self.buffers.measure(io) }
     }
 
     pub fn is_monitor(&self) -> bool {

@@ -1,7 +1,7 @@
 //! The node's script cache, keyed by SHA1. `EVALSHA` is rewritten to `EVAL` here, so the leader of the keys
 //! needs no cache.
 //!
-//! The cache is in memory and bounded; the oldest scripts are evicted first, and clients send a script again
+//! The cache is bounded client memory; the oldest scripts are evicted first, and clients send a script again
 //! when they get `NOSCRIPT`. Nodes share it through `peer::script_exchange`.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,6 +13,8 @@ use consort_data::script::sha1_hex;
 use consort_resp::Value;
 use serde::{Deserialize, Serialize};
 
+use crate::base::allocator;
+use crate::base::charge::Charge;
 use crate::base::sync::Mutex;
 
 /// Memory for scripts from `SCRIPT LOAD`.
@@ -48,7 +50,7 @@ struct Pools {
 struct Pool {
     texts: BTreeMap<Name, Bytes>,
     oldest_first: VecDeque<Name>,
-    bytes: usize,
+    charge: Charge,
 }
 
 impl Pool {
@@ -56,14 +58,15 @@ impl Pool {
         if self.texts.contains_key(name) {
             return;
         }
+        let _counts = allocator::defer_counts();
         // A copy, because the text is a slice of a larger read buffer.
         self.texts.insert(name.to_vec(), Bytes::copy_from_slice(text));
         self.oldest_first.push_back(name.to_vec());
-        self.bytes += text.len() + ENTRY_BYTES;
-        while self.bytes > limit
+        self.charge.add(text.len() + ENTRY_BYTES);
+        while self.charge.bytes() > limit
             && let Some(evicted) = self.oldest_first.pop_front().and_then(|name| self.texts.remove(&name))
         {
-            self.bytes -= evicted.len() + ENTRY_BYTES;
+            self.charge.set(self.charge.bytes() - evicted.len() - ENTRY_BYTES);
         }
     }
 }
@@ -112,7 +115,7 @@ impl Scripts {
     /// The number of cached scripts and their size in bytes.
     pub fn size(&self) -> (usize, usize) {
         let Pools { loaded, evaluated } = &*self.pools.lock();
-        (loaded.texts.len() + evaluated.texts.len(), loaded.bytes + evaluated.bytes)
+        (loaded.texts.len() + evaluated.texts.len(), loaded.charge.bytes() + evaluated.charge.bytes())
     }
 
     pub fn flush(&self) {

@@ -13,7 +13,7 @@ const CONNECTION_BYTES: usize = 8 << 10;
 
 #[derive(Debug)]
 pub struct Account {
-    client: Arc<Client>,
+    pub(super) client: Arc<Client>,
     budget: Arc<ClientMemory>,
     /// Everything but replies: input, requests, the transaction, watches and subscriptions.
     pub request_bytes: usize,
@@ -42,7 +42,11 @@ pub fn update(pipeline: &mut Pipeline) -> usize {
         return 0;
     };
     let (held, before) = (reply_bytes + *request_bytes, charge.bytes());
-    client.held_bytes.store(held, Ordering::Relaxed);
+    // TLS has its own charge, which is small unless replies wait.
+    let has_tls_backlog = reply_bytes >= NEGLIGIBLE_BYTES && !client.is_plain.load(Ordering::Relaxed);
+    let tls_bytes = if has_tls_backlog { client.buffers.bytes() } else { 0 };
+    client.held_bytes.store(held + tls_bytes, Ordering::Relaxed);
+    client.reply_bytes.store(reply_bytes, Ordering::Relaxed);
     // Rounding spares short commands an update of the node's total.
     charge.set(CONNECTION_BYTES + (held + spare_bytes) / NEGLIGIBLE_BYTES * NEGLIGIBLE_BYTES);
     if charge.bytes() > before {

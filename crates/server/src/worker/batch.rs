@@ -132,12 +132,13 @@ impl Worker {
             while let Some(input) = state.inputs.pop_front() {
                 counts.publish();
                 self.report_memory(state, now);
-                state.replies.before_step(&input);
+                state.replies.before_step(&input, &self.node.context, now.time);
                 state.shard.step(now, input, &mut state.outputs);
-                if state.replies.after_step() || is_late() {
+                if state.replies.after_step(counts.pending_bytes().max(0) as usize) || is_late() {
                     break;
                 }
             }
+            state.replies.set_limits(None, &self.node.context, now.time);
             state.shard.finish(now, &mut state.outputs);
             self.node.context.stats.add_counts(state.shard.take_counts());
             state.dirty = true;
@@ -145,6 +146,7 @@ impl Worker {
             self.dispatch_outputs(state);
             state.inputs.extend(state.written.take().map(|number| Input::Written { number }));
         }
+        state.replies.end_batch();
         self.flush_to_workers(state);
         for pipeline in state.answered.drain(..) {
             let mut pipeline = pipeline.borrow_mut();
@@ -382,7 +384,10 @@ impl Worker {
                     state.answered.push(target.pipeline);
                 }
             }
-            Some(ReplyTo::Task(sender)) => drop(sender.send(reply)),
+            Some(ReplyTo::Task(sender)) => {
+                let bytes = if let Reply::Done(value) = &reply { memory_of(value) } else { 0 };
+                let _ = sender.send((reply, TransitCharge::new(bytes / NEGLIGIBLE_BYTES * NEGLIGIBLE_BYTES)));
+            }
             Some(ReplyTo::Worker { worker, id }) => {
                 if let Reply::Done(value) = &reply
                     && let bytes @ NEGLIGIBLE_BYTES.. = memory_of(value)

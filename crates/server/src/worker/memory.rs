@@ -1,49 +1,133 @@
-//! Tells the shard about the node's memory, and measures the replies that it builds.
+//! Tells the shard about the node's memory, and measures and limits the replies that it builds.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consort_core::{Now, Time};
+use consort_core::{NodeId, Now, Time};
 use consort_data::reply_memory;
 use consort_replication::contract::Input;
 use consort_replication::contract::wire::Message;
 use consort_replication::model::memory::MemoryUsage;
+use consort_replication::model::request::Call;
 
 use super::{InFlight, State, Worker};
+use crate::base::allocator;
 use crate::base::charge::{self, TransitCharge};
+use crate::state::Context;
 
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Replies are dispatched once they reach this size, so that they count against their connections.
 const DISPATCH_BYTES: usize = 1 << 20;
 const CHARGE_STEP_BYTES: usize = 32 << 10;
+/// The replies that one connection gets per batch above the transit limit. A connection that expects the size
+/// of its replies never has more in flight.
+const SHARE_BYTES: usize = 4 << 20;
+/// The shard does not report its replies to backups and Redis replicas. A short request that allocates this
+/// much may have built one, and dispatching charges it.
+const STREAM_REPLY_BYTES: usize = 256 << 10;
+/// A forwarded read may be answered this long after it arrived.
+const FORWARD_WAIT: Duration = Duration::from_secs(5);
+
+/// A connection's id, with its node if that is another one.
+type ConnectionId = (Option<NodeId>, u64);
 
 /// The replies within the shard and its outputs.
 #[derive(Debug, Default)]
 pub(super) struct ShardReplies {
     undispatched_bytes: usize,
     charge: TransitCharge,
+    /// The replies built above the transit limit, by connection.
+    shares: BTreeMap<ConnectionId, Share>,
+    /// The connection whose share this step uses, and the size of all replies before the step.
+    sharer: Option<(ConnectionId, usize)>,
+    /// The outputs are dispatched if this step allocates as much.
+    max_step_bytes: usize,
+    /// Until then, the reads that wait may be those of other nodes.
+    has_forwards_until: Time,
+}
+
+#[derive(Debug, Default)]
+struct Share {
+    used_bytes: usize,
+    /// The connection asked for more. It gets no new share until the replies in transit are below the limit.
+    is_exceeded: bool,
 }
 
 impl ShardReplies {
     #[inline]
-    pub fn before_step(&mut self, input: &Input) {
-        if let Input::Message { message: Message::Forwarded { value, .. }, .. } = input {
-            self.undispatched_bytes += value.len();
+    pub fn before_step(&mut self, input: &Input, context: &Context, now: Time) {
+        let connection;
+        (connection, self.max_step_bytes) = match input {
+            Input::Request(request) => {
+                let is_admin = matches!(request.call, Call::Admin(_));
+                (Some((None, request.connection)), if is_admin { STREAM_REPLY_BYTES } else { usize::MAX })
+            }
+            Input::Message { from, message: Message::Forward { connection, call, .. }, .. } => {
+                self.has_forwards_until = now + FORWARD_WAIT;
+                (Some((Some(*from), *connection)), STREAM_REPLY_BYTES.max(4 * call.len()))
+            }
+            Input::Message { message: Message::Forwarded { value, .. }, .. } => {
+                self.undispatched_bytes += value.len();
+                (None, usize::MAX)
+            }
+            _ => (None, usize::MAX),
+        };
+        self.set_limits(connection, context, now);
+    }
+
+    /// Limits the replies of the next step. One without a connection may answer any reads that have waited.
+    #[inline]
+    pub fn set_limits(&mut self, connection: Option<ConnectionId>, context: &Context, now: Time) {
+        let (budget, in_transit) = (&context.client_memory, charge::transit_bytes());
+        // Whatever one request can write can be read.
+        let limit = budget.transit_limit_bytes().max(context.config.limits.request_bytes);
+        if in_transit < limit && !self.shares.is_empty() {
+            self.shares.clear();
         }
+        let room = match connection {
+            _ if in_transit < limit => (limit - in_transit).max(SHARE_BYTES),
+            // The last reply below the limit may have been of the largest size.
+            _ if in_transit - limit >= limit.max(budget.fitting_reply_bytes(0)) => 0,
+            Some(connection) => self.remaining_share(connection),
+            None => SHARE_BYTES,
+        };
+        let fitting = budget.fitting_reply_bytes(allocator::client_bytes());
+        // A reply for another node is copied twice as often.
+        let is_forwarded = connection.map_or(now < self.has_forwards_until, |(node, _)| node.is_some());
+        reply_memory::set_limits(limit.max(if is_forwarded { fitting / 2 } else { fitting }), room);
+    }
+
+    #[cold]
+    fn remaining_share(&mut self, connection: ConnectionId) -> usize {
+        self.sharer = Some((connection, self.undispatched_bytes + reply_memory::held_bytes()));
+        let share = self.shares.entry(connection).or_default();
+        share.is_exceeded = share.used_bytes >= SHARE_BYTES;
+        SHARE_BYTES.saturating_sub(share.used_bytes)
     }
 
     /// Returns whether the outputs must be dispatched before the next step.
     #[inline]
-    pub fn after_step(&mut self) -> bool {
+    pub fn after_step(&mut self, allocated_bytes: usize) -> bool {
         self.undispatched_bytes += reply_memory::take_built_bytes();
         let bytes = self.undispatched_bytes + reply_memory::held_bytes();
+        if let Some((connection, before)) = self.sharer.take() {
+            self.shares.entry(connection).or_default().used_bytes += bytes.saturating_sub(before);
+        }
         self.charge.set(bytes / CHARGE_STEP_BYTES * CHARGE_STEP_BYTES);
-        self.undispatched_bytes >= DISPATCH_BYTES
+        self.undispatched_bytes >= DISPATCH_BYTES || allocated_bytes >= self.max_step_bytes
     }
 
     pub fn on_dispatch(&mut self) {
         reply_memory::take_built_bytes();
         self.undispatched_bytes = 0;
-        self.after_step();
+        self.after_step(0);
+    }
+
+    #[inline]
+    pub fn end_batch(&mut self) {
+        if !self.shares.is_empty() {
+            self.shares.retain(|_, share| share.is_exceeded);
+        }
     }
 }
 
@@ -81,10 +165,6 @@ impl Worker {
     /// Runs before every input, because one batch of large writes can use up all the room.
     #[inline]
     pub(super) fn report_memory(&self, state: &mut State, now: Now) {
-        let limit = self.node.context.client_memory.transit_limit_bytes();
-        // Whatever one request can write can be read.
-        let max_reply_bytes = limit.max(self.node.context.config.limits.request_bytes);
-        reply_memory::set_limits(max_reply_bytes, max_reply_bytes.saturating_sub(charge::transit_bytes()));
         let usage = self.node.context.memory.usage();
         if !state.memory.covers(usage) {
             state.memory.set(usage);

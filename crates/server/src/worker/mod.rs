@@ -49,7 +49,7 @@ use crate::worker::replies::{ClientSink, Pipeline, SharedPipeline};
 enum ReplyTo {
     Connection(ReplyTarget<ClientSink>),
     /// A task on this thread.
-    Task(oneshot::Sender<Reply>),
+    Task(oneshot::Sender<(Reply, TransitCharge)>),
     /// Another worker, with its own id for the request.
     Worker {
         worker: usize,
@@ -304,11 +304,21 @@ impl Worker {
         options: Option<Box<RequestOptions>>,
         deadline: Time,
     ) -> Reply {
+        self.request_charged(route, call, options, deadline).await.0
+    }
+
+    /// Like [`Worker::request_with`], for a reply that is client memory until the charge is dropped.
+    pub async fn request_charged(
+        &self,
+        route: (PartitionId, Routed),
+        call: Call,
+        options: Option<Box<RequestOptions>>,
+        deadline: Time,
+    ) -> (Reply, TransitCharge) {
         let (sender, receiver) = oneshot::channel();
         self.enqueue(None, route, (call, options), deadline, false, ReplyTo::Task(sender));
-        receiver
-            .await
-            .unwrap_or_else(|_| Reply::Unknown("the node stopped before the request was answered".into()))
+        let stopped = || Reply::Unknown("the node stopped before the request was answered".into());
+        receiver.await.unwrap_or_else(|_| (stopped(), TransitCharge::default()))
     }
 
     /// Whether a connection with these requests and bytes in flight may accept another command. Above the

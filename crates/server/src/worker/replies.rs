@@ -69,7 +69,11 @@ impl ClientSink {
         stats: &Stats,
         write: impl FnOnce(&mut WriteHalf) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
-        let count = ready!(write(self.socket.as_mut().ok_or(io::Error::from(ErrorKind::NotConnected))?))?;
+        let socket = self.socket.as_mut().ok_or(io::Error::from(ErrorKind::NotConnected))?;
+        let count = ready!(match &self.account {
+            Some(account) => account.client.transfer(|| write(socket)),
+            None => write(socket),
+        })?;
         stats.client_bytes_out.add(count as u64);
         Poll::Ready(Ok(count))
     }

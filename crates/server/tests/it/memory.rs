@@ -3,7 +3,7 @@
 use consort_resp::Value;
 
 use crate::support::client::{bulk, is_error, text_of};
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, request};
 
 const PREFIXES: [&str; 4] = ["raft:", "primary:", "multi:", "leaderless:"];
 
@@ -137,4 +137,36 @@ fn consumers_work_at_the_limit_of_a_node_or_keyspace() {
     eventually("the end of the margin", || {
         is_error(&client.call_args(&[b"EVAL", grows.as_bytes(), b"1", b"r:{q}l"]), "OOM").then_some(())
     });
+}
+
+#[test]
+fn replies_queued_for_one_client_do_not_refuse_the_reads_of_others() {
+    let settings = "partitions = 1\nmaxmemory_clients = '32MiB'\ntiming.election_timeout = '2s'";
+    let cluster = Cluster::start(3, settings);
+    let [mut at_leader, mut greedy, mut at_follower] = [0, 1, 2].map(|node| cluster.client(node));
+    eventually("the preferred leader", || cluster.roles_and_terms(0)[0][0] == bulk("leader"));
+    let large = "v".repeat(200_000);
+    greedy.call_until_ok(&format!("SET large {large}"));
+    // After short replies the follower forwards many reads at once. Paused, it takes none of their replies.
+    greedy.pipeline(&vec!["GET none".to_owned(); 200]);
+    cluster.nodes[0].pause();
+    greedy.send(&request("MGET large").repeat(500)).unwrap();
+    eventually("the reads", || text_of(&cluster.client(1).call("CLIENT LIST")).contains("cmd=mget"));
+    cluster.client(1).call("PING");
+    cluster.nodes[1].pause();
+    cluster.nodes[0].resume();
+    let queued_bytes = || {
+        let info = text_of(&cluster.client(0).call("INFO memory"));
+        info.lines().find_map(|line| line.strip_prefix("mem_not_counted_for_evict:")?.parse::<u64>().ok())
+    };
+    eventually("a full budget", || queued_bytes() > Some(30 << 20));
+    // In total, more than a connection's share of one batch.
+    for _ in 0..5 {
+        for client in [&mut at_leader, &mut at_follower] {
+            for reply in client.pipeline(&vec!["GETRANGE large 0 -1".to_owned(); 15]) {
+                assert!(reply == bulk(&large), "{:.200}", format!("{reply:?}"));
+            }
+        }
+    }
+    assert!(queued_bytes() < Some(48 << 20), "the greedy client was not limited");
 }

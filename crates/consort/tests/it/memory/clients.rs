@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use consort_testing::client::{request, request_of};
+use consort_testing::client::{Client, request, request_of};
 use redis::Commands;
 
 use super::Cluster;
@@ -35,7 +35,8 @@ impl Cache {
             let limit = "CONFIG SET maxmemory 80mb maxmemory-policy allkeys-lru";
             cluster.eventually("the limit", || cluster.call::<()>(node, limit));
         }
-        let node = (0..nodes).find(|node| cluster.info(*node, "partitions_led") == Some(0)).unwrap_or(0);
+        // Node 0 is the preferred leader, so it would not stay a follower.
+        let node = (1..nodes).find(|node| cluster.info(*node, "partitions_led") == Some(0)).unwrap_or(0);
         Cache { cluster, nodes, node }
     }
 
@@ -80,6 +81,15 @@ impl Cache {
         self.frees_all();
     }
 
+    /// For clients that are not stalled.
+    fn closes_at_hard_limit(&self, description: &str, hoard: impl FnOnce() -> Vec<TcpStream>) {
+        let set =
+            |value| self.cluster.call::<()>(self.node, &format!("CONFIG SET maxmemory-clients {value}"));
+        set("64mb").unwrap();
+        self.closes(description, BUDGET_BYTES, hoard);
+        set("auto").unwrap();
+    }
+
     fn frees_all(&self) {
         let is_free = |node| self.cluster.info(node, "mem_not_counted_for_evict").unwrap() < 256 << 10;
         self.unharmed_until("client memory to return", || (0..self.nodes).all(is_free));
@@ -108,7 +118,7 @@ fn unread_replies_through_a_follower_cost_no_keys() {
         cache.hoarders(1, &transaction.concat())
     });
     let blocked = request(&format!("BLPOP {} 0", "k".repeat(4 << 20)));
-    cache.closes("keys that the leader waits for", BUDGET_BYTES, || cache.hoarders(20, &blocked));
+    cache.closes_at_hard_limit("keys that the leader waits for", || cache.hoarders(20, &blocked));
     let values: Vec<Vec<u8>> = cache.connect().mget(vec!["large"; 900]).unwrap();
     assert!(values.len() == 900 && values.iter().all(|value| value.len() == LARGE_BYTES));
     cache.frees_all();
@@ -127,13 +137,13 @@ fn every_kind_of_client_memory_counts() {
         ("many small requests", 400, unfinished[..200 << 10].to_vec()),
         ("transactions", 20, [request("MULTI"), numbered("GET")].concat()),
         ("watches", 20, numbered("WATCH")),
-        ("subscriptions", 20, numbered("SUBSCRIBE")),
         ("names", 20, request(&format!("CLIENT SETNAME {}", long.repeat(40)))),
         ("MGET", 2, request(&format!("MGET{}", " large".repeat(500)))),
     ];
     for (kind, count, bytes) in kinds {
         cache.closes(kind, BUDGET_BYTES, || cache.hoarders(count, &bytes));
     }
+    cache.closes_at_hard_limit("subscriptions", || cache.hoarders(20, &numbered("SUBSCRIBE")));
     for (listen, flag) in [("SUBSCRIBE news", "flags=P"), ("MONITOR", "flags=O")] {
         cache.closes(listen, BUDGET_BYTES, || {
             let (listeners, mut publisher) = (cache.hoarders(20, &request(listen)), cache.connect());
@@ -173,5 +183,82 @@ fn only_a_configured_budget_limits_clients_that_keep_up() {
     echoes.exec(&mut client).unwrap();
     assert_eq!(cache.info("evicted_clients"), 1);
     drop(client);
+    cache.frees_all();
+}
+
+#[test]
+fn reply_far_above_the_default_budget_is_served() {
+    let (cluster, large) = (
+        Cluster::launch(115, 2, "partitions = 1\ntiming.election_timeout = '1s'", true),
+        vec![b'v'; 1 << 20],
+    );
+    cluster.eventually("the value", || cluster.connect(0)?.set::<_, _, ()>("large", &large).ok());
+    cluster.eventually("the preferred leader", || cluster.info(0, "partitions_led").filter(|led| *led > 0));
+    let read = |node, mebibytes| {
+        let (values,): (Vec<Vec<u8>>,) = cluster.eventually("a reply", || {
+            // A follower forwards a pipeline.
+            match redis::pipe()
+                .mget(vec!["large"; mebibytes])
+                .get("none")
+                .ignore()
+                .query(&mut cluster.connect(node)?)
+            {
+                Err(error) if error.to_string().contains("would hold more") => Some((Vec::new(),)),
+                reply => reply.ok(),
+            }
+        });
+        assert_eq!(cluster.info(node, "evicted_clients"), Some(0));
+        values.iter().filter(|value| **value == large).count()
+    };
+    if cluster.cgroups[0].is_some() {
+        assert_eq!(read(1, 180), 0, "the copies for another node do not fit");
+    }
+    assert_eq!(read(0, 180), 180);
+}
+
+#[test]
+fn idle_subscribers_and_blocked_clients_are_not_stalled() {
+    let cache = Cache::start(116, 1, "");
+    let name = "k".repeat(8 << 20);
+    let subscribe = |_| {
+        let mut client = Client::over(TcpStream::connect(cache.cluster.address(0)).unwrap());
+        assert!(!client.call_args(&[b"SUBSCRIBE", name.as_bytes()]).is_error());
+        client
+    };
+    let _subscribers: Vec<_> = (0..9).map(subscribe).collect();
+    let _blocked = cache.hoarders(9, &request(&format!("BLPOP {name} 0")));
+    // This client stalls later than the others would.
+    let _stalled = cache.hoarders(1, &request(&format!("MGET{}", " large".repeat(900))));
+    cache.unharmed_until("a closed client", || cache.info("evicted_clients") > 0);
+    assert_eq!(cache.info("evicted_clients"), 1);
+    assert!(cache.info("mem_clients_normal") > 2 * BUDGET_BYTES);
+}
+
+#[test]
+fn scripts_and_unread_streams_cost_no_keys() {
+    let cache = Cache::start(117, 1, "partitions = 1");
+    let holds = |kind, bytes| cache.unharmed_until(kind, || cache.info("mem_not_counted_for_evict") > bytes);
+    let (mut client, comment) = (cache.connect(), "-".repeat(1_000_000));
+    for number in 0..32 {
+        redis::cmd("SCRIPT").arg("LOAD").arg(format!("return {number} {comment}")).exec(&mut client).unwrap();
+    }
+    holds("scripts", 32_000_000);
+    cache.cluster.call::<()>(0, "SCRIPT FLUSH").unwrap();
+    cache.frees_all();
+
+    let backups = cache.hoarders(16, &request("BACKUP START"));
+    holds("backups", 60 << 20);
+    drop(backups);
+    cache.frees_all();
+
+    // Each replica queues the names of the changed keys.
+    let replicas = cache.hoarders(8, &[request("REPLCONF capa eof"), request("PSYNC ? -1")].concat());
+    holds("snapshots", 8 << 20);
+    for number in 0..50 {
+        let key = format!("{number}{}", &comment[..60_000]);
+        redis::pipe().set(&key, 1).del(&key).exec(&mut client).unwrap();
+    }
+    holds("changed keys", 30 << 20);
+    drop(replicas);
     cache.frees_all();
 }

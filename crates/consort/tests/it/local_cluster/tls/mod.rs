@@ -7,9 +7,11 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use consort_client::connection::Login;
+use consort_testing::client::request;
+use tokio::io::AsyncWriteExt;
 
 use self::site::{Site, assert_has, flags};
-use super::harness::Dev;
+use super::harness::{Dev, eventually};
 
 const FILES: &str = "tls.cert_file=tls/n1.pem tls.key_file=tls/n1.key tls.ca_file=tls/ca.pem";
 
@@ -62,6 +64,36 @@ fn cut_link_is_relayed_with_tls_between_its_ends() {
     site.wait_for_log(1, "node n1 reaches n2 only through n3");
     site.wait_for_log(2, "node n2 reaches n1 only through n3");
     (1..=3).for_each(|node| site.wait_for(node, &format!("SET k {node}"), "OK"));
+}
+
+#[test]
+fn buffers_of_clients_that_do_not_read_are_not_data() {
+    const CLIENTS: u64 = 40;
+    let mut site = Site::new("tls-buffers", 1);
+    site.start(1, "");
+    site.wait_for(1, &format!("SET k {}", "v".repeat(50_000)), "OK");
+    let data_and_client_bytes = || {
+        let info = site.call(1, "INFO memory");
+        let [used, clients] = ["used_memory:", "mem_not_counted_for_evict:"].map(|name| {
+            info.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok()).expect(name)
+        });
+        (used.saturating_sub(clients), clients)
+    };
+    let (before, _) = data_and_client_bytes();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let connector = site.login(None).tls.connector().unwrap().unwrap();
+    let connect = async || {
+        let socket = tokio::net::TcpStream::connect(site.address(1)).await.unwrap();
+        let mut stream = connector.connect(socket, "127.0.0.1", &[]).await.unwrap();
+        stream.write_all(&request("GET k").repeat(160)).await.unwrap();
+        stream
+    };
+    let _clients: Vec<_> = (0..CLIENTS).map(|_| runtime.block_on(connect())).collect();
+    // TLS holds about 100 kB for each.
+    eventually("unread replies, and no more data", || {
+        let (data, clients) = data_and_client_bytes();
+        clients > CLIENTS << 20 && data.abs_diff(before) < CLIENTS * 40_000
+    });
 }
 
 #[test]
