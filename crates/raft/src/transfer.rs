@@ -9,16 +9,21 @@ use consort_core::{NodeId, Role, Time};
 
 use crate::{Message, ProposeRefused, Raft};
 
+/// How many election timeouts a successor gets to campaign once it has been told to. Under load the message
+/// may wait in a queue, and writes that the leader accepted meanwhile would be refused after the election.
+const CAMPAIGN_TIMEOUTS: u32 = 3;
+
 #[derive(Debug)]
 pub(super) struct Transfer {
     pub to: NodeId,
     /// Until this time the transfer waits for pending reads to be confirmed.
     pub read_grace_until: Time,
     pub deadline: Time,
+    is_notified: bool,
 }
 
 impl Raft {
-    /// The transfer is aborted after an election timeout.
+    /// The transfer is aborted unless the successor catches up within an election timeout.
     pub fn transfer(&mut self, to: NodeId, now: Time) -> Result<(), ProposeRefused> {
         let (known_leader, timeout) = (self.leader.id(), self.reply_timeout());
         let is_voter = self.membership().voters.contains(&to) && to != self.id;
@@ -29,8 +34,12 @@ impl Raft {
         if !is_voter {
             return Err(ProposeRefused::Invalid("leadership can only be handed to another voter"));
         }
-        leading.transfer =
-            Some(Transfer { to, read_grace_until: now + timeout / 4, deadline: now + timeout });
+        leading.transfer = Some(Transfer {
+            to,
+            read_grace_until: now + timeout / 4,
+            deadline: now + timeout,
+            is_notified: false,
+        });
         self.wake_up(now);
         // The transfer may need all members to have synced, and writes are blocked until then.
         self.request_sync();
@@ -56,13 +65,17 @@ impl Raft {
         let term = self.term();
         let last = self.log.last_index();
         let relaxed = self.is_relaxed();
+        let (is_elected, campaign_time) = (!self.is_appointed(), self.reply_timeout() * CAMPAIGN_TIMEOUTS);
         let Some(leading) = &mut self.leading else { return };
-        let Some(transfer) = &leading.transfer else { return };
+        let Some(transfer) = &mut leading.transfer else { return };
         let caught_up = leading.progress.get(&transfer.to).is_some_and(|progress| progress.held == last);
         let applied = if relaxed { self.table.applied() } else { self.log.applied() };
         let drained = applied == last && (!reads || now >= transfer.read_grace_until);
         if caught_up && drained && (heartbeat || !leading.lease_released) {
             leading.lease_released = true;
+            if !std::mem::replace(&mut transfer.is_notified, true) && is_elected {
+                transfer.deadline = now + campaign_time;
+            }
             let to = transfer.to;
             match self.is_appointed() {
                 true => self.request_switchover(to, now),

@@ -233,12 +233,25 @@ fn a_transfer_makes_the_successor_lead_without_waiting() {
 fn failed_transfer_is_aborted() {
     let mut group = Group::led_by_1(3);
     group.isolate(3);
+    group.propose(1, "missed").expect("it leads");
     let now = group.now;
     group.raft(1).transfer(NodeId(3), now).expect("3 is a voter");
     assert_eq!(group.propose(1, "a"), Err(ProposeRefused::Transferring));
     group.advance_ms(301);
     group.propose(1, "b").expect("it still leads");
-    assert_eq!(group.applied(2), ["b"]);
+    assert_eq!(group.applied(2), ["missed", "b"]);
+}
+
+#[test]
+fn leader_accepts_no_write_that_a_slow_successor_would_discard() {
+    let mut group = Group::led_by_1(3);
+    group.isolate(3);
+    let now = group.now;
+    group.raft(1).transfer(NodeId(3), now).expect("3 is a voter");
+    group.advance_ms(700);
+    assert_eq!(group.propose(1, "a"), Err(ProposeRefused::Transferring));
+    group.advance_ms(300);
+    group.propose(1, "b").expect("it gives up in the end");
 }
 
 #[test]
@@ -252,7 +265,7 @@ fn transfer_that_fails_late_voids_the_lease_for_the_term() {
     // `TimeoutNow` is sent but does not arrive, and might still be in flight.
     group.cut.insert((1, 3));
     group.settle();
-    group.advance_ms(301);
+    group.advance_ms(901);
     let now = group.now;
     assert!(group.raft(1).is_leader() && !group.raft(1).has_lease(now));
     group.read(1, 5);
