@@ -224,6 +224,8 @@ consort_core::enum_with_all! {
         UnfitNodePreferred,
         /// An unfit leader hands over to a node that is just as slow.
         FitnessNotCompared,
+        /// A full node keeps accepting entries after it has let its peers go on without it.
+        FullNodeKeepsGrowing,
         /// A primary that hears no other node removes its replicas from the in-sync set.
         DeafPrimaryExpels,
         /// A forward is sent again when its link changes its route.

@@ -17,6 +17,8 @@ pub struct Fitness {
     pub is_unfit: bool,
     /// The unfit members that do much worse than this node.
     pub unfit_members: Vec<NodeId>,
+    /// The members that have failed again and again, and only just recovered.
+    pub flapping_members: Vec<NodeId>,
     /// Whether this node hears so few others that the silence of a member says nothing about that member.
     pub is_out_of_contact: bool,
 }
@@ -55,11 +57,16 @@ impl Raft {
     /// The members to keep out of the in-sync set. There are none if writes would then be refused, or
     /// the primary would have no successor.
     pub(super) fn avoided_members(&self) -> Vec<NodeId> {
-        let unfit = &self.fitness.unfit_members;
-        let Some(group) = self.group().filter(|_| !unfit.is_empty()) else { return Vec::new() };
+        let Some(group) = self.group() else { return Vec::new() };
+        let is_outside = |node: &&NodeId| !group.configuration.in_sync.contains(node);
+        let flapping = self.fitness.flapping_members.iter().filter(is_outside);
+        let unfit: Vec<NodeId> = self.fitness.unfit_members.iter().chain(flapping).copied().collect();
+        if unfit.is_empty() {
+            return unfit;
+        }
         let fit = || group.configuration.in_sync.iter().copied().filter(|node| !unfit.contains(node));
         let are_enough = fit().count() as u32 >= group.policy.needed_in_sync().max(2)
             && group.regions.shortfall(fit()).is_none();
-        if are_enough { unfit.clone() } else { Vec::new() }
+        if are_enough { unfit } else { Vec::new() }
     }
 }

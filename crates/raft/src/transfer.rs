@@ -5,13 +5,15 @@
 //! first releases its lease, for the rest of its term, since the message may be delayed arbitrarily. If the
 //! transfer fails, reads continue with read-index rounds.
 
+use std::time::Duration;
+
 use consort_core::{NodeId, Role, Time};
 
 use crate::{Message, ProposeRefused, Raft};
 
-/// How many election timeouts a successor gets to campaign once it has been told to. Under load the message
-/// may wait in a queue, and writes that the leader accepted meanwhile would be refused after the election.
-const CAMPAIGN_TIMEOUTS: u32 = 3;
+/// A successor that has been told to campaign gets this much more than an election timeout. Under load the
+/// message may wait in a queue, and the election would discard the writes that the leader accepted meanwhile.
+const CAMPAIGN_MARGIN: Duration = Duration::from_millis(600);
 
 #[derive(Debug)]
 pub(super) struct Transfer {
@@ -65,7 +67,7 @@ impl Raft {
         let term = self.term();
         let last = self.log.last_index();
         let relaxed = self.is_relaxed();
-        let (is_elected, campaign_time) = (!self.is_appointed(), self.reply_timeout() * CAMPAIGN_TIMEOUTS);
+        let (is_elected, campaign_time) = (!self.is_appointed(), self.reply_timeout() + CAMPAIGN_MARGIN);
         let Some(leading) = &mut self.leading else { return };
         let Some(transfer) = &mut leading.transfer else { return };
         let caught_up = leading.progress.get(&transfer.to).is_some_and(|progress| progress.held == last);

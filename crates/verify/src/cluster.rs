@@ -224,6 +224,9 @@ impl Cluster {
         if !spec.region.is_empty() {
             let _ = writeln!(text, "region = {:?}", spec.region);
         }
+        if !self.settings.iter().any(|setting| setting.trim_start().starts_with("development.faults")) {
+            text.push_str("\"development.faults\" = \"yes\"\n");
+        }
         for setting in &self.settings {
             let (field, value) = setting.split_once('=').ok_or_else(|| {
                 format!("--set is \"{}\"; accepted: field=value", consort_resp::redact::value(setting))

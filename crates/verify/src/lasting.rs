@@ -21,10 +21,11 @@ pub enum Lasting {
     Starved,
     StalledClient,
     Rot,
+    FullMemory,
 }
 
 impl Lasting {
-    pub const ALL: [Lasting; 11] = [
+    pub const ALL: [Lasting; 12] = [
         Lasting::Link,
         Lasting::OneWay,
         Lasting::Deaf,
@@ -36,6 +37,7 @@ impl Lasting {
         Lasting::Starved,
         Lasting::StalledClient,
         Lasting::Rot,
+        Lasting::FullMemory,
     ];
 
     pub fn kind(self) -> &'static str {
@@ -51,6 +53,7 @@ impl Lasting {
             Lasting::Starved => "starved",
             Lasting::StalledClient => "stalled client",
             Lasting::Rot => "bit rot",
+            Lasting::FullMemory => "memory full",
         }
     }
 
@@ -67,6 +70,7 @@ impl Lasting {
             Lasting::Starved => format!("{node} rarely gets the processor"),
             Lasting::StalledClient => format!("a client of {node} stops reading its replies"),
             Lasting::Rot => format!("a bit flips in each snapshot of {node} and {other}"),
+            Lasting::FullMemory => format!("the memory of {node} is full, but not of data"),
         }
     }
 

@@ -35,6 +35,13 @@ impl Replica {
         outbox.memory.max_retained_bytes.map_or(bytes, |limit| limit.min(bytes))
     }
 
+    /// A paused replica accepts no mutations. It first completes a repair, which frees memory.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        let Some(causal) = &mut self.causal else { return };
+        self.is_paused = is_paused && !causal.is_catching_up();
+        causal.set_disk_full(self.disk_full || self.is_paused);
+    }
+
     /// The error for writes that grow data, if a replica of this set is full.
     pub(super) fn oom_refusal(&self, outbox: &Outbox) -> Option<Refusal> {
         if outbox.memory.retains_too_much {

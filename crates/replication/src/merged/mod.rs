@@ -100,6 +100,8 @@ pub(crate) struct Replica {
     clock: Clock,
     seed: u64,
     disk_full: bool,
+    /// See [`Replica::set_paused`].
+    is_paused: bool,
 }
 
 impl Replica {
@@ -145,6 +147,7 @@ impl Replica {
             clock: Clock::new(own_clock_at),
             seed,
             disk_full: false,
+            is_paused: false,
         }
     }
 
@@ -273,7 +276,7 @@ impl Replica {
             return;
         }
         // Dropped mutations are resent, since they are never reported as durable.
-        if (self.disk_full || self.keyspace_move.refuses_mutations())
+        if (self.disk_full || self.is_paused || self.keyspace_move.refuses_mutations())
             && matches!(message, Message::Mutations(_) | Message::Piece { .. })
         {
             return;

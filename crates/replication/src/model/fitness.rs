@@ -21,6 +21,7 @@ const FIRST_HOLD_DOWN: Duration = Duration::from_secs(8);
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(120);
 /// Failures are forgotten this long after their hold-down.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
+const FLAPPING_FAILURES: u32 = 3;
 /// Signs of failure that are closer together belong to one failure.
 const SAME_FAILURE: Duration = Duration::from_millis(400);
 
@@ -33,6 +34,8 @@ consort_core::enum_with_all! {
         Starved,
         DiskStalled,
         DiskFull,
+        /// Something other than data has filled its `maxmemory`.
+        MemoryFull,
         /// It hears no majority.
         Isolated,
         /// A worker is blocked, or busy beyond the limit.
@@ -47,6 +50,7 @@ impl Cause {
             Cause::Starved => "starved",
             Cause::DiskStalled => "disk-stalled",
             Cause::DiskFull => "disk-full",
+            Cause::MemoryFull => "memory-full",
             Cause::Isolated => "isolated",
             Cause::Stuck => "stuck",
         }
@@ -163,6 +167,14 @@ impl FitnessView {
     pub fn is_stable(&self, node: NodeId, at_most: Duration, now: Time) -> bool {
         let has_waited = |failures: &Failures| now >= failures.last_at + failures.hold_down().min(at_most);
         self.condition(node).cause.is_none() && self.failures.get(&node).is_none_or(has_waited)
+    }
+
+    /// The nodes that are likely to fail again within seconds.
+    pub fn flapping(&self, now: Time) -> impl Iterator<Item = NodeId> {
+        let flaps = move |failures: &Failures| {
+            failures.count >= FLAPPING_FAILURES && now < failures.last_at + FIRST_HOLD_DOWN
+        };
+        self.failures.iter().filter(move |(_, failures)| flaps(failures)).map(|(node, _)| *node)
     }
 
     /// Removes the nodes that are worse than another one.

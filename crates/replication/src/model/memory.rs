@@ -89,6 +89,10 @@ impl MemoryPressure {
         };
     }
 
+    pub fn full_since(&self, node: NodeId) -> Option<Time> {
+        self.full_since.get(&node).copied()
+    }
+
     pub fn expire(&mut self, now: Time) {
         self.nodes.retain(|_, (_, until)| now < *until);
         self.full_since.retain(|node, _| self.nodes.contains_key(node));

@@ -54,6 +54,7 @@ impl Replica {
         }
         let fitness = self.raft.fitness_mut();
         (fitness.is_unfit, fitness.unfit_members) = (is_unfit, unfit_members);
+        fitness.flapping_members = view.flapping(now).collect();
         if self.is_loading() || planted!(self.options.raft, Bug::UnfitLeaderStays) {
             return false;
         }

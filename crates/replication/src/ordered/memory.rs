@@ -48,6 +48,11 @@ impl Replica {
         }
     }
 
+    /// A paused follower accepts no entries. A leader goes on until it has handed over.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        self.raft.set_disk_full(self.disk_full || (is_paused && !self.raft.is_leader()));
+    }
+
     /// Lowers the bytes of entries that may be on their way to each follower's disk.
     pub fn limit_inflight(&mut self, bytes: usize) {
         self.raft.set_max_inflight_bytes(bytes);

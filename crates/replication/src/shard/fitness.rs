@@ -8,6 +8,7 @@ use consort_raft::Bug;
 
 use super::Shard;
 use super::condition::ConditionMeter;
+use super::memory_fault::MemoryFault;
 use crate::contract::outbox::Work;
 use crate::contract::wire::Message;
 use crate::model::fitness::{Cause, Condition};
@@ -21,8 +22,9 @@ const ABANDON_AFTER: Duration = Duration::from_millis(1200);
 #[derive(Debug, Default)]
 pub(super) struct OwnFitness {
     pub meter: ConditionMeter,
+    pub memory: MemoryFault,
     reports_until: Time,
-    /// Whether the replicas were last told of an unfit node.
+    /// Whether the replicas were last told of an unfit or flapping node.
     knew_unfit: bool,
 }
 
@@ -59,7 +61,9 @@ impl Shard {
             .keys()
             .chain(self.placement.members.iter().filter(has_failed))
             .for_each(|node| view.record_failure(*node, now.time));
-        if std::mem::replace(&mut self.fitness.knew_unfit, !unfit.is_empty()) || !unfit.is_empty() {
+        let knows_unfit = !unfit.is_empty()
+            || (self.placement.version >= Version::V3 && view.flapping(now.time).next().is_some());
+        if std::mem::replace(&mut self.fitness.knew_unfit, knows_unfit) || knows_unfit {
             let is_up = |node| self.peers.is_responsive(node, now.time);
             for (partition, replica) in self.replicas.all_ordered_mut() {
                 if replica.follow_fitness(view, &is_up, now.time) {
@@ -83,6 +87,8 @@ impl Shard {
             condition = Condition::stopped(Cause::Isolated);
         } else if self.disk_full {
             condition = Condition::stopped(Cause::DiskFull);
+        } else if self.fitness.memory.is_paused {
+            condition = Condition::stopped(Cause::MemoryFull);
         }
         self.outbox.fitness.record(me, shard, condition, now);
         if condition != Condition::default() {

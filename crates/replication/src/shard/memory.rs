@@ -27,6 +27,8 @@ impl Shard {
 
     pub(super) fn on_peer_memory(&mut self, node: NodeId, usage: MemoryUsage, now: Now) {
         self.record_pressure(node, usage, now.time, now.time + REPORT_TTL);
+        self.fitness.memory.record(node, usage);
+        self.answer_memory_report(node, usage);
     }
 
     fn record_pressure(&mut self, node: NodeId, usage: MemoryUsage, now: Time, until: Time) {
@@ -43,6 +45,7 @@ impl Shard {
         self.outbox.memory.expire(now.time);
         self.limit_retention();
         self.limit_inflight();
+        self.review_memory_fault(now.time);
         if self.outbox.memory.own.excess_bytes() > 0 {
             self.report_memory();
         }
@@ -109,7 +112,7 @@ impl Shard {
         }
         nodes.remove(&self.options.node);
         for node in nodes {
-            self.outbox.send(node, Message::Memory(self.outbox.memory.own));
+            self.outbox.send(node, Message::Memory(self.reported_memory()));
         }
     }
 }

@@ -27,6 +27,7 @@ mod limits;
 mod liveness;
 pub mod lost_writes;
 mod memory;
+mod memory_fault;
 pub(crate) mod read_balancer;
 mod read_load;
 mod reads;
@@ -317,7 +318,10 @@ impl Shard {
                     replica.on_digest(from, index, (version, digest), outbox)
                 });
             }
-            Message::Usage(report) => self.limits.on_report(from, *report, now.time),
+            Message::Usage(report) => {
+                self.fitness.memory.record(from, report.memory);
+                self.limits.on_report(from, *report, now.time)
+            }
             Message::KeysRead { partition, positions } => {
                 if let Some(replica) = self.replicas.ordered_mut(partition) {
                     replica.on_keys_read(&positions, now);

@@ -1,5 +1,6 @@
 //! `CONSORT`: Consort's own admin commands and queries, used by `consort ctl` and `consort dev`.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use consort_core::{NodeId, PartitionId};
@@ -36,9 +37,10 @@ pub(super) const CONSORT: Container = Container {
             name: "fault",
             arity: -2,
             usage: "FAULT [CUT <node> [...] [IN | OUT] | DELAY <milliseconds> <node> [...] | \
-                 DISK [FULL | NOGROW | HANG | SLOW <milliseconds> | OK] | HEAL [<node> ...]]",
-            about: "Drop or delay traffic to and from nodes, break the disk, or list the injected faults. \
-                 Requires development.faults.",
+                 DISK [FULL | NOGROW | HANG | SLOW <milliseconds> | OK] | MEMORY FULL | \
+                    HEAL [<node> ...]]",
+            about: "Drop or delay traffic to and from nodes, break the disk, fill the memory, or list the \
+                    injected faults. Requires development.faults.",
             run: fault,
         },
         Subcommand {
@@ -127,10 +129,18 @@ fn fault(call: &mut Call<'_>) -> Action {
             nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).delay(delay as u32));
             Ok(nodes)
         }
+        () if end == 4 && call.is(2, "memory") && call.is(3, "full") => {
+            if call.context.memory.usage().limit_bytes == 0 {
+                return Err(error("ERR this node has no maxmemory"));
+            }
+            call.context.memory.has_injected_fault.store(true, Ordering::Relaxed);
+            Ok(Vec::new())
+        }
         () if call.is(2, "heal") => {
             let mut nodes = others(3, end)?;
             if nodes.is_empty() {
                 disk::set(None);
+                call.context.memory.has_injected_fault.store(false, Ordering::Relaxed);
                 nodes = call.context.link_faults.all().into_iter().map(|(peer, _)| peer).collect();
             }
             nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).heal());

@@ -13,6 +13,7 @@ pub fn describe_unfit(state: &ClusterState, node: NodeId, cause: Cause) -> Strin
         Cause::Starved => "it often waits for the processor",
         Cause::DiskStalled => "its disk completes no writes",
         Cause::DiskFull => "its disk is full",
+        Cause::MemoryFull => "it is above maxmemory although its peers hold the same data in much less",
         Cause::Isolated => "it hears no majority",
         Cause::Stuck => "a worker is blocked, or has been busy for too long",
     };

@@ -23,9 +23,15 @@ pub struct Memory {
     pub available_bytes: Counter,
     /// For each worker, the size of the log entries that a restart would load.
     log_bytes: Vec<Counter>,
+    /// For each worker, the size of its tables.
+    data_bytes: Vec<Counter>,
+    /// The memory that really is in use, if that is near a limit, and otherwise 0.
+    scarce_bytes: Counter,
     surcharge_bytes: Counter,
     peak_bytes: Counter,
     was_full: AtomicBool,
+    /// `CONSORT FAULT MEMORY FULL`.
+    pub has_injected_fault: AtomicBool,
     logged_at_ms: Counter,
 }
 
@@ -40,9 +46,12 @@ impl Memory {
             settings,
             available_bytes,
             log_bytes: (0..workers).map(|_| Counter::default()).collect(),
+            data_bytes: (0..workers).map(|_| Counter::default()).collect(),
+            scarce_bytes: Counter::default(),
             surcharge_bytes: Counter::default(),
             peak_bytes: Counter::default(),
             was_full: AtomicBool::new(false),
+            has_injected_fault: AtomicBool::new(false),
             logged_at_ms: Counter::default(),
         }
     }
@@ -77,6 +86,12 @@ impl Memory {
         (u128::from(bytes) * u128::from(excess)).checked_div(u128::from(total)).unwrap_or(0) as u64
     }
 
+    /// Records the size of a worker's tables, and returns whether memory is short for another reason than data.
+    pub fn record_data(&self, worker: usize, bytes: u64) -> bool {
+        self.data_bytes[worker].set(bytes);
+        self.data_bytes.iter().map(Counter::get).sum::<u64>() < self.scarce_bytes.get() / 2
+    }
+
     /// Asks the system again before it says yes, since a container may have been given more memory.
     fn is_near_cap(&self, resident_bytes: u64, available_bytes: impl Fn() -> Option<u64>) -> bool {
         let is_near = |cap: u64| cap > 0 && resident_bytes > cap / 10 * 9;
@@ -93,8 +108,16 @@ impl Memory {
         let (used_bytes, limit_bytes) = (counted_bytes(), self.settings.maxmemory_bytes.get());
         self.peak_bytes.set(self.peak_bytes());
         let resident_bytes = system_memory::anonymous_bytes();
-        let is_near_cap =
-            self.is_near_cap(resident_bytes.saturating_sub(client_bytes()), system_memory::available_bytes);
+        let is_injected = self.has_injected_fault.load(Ordering::Relaxed);
+        let is_near_cap = is_injected
+            || self
+                .is_near_cap(resident_bytes.saturating_sub(client_bytes()), system_memory::available_bytes);
+        self.scarce_bytes.set(match () {
+            () if is_injected => limit_bytes,
+            () if is_near_cap => resident_bytes.saturating_sub(client_bytes()),
+            () if limit_bytes > 0 && used_bytes > limit_bytes / 4 * 3 => used_bytes,
+            () => 0,
+        });
         let logs = unloadable_log_bytes(self.log_bytes(), limit_bytes, self.available_bytes.get());
         self.surcharge_bytes.set(surcharge(logs, limit_bytes, used_bytes, is_near_cap));
         let (is_full, logged_at_ms) = (self.usage().is_full(), self.logged_at_ms.get());

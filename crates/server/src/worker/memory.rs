@@ -173,12 +173,14 @@ impl Worker {
         }
     }
 
-    /// Keeps the logs short enough for a restart to fit into memory.
+    /// Keeps the logs short enough for a restart to fit into memory, and measures the data.
     pub(super) fn check_logs(&self, state: &mut State, now: Time) {
         if now < state.memory.next_log_check {
             return;
         }
         state.memory.next_log_check = now + LOG_CHECK_INTERVAL;
+        let is_mostly_overhead = self.node.context.memory.record_data(self.index, state.shard.data_bytes());
+        state.shard.set_mostly_overhead(is_mostly_overhead);
         let bytes = self.node.context.memory.record_logs(self.index, state.shard.log_bytes());
         if bytes > 0 {
             state.inputs.push_back(Input::ShortenLogs { bytes });

@@ -5,7 +5,7 @@ use consort_server::StartMode;
 use consort_testing::{free_ports, http};
 
 use crate::support::admin::start_with_admin_ports;
-use crate::support::client::{bulk, elements, field, text_of};
+use crate::support::client::{bulk, elements, field, is_error, text_of};
 use crate::support::{Cluster, eventually, request};
 
 const SETTINGS: &str = "partitions = 1\ndevelopment.faults = \"yes\"";
@@ -60,6 +60,12 @@ fn assert_leader_is_relieved(fault: &str, extra: &str) {
         (0..3).all(|group| roles.iter().any(|roles| roles[group][0] == bulk("leader")))
     });
     assert_served(&cluster, &[1, 2]);
+    for node in [1, 2] {
+        eventually("the operator's failover", || {
+            cluster.client(1).call(&format!("KEYSPACE FAILOVER s: TO n{node}")) == Value::OK
+                && cluster.roles_and_terms(node)[1][0] == bulk("leader")
+        });
+    }
 }
 
 #[test]
@@ -94,6 +100,42 @@ fn leader_that_hangs_in_its_checkpoint_is_relieved() {
 #[test]
 fn leader_with_a_slow_disk_is_relieved() {
     assert_leader_is_relieved("DISK SLOW 1000", "");
+}
+
+#[test]
+fn full_node_pauses_until_it_has_room_or_is_needed() {
+    let (mut cluster, _) = start("workers = 3");
+    for is_needed in [false, true] {
+        assert_eq!(cluster.client(0).call("CONSORT FAULT MEMORY FULL"), Value::OK);
+        eventually("the alarm", || alarms(&cluster, 1).contains("node n0 is unfit (memory-full)"));
+        assert_served(&cluster, &[1, 2]);
+        if is_needed {
+            cluster.nodes[2].kill();
+            eventually("the limit", || is_error(&cluster.client(1).call("SET k v"), "OOM"));
+            cluster.client(1).call_until_success("DEL 1");
+        }
+        assert_eq!(cluster.client(0).call("CONSORT FAULT HEAL"), Value::OK);
+        eventually("the end of the alarm", || !alarms(&cluster, 1).contains("memory-full"));
+        match is_needed {
+            true => drop(cluster.client(1).call_until_success("SET k v")),
+            false => assert_served(&cluster, &[0, 1, 2]),
+        }
+    }
+}
+
+#[test]
+fn full_node_does_not_empty_a_cache() {
+    let cluster = Cluster::start(3, SETTINGS);
+    let mut client = cluster.client(1);
+    client.call_until_ok("CONFIG SET maxmemory-policy allkeys-lru");
+    client.call_until_ok(&(0..1000).fold("MSET".to_owned(), |text, key| format!("{text} {{k}}{key} v")));
+    assert_eq!(cluster.client(2).call("CONSORT FAULT MEMORY FULL"), Value::OK);
+    eventually("the alarm", || alarms(&cluster, 1).contains("memory-full"));
+    client.call_until_ok("SET k v");
+    // Eviction would take a quarter of the keys each second.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    let keys = client.call_until_success("DBSIZE");
+    assert!(matches!(keys, Value::Integer(500..)), "{keys:?}");
 }
 
 #[test]

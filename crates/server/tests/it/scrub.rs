@@ -205,6 +205,25 @@ fn auto_rebuilds_a_damaged_node_only_while_enough_copies_exist() {
 }
 
 #[test]
+fn auto_rebuilds_a_node_with_a_damaged_log_in_every_strategy() {
+    let mut cluster = Cluster::start(3, AUTO);
+    let strategies = ["raft", "primary-replica", "multi-primary", "leaderless"];
+    for name in strategies {
+        cluster.client(0).call_until_ok(&format!("KEYSPACE CREATE {name}: STRATEGY {name}"));
+        cluster.client(0).call_until_ok(&format!("SET {name}:k v"));
+    }
+    let before = id(&cluster, 2);
+    cluster.nodes[2].kill();
+    flip(&files(&cluster, 2, "wal-")[0], 20);
+    cluster.nodes[2].start(StartMode::Normal);
+    cluster.wait_until_serving(2);
+    assert_ne!(id(&cluster, 2), before);
+    for name in strategies {
+        eventually("the value", || cluster.client(2).call(&format!("GET {name}:k")) == bulk("v"));
+    }
+}
+
+#[test]
 fn auto_rebuilds_a_node_with_a_damaged_small_file() {
     let mut cluster = Cluster::start(3, AUTO);
     write(&cluster, "saved");

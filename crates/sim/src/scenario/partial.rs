@@ -30,7 +30,7 @@ consort_core::enum_with_all! {
         Starved,
         /// The worker is blocked.
         Stuck,
-        /// `maxmemory` is a limit that the user chose, so only reads and deletes must continue.
+        /// The node is above `maxmemory`, while the others use half of it.
         MemoryFull,
         /// No node is better than another, so no leader may change.
         AllDisksSlow,
@@ -82,6 +82,10 @@ impl Scenario {
         scenario.faults =
             Vec::from_iter(idle.then(|| planned(Fault::Rest, at - 3 * SECOND, 3 * SECOND, random)));
         scenario.breaks_until = at + 22 * SECOND;
+        if random.chance(250) {
+            let times = (at..scenario.breaks_until).step_by(4 * SECOND as usize);
+            scenario.faults.extend(times.map(|at| planned(Fault::Rot, at, 0, random)));
+        }
         Scenario { partial: Some(Partial { at, faults, idle }), ..scenario }
     }
 

@@ -50,8 +50,8 @@ impl World {
             .flat_map(|node| (0..self.scenario.partitions).map(move |partition| (node, partition)))
         {
             let key = self.key_in(PartitionId(partition), "available");
-            let write = if self.scenario.memory { format!("del {key}") } else { format!("incr {key}") };
-            for text in [write, format!("get {key}")] {
+
+            for text in [format!("incr {key}"), format!("get {key}")] {
                 let words = text.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
                 self.availability.probes.push(Probe {
                     node,
@@ -78,6 +78,7 @@ impl World {
             self.availability.probes.retain(|probe| !faulty.contains(&probe.node));
         }
         (0..self.availability.probes.len()).for_each(|index| self.send_probe(index));
+        self.check_full_nodes()?;
         self.check_served(&partial).and_then(|()| self.check_churn(&partial))
     }
 

@@ -4,8 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use consort_core::NodeId;
+use consort_core::{CATALOGUE, NodeId};
 use consort_replication::contract::Input;
+use consort_replication::model::fitness::Cause;
 use consort_replication::model::memory::{EVICTION_WAIT, MemoryUsage};
 
 use super::World;
@@ -14,6 +15,10 @@ use crate::clock::{MILLISECOND, TrueTime};
 use crate::oracle::Violation;
 
 const LIMIT_BYTES: u64 = 16 << 10;
+/// Under lasting faults the healthy nodes need room for the writes that they retain.
+const ROOMY_LIMIT_BYTES: u64 = 4 << 20;
+/// An unfit node hands over its leaderships within this time.
+const HANDOVER: TrueTime = 3000 * MILLISECOND;
 /// Far below the time after which a report expires, even if the node pauses in between.
 const MAX_REPORT_GAP: TrueTime = 300 * MILLISECOND;
 const SHORTEN_LOGS_EVERY: u64 = 17;
@@ -25,6 +30,8 @@ pub(super) struct Memory {
     /// By receiver, its generation and the full node: the first and last of a series of reports.
     reports: BTreeMap<(usize, u64, NodeId), (TrueTime, TrueTime)>,
     first_full_at: Option<TrueTime>,
+    /// Since when each node has been unfit for its memory, and how many entries it has applied.
+    unfit: BTreeMap<usize, (TrueTime, u64)>,
     ticks: u64,
 }
 
@@ -49,19 +56,24 @@ impl World {
             return;
         }
         self.memory.ticks += 1;
+        let is_lasting = self.scenario.partial.is_some();
+        let limit_bytes = if is_lasting { ROOMY_LIMIT_BYTES } else { LIMIT_BYTES };
         for node in 0..self.nodes.len() {
             let is_full = self.memory.faults.get(&node).is_some_and(|faults| *faults > 0);
             // In half of the runs the nodes stay near their limit, so that merged replicas drop their tables.
-            let is_near = self.scenario.chance.is_multiple_of(2) && self.at < self.scenario.breaks_until;
+            let is_near =
+                !is_lasting && self.scenario.chance.is_multiple_of(2) && self.at < self.scenario.breaks_until;
             let used_bytes =
-                if is_full { LIMIT_BYTES + 1 } else { LIMIT_BYTES / 20 * if is_near { 19 } else { 10 } };
+                if is_full { limit_bytes + 1 } else { limit_bytes / 20 * if is_near { 19 } else { 10 } };
+            if let Some(process) = &mut self.nodes[node].process {
+                process.shard.set_mostly_overhead(is_full && !is_near);
+            }
             let shard = self.nodes[node].process.as_ref().map(|process| &process.shard);
             let groups = self.operator.newest().groups.all_merged();
             let has_dropped =
                 groups.filter_map(|(id, _)| shard?.causal(id)).any(|causal| !causal.has_table());
             self.counters.add_many("memory.table_dropped", u64::from(has_dropped));
-            let (generation, usage) =
-                (self.nodes[node].generation, MemoryUsage { used_bytes, limit_bytes: LIMIT_BYTES });
+            let (generation, usage) = (self.nodes[node].generation, MemoryUsage { used_bytes, limit_bytes });
             self.enqueue(node, generation, Input::Memory(usage));
             self.on_memory_report(node, self.nodes[node].id, usage);
             if (self.memory.ticks + node as u64).is_multiple_of(SHORTEN_LOGS_EVERY)
@@ -78,6 +90,36 @@ impl World {
         if usage.is_full() && self.nodes[node].process.is_some() {
             self.memory.reports.insert(key, (series.map_or(at, |(first, _)| first), at));
         }
+    }
+
+    /// A full node for which no write is refused must not receive those writes.
+    pub(super) fn check_full_nodes(&mut self) -> Result<(), Violation> {
+        for &index in self.memory.faults.keys() {
+            let node = &self.nodes[index];
+            let shard = node.process.as_ref().map(|process| &process.shard);
+            let Some(shard) = shard.filter(|shard| {
+                shard.unfit(node.now(self.at).time).get(&node.id) == Some(&Cause::MemoryFull)
+            }) else {
+                self.memory.unfit.remove(&index);
+                continue;
+            };
+            let is_ordered = |group| group != CATALOGUE && shard.causal(group).is_none();
+            let entries = shard
+                .status()
+                .iter()
+                .filter(|status| is_ordered(status.partition))
+                .map(|status| status.applied)
+                .sum();
+            let (since, before) = self.memory.unfit.entry(index).or_insert((self.at, entries));
+            self.counters.add("check.full_node_paused");
+            if std::mem::replace(before, entries) < entries && self.at > *since + HANDOVER {
+                return Err(Violation::new(
+                    "memory",
+                    format!("node {} keeps growing although it is full", node.id.0),
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Checks an `OOM` reply. Only the first shortage is judged, because lost reports and pauses can make a

@@ -41,6 +41,10 @@ fn assert_detected_in(focus: Option<Focus>, sabotage: Sabotage, seeds: u64, orac
     let Some((seed, violation)) = alarm else { panic!("{sabotage:?} was not detected") };
     println!("{sabotage:?} was detected in seed {seed}: {violation}");
     assert!(oracles.contains(&violation.oracle), "violation from an unexpected oracle: {violation}");
+    let planted = scenario(seed, focus, sabotage);
+    let sound =
+        Scenario { syncs_lie: false, planted: None, planted_merged: None, planted_session: None, ..planted };
+    assert_eq!(consort_sim::run(&sound, false).violation, None, "seed {seed} fails without {sabotage:?}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Whole simulations: a few seeds pass, cover every counter and are deterministic.
 
-use consort_sim::{Counters, Focus, Scenario};
+use consort_sim::{Counters, Focus, LastingFault, Scenario};
 
 /// Seeds that every change has to pass before `cargo xtask sim` runs many more.
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=24;
@@ -23,6 +23,18 @@ fn seeds_pass_and_cover_every_counter() {
     let rare = ["raft.snapshot_resumed"];
     let missing: Vec<_> = counters.missing().into_iter().filter(|name| !rare.contains(name)).collect();
     assert!(missing.is_empty(), "never happened: {missing:?}");
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn every_lasting_fault_is_survived() {
+    for fault in LastingFault::ALL {
+        let mut scenarios = (100..1000).map(|seed| (seed, Scenario::from_seed_focused(seed, Focus::Partial)));
+        let has_fault =
+            |scenario: &Scenario| scenario.partial.iter().any(|partial| partial.faults.contains(&fault));
+        let (seed, scenario) = scenarios.find(|(_, scenario)| has_fault(scenario)).expect("it is drawn");
+        assert_eq!(consort_sim::run(&scenario, false).violation, None, "{fault:?}, seed {seed}");
+    }
 }
 
 #[test]

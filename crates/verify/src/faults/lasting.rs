@@ -20,8 +20,8 @@ use crate::plan::Fault;
 use crate::prediction::{PredictedOutcome, SETTLE_ROUND_TRIPS};
 use crate::record::slot_of;
 
-/// How long the cluster may take to get over the previous fault.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the cluster may take to get over the previous fault, the hold-down of a flapping node included.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(23);
 /// A cluster that needs longer for a round of probes without any fault is overloaded.
 const BASELINE: Duration = Duration::from_millis(1_500);
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(2);
@@ -193,6 +193,12 @@ impl FaultInjector<'_> {
             (Lasting::StalledClient, Some(cluster)) => {
                 return stop_reading(&cluster.nodes[node].client, tags, end).await;
             }
+            (Lasting::FullMemory, Some(cluster)) => {
+                let address = &cluster.nodes[node].client;
+                let filled = send_admin(address, &["CONSORT", "FAULT", "MEMORY", "FULL"]).await;
+                sleep_until(end.into()).await;
+                return send_admin(address, &["CONSORT", "FAULT", "HEAL"]).await.and(filled).map(drop);
+            }
             (Lasting::Rot, _) => return self.damage_snapshots([node, other], end).await,
             (Lasting::Flapping, _) => &FLAPS_MS[..],
             (Lasting::Starved, _) => &STARVED_MS,
@@ -242,7 +248,7 @@ impl FaultInjector<'_> {
                 Some(cluster) => cluster.nodes[node].resume().await,
                 None => {}
             },
-            Lasting::StalledClient | Lasting::Rot => {}
+            Lasting::StalledClient | Lasting::Rot | Lasting::FullMemory => {}
         }
     }
 }

@@ -216,7 +216,7 @@ impl Shard {
         let others = self.limits.recent(now).filter(|(node, _)| *node != self.options.node);
         let nodes = others
             .map(|(node, heard)| (node, heard.memory))
-            .chain([(self.options.node, self.outbox.memory.own)]);
+            .chain([(self.options.node, self.memory_for_eviction())]);
         let holds_keys = |node: NodeId| self.placement.partitions.iter().any(|placed| placed.includes(node));
         let limited = nodes.filter(|(node, memory)| memory.limit_bytes > 0 && holds_keys(*node));
         let left = |memory: MemoryUsage| {
@@ -262,10 +262,9 @@ impl Shard {
             return;
         }
         let mut has_work = !self.measure_usage(SCAN_STEP_KEYS, now);
-        let limits = &mut self.limits;
+        let (memory, limits) = (self.memory_for_eviction(), &mut self.limits);
         let (mut is_urgent, mut has_changed) = (limits.is_report_due, limits.wants_reports);
-        has_changed |=
-            limits.reported_memory != self.outbox.memory.own && limits.budgets.contains_key(&b""[..]);
+        has_changed |= limits.reported_memory != memory && limits.budgets.contains_key(&b""[..]);
         for (prefix, budget) in &limits.budgets {
             if let Some(bytes) = budget.headroom(now.time) {
                 self.outbox.headroom.set(prefix, bytes);
@@ -288,7 +287,7 @@ impl Shard {
     }
 
     fn send_report(&mut self, now: Time) {
-        let (limits, memory) = (&mut self.limits, self.outbox.memory.own);
+        let (memory, limits) = (self.memory_for_eviction(), &mut self.limits);
         let mut shares = Vec::new();
         for (prefix, budget) in &mut limits.budgets {
             for (partition, group) in budget.groups.iter_mut().filter(|(_, group)| group.led_since.is_some())
