@@ -208,6 +208,7 @@ impl Raft {
             !appointed.suspended
                 && appointed.removing.is_empty()
                 && configuration.in_sync.len() == configuration.replicas.len()
+                && configuration.replicas.iter().all(|node| configuration.in_sync.contains(node))
                 && configuration.witnesses.is_empty()
                 && configuration.dismissed.is_empty()
                 && configuration.settling.is_empty()
