@@ -86,7 +86,7 @@ impl Memory {
         (u128::from(bytes) * u128::from(excess)).checked_div(u128::from(total)).unwrap_or(0) as u64
     }
 
-    /// Records the size of a worker's tables, and returns whether memory is short for another reason than data.
+    /// Records the size of a worker's tables. Returns whether memory is short, but not because of data.
     pub fn record_data(&self, worker: usize, bytes: u64) -> bool {
         self.data_bytes[worker].set(bytes);
         self.data_bytes.iter().map(Counter::get).sum::<u64>() < self.scarce_bytes.get() / 2

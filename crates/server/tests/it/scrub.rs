@@ -207,9 +207,9 @@ fn auto_rebuilds_a_damaged_node_only_while_enough_copies_exist() {
 #[test]
 fn auto_rebuilds_a_node_with_a_damaged_log_in_every_strategy() {
     let mut cluster = Cluster::start(3, AUTO);
-    let strategies = ["raft", "primary-replica", "multi-primary", "leaderless"];
-    for name in strategies {
-        cluster.client(0).call_until_ok(&format!("KEYSPACE CREATE {name}: STRATEGY {name}"));
+    let strategies = ["raft", "primary-replica ACK sync", "multi-primary", "leaderless"];
+    for (name, strategy) in strategies.iter().enumerate() {
+        cluster.client(0).call_until_ok(&format!("KEYSPACE CREATE {name}: STRATEGY {strategy}"));
         cluster.client(0).call_until_ok(&format!("SET {name}:k v"));
     }
     let before = id(&cluster, 2);
@@ -218,7 +218,7 @@ fn auto_rebuilds_a_node_with_a_damaged_log_in_every_strategy() {
     cluster.nodes[2].start(StartMode::Normal);
     cluster.wait_until_serving(2);
     assert_ne!(id(&cluster, 2), before);
-    for name in strategies {
+    for name in 0..strategies.len() {
         eventually("the value", || cluster.client(2).call(&format!("GET {name}:k")) == bulk("v"));
     }
 }

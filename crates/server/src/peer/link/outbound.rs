@@ -75,7 +75,7 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
         };
         *link.checking.lock() = None;
         let Some(checked) = checked else {
-            tracing::info!(peer = link.name, ?route, "abandoned an attempt to connect");
+            tracing::info!(peer = link.name, "abandoned an attempt to connect");
             is_rerouted = true;
             continue;
         };
