@@ -8,9 +8,12 @@ use consort_check::expiry::{ExpiringInput, Tolerance};
 use consort_check::model::RegisterOutput;
 
 use crate::faults::FaultRecord;
+use crate::lasting::Lasting;
 
 /// How long nodes take to use the current time again, once their clocks have caught up with it.
 const CLOCK_RECOVERY_US: u64 = 1_000_000;
+/// How long a node takes to notice that its disk has space again.
+const DISK_RECOVERY_US: u64 = 2_000_000;
 /// How long before and after a refused write the primary may have refused unobserved. Every client may be
 /// waiting this long for another node.
 const UNOBSERVED_US: u64 = 5_000_000;
@@ -60,9 +63,16 @@ fn key_tolerance(
     // Accumulated drift persists.
     let drifted: u64 =
         faults.iter().filter(|fault| fault.from <= last_read).map(|fault| fault.drifted_us).sum();
+    let refuses_until = |at: u64| {
+        let full =
+            faults.iter().filter(|fault| ["disk full", Lasting::FullDisk.kind()].contains(&&*fault.kind));
+        let spans =
+            full.map(|fault| fault.from..fault.to + DISK_RECOVERY_US).filter(|span| span.contains(&at));
+        spans.map(|span| span.end).max().unwrap_or(u64::MAX).min(at + UNOBSERVED_US)
+    };
     let undeletable = refused_at
         .iter()
-        .map(|at| (at.saturating_sub(UNOBSERVED_US), at + UNOBSERVED_US))
+        .map(|at| (at.saturating_sub(UNOBSERVED_US), refuses_until(*at)))
         .filter(|&(from, until)| overlaps(from, until))
         .map(|(_, until)| until.saturating_sub(ends_at))
         .max()
@@ -114,14 +124,22 @@ mod tests {
     }
 
     #[test]
-    fn full_disk_alone_does_not_excuse_late_expiry() {
-        for kind in ["disk full", crate::lasting::Lasting::FullDisk.kind()] {
+    fn full_disk_excuses_late_expiry_only_while_it_refuses_writes() {
+        for kind in ["disk full", Lasting::FullDisk.kind()] {
             let full = FaultRecord {
                 from: 10 * SECOND,
                 to: 20 * SECOND,
                 kind: kind.into(),
                 ..FaultRecord::default()
             };
+            let refused = key_tolerance(
+                12 * SECOND,
+                13 * SECOND,
+                30 * SECOND,
+                std::slice::from_ref(&full),
+                &[19 * SECOND],
+            );
+            assert_eq!(refused.late, 9 * SECOND);
             assert_eq!(leeway(12, &[full]), (0, 0));
         }
     }
