@@ -263,7 +263,7 @@ impl Report {
             }
             if node.status.as_ref().is_some_and(|status| status.counter("memory_full") != 0) {
                 alarms.push(format!(
-                    "node {name}: memory is full (maxmemory); writes that grow data are refused"
+                    "node {name}: memory is full (maxmemory); writes that grow data are refused unless it is unfit (memory-full)"
                 ));
             }
         }

@@ -140,7 +140,8 @@ pub(super) const NODE: &[Field] = &[
     Field {
         path: "maxmemory",
         about: "The memory above which writes that grow data are refused with OOM, in every partition and \
-             keyspace that has a replica on this node. It covers data and logs, but not clients. A percentage \
+             keyspace that has a replica on this node, unless the node is unfit (memory-full). \
+             It covers data and logs, but not clients. A percentage \
              is a share of the machine's memory, or of the cgroup limit, RLIMIT_AS or RLIMIT_DATA if lower. A \
              restart or a catch-up can need 1.6 times the limit. 0 means no limit.",
         accepts: Accepts::Size("a size such as 4GiB, a percentage from 1% to 100%, or 0"),
