@@ -290,7 +290,7 @@ fn messages() -> Vec<Message> {
         Message::Raft { partition, message: append },
         Message::Raft { partition, message: vote },
         Message::Many(vec![(partition, heartbeat.clone()), (PartitionId(4), heartbeat)]),
-        Message::NodeHeartbeat { stalled_ms: 300, wall_ms: 5000 },
+        Message::NodeHeartbeat { stalled_ms: 300, wall_ms: 5000, is_unheard: false },
         Message::Forward {
             partition,
             receiver_incarnation: 77,

@@ -129,6 +129,12 @@ impl Membership {
 }
 
 impl Replica {
+    /// The version of the replica set that a stored replica last knew.
+    pub fn stored_version(recovered: &Recovered) -> Option<u64> {
+        let [STATE_VERSION, rest @ ..] = &recovered.state.as_ref()?[..] else { return None };
+        Some(u64::from_le_bytes(*rest.get(8..)?.first_chunk()?))
+    }
+
     /// Returns true if a replica set that lacks this replica proves that it was removed. A restarted node may
     /// briefly see only an old catalogue from before the replica was added.
     pub fn is_removed_from(&self, replica_set: &ReplicaSet) -> bool {

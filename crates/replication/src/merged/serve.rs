@@ -36,8 +36,6 @@ use crate::model::replica_set::Level;
 use crate::model::request::{Admin, Call, Reply, RequestOptions};
 use crate::model::version::Version;
 
-/// How long a reply that names a position waits for durability.
-const POSITION_TIMEOUT: Duration = Duration::from_secs(10);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// A forwarding node gives up at the request's deadline without knowing the cause, so it is sent the error
 /// this much earlier.
@@ -153,8 +151,14 @@ impl PendingReplies {
         self.next_sweep.get_or_insert(now.time + SWEEP_INTERVAL);
     }
 
-    pub fn answer_when_durable(&mut self, index: u64, requester: Requester, reply: Value, now: Now) {
-        let deadline = now.time + POSITION_TIMEOUT;
+    pub fn answer_when_durable(
+        &mut self,
+        index: u64,
+        requester: Requester,
+        deadline: Time,
+        reply: Value,
+        now: Now,
+    ) {
         self.wait(index, Waiting { requester, reply: reply.into(), deadline, written: None }, now);
     }
 
@@ -240,7 +244,7 @@ impl Replica {
             Call::Command { .. } | Call::Transaction { .. } => self.write(work, now, outbox),
             Call::Admin(admin) => {
                 let admin = admin.clone();
-                self.admin(work.requester, &admin, now, outbox);
+                self.admin(work.requester, work.deadline, &admin, now, outbox);
             }
         }
     }
@@ -299,7 +303,7 @@ impl Replica {
         self.replies.next_sweep = Some(now.time);
     }
 
-    fn admin(&mut self, requester: Requester, admin: &Admin, now: Now, outbox: &mut Outbox) {
+    fn admin(&mut self, requester: Requester, deadline: Time, admin: &Admin, now: Now, outbox: &mut Outbox) {
         let reply = match admin {
             Admin::Wait { .. } => unreachable!("WAIT is handled with its session position"),
             Admin::Await { .. } => Reply::Refused(Refusal::generic(
@@ -312,12 +316,16 @@ impl Replica {
                 let mut vector = BytesMut::new();
                 causal.vector().encode(&mut vector);
                 let reply = Value::Bulk(vector.freeze());
-                return self.replies.answer_when_durable(causal.last_index(), requester, reply, now);
+                return self.replies.answer_when_durable(
+                    causal.last_index(),
+                    requester,
+                    deadline,
+                    reply,
+                    now,
+                );
             }
-            Admin::Move(request) => {
-                return self.on_move(requester, now.time + POSITION_TIMEOUT, (**request).clone());
-            }
-            Admin::Tap(request) => return self.on_tap(requester, request, now, outbox),
+            Admin::Move(request) => return self.on_move(requester, deadline, (**request).clone()),
+            Admin::Tap(request) => return self.on_tap(requester, deadline, request, now, outbox),
             Admin::Transfer { .. } => Reply::Refused(Refusal::generic(
                 "a multi-primary or leaderless keyspace has no leadership to transfer",
             )),

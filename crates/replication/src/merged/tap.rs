@@ -52,6 +52,7 @@ pub(super) struct Tap {
 #[derive(Debug)]
 struct PendingMark {
     requester: Requester,
+    deadline: Time,
     began: Now,
     keyspace_count: u16,
     round: u64,
@@ -105,6 +106,7 @@ impl Replica {
     pub(super) fn on_tap(
         &mut self,
         requester: Requester,
+        deadline: Time,
         request: &TapRequest,
         now: Now,
         outbox: &mut Outbox,
@@ -124,6 +126,7 @@ impl Replica {
                     let held = BTreeMap::new();
                     return tap.marks.push(PendingMark {
                         requester,
+                        deadline,
                         began: now,
                         keyspace_count,
                         round,
@@ -226,7 +229,13 @@ impl Replica {
                 missing,
             };
             let reply = TapReply::Mark(mark).to_value();
-            self.replies.answer_when_durable(causal.last_index(), pending.requester, reply, now);
+            self.replies.answer_when_durable(
+                causal.last_index(),
+                pending.requester,
+                pending.deadline,
+                reply,
+                now,
+            );
         }
         let budget = self.options.snapshot_log_bytes.max(MIN_BUDGET_BYTES) as usize;
         if causal.table().recorded_bytes() > Some(budget / 16) {

@@ -1,5 +1,6 @@
 //! An ordered replica's part in a [forced recovery](crate::recovery).
 
+use bytes::Bytes;
 use consort_core::{EntryKind, NodeId, Now};
 use consort_raft::{ForcedEntry, Membership};
 
@@ -13,13 +14,11 @@ const NOBODY: NodeId = NodeId(0);
 impl Replica {
     pub fn survey(&self) -> LogSurvey {
         let raft = &self.raft;
-        let unapplied =
-            (self.state.applied() + 1..=raft.last_index()).filter_map(|index| raft.entry_at(index));
-        let unapplied = unapplied.filter(|entry| entry.kind == EntryKind::Normal);
-        let logged_splits = unapplied.filter_map(|entry| match Payload::split_record_in(&entry.payload)? {
-            SplitRecord::Split { child, first_slot, .. } => Some((child, first_slot)),
-            SplitRecord::Settled { .. } => None,
-        });
+        let logged_splits =
+            self.unapplied().filter_map(|payload| match Payload::split_record_in(&payload)? {
+                SplitRecord::Split { child, first_slot, .. } => Some((child, first_slot)),
+                SplitRecord::Settled { .. } => None,
+            });
         LogSurvey {
             term: raft.term(),
             last_index: raft.last_index(),
@@ -37,6 +36,17 @@ impl Replica {
             partition_count: self.state.split().partition_count,
             logged_splits: logged_splits.collect(),
         }
+    }
+
+    /// The seal that this replica has once a recovery commits its whole log.
+    pub fn logged_seal(&self) -> u16 {
+        self.unapplied().filter_map(|payload| Payload::decode(payload)?.seal).fold(self.seal(), u16::max)
+    }
+
+    fn unapplied(&self) -> impl Iterator<Item = Bytes> {
+        let entries =
+            (self.state.applied() + 1..=self.raft.last_index()).filter_map(|index| self.raft.entry_at(index));
+        entries.filter(|entry| entry.kind == EntryKind::Normal).map(|entry| entry.payload.clone())
     }
 
     pub fn forget_removal(&mut self, now: Now) {

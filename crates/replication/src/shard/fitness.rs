@@ -83,7 +83,9 @@ impl Shard {
     fn report_condition(&mut self, now: Time) {
         let (me, shard) = (self.options.node, self.options.shard_index);
         let mut condition = self.fitness.meter.condition(now);
-        if self.peers.is_isolated(self.peers_for_majority(), now) {
+        // Peers cannot see that a node hears nothing, so it must extend its own hold-down after a short gap.
+        let is_held_down = !self.outbox.fitness.is_stable(me, Duration::MAX, now);
+        if self.peers.is_isolated(self.peers_for_majority(), is_held_down, now) {
             condition = Condition::stopped(Cause::Isolated);
         } else if self.disk_full {
             condition = Condition::stopped(Cause::DiskFull);

@@ -59,10 +59,10 @@ impl Shard {
             }
     }
 
-    /// The highest seal of any replica.
+    /// The highest seal that any replica has applied or logged.
     pub(super) fn highest_seal(&self) -> u16 {
         let merged = self.replicas.all_merged().map(|(_, replica)| replica.seal());
-        self.replicas.all_ordered().map(|(_, replica)| replica.seal()).chain(merged).max().unwrap_or(0)
+        self.replicas.all_ordered().map(|(_, replica)| replica.logged_seal()).chain(merged).max().unwrap_or(0)
     }
 
     /// Lists the writes that a forced move has left behind. Runs before their replicas are dropped.

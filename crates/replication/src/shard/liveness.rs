@@ -22,6 +22,7 @@ use super::arrivals::{Arrival, Arrivals};
 use crate::contract::outbox::Outbox;
 use crate::contract::watchdog::BusyPeriod;
 use crate::contract::wire::Message;
+use crate::model::version::Version;
 
 /// Peers that are not near get one heartbeat in this many.
 const FAR_INTERVAL_FACTOR: u32 = 8;
@@ -80,6 +81,8 @@ struct Peer {
     /// Its wall clock in its latest heartbeat, and when that arrived.
     clock: Option<Now>,
     suspected: bool,
+    /// Its latest heartbeat says that it hears nothing from this node.
+    is_deaf_to_us: bool,
     /// The additional silence that its distance excuses.
     allowance: Duration,
     /// Until this time its latest notice of being busy counts.
@@ -225,16 +228,17 @@ impl Peers {
         self.is_alive(node, now) && self.peers.get(&node).is_some_and(|peer| now >= peer.busy_until)
     }
 
-    /// Whether fewer than `needed` peers are heard.
-    pub fn is_isolated(&self, needed: usize, now: Time) -> bool {
+    /// Whether fewer than `needed` peers are heard. With `is_strict`, an overdue peer is not.
+    pub fn is_isolated(&self, needed: usize, is_strict: bool, now: Time) -> bool {
         // The long timeout of the peers that are not near would hide that this node has become deaf.
         let far_interval = self.heartbeat_interval * (FAR_INTERVAL_FACTOR + 1);
-        let is_heard = |peer: &&Peer| {
+        let is_heard = |(node, peer): &(&NodeId, &Peer)| {
             !peer.removed
                 && !self.is_silent(peer, now)
+                && !(is_strict && self.is_overdue(**node, now))
                 && (peer.near || now.since(peer.heard_at) < far_interval + peer.allowance)
         };
-        self.peers.values().filter(is_heard).take(needed).count() < needed
+        self.peers.iter().filter(is_heard).take(needed).count() < needed
     }
 
     /// Whether `needed` peers were heard just now, and have been for long enough that others could have
@@ -294,7 +298,12 @@ impl Peers {
 
     /// Sends heartbeats when due, and returns the suspected nodes. They are returned every time, because a
     /// partition may quiesce after its leader has died.
-    pub fn wake(&mut self, Now { time: now, wall_ms }: Now, outbox: &mut Outbox) -> Vec<NodeId> {
+    pub fn wake(
+        &mut self,
+        Now { time: now, wall_ms }: Now,
+        version: Version,
+        outbox: &mut Outbox,
+    ) -> Vec<NodeId> {
         let Some(late) = self.lateness(now) else { return Vec::new() };
         if late >= self.dead_after / STALL_THRESHOLD_DIVISOR {
             self.stall.record(late, now);
@@ -306,7 +315,8 @@ impl Peers {
         self.rounds = self.rounds.wrapping_add(1);
         let members = || self.peers.iter().filter(|(_, peer)| !peer.removed);
         for node in self.heartbeat_recipients() {
-            outbox.send(node, Message::NodeHeartbeat { stalled_ms, wall_ms });
+            let is_unheard = version >= Version::V3 && self.is_silent(&self.peers[&node], now);
+            outbox.send(node, Message::NodeHeartbeat { stalled_ms, wall_ms, is_unheard });
         }
         let suspected = |peer: &Peer| peer.suspected || self.is_silent(peer, now);
         let silent: Vec<NodeId> =
@@ -330,6 +340,17 @@ impl Peers {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.stall.record(Duration::from_millis(u64::from(stalled_ms)), now);
         }
+    }
+
+    pub fn record_unheard(&mut self, node: NodeId, is_unheard: bool) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.is_deaf_to_us = is_unheard;
+        }
+    }
+
+    /// Whether `node` is alive but hears nothing from this one.
+    pub fn is_deaf_to_us(&self, node: NodeId, now: Time) -> bool {
+        self.is_alive(node, now) && self.peers.get(&node).is_some_and(|peer| peer.is_deaf_to_us)
     }
 
     pub fn record_clock(&mut self, node: NodeId, wall_ms: u64, now: Time) {
@@ -396,7 +417,7 @@ mod tests {
         assert_eq!(peers.on_forward(node, 7, 0x200), Arrival::InOrder);
         peers.replace(&BTreeSet::from([NodeId(3)]), &BTreeSet::from([NodeId(3)]), Time(2));
         let mut outbox = Outbox::default();
-        peers.wake(at(Time(3)), &mut outbox);
+        peers.wake(at(Time(3)), Version::V3, &mut outbox);
         assert_eq!(outbox.outputs.len(), 1, "nothing is sent to a removed node");
         peers.on_message(node, 7, Time(4));
         assert_eq!(peers.on_forward(node, 7, 0x200), Arrival::Repeated);
@@ -417,7 +438,7 @@ mod tests {
         let mut suspected_at: BTreeMap<NodeId, Time> = BTreeMap::new();
         for _ in 0..48 {
             let mut outbox = Outbox::default();
-            for node in peers.wake(at(now), &mut outbox) {
+            for node in peers.wake(at(now), Version::V3, &mut outbox) {
                 suspected_at.entry(node).or_insert(now);
             }
             for output in outbox.outputs {
@@ -442,12 +463,12 @@ mod tests {
         for peers in [&mut late, &mut other] {
             peers.add([node].into_iter(), Time(0));
         }
-        late.wake(at(Time(0)), &mut Outbox::default());
+        late.wake(at(Time(0)), Version::V3, &mut Outbox::default());
         let mut now = Time(0) + Duration::from_millis(100) + second;
         let mut outbox = Outbox::default();
         late.on_message(node, 7, Time(1));
         assert!(
-            late.wake(at(now), &mut outbox).is_empty(),
+            late.wake(at(now), Version::V3, &mut outbox).is_empty(),
             "its own stall does not count as the peer's silence"
         );
         let [crate::contract::Output::Send { message: Message::NodeHeartbeat { stalled_ms, .. }, .. }] =

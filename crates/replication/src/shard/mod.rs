@@ -243,7 +243,8 @@ impl Shard {
                     self.with_ordered(partition, |replica, _| replica.step(from, message, now));
                 }
             }
-            Message::NodeHeartbeat { stalled_ms, wall_ms } => {
+            Message::NodeHeartbeat { stalled_ms, wall_ms, is_unheard } => {
+                self.peers.record_unheard(from, is_unheard);
                 self.peers.record_stall(from, stalled_ms, now.time);
                 self.peers.record_clock(from, wall_ms, now.time);
                 self.compare_clocks();
@@ -348,8 +349,8 @@ impl Shard {
         }
         if is_first || has_restarted {
             // A starting node serves no keys until it has compared clocks.
-            self.outbox
-                .send(from, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: self.clocks.local().wall_ms });
+            let wall_ms = self.clocks.local().wall_ms;
+            self.outbox.send(from, Message::NodeHeartbeat { stalled_ms: 0, wall_ms, is_unheard: false });
         }
     }
 
@@ -406,7 +407,7 @@ impl Shard {
                 }
             }
         }
-        let silent = self.peers.wake(self.clocks.local(), &mut self.outbox);
+        let silent = self.peers.wake(self.clocks.local(), self.placement.version, &mut self.outbox);
         if let Some(grace_period) = self.peers.update_grace_period(now.time) {
             self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.set_grace_period(grace_period));
         }

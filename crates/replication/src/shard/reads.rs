@@ -1,7 +1,7 @@
 //! Routing of weak reads: checks that the keyspace supports the requested level, picks a replica when there
 //! is none here, and reports session positions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time};
@@ -61,6 +61,11 @@ impl Shard {
         let others = self.placement.members.iter().filter(|node| **node != self.options.node);
         let silent = others.filter(|node| !self.peers.is_alive(**node, now));
         silent.map(|node| (*node, self.peers.silent_for(*node, now))).collect()
+    }
+
+    /// The members that this node hears, but that do not hear it.
+    pub fn unheard_by(&self, now: Time) -> BTreeSet<NodeId> {
+        self.placement.members.iter().copied().filter(|node| self.peers.is_deaf_to_us(*node, now)).collect()
     }
 
     /// The members that may be up. This includes ones that became known too recently to have sent anything.

@@ -47,4 +47,8 @@ impl LocalReplicas for ClusterState {
     fn statuses(&self) -> &[Option<PartitionStatus>] {
         &self.partitions
     }
+
+    fn is_unheard_by(&self, peer: NodeId) -> bool {
+        self.unheard_by.contains(&peer)
+    }
 }

@@ -2,6 +2,7 @@
 //! connection and end if the client disconnects.
 
 use std::cell::Cell;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -48,34 +49,37 @@ async fn count_copies(
     progress: &Cell<i64>,
 ) -> i64 {
     let started_ms = node.now_ms();
+    // A query counts the copies of all the group's writes so far, so a later one may find fewer.
+    let mut most = vec![0; groups.len()];
     loop {
-        // The groups are queried in sequence and share the round's time.
-        let round_started_ms = node.now_ms();
-        let mut min_copies = i64::MAX;
-        // Writes to a dropped keyspace need no copies.
-        for (target, position) in groups.iter().filter(|(target, _)| node.placement().has(target.group)) {
-            let (now, step) = (node.now_ms(), WAIT_STEP_MS);
-            let remaining_ms = match request.timeout_ms {
-                0 => step.saturating_sub(now - round_started_ms),
-                timeout => (timeout as u64)
-                    .saturating_sub(now - started_ms)
-                    .min(step.saturating_sub(now - round_started_ms)),
-            };
+        let remaining_ms = match request.timeout_ms {
+            0 => WAIT_STEP_MS,
+            timeout => (timeout as u64).saturating_sub(node.now_ms() - started_ms).min(WAIT_STEP_MS),
+        };
+        let queries = groups.iter().zip(&most).map(|((target, position), &known)| async move {
+            // Writes to a dropped keyspace need no copies.
+            if !node.placement().has(target.group) {
+                return i64::MAX;
+            }
+            if known > 0 && known >= request.copies {
+                return known;
+            }
             let copies = request.copies.min(i64::from(u32::MAX)) as u32;
             let (term, milliseconds, durably) = (target.term, remaining_ms as u32, request.durable);
             let call = Call::Admin(Admin::Wait { term, copies, milliseconds, durably });
             let options = RequestOptions { position: position.clone(), ..RequestOptions::default() }.boxed();
-            let route = (target.group, node.routed());
-            let count = match node.request(route, call, options).await {
-                Reply::Done(Value::Integer(TERM_CHANGED)) => {
-                    groups.iter().for_each(|(target, _)| target.mark_reported());
-                    return 0;
-                }
-                Reply::Done(Value::Integer(count)) => count,
-                _ => 0,
-            };
-            min_copies = min_copies.min(count);
+            match node.request((target.group, node.routed()), call, options).await {
+                Reply::Done(Value::Integer(TERM_CHANGED)) => TERM_CHANGED,
+                Reply::Done(Value::Integer(count)) => count.max(known),
+                _ => known,
+            }
+        });
+        most = join_all(queries).await;
+        if most.contains(&TERM_CHANGED) {
+            groups.iter().for_each(|(target, _)| target.mark_reported());
+            return 0;
         }
+        let min_copies = most.iter().copied().min().unwrap_or(i64::MAX);
         progress.set(min_copies);
         if min_copies >= request.copies {
             groups.iter().for_each(|(target, _)| target.mark_reported());
@@ -86,6 +90,20 @@ async fn count_copies(
         }
         node.sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// Polls every unfinished future at each wake-up, so it works with hosts that have no wakers.
+async fn join_all<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
+    let mut slots: Vec<_> = futures.map(|future| (Box::pin(future), Poll::Pending)).collect();
+    std::future::poll_fn(|cx| {
+        for (future, output) in slots.iter_mut().filter(|(_, output)| output.is_pending()) {
+            *output = future.as_mut().poll(cx);
+        }
+        if slots.iter().all(|(_, output)| output.is_ready()) { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    let ready = |(_, output)| if let Poll::Ready(output) = output { Some(output) } else { None };
+    slots.into_iter().filter_map(ready).collect()
 }
 
 async fn abandoned<N: Node>(node: &N, pipeline: &SharedPipeline<N::Sink>) {

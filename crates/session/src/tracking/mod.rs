@@ -10,7 +10,7 @@
 //! [recent changes](recent) instead.
 //!
 //! Keys whose changes the node cannot observe are invalidated within a second ([`Tracking::sweep`]): those in
-//! partitions without a local replica or a known leader, and in keyspaces with their own groups. All keys are
+//! partitions without a local replica or a leader that hears this node, and in keyspaces with their own groups. All keys are
 //! invalidated when the node may have missed a change ([`Tracking::on_event`]).
 //!
 //! As in Redis, keys are tracked by name: a write invalidates that name in every database.
@@ -124,6 +124,9 @@ pub trait LocalReplicas {
 
     /// By partition number; `None` where the node has no replica.
     fn statuses(&self) -> &[Option<PartitionStatus>];
+
+    /// Whether `peer` hears nothing from this node. As a leader it then sends only heartbeats.
+    fn is_unheard_by(&self, peer: NodeId) -> bool;
 }
 
 type Pushes<R> = Vec<Push<<R as Registry>::Client>>;
@@ -396,7 +399,7 @@ impl<R: Registry> Tracking<R> {
         let mut table = self.table();
         // Keys may have been read through other nodes before the leader's loss was noticed.
         let is_cut_off = |status: &PartitionStatus| {
-            status.leader.is_none()
+            status.leader.is_none_or(|leader| state.is_unheard_by(leader))
                 && status.membership().is_some_and(|members| members.contains(state.node()))
         };
         if state.statuses().iter().flatten().any(is_cut_off) {

@@ -1,14 +1,14 @@
 //! Drives the shipped [`Dispatch`] of each connection to a simulated process, and checks that every request
 //! is answered exactly once and in time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use consort_core::{Now, PartitionId, Time};
+use consort_core::{NodeId, Now, PartitionId, Time};
 use consort_replication::contract::options::Options;
 use consort_replication::contract::status::PartitionStatus;
 use consort_replication::model::consistency::SessionPosition;
@@ -204,7 +204,8 @@ impl Frontend {
         self.worker.bus.deliver(message);
     }
 
-    pub fn sweep_tracking(&self) {
+    pub fn sweep_tracking(&self, unheard_by: BTreeSet<NodeId>) {
+        self.worker.unheard_by.replace(unheard_by);
         self.worker.push(self.worker.tracking().sweep(&*self.worker.replicas()));
     }
 

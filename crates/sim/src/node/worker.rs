@@ -2,7 +2,7 @@
 //! [frontend](super::front) passes that on.
 
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,6 +38,7 @@ pub struct Worker {
     pub wake_at: Cell<Time>,
     pub placement: RefCell<Arc<Placement>>,
     pub statuses: RefCell<Arc<[Option<PartitionStatus>]>>,
+    pub unheard_by: RefCell<BTreeSet<NodeId>>,
     next_request: Cell<u64>,
     /// With their deadlines.
     pub pending: RefCell<BTreeMap<RequestId, (ReplyTo, Time)>>,
@@ -66,6 +67,7 @@ impl Worker {
             wake_at: Cell::new(Time::NEVER),
             placement: RefCell::new(placement),
             statuses: RefCell::default(),
+            unheard_by: RefCell::default(),
             next_request: Cell::new(0),
             pending: RefCell::default(),
             requests: RefCell::default(),
@@ -130,6 +132,7 @@ impl Node for Worker {
             node: self.id,
             placement: self.placement(),
             statuses: self.statuses.borrow().clone(),
+            unheard_by: self.unheard_by.borrow().clone(),
         })
     }
 
@@ -295,6 +298,7 @@ pub struct Replicas {
     node: NodeId,
     placement: Arc<Placement>,
     statuses: Arc<[Option<PartitionStatus>]>,
+    unheard_by: BTreeSet<NodeId>,
 }
 
 impl LocalReplicas for Replicas {
@@ -308,5 +312,9 @@ impl LocalReplicas for Replicas {
 
     fn statuses(&self) -> &[Option<PartitionStatus>] {
         &self.statuses
+    }
+
+    fn is_unheard_by(&self, peer: NodeId) -> bool {
+        self.unheard_by.contains(&peer)
     }
 }

@@ -194,7 +194,8 @@ impl World {
             {
                 process.frontend.on_statuses(&process.shard.status());
                 if is_full_second {
-                    process.frontend.sweep_tracking();
+                    let now = self.nodes[node].now(self.at).time;
+                    process.frontend.sweep_tracking(process.shard.unheard_by(now));
                 }
                 self.follow_frontend(node, Vec::new());
             }

@@ -87,6 +87,20 @@ fn regression_seeds_pass() {
         // A starting node mistook a fast clock for the correct one.
         (Focus::Clocks, 108),
         (Focus::Clocks, 209),
+        // The child of a split's child was opened empty, so the recovery dropped its keys.
+        (Focus::Recovery, 100_006_057),
+        // A recovery overlooked a seal that was logged but not applied.
+        (Focus::Returns, 110_004_756),
+        // A replica that was removed while its node was down stayed on disk.
+        (Focus::Scrub, 110_002_222),
+        // A backup's request to a full disk outlasted its deadline.
+        (Focus::Edits, 100_004_993),
+        // A follower that its leader did not hear sent no invalidations.
+        (Focus::Tracking, 100_003_245),
+        // Short periods of deafness did not extend a hold-down.
+        (Focus::Partial, 100_001_504),
+        // `WAITAOF` left no time for its last groups.
+        (Focus::Wait, 100_007_851),
     ];
     for (focus, seed) in failed {
         let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);

@@ -40,6 +40,8 @@ pub enum Message {
     NodeHeartbeat {
         stalled_ms: u32,
         wall_ms: u64,
+        /// The sender hears nothing from the receiver, which could not notice that by itself.
+        is_unheard: bool,
     },
     /// A client's request for a partition that the receiver leads.
     ///
@@ -187,6 +189,7 @@ mod tag {
     pub const CROSS_SLOT_USES: u8 = 31;
     pub const BUSY: u8 = 26;
     pub const FITNESS: u8 = 27;
+    pub const NODE_HEARTBEAT_UNHEARD: u8 = 28;
 }
 
 /// The transport adds the length prefix.
@@ -205,8 +208,8 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
                 raft::put_message(out, message);
             }
         }
-        Message::NodeHeartbeat { stalled_ms, wall_ms } => {
-            out.put_u8(tag::NODE_HEARTBEAT);
+        Message::NodeHeartbeat { stalled_ms, wall_ms, is_unheard } => {
+            out.put_u8(if *is_unheard { tag::NODE_HEARTBEAT_UNHEARD } else { tag::NODE_HEARTBEAT });
             put_number(out, u64::from(*stalled_ms));
             put_number(out, *wall_ms);
         }
@@ -345,9 +348,11 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
             }
             Message::Many(messages)
         }
-        tag::NODE_HEARTBEAT => {
-            Message::NodeHeartbeat { stalled_ms: reader.number_u32()?, wall_ms: reader.number()? }
-        }
+        kind @ (tag::NODE_HEARTBEAT | tag::NODE_HEARTBEAT_UNHEARD) => Message::NodeHeartbeat {
+            stalled_ms: reader.number_u32()?,
+            wall_ms: reader.number()?,
+            is_unheard: kind == tag::NODE_HEARTBEAT_UNHEARD,
+        },
         tag::FORWARD => Message::Forward {
             partition: reader.partition()?,
             receiver_incarnation: reader.word()?,

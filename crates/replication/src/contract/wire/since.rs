@@ -22,7 +22,7 @@ impl Message {
             Message::Forward { call, .. } => super::call::options_since(call),
             Message::Memory(_) | Message::CrossSlotUses(_) | Message::Busy { .. } => Version::V2,
             Message::Usage(_) | Message::KeysRead { .. } => Version::V2,
-            Message::Fitness { .. } => Version::V3,
+            Message::Fitness { .. } | Message::NodeHeartbeat { is_unheard: true, .. } => Version::V3,
             Message::Digest { version, .. } => *version,
             Message::NodeHeartbeat { .. }
             | Message::Forwarded { .. }

@@ -238,8 +238,9 @@ fn message() -> impl Strategy<Value = Message> {
             .prop_map(|(partition, message)| Message::Causal { partition, message: Box::new(message) }),
         (partition(), consensus()).prop_map(|(partition, message)| Message::Raft { partition, message }),
         prop::collection::vec((partition(), consensus()), 0..5).prop_map(Message::Many),
-        (any::<u32>(), number())
-            .prop_map(|(stalled_ms, wall_ms)| Message::NodeHeartbeat { stalled_ms, wall_ms }),
+        (any::<u32>(), number(), any::<bool>()).prop_map(|(stalled_ms, wall_ms, is_unheard)| {
+            Message::NodeHeartbeat { stalled_ms, wall_ms, is_unheard }
+        }),
         (partition(), any::<u64>(), number(), number(), any::<(u64, u32, u32)>(), payload()).prop_map(
             |(
                 partition,
@@ -436,7 +437,7 @@ fn fixtures() -> Vec<(Message, &'static str)> {
             })),
             "011801010203010163040506070a080900010b00000000000000",
         ),
-        (Message::NodeHeartbeat { stalled_ms: 300, wall_ms: 5 }, "0103ac0205"),
+        (Message::NodeHeartbeat { stalled_ms: 300, wall_ms: 5, is_unheard: false }, "0103ac0205"),
         (Message::Busy { elapsed_ms: 300 }, "011aac02"),
         (
             Message::Fitness {

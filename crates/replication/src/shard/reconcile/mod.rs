@@ -7,6 +7,7 @@
 //! that is durable its snapshots are deleted.
 
 mod raft_groups;
+mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -357,8 +358,10 @@ impl Shard {
             self.reconciler.dropped.keys().copied().filter(is_replica).collect();
         for partition in recovered {
             let dropped = partition.keyspace() <= placement.keyspaces_numbered && !placement.has(partition);
-            if dropped && !self.reconciler.is_dropping(partition) {
-                self.drop_group(partition);
+            match dropped {
+                _ if self.reconciler.is_dropping(partition) => {}
+                true => self.drop_group(partition),
+                false => self.drop_if_removed(partition, placement),
             }
         }
         for (&partition, group) in &placement.groups {
@@ -445,11 +448,15 @@ impl Shard {
         let (hard_state, newest_snapshot) = replica.drop_replica(&mut self.outbox);
         self.remove_replica(partition);
         self.group_commit.update_backlog(partition, None);
+        self.keep_only_vote(partition, hard_state, newest_snapshot);
+        self.outbox.event(Event::Dropped { partition });
+    }
+
+    fn keep_only_vote(&mut self, partition: PartitionId, hard_state: HardState, newest_snapshot: u64) {
         let state = Some(hard_state.encode());
         let kept = Recovered { state, newest_snapshot, ..Recovered::empty(partition) };
         self.reconciler.dropped.insert(partition, kept);
         self.reconciler.dropping.insert(partition, 0);
-        self.outbox.event(Event::Dropped { partition });
     }
 
     /// Deletes a merged replica or hint store with all its state. It is not reopened until that is durable.

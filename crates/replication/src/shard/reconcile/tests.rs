@@ -83,7 +83,7 @@ fn requests_reach_a_catalogue_leader_that_is_not_an_intended_voter() {
 #[test]
 fn message_to_self_does_not_make_the_node_a_peer() {
     let mut shard = shard(1);
-    let alive = Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000 };
+    let alive = Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000, is_unheard: false };
     step(
         &mut shard,
         NOW,

@@ -177,7 +177,7 @@ fn seen(dots: &[(u64, u64)]) -> SessionPosition {
 #[test]
 fn forward_carries_the_position_of_a_replica_that_stopped_serving() {
     let mut node = Node::new();
-    node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000 });
+    node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000, is_unheard: false });
     let member = node.open();
     let outputs = node.submit(&["SET", "k", "v"]);
     assert!(matches!(reply(&outputs), Some((Reply::Done(Value::Simple(_)), None))), "{outputs:?}");
@@ -217,7 +217,7 @@ fn forward_carries_the_position_of_a_replica_that_stopped_serving() {
 fn read_after_relaying(planted: Option<crate::causal::Bug>) -> Option<Reply> {
     let mut node = Node::new();
     node.shard.options.planted = planted;
-    node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000 });
+    node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000, is_unheard: false });
     let member = node.open();
     let other = (OTHER, ReplicaSetMember { origin: REPLICA_ID + 1, ..ReplicaSetMember::default() });
     node.place(&[(HERE, ReplicaSetMember { leaving: true, ..member }), other]);
@@ -248,7 +248,7 @@ fn replica_waits_for_what_its_node_has_relayed() {
 #[test]
 fn new_replica_starts_with_the_median_clock() {
     let mut node = Node::new();
-    node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000 });
+    node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000, is_unheard: false });
     node.open();
     let causal = node.shard.causal(GROUP).expect("node has a replica");
     assert!(causal.median_clock().has_peers());
@@ -259,7 +259,7 @@ fn new_replica_starts_with_the_median_clock() {
 #[test]
 fn write_forwarded_to_a_deposed_primary_carries_the_new_term() {
     let mut node = Node::new();
-    node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000 });
+    node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000, is_unheard: false });
     // The successor is unreachable, so the request goes to the previous primary.
     node.appoint(5, CONTROLLER, &[OTHER, CONTROLLER]);
     let outputs = node.submit(&["SET", "k", "v"]);
@@ -271,7 +271,7 @@ fn write_forwarded_to_a_deposed_primary_carries_the_new_term() {
     assert_eq!(options.position, Some(SessionPosition::Log { term: 5, index: 0 }));
 
     let mut primary = Node::new();
-    primary.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000 });
+    primary.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000, is_unheard: false });
     primary.appoint(4, HERE, &[HERE]);
     let mut write = |sequence: u64, term: u64| {
         let arguments = ["SET", "k", "v"].map(|word| Bytes::from_static(word.as_bytes())).to_vec();
@@ -310,7 +310,7 @@ fn writes_wait_while_the_undo_log_is_large() {
     let deletions = |policy: PrimaryReplica| {
         let mut node = Node::new();
         node.policy = policy;
-        node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000 });
+        node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000, is_unheard: false });
         node.appoint(4, HERE, &[HERE]);
         for key in keys {
             let outputs = node.submit(&["SET", key, &"v".repeat(60)]);
@@ -383,7 +383,7 @@ fn reads_while_joining(planted: Option<consort_raft::Bug>) -> [Option<Reply>; 2]
     });
     let mut node = Node { switched_at: 2, ..Node::new() };
     node.shard.options.raft.planted = planted;
-    node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000 });
+    node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000, is_unheard: false });
     node.open_beside(&[(OTHER, ReplicaSetMember { origin, joined: true, ..ReplicaSetMember::default() })]);
     [1, 2].map(|counter| {
         for message in [report.clone(), load(counter), report.clone()] {

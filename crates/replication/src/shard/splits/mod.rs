@@ -16,7 +16,6 @@ use crate::model::placement::{PartitionPlacement, Placement};
 use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
 use crate::model::split::ChildState;
-use crate::ordered;
 use crate::ordered::split::{Destination, destination_of, refuse_after_split};
 
 /// Child partitions that are not yet durable on their own.
@@ -75,16 +74,14 @@ impl Shard {
         let children = std::mem::take(&mut self.outbox.children);
         let any = !children.is_empty();
         for ChildState { parent, child, meta, table, placement: placed, leads } in children {
+            let emptied = self.take_unfilled(child);
             if self.replicas.contains(child) || self.reconciler.was_dropped(child) {
                 // The log is being replayed, and the child has already moved past this state.
                 self.with_ordered(parent, |replica, _| replica.child_is_durable(child));
                 continue;
             }
-            let found = self
-                .pending_children
-                .awaiting_split
-                .remove(&child)
-                .unwrap_or_else(|| Recovered::empty(child));
+            let found = emptied.or_else(|| self.pending_children.awaiting_split.remove(&child));
+            let found = found.unwrap_or_else(|| Recovered::empty(child));
             let found = Recovered { snapshot: Some((meta, SnapshotContent::Table(table))), ..found };
             let mut replica = self.new_ordered(found, Some(&placed), None, now);
             // The catalogue's record, if there is one, is newer.
@@ -105,19 +102,33 @@ impl Shard {
         any
     }
 
+    /// In a forced recovery no leader may be left to fill a replica that was opened before its parent's, so
+    /// the split replaces it. Returns its term and vote.
+    fn take_unfilled(&mut self, child: PartitionId) -> Option<Recovered> {
+        let log = self.replicas.ordered(child).filter(|_| self.is_recovering())?.survey();
+        if log.last_index > 0 || log.is_busy {
+            return None;
+        }
+        let (state, newest_snapshot) = self.replicas.ordered_mut(child)?.drop_replica(&mut self.outbox);
+        self.remove_replica(child);
+        Some(Recovered { state: Some(state.encode()), newest_snapshot, ..Recovered::empty(child) })
+    }
+
     pub(super) fn mark_child_durable(&mut self, partition: PartitionId) {
         if let Some(parent) = self.pending_children.parents.remove(&partition) {
             self.with_ordered(parent, |replica, _| replica.child_is_durable(partition));
         }
     }
 
-    /// Whether a split that is not yet applied will create this replica here.
+    /// Whether splits that are not yet applied will create this replica here.
     pub(super) fn is_expected(&self, partition: PartitionId) -> bool {
         let Some(parent) = self.placement.parent_of(partition) else { return false };
-        let split_is_pending = |replica: &ordered::Replica| !replica.has_applied_split(partition);
         self.pending_children.awaits(partition)
             || self.pending_children.awaits(parent)
-            || self.replicas.ordered(parent).is_some_and(split_is_pending)
+            || match self.replicas.ordered(parent) {
+                Some(replica) => !replica.has_applied_split(partition),
+                None => self.is_expected(parent),
+            }
     }
 
     /// Refuses a request whose keys belong to a keyspace created since it was routed. Data written to this

@@ -59,6 +59,8 @@ pub struct ClusterState {
     pub hints: BTreeMap<usize, Vec<HintsStatus>>,
     /// By worker: the silent nodes and how long each had been silent at the last update.
     pub silent: BTreeMap<usize, BTreeMap<NodeId, Duration>>,
+    /// The peers that this node hears, but that do not hear it.
+    pub unheard_by: BTreeSet<NodeId>,
     /// By worker: the unfit nodes.
     pub unfit_by_worker: BTreeMap<usize, BTreeMap<NodeId, Cause>>,
     /// The route of each link's latest connection.
@@ -319,30 +321,15 @@ impl ClusterView {
     pub fn new(myself: NodeId, mut nodes: Vec<NodeView>, placement: Arc<Placement>) -> ClusterView {
         nodes.sort_by_key(|node| node.id);
         let partitions = placement.partitions.iter().map(|_| None).collect();
-        let groups = BTreeMap::new();
         let connected = nodes.iter().filter(|node| node.alive).map(|node| node.id).collect();
         let state = ClusterState {
             myself,
             nodes,
             placement,
-            catalogue: None,
-            catalogue_members: None,
-            catalogue_leader: None,
             partitions,
             connected,
-            groups,
-            hints: BTreeMap::new(),
-            silent: BTreeMap::new(),
-            unfit_by_worker: BTreeMap::new(),
-            routes: BTreeMap::new(),
-            rerouting: BTreeSet::new(),
-            linked_at: None,
-            clocks: BTreeMap::new(),
-            keyspace_usage: BTreeMap::new(),
-            links: Arc::default(),
-            updated_at: Time::default(),
-            lag_version: 0,
             version: 1,
+            ..ClusterState::default()
         };
         ClusterView { state: Mutex::new(Arc::new(state)) }
     }
@@ -405,6 +392,13 @@ impl ClusterView {
     pub fn set_silent(&self, worker: usize, silent: BTreeMap<NodeId, Duration>) {
         self.change(|state| {
             state.silent.insert(worker, silent);
+            false
+        });
+    }
+
+    pub fn set_unheard_by(&self, peers: BTreeSet<NodeId>) {
+        self.change(|state| {
+            state.unheard_by = peers;
             false
         });
     }
