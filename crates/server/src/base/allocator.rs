@@ -6,13 +6,16 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicIsize, Ordering};
+use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 
 /// How far the count of one batching thread may be off.
 const BATCH_BYTES: isize = 32 << 10;
+/// A smaller block fits into the free pages that the allocator keeps.
+const MIN_LARGE_BYTES: usize = 4 << 20;
 
 static COUNTED: AtomicIsize = AtomicIsize::new(0);
 static CLIENTS: AtomicIsize = AtomicIsize::new(0);
+static LARGE_BYTES: AtomicUsize = AtomicUsize::new(usize::MAX);
 static RELEASE_PAGES: OnceLock<fn(bool)> = OnceLock::new();
 
 thread_local! {
@@ -47,9 +50,23 @@ pub fn set_page_release(release: fn(bool)) {
     let _ = RELEASE_PAGES.set(release);
 }
 
+#[cold]
 pub fn release_pages(at_once: bool) {
     if let Some(release) = RELEASE_PAGES.get() {
         release(at_once);
+    }
+}
+
+/// A large block seldom fits into freed pages, which stay resident for a second. They are therefore released
+/// before any block of this size is allocated.
+pub fn set_large_block_bytes(bytes: usize) {
+    LARGE_BYTES.store(bytes, Ordering::Relaxed);
+}
+
+#[inline(always)]
+fn make_room(bytes: usize) {
+    if bytes >= MIN_LARGE_BYTES && bytes >= LARGE_BYTES.load(Ordering::Relaxed) {
+        release_pages(true);
     }
 }
 
@@ -113,18 +130,21 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for CountingAllocator<A> {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size() as isize);
+        make_room(layout.size());
         unsafe { self.0.alloc(layout) }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(layout.size() as isize);
+        make_room(layout.size());
         unsafe { self.0.alloc_zeroed(layout) }
     }
 
     #[inline]
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count(size as isize - layout.size() as isize);
+        make_room(size);
         unsafe { self.0.realloc(pointer, layout, size) }
     }
 

@@ -39,16 +39,10 @@ fn is_for_client(message: &[u8]) -> bool {
     message.first() == Some(&PUBLISH_TAG) || wire::is_forwarding(message)
 }
 
-/// If [`next_frame`] has left the start of a long frame for a client, makes room for all of it and
-/// `spare_bytes`. Returns the client memory that the buffer then is.
-pub fn reserve_client_frame(buffer: &mut BytesMut, spare_bytes: usize) -> usize {
-    let length = buffer.first_chunk().map_or(0, |length| u32::from_le_bytes(*length) as usize);
-    if length <= OWN_BUFFER_BYTES || !buffer.get(HEADER_BYTES..).is_some_and(is_for_client) {
-        return 0;
-    }
-    let bytes = HEADER_BYTES + length + spare_bytes;
-    buffer.reserve(bytes - buffer.len());
-    bytes
+/// If [`next_frame`] has left the start of a long frame for a client, its size with the header.
+pub fn long_client_frame(buffer: &[u8]) -> Option<usize> {
+    let length = u32::from_le_bytes(*buffer.first_chunk()?) as usize;
+    (length > OWN_BUFFER_BYTES && is_for_client(buffer.get(HEADER_BYTES..)?)).then_some(HEADER_BYTES + length)
 }
 
 pub fn put_frame(message: &Message, bytes: &mut BytesMut) {

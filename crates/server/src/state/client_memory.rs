@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::base::allocator;
-use crate::base::charge::Charge;
+use crate::base::charge::{self, Charge};
 use crate::base::stats::Counter;
 use crate::base::sync::Mutex;
 use crate::config::MaxMemory;
@@ -21,6 +21,9 @@ const MIN_DEFAULT_BYTES: u64 = 64 << 20;
 const MAX_OVERDRAFT: u64 = 8;
 /// Twice the size of the largest reply.
 const MAX_EXEMPT_BYTES: usize = 2 << 30;
+/// The program's code and stacks, and the allocator's partly used pages.
+const UNCOUNTED_BYTES: u64 = 80 << 20;
+const MIN_REPLY_BYTES: usize = 2 << 20;
 const UNLIMITED: u64 = usize::MAX as u64 >> 4;
 /// A connection that holds less is never closed.
 pub const NEGLIGIBLE_BYTES: usize = 1 << 10;
@@ -58,7 +61,8 @@ impl ClientMemory {
         };
         let most = if setting.is_none() { budget * MAX_OVERDRAFT } else { budget };
         let free = (available / 10 * 9).saturating_sub(allocator::counted_bytes() / 4 * 5);
-        let spare = available.saturating_sub(allocator::counted_bytes());
+        let spare = available.saturating_sub(allocator::counted_bytes() + UNCOUNTED_BYTES).max(1);
+        allocator::set_large_block_bytes((available / 32) as usize);
         self.spare_bytes.set(if setting.is_none() { spare } else { 0 });
         self.budget_bytes.set(budget);
         self.hard_limit_bytes.set((free / 2).clamp(budget, most));
@@ -81,6 +85,33 @@ impl ClientMemory {
     #[inline]
     pub fn fitting_reply_bytes(&self, client_bytes: u64) -> usize {
         (self.spare_bytes.get().saturating_sub(client_bytes) / 2) as usize
+    }
+
+    /// The limit on the next reply. Whatever one request can write can be read, unless other clients have
+    /// filled the memory.
+    #[inline]
+    pub fn max_reply_bytes(&self, request_bytes: usize) -> usize {
+        let client_bytes = allocator::client_bytes();
+        match self.spare_bytes.get() {
+            0 => self.budget_bytes().max(request_bytes),
+            _ if client_bytes <= self.budget_bytes.get() => {
+                self.fitting_reply_bytes(client_bytes).max(request_bytes)
+            }
+            _ => self.fitting_reply_bytes(client_bytes).max(MIN_REPLY_BYTES),
+        }
+    }
+
+    /// Closes the largest clients if a peer's message of this size, and its decoded copy, would not fit
+    /// otherwise. Returns false if they cannot fit at all.
+    pub fn make_room_for_message(&self, bytes: usize) -> bool {
+        let spare = self.spare_bytes.get() as usize;
+        if spare == 0 || allocator::client_bytes() as usize + 2 * bytes <= spare {
+            return true;
+        }
+        let Some(room) = spare.checked_sub(2 * bytes) else { return false };
+        let _checking = self.checking.lock();
+        self.close_above(room.saturating_sub(charge::transit_bytes()), self.closable().iter());
+        true
     }
 
     /// The room for replies that their clients are not reading yet.
@@ -111,11 +142,7 @@ impl ClientMemory {
         if total <= budget {
             return;
         }
-        let mut clients: Vec<_> =
-            self.clients.all().into_iter().map(|client| (client.held_bytes(), client)).collect();
-        clients
-            .retain(|(bytes, client)| *bytes >= NEGLIGIBLE_BYTES && !client.no_evict.load(Ordering::Relaxed));
-        clients.sort_unstable_by_key(|(bytes, _)| *bytes);
+        let clients = self.closable();
         // Near the hard limit, stalled clients give way to the others.
         let stalled_limit = if total > hard_limit { budget / 2 } else { budget };
         self.close_above(
@@ -126,6 +153,16 @@ impl ClientMemory {
         let exempt = open.map(|(_, client)| client.reply_bytes.load(Ordering::Relaxed)).max().unwrap_or(0);
         let ceiling = hard_limit.max(self.spare_bytes.get() as usize / 3 * 2);
         self.close_above(ceiling.min(hard_limit + exempt.min(MAX_EXEMPT_BYTES)), clients.iter());
+    }
+
+    /// With their memory, in ascending order.
+    fn closable(&self) -> Vec<(usize, Arc<Client>)> {
+        let mut clients: Vec<_> =
+            self.clients.all().into_iter().map(|client| (client.held_bytes(), client)).collect();
+        clients
+            .retain(|(bytes, client)| *bytes >= NEGLIGIBLE_BYTES && !client.no_evict.load(Ordering::Relaxed));
+        clients.sort_unstable_by_key(|(bytes, _)| *bytes);
+        clients
     }
 
     fn close_above<'a>(&self, limit_bytes: usize, ascending: impl Iterator<Item = &'a (usize, Arc<Client>)>) {

@@ -132,13 +132,13 @@ impl Worker {
             while let Some(input) = state.inputs.pop_front() {
                 counts.publish();
                 self.report_memory(state, now);
-                state.replies.before_step(&input, &self.node.context, now.time);
+                state.replies.before_step(&input, &self.node.context);
                 state.shard.step(now, input, &mut state.outputs);
                 if state.replies.after_step(counts.pending_bytes().max(0) as usize) || is_late() {
                     break;
                 }
             }
-            state.replies.set_limits(None, &self.node.context, now.time);
+            state.replies.set_limits(None, &self.node.context);
             state.shard.finish(now, &mut state.outputs);
             self.node.context.stats.add_counts(state.shard.take_counts());
             state.dirty = true;
@@ -425,6 +425,7 @@ impl Worker {
         if self.index == 0 {
             // Every shard knows the totals.
             self.node.context.cluster.set_keyspace_usage(state.shard.keyspace_usage());
+            self.node.context.cluster.set_unheard_by(state.shard.unheard_by(now));
         }
         state.dirty = false;
         state.roles_changed = false;

@@ -11,7 +11,6 @@ use consort_replication::model::memory::MemoryUsage;
 use consort_replication::model::request::Call;
 
 use super::{InFlight, State, Worker};
-use crate::base::allocator;
 use crate::base::charge::{self, TransitCharge};
 use crate::state::Context;
 
@@ -25,8 +24,6 @@ const SHARE_BYTES: usize = 4 << 20;
 /// The shard does not report its replies to backups and Redis replicas. A short request that allocates this
 /// much may have built one, and dispatching charges it.
 const STREAM_REPLY_BYTES: usize = 256 << 10;
-/// A forwarded read may be answered this long after it arrived.
-const FORWARD_WAIT: Duration = Duration::from_secs(5);
 
 /// A connection's id, with its node if that is another one.
 type ConnectionId = (Option<NodeId>, u64);
@@ -42,8 +39,6 @@ pub(super) struct ShardReplies {
     sharer: Option<(ConnectionId, usize)>,
     /// The outputs are dispatched if this step allocates as much.
     max_step_bytes: usize,
-    /// Until then, the reads that wait may be those of other nodes.
-    has_forwards_until: Time,
 }
 
 #[derive(Debug, Default)]
@@ -55,7 +50,7 @@ struct Share {
 
 impl ShardReplies {
     #[inline]
-    pub fn before_step(&mut self, input: &Input, context: &Context, now: Time) {
+    pub fn before_step(&mut self, input: &Input, context: &Context) {
         let connection;
         (connection, self.max_step_bytes) = match input {
             Input::Request(request) => {
@@ -63,7 +58,6 @@ impl ShardReplies {
                 (Some((None, request.connection)), if is_admin { STREAM_REPLY_BYTES } else { usize::MAX })
             }
             Input::Message { from, message: Message::Forward { connection, call, .. }, .. } => {
-                self.has_forwards_until = now + FORWARD_WAIT;
                 (Some((Some(*from), *connection)), STREAM_REPLY_BYTES.max(4 * call.len()))
             }
             Input::Message { message: Message::Forwarded { value, .. }, .. } => {
@@ -72,15 +66,15 @@ impl ShardReplies {
             }
             _ => (None, usize::MAX),
         };
-        self.set_limits(connection, context, now);
+        self.set_limits(connection, context);
     }
 
     /// Limits the replies of the next step. One without a connection may answer any reads that have waited.
     #[inline]
-    pub fn set_limits(&mut self, connection: Option<ConnectionId>, context: &Context, now: Time) {
+    pub fn set_limits(&mut self, connection: Option<ConnectionId>, context: &Context) {
         let (budget, in_transit) = (&context.client_memory, charge::transit_bytes());
-        // Whatever one request can write can be read.
-        let limit = budget.transit_limit_bytes().max(context.config.limits.request_bytes);
+        let request_bytes = context.config.limits.request_bytes;
+        let limit = budget.transit_limit_bytes().max(request_bytes);
         if in_transit < limit && !self.shares.is_empty() {
             self.shares.clear();
         }
@@ -91,10 +85,7 @@ impl ShardReplies {
             Some(connection) => self.remaining_share(connection),
             None => SHARE_BYTES,
         };
-        let fitting = budget.fitting_reply_bytes(allocator::client_bytes());
-        // A reply for another node is copied twice as often.
-        let is_forwarded = connection.map_or(now < self.has_forwards_until, |(node, _)| node.is_some());
-        reply_memory::set_limits(limit.max(if is_forwarded { fitting / 2 } else { fitting }), room);
+        reply_memory::set_limits(budget.max_reply_bytes(request_bytes), room);
     }
 
     #[cold]

@@ -210,10 +210,12 @@ fn reply_far_above_the_default_budget_is_served() {
         assert_eq!(cluster.info(node, "evicted_clients"), Some(0));
         values.iter().filter(|value| **value == large).count()
     };
-    if cluster.cgroups[0].is_some() {
-        assert_eq!(read(1, 180), 0, "the copies for another node do not fit");
+    for node in [0, 1] {
+        if cluster.cgroups[0].is_some() {
+            assert_eq!(read(node, 180), 0, "the reply and its encoding do not fit");
+        }
+        assert_eq!(read(node, 140), 140);
     }
-    assert_eq!(read(0, 180), 180);
 }
 
 #[test]

@@ -120,7 +120,9 @@ fn clients_cannot_exhaust_a_memory_cap() {
     let burst = [request("GET none").repeat(2000), request("GET large").repeat(500)].concat();
     let mget = |count| request(&format!("MGET{}", " large".repeat(count))).repeat(2);
     let unfinished = request_of(&[b"SET", b"k", &vec![0; 10 << 20]])[..8 << 20].to_vec();
-    for (count, bytes) in [(2, burst), (2, mget(450)), (6, mget(70)), (120, unfinished)] {
+    for (count, bytes) in
+        [(2, burst), (2, mget(450)), (6, mget(70)), (4, mget(140)), (40, mget(30)), (120, unfinished)]
+    {
         // At least one of the two nodes forwards.
         let mut clients: Vec<_> = (0..count).map(|client| cluster.connect(client % 2).unwrap()).collect();
         clients.iter_mut().for_each(|client| drop(client.send_packed_command(&bytes)));

@@ -44,6 +44,8 @@ const COALESCED: u8 = 42;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
+/// Shorter replies may be stored, so they get no spare capacity.
+const RESERVED_FROM_BYTES: usize = 64 << 10;
 
 /// Encodes the options that are set, each behind its tag and in a fixed order, followed by the call.
 pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
@@ -318,7 +320,9 @@ pub(crate) fn encode_value(value: &Value) -> Bytes {
     if *value == Value::OK {
         return Bytes::from_static(ENCODED_OK);
     }
-    let mut out = BytesMut::new();
+    // A growing buffer would need three times the size of a large reply.
+    let bytes = consort_data::reply_memory::memory_of(value);
+    let mut out = BytesMut::with_capacity(if bytes > RESERVED_FROM_BYTES { bytes } else { 0 });
     match escape(value) {
         Some(escaped) => consort_resp::encode(&escaped, Protocol::Resp3, &mut out),
         None => consort_resp::encode(value, Protocol::Resp3, &mut out),

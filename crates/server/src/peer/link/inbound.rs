@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use consort_core::NodeId;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
@@ -29,7 +29,7 @@ use crate::base::clock::monotonic_ms;
 use crate::base::polled::Polled;
 use crate::base::preauth::PreAuthPermit;
 use crate::base::{allocator, planted};
-use crate::peer::frame::{PUBLISH_TAG, next_frame, reserve_client_frame};
+use crate::peer::frame::{PUBLISH_TAG, long_client_frame, next_frame};
 use crate::peer::handshake::{Hello, Incoming, JoinRequest, Rejection};
 use crate::peer::{Sink, handshake, script_exchange};
 use crate::state::link_faults::LinkFault;
@@ -158,6 +158,7 @@ pub(super) async fn read_frames<S: Sink>(
         peers_version: sink.peers().version.load(Ordering::Acquire),
         last_forwards: Box::new([0; 256]),
         buffer_charge: Charge::default(),
+        dropped_bytes: 0,
         error: None,
     }));
     sink.polled().insert(Rc::<RefCell<Inbound<S>>>::downgrade(&inbound));
@@ -186,6 +187,8 @@ struct Inbound<S> {
     /// shard, which is safe only if it never gets one twice.
     last_forwards: Box<[u64; 256]>,
     buffer_charge: Charge,
+    /// The rest of a frame that does not fit into memory.
+    dropped_bytes: usize,
     /// An error found while a script ran.
     error: Option<io::Error>,
 }
@@ -245,6 +248,9 @@ impl<S: Sink> Inbound<S> {
             link.received_ms.store(now_ms, Ordering::Relaxed);
             link.traffic_bytes.fetch_add(count as u64, Ordering::Relaxed);
         }
+        let dropped = self.dropped_bytes.min(self.buffer.len());
+        self.buffer.advance(dropped);
+        self.dropped_bytes -= dropped;
         while let Some(frame) = next_frame(&mut self.buffer)? {
             if let [compression::TAG, body @ ..] = &frame[..] {
                 let mut frames = compression::decompress(body)?;
@@ -255,7 +261,7 @@ impl<S: Sink> Inbound<S> {
                 self.on_frame(frame)?;
             }
         }
-        self.buffer_charge.set(reserve_client_frame(&mut self.buffer, self.read_bytes));
+        self.reserve_client_frame();
         if let Some(control) =
             self.control.as_ref().filter(|_| now_ms >= self.ack_at_ms && !self.hop_fault.drops_incoming())
         {
@@ -263,6 +269,30 @@ impl<S: Sink> Inbound<S> {
             control.push(&ping::Frame::Ack.encode());
         }
         Ok(())
+    }
+
+    /// Gives a long frame for a client its own buffer. The sender cannot know whether it fits here.
+    fn reserve_client_frame(&mut self) {
+        let Some(frame_bytes) = long_client_frame(&self.buffer) else { return self.buffer_charge.set(0) };
+        let (context, bytes) = (&self.sink.node().context, frame_bytes + self.read_bytes);
+        if self.buffer_charge.bytes() == bytes {
+            return;
+        }
+        self.buffer_charge.set(0);
+        // Whatever one request can write can be read.
+        let is_small = frame_bytes <= 2 * context.config.limits.request_bytes;
+        if context.client_memory.make_room_for_message(frame_bytes) || is_small {
+            self.buffer.reserve(bytes - self.buffer.len());
+            return self.buffer_charge.set(bytes);
+        }
+        tracing::warn!(
+            peer = self.hello.identity.name,
+            frame_bytes,
+            "dropped a reply that does not fit into memory"
+        );
+        context.stats.peer_drops.add(1);
+        self.dropped_bytes = frame_bytes - self.buffer.len();
+        self.buffer.clear();
     }
 
     /// Handles a frame about the connection itself.
