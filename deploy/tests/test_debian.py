@@ -145,6 +145,13 @@ def operate(machine: Machine, package: Path) -> None:
     query = "http://127.0.0.1:19090/api/v1/query?query=sum(consort_catalogue_loaded)"
     until("Prometheus to scrape all nodes", lambda: b'"3"' in urllib.request.urlopen(query).read())
 
+    step("stay stopped with a removed node's folder, until it is rebuilt")
+    machine.run("""systemctl stop consort; cd /var/lib/consort; grep '^node = ' node.toml | cut -d'"' -f2 > removed""")
+    machine.run("systemctl start consort")
+    assert machine.unit("ActiveState") == "inactive"
+    machine.run("echo FLAGS=--rebuild > /run/consort-once; systemctl restart consort; test ! -e /run/consort-once")
+    until("the rebuilt data", lambda: redis("GET", "key") == "kept")
+
 
 def test() -> None:
     step("build")

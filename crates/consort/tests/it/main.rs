@@ -2,6 +2,7 @@
 
 mod backup;
 mod clients;
+mod deployed;
 mod former_copies;
 mod local_cluster;
 mod lost_quorum;
@@ -9,4 +10,5 @@ mod lost_regions;
 mod memory;
 mod reference;
 mod releases;
+mod status;
 mod verify;
