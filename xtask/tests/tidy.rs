@@ -233,7 +233,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "catalogue",
             "recovery",
             "contract",
-            "ordered merged",
+            "health ordered merged",
             "shard",
             "backup export mover",
         ],

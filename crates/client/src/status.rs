@@ -32,8 +32,39 @@ pub struct Status {
     pub counters: BTreeMap<String, u64>,
     /// Weaknesses of the node's setup, such as a port without authentication.
     pub warnings: Vec<String>,
-    /// The unfit nodes and broken links that this node knows of.
+    /// The texts of this node's alarms.
     pub alarms: Vec<String>,
+    /// `None` before release 0.3.0.
+    pub health: Option<Health>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Health {
+    pub alarms: Vec<Alarm>,
+    /// How many more nodes may fail before a keyspace refuses commands.
+    pub tolerated_failures: u64,
+    /// The same with all members working.
+    pub configured_failures: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Alarm {
+    /// The entry of the runbook.
+    pub name: String,
+    pub text: String,
+}
+
+impl Health {
+    fn parse(value: &Value) -> Option<Health> {
+        let alarm = |alarm: &Value| {
+            Some(Alarm { name: text(field(alarm, "name")?)?, text: text(field(alarm, "text")?)? })
+        };
+        Some(Health {
+            alarms: list(field(value, "alarms")?, alarm)?,
+            tolerated_failures: number(field(value, "tolerated_failures")?)?,
+            configured_failures: number(field(value, "configured_failures")?)?,
+        })
+    }
 }
 
 /// Statistics of a keyspace, over the groups that one node leads.
@@ -168,6 +199,7 @@ impl Status {
             },
             warnings: field(reply, "warnings").map_or(Some(Vec::new()), |warnings| list(warnings, text))?,
             alarms: field(reply, "alarms").map_or(Some(Vec::new()), |alarms| list(alarms, text))?,
+            health: field(reply, "health").map_or(Some(None), |health| Health::parse(health).map(Some))?,
             counters: counters
                 .iter()
                 .filter_map(|(name, value)| Some((text(name)?, number(value)?)))

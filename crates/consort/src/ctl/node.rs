@@ -17,6 +17,17 @@ pub enum Command {
     #[default]
     #[command(alias = "ls")]
     List,
+    /// Say whether stopping a node now would cost a keyspace its availability or its last copy. Exits with 1 if so
+    CanStop {
+        /// The node's name or id
+        node: String,
+        /// Wait until the node can stop
+        #[arg(long)]
+        wait: bool,
+        /// Stop waiting after this long, such as 10m, and exit with 4
+        #[arg(long, value_name = "DURATION", requires = "wait", value_parser = consort_parse::duration)]
+        timeout: Option<std::time::Duration>,
+    },
     /// Move all of a node's replicas to other nodes. It remains a member
     Drain {
         /// The node's name or id
@@ -109,6 +120,9 @@ pub async fn run(
 ) -> Result<ExitCode, Failure> {
     let mut leaving = None;
     let (words, wait, done) = match &command {
+        Command::CanStop { node, wait, timeout } => {
+            return super::can_stop::run(node, wait.then_some(*timeout), connection, login, output).await;
+        }
         Command::List => return Ok(output.rows(&ask(&mut connection, &["NODE", "LIST"]).await?, &COLUMNS)),
         Command::Upgrade { step: None | Some(Upgrade::Status) } => {
             return Ok(output.reply(&ask(&mut connection, &["NODE", "UPGRADE", "STATUS"]).await?));

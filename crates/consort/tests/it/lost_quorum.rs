@@ -305,7 +305,7 @@ mod survival {
         assert!(cluster.request(0, "SET s:new 1").unwrap_err().starts_with("NOREPLICAS"));
         assert!(cluster.request(0, "GET l:0").unwrap_err().starts_with("NOQUORUM"));
         let (is_healthy, report) = ctl(&cluster, 0, "status");
-        let names = |prefix| report.contains(&format!("keyspace '{prefix}' has too few replicas: 1 of the"));
+        let names = |prefix| report.contains(&format!("cannot serve keyspace '{prefix}': slots 0-16383: 1 "));
         assert!(!is_healthy && names("s:") && names("l:"), "{report}");
         assert!(cluster.log(0).contains("'l:' refuses reads and writes until it has 3 replicas"));
         until_ok(&cluster, 0, "KEYSPACE ALTER l: R 1 W 1");

@@ -52,7 +52,7 @@ pub fn key_permission(name: &str, arguments: &[Bytes]) -> Option<KeyPermission> 
         | "node|drain" | "node|list" | "node|moves" | "node|setting" | "node|split" | "node|upgrade"
         | "node|weight" | "cluster|partitions" | "backup|report" | "client|ack" | "client|consistency"
         | "client|quorum" | "client|session" | "backup|help" | "consort|help" | "keyspace|help"
-        | "node|help" => NotNeeded,
+        | "node|help" | "node|can-stop" | "consort|events" | "consort|note" => NotNeeded,
         _ => return None,
     })
 }

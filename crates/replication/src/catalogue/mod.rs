@@ -57,6 +57,7 @@ pub(crate) use controller::next_change_after;
 pub use controller::{ControllerInput, LIVENESS_WINDOW, next_change};
 pub use copies::Move;
 pub use explain::latency::{Estimate, Network, RegionLatency, latencies};
+pub use explain::tolerance::spare_nodes;
 pub use explain::{Answer, Answers, Explanation, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
 pub use former_copies::Successor;

@@ -21,6 +21,7 @@ const FIRST_HOLD_DOWN: Duration = Duration::from_secs(8);
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(120);
 /// Failures are forgotten this long after their hold-down.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
+const MAX_ELECTION_TIME: Duration = Duration::from_secs(2);
 const FLAPPING_FAILURES: u32 = 3;
 /// Signs of failure that are closer together belong to one failure.
 const SAME_FAILURE: Duration = Duration::from_millis(400);
@@ -120,6 +121,13 @@ impl FitnessView {
         let failures = self.failures.entry(node).or_insert(Failures { count: 1, last_at: now });
         failures.count += u32::from(now.since(failures.last_at) >= SAME_FAILURE);
         failures.last_at = now;
+    }
+
+    /// Counts as a failure, unless the failure that caused it is known already.
+    pub fn record_lost_election(&mut self, node: NodeId, now: Time) {
+        if self.failures.get(&node).is_none_or(|failures| now.since(failures.last_at) >= MAX_ELECTION_TIME) {
+            self.record_failure(node, now);
+        }
     }
 
     pub fn on_deposed(&mut self, node: NodeId, now: Time) {

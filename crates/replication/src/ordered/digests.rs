@@ -97,6 +97,10 @@ impl Digests {
         self.expected = None;
     }
 
+    pub fn forget_awaited(&mut self) {
+        (self.expected, self.deferred) = (None, None);
+    }
+
     pub fn roll_back(&mut self) {
         self.reset();
         self.unsent.clear();

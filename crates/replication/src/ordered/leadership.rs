@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consort_core::{NodeId, Time};
+use consort_core::{NodeId, Role, Time};
 use consort_raft::group::Configuration;
 use consort_raft::{Message, Raft};
 
@@ -35,6 +35,8 @@ pub(super) struct Leadership {
     /// Whether the last check found a faster leader.
     was_slow: bool,
     last_leader: Option<NodeId>,
+    /// Whether the replica has timed out since it last knew a leader.
+    has_timed_out: bool,
 }
 
 impl Leadership {
@@ -48,6 +50,7 @@ impl Leadership {
             retiring: false,
             was_slow: false,
             last_leader: None,
+            has_timed_out: false,
         }
     }
 
@@ -68,9 +71,19 @@ impl Leadership {
         self.unsuitable.get(&node).copied()
     }
 
-    /// Returns the former leader, if it was another node.
-    pub fn on_leader(&mut self, leader: NodeId) -> Option<NodeId> {
-        self.last_leader.replace(leader).filter(|former| *former != leader)
+    /// Tells `fitness` which node has lost the leadership, if any.
+    pub fn on_role(&mut self, role: Role, leader: Option<NodeId>, fitness: &mut FitnessView, now: Time) {
+        self.has_timed_out |= role == Role::PreCandidate;
+        let Some(leader) = leader else { return };
+        let has_timed_out = std::mem::take(&mut self.has_timed_out);
+        let Some(former) = self.last_leader.replace(leader).filter(|former| *former != leader) else {
+            return;
+        };
+        fitness.on_deposed(former, now);
+        // A leader that heard nothing for a moment was never silent, and would be handed the group again.
+        if has_timed_out && leader == self.node && self.preferred == Some(former) {
+            fitness.record_lost_election(former, now);
+        }
     }
 
     pub fn take_over(&mut self, now: Time) {

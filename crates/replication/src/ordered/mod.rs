@@ -562,9 +562,7 @@ impl Replica {
         if leader.is_some() {
             self.reads.on_new_leader();
         }
-        if let Some(former) = leader.and_then(|leader| self.leadership.on_leader(leader)) {
-            outbox.fitness.on_deposed(former, now.time);
-        }
+        self.leadership.on_role(role, leader, &mut outbox.fitness, now.time);
         if role == Role::Leader {
             // A primary may begin a new term, and undo entries, without having been a follower.
             self.keyspace_move.step_down(outbox);

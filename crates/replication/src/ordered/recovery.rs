@@ -49,7 +49,9 @@ impl Replica {
         entries.filter(|entry| entry.kind == EntryKind::Normal).map(|entry| entry.payload.clone())
     }
 
-    pub fn forget_removal(&mut self, now: Now) {
+    /// What the dead nodes have said of entries that this replica lacks no longer holds.
+    pub fn on_fence(&mut self, now: Now) {
+        self.digests.forget_awaited();
         self.raft.forget_removal(now.time);
     }
 

@@ -80,7 +80,7 @@ impl Shard {
                 self.fence.nodes.extend(nodes);
                 self.outbox.keeps_all_copies = self.keeps_all_copies();
                 self.fence.settles_at = now.time + self.options.raft.election_timeout * 2;
-                self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.forget_removal(now));
+                self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.on_fence(now));
                 self.touch_ordered();
                 nodes.iter().for_each(|node| self.on_peer_lost(*node, now));
             }

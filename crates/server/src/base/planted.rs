@@ -17,13 +17,18 @@ pub enum Mutant {
     RepliesBeforeApplied,
     /// Dropping a keyspace that shares its groups with others leaves its keys behind.
     DroppedKeysStay,
+    /// See [`consort_replication::health::Bug`].
+    StatusHidesFaults,
+    AlarmNeverEnds,
 }
 
-const MUTANTS: [Mutant; 4] = [
+const MUTANTS: [Mutant; 6] = [
     Mutant::KeysBeforeCatalogue,
     Mutant::ChecksumIgnored,
     Mutant::RepliesBeforeApplied,
     Mutant::DroppedKeysStay,
+    Mutant::StatusHidesFaults,
+    Mutant::AlarmNeverEnds,
 ];
 
 fn name() -> &'static str {

@@ -78,6 +78,10 @@ pub async fn serve(context: Context, mut stream: Stream, session: Session) {
                     connection.is_closing = true;
                 }
             }
+            let delay = std::mem::take(&mut connection.session.login_delay);
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
             stream.write_all_buf(&mut connection.output).await?;
         }
         std::io::Result::Ok(())
@@ -160,6 +164,7 @@ impl Connection {
     fn authenticate(&mut self, password: &[u8]) -> Result<(), Value> {
         let expected = &self.context.config.sentinel.password;
         if expected.is_set() && !expected.matches(password) {
+            self.session.login_delay = self.context.on_failed_login(&self.session.client, b"default");
             return Err(Value::error("WRONGPASS invalid username-password pair or user is disabled."));
         }
         self.is_authenticated = true;

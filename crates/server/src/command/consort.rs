@@ -6,6 +6,7 @@ use std::time::Duration;
 use consort_core::{NodeId, PartitionId};
 use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::status::PartitionStatus;
+use consort_replication::health::Observations;
 use consort_replication::model::placement::{PartitionPlacement, ReadReplica, Split};
 use consort_replication::model::request::Admin;
 use consort_replication::recovery;
@@ -22,6 +23,7 @@ use crate::ops::recover;
 use crate::state::cluster_view::{ClusterState, NodeView};
 use crate::state::names::role_name;
 use crate::state::replication_lag::LagReport;
+use crate::state::status;
 
 pub(super) const CONSORT: Container = Container {
     name: "consort",
@@ -34,6 +36,13 @@ pub(super) const CONSORT: Container = Container {
             run: catalogue,
         },
         Subcommand {
+            name: "events",
+            arity: 2,
+            usage: "EVENTS",
+            about: "Return this node's audit trail, oldest first.",
+            run: events,
+        },
+        Subcommand {
             name: "fault",
             arity: -2,
             usage: "FAULT [CUT <node> [...] [IN | OUT] | DELAY <milliseconds> <node> [...] | \
@@ -42,6 +51,14 @@ pub(super) const CONSORT: Container = Container {
             about: "Drop or delay traffic to and from nodes, break the disk, fill the memory, or list the \
                     injected faults. Requires development.faults.",
             run: fault,
+        },
+        Subcommand {
+            name: "note",
+            arity: 3,
+            usage: "NOTE <text>",
+            about: "Add a note to this node's audit trail.",
+            // The trail records the command itself.
+            run: |_| Value::OK.into(),
         },
         Subcommand {
             name: "recover",
@@ -70,6 +87,19 @@ pub(super) const CONSORT: Container = Container {
 
 pub(super) fn consort(call: &mut Call<'_>) -> Action {
     CONSORT.run(call)
+}
+
+fn events(call: &mut Call<'_>) -> Action {
+    let row = |event: crate::state::audit::Event| {
+        map([
+            ("time_ms", integer(event.time_ms)),
+            ("kind", bulk(event.kind)),
+            ("user", bulk(event.user)),
+            ("address", bulk(event.address)),
+            ("text", bulk(event.text)),
+        ])
+    };
+    Value::Array(call.context.audit.events().into_iter().map(row).collect()).into()
 }
 
 fn transfer(call: &mut Call<'_>) -> Action {
@@ -290,6 +320,16 @@ fn ids(ids: &[NodeId]) -> Value {
 fn status(call: &mut Call<'_>) -> Action {
     let (context, state) = (call.context, call.context.cluster.state());
     let partitions = (0..state.placement.partitions.len() as u32).map(PartitionId);
+    let (observed, moves) = (status::observe(context, &state), status::moves(&state));
+    let (alarms, tolerance) = (observed.alarms(&moves), observed.tolerance(&moves));
+    let named = alarms
+        .iter()
+        .map(|alarm| map([("name", bulk(alarm.kind.name())), ("text", bulk(alarm.text.clone()))]));
+    let health = map([
+        ("alarms", Value::Array(named.collect())),
+        ("tolerated_failures", integer(tolerance.now)),
+        ("configured_failures", integer(tolerance.configured)),
+    ]);
     let warnings = crate::state::security::warnings(context, context.users.is_open());
     map([
         ("version", bulk(env!("CARGO_PKG_VERSION"))),
@@ -308,9 +348,10 @@ fn status(call: &mut Call<'_>) -> Action {
             "keyspaces",
             Value::Array(crate::state::replication_lag::reports(&state).iter().map(keyspace_entry).collect()),
         ),
-        ("counters", counters(context, &state)),
+        ("counters", counters(context, &state, &observed)),
         ("warnings", Value::Array(warnings.into_iter().map(bulk).collect())),
-        ("alarms", Value::Array(crate::state::fitness::alarms(&state).into_iter().map(bulk).collect())),
+        ("alarms", Value::Array(alarms.into_iter().map(|alarm| bulk(alarm.text)).collect())),
+        ("health", health),
     ])
     .into()
 }
@@ -399,7 +440,7 @@ fn replica_entry(status: &PartitionStatus) -> Value {
     ])
 }
 
-fn counters(context: &Context, state: &ClusterState) -> Value {
+fn counters(context: &Context, state: &ClusterState, observed: &Observations<'_>) -> Value {
     let (stats, process) = (&context.stats, process());
     map([
         ("led", integer(state.led_partitions().count())),
@@ -416,6 +457,8 @@ fn counters(context: &Context, state: &ClusterState) -> Value {
         ("fsync_max_us", integer(stats.fsync_max_us.get())),
         ("log_bytes", integer(stats.log_bytes.get())),
         ("disk_full", Value::Boolean(stats.full_logs.get() != 0)),
+        ("unfit", Value::Boolean(observed.unfit.contains_key(&state.myself))),
+        ("not_serving", Value::Boolean(observed.serves().is_err())),
         ("without_quorum", Value::Boolean(state.group_without_quorum().is_some())),
         ("clock_skew_alarm", Value::Boolean(state.clock().alarm)),
         ("clock_skew_ms", integer(state.clock().skew_ms)),

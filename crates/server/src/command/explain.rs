@@ -12,8 +12,9 @@ use super::node::no_catalogue;
 use super::{Action, Call, bulk, error, integer, lossy, map, memory_limit};
 use crate::base::clock::monotonic_ms;
 use crate::config::Config;
-use crate::state::availability::{current_fault, explain, latency, local_availability, name};
+use crate::state::availability::{current_fault, explain, latency, name};
 use crate::state::cluster_view::ClusterState;
+use crate::state::{Context, status};
 
 const SYNTAX: &str = "ERR syntax error: KEYSPACE EXPLAIN <prefix> [IF NODE|ZONE|REGION <name> [<name> ...] FAILS | IF <name> [...] | <name> [...] PARTITIONED], with a | between the two sides";
 
@@ -189,10 +190,9 @@ pub(crate) struct AvailabilityCounts {
     pub refusing: usize,
 }
 
-pub(crate) fn availability_counts(state: &ClusterState) -> AvailabilityCounts {
+pub(crate) fn availability_counts(context: &Context, state: &ClusterState) -> AvailabilityCounts {
     let mut availability_counts = AvailabilityCounts { unaffected: 0, stale: 0, refusing: 0 };
-    let Some(catalogue) = &state.catalogue else { return availability_counts };
-    for (_, side) in local_availability(catalogue, state) {
+    for (_, side) in status::observe(context, state).keyspaces() {
         match side.writes.worst().max(side.reads.worst()) {
             Some(Answer::Refused) => availability_counts.refusing += 1,
             Some(Answer::PossiblyStale) => availability_counts.stale += 1,
@@ -214,7 +214,7 @@ pub(super) fn partitions(call: &mut Call<'_>) -> Action {
         ])
     });
     let mut keyspaces = Vec::new();
-    for (prefix, side) in local_availability(catalogue, &state) {
+    for (prefix, side) in status::observe(call.context, &state).keyspaces() {
         let keyspace = &catalogue.keyspaces[prefix];
         let status = match side.writes.worst().max(side.reads.worst()) {
             Some(Answer::Refused) => "refusing",

@@ -452,7 +452,11 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let hints = || state.hints.values().flatten();
     lines.add("hints", hints().map(|status| status.hints).sum::<u64>());
     lines.add("hints_bytes", hints().map(|status| status.bytes).sum::<u64>());
-    let availability = super::explain::availability_counts(state);
+    let availability = super::explain::availability_counts(context, state);
+    let (observed, moves) =
+        (crate::state::status::observe(context, state), crate::state::status::moves(state));
+    lines.add("alarms", observed.alarms(&moves).len());
+    lines.add("tolerated_failures", observed.tolerance(&moves).now);
     lines.add("unreachable_nodes", state.unreachable().count());
     lines.add("keyspaces_unaffected", availability.unaffected);
     lines.add("keyspaces_possibly_stale", availability.stale);

@@ -17,8 +17,8 @@ use crate::config::profile::keyword;
 use crate::config::units::Accepts;
 use crate::ops::upgrade::Upgrade;
 use crate::state::cluster_view::ClusterState;
-use crate::state::copies;
 use crate::state::names::state_name;
+use crate::state::{copies, status};
 
 pub(super) const NODE: Container = Container {
     name: "node",
@@ -29,6 +29,13 @@ pub(super) const NODE: Container = Container {
             usage: "ACTIVATE <node>",
             about: "Reactivate a node that was drained or is being removed. Nodes are given by name or id.",
             run: |call| set_state(call, MemberState::Active),
+        },
+        Subcommand {
+            name: "can-stop",
+            arity: 3,
+            usage: "CAN-STOP <node>",
+            about: "Return this node's objections to stopping a node now. consort ctl node can-stop asks all.",
+            run: can_stop,
         },
         Subcommand {
             name: "drain",
@@ -359,6 +366,19 @@ fn entry(id: NodeId, member: &Member, state: &ClusterState, catalogue: &Catalogu
         ("witness", Value::Boolean(catalogue.witness_nodes.contains(&id))),
         ("round_trip_us", state.round_trip(id).map_or(Value::Null, |time| integer(time.as_micros() as u64))),
     ])
+}
+
+fn can_stop(call: &mut Call<'_>) -> Action {
+    let state = call.context.cluster.state();
+    let reply = member(call).map(|node| {
+        let observed = status::observe(call.context, &state);
+        let objections = observed.objections_to_stopping(node, &status::moves(&state));
+        map([
+            ("objections", Value::Array(objections.into_iter().map(bulk).collect())),
+            ("is_working", Value::Boolean(observed.is_working(node))),
+        ])
+    });
+    reply.unwrap_or_else(|error| error).into()
 }
 
 fn moves(call: &mut Call<'_>) -> Action {

@@ -21,7 +21,7 @@ use crate::config::tls::{Mode, Port};
 use crate::config::{Address, Config};
 use crate::node::workers::Workers;
 use crate::state::session::Session;
-use crate::state::{Context, Shared};
+use crate::state::{Context, Shared, status};
 use crate::worker::inbox::Accepted;
 
 const BACKLOG: u32 = 1024;
@@ -167,10 +167,23 @@ fn reject(config: Arc<Config>, port: Port, socket: TcpStream) {
 }
 
 const SAMPLES_PER_AVAILABILITY_CHECK: u32 = 5;
+const ALARM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs until cancelled.
 pub async fn run_housekeeping(node: &Shared) {
-    tokio::join!(sample_and_sweep(node), node.context.defrag.run(&node.context.settings));
+    super::probes::start_disk_probe(&node.context);
+    let defrag = node.context.defrag.run(&node.context.settings);
+    tokio::join!(sample_and_sweep(node), follow_alarms(&node.context), defrag);
+}
+
+async fn follow_alarms(context: &Context) {
+    let mut log = status::AlarmLog::default();
+    loop {
+        let began = std::time::Instant::now();
+        log.sample(context);
+        // With thousands of groups, a sample takes long.
+        tokio::time::sleep((began.elapsed() * 50).clamp(ALARM_INTERVAL, 10 * ALARM_INTERVAL)).await;
+    }
 }
 
 /// Samples the counters and closes idle connections.
@@ -189,7 +202,12 @@ async fn sample_and_sweep(node: &Shared) {
             node.context.lag.sample(node.context.cluster.state().statuses(), now_ms);
         }
         if count % SAMPLES_PER_AVAILABILITY_CHECK == 0 {
-            node.context.availability.sample(&node.context.cluster.state(), monotonic_ms());
+            let (context, state) = (&node.context, node.context.cluster.state());
+            context.health.sample(&context.traffic);
+            let observed = status::observe(context, &state);
+            context.health.follow_fitness(observed.unfit.get(&state.myself).copied());
+            context.availability.sample(&state, &observed, monotonic_ms());
+            context.audit.flush();
         }
         if count % SAMPLES_PER_SWEEP == 0 {
             let Context { history, traffic, lag, cluster, .. } = &node.context;

@@ -8,6 +8,7 @@ mod assignment;
 mod auto;
 mod http;
 mod metrics;
+mod probes;
 mod rebuild;
 mod restart;
 mod runs;

@@ -42,6 +42,9 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     let node = &worker.node;
     local.spawn_local(or_fail(node.clone(), link::run_links(worker.clone())));
     local.spawn_local(or_fail(node.clone(), link::measure_links(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), link::try_handshakes(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), super::probes::probe_keyspaces(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), crate::ops::prefixes::sample_for_dashboard(worker.clone())));
     local.spawn_local(or_fail(node.clone(), introduce(worker.clone())));
     local.spawn_local(or_fail(node.clone(), publish_eviction_policy(worker.clone())));
     local.spawn_local(or_fail(node.clone(), fetch_startup_epoch(worker.clone())));

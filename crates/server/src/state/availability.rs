@@ -8,12 +8,12 @@ use consort_core::{NodeId, PartitionId};
 use consort_replication::catalogue::{
     Answer, Catalogue, Explanation, Fault, Network, RegionLatency, Side, explain_with_leaders, latencies,
 };
+use consort_replication::health::{Failure, Observations, describe_keyspace, describe_unfit};
 use consort_replication::model::fitness::Cause;
 
 use crate::base::sync::Mutex;
 use crate::config::Config;
 use crate::state::cluster_view::ClusterState;
-use crate::state::fitness::describe_unfit;
 use crate::state::names::node_name;
 
 const MAX_EVENTS: usize = 100;
@@ -43,8 +43,8 @@ pub struct AvailabilityLog {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The unreachable nodes and the catalogue epoch at the last sample.
-    last_sample: Option<(BTreeSet<NodeId>, u64)>,
+    /// The unreachable nodes, the catalogue epoch and the lasting failures at the last sample.
+    last_sample: Option<(BTreeSet<NodeId>, u64, Vec<Failure>)>,
     availability: BTreeMap<Bytes, Availability>,
     /// The nodes with a caught-up read replica at the last sample.
     read_replicas: BTreeMap<PartitionId, BTreeSet<NodeId>>,
@@ -53,29 +53,26 @@ struct Inner {
 }
 
 impl AvailabilityLog {
-    pub fn sample(&self, state: &ClusterState, now_ms: u64) {
+    pub fn sample(&self, state: &ClusterState, observed: &Observations<'_>, now_ms: u64) {
         let Some(catalogue) = &state.catalogue else { return };
-        let unreachable: BTreeSet<NodeId> = state.unreachable().map(|(node, _)| node).collect();
+        let unreachable = &observed.unreachable;
         let mut inner = self.inner.lock();
-        inner.record_fitness(state, now_ms);
-        if inner
-            .last_sample
-            .as_ref()
-            .is_some_and(|(before, epoch)| *before == unreachable && *epoch == catalogue.epoch)
-        {
+        inner.record_fitness(state, &observed.unfit, now_ms);
+        let sample = (unreachable.clone(), catalogue.epoch, observed.failures.clone());
+        if inner.last_sample.as_ref() == Some(&sample) {
             return;
         }
-        let before = inner.last_sample.replace((unreachable.clone(), catalogue.epoch));
-        let before = before.map_or(BTreeSet::new(), |(unreachable, _)| unreachable);
+        let before =
+            inner.last_sample.replace(sample).map_or(BTreeSet::new(), |(unreachable, ..)| unreachable);
         let name = |node: &NodeId| node_name(state, *node);
         for node in unreachable.difference(&before) {
             inner.record(now_ms, format!("{} cannot be reached from here", name(node)));
         }
-        for node in before.difference(&unreachable).filter(|node| catalogue.members.contains_key(node)) {
+        for node in before.difference(unreachable).filter(|node| catalogue.members.contains_key(node)) {
             inner.record(now_ms, format!("{} can be reached again", name(node)));
         }
         inner.record_read_replicas(state, now_ms, &name);
-        inner.record_availability(catalogue, state, now_ms);
+        inner.record_availability(catalogue, observed, now_ms);
     }
 
     pub fn availability(&self, prefix: &[u8]) -> Option<Availability> {
@@ -89,11 +86,10 @@ impl AvailabilityLog {
 }
 
 impl Inner {
-    fn record_fitness(&mut self, state: &ClusterState, now_ms: u64) {
-        let unfit = state.unfit();
+    fn record_fitness(&mut self, state: &ClusterState, unfit: &BTreeMap<NodeId, Cause>, now_ms: u64) {
         let before = std::mem::replace(&mut self.unfit, unfit.clone());
         for (node, cause) in unfit.iter().filter(|(node, cause)| before.get(node) != Some(cause)) {
-            self.record(now_ms, describe_unfit(state, *node, *cause));
+            self.record(now_ms, describe_unfit(&node_name(state, *node), *cause));
         }
         for node in before.keys().filter(|node| !unfit.contains_key(node) && state.is_reachable(**node)) {
             self.record(now_ms, format!("node {} is fit again", node_name(state, *node)));
@@ -125,14 +121,14 @@ impl Inner {
         }
     }
 
-    fn record_availability(&mut self, catalogue: &Catalogue, state: &ClusterState, now_ms: u64) {
+    fn record_availability(&mut self, catalogue: &Catalogue, observed: &Observations<'_>, now_ms: u64) {
         // A pending failover completes quickly, so count it as accepted.
         let settled = |answer: Option<Answer>| match answer {
             Some(Answer::AcceptedAfterFailover) | None => Answer::Accepted,
             Some(answer) => answer,
         };
         self.availability.retain(|prefix, _| catalogue.keyspaces.contains_key(prefix));
-        for (prefix, side) in local_availability(catalogue, state) {
+        for (prefix, side) in observed.keyspaces() {
             let (writes, reads) = (settled(side.writes.worst()), settled(side.reads.worst()));
             let previous = self.availability.get(prefix);
             if previous.is_some_and(|previous| (previous.writes, previous.reads) == (writes, reads)) {
@@ -141,10 +137,7 @@ impl Inner {
             let is_notable = previous.is_some() || (writes, reads) != (Answer::Accepted, Answer::Accepted);
             self.availability.insert(prefix.clone(), Availability { writes, reads, since_ms: now_ms });
             if is_notable {
-                let named = match prefix.is_empty() {
-                    true => "all other keys".to_owned(),
-                    false => format!("keyspace {}", consort_resp::Escaped(prefix)),
-                };
+                let named = describe_keyspace(prefix);
                 let why = side.reasons.first().map_or(String::new(), |why| format!(" ({why})"));
                 self.record(
                     now_ms,
@@ -194,7 +187,7 @@ pub fn latency(
 
 /// The current fault as seen from this node, and its description.
 pub fn current_fault(catalogue: &Catalogue, state: &ClusterState) -> (Fault, String) {
-    let down: BTreeSet<NodeId> = state.unreachable().map(|(node, _)| node).collect();
+    let down = state.out_of_contact();
     match down.is_empty() {
         true => (Fault::None, "none: all nodes can be reached from here".into()),
         false => {
@@ -203,18 +196,6 @@ pub fn current_fault(catalogue: &Catalogue, state: &ClusterState) -> (Fault, Str
             (Fault::Down(down), text)
         }
     }
-}
-
-/// Each keyspace's availability on this node's side of the current fault.
-pub fn local_availability<'a>(
-    catalogue: &'a Catalogue,
-    state: &ClusterState,
-) -> impl Iterator<Item = (&'a Bytes, Side)> {
-    let (fault, _) = current_fault(catalogue, state);
-    catalogue.keyspaces.keys().filter_map(move |prefix| {
-        let side = explain(catalogue, state, prefix, &fault)?.sides.into_iter().next()?;
-        Some((prefix, side))
-    })
 }
 
 pub fn name(catalogue: &Catalogue, node: NodeId) -> &str {

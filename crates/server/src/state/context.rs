@@ -16,6 +16,7 @@ use crate::base::sync::Mutex;
 use crate::config::Config;
 use crate::config::runtime::Settings;
 use crate::state::acl::{Denied, LogEntry, Users, passwords};
+use crate::state::audit::{Audit, Event};
 use crate::state::availability::AvailabilityLog;
 use crate::state::client_memory::ClientMemory;
 use crate::state::clients::{Client, Clients};
@@ -23,10 +24,13 @@ use crate::state::cluster_view::ClusterView;
 use crate::state::defrag::Defrag;
 use crate::state::diagnostics::Diagnostics;
 use crate::state::functions::Functions;
+use crate::state::health::Monitor;
 use crate::state::history::History;
 use crate::state::imports::Imports;
 use crate::state::lag_history::LagHistory;
+use crate::state::largest_prefixes::LargestPrefixes;
 use crate::state::link_faults::LinkFaults;
+use crate::state::logins::FailedLogins;
 use crate::state::long_scripts::LongScripts;
 use crate::state::memory::Memory;
 use crate::state::names::KeyspaceNames;
@@ -52,6 +56,7 @@ pub struct Context {
     pub history: Arc<History>,
     pub keyspace_names: Arc<KeyspaceNames>,
     pub prefixes: Arc<PrefixUsage>,
+    pub largest_prefixes: Arc<LargestPrefixes>,
     pub pause: Arc<Pause>,
     pub memory: Arc<Memory>,
     pub client_memory: Arc<ClientMemory>,
@@ -61,6 +66,9 @@ pub struct Context {
     pub security: Arc<Security>,
     pub link_faults: Arc<LinkFaults>,
     pub availability: Arc<AvailabilityLog>,
+    pub health: Arc<Monitor>,
+    pub audit: Arc<Audit>,
+    pub failed_logins: Arc<FailedLogins>,
     pub imports: Arc<Imports>,
     pub rewrite: Arc<Rewrite>,
     pub channels: Arc<Channels<Client>>,
@@ -110,6 +118,9 @@ impl Context {
             clients,
             link_faults: Arc::default(),
             availability: Arc::default(),
+            health: Arc::default(),
+            audit: Arc::default(),
+            failed_logins: Arc::default(),
             imports: Arc::default(),
             rewrite: Arc::default(),
             channels: Arc::default(),
@@ -123,6 +134,7 @@ impl Context {
             diagnostics: Arc::default(),
             pause: Arc::default(),
             prefixes: Arc::default(),
+            largest_prefixes: Arc::default(),
             cluster,
             started: std::time::Instant::now(),
             incarnation,
@@ -187,6 +199,15 @@ impl Context {
             created_ms: now_ms,
             updated_ms: now_ms,
         });
+    }
+
+    /// Records a wrong password, and returns how long its reply should wait.
+    pub fn on_failed_login(&self, client: &Client, user: &[u8]) -> std::time::Duration {
+        // A name that is no user's may be a password in the wrong field.
+        let user = if self.users.find(user).is_some() { user } else { b"(unknown)" };
+        let event = Event::of_client("login", "failed to log in".into(), user, client.peer);
+        self.audit.record(&self.cluster.state(), event);
+        self.failed_logins.record(client.peer.ip(), monotonic_ms())
     }
 
     /// Closes the connections that the current ACL no longer allows.

@@ -1,6 +1,7 @@
 //! State that a node's threads share. [`Shared`] is the root; nothing here opens a socket or starts a task.
 
 pub mod acl;
+pub mod audit;
 pub mod availability;
 pub mod client_memory;
 pub mod clients;
@@ -9,13 +10,15 @@ mod context;
 pub mod copies;
 pub mod defrag;
 pub mod diagnostics;
-pub mod fitness;
 pub mod functions;
+pub mod health;
 pub mod history;
 pub mod imports;
 pub mod lag_history;
+pub mod largest_prefixes;
 pub mod link_faults;
 pub mod links;
+pub mod logins;
 pub mod long_scripts;
 pub mod memory;
 pub mod monitor;
@@ -31,6 +34,7 @@ pub mod security;
 pub mod sentinel;
 pub mod session;
 mod shared;
+pub mod status;
 pub mod tracking;
 pub mod traffic;
 

@@ -50,6 +50,8 @@ pub struct Session {
     login: Login,
     /// The common name of the client's certificate.
     certified_name: Option<Bytes>,
+    /// How long the reply to the wrong password just sent should wait.
+    pub login_delay: std::time::Duration,
     /// Set by `READONLY`. Change it with [`Session::set_readonly`].
     pub readonly: bool,
     /// The client has sent a command that only cluster-aware clients send.
@@ -74,6 +76,7 @@ impl Session {
             users_version,
             login,
             certified_name: None,
+            login_delay: std::time::Duration::ZERO,
             readonly: false,
             cluster_aware: false,
             overrides: Profile::default(),

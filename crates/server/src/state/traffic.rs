@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_data::route::longest_prefix;
+use consort_resp::ErrorCode;
 
 use crate::base::buckets::{Distribution, DurationBuckets};
 use crate::base::sync::Mutex;
@@ -17,7 +18,7 @@ use crate::state::names::keyspace_name;
 /// The number of keyspaces with a row of their own, including the default keyspace.
 const MAX_KEYSPACES: u8 = 100;
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
     Read,
     Write,
@@ -84,8 +85,17 @@ impl Scope {
 /// Indexed by [`Class`].
 pub type ByClass<T> = [T; Class::ALL.len()];
 
+/// The commands that the cluster could not serve.
+#[derive(Clone, Copy, Debug)]
+pub struct Failed {
+    pub refused: u64,
+    pub unknown: u64,
+    pub latest: ErrorCode,
+}
+
 #[derive(Debug)]
 pub struct Traffic {
+    failed: Mutex<BTreeMap<(Row, Class), Failed>>,
     rows: Mutex<Arc<Rows>>,
     /// Indexed by worker, then by row.
     buckets: Vec<Vec<ByClass<DurationBuckets>>>,
@@ -94,7 +104,11 @@ pub struct Traffic {
 impl Traffic {
     pub fn new(workers: usize) -> Traffic {
         let of_worker = |_| (0..Row::COUNT).map(|_| ByClass::default()).collect();
-        Traffic { rows: Mutex::default(), buckets: (0..workers.max(1)).map(of_worker).collect() }
+        Traffic {
+            failed: Mutex::default(),
+            rows: Mutex::default(),
+            buckets: (0..workers.max(1)).map(of_worker).collect(),
+        }
     }
 
     pub fn rows(&self) -> Arc<Rows> {
@@ -111,6 +125,7 @@ impl Traffic {
         let free = (Row::DEFAULT_KEYSPACE.0 + 1..Row::COUNT).map(Row).filter(|row| !taken.contains(row));
         for (row, free) in next.values_mut().filter(|row| **row == Row::OVERFLOW).zip(free) {
             self.buckets.iter().flat_map(|rows| &rows[usize::from(free.0)]).for_each(DurationBuckets::clear);
+            self.failed.lock().retain(|(row, _), _| *row != free);
             *row = free;
         }
         *rows = Arc::new(Rows(next));
@@ -122,8 +137,31 @@ impl Traffic {
         self.buckets[worker][usize::from(row.0)][class as usize].add_as_only_writer(duration, calls);
     }
 
+    #[cold]
+    pub fn record_failure(&self, row: Row, class: Class, code: ErrorCode, calls: u64) {
+        let mut all = self.failed.lock();
+        let failed = all.entry((row, class)).or_insert(Failed { refused: 0, unknown: 0, latest: code });
+        failed.latest = code;
+        *(if code == ErrorCode::Unknown { &mut failed.unknown } else { &mut failed.refused }) += calls;
+    }
+
     /// The totals of all workers since the node started or the keyspace was created.
     pub fn totals(&self) -> Vec<(Scope, ByClass<Distribution>)> {
+        let scopes = self.scopes().into_iter();
+        scopes.map(|(scope, row)| (scope, Class::ALL.map(|class| self.total(row, class)))).collect()
+    }
+
+    /// The failed commands among those totals.
+    pub fn failures(&self) -> Vec<(Scope, Class, Failed)> {
+        let (scopes, failed) = (self.scopes(), self.failed.lock().clone());
+        let scope_of = |row: Row| scopes.iter().find(|(_, own)| *own == row).map(|(scope, _)| scope.clone());
+        failed
+            .into_iter()
+            .filter_map(|((row, class), failed)| Some((scope_of(row)?, class, failed)))
+            .collect()
+    }
+
+    fn scopes(&self) -> Vec<(Scope, Row)> {
         let rows = self.rows();
         let fixed = [
             (Scope::NoKeys, Row::default()),
@@ -131,8 +169,7 @@ impl Traffic {
             (Scope::Keyspace(Bytes::new()), Row::DEFAULT_KEYSPACE),
         ];
         let own = rows.0.iter().filter(|(_, row)| **row != Row::OVERFLOW);
-        let all = fixed.into_iter().chain(own.map(|(prefix, row)| (Scope::Keyspace(prefix.clone()), *row)));
-        all.map(|(scope, row)| (scope, Class::ALL.map(|class| self.total(row, class)))).collect()
+        fixed.into_iter().chain(own.map(|(prefix, row)| (Scope::Keyspace(prefix.clone()), *row))).collect()
     }
 
     fn total(&self, row: Row, class: Class) -> Distribution {

@@ -5,6 +5,7 @@
 //! [`bus`] reaches the other workers and nodes.
 
 pub mod account;
+pub mod audited;
 mod batch;
 pub mod bus;
 mod defrag;

@@ -8,17 +8,20 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use consort_data::script::{CallCounts, Denial, ScriptReport};
 use consort_data::{Command, KeyLocator};
-use consort_resp::Value;
+use consort_replication::health::Outcomes;
+use consort_resp::{ErrorCode, Value};
 use consort_session::short_path::Taken;
 use consort_session::tracking;
 use consort_session::tracking::ChangeMark;
 
 use crate::base::clock::wall_clock_ms;
+use crate::state::audit::Event;
 use crate::state::clients::Client;
 use crate::state::diagnostics::{CommandId, Completion, LatencyEvents, SlowCall, SlowLog};
 use crate::state::traffic::{Class, Row};
 use crate::state::{Context, monitor};
 use crate::worker::Worker;
+use crate::worker::audited::Audited;
 use crate::worker::bus::Bus;
 
 /// The limits on a thread's spare argument lists, and on the capacity of each.
@@ -46,6 +49,7 @@ pub struct Invocation {
     /// For `EXEC`: the commands of the transaction.
     pub queued: Box<[CommandId]>,
     pub scripts: Option<Box<ReportedScripts>>,
+    pub audited: Option<Box<Audited>>,
 }
 
 /// The scripts of a command that were asked for a [report](ScriptReport).
@@ -86,6 +90,7 @@ impl Invocation {
             calls: 1,
             queued: Box::default(),
             scripts: None,
+            audited: None,
         }
     }
 
@@ -95,6 +100,11 @@ impl Invocation {
             [requests] if self.argument_count == 0 => log.add_pipeline(call, requests, self.calls as usize),
             arguments => log.add(call, arguments, self.argument_count as usize),
         }
+    }
+
+    #[inline]
+    pub fn is_audited(&self) -> bool {
+        self.command.is_audited()
     }
 
     pub(super) fn exclude_wait(&mut self) {
@@ -122,7 +132,13 @@ impl Recorder {
     }
 
     /// `is_write` is `None` if the node answered the command itself.
-    pub fn add(&mut self, invocation: Invocation, reply: &Value, has_run: bool, is_write: Option<bool>) {
+    pub fn add(&mut self, mut invocation: Invocation, reply: &Value, has_run: bool, is_write: Option<bool>) {
+        if let Some(mut audited) = invocation.audited.take() {
+            audited.on_reply(reply, !invocation.queued.is_empty());
+        }
+        if let Value::Error(text) = reply {
+            self.count_failure(&invocation, text, has_run);
+        }
         if let (Value::Array(replies), false) = (reply, invocation.queued.is_empty()) {
             let context = self.bus.context();
             let mut commands = context.diagnostics.commands.lock();
@@ -135,6 +151,25 @@ impl Recorder {
         }
         let completion = if has_run { completion_of(reply) } else { Completion::Rejected };
         self.answered.push((invocation, completion, is_write));
+    }
+
+    #[cold]
+    fn count_failure(&self, invocation: &Invocation, error: &str, has_run: bool) {
+        let is_failure = |code: &ErrorCode| match invocation.class {
+            // An administrative command may be refused while all keys are served.
+            Class::Server => matches!(code, ErrorCode::Busy | ErrorCode::Loading | ErrorCode::OutOfMemory),
+            // A script may return any error.
+            Class::Script if has_run => matches!(code, ErrorCode::Unknown | ErrorCode::OutOfMemory),
+            _ => Outcomes::is_failure(*code),
+        };
+        if let Some(code) = ErrorCode::of(error).filter(is_failure) {
+            self.bus.context().traffic.record_failure(
+                invocation.row,
+                invocation.class,
+                code,
+                invocation.calls.into(),
+            );
+        }
     }
 
     /// Removes the scripts' reports from a partition's reply, and acts on them.
@@ -155,6 +190,12 @@ impl Recorder {
         let context = self.bus.context();
         for (name, CallCounts { succeeded, failed, rejected }) in report.counts {
             let Some(command) = CommandId::named(&name) else { continue };
+            if succeeded > 0 && command.is_audited() {
+                let name = command.command().name;
+                let text = format!("{} in a script", name.to_ascii_uppercase());
+                let event = Event::of_client(name, text, &self.client.names().user, self.client.peer);
+                context.audit.record(&context.cluster.state(), event);
+            }
             let mut commands = context.diagnostics.commands.lock();
             commands.count(command, Completion::Succeeded, succeeded);
             commands.count(command, Completion::Failed, failed);

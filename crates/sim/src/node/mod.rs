@@ -2,6 +2,7 @@
 //! the server's worker: it feeds the shard batches of inputs, writes its log records, syncs them in the
 //! background and reports completion.
 
+mod experience;
 pub mod front;
 mod host;
 pub mod store;
@@ -72,6 +73,7 @@ pub struct Process {
     pub shard: Shard,
     pub store: Store,
     pub frontend: Frontend,
+    pub experience: experience::Experience,
     pub placement: Arc<Placement>,
     inbox: Vec<Input>,
     pub step_scheduled: bool,
@@ -177,6 +179,7 @@ impl Node {
             syncing: false,
             sync_by: Some(TrueTime::MAX),
             reported_full: false,
+            experience: Default::default(),
             last_written: BTreeMap::new(),
         });
         Ok(summary)

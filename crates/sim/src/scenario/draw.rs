@@ -104,6 +104,7 @@ impl Scenario {
             #[cfg(feature = "planted-bugs")]
             planted_merged: None,
             planted_session: None,
+            planted_health: None,
             syncs_lie: false,
             chance: draw_seed(random),
             nodes,

@@ -197,6 +197,8 @@ pub struct Scenario {
     pub planted_merged: Option<consort_replication::causal::Bug>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub planted_session: Option<consort_session::bug::Bug>,
+    #[serde(skip)]
+    pub planted_health: Option<consort_replication::health::Bug>,
     /// Makes every sync a no-op, which no guarantee survives.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub syncs_lie: bool,

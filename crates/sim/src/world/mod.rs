@@ -39,6 +39,7 @@ mod routes;
 mod scrub;
 mod sites;
 mod stages;
+mod status;
 mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

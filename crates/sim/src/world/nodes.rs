@@ -181,6 +181,9 @@ impl World {
 
     pub(super) fn enqueue(&mut self, node: usize, generation: u64, input: Input) {
         if let Some(process) = self.process(node, generation) {
+            if let Input::Request(request) = &input {
+                process.experience.on_request(request);
+            }
             process.enqueue(input);
             self.schedule_step(node, generation);
         }
@@ -343,6 +346,7 @@ impl World {
                 Output::Reclaim { on_demand, .. } => self.reclaim_journal(node, Some(on_demand)),
                 Output::Reply { id, reply, position } => {
                     self.on_probe_reply(node, id, &reply);
+                    self.check_status_after(node, id, &reply)?;
                     self.on_export_reply((node, generation, id), &reply)?;
                     self.on_cross_slot_reply((node, generation, id), &reply);
                     self.on_backup_reply((node, generation, id), &reply);

@@ -38,6 +38,12 @@ impl World {
         }
     }
 
+    pub(super) fn routes_of(&self, node: usize) -> Vec<(NodeId, Route)> {
+        let own = self.routes.0.range((node, 0)..(node + 1, 0));
+        let own = own.filter(|((_, peer), _)| self.nodes[*peer].process.is_some());
+        own.map(|((_, peer), connection)| (self.nodes[*peer].id, connection.selector.route())).collect()
+    }
+
     fn poll_route(&mut self, link: Link) {
         let now = Time(self.at);
         let new = || Connection { selector: RouteSelector::new(now), has_gap: false };

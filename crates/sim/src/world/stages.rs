@@ -20,7 +20,8 @@ pub enum Stage {
     Audit,
     /// All replicas must converge.
     Converge,
-    /// There is no load, and every replica must quiesce at some point. Unused disk space must return.
+    /// There is no load, and every replica must quiesce at some point. Unused disk space must return,
+    /// and all alarms must end.
     Rest,
     Over,
 }
@@ -39,6 +40,9 @@ impl World {
         self.step_scrubbing()?;
         self.store_seen();
         self.tick_program((self.at / TICK).is_multiple_of(10))?;
+        if (self.at / TICK).is_multiple_of(10) {
+            self.check_hidden_faults()?;
+        }
         if (self.at / TICK).is_multiple_of(5) {
             self.submit_changes();
             self.report_distances();
@@ -54,7 +58,11 @@ impl World {
             Stage::Converge => {
                 self.differences().is_none() && self.backup_is_current() && self.export_is_complete()?
             }
-            Stage::Rest => self.unquiesced_replica().is_none() && self.oversized_folder().is_none(),
+            Stage::Rest => {
+                self.unquiesced_replica().is_none()
+                    && self.oversized_folder().is_none()
+                    && self.alarms_have_ended()?
+            }
             Stage::Over => return Ok(()),
         };
         if reached {

@@ -3,6 +3,7 @@
 
 use consort_raft::Bug;
 use consort_replication::causal::Bug as MergedBug;
+use consort_replication::health::Bug as HealthBug;
 use consort_session::bug::Bug as SessionBug;
 use consort_sim::{Focus, Scenario, Violation};
 
@@ -13,6 +14,7 @@ enum Sabotage {
     Consensus(Bug),
     Merged(MergedBug),
     Session(SessionBug),
+    Health(HealthBug),
 }
 
 fn scenario(seed: u64, focus: Option<Focus>, sabotage: Sabotage) -> Scenario {
@@ -25,6 +27,7 @@ fn scenario(seed: u64, focus: Option<Focus>, sabotage: Sabotage) -> Scenario {
         Sabotage::Consensus(bug) => Scenario { planted: Some(bug), ..drawn },
         Sabotage::Merged(bug) => Scenario { planted_merged: Some(bug), ..drawn },
         Sabotage::Session(bug) => Scenario { planted_session: Some(bug), ..drawn },
+        Sabotage::Health(bug) => Scenario { planted_health: Some(bug), ..drawn },
     }
 }
 
@@ -42,8 +45,14 @@ fn assert_detected_in(focus: Option<Focus>, sabotage: Sabotage, seeds: u64, orac
     println!("{sabotage:?} was detected in seed {seed}: {violation}");
     assert!(oracles.contains(&violation.oracle), "violation from an unexpected oracle: {violation}");
     let planted = scenario(seed, focus, sabotage);
-    let sound =
-        Scenario { syncs_lie: false, planted: None, planted_merged: None, planted_session: None, ..planted };
+    let sound = Scenario {
+        syncs_lie: false,
+        planted: None,
+        planted_merged: None,
+        planted_session: None,
+        planted_health: None,
+        ..planted
+    };
     assert_eq!(consort_sim::run(&sound, false).violation, None, "seed {seed} fails without {sabotage:?}");
 }
 
@@ -145,6 +154,16 @@ fn detects_every_bug_of_a_session() {
         violation.oracle == oracle
     };
     assert_eq!(Vec::from_iter(SessionBug::ALL.into_iter().filter(|bug| !is_detected(*bug))), []);
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn detects_a_status_that_hides_faults_or_never_recovers() {
+    // `partial` hides its faults from clients, and plain seeds fail their commands.
+    for focus in [Some(Focus::Partial), None] {
+        assert_detected_in(focus, Sabotage::Health(HealthBug::StatusHidesFaults), 20, &["status"]);
+    }
+    assert_detected(Sabotage::Health(HealthBug::AlarmNeverEnds), 20, &["status"]);
 }
 
 /// Prints the first seed that exposes each bug of merged replicas.

@@ -91,6 +91,8 @@ fn regression_seeds_pass() {
         (Focus::Recovery, 100_006_057),
         // A recovery overlooked a seal that was logged but not applied.
         (Focus::Returns, 110_004_756),
+        // A dead leader's digest was compared with the state after a recovery.
+        (Focus::Returns, 300_001_764),
         // A replica that was removed while its node was down stayed on disk.
         (Focus::Scrub, 110_002_222),
         // A backup's request to a full disk outlasted its deadline.
@@ -99,6 +101,8 @@ fn regression_seeds_pass() {
         (Focus::Tracking, 100_003_245),
         // Short periods of deafness did not extend a hold-down.
         (Focus::Partial, 100_001_504),
+        // One that cost a leadership did not count as a failure.
+        (Focus::Partial, 300_004_208),
         // `WAITAOF` left no time for its last groups.
         (Focus::Wait, 100_007_851),
     ];

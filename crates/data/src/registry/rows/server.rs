@@ -278,6 +278,7 @@ const SLOWLOG: &[Command] = &[
 
 const CONSORT: &[Command] = &[
     row("consort|catalogue", 2, ADMIN, "", "0.1.0", "Returns this node's copy of the catalogue."),
+    row("consort|events", 2, ADMIN, "", "0.3.0", "Returns this node's audit trail."),
     row(
         "consort|fault",
         -2,
@@ -287,6 +288,7 @@ const CONSORT: &[Command] = &[
         "Disconnects this node from other nodes; for test clusters only.",
     ),
     row("consort|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
+    row("consort|note", 3, ADMIN, "", "0.3.0", "Adds a note to this node's audit trail."),
     row("consort|recover", -2, ADMIN, "", "0.1.0", "Takes a step of a forced recovery."),
     row("consort|status", 2, ADMIN, "", "0.1.0", "Returns nodes, partitions and counters."),
     row("consort|transfer", 4, ADMIN, "", "0.1.0", "Transfers a partition's leadership to a node."),
@@ -316,6 +318,7 @@ const KEYSPACE: &[Command] = &[
 
 const NODE: &[Command] = &[
     row("node|activate", 3, ADMIN, "", "0.1.0", "Returns a node to service."),
+    row("node|can-stop", 3, ADMIN, "", "0.3.0", "Says what stopping a node now would cost."),
     row("node|drain", 3, ADMIN, "", "0.1.0", "Moves all of a node's partitions to other nodes."),
     row("node|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
     row("node|list", 2, ADMIN, "", "0.1.0", "Lists the cluster members."),

@@ -37,6 +37,12 @@ impl Move {
 }
 
 impl Catalogue {
+    /// Whether `node` is a voter of an elected group, or an in-sync member of an appointed one.
+    pub fn counts_on(&self, group: PartitionId, node: NodeId) -> bool {
+        self.raft_record(group).is_some_and(|record| record.replicas.contains(&node))
+            || self.groups.primary(group).is_some_and(|group| group.in_sync.contains(&node))
+    }
+
     /// Returns every partition and group with an incomplete copy or a pending handover.
     ///
     /// Before [`Version::V2`], a `multi-primary` replica does not report that it is complete. Until that

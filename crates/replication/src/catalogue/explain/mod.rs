@@ -9,6 +9,7 @@
 //! or consistency (C).
 
 pub(super) mod latency;
+pub(super) mod tolerance;
 
 use std::collections::BTreeSet;
 
@@ -55,6 +56,10 @@ impl Answer {
 pub struct Answers(Vec<((u16, u16), Answer)>);
 
 impl Answers {
+    pub fn for_all_slots(answer: Answer) -> Answers {
+        Answers(vec![((0, consort_data::slot::SLOTS - 1), answer)])
+    }
+
     fn push(&mut self, slots: (u16, u16), answer: Answer) {
         match self.0.last_mut() {
             Some(((_, last), same)) if *same == answer && last.wrapping_add(1) == slots.0 => *last = slots.1,

@@ -301,3 +301,34 @@ fn leadership_passes_to_the_leader_region_and_not_to_a_witness() {
     let alone = &outcomes(&catalogue, &Fault::Down(nodes(&[1, 2])))[0];
     assert!(!alone.2.contains("stale"), "a witness serves no weak reads either: {alone:?}");
 }
+
+/// The twin tries every combination of failed nodes.
+#[test]
+fn spare_nodes_agree_with_the_predictions() {
+    let primary = |acknowledgement, min_in_sync| Policy::PrimaryReplica {
+        number: 0,
+        options: PrimaryReplica { acknowledgement, min_in_sync, ..PrimaryReplica::default() },
+    };
+    let policies = [
+        primary(Acknowledgement::Async, 1),
+        primary(Acknowledgement::SemiSync(1), 1),
+        primary(Acknowledgement::SemiSync(2), 1),
+        primary(Acknowledgement::Sync, 3),
+        leaderless_policy(Level::Quorum, Level::Quorum, false),
+        leaderless_policy(Level::Quorum, Level::All, false),
+    ];
+    for (count, policy) in [3, 5].into_iter().flat_map(|count| policies.clone().map(|policy| (count, policy)))
+    {
+        let catalogue = with_keyspace(&cluster(count, count as u32), policy.clone());
+        let refuses = |bits: &u64| {
+            let down =
+                Fault::Down((1..=count).filter(|node| bits >> (node - 1) & 1 == 1).map(NodeId).collect());
+            catalogue.keyspaces.keys().any(|prefix| {
+                let sides = explain(&catalogue, prefix, &down).unwrap().sides;
+                sides.first().is_none_or(|side| side.writes.worst() == Some(Answer::Refused))
+            })
+        };
+        let fewest = (0..1 << count).filter(refuses).map(u64::count_ones).min().unwrap() as usize;
+        assert_eq!(tolerance::spare_nodes(&catalogue, false, &|_, _| true), fewest - 1, "{count} {policy:?}");
+    }
+}

@@ -1,5 +1,7 @@
 //! Runs server commands and carries out the [`Action`]s that they return.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use consort_data::Command;
 use consort_replication::backup::Batch;
@@ -35,7 +37,13 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
         dispatch.host.pipeline.borrow_mut().disconnects_on_failover = false;
     }
     match action {
-        Action::Reply(reply) => dispatch.reply(reply),
+        Action::Reply(reply) => match std::mem::take(&mut dispatch.host.session.login_delay) {
+            Duration::ZERO => dispatch.reply(reply),
+            delay => reply_with(dispatch, async move {
+                tokio::time::sleep(delay).await;
+                Reply::Done(reply)
+            }),
+        },
         Action::Close(reply) => {
             dispatch.reply(reply);
             dispatch.close();

@@ -13,6 +13,7 @@ use crate::base::clock::wall_clock_ms;
 use crate::state::diagnostics::CommandId;
 use crate::state::monitor;
 use crate::state::traffic::{Class, Row};
+use crate::worker::audited::Audited;
 use crate::worker::recorder::Invocation;
 
 impl Diagnostics for ServerHost {
@@ -48,6 +49,13 @@ impl Diagnostics for ServerHost {
         now_ms: u64,
     ) {
         self.sample(transaction, command, arguments, now_ms);
+        // A queued command is recorded at `EXEC`.
+        if let Some(invocation) = &mut self.pipeline.borrow_mut().invocation
+            && invocation.is_audited()
+            && !transaction.is_open()
+        {
+            invocation.audited = self.audited([(command, arguments)].into_iter());
+        }
     }
 
     fn on_routed(&self, command: &Command, arguments: &[Bytes]) {
@@ -68,6 +76,9 @@ impl Diagnostics for ServerHost {
             let queued = transaction.queued_commands();
             invocation.queued =
                 queued.map(|(command, arguments)| CommandId::of(command, arguments)).collect();
+            if invocation.queued.iter().any(|command| command.is_audited()) {
+                invocation.audited = self.audited(transaction.queued_commands());
+            }
         }
     }
 
@@ -126,6 +137,13 @@ impl Diagnostics for ServerHost {
 }
 
 impl ServerHost {
+    fn audited<'a>(
+        &self,
+        commands: impl Iterator<Item = (&'static Command, &'a [Bytes])>,
+    ) -> Option<Box<Audited>> {
+        Audited::of(commands, (&self.session.client, self.session.database()), self.context())
+    }
+
     /// Sets the latency histogram that counts the command being dispatched.
     fn classify(&self, class: Class, row: Row) {
         if let Some(invocation) = &mut self.pipeline.borrow_mut().invocation {

@@ -6,9 +6,10 @@
 //! not slow the workers.
 
 mod auth;
+mod dashboard;
+mod health;
 mod listener;
 
-use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::thread::JoinHandle;
 
@@ -17,24 +18,14 @@ use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use consort_core::histogram::Histogram;
-use consort_replication::catalogue::{Answer, Answers, Catalogue, Estimate, Fault};
-use consort_replication::model::fitness::Cause;
-use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use self::listener::LimitedListener;
-use crate::base::clock::{monotonic_ms, wall_clock_ms};
+use crate::base::clock::monotonic_ms;
 use crate::config::Config;
 use crate::node::metrics;
-use crate::state::availability::{current_fault, explain, latency};
-use crate::state::cluster_view::ClusterState;
-use crate::state::fitness::describe_unfit;
-use crate::state::lag_history::ReplicaLag;
-use crate::state::{Context, copies, names};
+use crate::state::Context;
 
-/// How long a node that has just started is not ready because it lacks a link.
-const LINK_GRACE_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
 /// The dashboard needs no build step and loads nothing from other hosts.
 const PAGE: &str = include_str!("page.html");
 const CHARTS: &str = include_str!("charts.js");
@@ -93,16 +84,20 @@ pub fn serve(config: &Config, router: Router) -> Result<Option<AdminServer>, Str
 fn router(context: Context) -> Router {
     Router::new()
         .route("/", get(async || Html(PAGE)))
-        .route("/api/state", get(async |State(context): State<Context>| Json(state(&context))))
+        .route("/api/state", get(async |State(context): State<Context>| Json(dashboard::state(&context))))
+        .route(
+            "/api/prefixes",
+            get(async |State(context): State<Context>| Json(dashboard::prefixes(&context))),
+        )
         .route("/api/history/{window}", get(history))
         .route(
             "/charts.js",
             get(async || ([(header::CONTENT_TYPE, "text/javascript; charset=utf-8")], CHARTS)),
         )
         .route("/metrics", metrics::route(&context))
-        .route("/health/live", get(async || "alive\n"))
-        .route("/health/ready", get(async |State(context): State<Context>| health_ready(&context)))
-        .route("/health/serving", get(async |State(context): State<Context>| health_serving(&context)))
+        .route("/health/live", get(async |State(context): State<Context>| health::live(&context)))
+        .route("/health/ready", get(async |State(context): State<Context>| health::ready(&context)))
+        .route("/health/serving", get(async |State(context): State<Context>| health::serving(&context)))
         .layer(axum::middleware::from_fn_with_state(context.config.admin_password.clone(), auth::require))
         .with_state(context)
 }
@@ -114,223 +109,13 @@ async fn history(State(context): State<Context>, Path(window): Path<String>) -> 
     }
 }
 
-/// Succeeds if the node serves and all its copies are complete.
-fn health_ready(context: &Context) -> Response {
-    let state = context.cluster.state();
-    let Some(catalogue) = copies::catalogue(&state) else {
-        return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not loaded yet\n").into_response();
-    };
-    // The next restart may stop the only peer that this node has reached so far.
-    let is_starting = state.linked_at.is_some_and(|at| state.updated_at.since(at) < LINK_GRACE_PERIOD);
-    if let Some(peer) = state.nodes.iter().find(|peer| is_starting && !state.is_reachable(peer.id)) {
-        return (StatusCode::SERVICE_UNAVAILABLE, format!("still connecting to {}\n", peer.name))
-            .into_response();
-    }
-    let serving = health_of_partitions(context);
-    let incomplete = copies::incomplete_at(state.myself, &copies::moves(&state, catalogue), catalogue);
-    if incomplete.is_empty() || serving.status() != StatusCode::OK {
-        return serving;
-    }
-    let text = format!("incomplete copies: {}\n", incomplete.join(", "));
-    (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
-}
-
-/// Tells load balancers whether to send clients here.
-fn health_serving(context: &Context) -> Response {
-    match context.config.witness {
-        true => (StatusCode::SERVICE_UNAVAILABLE, "this node is a witness\n").into_response(),
-        false => health_of_partitions(context),
-    }
-}
-
-/// Succeeds if the node is fit, has loaded the catalogue and knows a leader for each of its partitions.
-fn health_of_partitions(context: &Context) -> Response {
-    let state = context.cluster.state();
-    if state.catalogue.is_none() {
-        return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not loaded yet\n").into_response();
-    }
-    // An isolated node may still serve its merged keyspaces, and may be all that its clients can reach.
-    if let Some(cause) = state.unfit().remove(&state.myself).filter(|cause| *cause != Cause::Isolated) {
-        return (StatusCode::SERVICE_UNAVAILABLE, describe_unfit(&state, state.myself, cause) + "\n")
-            .into_response();
-    }
-    let leaderless: Vec<u32> = state
-        .partitions
-        .iter()
-        .flatten()
-        .filter(|status| state.known_leader(status.partition).is_none())
-        .map(|status| status.partition.0)
-        .collect();
-    match leaderless.is_empty() {
-        true => "ready\n".into_response(),
-        false => (StatusCode::SERVICE_UNAVAILABLE, format!("partitions without a leader: {leaderless:?}\n"))
-            .into_response(),
-    }
-}
-
-/// The lag of the slowest replica, in entries.
-fn lag_entries(status: &consort_replication::contract::status::PartitionStatus) -> u64 {
-    status.replica_lag.iter().map(|(_, entries)| *entries).max().unwrap_or(0)
-}
-
-fn state(context: &Context) -> Value {
-    let state = context.cluster.state();
-    let (rates, stats) = (context.stats.rates(), &context.stats);
-    let silent: BTreeMap<_, _> = state.unreachable().collect();
-    let control = context.config.development.control.as_ref().map(ToString::to_string);
-    let Some(catalogue) = &state.catalogue else {
-        return json!({ "node": context.config.node, "cluster": context.config.cluster, "ready": false, "control": control });
-    };
-    let mut members: Vec<_> = catalogue.members.iter().collect();
-    members.sort_by_key(|(_, member)| &member.name);
-    let mut lags = BTreeMap::<_, ReplicaLag>::new();
-    for ((_, node), lag) in context.lag.current() {
-        let total = lags.entry(node).or_default();
-        (total.entries, total.age) = (total.entries + lag.entries, total.age.max(lag.age));
-    }
-    let nodes: Vec<Value> = members
-        .into_iter()
-        .map(|(id, member)| {
-            let led = (0..state.partitions.len() as u32)
-                .filter(|number| state.observed_leader(consort_core::PartitionId(*number)) == Some(*id));
-            let (traffic, lag) = (state.links.lock().bytes_per_second(*id), lags.get(id));
-            json!({
-                "name": member.name, "client": member.client, "zone": member.zone,
-                "state": names::state_name(member.state),
-                "region": catalogue.regions.get(id),
-                "round_trip_us": state.round_trip(*id).map(|time| time.as_micros() as u64),
-                "sent_bytes_per_second": traffic.map(|rate| rate.sent),
-                "received_bytes_per_second": traffic.map(|rate| rate.received),
-                "lag_entries": lag.map(|lag| lag.entries), "lag_ms": lag.map(|lag| lag.age.as_millis() as u64),
-                "witness": catalogue.witness_nodes.contains(id),
-                "here": *id == state.myself,
-                "silent_ms": silent.get(id).map(|silent| silent.as_millis() as u64),
-                "votes_on_catalogue": catalogue.voters.contains(id),
-                "leads": led.count(),
-            })
-        })
-        .collect();
-    let name =
-        |id: &consort_core::NodeId| catalogue.members.get(id).map_or("?", |member| member.name.as_str());
-    let partitions: Vec<Value> = state
-        .placement
-        .in_order()
-        .map(|(number, placed)| {
-            let read_replicas: Vec<_> = state.read_replicas(number).map(|node| name(&node)).collect();
-            json!({
-                "number": number.0, "first": placed.first_slot, "last": placed.last_slot,
-                "leader": state.observed_leader(number).as_ref().map(name),
-                "replicas": placed.replicas.iter().map(name).collect::<Vec<_>>(),
-                "moving": !placed.moving_to.is_empty(),
-                "readers": read_replicas, "read_replicas": read_replicas,
-                "lag": state.status(number).map(|status| status.commit.saturating_sub(status.applied)),
-            })
-        })
-        .collect();
-    let (fault, fault_text) = current_fault(catalogue, &state);
-    let keyspaces: Vec<Value> = catalogue
-        .listed_keyspaces()
-        .filter_map(|(prefix, keyspace)| {
-            keyspace_json(&context.config, &state, catalogue, &fault, prefix, keyspace)
-        })
-        .collect();
-    let events: Vec<Value> = context
-        .availability
-        .events()
-        .into_iter()
-        .take(12)
-        .map(|event| {
-            let ago_ms = monotonic_ms().saturating_sub(event.at_ms);
-            json!({ "at_ms": wall_clock_ms().saturating_sub(ago_ms), "what": event.text })
-        })
-        .collect();
-    let hints: u64 = state.hints.values().flatten().map(|status| status.hints).sum();
-    json!({
-        "node": context.config.node, "cluster": context.config.cluster, "ready": true, "alarms": crate::state::fitness::alarms(&state), "control": control,
-        "epoch": catalogue.epoch, "fault": fault_text,
-        "times": { "read": latency_summary(&stats.recent_latencies(false)), "write": latency_summary(&stats.recent_latencies(true)) },
-        "rates": { "commands": rates.commands, "in": rates.bytes_in, "out": rates.bytes_out },
-        "counters": {
-            "clients": context.clients.len(), "commands": stats.commands.get(),
-            "refused": stats.replies_refused.get(), "unknown": stats.replies_unknown.get(),
-            "lost_writes": stats.lost_writes.get(), "leader_changes": stats.leader_changes.get(), "hints": hints,
-        },
-        "events": events, "nodes": nodes, "partitions": partitions, "keyspaces": keyspaces,
-    })
-}
-
-fn latency_summary(histogram: &Histogram) -> Value {
-    let ms = |fraction: f64| histogram.quantile(fraction).as_secs_f64() * 1000.0;
-    match histogram.count() {
-        0 => Value::Null,
-        count => json!({ "count": count, "p50": ms(0.5), "p99": ms(0.99), "max": ms(1.0) }),
-    }
-}
-
-/// Omits a predicted failover: it may already be over, and the page shows the current state.
-fn summarize_answers(answers: &Answers) -> String {
-    match answers.worst() {
-        Some(Answer::Accepted | Answer::AcceptedAfterFailover) => Answer::Accepted.name().into(),
-        _ => answers.text(),
-    }
-}
-
-fn keyspace_json(
-    config: &Config,
-    state: &ClusterState,
-    catalogue: &Catalogue,
-    fault: &Fault,
-    prefix: &bytes::Bytes,
-    keyspace: &consort_replication::model::policy::Keyspace,
-) -> Option<Value> {
-    let explained = explain(catalogue, state, catalogue.keyspace_of(prefix)?.0, fault)?;
-    let side = explained.sides.first()?;
-    let number = keyspace.policy.number();
-    let groups = || state.statuses_of(number);
-    let lag: u64 = groups().map(lag_entries).sum();
-    // `raft` keyspaces share their partitions, which count keys only in total.
-    let is_shared = catalogue.keyspaces.values().filter(|other| other.policy.number() == number).count() > 1;
-    let keys = (!is_shared).then(|| groups().map(|status| status.keys).sum::<u64>());
-    let conflicts: u64 = groups().filter_map(|status| status.merged()).map(|merged| merged.conflicts).sum();
-    let moves = &catalogue.keyspace_moves;
-    let keyspace_move = moves.order_of(prefix).map(|order| {
-        let progress = moves
-            .active
-            .as_ref()
-            .filter(|active| active.order == *order)
-            .map(|active| active.progress.clone())
-            .unwrap_or_default();
-        let to = catalogue.ends_of(order).1.strategy().name();
-        json!({ "to": to, "percent": progress.percent, "waits_for": progress.waits_for })
-    });
-    let regions = catalogue.region_policy(&keyspace.policy);
-    let times = |estimate: Option<Estimate>| {
-        estimate.map(
-            |times| json!({ "mean": times.mean.as_secs_f64() * 1e3, "max": times.max.as_secs_f64() * 1e3 }),
-        )
-    };
-    let latency: Vec<Value> = latency(catalogue, state, config, prefix, side)
-        .into_iter()
-        .map(|row| json!({ "region": row.region, "read_ms": times(row.read), "write_ms": times(row.write) }))
-        .collect();
-    Some(json!({
-        "prefix": consort_resp::Escaped(prefix).to_string(), "strategy": keyspace.policy.strategy().name(),
-        "pacelc": explained.pacelc, "writes": summarize_answers(&side.writes), "reads": summarize_answers(&side.reads),
-        "levels": side.levels.iter().map(|(level, answers)| json!([level, answers.text()])).collect::<Vec<_>>(),
-        "staleness": latency_summary(&state.staleness(number)),
-        "why": side.reasons, "could_be_lost": explained.lost,
-        "keys": keys, "lag": lag, "conflicts": conflicts, "move": keyspace_move, "latency": latency,
-        "regions": regions.is_set().then(|| regions.describe()), "leader_region": regions.leader,
-        "ack_regions": regions.acknowledging.max(1),
-    }))
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::Read;
     use std::net::TcpStream;
 
     use consort_testing::{ephemeral_ports, http};
+    use serde_json::Value;
 
     use super::*;
     use crate::config::Address;

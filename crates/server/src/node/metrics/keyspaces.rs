@@ -9,16 +9,16 @@ use consort_replication::catalogue::Catalogue;
 use super::encoder::{Encoder, Labels};
 use super::node::peer_label;
 use crate::state::Context;
-use crate::state::availability::local_availability;
 use crate::state::cluster_view::ClusterState;
 use crate::state::lag_history::ReplicaLag;
 use crate::state::names::{RAFT_KEYSPACES, keyspace_name};
+use crate::state::status;
 use crate::state::traffic::{Class, Scope};
 
 pub fn encode(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     latency(out, context);
     let Some(catalogue) = &state.catalogue else { return };
-    policies(out, catalogue, state);
+    policies(out, context, catalogue, state);
     // The replicas of a keyspace that was just dropped have no name, and are left out.
     let numbered = catalogue.keyspaces.iter().map(|(prefix, keyspace)| match keyspace.policy.number() {
         0 => (0, label(RAFT_KEYSPACES)),
@@ -54,14 +54,20 @@ fn latency(out: &mut Encoder<'_>, context: &Context) {
     }
     let help = "Time from a command's arrival to its reply, without blocking commands.";
     out.histograms("command_duration_seconds", help, rows);
+    let rows = context.traffic.failures().into_iter().flat_map(|(scope, class, failed)| {
+        let labels = with(&label(&scope.name()), "class", class.name());
+        [("refused", failed.refused), ("unknown", failed.unknown)]
+            .map(|(outcome, count)| (with(&labels, "outcome", outcome), count))
+    });
+    out.counters("failed_commands", "Valid commands that the cluster could not serve.", rows);
 }
 
-fn policies(out: &mut Encoder<'_>, catalogue: &Catalogue, state: &ClusterState) {
+fn policies(out: &mut Encoder<'_>, context: &Context, catalogue: &Catalogue, state: &ClusterState) {
     let rows = catalogue.keyspaces.iter().map(|(prefix, keyspace)| {
         (with(&keyspace_label(prefix), "strategy", keyspace.policy.strategy().name()), true)
     });
     out.gauges("keyspace_info", "The keyspace's replication strategy.", rows);
-    let rows = local_availability(catalogue, state).flat_map(|(prefix, side)| {
+    let rows = status::observe(context, state).keyspaces().into_iter().flat_map(|(prefix, side)| {
         let answers = [(Class::Read, side.reads.worst()), (Class::Write, side.writes.worst())];
         answers.map(|(class, answer)| {
             Some((with(&keyspace_label(prefix), "class", class.name()), answer? as u64))

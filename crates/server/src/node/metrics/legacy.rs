@@ -8,8 +8,8 @@ use consort_replication::contract::status::PartitionStatus;
 use super::encoder::Encoder;
 use crate::command::info::section;
 use crate::state::Context;
-use crate::state::availability::local_availability;
 use crate::state::cluster_view::ClusterState;
+use crate::state::status;
 
 const HELP: &str = "Legacy series; see docs/metrics.md for its replacement.";
 
@@ -48,7 +48,7 @@ pub fn encode(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     out.gauges("command_seconds", HELP, rows);
     groups(out, state);
     if let Some(catalogue) = &state.catalogue {
-        keyspaces(out, catalogue, state);
+        keyspaces(out, context, catalogue, state);
     }
 }
 
@@ -71,7 +71,7 @@ fn groups(out: &mut Encoder<'_>, state: &ClusterState) {
     }
 }
 
-fn keyspaces(out: &mut Encoder<'_>, catalogue: &Catalogue, state: &ClusterState) {
+fn keyspaces(out: &mut Encoder<'_>, context: &Context, catalogue: &Catalogue, state: &ClusterState) {
     let mut rows = Vec::new();
     for (prefix, keyspace) in &catalogue.keyspaces {
         let measured = state.staleness(keyspace.policy.number());
@@ -81,7 +81,7 @@ fn keyspaces(out: &mut Encoder<'_>, catalogue: &Catalogue, state: &ClusterState)
         }
     }
     out.gauges("keyspace_staleness_seconds", HELP, rows);
-    let sides: Vec<_> = local_availability(catalogue, state).collect();
+    let sides = status::observe(context, state).keyspaces();
     for (name, is_write) in [("keyspace_writes", true), ("keyspace_reads", false)] {
         let row = |(prefix, side): &(&bytes::Bytes, Side)| {
             let strategy = catalogue.keyspaces[*prefix].policy.strategy().name();

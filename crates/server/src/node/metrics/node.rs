@@ -7,20 +7,22 @@ use consort_replication::contract::status::PartitionStatus;
 use consort_resp::Escaped;
 use consort_session::pubsub::ChannelKind;
 
+use consort_replication::health::AlarmKind;
+
 use super::encoder::{Encoder, Labels};
 use crate::base::allocator::{allocated_bytes, client_bytes};
 use crate::base::clock::wall_clock_ms;
 use crate::command::process::process;
 use crate::config::tls::Port;
 use crate::state::cluster_view::ClusterState;
-use crate::state::{Context, copies};
+use crate::state::{Context, copies, status};
 
 /// Scripts can invent error codes of any length.
 const MAX_CODE_BYTES: usize = 32;
 
 pub fn encode(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     for section in
-        [identity, clients, commands, memory, disk, cluster, replicas, partial_failures, clocks, backups, tls]
+        [identity, clients, commands, memory, disk, cluster, replicas, health, clocks, backups, tls]
     {
         section(out, context, state);
     }
@@ -231,11 +233,31 @@ fn replicas(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     }
 }
 
-fn partial_failures(out: &mut Encoder<'_>, _: &Context, state: &ClusterState) {
+fn health(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
+    let (observed, moves) = (status::observe(context, state), status::moves(state));
+    let (alarms, tolerance) = (observed.alarms(&moves), observed.tolerance(&moves));
+    let is_raised = |kind| alarms.iter().any(|alarm| alarm.kind == kind);
+    let rows = AlarmKind::ALL.map(|kind| (vec![("name", kind.name())], is_raised(kind)));
+    out.gauges("alarm", "1 while this node has an alarm of this name.", rows);
+    out.gauge(
+        "tolerated_failures",
+        "Further nodes that may fail before a keyspace refuses commands.",
+        tolerance.now,
+    );
+    out.gauge(
+        "configured_failures",
+        "The tolerated failures with all members working.",
+        tolerance.configured,
+    );
+    out.optional_gauge(
+        "disk_free_bytes",
+        "The free space of the data folder's disk.",
+        *context.health.free_disk_bytes.lock(),
+    );
     out.gauge(
         "unfit",
         "1 if this node is up but cannot work properly.",
-        state.unfit().contains_key(&state.myself),
+        observed.unfit.contains_key(&state.myself),
     );
     out.gauge(
         "indirect_links",

@@ -20,8 +20,12 @@ use consort_resp::{ErrorCode, Value};
 
 use crate::ops::error::OpError;
 use crate::peer::script_exchange::prefix_samples;
+use crate::state::largest_prefixes::Row;
 use crate::state::prefixes::{MAX_CHILDREN, Sample, Use, first_segment, prefix_of};
 use crate::worker::Worker;
+
+const DASHBOARD_ROWS: usize = 8;
+const DASHBOARD_INTERVAL: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// The commands that the clients of all nodes have used in the last hour.
 #[derive(Debug)]
@@ -80,6 +84,28 @@ pub async fn report(worker: &Rc<Worker>, count: usize) -> Result<Value, OpError>
         ("missing_nodes", Value::Integer(recent.missing_nodes as i64)),
         ("missing_groups", Value::Integer(sizes.missing_groups as i64)),
     ]))
+}
+
+/// Runs as long as the node.
+pub async fn sample_for_dashboard(worker: Rc<Worker>) {
+    let largest = &worker.node.context.largest_prefixes;
+    loop {
+        largest.wanted.notified().await;
+        if !worker.is_catalogue_loaded() || worker.placement().version < Version::V2 {
+            continue;
+        }
+        let sizes = sizes::sample(&worker).await;
+        let row = |(prefix, load): (&[u8], Load)| Row {
+            prefix: consort_resp::Escaped(prefix).to_string(),
+            keys: load.keys.round() as u64,
+            bytes: load.bytes.round() as u64,
+        };
+        let mut rows = Vec::from_iter(loads(&[], &sizes).into_iter().map(row));
+        rows.sort_by_key(|row| std::cmp::Reverse(row.bytes));
+        rows.truncate(DASHBOARD_ROWS);
+        *largest.rows.lock() = Some(rows);
+        tokio::time::sleep(DASHBOARD_INTERVAL).await;
+    }
 }
 
 fn loads<'a>(samples: &'a [Sample], sizes: &'a sizes::Sizes) -> BTreeMap<&'a [u8], Load> {

@@ -35,7 +35,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
 
 pub use self::inbound::receive;
-pub use self::outbound::{probe_version, run_links};
+pub use self::outbound::{probe_version, run_links, try_handshakes};
 pub use self::ping::measure_links;
 use crate::base::charge::TransitCharge;
 use crate::base::stats::{Counter, Stats};

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use consort_replication::Version;
+use consort_replication::health::describe_route;
 use consort_replication::model::route::Route;
 use consort_tls::{Stream, WriteHalf};
 use tokio::io::AsyncWriteExt;
@@ -20,11 +21,12 @@ use crate::base::stats::Stats;
 use crate::config::Address;
 use crate::peer::handshake::{Hello, Rejection};
 use crate::peer::{Sink, handshake};
-use crate::state::fitness::describe_route;
+use crate::state::names::node_name;
 use crate::state::or_fail;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
+const TRIAL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Keeps a task running for every link, including those added later.
 pub async fn run_links<S: Sink>(sink: Rc<S>) {
@@ -92,7 +94,10 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
                 link.connected.store(true, Ordering::Release);
                 node.context.cluster.set_alive(link.id, true);
                 tracing::info!(peer = link.name, id = %hexadecimal(link.id), "connected");
-                if let Some(text) = describe_route(&node.context.cluster.state(), link.id, route) {
+                node.context.health.rejections.lock().remove(&link.id);
+                let state = node.context.cluster.state();
+                if let Some(text) = describe_route([state.myself, link.id], route, |id| node_name(&state, id))
+                {
                     tracing::warn!("{text}");
                 }
                 // Later it could wait behind seconds of data.
@@ -191,6 +196,30 @@ pub async fn probe_version(sink: &impl Sink, link: &Link) -> Result<Version, Str
         }
     }
     Err(reason)
+}
+
+/// Tries a handshake with each peer in turn. An open connection outlives a wrong secret or an expired
+/// certificate, which would otherwise show only at the next restart.
+pub async fn try_handshakes<S: Sink>(sink: Rc<S>) {
+    let rejections = &sink.node().context.health.rejections;
+    for turn in 0usize.. {
+        tokio::time::sleep(TRIAL_INTERVAL).await;
+        let links = sink.peers().links();
+        for (index, link) in links.iter().enumerate() {
+            if index != turn % links.len() && !rejections.lock().contains_key(&link.id) {
+                continue;
+            }
+            let rejection = match connect(&*sink, link, turn / links.len(), true).await {
+                // Heartbeats show those faults.
+                Ok(_) | Err(Rejection::Network(_)) => None,
+                Err(rejection) => Some(rejection.to_string()),
+            };
+            match rejection {
+                Some(reason) => rejections.lock().insert(link.id, reason),
+                None => rejections.lock().remove(&link.id),
+            };
+        }
+    }
 }
 
 /// Writes the link's queued frames until the connection breaks.

@@ -19,13 +19,14 @@ use crate::base::clock::{monotonic, monotonic_ms};
 use crate::peer::Sink;
 use crate::peer::frame::header;
 use crate::state::Shared;
+use crate::state::health::Summary;
 use crate::state::links::{LinkBytes, RoundTrips};
 
 pub const TAG: u8 = 0xd1;
 const INTERVAL: Duration = Duration::from_millis(250);
 /// In a larger cluster, the peers take turns.
 const PINGS_PER_INTERVAL: usize = 16;
-/// Every so many pings are followed by [`Frame::RoundTrips`], if the cluster has regions.
+/// Every so many pings are followed by [`Frame::Summary`], and by [`Frame::RoundTrips`] if there are regions.
 const PINGS_PER_ROW: usize = 4;
 /// Heartbeats return to a data lane that has delivered nothing for this long. Otherwise they would keep a
 /// leader in office that cannot replicate.
@@ -57,6 +58,8 @@ pub enum Frame {
     Ack,
     /// The sender cannot dial the receiver, and asks it to open a connection for that.
     CallBack,
+    /// From cluster version 3 on.
+    Summary(Summary),
 }
 
 impl Frame {
@@ -121,6 +124,7 @@ pub fn on_frame(sink: &impl Sink, link: &Link, frame: Frame) {
             measurements.distances = distances.into_iter().map(|(node, ms)| (node, millis(ms))).collect();
         }
         Frame::KeepAlive | Frame::AckRequest | Frame::Ack | Frame::CallBack => {}
+        Frame::Summary(summary) => _ = sink.node().context.health.summaries.lock().insert(link.id, summary),
         Frame::RoundTrips(row) => {
             let row = row.into_iter().map(|(node, us)| (node, Duration::from_micros(us.into()))).collect();
             sink.node().context.cluster.state().links.lock().set_round_trips(link.id, row);
@@ -161,13 +165,18 @@ pub async fn measure_links<S: Sink>(sink: Rc<S>) {
             let row = round_trips.iter().map(|(node, time)| (*node, time.as_micros() as u32));
             Frame::RoundTrips(row.collect()).encode()
         });
+        let is_summary_due =
+            node.version.get() >= Version::V3 && (round / turns).is_multiple_of(PINGS_PER_ROW);
+        let own_summary = || node.context.health.summaries.lock().get(&node.identity.node()).cloned();
+        let summary =
+            is_summary_due.then(own_summary).flatten().map(|summary| Frame::Summary(summary).encode());
         for link in links.iter().skip(round % turns).step_by(turns).filter(|link| link.is_usable()) {
             if own.get(&link.id).is_some_and(|distance| !distance.is_zero()) {
                 link.push(&mut Frame::KeepAlive.encode(), &node.context.stats);
             }
             link.push_control(&Frame::Ping { sent_us: monotonic().as_micros() as u64 }.encode());
-            if let Some(row) = &row {
-                link.push_control(row);
+            for frame in row.iter().chain(&summary) {
+                link.push_control(frame);
             }
         }
         report.distances = own.iter().map(|(node, time)| (*node, time.as_millis() as u32)).collect();

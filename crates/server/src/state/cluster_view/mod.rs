@@ -139,6 +139,11 @@ impl ClusterState {
         })
     }
 
+    /// The nodes that this one does not hear, or that do not hear it.
+    pub fn out_of_contact(&self) -> BTreeSet<NodeId> {
+        self.unreachable().map(|(node, _)| node).chain(self.unheard_by.iter().copied()).collect()
+    }
+
     pub fn unfit(&self) -> BTreeMap<NodeId, Cause> {
         self.unfit_by_worker.values().flatten().map(|(node, cause)| (*node, *cause)).collect()
     }

@@ -6,6 +6,8 @@ use bytes::Bytes;
 use consort_core::histogram::Histogram;
 use consort_data::Command;
 
+use crate::state::audit::is_audited;
+
 /// A command or subcommand, as a position in the command table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandId {
@@ -30,6 +32,15 @@ impl CommandId {
     pub fn command(self) -> &'static Command {
         let row = &Command::all()[usize::from(self.row)];
         usize::from(self.subcommand).checked_sub(1).map_or(row, |index| &row.subcommands[index])
+    }
+
+    #[inline]
+    pub fn is_audited(self) -> bool {
+        static MAY_BE_AUDITED: std::sync::LazyLock<Vec<bool>> = std::sync::LazyLock::new(|| {
+            let may_be = |row: &Command| is_audited(row) || row.subcommands.iter().any(is_audited);
+            Command::all().iter().map(may_be).collect()
+        });
+        MAY_BE_AUDITED[usize::from(self.row)] && is_audited(self.command())
     }
 
     /// For storage in an atomic.

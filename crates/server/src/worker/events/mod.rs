@@ -7,8 +7,8 @@ use consort_replication::catalogue::Catalogue;
 use consort_replication::{Event, causal};
 
 use self::describe::Describer;
-use crate::state::Context;
 use crate::state::names::{partition_name, role_name};
+use crate::state::{Context, audit};
 
 /// Logs a line about a partition. The names are looked up only if the level is enabled.
 macro_rules! log {
@@ -62,6 +62,10 @@ pub fn record(event: &Event, context: &Context, catalogue: Option<&Catalogue>) -
             }
             if *role == Role::Leader {
                 log!(info, names, partition, term, "became the leader");
+                let group =
+                    catalogue.map_or_else(|| partition_name(*partition), |known| known.describe(*partition));
+                let text = format!("became the leader of {group} in term {term}");
+                context.audit.record(&context.cluster.state(), audit::Event::of_node("leader", text));
             } else {
                 log!(
                     debug,

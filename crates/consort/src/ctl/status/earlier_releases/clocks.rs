@@ -3,7 +3,7 @@
 use consort_client::status::Status;
 
 /// Names the nodes whose wall clocks are off. If they cannot be identified, reports only the skew.
-pub(super) fn alarms<'a>(statuses: impl Iterator<Item = &'a Status>) -> Vec<String> {
+pub fn alarms<'a>(statuses: impl Iterator<Item = &'a Status>) -> Vec<String> {
     let skewed: Vec<&Status> = statuses.filter(|status| status.counter("clock_skew_alarm") != 0).collect();
     let mut alarms = Vec::new();
     for status in &skewed {

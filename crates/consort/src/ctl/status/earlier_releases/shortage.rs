@@ -4,7 +4,7 @@ use consort_client::status::{field, name, number, text};
 use consort_resp::Value;
 
 /// `keyspace` is a row of `KEYSPACE LIST`.
-pub(super) fn alarm(keyspace: &Value) -> Option<String> {
+pub fn alarm(keyspace: &Value) -> Option<String> {
     let count = |key: &str| field(keyspace, key).and_then(number);
     let word = |key: &str| field(keyspace, key).and_then(text);
     let (have, need) = match word("strategy")?.as_str() {

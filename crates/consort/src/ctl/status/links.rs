@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consort_client::status::Node;
 
-use super::table::table;
+use crate::ctl::table::table;
 
 /// A matrix of round trips, given each node's view of the members. Empty if no member has a region.
 pub(super) fn lines(views: &BTreeMap<&str, &[Node]>) -> Vec<String> {

@@ -1,0 +1,98 @@
+//! `consort ctl events`: the audit trails of all nodes as one.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use chrono::{DateTime, SecondsFormat, Utc};
+use clap::Args;
+use consort_client::connection::{Connection, Login};
+use consort_client::status::{Status, field, list, number, text};
+use consort_resp::Value;
+use serde::Serialize;
+use serde_json::json;
+
+use super::members::Members;
+use super::output::{Failure, Output};
+use super::{REQUEST_TIMEOUT, table};
+
+#[derive(Args, Debug)]
+pub struct Filter {
+    /// Show only the events of this recent period, such as 30m
+    #[arg(long, value_name = "DURATION", value_parser = consort_parse::duration)]
+    since: Option<Duration>,
+    /// Show only these kinds: login, leader, alarm, or a command such as flushall or acl
+    #[arg(long, value_name = "KIND", value_delimiter = ',')]
+    kind: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Event {
+    time_ms: u64,
+    /// RFC 3339, as `consort backup restore --to` takes it.
+    time: String,
+    node: String,
+    kind: String,
+    user: String,
+    address: String,
+    text: String,
+}
+
+impl Event {
+    fn parse(row: &Value) -> Option<Event> {
+        let (time_ms, of) = (number(field(row, "time_ms")?)?, |name| text(field(row, name)?));
+        let time = DateTime::from_timestamp_millis(time_ms.try_into().ok()?)?;
+        Some(Event {
+            time_ms,
+            time: time.to_rfc3339_opts(SecondsFormat::Millis, true),
+            node: String::new(),
+            kind: of("kind")?,
+            user: of("user")?,
+            address: of("address")?,
+            text: of("text")?,
+        })
+    }
+
+    fn row(&self) -> Vec<String> {
+        let cells = [&self.time, &self.node, &self.user, &self.address, &self.text];
+        cells.map(|cell| if cell.is_empty() { "-".into() } else { cell.clone() }).into()
+    }
+}
+
+impl Filter {
+    fn admits(&self, event: &Event, now_ms: u64) -> bool {
+        let has_kind = |kind: &String| {
+            [&event.kind[..], event.kind.split('|').next().unwrap_or_default()]
+                .contains(&&*kind.to_ascii_lowercase())
+        };
+        self.since.is_none_or(|since| u128::from(now_ms.saturating_sub(event.time_ms)) <= since.as_millis())
+            && (self.kind.is_empty() || self.kind.iter().any(has_kind))
+    }
+}
+
+/// Exits with 1 if a node's events are missing.
+pub async fn run(
+    filter: Filter,
+    mut first: Connection,
+    login: &Login,
+    output: Output,
+) -> Result<ExitCode, Failure> {
+    let seed = Status::fetch(&mut first, REQUEST_TIMEOUT).await?;
+    let mut members = Members::connect(&seed, first, login).await;
+    let (mut events, mut missing) = (Vec::new(), Vec::new());
+    for (node, reply) in members.ask(&["CONSORT", "EVENTS"], |reply| list(reply, Event::parse)).await {
+        match reply {
+            Ok(own) => events.extend(own.into_iter().map(|event| Event { node: node.clone(), ..event })),
+            Err(reason) => {
+                missing.push(format!("the events of node {node} are missing; see its log: {reason}"))
+            }
+        }
+    }
+    let now_ms = Utc::now().timestamp_millis().unsigned_abs();
+    events.retain(|event| filter.admits(event, now_ms));
+    events.sort_by_key(|event| event.time_ms);
+    let rows: Vec<_> = events.iter().map(Event::row).collect();
+    table::table(&["TIME", "NODE", "USER", "FROM", "EVENT"], &rows).iter().for_each(|line| output.text(line));
+    missing.iter().for_each(|line| output.text(format_args!("WARNING: {line}")));
+    output.json(&json!({ "events": events, "warnings": missing }));
+    Ok(if missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

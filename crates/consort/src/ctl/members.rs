@@ -1,0 +1,54 @@
+//! Connections to all members, for the commands that ask each of them.
+
+use std::collections::BTreeMap;
+
+use consort_client::connection::{Connection, Login};
+use consort_client::status::Status;
+use consort_resp::Value;
+use futures_util::future::join_all;
+
+use super::REQUEST_TIMEOUT;
+
+/// By node name.
+pub struct Members(BTreeMap<String, Result<Connection, String>>);
+
+impl Members {
+    /// `first` is the connection on which `seed` arrived.
+    pub async fn connect(seed: &Status, first: Connection, login: &Login) -> Members {
+        let others = seed.nodes.iter().filter(|node| node.id != seed.id).map(|node| async {
+            let connection = Connection::open(&node.client, login, REQUEST_TIMEOUT).await;
+            (node.name.clone(), connection.map_err(|error| error.to_string()))
+        });
+        Members(join_all(others).await.into_iter().chain([(seed.node.clone(), Ok(first))]).collect())
+    }
+
+    /// The connection to a node that has answered every request so far.
+    pub fn into_any(self) -> Option<Connection> {
+        self.0.into_values().find_map(Result::ok)
+    }
+
+    /// Asks all at once. A node that does not answer is not asked again.
+    pub async fn ask<T>(
+        &mut self,
+        command: &[&str],
+        parse: impl Fn(&Value) -> Option<T>,
+    ) -> BTreeMap<String, Result<T, String>> {
+        let (parse, words) = (&parse, &command[..2].join(" "));
+        let asked = self.0.iter_mut().map(|(name, link)| async move {
+            let reply = match link {
+                Ok(connection) => connection.request(command, REQUEST_TIMEOUT).await,
+                Err(reason) => Err(reason.clone()),
+            };
+            let parsed = match reply {
+                Ok(Value::Error(text)) => Err(format!("{words} failed: {text}")),
+                Ok(reply) => parse(&reply).ok_or_else(|| format!("cannot parse the reply to {words}")),
+                Err(reason) => {
+                    *link = Err(reason.clone());
+                    Err(reason)
+                }
+            };
+            (name.clone(), parsed)
+        });
+        join_all(asked).await.into_iter().collect()
+    }
+}

@@ -1,0 +1,186 @@
+//! What an operator is told under faults: `ctl status`, the probes, `can-stop` and the audit trail.
+#![allow(clippy::disallowed_methods)]
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use consort_testing::http;
+
+use crate::lost_quorum::{BINARY, ctl, until_ok, wait_until_healthy};
+use crate::releases::cluster::{Cluster, eventually, request};
+
+fn started() -> Cluster {
+    let mut cluster = Cluster::with_nodes(Path::new(BINARY), 3);
+    let config = fs::read_to_string(cluster.config()).unwrap();
+    fs::write(cluster.config(), config.replace("partitions = 2", "partitions = 1")).unwrap();
+    (0..3).for_each(|node| cluster.start(node, &["--bootstrap"]));
+    until_ok(&cluster, 1, "SET k v");
+    wait_until_healthy(&cluster, 0);
+    cluster
+}
+
+/// Waits until `ctl status`, asked through `node`, fails and contains all these texts.
+fn wait_for_alarms(cluster: &Cluster, node: usize, texts: &[&str]) {
+    eventually(texts[0], || match ctl(cluster, node, "status") {
+        (false, report) if texts.iter().all(|text| report.contains(text)) => Ok(()),
+        (_, report) => Err(report),
+    });
+}
+
+fn get(cluster: &Cluster, node: usize, path: &str) -> (u16, String) {
+    let response = http::get(cluster.admin_address(node), path).unwrap();
+    (response.status().unwrap(), response.body().to_owned())
+}
+
+fn wait_for_page(cluster: &Cluster, node: usize, path: &str, status: u16, text: &str) {
+    eventually(path, || match get(cluster, node, path) {
+        (found, body) if found == status && body.contains(text) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+}
+
+#[test]
+fn a_cut_off_node_raises_alarms_and_alone_may_stop() {
+    let cluster = started();
+    assert!(ctl(&cluster, 0, "status").1.contains("node failures tolerated: 1 of 1"));
+    assert!(ctl(&cluster, 0, "node can-stop n2 --wait --timeout 20s").0);
+    // With `OUT` it still hears its peers, and learns of the fault only from them.
+    for cut in ["CONSORT FAULT CUT n1 n2", "CONSORT FAULT CUT n1 n2 OUT"] {
+        cluster.request(2, cut).unwrap();
+        let alarms =
+            ["node n3 cannot reach n1, n2 [ConsortPeerUnreachable]", "tolerated: 0 of 1", "n3 cannot serve"];
+        wait_for_alarms(&cluster, 2, &alarms);
+        wait_for_page(&cluster, 2, "/health/serving", 503, "");
+        wait_for_page(&cluster, 0, "/metrics", 200, "consort_alarm{name=\"ConsortPeerUnreachable\"} 1");
+        let (can_stop, text) = ctl(&cluster, 0, "node can-stop n2");
+        assert!(!can_stop && text.contains("the default keyspace refuses commands without"), "{text}");
+        let (can_stop, text) = ctl(&cluster, 2, "node can-stop n3 --wait --timeout 20s");
+        assert!(can_stop, "{text}");
+        cluster.request(2, "CONSORT FAULT HEAL").unwrap();
+        assert!(ctl(&cluster, 0, "node can-stop n2 --wait --timeout 60s").0);
+        wait_until_healthy(&cluster, 2);
+    }
+    let events = ctl(&cluster, 0, "events --kind alarm").1;
+    assert!(
+        events.contains("cannot reach n3") && events.contains("ConsortPeerUnreachable has ended"),
+        "{events}"
+    );
+}
+
+#[test]
+fn a_disk_that_hangs_on_an_idle_node_fails_every_probe() {
+    let cluster = started();
+    cluster.request(2, "CONSORT FAULT DISK HANG").unwrap();
+    wait_for_alarms(&cluster, 0, &["node n3 is unfit (disk-stalled)"]);
+    for path in ["/health/serving", "/health/ready", "/health/live"] {
+        wait_for_page(&cluster, 2, path, 503, "disk-stalled");
+    }
+    wait_for_page(&cluster, 0, "/api/state", 200, "node n3 is unfit (disk-stalled)");
+    assert!(!ctl(&cluster, 0, "node can-stop n2").0);
+    cluster.request(2, "CONSORT FAULT HEAL").unwrap();
+    wait_until_healthy(&cluster, 0);
+    wait_for_page(&cluster, 2, "/health/live", 200, "alive");
+}
+
+/// No fault of a node or link predicts these failures.
+#[test]
+fn observed_failures_override_the_prediction() {
+    let cluster = started();
+    until_ok(&cluster, 0, "KEYSPACE CREATE small: STRATEGY raft MAXMEMORY 1mb");
+    let mut count = 0;
+    eventually("the alarm", || {
+        count += 1;
+        let _ = cluster.request(1, &format!("SET small:{count} {}", "v".repeat(300_000)));
+        let partitions = format!("{:?}", cluster.request(1, "CLUSTER PARTITIONS")?);
+        partitions.contains("observed: writes fail with OOM").then_some(()).ok_or(partitions)
+    });
+    let alarm = "node n2: writes of keyspace 'small:' fail with OOM";
+    eventually(alarm, || {
+        let _ = cluster.request(1, "SET small:last v");
+        let (is_healthy, report) = ctl(&cluster, 0, "status");
+        (!is_healthy && report.contains(alarm)).then_some(()).ok_or(report)
+    });
+    let series = "consort_failed_commands_total{keyspace=\"small:\",class=\"write\",outcome=\"refused\"}";
+    wait_for_page(&cluster, 1, "/metrics", 200, series);
+    wait_until_healthy(&cluster, 0);
+}
+
+#[test]
+fn a_wrong_peer_secret_raises_an_alarm_before_any_restart() {
+    let mut cluster = Cluster::with_nodes(Path::new(BINARY), 3);
+    let config = fs::read_to_string(cluster.config()).unwrap();
+    let shared: String = config
+        .lines()
+        .filter(|line| !line.starts_with("peer_secret"))
+        .flat_map(|line| [line, "\n"])
+        .collect();
+    let secret = |cluster: &Cluster, node: usize| cluster.config().with_file_name(format!("secret-{node}"));
+    fs::write(cluster.config(), shared).unwrap();
+    for node in 0..3 {
+        let path = secret(&cluster, node);
+        fs::write(&path, "the secret that all nodes share").unwrap();
+        cluster.start(node, &["--bootstrap", "--set", &format!("peer_secret_file={}", path.display())]);
+    }
+    wait_until_healthy(&cluster, 0);
+    fs::write(secret(&cluster, 2), "a secret of this node alone").unwrap();
+    wait_for_alarms(&cluster, 0, &["cannot open a new connection to n3", "[ConsortPeerRejected]"]);
+    assert!(!ctl(&cluster, 0, "node can-stop n3").0, "it could not come back");
+    until_ok(&cluster, 2, "SET k v");
+    fs::write(secret(&cluster, 2), "the secret that all nodes share").unwrap();
+    wait_until_healthy(&cluster, 0);
+}
+
+#[test]
+fn the_audit_trail_names_who_did_what_and_keeps_no_secret() {
+    let cluster = started();
+    until_ok(&cluster, 0, "ACL SETUSER ann on >s3cret-one ~* +@all");
+    let mut ann = cluster.connect(1).unwrap();
+    eventually("the login", || request(&mut ann, "AUTH ann s3cret-one"));
+    eventually("the flush", || request(&mut ann, "FLUSHALL"));
+    for command in ["MULTI", "SET k v", "FLUSHDB", "EXEC", "CONFIG SET slowlog-max-len 7"] {
+        request(&mut ann, command).unwrap();
+    }
+    redis::cmd("EVAL").arg("return redis.call('flushall')").arg(0).exec(&mut ann).unwrap();
+    redis::cmd("CONSORT").arg("NOTE").arg("a\n\x1b[2J").exec(&mut ann).unwrap();
+    request(&mut ann, "CONFIG SET no-such-setting 1").unwrap_err();
+
+    let mut guesser = cluster.connect(1).unwrap();
+    let mut guess = |name| {
+        let began = Instant::now();
+        assert!(
+            request(&mut guesser, &format!("AUTH {name} s3cret-two")).unwrap_err().starts_with("WRONGPASS")
+        );
+        began.elapsed()
+    };
+    (0..12).for_each(|_| _ = guess("ann"));
+    assert!(guess("s3cret-three") >= Duration::from_millis(300));
+    request(&mut cluster.connect(1).unwrap(), "AUTH ann s3cret-one").unwrap();
+
+    let (is_whole, events) = ctl(&cluster, 2, "events --since 10m");
+    assert!(is_whole, "{events}");
+    let has = |node: &str, user: &str, text: &str| {
+        events.lines().any(|line| {
+            let words: Vec<&str> = line.split_whitespace().collect();
+            words[1..3] == [node, user] && words[3].starts_with("127.") && words[4..].join(" ") == text
+        })
+    };
+    assert!(has("n1", "default", "ACL SETUSER ann on (redacted) ~* +@all"), "{events}");
+    for text in [
+        "FLUSHALL",
+        "FLUSHDB (database 0)",
+        "FLUSHALL in a script",
+        "CONFIG SET slowlog-max-len 7",
+        "CONSORT NOTE a\\n\\x1b[2J",
+        "failed to log in",
+    ] {
+        assert!(has("n2", "ann", text), "{text}: {events}");
+    }
+    assert!(
+        has("n2", "(unknown)", "failed to log in") && events.contains("became the leader of"),
+        "{events}"
+    );
+    assert!(!events.contains("no-such-setting"), "{events}");
+    assert!(cluster.log(1).contains("FLUSHALL"));
+    assert!(![events, cluster.log(0), cluster.log(1)].concat().contains("s3cret"));
+}

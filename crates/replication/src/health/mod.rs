@@ -1,0 +1,158 @@
+//! The health of the cluster as one node sees it. Every status output renders this model.
+//!
+//! A node collects [`Observations`]: what it hears of its peers, the state of its replicas, disk and memory,
+//! and the [outcomes](Outcomes) of its clients' commands and of its probes. An observed failure overrides the
+//! prediction from the placement.
+//!
+//! If no member has an alarm, every member serves every keyspace, and every group has all its copies.
+
+mod alarm;
+mod outcomes;
+mod stopping;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use consort_core::{NodeId, PartitionId};
+use consort_resp::Escaped;
+
+pub use self::alarm::{Alarm, AlarmKind, describe_route, describe_unfit};
+pub use self::outcomes::{Activity, Failure, Outcomes};
+use crate::catalogue::{Answer, Answers, Catalogue, Fault, Move, Side, explain_with_leaders, spare_nodes};
+use crate::contract::status::PartitionStatus;
+use crate::model::cluster_clock::ClockStatus;
+use crate::model::fitness::Cause;
+use crate::model::route::Route;
+
+/// Planted bugs (docs/testing.md).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// Only the configuration decides whether there is an alarm.
+    StatusHidesFaults,
+    AlarmNeverEnds,
+}
+
+#[derive(Debug, Default)]
+pub struct Observations<'a> {
+    pub me: NodeId,
+    pub own_name: &'a str,
+    /// `None` until the node has loaded one.
+    pub catalogue: Option<&'a Catalogue>,
+    /// The local replicas, except that of the catalogue.
+    pub replicas: Vec<&'a PartitionStatus>,
+    /// The members that this node does not hear, or that do not hear it.
+    pub unreachable: BTreeSet<NodeId>,
+    pub unfit: BTreeMap<NodeId, Cause>,
+    pub routes: Vec<(NodeId, Route)>,
+    /// The peers with which a new connection would fail, and why.
+    pub rejections: BTreeMap<NodeId, String>,
+    pub clock: ClockStatus,
+    pub is_disk_full: bool,
+    pub is_memory_full: bool,
+    pub damaged_files: u64,
+    pub failures: Vec<Failure>,
+    pub planted: Option<Bug>,
+}
+
+/// How many more nodes may fail, whichever they are, before a keyspace refuses commands.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tolerance {
+    pub now: usize,
+    /// With all members working.
+    pub configured: usize,
+}
+
+/// The name of a keyspace in a sentence.
+pub fn describe_keyspace(prefix: &[u8]) -> String {
+    match prefix {
+        [] => "the default keyspace".into(),
+        _ => format!("keyspace '{}'", Escaped(prefix)),
+    }
+}
+
+impl<'a> Observations<'a> {
+    pub fn name(&self, node: NodeId) -> String {
+        let member = self.catalogue.and_then(|catalogue| catalogue.members.get(&node));
+        match member {
+            Some(member) => member.name.clone(),
+            None if node == self.me => self.own_name.into(),
+            None => format!("{:016x}", node.0),
+        }
+    }
+
+    /// Each keyspace's availability for this node's clients.
+    pub fn keyspaces(&self) -> Vec<(&'a Bytes, Side)> {
+        let prefixes = self.catalogue.into_iter().flat_map(|catalogue| catalogue.keyspaces.keys());
+        prefixes.filter_map(|prefix| Some((prefix, self.keyspace(prefix)?))).collect()
+    }
+
+    pub fn keyspace(&self, prefix: &[u8]) -> Option<Side> {
+        let mut side = self.predict(prefix, &self.unreachable)?;
+        for failure in self.failures.iter().filter(|failure| failure.keyspace.as_deref() == Some(prefix)) {
+            let answers =
+                if failure.activity == Activity::Reads { &mut side.reads } else { &mut side.writes };
+            if answers.worst() != Some(Answer::Refused) {
+                *answers = Answers::for_all_slots(Answer::Refused);
+                side.reasons.push(format!(
+                    "observed: {} fail with {}",
+                    failure.activity.name(),
+                    failure.code
+                ));
+            }
+        }
+        Some(side)
+    }
+
+    /// `None` if no keyspace has this prefix, or no node is left.
+    fn predict(&self, prefix: &[u8], down: &BTreeSet<NodeId>) -> Option<Side> {
+        let catalogue = self.catalogue?;
+        let known: BTreeMap<PartitionId, Option<NodeId>> =
+            self.replicas.iter().map(|status| (status.partition, status.leader)).collect();
+        let preferred = |partition| catalogue.raft_record(partition)?.replicas.first().copied();
+        let leader = |partition| known.get(&partition).copied().unwrap_or_else(|| preferred(partition));
+        explain_with_leaders(catalogue, prefix, &Fault::Down(down.clone()), &leader)?.sides.into_iter().next()
+    }
+
+    /// The local ordered replicas that know no leader that they can reach.
+    fn without_leader(&self) -> impl Iterator<Item = &PartitionStatus> {
+        let ordered = self.replicas.iter().copied().filter(|status| status.ordered().is_some());
+        ordered.filter(|status| status.leader.is_none_or(|leader| self.unreachable.contains(&leader)))
+    }
+
+    /// The members on which the cluster cannot count.
+    fn failed(&self) -> BTreeSet<NodeId> {
+        self.unreachable.iter().chain(self.unfit.keys()).copied().collect()
+    }
+
+    pub fn tolerance(&self, moves: &[Move]) -> Tolerance {
+        let Some(catalogue) = self.catalogue else { return Tolerance::default() };
+        let (failed, moves) =
+            (self.failed(), BTreeMap::from_iter(moves.iter().map(|one| (one.partition, one))));
+        let works = |group, node| {
+            !failed.contains(&node) && moves.get(&group).is_none_or(|pending| pending.from.contains(&node))
+        };
+        let now = spare_nodes(catalogue, false, &works);
+        Tolerance { now, configured: spare_nodes(catalogue, true, &|_, _| true).max(now) }
+    }
+
+    /// Whether a load balancer should send clients here, and otherwise why not.
+    pub fn serves(&self) -> Result<(), String> {
+        self.catalogue.ok_or("the catalogue is not loaded yet")?;
+        // An isolated node may still serve its merged keyspaces, and may be all that its clients can reach.
+        if let Some(cause) = self.unfit.get(&self.me).filter(|cause| **cause != Cause::Isolated) {
+            return Err(describe_unfit(&self.name(self.me), *cause));
+        }
+        let partitions = self.without_leader().map(|status| status.partition).filter(|id| id.is_raft());
+        let numbers: Vec<u32> = partitions.map(|partition| partition.0).collect();
+        if !numbers.is_empty() {
+            return Err(format!("partitions without a leader: {numbers:?}"));
+        }
+        // Any other keyspace may be unavailable on all nodes, which must not cost the rest their clients.
+        let is_default_probe = |failure: &&Failure| {
+            failure.activity == Activity::Probes && failure.keyspace.as_deref() == Some(b"")
+        };
+        self.failures.iter().find(is_default_probe).map_or(Ok(()), |failure| Err(failure.to_string()))
+    }
+}

@@ -1,0 +1,235 @@
+//! The audit trail: administrative commands, failed logins, new leaders and alarms.
+//!
+//! Each event is logged, and the latest are kept for `CONSORT EVENTS`. Every source has its own rate limit and
+//! its own room, so that a flood of one kind cannot hide another.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use consort_data::Command;
+use consort_resp::Escaped;
+
+use crate::base::clock::{monotonic_ms, wall_clock_ms};
+use crate::base::sync::Mutex;
+use crate::state::cluster_view::ClusterState;
+
+const EVENTS_PER_SOURCE: usize = 200;
+/// A source may record this many events at once, and then one per `REFILL_MS`.
+const BURST: u64 = 50;
+const REFILL_MS: u64 = 1000;
+const MAX_WORDS: usize = 24;
+const MAX_WORD_BYTES: usize = 160;
+const REDACTED: &str = "(redacted)";
+
+/// All text is escaped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    /// Unix time. In the trail it is cluster time, as are the restore points of backups.
+    pub time_ms: u64,
+    /// `login`, `leader`, `alarm`, or a command's name.
+    pub kind: &'static str,
+    pub user: String,
+    pub address: String,
+    pub text: String,
+}
+
+impl Event {
+    pub fn of_node(kind: &'static str, text: String) -> Event {
+        Event { time_ms: wall_clock_ms(), kind, user: String::new(), address: String::new(), text }
+    }
+
+    pub fn of_client(kind: &'static str, text: String, user: &[u8], address: SocketAddr) -> Event {
+        Event { user: word(user), address: address.to_string(), ..Event::of_node(kind, text) }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Source {
+    events: VecDeque<Event>,
+    /// Each event moves this into the future by `REFILL_MS`.
+    busy_until_ms: u64,
+    /// The number of events above the rate, and the latest of them.
+    omitted: Option<(u64, Event)>,
+}
+
+impl Source {
+    /// Returns the event to log, if the rate allows one.
+    fn admit(&mut self, event: Option<Event>, now_ms: u64) -> Option<&Event> {
+        let earlier = self.omitted.take();
+        let (count, mut event) = match event {
+            Some(event) => (earlier.map_or(0, |(count, _)| count) + 1, event),
+            None => earlier?,
+        };
+        if self.busy_until_ms >= now_ms + BURST * REFILL_MS {
+            self.omitted = Some((count, event));
+            return None;
+        }
+        self.busy_until_ms = self.busy_until_ms.max(now_ms) + REFILL_MS;
+        if count > 1 {
+            event.text += &format!(" (after {} omitted events of this kind)", count - 1);
+        }
+        if self.events.len() == EVENTS_PER_SOURCE {
+            self.events.pop_front();
+        }
+        self.events.push_back(event);
+        self.events.back()
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Audit(Mutex<BTreeMap<&'static str, Source>>);
+
+impl Audit {
+    pub fn record(&self, state: &ClusterState, mut event: Event) {
+        event.time_ms = event.time_ms.saturating_add_signed(state.clock().correction_ms);
+        log(self.0.lock().entry(event.kind).or_default().admit(Some(event), monotonic_ms()));
+    }
+
+    /// Records the latest omitted event of each source whose rate allows it again.
+    pub fn flush(&self) {
+        self.0.lock().values_mut().for_each(|source| log(source.admit(None, monotonic_ms())));
+    }
+
+    /// Oldest first.
+    pub fn events(&self) -> Vec<Event> {
+        let mut events: Vec<Event> =
+            self.0.lock().values().flat_map(|source| source.events.clone()).collect();
+        events.sort_by_key(|event| event.time_ms);
+        events
+    }
+}
+
+fn log(event: Option<&Event>) {
+    // A new leader has a line of its own.
+    if let Some(Event { time_ms, kind, user, address, text }) = event.filter(|event| event.kind != "leader") {
+        tracing::info!(target: "consort_server::audit", time_ms, kind, user, address, "{text}");
+    }
+}
+
+fn word(bytes: &[u8]) -> String {
+    let shown = Escaped(&bytes[..bytes.len().min(MAX_WORD_BYTES)]);
+    match bytes.len() {
+        0 => "\"\"".into(),
+        ..=MAX_WORD_BYTES => shown.to_string(),
+        _ => format!("{shown}..."),
+    }
+}
+
+/// Whether the trail may record this command or subcommand.
+pub fn is_audited(command: &Command) -> bool {
+    matches!(
+        command.name,
+        "flushall"
+            | "flushdb"
+            | "swapdb"
+            | "shutdown"
+            | "acl|setuser"
+            | "acl|deluser"
+            | "acl|load"
+            | "config|set"
+            | "function|load"
+            | "function|delete"
+            | "function|flush"
+            | "function|restore"
+            | "keyspace|create"
+            | "keyspace|alter"
+            | "keyspace|drop"
+            | "keyspace|failover"
+            | "keyspace|import"
+            | "keyspace|lost"
+            | "node|activate"
+            | "node|drain"
+            | "node|remove"
+            | "node|setting"
+            | "node|split"
+            | "node|upgrade"
+            | "node|weight"
+            | "consort|fault"
+            | "consort|note"
+            | "consort|recover"
+            | "consort|transfer"
+    )
+}
+
+/// An audited command without its secrets; `None` if these arguments only ask for something.
+pub fn describe(command: &Command, arguments: &[Bytes], database: u16) -> Option<String> {
+    let has =
+        |word: &str| arguments.iter().skip(2).any(|argument| argument.eq_ignore_ascii_case(word.as_bytes()));
+    let shown_words = match command.name {
+        "keyspace|create" | "keyspace|alter" | "keyspace|drop" if has("dry-run") => return None,
+        "keyspace|lost" if !has("replay") && !has("discard") => return None,
+        "keyspace|import" if !has("from") && !has("stop") => return None,
+        "node|setting" if arguments.len() < 4 => return None,
+        "node|upgrade" if !has("finalize") => return None,
+        "consort|fault" | "consort|recover" if arguments.len() < 3 => return None,
+        // The rest is code, orders, or a source with its password.
+        "function|load" | "function|restore" | "consort|recover" => 2,
+        "keyspace|import" => 3,
+        _ => MAX_WORDS,
+    };
+    let is_secret = |index: usize| match command.name {
+        "acl|setuser" => index > 2 && matches!(arguments[index].first(), Some(b'>' | b'<' | b'#' | b'!')),
+        "config|set" if index > 2 && index % 2 == 1 => {
+            let name = String::from_utf8_lossy(&arguments[index - 1]).to_ascii_lowercase();
+            ["pass", "auth", "secret"].iter().any(|part| name.contains(part))
+        }
+        _ => false,
+    };
+    let name_words = command.name.split('|').count();
+    let mut text = command.name.replace('|', " ").to_ascii_uppercase();
+    for (index, argument) in arguments.iter().enumerate().take(shown_words).skip(name_words) {
+        text += " ";
+        text += &if is_secret(index) { REDACTED.into() } else { word(argument) };
+    }
+    if arguments.len() > shown_words {
+        text += " ...";
+    }
+    if command.name == "flushdb" {
+        text += &format!(" (database {database})");
+    }
+    Some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn described(line: &str) -> Option<String> {
+        let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
+        let command = Command::lookup(&arguments[0]).unwrap().resolve(&arguments);
+        describe(command, &arguments, 3).filter(|_| is_audited(command))
+    }
+
+    #[test]
+    fn commands_are_shown_without_secrets_or_control_characters() {
+        for (line, expected) in [
+            ("flushdb async", Some("FLUSHDB async (database 3)")),
+            ("acl setuser ann on >s3cret ~app:*", Some("ACL SETUSER ann on (redacted) ~app:*")),
+            (
+                "config set maxmemory 1gb REQUIREPASS s3cret",
+                Some("CONFIG SET maxmemory 1gb REQUIREPASS (redacted)"),
+            ),
+            ("keyspace import a: from redis://u:s3cret@host", Some("KEYSPACE IMPORT a: ...")),
+            ("consort note a\n\x1b[2J", Some("CONSORT NOTE a\\n\\x1b[2J")),
+            ("node setting replace-after", None),
+            ("set flushall 1", None),
+        ] {
+            assert_eq!(described(line).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn a_flood_is_bounded_and_its_last_event_is_kept() {
+        let mut source = Source::default();
+        for number in 1..=1000 {
+            source.admit(Some(Event::of_node("login", format!("{number}"))), 0);
+        }
+        assert_eq!(source.events.len() as u64, BURST);
+        assert_eq!(
+            source.admit(None, REFILL_MS).unwrap().text,
+            "1000 (after 949 omitted events of this kind)"
+        );
+        assert_eq!(source.admit(None, 2 * REFILL_MS), None);
+    }
+}

@@ -1,0 +1,151 @@
+//! What the [health model](consort_replication::health) needs beyond the cluster view: the results of
+//! commands and probes, and what the peers say of themselves.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consort_core::{NodeId, Time};
+use consort_replication::health::{Activity, Bug, Failure, Outcomes};
+use consort_replication::model::fitness::Cause;
+use consort_resp::ErrorCode;
+use serde::{Deserialize, Serialize};
+
+use crate::base::clock::{monotonic, monotonic_ms};
+use crate::base::planted::{self, Mutant};
+use crate::base::stats::Counter;
+use crate::base::sync::Mutex;
+use crate::state::traffic::{Class, Scope, Traffic};
+
+const DISK_STALLED_AFTER_MS: u64 = 3000;
+/// How long a node may do no work before `/health/live` asks for its restart. A long script may yet end.
+const MAX_DISK_STALL_MS: u64 = 10_000;
+const MAX_STUCK_MS: u64 = 60_000;
+
+/// What a node tells its peers of itself, from cluster version 3 on. The order is part of the peer format.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Summary {
+    pub version: String,
+    pub used_memory_bytes: u64,
+    /// 0 if there is no limit.
+    pub maxmemory_bytes: u64,
+    pub used_disk_bytes: u64,
+    pub free_disk_bytes: Option<u64>,
+    /// The peers that it cannot reach, or only through a relay.
+    pub broken_links: Vec<NodeId>,
+    /// Each alarm's name and text.
+    pub alarms: Vec<(String, String)>,
+}
+
+#[derive(Debug, Default)]
+pub struct Monitor {
+    outcomes: Mutex<Outcomes>,
+    /// The commands that had succeeded and failed at the last sample.
+    counts: Mutex<BTreeMap<(Option<Bytes>, Activity), (u64, u64)>>,
+    /// The peers with which the latest trial handshake failed, and why.
+    pub rejections: Mutex<BTreeMap<NodeId, String>>,
+    /// The latest of each member, including this one.
+    pub summaries: Mutex<BTreeMap<NodeId, Summary>>,
+    pub free_disk_bytes: Mutex<Option<u64>>,
+    /// When the disk probe in progress began, and since when the node is stalled or stuck; otherwise 0.
+    pub disk_probe_since_ms: Counter,
+    stalled_since_ms: Counter,
+    stuck_since_ms: Counter,
+}
+
+pub fn planted_bug() -> Option<Bug> {
+    let bugs =
+        [(Mutant::StatusHidesFaults, Bug::StatusHidesFaults), (Mutant::AlarmNeverEnds, Bug::AlarmNeverEnds)];
+    bugs.into_iter().find(|(mutant, _)| planted::has(*mutant)).map(|(_, bug)| bug)
+}
+
+fn now() -> Time {
+    Time::default() + monotonic()
+}
+
+impl Monitor {
+    /// Records what has happened to the clients' commands since the last call.
+    pub fn sample(&self, traffic: &Traffic) {
+        let mut totals = BTreeMap::<_, (u64, u64, Option<ErrorCode>)>::new();
+        let key = |scope: &Scope, class| match scope {
+            Scope::Keyspace(prefix) if class == Class::Read => (Some(prefix.clone()), Activity::Reads),
+            Scope::Keyspace(prefix) => (Some(prefix.clone()), Activity::Writes),
+            Scope::NoKeys | Scope::Overflow => (None, Activity::Writes),
+        };
+        for (scope, classes) in traffic.totals() {
+            for class in Class::ALL {
+                totals.entry(key(&scope, class)).or_default().0 += classes[class as usize].count();
+            }
+        }
+        for (scope, class, failed) in traffic.failures() {
+            let total = totals.entry(key(&scope, class)).or_default();
+            (total.1, total.2) = (total.1 + failed.refused + failed.unknown, Some(failed.latest));
+        }
+        let (mut counts, mut outcomes) = (self.counts.lock(), self.outcomes.lock());
+        outcomes.planted = planted_bug();
+        let before = std::mem::take(&mut *counts);
+        for (key, (commands, failed, code)) in totals {
+            let succeeded = commands.saturating_sub(failed);
+            let (succeeded_before, failed_before) = before.get(&key).copied().unwrap_or_default();
+            if let Some(code) = code.filter(|_| failed > failed_before) {
+                outcomes.record_failure(key.0.clone(), key.1, code, now());
+            } else if succeeded > succeeded_before {
+                outcomes.record_success(key.0.clone(), key.1);
+            }
+            counts.insert(key, (succeeded, failed));
+        }
+    }
+
+    /// The writes of a keyspace that had succeeded at the last sample.
+    pub fn writes_served(&self, prefix: &Bytes) -> u64 {
+        self.counts
+            .lock()
+            .get(&(Some(prefix.clone()), Activity::Writes))
+            .map_or(0, |(succeeded, _)| *succeeded)
+    }
+
+    pub fn record_probe(&self, prefix: Bytes, result: Result<(), ErrorCode>) {
+        let mut outcomes = self.outcomes.lock();
+        match result {
+            Ok(()) => outcomes.record_success(Some(prefix), Activity::Probes),
+            Err(code) => outcomes.record_failure(Some(prefix), Activity::Probes, code, now()),
+        }
+    }
+
+    pub fn failures(&self) -> Vec<Failure> {
+        self.outcomes.lock().lasting(now())
+    }
+
+    pub fn is_disk_stalled(&self) -> bool {
+        age_ms(&self.disk_probe_since_ms) >= DISK_STALLED_AFTER_MS
+    }
+
+    pub fn follow_fitness(&self, cause: Option<Cause>) {
+        let is_stalled = cause == Some(Cause::DiskStalled) || self.is_disk_stalled();
+        for (since, holds) in
+            [(&self.stalled_since_ms, is_stalled), (&self.stuck_since_ms, cause == Some(Cause::Stuck))]
+        {
+            if holds != (since.get() > 0) {
+                since.set(if holds { monotonic_ms().max(1) } else { 0 });
+            }
+        }
+    }
+
+    /// The cause, if the node has done no work for so long that it should be restarted.
+    pub fn lasting_standstill(&self) -> Option<(Cause, Duration)> {
+        let all = [
+            (Cause::DiskStalled, age_ms(&self.stalled_since_ms), MAX_DISK_STALL_MS),
+            (Cause::Stuck, age_ms(&self.stuck_since_ms), MAX_STUCK_MS),
+        ];
+        all.into_iter()
+            .find(|(_, ms, limit)| ms >= limit)
+            .map(|(cause, ms, _)| (cause, Duration::from_millis(ms)))
+    }
+}
+
+fn age_ms(since_ms: &Counter) -> u64 {
+    match since_ms.get() {
+        0 => 0,
+        since => monotonic_ms().saturating_sub(since),
+    }
+}

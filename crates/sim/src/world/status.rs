@@ -1,0 +1,139 @@
+//! Compares each node's [health](consort_replication::health) with what its clients experienced.
+//!
+//! Failures that last must raise an alarm, and so must a lasting fault that the cluster hides from clients.
+//! No alarm may outlast the recovery.
+
+use bytes::Bytes;
+use consort_core::CATALOGUE;
+use consort_replication::Reply;
+use consort_replication::health::{Alarm, Observations, Outcomes};
+use consort_replication::model::request::RequestId;
+use consort_resp::{ErrorCode, Value};
+
+use super::{Stage, World};
+use crate::clock::{MILLISECOND, SECOND, TrueTime};
+use crate::oracle::Violation;
+use crate::scenario::LastingFault;
+
+const ALARM_DUE: TrueTime = 5 * SECOND;
+/// A node whose clients have sent nothing for this long knows of no failures.
+const SILENCE: TrueTime = 4 * SECOND;
+const END_DUE: TrueTime = 10 * SECOND;
+
+fn failure_of(reply: &Reply) -> Option<ErrorCode> {
+    let Value::Error(text) = (match reply {
+        Reply::Done(value) if !value.is_error() => return None,
+        reply => reply.clone().into_value(),
+    }) else {
+        return None;
+    };
+    ErrorCode::of(&text).filter(|code| Outcomes::is_failure(*code))
+}
+
+impl World {
+    pub(super) fn check_status_after(
+        &mut self,
+        node: usize,
+        id: RequestId,
+        reply: &Reply,
+    ) -> Result<(), Violation> {
+        let (at, now) = (self.at, self.nodes[node].now(self.at).time);
+        let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
+        let experience = &mut process.experience;
+        let Some((number, activity)) = experience.pending.remove(&id.0) else { return Ok(()) };
+        let failure = failure_of(reply);
+        if failure.is_none() && experience.outcomes.is_empty() {
+            experience.failing.remove(&(number, activity));
+            return Ok(());
+        }
+        let mut keyspaces = process.shard.catalogue().into_iter().flat_map(|catalogue| &catalogue.keyspaces);
+        let prefix: Option<Bytes> = keyspaces
+            .find(|(_, keyspace)| keyspace.policy.number() == number)
+            .map(|(prefix, _)| prefix.clone());
+        experience.outcomes.planted = self.scenario.planted_health;
+        let Some(code) = failure else {
+            experience.failing.remove(&(number, activity));
+            experience.outcomes.record_success(prefix, activity);
+            return Ok(());
+        };
+        experience.outcomes.record_failure(prefix, activity, code, now);
+        let (first, latest) = experience.failing.entry((number, activity)).or_insert((at, at));
+        if std::mem::replace(latest, at) + SILENCE < at {
+            *first = at;
+        }
+        if at < *first + ALARM_DUE {
+            return Ok(());
+        }
+        let since_ms = std::mem::replace(first, at) / MILLISECOND;
+        self.counters.add("check.alarms_for_failures");
+        if self.alarms_of(node).is_empty() {
+            let text =
+                format!("node {} has no alarm, but its {activity:?} fail since {since_ms} ms", node + 1);
+            return Err(Violation::new("status", text));
+        }
+        Ok(())
+    }
+
+    /// Runs once a second.
+    pub(super) fn check_hidden_faults(&mut self) -> Result<(), Violation> {
+        use LastingFault::*;
+        let Some(partial) = self.scenario.partial.as_ref().filter(|_| self.stage == Stage::Break) else {
+            return Ok(());
+        };
+        // The other faults come and go, or need the probes of a whole node.
+        let is_constant = |fault| {
+            matches!(
+                fault,
+                &(Crashed | Isolated | InboundDropped | OutboundDropped | LinkCut | LinkCutOneWay | Stuck)
+            )
+        };
+        if self.at < partial.at + ALARM_DUE || !partial.faults.iter().any(is_constant) {
+            return Ok(());
+        }
+        let text = format!("no node has an alarm for {:?}", partial.faults);
+        self.counters.add("check.alarms_for_faults");
+        match (0..self.nodes.len()).all(|node| self.alarms_of(node).is_empty()) {
+            true => Err(Violation::new("status", text)),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether all alarms have ended. Call it once the replicas have converged.
+    pub(super) fn alarms_have_ended(&mut self) -> Result<bool, Violation> {
+        let is_running = |id| self.nodes.iter().any(|node| node.id == id && node.process.is_some());
+        if !self.operator.newest().members.keys().copied().all(is_running) {
+            return Ok(true);
+        }
+        for node in self.member_nodes() {
+            match self.alarms_of(node).first() {
+                Some(alarm) if self.at > self.stage_began + END_DUE => {
+                    return Err(Violation::new("status", format!("{alarm:?} outlasts the recovery")));
+                }
+                Some(_) => return Ok(false),
+                None => {}
+            }
+        }
+        Ok(true)
+    }
+
+    fn alarms_of(&mut self, node: usize) -> Vec<Alarm> {
+        let (me, now, routes) =
+            (self.nodes[node].id, self.nodes[node].now(self.at).time, self.routes_of(node));
+        let Some(process) = &mut self.nodes[node].process else { return Vec::new() };
+        let (shard, statuses) = (&process.shard, process.shard.status());
+        let catalogue = shard.catalogue().map(|catalogue| &**catalogue);
+        let observations = Observations {
+            me,
+            catalogue,
+            replicas: statuses.iter().filter(|status| status.partition != CATALOGUE).collect(),
+            unreachable: shard.silent(now).into_keys().chain(shard.unheard_by(now)).collect(),
+            unfit: shard.unfit(now),
+            routes,
+            is_disk_full: process.reported_full,
+            failures: process.experience.outcomes.lasting(now),
+            planted: self.scenario.planted_health,
+            ..Observations::default()
+        };
+        observations.alarms(&catalogue.map_or(Vec::new(), |catalogue| catalogue.pending_moves(&|_| true)))
+    }
+}
