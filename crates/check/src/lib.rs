@@ -7,6 +7,7 @@
 //!
 //! * [`linearizable`](mod@linearizable): linearizability per key, for the register, string and counter
 //!   [`model`]s.
+//! * [`rollback`]: the same for a key that may be rolled back.
 //! * [`causal`](mod@causal): causal consistency and the four session guarantees.
 //! * [`freshness`]: staleness of reads, regular registers and bounded staleness.
 //! * [`counters`]: grow-only and bounded counters.
@@ -34,6 +35,7 @@ mod map;
 pub mod model;
 pub mod picture;
 pub mod queue;
+pub mod rollback;
 mod text;
 mod values;
 

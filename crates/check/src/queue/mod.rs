@@ -5,20 +5,23 @@
 //! search is needed: every check takes O(n log n) time. [`genuine`] holds even if writes are rolled back,
 //! while [`exactly_once`] and [`in_order`] assume that none is.
 
+mod model;
 mod order;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 
+pub use model::{Fifo, FifoInput};
 pub use order::in_order;
+use serde::{Deserialize, Serialize};
 
 use crate::finding::Finding;
 use crate::history::{History, Operation, Outcome};
 
 pub type Job = u64;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum QueueInput {
     Add(Job),
     /// Takes at most one job, which becomes pending.
@@ -27,7 +30,7 @@ pub enum QueueInput {
     Acknowledge(Job),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueOutput {
     Added,
     /// `None` if the queue was empty.
@@ -40,7 +43,7 @@ pub type QueueHistory = History<QueueInput, QueueOutput>;
 type QueueOperation = Operation<QueueInput, QueueOutput>;
 
 /// A snapshot of a queue, taken after the last reply.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct QueueState {
     /// The jobs that were not taken, starting with the next to be delivered.
     pub waiting: Vec<Job>,

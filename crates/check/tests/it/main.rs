@@ -7,3 +7,4 @@ mod json_lines;
 mod long;
 mod planted;
 mod reference_checkers;
+mod rollbacks;
