@@ -112,6 +112,8 @@ const MUTANTS: &[Mutant] = &[
     mutant("WriteQuorumShort", "isolate,halves", "peers"),
     mutant("CountsBeforeCaughtUp", "wipe overlap", "peers").with(FIVE_NODES),
     mutant("SnapshotDropsSuffix", "isolate,kill,pause", "default").with(SMALL_SNAPSHOTS),
+    mutant("StatusHidesFaults", "lasting deaf,lasting mute", "default,sync"),
+    mutant("AlarmNeverEnds", "isolate,kill", "default"),
 ];
 
 /// The length of one run in minutes. Runs repeat until the time is up.

@@ -2,7 +2,7 @@
 //! Every outcome is done, refused or unknown.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use consort_client::connection::{Connection, Login};
@@ -38,13 +38,23 @@ pub struct Target {
     pub started: Instant,
     /// When the workload ends.
     until: Arc<AtomicU64>,
+    /// While it is set, the workloads of merged keyspaces start no operation.
+    pub holds_merged: Arc<AtomicBool>,
 }
 
 impl Target {
     /// Starts a run whose workload lasts `length` microseconds.
     pub fn new(addresses: Vec<String>, login: Login, length: u64) -> Target {
         let until = Arc::new(AtomicU64::new(length));
-        Target { addresses, login, level: None, ack: None, started: Instant::now(), until }
+        Target {
+            addresses,
+            login,
+            level: None,
+            ack: None,
+            started: Instant::now(),
+            until,
+            holds_merged: Arc::default(),
+        }
     }
 
     /// The same run, for clients that read at `level`.

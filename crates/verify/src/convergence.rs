@@ -1,6 +1,6 @@
 //! Waits for a healed cluster to recover, and collects its replicas' states for comparison.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use consort_check::convergent::ReplicaState;
@@ -116,6 +116,39 @@ pub async fn wait_for_moves<F: Future<Output = Vec<Status>>>(
     wait_until(nodes, statuses, |_, found| found.iter().flat_map(Status::pending).collect()).await
 }
 
+/// Waits, without a timeout, until every write acknowledged before the call is on all replicas.
+pub async fn wait_for_replication<F: Future<Output = Vec<Status>>>(nodes: usize, statuses: impl Fn() -> F) {
+    let (mut first, mut done) = (None, BTreeSet::new());
+    loop {
+        let found = statuses().await;
+        if found.len() == nodes {
+            done.extend(replicated(first.get_or_insert_with(|| found.clone()), &found));
+            if replicas(&found).keys().all(|group| done.contains(group)) {
+                return;
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// The groups in which every replica has what any had in `before`.
+fn replicated(before: &[Status], statuses: &[Status]) -> Vec<String> {
+    let before = replicas(before);
+    let groups = replicas(statuses).into_iter().filter(|(group, (voters, replicas))| {
+        let Some((_, one)) = replicas.first() else { return false };
+        let all_present = voters.iter().all(|voter| replicas.iter().any(|(node, _)| node == voter));
+        // Merged replicas count the same mutations in different orders, so only equal states prove anything.
+        let are_equal =
+            replicas.iter().all(|(_, other)| (other.applied, &other.digest) == (one.applied, &one.digest));
+        let has_log = count_leaders(replicas) == 1
+            && replicas.iter().all(|(_, replica)| ["leader", "follower"].contains(&&*replica.role));
+        let end = before.get(group).and_then(|(_, all)| all.iter().map(|(_, replica)| replica.applied).max());
+        let have_passed = end.is_some_and(|end| replicas.iter().all(|(_, replica)| replica.applied >= end));
+        all_present && have_passed && (are_equal || has_log)
+    });
+    groups.map(|(group, _)| group).collect()
+}
+
 async fn wait_until<F: Future<Output = Vec<Status>>>(
     nodes: usize,
     statuses: impl Fn() -> F,
@@ -176,6 +209,7 @@ mod tests {
             Status {
                 warnings: Vec::new(),
                 alarms: Vec::new(),
+                health: None,
                 version: String::new(),
                 cluster: String::new(),
                 node: format!("n{node}"),
@@ -201,6 +235,22 @@ mod tests {
         assert_eq!(problems_at_rest(&moving).len(), 1);
         assert_eq!(problems_since(&moving, &moving).len(), 1, "the third replica does not catch up");
         assert_eq!(problems_since(&[], &moving).len(), 1, "there is no earlier poll");
+    }
+
+    #[test]
+    fn merged_replicas_have_all_writes_only_if_their_states_are_equal() {
+        let before = statuses([(9, "i"), (8, "h"), (7, "g")]);
+        let is_replicated = |replicas, is_merged: bool| {
+            let mut found = statuses(replicas);
+            for status in found.iter_mut().filter(|_| is_merged) {
+                status.partitions[0].replica.as_mut().expect("a replica").role = "leader".into();
+            }
+            !replicated(&before, &found).is_empty()
+        };
+        assert!(is_replicated([(12, "l"), (10, "j"), (9, "i")], false));
+        assert!(!is_replicated([(12, "l"), (10, "j"), (8, "h")], false));
+        assert!(!is_replicated([(10, "j"), (10, "j"), (10, "k")], true));
+        assert!(is_replicated([(10, "j"); 3], true));
     }
 
     #[test]

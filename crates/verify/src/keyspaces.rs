@@ -244,6 +244,8 @@ pub struct LostWrite {
     /// The group that accepted the write and its primary's term. Both are needed, because a group created by
     /// a split restarts its terms.
     pub group_term: String,
+    /// Tells apart writes that are otherwise alike.
+    pub index: u64,
 }
 
 /// Fails if any node is unreachable.
@@ -261,10 +263,12 @@ pub async fn lost(address: &str, login: &Login, prefix: &str) -> Result<Vec<Lost
         }
         let words = |value: &Value| list(value, text);
         let keys = field(entry, "keys").and_then(words).unwrap_or_default();
-        let (Some(group), Some(Value::Integer(term))) =
-            (field(entry, "group").and_then(text), field(entry, "term"))
-        else {
-            return Err("KEYSPACE LOST entry lacks a group or term".into());
+        let (Some(group), Some(Value::Integer(term)), Some(index)) = (
+            field(entry, "group").and_then(text),
+            field(entry, "term"),
+            field(entry, "index").and_then(number),
+        ) else {
+            return Err("KEYSPACE LOST entry lacks a group, term or index".into());
         };
         let group_term = format!("{group}/{term}");
         let commands =
@@ -275,7 +279,7 @@ pub async fn lost(address: &str, login: &Login, prefix: &str) -> Result<Vec<Lost
                     && command.get(1) == Some(&key)
             });
             let value = set.and_then(|command| command.get(2)).cloned().unwrap_or_default();
-            lost.push(LostWrite { key, value, group_term: group_term.clone() });
+            lost.push(LostWrite { key, value, group_term: group_term.clone(), index });
         }
     }
     Ok(lost)

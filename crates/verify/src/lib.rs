@@ -7,6 +7,7 @@
 #![allow(clippy::disallowed_methods)]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod alarms;
 mod availability;
 mod backup;
 mod checker;
@@ -421,7 +422,9 @@ async fn test(
         }
         None => None,
     };
+    let alarms = cluster.as_deref().map(|cluster| alarms::Watcher::start(cluster, target.started));
     let mut injector = FaultInjector::new(cluster.as_deref_mut(), target.started, primaries, all, alter);
+    injector.holds_merged = target.holds_merged.clone();
     injector.round_trip = options.topology.rtt.unwrap_or_default();
     let mut last_progress = Instant::now();
     while !target.is_over() || upgrade::is_pending(&plan) {
@@ -459,7 +462,7 @@ async fn test(
             let _ = task.await;
         }
     }
-    let mut move_verdict = None;
+    let (mut move_verdict, mut alarms_end) = (None, Ok(None));
     let final_read = async {
         let heal_start = Instant::now();
         if let Some(moving) = moving {
@@ -468,7 +471,14 @@ async fn test(
         let end = end_state(cluster.as_deref(), &target, is_consort).await;
         let healed_in = heal_start.elapsed().as_millis() as u64;
         screen.print("reading the final state");
-        (end, healed_in, read_final_state(&target, &loads, seed, local, &listed).await)
+        let await_alarms = async {
+            if let (Some(alarms), Some(Ok(_))) = (&alarms, &end.0) {
+                alarms_end = alarms.recovery_verdict(target.now()).await;
+            }
+        };
+        let (evidence, ()) =
+            tokio::join!(read_final_state(&target, &loads, seed, local, &listed), await_alarms);
+        (end, healed_in, evidence)
     };
     let restore = async {
         let keyspaces = loads.iter().map(|load| (load.keyspace.prefix.clone(), load.histories.clone()));
@@ -484,6 +494,11 @@ async fn test(
     let Some((((recovered, version), healed_in, evidence), restored)) = read_result else {
         return Err("interrupted".into());
     };
+    let skip = |reason: String| {
+        screen.print(&format!("not checked: {reason}"));
+        left_out.push(reason);
+    };
+    let status_verdicts = alarms.map(|alarms| alarms.verdicts(alarms_end, &failures(&loads), skip));
     screen.print("checking");
     let check_start = Instant::now();
     let settled: Vec<_> = evidence.iter().map(|(settled, _)| settled.clone().ok()).collect();
@@ -509,6 +524,7 @@ async fn test(
     verdicts.extend(
         (transient_count > 0).then(|| checker::transient_verdict(&transient_violations, transient_count)),
     );
+    verdicts.extend(status_verdicts.into_iter().flatten());
     verdicts.extend(move_verdict);
     verdicts.extend(rot_verdict);
     verdicts.extend(
@@ -642,6 +658,11 @@ struct RunningLoad {
     recorder: Recorder,
     histories: SharedHistories,
     tasks: Vec<tokio::task::JoinHandle<()>>,
+}
+
+/// The name and the failed requests of each keyspace.
+fn failures(loads: &[RunningLoad]) -> Vec<(String, Vec<record::Failure>)> {
+    loads.iter().map(|load| (load.keyspace.name(), load.recorder.lock().failures.clone())).collect()
 }
 
 fn start_load(
@@ -850,6 +871,12 @@ fn summarise(run: &Run, out: &Path) {
             verdict.workload,
             verdict.check
         ));
+    }
+    for checked in &run.keyspaces {
+        if let count @ 1.. = report::unchecked(&checked.verdicts) {
+            let (name, all) = (checked.name(), checked.recorder.lock().all.len());
+            terminal::line(format_args!("{name} has {count} of {all} operations that are not checked"));
+        }
     }
     for (keyspace, verdict) in run.verdicts().filter(|(_, verdict)| !verdict.finding.is_valid()) {
         terminal::lines(format_args!("\n{keyspace}, {}: {}", verdict.workload, verdict.finding));

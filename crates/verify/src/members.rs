@@ -80,6 +80,7 @@ mod tests {
         Status {
             warnings: Vec::new(),
             alarms: Vec::new(),
+            health: None,
             version: String::new(),
             cluster: String::new(),
             node: format!("n{id}"),

@@ -1,9 +1,10 @@
 //! Records the timing and outcome of every operation, for availability and latency figures.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use consort_resp::ErrorCode;
 use crc::{CRC_16_XMODEM, Crc};
 
 use crate::client::CommandOutcome;
@@ -29,6 +30,39 @@ pub struct Sample {
     pub outcome: SampleOutcome,
 }
 
+/// A request that failed because its node could not serve it.
+#[derive(Clone, Copy, Debug)]
+pub struct Failure {
+    pub from: u64,
+    pub to: u64,
+    pub node: usize,
+    pub is_write: bool,
+    /// Whether the node has served such a request since its previous failure.
+    pub follows_success: bool,
+}
+
+/// An earlier unknown outcome may be a client's own short timeout or a reset connection.
+const TIMED_OUT_AFTER_US: u64 = 3_000_000;
+
+fn is_unavailable(result: &CommandOutcome, lasted_us: u64) -> bool {
+    match result {
+        CommandOutcome::Done(_) => false,
+        CommandOutcome::Unknown => lasted_us >= TIMED_OUT_AFTER_US,
+        CommandOutcome::Refused(text) => matches!(
+            ErrorCode::of(text),
+            Some(
+                ErrorCode::ClusterDown
+                    | ErrorCode::Timeout
+                    | ErrorCode::TryAgain
+                    | ErrorCode::NoReplicas
+                    | ErrorCode::OutOfMemory
+                    | ErrorCode::NoQuorum
+                    | ErrorCode::DiskFull
+            )
+        ),
+    }
+}
+
 /// The slot of a workload's command, whose first argument is a key.
 pub fn slot_of(command: &[&str]) -> u16 {
     static CRC16: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
@@ -45,6 +79,10 @@ pub struct Samples {
     pub refusals: BTreeMap<String, u64>,
     /// When a write was refused because a disk was full or too few replicas were in sync.
     pub writes_refused_at: Vec<u64>,
+    /// In order of completion.
+    pub failures: Vec<Failure>,
+    /// The nodes that have served a read (false) or a write (true) since one last failed.
+    served: BTreeSet<(usize, bool)>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -82,6 +120,11 @@ impl Recorder {
         };
         if outcome == SampleOutcome::Done {
             self.done.fetch_add(1, Ordering::Relaxed);
+            samples.served.insert((node, is_write));
+        }
+        if is_unavailable(result, to - from) {
+            let follows_success = samples.served.remove(&(node, is_write));
+            samples.failures.push(Failure { from, to, node, is_write, follows_success });
         }
         samples.all.push(Sample { from, to, node, slot, is_write, outcome });
     }

@@ -101,6 +101,8 @@ fn network_partition_matches_the_prediction() {
     assert!(output.status.success(), "{text}");
     let compared = text.lines().filter(|line| line.contains("predicted (over 1 faults)"));
     assert_eq!(compared.count(), 5, "{text}");
+    assert!(text.contains("failures raise an alarm"), "{text}");
+    assert!(text.contains("alarms end after the recovery") || text.contains("the end of alarms"), "{text}");
 }
 
 #[test]

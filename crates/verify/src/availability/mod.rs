@@ -41,17 +41,8 @@ pub struct Observed {
 }
 
 impl Observed {
-    /// The part of a span that counts against the cluster.
-    pub fn charged_us(&self, (from, to): Span) -> u64 {
-        let (mut longest, mut current, mut at) = (0, 0, from);
-        for &(start, end) in self.stalls.iter().filter(|(start, end)| *start < to && *end > from) {
-            current += start.saturating_sub(at);
-            at = end;
-            if end - start >= LONG_STALL_US {
-                longest = longest.max(std::mem::take(&mut current));
-            }
-        }
-        longest.max(current + to.saturating_sub(at))
+    pub fn charged_us(&self, span: Span) -> u64 {
+        charged_us(&self.stalls, span)
     }
 
     pub fn exceeds_bound(&self, charged_us: u64) -> bool {
@@ -64,6 +55,19 @@ impl Observed {
         let waits = self.waits.iter().filter(|wait| is_wanted(&wait.keyspace));
         waits.map(|wait| (wait, self.charged_us(wait.span))).max_by_key(|(_, charged)| *charged)
     }
+}
+
+/// The part of a span that counts against the cluster. `stalls` are sorted and disjoint.
+pub fn charged_us(stalls: &[Span], (from, to): Span) -> u64 {
+    let (mut longest, mut current, mut at) = (0, 0, from);
+    for &(start, end) in stalls.iter().filter(|(start, end)| *start < to && *end > from) {
+        current += start.saturating_sub(at);
+        at = end;
+        if end - start >= LONG_STALL_US {
+            longest = longest.max(std::mem::take(&mut current));
+        }
+    }
+    longest.max(current + to.saturating_sub(at))
 }
 
 /// Returns `None` if the keyspace was probed during no fault.

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
@@ -24,18 +25,34 @@ pub async fn watch(
     started: Instant,
     until: Instant,
 ) -> io::Result<Vec<Span>> {
-    let file = Arc::new(File::create(folder.join("stall-probe"))?);
+    let mut stalls = Vec::new();
+    watch_while(folder, proxies, started, || Instant::now() < until, |stall| stalls.push(stall)).await?;
+    Ok(stalls)
+}
+
+/// Like [`watch`], but reports each stall when it ends. `goes_on` is asked before each turn.
+pub async fn watch_while(
+    folder: &Path,
+    proxies: Handle,
+    started: Instant,
+    goes_on: impl Fn() -> bool,
+    mut on_stall: impl FnMut(Span),
+) -> io::Result<()> {
+    // Watchers that share a file would wait for each other's syncs.
+    static WATCHERS: AtomicU64 = AtomicU64::new(0);
+    let name = format!("stall-probe-{}", WATCHERS.fetch_add(1, Ordering::Relaxed));
+    let file = Arc::new(File::create(folder.join(name))?);
     let now = || started.elapsed().as_micros() as u64;
-    let (mut stalls, mut from) = (Vec::new(), now());
-    while Instant::now() < until {
+    let mut from = now();
+    while goes_on() {
         proxies.spawn(async { tokio::time::sleep(INTERVAL).await }).await?;
         let file = file.clone();
         spawn_blocking(move || file.write_all_at(b".", 0).and_then(|()| file.sync_data())).await??;
         let (due, to) = (from + (INTERVAL + NORMAL_DELAY).as_micros() as u64, now());
         if to > due {
-            stalls.push((due, to));
+            on_stall((due, to));
         }
         from = to;
     }
-    Ok(stalls)
+    Ok(())
 }

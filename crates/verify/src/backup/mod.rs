@@ -116,7 +116,7 @@ async fn take(binary: PathBuf, folder: PathBuf, target: Arc<Target>) -> Result<T
         let result = timeout(ATTEMPT_TIMEOUT, run(&binary, &["create", "--addr", address], &folder)).await;
         match result.unwrap_or_else(|_| Err("timed out".into())) {
             Ok(warnings) => {
-                let has_all_replicas = warnings.lines().all(|warning| warning.ends_with("starting again"));
+                let has_all_replicas = !warnings.lines().any(lists_nodes);
                 return Ok(Taken { began, ended: target.now(), has_all_replicas });
             }
             Err(reason) if is_last => return Err(format!("no attempt succeeded; the last: {reason}")),
@@ -124,6 +124,14 @@ async fn take(binary: PathBuf, folder: PathBuf, target: Arc<Target>) -> Result<T
         }
         attempt += 1;
     }
+}
+
+/// Whether a warning ends in a list of local nodes (`n1`, `x1`), as the one about unreachable replicas does.
+/// No command prints them as data. Any other warning leaves the check at full strength.
+fn lists_nodes(warning: &str) -> bool {
+    let is_node =
+        |name: &str| name.strip_prefix(['n', 'x']).is_some_and(|number| number.parse::<u32>().is_ok());
+    warning.rsplit_once(": ").is_some_and(|(_, names)| names.split(", ").all(is_node))
 }
 
 /// Runs `consort backup` and returns its standard error.
@@ -167,4 +175,16 @@ async fn restore(
         states.push(workload::read_final_state(&target, &prefix, &copy).await?);
     }
     Ok(states)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_list_of_nodes_weakens_the_check() {
+        assert!(lists_nodes("warning: in any words: n2, x1"));
+        assert!(!lists_nodes("warning: n2 closed the stream; trying again"));
+        assert!(!lists_nodes("warning: the backup is stored, but INFO may not show it: no reply"));
+    }
 }

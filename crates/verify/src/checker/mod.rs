@@ -1,6 +1,8 @@
 //! Checks each keyspace's recorded histories against its guarantees (`docs/guarantees.md`).
 
+mod exemption;
 mod queues;
+mod rollbacks;
 #[cfg(test)]
 mod tests;
 mod tolerance;
@@ -14,10 +16,13 @@ use consort_check::durable::{Report, WriteOutcome, durable};
 use consort_check::expiry::{ExpiringInput, expiring};
 use consort_check::fenced::fenced;
 use consort_check::freshness::{Staleness, bounded};
-use consort_check::model::{Counter, Model, Register, RegisterInput, RegisterOutput, Strings, Transactions};
+use consort_check::model::{
+    Counter, CounterInput, Model, Register, RegisterInput, RegisterOutput, Strings, Transactions,
+};
 use consort_check::picture::{Bar, Shade, timeline};
 use consort_check::{Budget, Counterexample, Finding, History, Operation, Outcome, check, counters, fenced};
 
+use self::exemption::Exemption;
 use crate::faults::FaultRecord;
 use crate::keyspaces::{Freshness, Keyspace, Loss, LostWrite};
 use crate::record::{Recorder, Samples};
@@ -71,9 +76,6 @@ pub const NOTHING_IS_LOST: &str = "no acknowledged write is lost";
 pub const LOSSES_ARE_LISTED: &str = "lost writes are listed";
 
 const BUDGET: Budget = Budget { steps: 20_000_000, memory_bytes: 512 << 20 };
-/// Microseconds after which a write with relaxed durability must be on disk: one second, plus the time it
-/// takes to cut the power of all machines.
-const RELAXED_SYNC_US: u64 = 2_000_000;
 /// The tolerance for expiry, in microseconds. The expiry clock has millisecond resolution and is read once
 /// per batch, and on a busy machine the thread may be descheduled after reading it. Delays of 90 ms were
 /// observed next to a running compiler.
@@ -144,95 +146,6 @@ fn vacuous_verdict(samples: &Samples) -> Option<Verdict> {
     Some(simple_verdict("there is something to check", "all", Finding::Unknown(text), writes))
 }
 
-/// Keys that may have lost writes in a way that the guarantee permits. They are excluded from the checks.
-pub struct Exemption {
-    keys: BTreeSet<String>,
-    /// Time windows in which acknowledged writes may have been lost with a disk.
-    windows: Vec<(u64, u64)>,
-    /// Which keys are exempt. Each phrase continues "keys".
-    pub reasons: Vec<String>,
-}
-
-impl Exemption {
-    fn new(keyspace: &Keyspace, histories: &Histories, evidence: &Evidence<'_>) -> Exemption {
-        let mut exemption = Exemption { keys: BTreeSet::new(), windows: Vec::new(), reasons: Vec::new() };
-        if keyspace.loss == Loss::None && !keyspace.relaxed {
-            return exemption;
-        }
-        let before = |kind: &str, microseconds: u64| {
-            let of_kind = evidence.fault_records.iter().filter(move |fault| fault.kind == kind);
-            of_kind
-                .map(move |fault| (fault.from.saturating_sub(microseconds), fault.from))
-                .collect::<Vec<_>>()
-        };
-        if keyspace.loss != Loss::None {
-            exemption.keys.extend(evidence.lost.iter().map(|write| history_key(&write.key)));
-            for kind in ["wipe", "wipe overlap"] {
-                exemption.windows.extend(before(kind, keyspace.max_lag_ms * 1000));
-            }
-        }
-        if !exemption.keys.is_empty() {
-            exemption.reasons.push("with a write that a failover rolled back and KEYSPACE LOST lists".into());
-        }
-        if !exemption.windows.is_empty() {
-            let seconds = keyspace.max_lag_ms as f64 / 1e3;
-            exemption.reasons.push(format!("in use during the {seconds} s before the test wiped a disk"));
-        }
-        let power_cuts = before("power cut all", RELAXED_SYNC_US);
-        if keyspace.relaxed && !power_cuts.is_empty() {
-            let seconds = RELAXED_SYNC_US / 1_000_000;
-            exemption.reasons.push(format!("in use during the {seconds} s before the test cut all power"));
-            exemption.windows.extend(power_cuts);
-        }
-        let windows = exemption.windows.clone();
-        let within = |at: u64| windows.iter().any(|(from, to)| (*from..=*to).contains(&at));
-        exemption.keys.extend(keys_active_during(&histories.registers, &within));
-        exemption.keys.extend(keys_active_during(&histories.sessions, &within));
-        exemption.keys.extend(keys_active_during(&histories.lists, &within));
-        exemption.keys.extend(keys_active_during(&histories.counters, &within));
-        exemption.keys.extend(keys_active_during(&histories.transactions, &within));
-        exemption.keys.extend(keys_active_during(&histories.expiring, &within));
-        exemption.keys.extend(queues::active_during(&histories.queues, &windows));
-        exemption.keys.extend(queues::active_during(&histories.streams, &windows));
-        exemption
-    }
-
-    pub fn may_be_lost_with_disk(&self, at: u64) -> bool {
-        self.windows.iter().any(|(from, to)| (*from..=*to).contains(&at))
-    }
-
-    /// Returns the history without the exempt keys, and the number of operations removed.
-    pub fn without<I: Clone, O: Clone>(&self, history: &History<I, O>) -> (History<I, O>, usize) {
-        let mut kept = History::new();
-        let mut removed = 0;
-        for operation in history.operations() {
-            match self.keys.contains(&operation.key) {
-                true => removed += 1,
-                false => drop(kept.push(operation.clone())),
-            }
-        }
-        (kept, removed)
-    }
-}
-
-fn keys_active_during<'a, I, O>(
-    history: &'a History<I, O>,
-    within: &'a impl Fn(u64) -> bool,
-) -> impl Iterator<Item = String> + 'a {
-    let touched = |operation: &&Operation<I, O>| {
-        within(operation.invoked_at) || matches!(operation.outcome, Outcome::Done { at, .. } if within(at))
-    };
-    history.operations().iter().filter(touched).map(|operation| operation.key.clone())
-}
-
-/// Maps a key with a hash tag to its history key: the prefix followed by the tag.
-fn history_key(key: &str) -> String {
-    match split_hash_tag(key) {
-        Some((prefix, slot)) => format!("{prefix}{slot}"),
-        None => key.to_owned(),
-    }
-}
-
 struct Checker {
     shades: Vec<Shade>,
     verdicts: Vec<Verdict>,
@@ -256,7 +169,7 @@ impl Checker {
         }
         let (check_registers, exempt) = self.exemption.without(&histories.registers);
         self.linearizable::<Register>("registers", &check_registers, exempt);
-        let (check_sessions, exempt) = self.exemption.without(&histories.sessions);
+        let (check_sessions, exempt) = self.exemption.sessions(&histories.sessions);
         self.linearizable::<Register>("sessions", &check_sessions, exempt);
         self.check_sessions(histories);
         let mut staleness = Staleness::default();
@@ -289,7 +202,7 @@ impl Checker {
 
     /// Checks weak reads, which any sufficiently fresh replica may serve.
     fn check_freshness(&mut self, freshness: Freshness, histories: &Histories) -> Staleness {
-        let (check_sessions, exempt) = self.exemption.without(&histories.sessions);
+        let (check_sessions, exempt) = self.exemption.sessions(&histories.sessions);
         let mut staleness = Staleness::default();
         let name = match freshness {
             Freshness::Eventual | Freshness::Session => "reads return written values",
@@ -320,7 +233,7 @@ impl Checker {
             staleness = ages;
             finding
         });
-        let (check_sessions, exempt) = self.exemption.without(&histories.sessions);
+        let (check_sessions, exempt) = self.exemption.sessions(&histories.sessions);
         self.check_registers("regular", "sessions", &check_sessions, exempt, |history| bounded(history, 0).0);
         self.check_sessions_per_key(histories);
         staleness
@@ -329,7 +242,7 @@ impl Checker {
     /// Checks the per-key session guarantees only. A node without a replica forwards the session position
     /// with each request, so they hold whichever replica replies.
     fn check_sessions_per_key(&mut self, histories: &Histories) {
-        let (check_sessions, exempt) = self.exemption.without(&histories.sessions);
+        let (check_sessions, exempt) = self.exemption.sessions(&histories.sessions);
         for guarantee in [Guarantee::ReadYourWrites, Guarantee::MonotonicReads] {
             self.check_registers(guarantee.name(), "sessions", &check_sessions, exempt, |history| {
                 session(history, guarantee)
@@ -338,7 +251,7 @@ impl Checker {
     }
 
     fn check_sessions(&mut self, histories: &Histories) {
-        let (check_sessions, exempt) = self.exemption.without(&histories.sessions);
+        let (check_sessions, exempt) = self.exemption.sessions(&histories.sessions);
         for guarantee in Guarantee::ALL {
             self.check_registers(guarantee.name(), "sessions", &check_sessions, exempt, |history| {
                 session(history, guarantee)
@@ -469,8 +382,13 @@ impl Checker {
         if !histories.unique_writes.is_empty() {
             let finding = durability_finding(&report);
             let picture = finding.is_invalid().then_some(picture).flatten();
+            let is_exempt = |write: &&UniqueWrite| {
+                write.durable_outcome == WriteOutcome::Acknowledged
+                    && self.exemption.may_be_lost_with_disk(write.at)
+            };
+            let exempt = histories.unique_writes.iter().filter(is_exempt).count();
             let (operations, milliseconds) =
-                (histories.unique_writes.len(), started.elapsed().as_millis() as u64);
+                (histories.unique_writes.len() - exempt, started.elapsed().as_millis() as u64);
             self.verdicts.push(Verdict {
                 check: match keyspace.loss {
                     Loss::None | Loss::WithDisk => NOTHING_IS_LOST.into(),
@@ -479,7 +397,7 @@ impl Checker {
                 workload: "writes",
                 finding,
                 operations,
-                exempt: 0,
+                exempt,
                 milliseconds,
                 picture,
                 note,
@@ -489,8 +407,13 @@ impl Checker {
             self.check_fencing(histories, settled, evidence);
             self.check_fully_replicated(histories, settled);
         }
-        self.check_sets(histories, settled, evidence);
-        let (sums, exempt) = self.exemption.without(&histories.counters);
+        self.check_sets(histories, settled);
+        let (sums, exempt) = match keyspace.is_merged {
+            true => {
+                self.exemption.with_doubtful_writes(&histories.counters, |input| *input != CounterInput::Get)
+            }
+            false => self.exemption.without(&histories.counters),
+        };
         self.run_check(
             "acknowledged increments count exactly once",
             "counters",
@@ -507,6 +430,9 @@ impl Checker {
         }
         self.check_queues("queues", &histories.queues, &settled.queues);
         self.check_queues("streams", &histories.streams, &settled.queues);
+        if keyspace.loss == Loss::Listed {
+            self.check_rollbacks(keyspace, histories, settled);
+        }
         (report.listed.len(), lost_with_disks)
     }
 
@@ -594,41 +520,46 @@ impl Checker {
         self.verdicts.push(Verdict { exempt: exempt.len(), ..verdict });
     }
 
-    /// Checks that added set members are present. Skips sets with listed lost writes, because the list holds
-    /// raw bytes rather than members, and additions that may have been lost with a disk.
-    fn check_sets(&mut self, histories: &Histories, settled: &FinalState, evidence: &Evidence<'_>) {
+    /// Checks that added set members are present, except those that may have been lost with a disk. The list
+    /// of lost writes holds raw bytes rather than members, so a set may lack as many as it has listed writes.
+    fn check_sets(&mut self, histories: &Histories, settled: &FinalState) {
+        if histories.members.is_empty() {
+            return;
+        }
         let started = Instant::now();
-        let excluded = |set: &str| {
-            self.exemption.keys.contains(set) || evidence.lost.iter().any(|write| write.key == set)
-        };
         let names: Vec<String> = (0..1 << 16).map(|member: u32| member.to_string()).collect();
-        let counted: Vec<_> = histories.members.iter().filter(|(set, ..)| !excluded(set)).collect();
-        let gone = |at: u64| self.exemption.may_be_lost_with_disk(at);
         let name = |member: u32| names.get(member as usize).map_or("?", String::as_str);
-        let report = durable(
-            counted.iter().map(|(set, member, ended, (_, at))| {
-                let may_be_gone = *ended == WriteOutcome::Acknowledged && gone(*at);
-                (set.as_str(), name(*member), if may_be_gone { WriteOutcome::Unknown } else { *ended })
+        let is_exempt = |outcome: WriteOutcome, at: u64| {
+            outcome == WriteOutcome::Acknowledged && self.exemption.may_be_lost_with_disk(at)
+        };
+        let mut report = durable(
+            histories.members.iter().map(|(set, member, outcome, (_, at))| {
+                let outcome = if is_exempt(*outcome, *at) { WriteOutcome::Unknown } else { *outcome };
+                (set.as_str(), name(*member), outcome)
             }),
             settled
                 .members
                 .iter()
-                .filter(|(set, _)| !excluded(set))
                 .flat_map(|(set, members)| members.iter().map(|member| (set.as_str(), name(*member)))),
             [],
         );
-        if !histories.members.is_empty() {
-            self.verdicts.push(Verdict {
-                check: "every added member is present".into(),
-                workload: "sets",
-                finding: durability_finding(&report),
-                operations: counted.iter().filter(|(.., (_, at))| !gone(*at)).count(),
-                exempt: histories.members.len() - counted.iter().filter(|(.., (_, at))| !gone(*at)).count(),
-                milliseconds: started.elapsed().as_millis() as u64,
-                picture: None,
-                note: None,
-            });
-        }
+        let mut missing: BTreeMap<String, u32> = BTreeMap::new();
+        report.missing.iter().for_each(|(set, _)| *missing.entry(set.clone()).or_default() += 1);
+        let all_missing = report.missing.len();
+        report.missing.retain(|(set, _)| missing[set] > self.exemption.listed_writes(set));
+        let listed = all_missing - report.missing.len();
+        let exempt =
+            histories.members.iter().filter(|(.., outcome, (_, at))| is_exempt(*outcome, *at)).count();
+        self.verdicts.push(Verdict {
+            check: "every added member is present".into(),
+            workload: "sets",
+            finding: durability_finding(&report),
+            operations: histories.members.len() - exempt,
+            exempt,
+            milliseconds: started.elapsed().as_millis() as u64,
+            picture: None,
+            note: (listed > 0).then(|| format!("{listed} lost and listed")),
+        });
     }
 
     /// Draws a timeline of when the missing writes were acknowledged, with the faults active at the time.

@@ -3,8 +3,8 @@
 //! Adding, taking and acknowledging a job are all writes, so a keyspace's read level does not weaken these
 //! checks. A permitted loss does: it can undo a delivery, and the job is then delivered again.
 
+use consort_check::Finding;
 use consort_check::queue::{self, Coverage, QueueHistory, QueueStates};
-use consort_check::{Finding, Outcome};
 
 use super::{Checker, simple_verdict};
 
@@ -35,19 +35,4 @@ impl Checker {
             self.verdicts.push(simple_verdict("there is something to check", workload, finding, added));
         }
     }
-}
-
-/// The queues with an operation that overlaps one of the `windows`. A blocked take can span a whole window.
-pub(super) fn active_during<'a>(
-    history: &'a QueueHistory,
-    windows: &'a [(u64, u64)],
-) -> impl Iterator<Item = String> + 'a {
-    let active = history.operations().iter().filter(|operation| {
-        let ended_at = match operation.outcome {
-            Outcome::Done { at, .. } => at,
-            Outcome::Refused | Outcome::Unknown => operation.invoked_at,
-        };
-        windows.iter().any(|(from, to)| operation.invoked_at <= *to && *from <= ended_at)
-    });
-    active.map(|operation| operation.key.clone())
 }

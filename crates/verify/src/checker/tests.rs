@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use consort_check::durable::WriteOutcome;
+use consort_check::model::CounterOutput;
 use consort_check::queue::{QueueInput, QueueOutput};
 use consort_resp::Value;
 
 use super::*;
 use crate::client::CommandOutcome;
+use crate::faults::WipeTimes;
 
 fn asynchronous() -> Keyspace {
     Keyspace {
@@ -32,7 +34,7 @@ fn write(key: &str, at: u64, is_everywhere: bool) -> UniqueWrite {
 }
 
 fn listed(key: &str) -> LostWrite {
-    LostWrite { key: key.into(), value: "1".into(), group_term: "g/1".into() }
+    LostWrite { key: key.into(), value: "1".into(), group_term: "g/1".into(), index: 1 }
 }
 
 fn checked(writes: &[UniqueWrite], held: &[&str], lost: &[&str], faults: &[FaultRecord]) -> CheckedKeyspace {
@@ -111,4 +113,82 @@ fn queue_is_exempt_only_after_a_permitted_loss() {
 fn verdict_is_unknown_if_no_job_is_delivered() {
     let is_vacuous = |jobs| verdict(&emptied_queue(jobs, &[], &[]), "there is something to check").is_some();
     assert!(is_vacuous(100) && !is_vacuous(3));
+}
+
+#[test]
+fn rolled_back_queue_may_lose_only_as_much_as_is_listed() {
+    let is_valid = |jobs| {
+        let checked = emptied_queue(jobs, &[listed("k:{q:0}jobs")], &[]);
+        assert_eq!(crate::report::unchecked(&checked.verdicts), 0);
+        verdict(&checked, rollbacks::CHECK).map(Finding::is_valid)
+    };
+    assert_eq!([2, 3].map(is_valid), [Some(true), Some(false)]);
+}
+
+const SECOND: u64 = 1_000_000;
+
+fn merged() -> Keyspace {
+    Keyspace { loss: Loss::WithDisk, max_lag_ms: 20_000, is_merged: true, ..Keyspace::foreign() }
+}
+
+/// Checks a run in which all replicas agreed at 9 s, and a node lost its disk from 10 to 15 s.
+fn wiped(
+    keyspace: Keyspace,
+    histories: Histories,
+    settled: FinalState,
+    lost: &[LostWrite],
+) -> CheckedKeyspace {
+    let wipe = WipeTimes { replicated_at: Some(9 * SECOND), waited_ms: 0, killed_at: Some(10 * SECOND) };
+    let (from, to) = (10 * SECOND + 100, 15 * SECOND);
+    let faults = [FaultRecord { from, to, kind: "wipe".into(), wipe, ..FaultRecord::default() }];
+    let shared = SharedHistories::default();
+    *shared.lock() = histories;
+    let evidence = Evidence { fault_records: &faults, settled: &Ok(settled), lost };
+    check_keyspace(keyspace, Recorder::default(), shared, &evidence)
+}
+
+fn passes(checked: &CheckedKeyspace) -> bool {
+    checked.verdicts.iter().all(|verdict| verdict.finding.is_valid())
+}
+
+#[test]
+fn wipe_excuses_only_the_increments_that_were_not_replicated() {
+    let passes_with = |keyspace: Keyspace, sum| {
+        let mut histories = Histories::default();
+        for (amount, second, reply) in [(1, 5, 1), (2, 9, 3), (4, 20, 5)] {
+            let add = histories.counters.invoke(0, "c", CounterInput::Add(amount), second * SECOND);
+            histories.counters.done(add, second * SECOND + 1, CounterOutput(reply));
+        }
+        let settled = FinalState { sums: [("c".into(), sum)].into(), ..FinalState::default() };
+        passes(&wiped(keyspace, histories, settled, &[]))
+    };
+    assert_eq!([4, 5, 7, 8].map(|sum| passes_with(merged(), sum)), [false, true, true, false]);
+    assert_eq!([4, 5, 7].map(|sum| passes_with(asynchronous(), sum)), [false, true, false]);
+}
+
+#[test]
+fn merged_session_owes_nothing_to_writes_before_a_wipe() {
+    let reads_nothing = |written_at: u64, read_at: u64| {
+        let mut histories = Histories::default();
+        let sessions = &mut histories.sessions;
+        let write = sessions.invoke(1, "s", RegisterInput::Write(Some("v".into())), written_at * SECOND);
+        sessions.done(write, written_at * SECOND + 1, RegisterOutput::Written);
+        let read = sessions.invoke(1, "s", RegisterInput::Read, read_at * SECOND + 5);
+        sessions.done(read, read_at * SECOND + 6, RegisterOutput::Value(None));
+        let checked = wiped(merged(), histories, FinalState::default(), &[]);
+        assert_eq!(crate::report::unchecked(&checked.verdicts), 0);
+        passes(&checked)
+    };
+    assert!(reads_nothing(9, 12));
+    assert!(!reads_nothing(9, 9) && !reads_nothing(11, 12) && !reads_nothing(16, 17));
+}
+
+#[test]
+fn set_may_lack_only_as_many_members_as_are_listed() {
+    let passes_with = |held: &[u32]| {
+        let members = (0..3).map(|member| ("m".into(), member, WriteOutcome::Acknowledged, (1, 2))).collect();
+        let settled = FinalState { members: [("m".into(), held.into())].into(), ..FinalState::default() };
+        passes(&wiped(asynchronous(), Histories { members, ..Histories::default() }, settled, &[listed("m")]))
+    };
+    assert!(passes_with(&[0, 1]) && !passes_with(&[0]) && !passes_with(&[0, 1, 7]));
 }

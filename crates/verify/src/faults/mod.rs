@@ -4,8 +4,11 @@ mod lasting;
 mod targeted;
 mod transient;
 mod upgrade;
+mod wipe;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use consort_client::connection::{Connection, Login};
@@ -13,6 +16,7 @@ use consort_resp::Value;
 use serde::Serialize;
 use tokio::time::Instant;
 use transient::TransientKeyspaces;
+pub use wipe::WipeTimes;
 
 use crate::availability::Observed;
 use crate::cluster::{Cluster, StartMode};
@@ -46,6 +50,8 @@ pub struct FaultRecord {
     pub round_trip_us: u64,
     #[serde(skip)]
     pub observed: Observed,
+    #[serde(skip)]
+    pub wipe: WipeTimes,
 }
 
 /// How long a node may take to recover, or a member to be removed.
@@ -88,6 +94,10 @@ pub struct FaultInjector<'a> {
     /// The checks that could not be made, with reasons.
     pub skipped: Vec<String>,
     pub rot: Rot,
+    /// Pauses the workloads of merged keyspaces.
+    pub holds_merged: Arc<AtomicBool>,
+    /// Of the fault that is beginning.
+    wipe: WipeTimes,
 }
 
 struct ActiveFault {
@@ -98,6 +108,7 @@ struct ActiveFault {
     from: u64,
     note: Option<String>,
     predictions: Vec<Prediction>,
+    wipe: WipeTimes,
 }
 
 impl<'a> FaultInjector<'a> {
@@ -127,6 +138,8 @@ impl<'a> FaultInjector<'a> {
             round_trip: Duration::ZERO,
             skipped: Vec::new(),
             rot: Rot::default(),
+            holds_merged: Arc::default(),
+            wipe: WipeTimes::default(),
         }
     }
 
@@ -178,7 +191,9 @@ impl<'a> FaultInjector<'a> {
             }
             // Faults are healed in reverse order.
             let index = if planned.fault == Fault::Keyspaces { 0 } else { self.active.len() };
-            self.active.insert(index, ActiveFault { planned, due_ms, from, note, predictions });
+            let wipe = std::mem::take(&mut self.wipe);
+            planned.at_ms += wipe.waited_ms;
+            self.active.insert(index, ActiveFault { planned, due_ms, from, note, predictions, wipe });
         }
         self.stutter().await;
         self.overlap().await;
@@ -225,7 +240,7 @@ impl<'a> FaultInjector<'a> {
     }
 
     async fn end(&mut self, active: ActiveFault, log: &mut dyn FnMut(String)) {
-        let ActiveFault { planned, from, mut note, predictions: foretold, .. } = active;
+        let ActiveFault { planned, from, mut note, predictions: foretold, wipe, .. } = active;
         let until = self.now();
         if let (Fault::Overlap { .. } | Fault::KillSlow { .. }, Some((_, rounds))) =
             (&planned.fault, self.isolated)
@@ -271,6 +286,7 @@ impl<'a> FaultInjector<'a> {
             foretold,
             round_trip_us,
             observed: Observed::default(),
+            wipe,
         });
     }
 
@@ -397,6 +413,8 @@ impl<'a> FaultInjector<'a> {
             }
             Fault::Wipe { node } => {
                 let saved_lost_writes = self.save_lost_writes().await;
+                self.await_replication().await;
+                self.wipe.killed_at = Some(self.now());
                 if let Some(cluster) = &mut self.cluster {
                     cluster.nodes[node].kill().await;
                 }
@@ -404,6 +422,7 @@ impl<'a> FaultInjector<'a> {
             }
             Fault::WipeOverlap { away_ms } => {
                 self.save_lost_writes().await?;
+                self.await_replication().await;
                 self.wipe_overlap(Duration::from_millis(away_ms)).await
             }
             Fault::PowerCut { node } => match &mut self.cluster {

@@ -148,6 +148,7 @@ impl FaultInjector<'_> {
         };
         self.cut(&|a, b| a == behind || b == behind, true);
         tokio::time::sleep(isolation).await;
+        self.wipe.killed_at = Some(self.now());
         if let Some(cluster) = &mut self.cluster {
             cluster.nodes[wiped].kill().await;
             cluster.nodes[wiped].wipe();

@@ -85,6 +85,16 @@ impl Run {
     }
 }
 
+/// The checks of one workload leave out the same operations, which count once.
+pub fn unchecked(verdicts: &[Verdict]) -> u64 {
+    let mut by_workload = std::collections::BTreeMap::new();
+    for verdict in verdicts.iter().filter(|verdict| verdict.workload != "backup") {
+        let most = by_workload.entry(verdict.workload).or_insert(0);
+        *most = verdict.exempt.max(*most);
+    }
+    by_workload.values().sum::<usize>() as u64
+}
+
 impl CheckedKeyspace {
     pub fn name(&self) -> String {
         self.keyspace.name()
@@ -143,9 +153,9 @@ pub fn write(run: &Run, folder: &Path) -> Result<(), String> {
             (None, false, true) => &sessions[1..sessions.len() - 1],
             (None, false, false) => &sessions[..],
         };
-        // Omit exempt keys, as the checks did.
+        // The files cannot express permitted losses, so omit the keys that may have had one.
         let exemption = &checked.exemption;
-        let sessions = exemption.without(&histories.sessions).0;
+        let sessions = exemption.sessions(&histories.sessions).0;
         put(&path_of("sessions.jsonl"), &json_lines::write_as(Register::NAME, session_checks, &sessions))?;
         let registers = exemption.without(&histories.registers).0;
         if checked.keyspace.regular {
@@ -246,6 +256,7 @@ fn keyspace(checked: &CheckedKeyspace, run: &Run) -> Json {
         "stale_by_time": staleness::as_json(&checked.curve),
         "listed_as_lost": checked.listed_lost,
         "lost_with_disks": checked.lost_with_disks,
+        "unchecked": unchecked(&checked.verdicts),
         "exempt_keys": checked.exemption.reasons,
         "during_faults": during,
         "verdicts": checked.verdicts.iter().map(verdict).collect::<Vec<_>>(),

@@ -305,6 +305,9 @@ impl Worker {
             _ => Vec::new(),
         };
         while !self.load.target.is_over() {
+            while self.load.sticky_sessions && self.load.target.holds_merged.load(Ordering::Relaxed) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
             let started = tokio::time::Instant::now();
             match kind {
                 WorkloadKind::Registers => self.registers(&mut node_clients).await,

@@ -25,6 +25,7 @@ pre{background:#f3f5f7;padding:12px;border-radius:6px;white-space:pre-wrap;overf
 .big{font-size:20px;font-weight:700}.muted{color:#5b6875}code{background:#eef1f4;padding:1px 5px;border-radius:4px}\
 a{color:#1d5fa8}summary{cursor:pointer}details.card{padding:8px 16px;margin:6px 0}details>div{scroll-margin-top:60px}\
 .result{white-space:nowrap}tr:target{background:#fff4d6}.card p{margin:8px 0}#timeline{min-width:760px}td.n,th.n{padding-right:18px}\
+#faults td:nth-child(3){min-width:230px}#faults .n{padding-right:10px}\
 svg{max-width:100%;height:auto}.key span{display:inline-block;width:11px;height:11px;border-radius:2px;margin:0 4px 0 14px}";
 
 pub fn page(run: &Run) -> String {
@@ -296,7 +297,8 @@ fn statistics(page: &mut String, run: &Run) {
 
 fn faults(page: &mut String, run: &Run) {
     page.push_str(
-        "<h2>Faults</h2><div class=\"card\"><table><tr><th class=\"n\">start<th \
+        "<h2>Faults</h2><p class=\"muted\">For each keyspace: the share of operations that succeeded during the \
+         fault, and below it the longest gap between writes.</p><div class=\"card\"><table id=\"faults\"><tr><th class=\"n\">start<th \
          class=\"n\">duration<th>fault",
     );
     let figures: Vec<(&CheckedKeyspace, Availability)> = run
@@ -305,8 +307,7 @@ fn faults(page: &mut String, run: &Run) {
         .map(|checked| (checked, Availability::new(&checked.recorder.lock().all, run.length_us)))
         .collect();
     for (checked, _) in &figures {
-        let _ =
-            write!(page, "<th class=\"n\">{}<br>succeeded, longest<br>write gap", escape(&checked.name()));
+        let _ = write!(page, "<th class=\"n\">{}", escape(&checked.name()));
     }
     page.push_str("</tr>");
     for (number, fault) in run.faults.iter().enumerate() {
@@ -322,7 +323,12 @@ fn faults(page: &mut String, run: &Run) {
         );
         for (_, availability) in &figures {
             let (share, longest) = availability.during(fault.from, fault.to);
-            let _ = write!(page, "<td class=\"n\">{:.0} %, {}", 100.0 * share, format_micros(longest));
+            let _ = write!(
+                page,
+                "<td class=\"n\">{:.0} %<br><span class=\"muted\">{}</span>",
+                100.0 * share,
+                format_micros(longest)
+            );
         }
         page.push_str("</tr>");
     }

@@ -1,13 +1,12 @@
 //! The table that opens the report: one row per keyspace, and why any operations were not checked.
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use consort_check::picture::escape;
 
 use super::{format_count, format_micros};
 use crate::checker::{CheckedKeyspace, LOSSES_ARE_LISTED, NOTHING_IS_LOST, Verdict};
-use crate::report::{Availability, Run};
+use crate::report::{Availability, Run, unchecked};
 
 pub fn keyspaces(page: &mut String, run: &Run) {
     page.push_str(
@@ -71,16 +70,6 @@ fn durability(verdicts: &[Verdict]) -> String {
     }
 }
 
-/// The checks of one workload leave out the same operations, which count once.
-fn unchecked(verdicts: &[Verdict]) -> u64 {
-    let mut by_workload = BTreeMap::new();
-    for verdict in verdicts.iter().filter(|verdict| verdict.workload != "backup") {
-        let most = by_workload.entry(verdict.workload).or_insert(0);
-        *most = verdict.exempt.max(*most);
-    }
-    by_workload.values().sum::<usize>() as u64
-}
-
 pub fn unchecked_operations(page: &mut String, run: &Run) {
     let affected: Vec<&CheckedKeyspace> =
         run.keyspaces.iter().filter(|checked| unchecked(&checked.verdicts) > 0).collect();
@@ -90,8 +79,8 @@ pub fn unchecked_operations(page: &mut String, run: &Run) {
     page.push_str(
         "<h2 id=\"unchecked\">Operations not checked</h2><div class=\"card\"><p><b>These numbers do not count \
          errors or missing data.</b> Some keyspaces acknowledge a write before it is replicated or synced, so \
-         their guarantee makes an exception for certain faults. A check needs the whole history of a key. If \
-         the exception may apply to even one write, all reads and writes of that key are left out. What \
+         their guarantee makes an exception for certain faults. Most checks allow for such a loss. These \
+         operations remain: writes that may have been on one disk only, and keys whose check cannot allow for it. What \
          became of acknowledged writes is checked separately, and shown in the <a href=\"#keyspaces\">first \
          table</a>.</p><table><tr><th>keyspace<th class=\"n\">operations<th>on keys</tr>",
     );
