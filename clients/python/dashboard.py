@@ -96,6 +96,31 @@ def running_nodes_are_not_red():
     page.close()
 
 
+def faults_that_the_page_did_not_inject_show():
+    page, third = open_page(0), redis.Redis(*NODES[2], socket_timeout=30)
+    banner, overview = page.locator("#banner"), page.locator("#overview")
+    third.execute_command("CONSORT", "FAULT", "CUT", "n1", "n2")
+    expect_colours(page, "#map line:not(.hit)", "stroke", ["green", "red", "red"])
+    expect(banner).to_contain_text("node n2 cannot reach n3")
+    page.locator("#heal").click()
+    expect(banner).to_have_text("All nodes are reachable.")
+
+    third.execute_command("CONSORT", "FAULT", "DISK", "HANG")
+    expect(page.locator("#resources tr", has_text="n3")).to_contain_text("unfit (disk-stalled)")
+    expect(overview).to_contain_text(re.compile(r"2 of 3\s*nodes working\s*0 of 1"))
+    third.execute_command("CONSORT", "FAULT", "HEAL")
+    expect(banner).to_have_text("All nodes are reachable.")
+
+    limit = client.config_get("maxmemory")["maxmemory"]
+    client.config_set("maxmemory", 1)
+    until(lambda: not writes("a") and "writes fail with OOM" in page.inner_text("#keyspaces"), "the refusals to show")
+    expect(banner).to_contain_text("node n1: memory is full")
+    expect(page.locator("#resources .bad").first).to_contain_text("of 1 B")
+    client.config_set("maxmemory", limit)
+    expect(banner).to_have_text("All nodes are reachable.")
+    page.close()
+
+
 def a_dead_node_is_not_green_and_its_lag_grows():
     page, victim = open_page(0), open_page(1)
     page.locator("#kill-n2").click()
@@ -118,5 +143,6 @@ with sync_playwright() as playwright:
         history_needs_the_password,
         charts_show_what_happened_before_the_page_was_opened,
         running_nodes_are_not_red,
+        faults_that_the_page_did_not_inject_show,
         a_dead_node_is_not_green_and_its_lag_grows,
     )

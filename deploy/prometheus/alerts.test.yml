@@ -240,6 +240,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'consort_alarm{job="consort",instance="n1",name="ConsortPeerRejected"}'
+        values: 1x60
+      - series: 'consort_alarm{job="consort-ok",instance="n1",name="ConsortPeerRejected"}'
+        values: 0x60
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: ConsortPeerRejected
+        exp_alerts:
+          - exp_labels: {severity: warning, job: consort, instance: n1, name: ConsortPeerRejected}
+            exp_annotations:
+              summary: "n1 could not connect to a peer again."
+              runbook: docs/runbook.md#consortpeerrejected
+
+  - interval: 1m
+    input_series:
       - series: 'consort_indirect_links{job="consort",instance="n1"}'
         values: 1x60
       - series: 'consort_indirect_links{job="consort-ok",instance="n1"}'

@@ -114,6 +114,15 @@ groups:
           summary: "{{ $labels.instance }} is up but cannot work properly."
           runbook: docs/runbook.md#consortnodeunfit
 
+      - alert: ConsortPeerRejected
+        expr: consort_alarm{name="ConsortPeerRejected"} > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} could not connect to a peer again."
+          runbook: docs/runbook.md#consortpeerrejected
+
       - alert: ConsortLinkIndirect
         expr: consort_indirect_links > 0
         for: 1m

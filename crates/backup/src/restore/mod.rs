@@ -217,6 +217,10 @@ impl Restore {
     /// Returns the keys that were left unchanged.
     async fn write(&self, options: &Options, target: &Target, loader: &Loader<'_>) -> Result<Tally, String> {
         let link = &mut target.link();
+        let replacing = if options.replace { ", replacing" } else { "" };
+        let note = format!("restore of {} begins{replacing}", counted(loader.total, "key"));
+        // An earlier release has no audit trail, and the user may lack this command.
+        link.request(&["CONSORT", "NOTE", &note]).await?;
         if self.keeps_one_partition {
             link.call(&KEEP_ONE_PARTITION).await?;
         }

@@ -12,6 +12,7 @@ use serde_json::json;
 use super::REQUEST_TIMEOUT;
 use super::members::Members;
 use super::output::{Failure, Kind, Output};
+use super::status::earlier_releases;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Peers notice within this time that a node has just stopped or hangs.
@@ -75,15 +76,31 @@ pub async fn run(
     }
 }
 
+/// Every member's opinion on stopping `node`.
+async fn ask(node: &str, members: &mut Members) -> BTreeMap<String, Result<Opinion, String>> {
+    let mut opinions = members.ask(&["NODE", "CAN-STOP", node], Opinion::parse).await;
+    if opinions.values().all(Result::is_ok) {
+        return opinions;
+    }
+    for (name, status) in members.ask(&["CONSORT", "STATUS"], Status::parse).await {
+        if let Some(status) = status.ok().filter(|status| status.health.is_none()) {
+            let is_working = status.nodes.iter().any(|member| member.name == node && member.alive);
+            let objections = earlier_releases::objections_to_stopping(node, &status);
+            opinions.insert(name, Ok(Opinion { objections, is_working }));
+        }
+    }
+    opinions
+}
+
 async fn collect(node: &str, members: &mut Members) -> BTreeSet<String> {
-    let opinions = members.ask(&["NODE", "CAN-STOP", node], Opinion::parse).await;
+    let opinions = ask(node, members).await;
     let mut objections = BTreeSet::new();
     for (name, opinion) in &opinions {
         match opinion {
             Ok(opinion) if opinion.objections.is_empty() => {}
             _ if name == node && opinion.is_err() && opinions.values().any(Result::is_ok) => {}
             // The view of a node that is cut off says nothing about the others, who already do without it.
-            _ if has_failed(name, &members.ask(&["NODE", "CAN-STOP", name], Opinion::parse).await) => {}
+            _ if has_failed(name, &ask(name, members).await) => {}
             Ok(opinion) => objections.extend(opinion.objections.iter().cloned()),
             Err(reason) => _ = objections.insert(format!("node {name} cannot be asked: {reason}")),
         }

@@ -17,7 +17,7 @@ pub enum Command {
     #[default]
     #[command(alias = "ls")]
     List,
-    /// Say whether stopping a node now would cost a keyspace its availability or its last copy. Exits with 1 if so
+    /// Exit with 1 if stopping a node now would cost a keyspace its availability or its last copy
     CanStop {
         /// The node's name or id
         node: String,

@@ -73,6 +73,7 @@ fn a_disk_that_hangs_on_an_idle_node_fails_every_probe() {
     let cluster = started();
     cluster.request(2, "CONSORT FAULT DISK HANG").unwrap();
     wait_for_alarms(&cluster, 0, &["node n3 is unfit (disk-stalled)"]);
+    wait_for_page(&cluster, 0, "/api/state", 200, "\"tolerated_failures\":0");
     for path in ["/health/serving", "/health/ready", "/health/live"] {
         wait_for_page(&cluster, 2, path, 503, "disk-stalled");
     }
@@ -172,12 +173,13 @@ fn the_audit_trail_names_who_did_what_and_keeps_no_secret() {
         "FLUSHALL in a script",
         "CONFIG SET slowlog-max-len 7",
         "CONSORT NOTE a\\n\\x1b[2J",
-        "failed to log in",
+        "failed to log in at the client port",
     ] {
         assert!(has("n2", "ann", text), "{text}: {events}");
     }
     assert!(
-        has("n2", "(unknown)", "failed to log in") && events.contains("became the leader of"),
+        has("n2", "(unknown)", "failed to log in at the client port")
+            && events.contains("became the leader of"),
         "{events}"
     );
     assert!(!events.contains("no-such-setting"), "{events}");

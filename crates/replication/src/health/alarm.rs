@@ -74,7 +74,7 @@ fn list(names: impl IntoIterator<Item = String>) -> Option<String> {
     let names = Vec::from_iter(BTreeSet::from_iter(names));
     match names.len() {
         0 => None,
-        ..=MAX_LISTED => Some(names.join(", ")),
+        1..=MAX_LISTED => Some(names.join(", ")),
         count => Some(format!("{} and {} more", names[..MAX_LISTED].join(", "), count - MAX_LISTED)),
     }
 }
@@ -132,8 +132,7 @@ impl Observations<'_> {
             raise(AlarmKind::DiskFull, format!("node {me}: the disk is full"));
         }
         if self.is_memory_full {
-            let effect = "writes that grow data are refused unless it is unfit (memory-full)";
-            raise(AlarmKind::OutOfMemory, format!("node {me}: memory is full (maxmemory); {effect}"));
+            raise(AlarmKind::OutOfMemory, format!("node {me}: memory is full (maxmemory)"));
         }
         if self.damaged_files > 0 {
             raise(AlarmKind::FileDamaged, format!("node {me} has damaged files that await repair"));
@@ -181,7 +180,7 @@ impl Observations<'_> {
                 by_node.entry(node).or_default().push(catalogue.describe(pending.partition));
             }
         }
-        // A restarted node lists its replicas until a leader confirms them, which says nothing about their data.
+        // A restarted node lists its replicas until a leader confirms them, whatever their data.
         let lacks_majority = self.without_leader().next().is_some() && !self.unreachable.is_empty();
         for (node, groups) in by_node {
             let (name, groups) = (self.name(node), list(groups).unwrap_or_default());

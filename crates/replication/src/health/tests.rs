@@ -1,3 +1,5 @@
+//! Tests of the health model on a cluster of three nodes.
+
 use std::time::Duration;
 
 use consort_core::Time;

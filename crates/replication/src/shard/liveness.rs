@@ -233,9 +233,7 @@ impl Peers {
         // The long timeout of the peers that are not near would hide that this node has become deaf.
         let far_interval = self.heartbeat_interval * (FAR_INTERVAL_FACTOR + 1);
         let is_heard = |(node, peer): &(&NodeId, &Peer)| {
-            !peer.removed
-                && !self.is_silent(peer, now)
-                && !(is_strict && self.is_overdue(**node, now))
+            !(peer.removed || self.is_silent(peer, now) || (is_strict && self.is_overdue(**node, now)))
                 && (peer.near || now.since(peer.heard_at) < far_interval + peer.allowance)
         };
         self.peers.iter().filter(is_heard).take(needed).count() < needed

@@ -164,7 +164,8 @@ impl Connection {
     fn authenticate(&mut self, password: &[u8]) -> Result<(), Value> {
         let expected = &self.context.config.sentinel.password;
         if expected.is_set() && !expected.matches(password) {
-            self.session.login_delay = self.context.on_failed_login(&self.session.client, b"default");
+            self.session.login_delay =
+                self.context.on_failed_login("the Sentinel port", self.session.client.peer, b"");
             return Err(Value::error("WRONGPASS invalid username-password pair or user is disabled."));
         }
         self.is_authenticated = true;

@@ -98,7 +98,8 @@ fn authenticate(call: &mut Call<'_>, name: &Bytes, password: &[u8]) -> Result<Ar
     authenticated.ok_or_else(|| {
         call.context.log_denial(&call.session.client, "auth", "toplevel", name.clone(), name.clone());
         call.session.fail_login();
-        call.session.login_delay = call.context.on_failed_login(&call.session.client, name);
+        call.session.login_delay =
+            call.context.on_failed_login("the client port", call.session.client.peer, name);
         let is_locked = name == DEFAULT && call.context.users.passwords().locks_out();
         error(if is_locked { NO_PASSWORD_YET } else { WRONG_PASSWORD })
     })

@@ -1,7 +1,7 @@
 //! The audit trail: administrative commands, failed logins, new leaders and alarms.
 //!
-//! Each event is logged, and the latest are kept for `CONSORT EVENTS`. Every source has its own rate limit and
-//! its own room, so that a flood of one kind cannot hide another.
+//! Each event is logged, and the latest are kept for `CONSORT EVENTS`. Every source has its own rate limit
+//! and its own room, so that a flood of one kind cannot hide another.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -111,7 +111,7 @@ fn word(bytes: &[u8]) -> String {
     let shown = Escaped(&bytes[..bytes.len().min(MAX_WORD_BYTES)]);
     match bytes.len() {
         0 => "\"\"".into(),
-        ..=MAX_WORD_BYTES => shown.to_string(),
+        1..=MAX_WORD_BYTES => shown.to_string(),
         _ => format!("{shown}..."),
     }
 }

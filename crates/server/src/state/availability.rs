@@ -137,7 +137,8 @@ impl Inner {
             let is_notable = previous.is_some() || (writes, reads) != (Answer::Accepted, Answer::Accepted);
             self.availability.insert(prefix.clone(), Availability { writes, reads, since_ms: now_ms });
             if is_notable {
-                let named = describe_keyspace(prefix);
+                let named =
+                    if prefix.is_empty() { "all other keys".into() } else { describe_keyspace(prefix) };
                 let why = side.reasons.first().map_or(String::new(), |why| format!(" ({why})"));
                 self.record(
                     now_ms,

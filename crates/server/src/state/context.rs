@@ -202,12 +202,17 @@ impl Context {
     }
 
     /// Records a wrong password, and returns how long its reply should wait.
-    pub fn on_failed_login(&self, client: &Client, user: &[u8]) -> std::time::Duration {
+    pub fn on_failed_login(
+        &self,
+        port: &str,
+        peer: std::net::SocketAddr,
+        user: &[u8],
+    ) -> std::time::Duration {
         // A name that is no user's may be a password in the wrong field.
         let user = if self.users.find(user).is_some() { user } else { b"(unknown)" };
-        let event = Event::of_client("login", "failed to log in".into(), user, client.peer);
+        let event = Event::of_client("login", format!("failed to log in at {port}"), user, peer);
         self.audit.record(&self.cluster.state(), event);
-        self.failed_logins.record(client.peer.ip(), monotonic_ms())
+        self.failed_logins.record(peer.ip(), monotonic_ms())
     }
 
     /// Closes the connections that the current ACL no longer allows.

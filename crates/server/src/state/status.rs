@@ -19,6 +19,11 @@ const MAX_SHARED: usize = 16;
 pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observations<'a> {
     let (health, stats) = (&context.health, &context.stats);
     let mut unfit = state.unfit();
+    let is_stalled_peer = |node, summary: &Summary| node != state.myself && summary.is_disk_stalled;
+    for (node, _) in health.summaries.lock().iter().filter(|(node, summary)| is_stalled_peer(**node, summary))
+    {
+        unfit.entry(*node).or_insert(Cause::DiskStalled);
+    }
     if health.is_disk_stalled() {
         unfit.entry(state.myself).or_insert(Cause::DiskStalled);
     }
@@ -100,6 +105,7 @@ pub fn resources(context: &Context, state: &ClusterState) -> Summary {
         maxmemory_bytes: context.settings.maxmemory_bytes.get(),
         used_disk_bytes: context.stats.disk_bytes.get(),
         free_disk_bytes: *context.health.free_disk_bytes.lock(),
+        is_disk_stalled: context.health.is_disk_stalled(),
         alarms: Vec::new(),
     }
 }

@@ -10,8 +10,8 @@
 //! [recent changes](recent) instead.
 //!
 //! Keys whose changes the node cannot observe are invalidated within a second ([`Tracking::sweep`]): those in
-//! partitions without a local replica or a leader that hears this node, and in keyspaces with their own groups. All keys are
-//! invalidated when the node may have missed a change ([`Tracking::on_event`]).
+//! partitions without a local replica or a leader that hears this node, and in keyspaces with their own
+//! groups. All keys are invalidated when the node may have missed a change ([`Tracking::on_event`]).
 //!
 //! As in Redis, keys are tracked by name: a write invalidates that name in every database.
 //!

@@ -1,6 +1,6 @@
 //! `consort ctl status`: merges the status and the alarms of all nodes.
 
-mod earlier_releases;
+pub(super) mod earlier_releases;
 mod links;
 #[cfg(test)]
 mod tests;

@@ -307,7 +307,15 @@ fn leadership_passes_to_the_leader_region_and_not_to_a_witness() {
 fn spare_nodes_agree_with_the_predictions() {
     let primary = |acknowledgement, min_in_sync| Policy::PrimaryReplica {
         number: 0,
-        options: PrimaryReplica { acknowledgement, min_in_sync, ..PrimaryReplica::default() },
+        options: PrimaryReplica {
+            acknowledgement,
+            min_in_sync,
+            replicas: 0,
+            max_lag_bytes: 1 << 20,
+            max_lag_ms: 1000,
+            relaxed: false,
+            groups: 0,
+        },
     };
     let policies = [
         primary(Acknowledgement::Async, 1),

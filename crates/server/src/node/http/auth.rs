@@ -1,23 +1,35 @@
 //! The admin port's password, sent by Basic authentication with any user name or as a bearer token.
 
-use axum::extract::{Request, State};
+use std::net::SocketAddr;
+
+use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::config::Secret;
+use crate::state::Context;
 
 const CHALLENGE: &str = "Basic realm=\"Consort\", charset=\"UTF-8\"";
 const REFUSAL: &str = "this port requires admin_password, by Basic authentication or as a bearer token\n";
 
 /// Health probes stay open, because load balancers and Kubernetes cannot read a password from a secret.
-pub async fn require(State(password): State<Secret>, request: Request, next: Next) -> Response {
+pub async fn require(
+    State(context): State<Context>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let password = &context.config.admin_password;
     let given = request.headers().get(header::AUTHORIZATION).and_then(|value| password_in(value.as_bytes()));
     let is_open = !password.is_set() || request.uri().path().starts_with("/health/");
-    if is_open || given.is_some_and(|given| password.matches(&given)) {
+    if is_open || given.as_ref().is_some_and(|given| password.matches(given)) {
         return next.run(request).await;
+    }
+    // A browser first asks without a password.
+    if given.is_some() {
+        tokio::time::sleep(context.on_failed_login("the admin port", peer, b"")).await;
     }
     (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, CHALLENGE)], REFUSAL).into_response()
 }

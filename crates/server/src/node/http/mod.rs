@@ -17,6 +17,7 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
+use axum::serve::ListenerExt;
 use axum::{Json, Router};
 use tokio::sync::oneshot;
 
@@ -66,8 +67,11 @@ pub fn serve(config: &Config, router: Router) -> Result<Option<AdminServer>, Str
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
             let listener = tokio::net::TcpListener::from_std(listener)?;
+            // axum passes on the client's address for a custom listener only through this adapter.
+            let listener = LimitedListener::new(listener, tls).tap_io(|_| {});
+            let service = router.into_make_service_with_connect_info::<std::net::SocketAddr>();
             tokio::select! {
-                served = axum::serve(LimitedListener::new(listener, tls), router).into_future() => served,
+                served = axum::serve(listener, service).into_future() => served,
                 Ok(()) = stopped => Ok(()),
             }
         })
@@ -98,7 +102,7 @@ fn router(context: Context) -> Router {
         .route("/health/live", get(async |State(context): State<Context>| health::live(&context)))
         .route("/health/ready", get(async |State(context): State<Context>| health::ready(&context)))
         .route("/health/serving", get(async |State(context): State<Context>| health::serving(&context)))
-        .layer(axum::middleware::from_fn_with_state(context.config.admin_password.clone(), auth::require))
+        .layer(axum::middleware::from_fn_with_state(context.clone(), auth::require))
         .with_state(context)
 }
 

@@ -94,7 +94,13 @@ pub async fn sample_for_dashboard(worker: Rc<Worker>) {
         if !worker.is_catalogue_loaded() || worker.placement().version < Version::V2 {
             continue;
         }
-        let sizes = sizes::sample(&worker).await;
+        let mut sizes = sizes::sample(&worker).await;
+        // The admin port knows no key permissions, so it gets nothing beyond the first colon.
+        for (key, _) in &mut sizes.keys {
+            key.truncate(
+                Some(first_segment(key)).filter(|first| first.ends_with(b":")).map_or(0, <[u8]>::len),
+            );
+        }
         let row = |(prefix, load): (&[u8], Load)| Row {
             prefix: consort_resp::Escaped(prefix).to_string(),
             keys: load.keys.round() as u64,

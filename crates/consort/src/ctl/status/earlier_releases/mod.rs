@@ -26,11 +26,19 @@ pub(super) fn alarms(status: &Status) -> Vec<Alarm> {
     let moves = status.moves.iter().flatten();
     let copies = moves.flat_map(|pending| pending.incomplete.iter().map(|node| (node, pending.of.as_str())));
     let copies = BTreeSet::from_iter(copies.chain(status.moves.is_none().then_some((node, "the catalogue"))));
-    // A restarted node lists its replicas until a leader confirms them, which says nothing about their data.
+    // A restarted node lists its replicas until a leader confirms them, whatever their data.
     let incomplete = |(holder, of)| match holder == node && status.counter("without_quorum") != 0 {
         true => format!("node {holder} needs a majority to confirm that it is up to date in {of}"),
         false => format!("node {holder} has an incomplete copy of {of}"),
     };
     alarms.extend(copies.into_iter().map(|copy| alarm("IncompleteCopies", incomplete(copy))));
     alarms
+}
+
+/// Such a node cannot judge a stop, so any of its alarms and any other missing member is an objection.
+pub fn objections_to_stopping(node: &str, status: &Status) -> Vec<String> {
+    let missing = status.nodes.iter().filter(|member| !member.alive && member.name != node);
+    let missing = missing.map(|member| format!("node {} cannot reach {}", status.node, member.name));
+    let others = (status.nodes.len() < 3).then(|| "the other nodes are no majority".to_owned());
+    missing.chain(others).chain(alarms(status).into_iter().map(|alarm| alarm.text)).collect()
 }
