@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use chrono::{DateTime, SecondsFormat};
 use consort_data::Command;
 use consort_resp::Escaped;
 
@@ -103,7 +104,10 @@ impl Audit {
 fn log(event: Option<&Event>) {
     // A new leader has a line of its own.
     if let Some(Event { time_ms, kind, user, address, text }) = event.filter(|event| event.kind != "leader") {
-        tracing::info!(target: "consort_server::audit", time_ms, kind, user, address, "{text}");
+        let time = DateTime::from_timestamp_millis(*time_ms as i64).unwrap_or_default();
+        let cluster_time = time.to_rfc3339_opts(SecondsFormat::Millis, true);
+        let [user, address] = [user, address].map(|text| (!text.is_empty()).then_some(text.as_str()));
+        tracing::info!(target: "consort_server::audit", cluster_time, kind, user, address, "{text}");
     }
 }
 

@@ -441,8 +441,8 @@ fn explain_predicts_both_sides_of_a_network_partition() {
         let events = format!("{:?}", field(&response, "events"));
         let availability = format!("{:?}", field(&response, "keyspaces"));
         let is_logged = events.contains("n0 cannot be reached from here")
-            && events.contains("keyspace r:: writes refused, reads refused (slots 0-16383: no majority")
-            && events.contains("keyspace m:: writes accepted, reads possibly stale");
+            && events.contains("keyspace 'r:': writes refused, reads refused (slots 0-16383: no majority")
+            && events.contains("keyspace 'm:': writes accepted, reads possibly stale");
         (is_logged && availability.contains("for_ms")).then_some(())
     });
     let kind = |text: &str| (text.contains("refused"), text.contains("possibly stale"));

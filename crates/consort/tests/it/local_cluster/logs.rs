@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use consort_replication::health::AlarmKind;
 use serde_json::{Value, json};
 
 use super::harness::{Dev, Folder, eventually, free_base_port, send, signal};
@@ -25,6 +26,8 @@ fn is_raw(text: &str) -> bool {
     let is_type = |word: &str| {
         word.starts_with(char::is_uppercase)
             && word.contains(char::is_lowercase)
+            // The name of an alarm is its entry in the runbook.
+            && !AlarmKind::ALL.iter().any(|kind| kind.name() == word)
             && (word == text || word[1..].contains(char::is_uppercase) || text.contains(&format!("{word}(")))
     };
     let is_id = |word: &str| word.len() >= 10 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
