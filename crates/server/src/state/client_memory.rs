@@ -84,7 +84,8 @@ impl ClientMemory {
     /// The largest reply that fits beside this much client memory. It exists twice while it is encoded.
     #[inline]
     pub fn fitting_reply_bytes(&self, client_bytes: u64) -> usize {
-        (self.spare_bytes.get().saturating_sub(client_bytes) / 2) as usize
+        // Busy clients leave freed pages behind, and other workers may be building replies for them.
+        (self.spare_bytes.get().saturating_sub(client_bytes + client_bytes / 2) / 2) as usize
     }
 
     /// The limit on the next reply. Whatever one request can write can be read, unless other clients have

@@ -436,7 +436,9 @@ fn creation_is_not_confirmed_while_a_cut_off_replica_may_hold_its_keys() {
         ok(&mut client, &format!("KEYSPACE CREATE {prefix}early: STRATEGY raft"));
     }
     ok(&mut apart, "CONSORT FAULT CUT n0 n1");
+    // The isolated node may have led the partition or the catalogue.
     client.call_until_ok("SET key v");
+    client.call_until_ok("NODE SETTING move-bytes-per-second 0");
     for (prefix, strategy) in enclosing {
         apart.call_until_ok(&format!("SET {prefix}late:1 v"));
         let reply = client.call(&format!("KEYSPACE CREATE {prefix}late: STRATEGY raft"));
