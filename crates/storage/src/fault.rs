@@ -17,6 +17,8 @@ pub enum DiskFault {
     Slow(Duration),
 }
 
+const RETRY_INTERVAL: Duration = Duration::from_millis(40);
+
 static FAULT: Mutex<Option<DiskFault>> = Mutex::new(None);
 /// Spares a healthy process the lock.
 static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
@@ -42,7 +44,12 @@ pub fn before_sync() {
     let fault = get();
     let lasts = |current: &mut Option<DiskFault>| *current == fault;
     match fault {
-        Some(DiskFault::Hung) => drop(CHANGED.wait_while(lock(), lasts)),
+        // Wakes up like a file system that retries, which is harder to tell from a busy thread.
+        Some(DiskFault::Hung) => {
+            while get() == fault {
+                drop(CHANGED.wait_timeout_while(lock(), RETRY_INTERVAL, lasts));
+            }
+        }
         Some(DiskFault::Slow(delay)) => drop(CHANGED.wait_timeout_while(lock(), delay, lasts)),
         Some(DiskFault::Full | DiskFault::NoGrowth) | None => {}
     }
