@@ -94,16 +94,20 @@ async fn ask(node: &str, members: &mut Members) -> BTreeMap<String, Result<Opini
 
 async fn collect(node: &str, members: &mut Members) -> BTreeSet<String> {
     let opinions = ask(node, members).await;
-    let mut objections = BTreeSet::new();
+    let (mut objections, mut of_failed) = (BTreeSet::new(), Vec::new());
     for (name, opinion) in &opinions {
         match opinion {
             Ok(opinion) if opinion.objections.is_empty() => {}
             _ if name == node && opinion.is_err() && opinions.values().any(Result::is_ok) => {}
             // The view of a node that is cut off says nothing about the others, who already do without it.
-            _ if has_failed(name, &ask(name, members).await) => {}
+            _ if has_failed(name, &ask(name, members).await) => of_failed.push(opinion),
             Ok(opinion) => objections.extend(opinion.objections.iter().cloned()),
             Err(reason) => _ = objections.insert(format!("node {name} cannot be asked: {reason}")),
         }
+    }
+    // If hardly any node works, as when all disks are full, the failed ones are all there is to ask.
+    if 2 * of_failed.len() > opinions.len() {
+        objections.extend(of_failed.into_iter().flatten().flat_map(|opinion| opinion.objections.clone()));
     }
     objections
 }

@@ -21,8 +21,20 @@ pub struct Filter {
     #[arg(long, value_name = "DURATION", value_parser = consort_parse::duration)]
     since: Option<Duration>,
     /// Show only these kinds: login, leader, alarm, or a command such as flushall or acl
-    #[arg(long, value_name = "KIND", value_delimiter = ',')]
+    #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = parse_kind)]
     kind: Vec<String>,
+}
+
+const KINDS: &str =
+    "login leader alarm flushall flushdb swapdb shutdown acl config function keyspace node consort";
+
+/// A misspelt kind must not look as if nothing had happened.
+fn parse_kind(text: &str) -> Result<String, String> {
+    let kind = text.to_ascii_lowercase();
+    match KINDS.split(' ').any(|known| kind.split('|').next() == Some(known)) {
+        true => Ok(kind),
+        false => Err(format!("the kinds are {}", KINDS.replace(' ', ", "))),
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -61,8 +73,7 @@ impl Event {
 impl Filter {
     fn admits(&self, event: &Event, now_ms: u64) -> bool {
         let has_kind = |kind: &String| {
-            [&event.kind[..], event.kind.split('|').next().unwrap_or_default()]
-                .contains(&&*kind.to_ascii_lowercase())
+            [&event.kind[..], event.kind.split('|').next().unwrap_or_default()].contains(&kind.as_str())
         };
         self.since.is_none_or(|since| u128::from(now_ms.saturating_sub(event.time_ms)) <= since.as_millis())
             && (self.kind.is_empty() || self.kind.iter().any(has_kind))
@@ -92,6 +103,15 @@ pub async fn run(
     events.sort_by_key(|event| event.time_ms);
     let rows: Vec<_> = events.iter().map(Event::row).collect();
     table::table(&["TIME", "NODE", "USER", "FROM", "EVENT"], &rows).iter().for_each(|line| output.text(line));
+    let uptimes = members.ask(&["CONSORT", "STATUS"], |reply| number(field(reply, "uptime_ms")?)).await;
+    let is_recent = |ms: &u64| filter.since.is_none_or(|since| u128::from(*ms) < since.as_millis());
+    let starts = uptimes
+        .into_iter()
+        .filter_map(|(node, ms)| Some(format!("{node} {} ago", table::duration(ms.ok().filter(is_recent)?))));
+    let starts = Vec::from_iter(starts).join(", ");
+    if !starts.is_empty() {
+        output.text(format_args!("events before a node's start are only in its log: {starts}"));
+    }
     missing.iter().for_each(|line| output.text(format_args!("WARNING: {line}")));
     output.json(&json!({ "events": events, "warnings": missing }));
     Ok(if missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })

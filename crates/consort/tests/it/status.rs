@@ -84,6 +84,21 @@ fn a_disk_that_hangs_on_an_idle_node_fails_every_probe() {
     wait_for_page(&cluster, 2, "/health/live", 200, "alive");
 }
 
+#[test]
+fn a_node_behind_slow_links_counts_as_failed() {
+    let cluster = started();
+    cluster.request(2, "CONSORT FAULT DELAY 3000 n1 n2").unwrap();
+    wait_for_alarms(&cluster, 0, &["node n3: probes of the default keyspace fail", "tolerated: 0 of 1"]);
+    assert!(!ctl(&cluster, 0, "node can-stop n1").0);
+}
+
+#[test]
+fn full_memory_shows_before_any_write_fails() {
+    let cluster = started();
+    (0..3).for_each(|node| drop(until_ok(&cluster, node, "CONFIG SET maxmemory 1000")));
+    wait_for_page(&cluster, 1, "/api/state", 200, "memory is full, so writes that grow data fail with OOM");
+}
+
 /// No fault of a node or link predicts these failures.
 #[test]
 fn observed_failures_override_the_prediction() {
@@ -144,6 +159,7 @@ fn the_audit_trail_names_who_did_what_and_keeps_no_secret() {
     }
     redis::cmd("EVAL").arg("return redis.call('flushall')").arg(0).exec(&mut ann).unwrap();
     redis::cmd("CONSORT").arg("NOTE").arg("a\n\x1b[2J").exec(&mut ann).unwrap();
+    request(&mut ann, "ACL SETUSER >s3cret-four").unwrap();
     request(&mut ann, "CONFIG SET no-such-setting 1").unwrap_err();
 
     let mut guesser = cluster.connect(1).unwrap();
@@ -159,7 +175,8 @@ fn the_audit_trail_names_who_did_what_and_keeps_no_secret() {
     request(&mut cluster.connect(1).unwrap(), "AUTH ann s3cret-one").unwrap();
 
     let (is_whole, events) = ctl(&cluster, 2, "events --since 10m");
-    assert!(is_whole, "{events}");
+    assert!(is_whole && events.contains("only in its log: n1 "), "{events}");
+    assert!(!ctl(&cluster, 2, "events --kind flushal").0);
     let has = |node: &str, user: &str, text: &str| {
         events.lines().any(|line| {
             let words: Vec<&str> = line.split_whitespace().collect();

@@ -143,7 +143,12 @@ impl Observations<'_> {
                 ms @ 1.. => format!("its wall clock is {ms} ms behind cluster time"),
                 ms => format!("its wall clock is {} ms ahead of cluster time", -ms),
             };
-            raise(AlarmKind::ClockSkew, format!("node {me}: clock skew: {text}"));
+            // The clocks are compared by messages, whose delay counts as skew.
+            let doubt = match self.round_trip.as_millis() {
+                ms @ 500.. => format!(", or a slow link makes it seem so (a round trip takes {ms} ms)"),
+                _ => String::new(),
+            };
+            raise(AlarmKind::ClockSkew, format!("node {me}: clock skew: {text}{doubt}"));
         }
     }
 

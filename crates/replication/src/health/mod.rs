@@ -13,6 +13,7 @@ mod stopping;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
@@ -45,6 +46,10 @@ pub struct Observations<'a> {
     /// The members that this node does not hear, or that do not hear it.
     pub unreachable: BTreeSet<NodeId>,
     pub unfit: BTreeMap<NodeId, Cause>,
+    /// The peers that say that they do not [serve](Self::serves).
+    pub not_serving: BTreeSet<NodeId>,
+    /// The longest round trip to a peer.
+    pub round_trip: Duration,
     pub routes: Vec<(NodeId, Route)>,
     /// The peers with which a new connection would fail, and why.
     pub rejections: BTreeMap<NodeId, String>,
@@ -102,7 +107,20 @@ impl<'a> Observations<'a> {
                 ));
             }
         }
+        if side.writes.worst() != Some(Answer::Refused) && self.is_too_full_for(prefix) {
+            side.writes = Answers::for_all_slots(Answer::Refused);
+            side.reasons.push("memory is full, so writes that grow data fail with OOM".into());
+        }
         Some(side)
+    }
+
+    /// The others go on without a full node that is unfit.
+    fn is_too_full_for(&self, prefix: &[u8]) -> bool {
+        let keyspace = self.catalogue.and_then(|catalogue| catalogue.keyspaces.get(prefix));
+        let number = keyspace.map(|keyspace| keyspace.policy.number());
+        self.is_memory_full
+            && !self.unfit.contains_key(&self.me)
+            && self.replicas.iter().any(|status| Some(status.partition.keyspace()) == number)
     }
 
     /// `None` if no keyspace has this prefix, or no node is left.
@@ -123,7 +141,8 @@ impl<'a> Observations<'a> {
 
     /// The members on which the cluster cannot count.
     fn failed(&self) -> BTreeSet<NodeId> {
-        self.unreachable.iter().chain(self.unfit.keys()).copied().collect()
+        let peers = self.unreachable.iter().chain(self.unfit.keys()).chain(&self.not_serving);
+        peers.copied().chain(self.serves().is_err().then_some(self.me)).collect()
     }
 
     pub fn tolerance(&self, moves: &[Move]) -> Tolerance {

@@ -8,8 +8,9 @@ use crate::catalogue::{Answer, Move};
 use crate::model::route::Route;
 
 impl Observations<'_> {
+    /// Whether `node` is reachable and fit.
     pub fn is_working(&self, node: NodeId) -> bool {
-        !self.failed().contains(&node)
+        !self.unreachable.contains(&node) && !self.unfit.contains_key(&node)
     }
 
     /// What stopping `node` would cost. Each node knows best whether its own copies are complete, so every
@@ -48,7 +49,9 @@ impl Observations<'_> {
             }
         }
         for (peer, _) in self.routes.iter().filter(|(_, route)| *route == Route::Via(node)) {
-            objections.push(format!("it relays between {} and {}", self.name(self.me), self.name(*peer)));
+            let mut ends = [self.me, *peer].map(|end| self.name(end));
+            ends.sort();
+            objections.push(format!("it relays between {}", ends.join(" and ")));
         }
         if let Some(reason) = self.rejections.get(&node) {
             objections.push(format!("it could not connect to {} again: {reason}", self.name(self.me)));

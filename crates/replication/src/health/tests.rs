@@ -68,6 +68,8 @@ fn only_the_unfit_or_incomplete_node_can_be_stopped() {
     };
     let unfit = Observations { unfit: [(NODES[2], Cause::DiskSlow)].into(), ..at_n1(&catalogue) };
     assert_eq!(can_stop(&unfit, &[]), [false, false, true]);
+    let slow = Observations { not_serving: [NODES[2]].into(), ..at_n1(&catalogue) };
+    assert_eq!((can_stop(&slow, &[]), slow.tolerance(&[]).now), ([false, false, true], 0));
     let moves = [Move { partition: PartitionId(0), from: NODES[..2].to_vec(), to: NODES.to_vec() }];
     let seen = at_n1(&catalogue);
     assert_eq!(can_stop(&seen, &moves), [false, false, true]);

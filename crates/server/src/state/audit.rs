@@ -84,7 +84,12 @@ pub struct Audit(Mutex<BTreeMap<&'static str, Source>>);
 impl Audit {
     pub fn record(&self, state: &ClusterState, mut event: Event) {
         event.time_ms = event.time_ms.saturating_add_signed(state.clock().correction_ms);
-        log(self.0.lock().entry(event.kind).or_default().admit(Some(event), monotonic_ms()));
+        let mut sources = self.0.lock();
+        let source = sources.entry(event.kind).or_default();
+        // A primary announces its role again whenever its in-sync set changes.
+        if event.kind != "leader" || source.events.iter().all(|known| known.text != event.text) {
+            log(source.admit(Some(event), monotonic_ms()));
+        }
     }
 
     /// Records the latest omitted event of each source whose rate allows it again.
@@ -173,7 +178,8 @@ pub fn describe(command: &Command, arguments: &[Bytes], database: u16) -> Option
         _ => MAX_WORDS,
     };
     let is_secret = |index: usize| match command.name {
-        "acl|setuser" => index > 2 && matches!(arguments[index].first(), Some(b'>' | b'<' | b'#' | b'!')),
+        // Also in place of the name, which is easily forgotten.
+        "acl|setuser" => matches!(arguments[index].first(), Some(b'>' | b'<' | b'#' | b'!')),
         "config|set" if index > 2 && index % 2 == 1 => {
             let name = String::from_utf8_lossy(&arguments[index - 1]).to_ascii_lowercase();
             ["pass", "auth", "secret"].iter().any(|part| name.contains(part))

@@ -33,6 +33,7 @@ pub struct Summary {
     pub free_disk_bytes: Option<u64>,
     /// Whether its disk probe hangs, which its heartbeats do not show while it has nothing to log.
     pub is_disk_stalled: bool,
+    pub is_not_serving: bool,
     /// The peers that it cannot reach, or only through a relay.
     pub broken_links: Vec<NodeId>,
     /// Each alarm's name and text.

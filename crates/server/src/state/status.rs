@@ -19,10 +19,12 @@ const MAX_SHARED: usize = 16;
 pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observations<'a> {
     let (health, stats) = (&context.health, &context.stats);
     let mut unfit = state.unfit();
-    let is_stalled_peer = |node, summary: &Summary| node != state.myself && summary.is_disk_stalled;
-    for (node, _) in health.summaries.lock().iter().filter(|(node, summary)| is_stalled_peer(**node, summary))
-    {
-        unfit.entry(*node).or_insert(Cause::DiskStalled);
+    let mut not_serving = BTreeSet::new();
+    for (node, summary) in health.summaries.lock().iter().filter(|(node, _)| **node != state.myself) {
+        if summary.is_disk_stalled {
+            unfit.entry(*node).or_insert(Cause::DiskStalled);
+        }
+        not_serving.extend(summary.is_not_serving.then_some(*node));
     }
     if health.is_disk_stalled() {
         unfit.entry(state.myself).or_insert(Cause::DiskStalled);
@@ -36,6 +38,8 @@ pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observation
         replicas: state.statuses().collect(),
         unreachable: state.out_of_contact(),
         unfit,
+        not_serving,
+        round_trip: state.nodes.iter().filter_map(|node| state.round_trip(node.id)).max().unwrap_or_default(),
         routes: state.indirect_routes().collect(),
         rejections,
         clock: state.clock(),
@@ -106,6 +110,7 @@ pub fn resources(context: &Context, state: &ClusterState) -> Summary {
         used_disk_bytes: context.stats.disk_bytes.get(),
         free_disk_bytes: *context.health.free_disk_bytes.lock(),
         is_disk_stalled: context.health.is_disk_stalled(),
+        is_not_serving: observe(context, state).serves().is_err(),
         alarms: Vec::new(),
     }
 }

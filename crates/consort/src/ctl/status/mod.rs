@@ -160,11 +160,14 @@ impl Report {
             earlier_releases::clocks::alarms(statuses.values().filter(|status| status.health.is_none()));
         alarms.extend(skews.into_iter().map(|text| alarm("ClockSkew", text)));
         let healths = || statuses.values().filter_map(|status| status.health.as_ref());
-        let health = Health {
-            alarms,
-            tolerated_failures: healths().map(|health| health.tolerated_failures).min().unwrap_or(0),
-            configured_failures: healths().map(|health| health.configured_failures).max().unwrap_or(0),
-        };
+        let configured_failures = healths().map(|health| health.configured_failures).max().unwrap_or(0);
+        let tolerated = healths().map(|health| health.tolerated_failures).min().unwrap_or(0);
+        // The peers of a node that has just failed do not know yet.
+        let is_unnoticed =
+            |node: &&consort_client::status::Node| node.alive && !statuses.contains_key(&node.name);
+        let unnoticed = seed.nodes.iter().filter(is_unnoticed).count() as u64;
+        let health =
+            Health { alarms, tolerated_failures: tolerated.saturating_sub(unnoticed), configured_failures };
         let node = |node: &consort_client::status::Node| {
             let (id, client) = (node.id.clone(), node.client.clone());
             let report = NodeReport { id, client, alive: node.alive, status: statuses.remove(&node.name) };

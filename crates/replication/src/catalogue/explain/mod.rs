@@ -468,14 +468,15 @@ fn leaderless(
         (_, true) => Answer::Accepted,
         (_, false) => Answer::PossiblyStale,
     };
-    let reason = (!all_reachable).then(|| {
+    // A group can also be short of replicas because they are joining, or were lost for good.
+    let total = if all_reachable { copies } else { counted.len() };
+    let reason = (!all_reachable || !written).then(|| {
         let fallback_text = match fallbacks {
             0 => String::new(),
             count => format!(" and {count} fallback nodes"),
         };
         format!(
-            "{here} of {} replicas{fallback_text} are here; R is {} and W is {}",
-            counted.len(),
+            "{here} of {total} replicas{fallback_text} are here; R is {} and W is {}",
             options.read.name(),
             options.write.name()
         )

@@ -2,7 +2,7 @@
 
 mod describe;
 
-use consort_core::{PartitionId, Role};
+use consort_core::{CATALOGUE, PartitionId, Role};
 use consort_replication::catalogue::Catalogue;
 use consort_replication::{Event, causal};
 
@@ -62,8 +62,11 @@ pub fn record(event: &Event, context: &Context, catalogue: Option<&Catalogue>) -
             }
             if *role == Role::Leader {
                 log!(info, names, partition, term, "became the leader");
-                let group =
-                    catalogue.map_or_else(|| partition_name(*partition), |known| known.describe(*partition));
+                let group = match catalogue {
+                    Some(catalogue) => catalogue.describe(*partition),
+                    None if *partition == CATALOGUE => "the catalogue".into(),
+                    None => format!("partition {}", partition_name(*partition)),
+                };
                 let text = format!("became the leader of {group} in term {term}");
                 context.audit.record(&context.cluster.state(), audit::Event::of_node("leader", text));
             } else {
