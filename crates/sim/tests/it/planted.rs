@@ -159,8 +159,8 @@ fn detects_every_bug_of_a_session() {
 #[test]
 #[ignore = "long: ./test simulator"]
 fn detects_a_status_that_hides_faults_or_never_recovers() {
-    // `partial` hides its faults from clients, and plain seeds fail their commands.
-    for focus in [Some(Focus::Partial), None] {
+    // `partial` hides its faults from clients, and `disk` fails their commands for long enough.
+    for focus in [Some(Focus::Partial), Some(Focus::Disk)] {
         assert_detected_in(focus, Sabotage::Health(HealthBug::StatusHidesFaults), 20, &["status"]);
     }
     assert_detected(Sabotage::Health(HealthBug::AlarmNeverEnds), 20, &["status"]);
