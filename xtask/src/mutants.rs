@@ -112,7 +112,7 @@ const MUTANTS: &[Mutant] = &[
     mutant("WriteQuorumShort", "isolate,halves", "peers"),
     mutant("CountsBeforeCaughtUp", "wipe overlap", "peers").with(FIVE_NODES),
     mutant("SnapshotDropsSuffix", "isolate,kill,pause", "default").with(SMALL_SNAPSHOTS),
-    mutant("StatusHidesFaults", "lasting deaf,lasting mute", "default,sync"),
+    mutant("StatusHidesFaults", "lasting disk full", "default,multi"),
     mutant("AlarmNeverEnds", "isolate,kill", "default"),
 ];
 
