@@ -400,8 +400,11 @@ fn next_voters(input: &ControllerInput<'_>) -> Option<Change> {
     let mut present = catalogue.voters.clone();
     present.sort_unstable();
     let can_vote = |node: NodeId| present.contains(&node) || input.is_alive(node);
-    let voters = plan::catalogue_voters_among(catalogue, &can_vote);
-    let are_enough = voters.len() == plan::catalogue_voters(catalogue).len();
+    let count = plan::catalogue_voters(catalogue).len();
+    // The controller's own node is never silent. Keeping it among fewer voters saves an election.
+    let is_preferred = |node: NodeId| count < present.len() && (input.silent_for)(node).is_zero();
+    let voters = plan::catalogue_voters_among(catalogue, &can_vote, &is_preferred);
+    let are_enough = voters.len() == count;
     (present != voters && are_enough).then_some(Change::Voters(voters))
 }
 

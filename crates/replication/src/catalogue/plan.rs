@@ -58,12 +58,13 @@ fn balanced(nodes: &Nodes, present: &[Vec<NodeId>], copies: usize) -> Vec<Vec<No
 
 /// Chooses the catalogue voters, covering the most regions and zones, and keeping the most current voters.
 pub fn catalogue_voters(catalogue: &Catalogue) -> Vec<NodeId> {
-    catalogue_voters_among(catalogue, &|_| true)
+    catalogue_voters_among(catalogue, &|_| true, &|_| false)
 }
 
 pub(super) fn catalogue_voters_among(
     catalogue: &Catalogue,
     is_allowed: &dyn Fn(NodeId) -> bool,
+    is_preferred: &dyn Fn(NodeId) -> bool,
 ) -> Vec<NodeId> {
     let eligible = |state: MemberState| matches!(state, MemberState::Active | MemberState::Draining);
     let members = catalogue.members.iter().filter(|(id, member)| eligible(member.state) && is_allowed(**id));
@@ -78,7 +79,7 @@ pub(super) fn catalogue_voters_among(
     let preference = |id: &NodeId| {
         let member = &catalogue.members[id];
         let leaves = member.state == MemberState::Draining;
-        (leaves, !catalogue.voters.contains(id), member.name.clone())
+        (leaves, !catalogue.voters.contains(id), !is_preferred(*id), member.name.clone())
     };
     candidates.sort_by_key(preference);
     let mut chosen: Vec<NodeId> = Vec::new();
