@@ -87,7 +87,9 @@ impl World {
                 &(Crashed | Isolated | InboundDropped | OutboundDropped | LinkCut | LinkCutOneWay | Stuck)
             )
         };
-        if self.at < partial.at + ALARM_DUE || !partial.faults.iter().any(is_constant) {
+        // The faults end a little before the stage does.
+        let is_due = (partial.at + ALARM_DUE..self.scenario.breaks_until).contains(&self.at);
+        if !is_due || !partial.faults.iter().any(is_constant) {
             return Ok(());
         }
         let text = format!("no node has an alarm for {:?}", partial.faults);
