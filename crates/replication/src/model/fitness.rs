@@ -87,6 +87,8 @@ impl Condition {
 struct Failures {
     count: u32,
     last_at: Time,
+    /// The latest interruption that was too short to count as a failure.
+    interrupted_at: Time,
 }
 
 impl Failures {
@@ -118,7 +120,8 @@ impl FitnessView {
 
     /// Records that a node is silent or unfit.
     pub fn record_failure(&mut self, node: NodeId, now: Time) {
-        let failures = self.failures.entry(node).or_insert(Failures { count: 1, last_at: now });
+        let first = Failures { count: 1, last_at: now, interrupted_at: now };
+        let failures = self.failures.entry(node).or_insert(first);
         failures.count += u32::from(now.since(failures.last_at) >= SAME_FAILURE);
         failures.last_at = now;
     }
@@ -135,11 +138,15 @@ impl FitnessView {
     }
 
     /// A silence that is too short for suspicion is a failure if it has cost the node a leadership.
+    /// Otherwise it only shows that an earlier fault persists.
     pub fn record_short_outages(&mut self, resumed_at: impl Fn(NodeId) -> Time, now: Time) {
         self.deposed.retain(|_, at| now.since(*at) < SAME_FAILURE);
         let was_silent = |node: &NodeId| now.since(resumed_at(*node)) < SAME_FAILURE;
         for node in Vec::from_iter(self.deposed.keys().copied().filter(was_silent)) {
             self.record_failure(node, now);
+        }
+        for (node, failures) in &mut self.failures {
+            failures.interrupted_at = failures.interrupted_at.max(resumed_at(*node));
         }
     }
 
@@ -175,6 +182,13 @@ impl FitnessView {
     pub fn is_stable(&self, node: NodeId, at_most: Duration, now: Time) -> bool {
         let has_waited = |failures: &Failures| now >= failures.last_at + failures.hold_down().min(at_most);
         self.condition(node).cause.is_none() && self.failures.get(&node).is_none_or(has_waited)
+    }
+
+    /// Whether a node has served its hold-down, and the last part of it without any interruption.
+    pub fn has_recovered(&self, node: NodeId, now: Time) -> bool {
+        let is_steady =
+            |failures: &Failures| now >= failures.interrupted_at + failures.hold_down().min(FIRST_HOLD_DOWN);
+        self.is_stable(node, Duration::MAX, now) && self.failures.get(&node).is_none_or(is_steady)
     }
 
     /// The nodes that are likely to fail again within seconds.

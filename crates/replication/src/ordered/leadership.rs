@@ -113,7 +113,6 @@ impl Leadership {
         now: Time,
     ) -> Option<NodeId> {
         let pinned = raft.group().and_then(|group| group.configuration.pinned);
-        let is_stable = |node, hold_down| fitness.is_stable(node, hold_down, now);
         // Once a group has moved, its former primary hands over however suitable or fast it is.
         let has_left = |node: &NodeId| {
             raft.group().is_some_and(|group| {
@@ -134,7 +133,7 @@ impl Leadership {
                 && alive(*node)
                 && caught_up
                 && !fitness.is_worse(*node, self.node)
-                && (is_required || is_stable(*node, SHORT_HOLD_DOWN))
+                && (is_required || fitness.is_stable(*node, SHORT_HOLD_DOWN, now))
                 && !has_left(node)
                 && raft.membership().voters.contains(node)
         };
@@ -144,7 +143,7 @@ impl Leadership {
         let is_candidate = |node: &NodeId| is_ready(node) && self.rank(*node) == best;
         let faster_than = |node| raft.faster_leader(node, alive).filter(|other| self.rank(*other) <= best);
         let preferred = self.preferred.filter(|node| is_candidate(node) && faster_than(*node).is_none());
-        let preferred = preferred.filter(|node| pinned == Some(*node) || is_stable(*node, Duration::MAX));
+        let preferred = preferred.filter(|node| pinned == Some(*node) || fitness.has_recovered(*node, now));
         let suitable = voters().find(is_candidate).filter(|_| own.is_none() || self.rank(self.node) > best);
         let faster = faster_than(self.node).filter(is_ready);
         let was_slow = std::mem::replace(&mut self.was_slow, faster.is_some());

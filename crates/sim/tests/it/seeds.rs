@@ -103,6 +103,8 @@ fn regression_seeds_pass() {
         (Focus::Partial, 100_001_504),
         // One that cost a leadership did not count as a failure.
         (Focus::Partial, 300_004_208),
+        // A node that still missed heartbeats got its leaderships back.
+        (Focus::Partial, 610_000_220),
         // The controller removed itself when it reduced the voters.
         (Focus::Partial, 500_003_648),
         // `WAITAOF` left no time for its last groups.
