@@ -1,5 +1,6 @@
 //! Has nodes reclaim disk space, as the server's timer and `BGREWRITEAOF` do, and checks that it returns.
 
+use consort_replication::causal::Causal;
 use consort_replication::contract::Input;
 
 use super::{Stage, World};
@@ -53,10 +54,19 @@ impl World {
             let sizes = process.shard.status().into_iter().map(|status| {
                 let tokens = status.ordered().map_or(0, |ordered| ordered.tokens);
                 let retained = status.merged().map_or(0, |merged| merged.retained_bytes);
-                REPLICA_BYTES + 3 * (status.bytes + retained) + ITEM_BYTES * (status.keys + tokens)
+                let conflicts = process.shard.causal(status.partition).map_or(0, conflict_log_bytes);
+                REPLICA_BYTES
+                    + 3 * (status.bytes + retained)
+                    + ITEM_BYTES * (status.keys + tokens)
+                    + conflicts
             });
             let (used, limit) = (process.store.bytes(), BASE_BYTES + sizes.sum::<u64>());
             (used > limit).then(|| format!("node {} uses {used} bytes of disk, and needs {limit}", node.id.0))
         })
     }
+}
+
+/// A snapshot holds the conflict log beside the data.
+fn conflict_log_bytes(replica: &Causal) -> u64 {
+    replica.table().conflicts().chunks(0, usize::MAX).iter().map(|chunk| chunk.len() as u64).sum()
 }

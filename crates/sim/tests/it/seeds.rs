@@ -107,6 +107,8 @@ fn regression_seeds_pass() {
         (Focus::Partial, 610_000_220),
         // The controller removed itself when it reduced the voters.
         (Focus::Partial, 500_003_648),
+        // The check of disk space left out the conflict log.
+        (Focus::Scrub, 710_001_646),
         // `WAITAOF` left no time for its last groups.
         (Focus::Wait, 100_007_851),
     ];
