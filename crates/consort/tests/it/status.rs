@@ -72,6 +72,7 @@ fn a_cut_off_node_raises_alarms_and_alone_may_stop() {
 fn a_disk_that_hangs_on_an_idle_node_fails_every_probe() {
     let cluster = started();
     cluster.request(2, "CONSORT FAULT DISK HANG").unwrap();
+    assert!(!ctl(&cluster, 0, "node can-stop n2").0, "also before the alarm");
     wait_for_alarms(&cluster, 0, &["node n3 is unfit (disk-stalled)"]);
     wait_for_page(&cluster, 0, "/api/state", 200, "\"tolerated_failures\":0");
     for path in ["/health/serving", "/health/ready", "/health/live"] {

@@ -372,7 +372,11 @@ fn can_stop(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
     let reply = member(call).map(|node| {
         let observed = status::observe(call.context, &state);
-        let objections = observed.objections_to_stopping(node, &status::moves(&state));
+        let mut objections = observed.objections_to_stopping(node, &status::moves(&state));
+        // A disk that has just begun to hang makes its node unfit only seconds later.
+        if node != observed.me && observed.is_working(node) && call.context.health.probe_disk() {
+            objections.push(format!("node {} is waiting for its disk", observed.own_name));
+        }
         map([
             ("objections", Value::Array(objections.into_iter().map(bulk).collect())),
             ("is_working", Value::Boolean(observed.is_working(node))),

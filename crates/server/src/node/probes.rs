@@ -78,15 +78,16 @@ async fn probe(worker: &Worker, group: PartitionId) -> Result<(), ErrorCode> {
     ErrorCode::of(&text).filter(|code| Outcomes::is_failure(*code)).map_or(Ok(()), Err)
 }
 
-/// Syncs a block of an unnamed file whenever the logs have synced nothing for a while. A thread of its own
-/// does that, because a disk that hangs would also keep a blocking task, and so the node, from ending.
+/// Syncs a block of an unnamed file whenever the logs have synced nothing for a while, and when woken. A
+/// thread of its own does that, because a disk that hangs would also keep a blocking task, and so the node,
+/// from ending.
 pub fn start_disk_probe(context: &Context) {
     let (health, stats, folder) =
         (Arc::downgrade(&context.health), context.stats.clone(), context.config.data.clone());
     let run = move || {
-        let (mut file, mut fsyncs) = (None, u64::MAX);
+        let (mut file, mut fsyncs, mut is_woken) = (None, u64::MAX, false);
         while let Some(health) = health.upgrade() {
-            if std::mem::replace(&mut fsyncs, stats.fsyncs.get()) == fsyncs {
+            if std::mem::replace(&mut fsyncs, stats.fsyncs.get()) == fsyncs || is_woken {
                 health.disk_probe_since_ms.set(monotonic_ms().max(1));
                 file = file.or_else(|| unnamed_file(&folder));
                 consort_storage::fault::before_sync();
@@ -98,11 +99,14 @@ pub fn start_disk_probe(context: &Context) {
             let free = rustix::fs::statvfs(&folder).ok().map(|disk| disk.f_bavail * disk.f_frsize);
             *health.free_disk_bytes.lock() = free;
             drop(health);
-            std::thread::sleep(DISK_INTERVAL);
+            let parked_at = Instant::now();
+            std::thread::park_timeout(DISK_INTERVAL);
+            is_woken = parked_at.elapsed() < DISK_INTERVAL;
         }
     };
-    if let Err(error) = std::thread::Builder::new().name("disk-probe".into()).spawn(run) {
-        tracing::warn!(%error, "cannot probe the disk");
+    match std::thread::Builder::new().name("disk-probe".into()).spawn(run) {
+        Ok(probe) => _ = context.health.disk_probe_thread.set(probe.thread().clone()),
+        Err(error) => tracing::warn!(%error, "cannot probe the disk"),
     }
 }
 

@@ -2,6 +2,8 @@
 //! commands and probes, and what the peers say of themselves.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::thread::Thread;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +20,8 @@ use crate::base::sync::Mutex;
 use crate::state::traffic::{Class, Scope, Traffic};
 
 const DISK_STALLED_AFTER_MS: u64 = 3000;
+/// Just below the time between the two questions of `consort ctl node can-stop`.
+const DISK_DOUBTFUL_AFTER_MS: u64 = 800;
 /// How long a node may do no work before `/health/live` asks for its restart. A long script may yet end.
 const MAX_DISK_STALL_MS: u64 = 10_000;
 const MAX_STUCK_MS: u64 = 60_000;
@@ -50,6 +54,7 @@ pub struct Monitor {
     /// The latest of each member, including this one.
     pub summaries: Mutex<BTreeMap<NodeId, Summary>>,
     pub free_disk_bytes: Mutex<Option<u64>>,
+    pub disk_probe_thread: OnceLock<Thread>,
     /// When the disk probe in progress began, and since when the node is stalled or stuck; otherwise 0.
     pub disk_probe_since_ms: Counter,
     stalled_since_ms: Counter,
@@ -121,6 +126,12 @@ impl Monitor {
 
     pub fn is_disk_stalled(&self) -> bool {
         age_ms(&self.disk_probe_since_ms) >= DISK_STALLED_AFTER_MS
+    }
+
+    /// Starts a disk probe, and returns whether an earlier one is overdue.
+    pub fn probe_disk(&self) -> bool {
+        self.disk_probe_thread.get().inspect(|thread| thread.unpark());
+        age_ms(&self.disk_probe_since_ms) >= DISK_DOUBTFUL_AFTER_MS
     }
 
     pub fn follow_fitness(&self, cause: Option<Cause>) {
