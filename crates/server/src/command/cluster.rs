@@ -5,7 +5,7 @@ use consort_core::{NodeId, PartitionId};
 use consort_data::slot::{SLOTS, key_slot};
 use consort_resp::Value;
 
-use super::cluster_replies::{cached, hex_id, line};
+use super::cluster_replies::{cached, hex_id, line, primary_of};
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, bulk, error, integer, lossy, map, not_an_integer, parse_integer, text};
 use crate::config::ScanScope;
@@ -57,8 +57,8 @@ pub(super) const CLUSTER: Container = Container {
             name: "myshardid",
             arity: 2,
             usage: "MYSHARDID",
-            about: "Return the node's shard id, which equals its node id.",
-            run: myid,
+            about: "Return the node's shard id, which is the id of its primary.",
+            run: myshardid,
         },
         Subcommand {
             name: "nodes",
@@ -71,7 +71,7 @@ pub(super) const CLUSTER: Container = Container {
             name: "replicas",
             arity: 3,
             usage: "REPLICAS <node-id>",
-            about: "Return the nodes that replicate the slots led by <node-id>.",
+            about: "Return the nodes that NODES lists as replicas of <node-id>.",
             run: replicas,
         },
         Subcommand {
@@ -156,6 +156,11 @@ fn myid(call: &mut Call<'_>) -> Action {
     bulk(hex_id(call.context.cluster.state().myself)).into()
 }
 
+fn myshardid(call: &mut Call<'_>) -> Action {
+    let state = call.context.cluster.state();
+    bulk(hex_id(primary_of(&state.ranges(), state.myself).unwrap_or(state.myself))).into()
+}
+
 fn keyslot(call: &mut Call<'_>) -> Action {
     integer(key_slot(&consort_data::database::stored(0, &call.arguments[2]))).into()
 }
@@ -184,16 +189,9 @@ fn replicas(call: &mut Call<'_>) -> Action {
     let Some(leader) = state.nodes.iter().find(|node| hex_id(node.id) == leader_id) else {
         return error(format!("ERR Unknown node {}", lossy(leader_id.as_bytes()))).into();
     };
-    let mut holders: Vec<NodeId> = state
-        .ranges()
-        .into_iter()
-        .filter(|range| range.owner == leader.id)
-        .flat_map(|range| range.replicas)
-        .collect();
-    holders.sort_unstable();
-    holders.dedup();
-    let lines = holders.into_iter().filter_map(|id| state.node(id));
-    Value::Array(lines.map(|node| bulk(line(&state, node, "slave", &leader_id))).collect()).into()
+    let ranges = state.ranges();
+    let replicas = state.nodes.iter().filter(|node| primary_of(&ranges, node.id) == Some(leader.id));
+    Value::Array(replicas.map(|node| bulk(line(&state, node, Some(leader.id)))).collect()).into()
 }
 
 /// Reports one outgoing link per peer. Redis' other fields are not measured.

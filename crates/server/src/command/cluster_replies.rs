@@ -4,7 +4,7 @@
 //! keep one role for each address, usually the first that they read. A node that leads any slot is therefore
 //! listed only as a primary, except to connections that have sent `READONLY` ([`slots_with_all_replicas`]).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
 
@@ -119,11 +119,24 @@ fn shard_node(node: &NodeView, role: &'static str, state: &ClusterState) -> Valu
     ])
 }
 
-/// `CLUSTER NODES`: one line per node, each listed as a master.
+/// The primary of a node that leads nothing: the one of whose slots it holds the most. `CLUSTER NODES` has
+/// room for only one.
+pub(super) fn primary_of(ranges: &[SlotRange], node: NodeId) -> Option<NodeId> {
+    if ranges.iter().any(|range| range.owner == node) {
+        return None;
+    }
+    let mut held = BTreeMap::<NodeId, u16>::new();
+    for range in ranges.iter().filter(|range| range.replicas.contains(&node)) {
+        *held.entry(range.owner).or_default() += range.last - range.first + 1;
+    }
+    held.into_iter().max_by_key(|(_, slots)| *slots).map(|(primary, _)| primary)
+}
+
+/// `CLUSTER NODES`. Redisson ignores masters without slots, so after a failover it asks only the replicas.
 fn nodes(state: &ClusterState, ranges: &[SlotRange]) -> String {
     let mut out = String::new();
     for node in &state.nodes {
-        let _ = write!(out, "{}", line(state, node, "master", "-"));
+        out += &line(state, node, primary_of(ranges, node.id));
         for range in ranges.iter().filter(|range| range.owner == node.id) {
             let _ = match range.first == range.last {
                 true => write!(out, " {}", range.first),
@@ -137,12 +150,18 @@ fn nodes(state: &ClusterState, ranges: &[SlotRange]) -> String {
 
 /// A node's line without its slots: `id host:port@peer-port[,hostname] flags master ping pong epoch link`. A
 /// host that is not an IP address is repeated as the hostname, which clients prefer.
-pub(super) fn line(state: &ClusterState, node: &NodeView, role: &str, master: &str) -> String {
+pub(super) fn line(state: &ClusterState, node: &NodeView, primary: Option<NodeId>) -> String {
     let is_name = node.client.host.parse::<std::net::IpAddr>().is_err();
     let hostname = if is_name { format!(",{}", node.client.host) } else { String::new() };
     let myself = if node.id == state.myself { "myself," } else { "" };
-    let alive = state.is_alive(node.id);
-    let (failing, link) = if alive { ("", "connected") } else { (",fail?", "disconnected") };
+    let (role, master) = primary.map_or(("master", "-".into()), |primary| ("slave", hex_id(primary)));
+    let reachable = state.nodes.iter().filter(|node| state.is_alive(node.id)).count();
+    // Clients stop using a node at `fail`, and ignore `fail?`. As in Redis, a minority only suspects.
+    let (failing, link) = match state.is_alive(node.id) {
+        true => ("", "connected"),
+        false if 2 * reachable > state.nodes.len() => (",fail", "disconnected"),
+        false => (",fail?", "disconnected"),
+    };
     format!(
         "{} {}:{}@{}{hostname} {myself}{role}{failing} {master} 0 0 {} {link}",
         hex_id(node.id),

@@ -70,9 +70,11 @@ fn nodes(text: &str) -> Vec<i64> {
         assert!(bus.split(',').next().expect("has a port").parse::<u16>().is_ok());
         let port = address.rsplit_once(':').expect("has a port").1.parse().expect("is a number");
         let flags: Vec<&str> = fields[2].split(',').collect();
-        assert!(flags.contains(&"master"));
         myself += usize::from(flags.contains(&"myself"));
-        assert_eq!(fields[3], "-");
+        let has_slots = fields.len() > 8;
+        assert!(flags.contains(if has_slots { &"master" } else { &"slave" }), "{line}");
+        let is_its_master = |other: &str| other.starts_with(fields[3]) && other.contains("master");
+        assert!(if has_slots { fields[3] == "-" } else { text.lines().any(is_its_master) }, "{line}");
         for range in &fields[8..] {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
             let (first, last): (usize, usize) =
@@ -103,6 +105,14 @@ fn slots_shards_and_nodes_agree_and_cover_everything() {
         let (by_slots, by_shards, by_nodes) = three_views(&mut fixture);
         let primaries: BTreeSet<i64> = by_nodes.iter().copied().collect();
         let idle: Vec<i64> = (7001..=7003).filter(|port| !primaries.contains(port)).collect();
+        let listed = fixture.text("CLUSTER NODES");
+        for id in [1, 2, 3].map(|id| hex_id(NodeId(id))) {
+            let replicas = fixture.reply(&format!("CLUSTER REPLICAS {id}"));
+            let expected = listed.lines().filter(|line| line.contains(&format!("slave {id}")));
+            assert!(array(&replicas).iter().map(text).eq(expected), "{replicas:?}");
+        }
+        let shard = fixture.text("CLUSTER MYSHARDID");
+        assert!(listed.lines().any(|line| line.starts_with(&shard) && line.contains("master")));
         for slot in 0..16384 {
             assert_eq!(by_slots[slot][1..], idle, "only nodes that lead nothing are listed as replicas");
             assert_eq!(by_slots[slot], by_shards[slot]);
@@ -139,7 +149,7 @@ fn down_node_is_marked_and_owns_no_slots() {
     assert!(by_nodes.iter().all(|port| [7001, 7003].contains(port)));
     let text = fixture.text("CLUSTER NODES");
     let line = text.lines().find(|line| line.contains(":7002@8002 ")).expect("stays listed");
-    assert!(line.contains(" master,fail? - 0 0 1 disconnected"), "{line}");
+    assert!(line.contains(" slave,fail ") && line.ends_with(" 0 0 1 disconnected"), "{line}");
 }
 
 /// Clients of a node without a majority must be able to find the other nodes, which may still serve.
@@ -149,6 +159,7 @@ fn isolated_node_still_lists_the_others() {
     let before = three_views(&mut fixture);
     [2, 3].into_iter().for_each(|other| fixture.context.cluster.set_alive(NodeId(other), false));
     assert_eq!(three_views(&mut fixture), before);
+    assert_eq!(fixture.text("CLUSTER NODES").matches(",fail? ").count(), 2);
 }
 
 #[test]
@@ -209,6 +220,8 @@ fn slot_and_node_queries() {
     assert_eq!(fixture.error("CLUSTER COUNTKEYSINSLOT 16384"), "ERR Invalid slot");
     assert_eq!(fixture.error("CLUSTER GETKEYSINSLOT 1 -1"), "ERR Invalid number of keys");
     assert!(fixture.error("CLUSTER MEET a 1").starts_with("ERR CLUSTER MEET is not supported: "));
+    let statuses = (0..6).map(|partition| status(partition, Some(1))).collect();
+    fixture.context.cluster.set_status(statuses, consort_core::Time::default());
     let replicas = fixture.reply(&format!("CLUSTER REPLICAS {}", hex_id(NodeId(1))));
     assert_eq!(array(&replicas).len(), 2);
     assert!(text(&array(&replicas)[0]).contains(&format!(" slave {} ", hex_id(NodeId(1)))));
