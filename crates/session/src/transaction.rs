@@ -17,32 +17,36 @@ use consort_resp::Value;
 
 use crate::errors::is_temporary;
 
-/// Commands that the server answers itself and that are allowed in a transaction, because they change no
-/// data.
-const LOCAL: [&str; 8] = ["ping", "echo", "time", "select", "info", "command", "publish", "spublish"];
-
 /// Limits the watched keys of one connection, which are all sent with `EXEC`.
 const MAX_WATCHED_BYTES: usize = 32 << 20;
 
-/// Server commands that may change the node or the connection. They run after the transaction's other
-/// commands, and only if those have run.
-pub fn has_effects(command: &Command) -> bool {
-    matches!(command.name, "client" | "config" | "latency" | "script" | "slowlog")
-        || command.name.ends_with("unsubscribe")
+fn is_local(command: &Command, arguments: &[Bytes]) -> bool {
+    command.resolve(arguments).kind == Kind::Server
 }
 
-/// Whether the server can answer this command of its own within `EXEC`.
+/// Whether a server command may be queued. Besides those that Redis refuses, this excludes Consort's own
+/// and `MIGRATE`, which could not be atomic with the other commands on keys.
 fn is_allowed(command: &Command, arguments: &[Bytes]) -> bool {
-    // These parameters are stored in the catalogue.
-    const SHARED: [&str; 3] = ["maxmemory-policy", "notify-keyspace-events", "requirepass"];
-    let is_shared = |name: &Bytes| SHARED.iter().any(|shared| name.eq_ignore_ascii_case(shared.as_bytes()));
-    match command.resolve(arguments).name {
-        "client|reply" | "client|session" | "script|kill" => false,
-        "config|set" => !arguments[2..].iter().step_by(2).any(is_shared),
-        // `EXEC` has room for one confirmation per command.
-        name if name.ends_with("unsubscribe") => arguments.len() == 2,
-        "unwatch" | "role" | "lastsave" | "acl|whoami" => true,
-        _ => LOCAL.contains(&command.name) || command.name == "pubsub" || has_effects(command),
+    const REFUSED: [&str; 8] =
+        ["backup", "consort", "idempotent", "keyspace", "migrate", "monitor", "node", "replconf"];
+    let row = command.resolve(arguments);
+    !(row.has_flag("no_multi")
+        || REFUSED.contains(&command.name)
+        || matches!(row.name, "client|reply" | "client|session" | "clusterscan"))
+}
+
+/// Whether a server command changes how later commands on keys run. Those would overtake it.
+fn affects_keys(command: &Command, arguments: &[Bytes]) -> bool {
+    let is_any =
+        |word: &Bytes, names: &[&str]| names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes()));
+    let row = command.resolve(arguments);
+    match row.name {
+        "auth" | "acl|setuser" | "acl|deluser" => true,
+        "hello" => arguments.iter().any(|word| is_any(word, &["auth"])),
+        "config|set" => {
+            arguments.iter().any(|word| is_any(word, &["maxmemory-policy", "notify-keyspace-events"]))
+        }
+        _ => command.name == "function" && row.has_flag("write"),
     }
 }
 
@@ -69,6 +73,8 @@ pub struct Transaction {
     has_lost_watch: bool,
     /// A command could not be queued for a temporary reason.
     interrupted: bool,
+    /// A queued command that no command on keys may follow.
+    barrier: Option<&'static Command>,
 }
 
 #[derive(Debug)]
@@ -157,13 +163,14 @@ impl Transaction {
         self.interrupted || self.has_lost_watch || !self.refused_watches.is_empty()
     }
 
+    /// Whether it selects a database, a user or a protocol for the commands behind it.
     pub fn selects(&self) -> bool {
-        self.queued.iter().any(|queued| queued.command.name == "select")
+        self.queued.iter().any(|queued| matches!(queued.command.name, "select" | "auth" | "hello"))
     }
 
     /// Whether `EXEC` would send a request to a partition.
     pub fn has_keys(&self) -> bool {
-        let has_keys = || self.queued.iter().any(|queued| queued.command.kind != Kind::Server);
+        let has_keys = || self.queued.iter().any(|queued| !is_local(queued.command, &queued.arguments));
         self.open && !self.aborted && (!self.watches.is_empty() || has_keys())
     }
 
@@ -187,10 +194,18 @@ impl Transaction {
         if bytes > limit {
             return Err(Value::error("ERR the transaction exceeds the request size limit"));
         }
-        if command.kind == Kind::Server {
+        if is_local(command, &arguments) {
             if !is_allowed(command, &arguments) {
                 return Err(Value::error("ERR Command not allowed inside a transaction"));
             }
+            if affects_keys(command, &arguments) {
+                self.barrier = Some(command.resolve(&arguments));
+            }
+        } else if let Some(barrier) = self.barrier {
+            return Err(Value::error(format!(
+                "ERR commands on keys must come before '{}' in a transaction",
+                barrier.name
+            )));
         } else if let Some(location) = single_location(command, &arguments, locator)? {
             self.set_location(location, locator)?;
         }
@@ -214,7 +229,7 @@ impl Transaction {
 
     /// Follows keys that have moved with their values. `EXEC` checks that they are still together.
     pub fn relocate(&mut self, locator: &dyn KeyLocator) {
-        let mut commands = self.queued.iter().filter(|queued| queued.command.kind != Kind::Server);
+        let mut commands = self.queued.iter().filter(|queued| !is_local(queued.command, &queued.arguments));
         self.location = commands
             .find_map(|queued| single_location(queued.command, &queued.arguments, locator).ok()?)
             .or(self.location);
@@ -253,7 +268,7 @@ impl Transaction {
         }
         let (mut commands, mut local, mut publishing_scripts) = (Vec::new(), Vec::new(), Vec::new());
         for (index, Queued { command, arguments, .. }) in taken.queued.into_iter().enumerate() {
-            if command.kind == Kind::Server {
+            if is_local(command, &arguments) {
                 local.push((index, command, arguments));
                 continue;
             }

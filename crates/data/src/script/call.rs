@@ -20,6 +20,7 @@ use crate::route;
 use crate::transaction::Transaction;
 
 const CALL_STEPS: u64 = 50;
+const NOT_ALLOWED: &str = "This Redis command is not allowed from script";
 
 /// Server commands that scripts may call, because they touch no state.
 const LOCAL_COMMANDS: [&str; 5] = ["echo", "ping", "time", "wait", "waitaof"];
@@ -169,9 +170,6 @@ impl<'c, 'v> Caller<'c, 'v> {
         if row.kind == Kind::Server && LOCAL_COMMANDS.contains(&row.name) {
             return Ok(self.run_local(row.name, &arguments));
         }
-        if let ("info", Some(host)) = (row.name, host::current()) {
-            return Ok(host.info(&arguments[1..]));
-        }
         if row.name == "select" {
             return Ok(self.select(&arguments[1]));
         }
@@ -190,8 +188,15 @@ impl<'c, 'v> Caller<'c, 'v> {
             // Publishing is deferred, so there are no receivers yet.
             return Ok(Value::Integer(0));
         }
-        if row.kind == Kind::Server || command.has_flag("noscript") || row.has_flag("noscript") {
-            return refused("This Redis command is not allowed from script");
+        if command.has_flag("noscript") || row.has_flag("noscript") {
+            return refused(NOT_ALLOWED);
+        }
+        if row.kind == Kind::Server {
+            if self.environment.is_dry_run && matches!(row.name, "slowlog|reset" | "commandlog|reset") {
+                return Ok(Value::OK);
+            }
+            let reply = host::current().and_then(|host| host.run_command(command, &arguments));
+            return reply.map_or_else(|| refused(NOT_ALLOWED), Ok);
         }
         if self.environment.read_only && row.kind == Kind::Write {
             return refused("Write commands are not allowed from read-only scripts.");

@@ -8,6 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_resp::Value;
 
+use crate::registry::Command;
+
 thread_local! {
     static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
 }
@@ -23,9 +25,9 @@ pub trait Host: fmt::Debug {
     /// A script that was [polled](Host::poll) has ended.
     fn on_end(&self) {}
 
-    /// The reply to `INFO` with these arguments.
-    fn info(&self, _sections: &[Bytes]) -> Value {
-        Value::error("ERR This Redis command is not allowed from script")
+    /// Runs a command about the node, such as `INFO`. Returns `None` if a script cannot call it.
+    fn run_command(&self, _command: &Command, _arguments: &[Bytes]) -> Option<Value> {
+        None
     }
 
     /// `redis.log`, with a level from 0 (debug) to 3 (warning).

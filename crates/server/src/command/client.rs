@@ -1,13 +1,11 @@
-//! `CLIENT`: the connections of this node.
+//! `CLIENT`: this connection and the others.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use consort_replication::Version;
 use consort_replication::model::consistency::{Consistency, MAX_BOUND_MS};
 use consort_replication::model::replica_set::Quorum;
 use consort_resp::Value;
-use consort_session::client::Unblock;
 use consort_session::router::SessionHistory;
 use consort_session::state::{ReplyMode, ResumedAt};
 
@@ -18,7 +16,7 @@ use super::{
 use crate::base::clock::monotonic_ms;
 use crate::config::profile::{parse_ack_level, parse_consistency, parse_quorum};
 use crate::peer::script_exchange::{self, Request};
-use crate::state::clients::Client;
+use crate::state::client_query::{ClientQuery, Filter};
 
 pub(super) const CLIENT: Container = Container {
     name: "client",
@@ -121,7 +119,7 @@ pub(super) const CLIENT: Container = Container {
             "unblock",
             -3,
             "UNBLOCK <id> [TIMEOUT|ERROR]",
-            "Unblock a connection to this node, as if it had timed out or with an error.",
+            "Unblock a connection, as if it had timed out or with an error.",
             unblock,
         ),
         row(
@@ -321,60 +319,49 @@ fn on_or_off(call: &Call<'_>) -> Option<bool> {
 }
 
 fn list(call: &mut Call<'_>) -> Action {
-    list_checked(call).into()
+    list_filters(call).map_or_else(Action::from, |filters| call.query_clients(ClientQuery::List(filters)))
 }
 
-fn list_checked(call: &Call<'_>) -> Result<Value, Value> {
-    let mut clients = call.context.clients.all();
-    if call.is(2, "type") && call.arguments.len() == 4 {
-        let has_type = type_filter(&call.arguments[3])?;
-        clients.retain(|client| has_type(client));
-    } else if call.is(2, "id") && call.arguments.len() >= 4 {
-        let ids = call.arguments[3..]
-            .iter()
-            .map(|id| parse_integer(id).ok_or_else(|| error("ERR Invalid client ID")))
-            .collect::<Result<Vec<i64>, Value>>()?;
-        clients.retain(|client| ids.contains(&(client.id as i64)));
-    } else if call.arguments.len() > 2 {
-        return Err(syntax_error());
+fn list_filters(call: &Call<'_>) -> Result<Vec<Filter>, Value> {
+    match &call.arguments[2..] {
+        [] => Ok(Vec::new()),
+        [_, kind] if call.is(2, "type") => Ok(vec![type_filter(kind)?]),
+        [_, ids @ ..] if call.is(2, "id") && !ids.is_empty() => {
+            let ids = ids.iter().map(|id| Some(parse_integer(id)? as u64)).collect::<Option<_>>();
+            Ok(vec![Filter::Ids(ids.ok_or_else(|| error("ERR Invalid client ID"))?)])
+        }
+        _ => Err(syntax_error()),
     }
-    let now_ms = monotonic_ms();
-    Ok(text(clients.iter().map(|client| client.row(now_ms) + "\n").collect::<String>()))
 }
 
-fn type_filter(kind: &[u8]) -> Result<fn(&Client) -> bool, Value> {
+fn type_filter(kind: &[u8]) -> Result<Filter, Value> {
     match kind.to_ascii_lowercase().as_slice() {
-        b"normal" => Ok(|client| !client.is_subscribed() && client.export_progress().is_none()),
-        b"pubsub" => Ok(Client::is_subscribed),
-        b"replica" | b"slave" => Ok(|client| client.export_progress().is_some()),
-        b"master" => Ok(|_| false),
+        b"normal" => Ok(Filter::Normal),
+        b"pubsub" => Ok(Filter::Subscriber),
+        b"replica" | b"slave" => Ok(Filter::Replica),
+        b"master" => Ok(Filter::Ids([].into())),
         _ => Err(error(format!("ERR Unknown client type '{}'", lossy(kind)))),
     }
 }
 
 fn kill(call: &mut Call<'_>) -> Action {
-    let myself = call.session.client.id;
-    match kill_checked(call) {
-        // Send the reply before closing the calling connection.
-        Ok((killed, reply)) if killed.iter().any(|client| client.id == myself) => Action::Close(reply),
-        Ok((_, reply)) => reply.into(),
-        Err(error) => error.into(),
-    }
+    let is_old_form = call.arguments.len() == 3;
+    let filters = if is_old_form { Ok(vec![Filter::Address(call.text(2))]) } else { kill_filters(call) };
+    filters
+        .map_or_else(Action::from, |filters| call.query_clients(ClientQuery::Kill { filters, is_old_form }))
 }
 
 fn unblock(call: &mut Call<'_>) -> Action {
-    let mode = match call.arguments.len() {
-        3 => Unblock::Timeout,
-        4 if call.is(3, "timeout") => Unblock::Timeout,
-        4 if call.is(3, "error") => Unblock::Error,
+    let with_error = match call.arguments.len() {
+        3 => false,
+        4 if call.is(3, "timeout") => false,
+        4 if call.is(3, "error") => true,
         _ => return error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR").into(),
     };
     let Some(id) = parse_integer(&call.arguments[2]) else {
         return error("ERR value is not an integer or out of range").into();
     };
-    let clients = call.context.clients.all();
-    let unblocked = clients.iter().any(|client| client.id as i64 == id && client.unblock(mode));
-    Value::Integer(unblocked.into()).into()
+    call.query_clients(ClientQuery::Unblock { id: id as u64, with_error })
 }
 
 fn pause(call: &mut Call<'_>) -> Action {
@@ -409,29 +396,8 @@ fn on_all_nodes(call: &Call<'_>, request: Request) -> Action {
     }
 }
 
-type Killed = Vec<Arc<Client>>;
-
-fn kill_checked(call: &Call<'_>) -> Result<(Killed, Value), Value> {
-    let myself = call.session.client.id;
-    let mut clients = call.context.clients.all();
-    let old_form = call.arguments.len() == 3;
-    if old_form {
-        let address = call.text(2);
-        clients.retain(|client| client.peer.to_string() == address);
-        if clients.is_empty() {
-            return Err(error("ERR No such client"));
-        }
-    } else {
-        apply_kill_filters(call, &mut clients)?;
-    }
-    // The calling connection closes after its reply; killing it here would race with that.
-    clients.iter().filter(|client| client.id != myself).for_each(|client| client.kill());
-    let reply = if old_form { Value::OK } else { integer(clients.len()) };
-    Ok((clients, reply))
-}
-
-fn apply_kill_filters(call: &Call<'_>, clients: &mut Killed) -> Result<(), Value> {
-    let mut skip_myself = true;
+fn kill_filters(call: &Call<'_>) -> Result<Vec<Filter>, Value> {
+    let (mut filters, mut skip_myself) = (Vec::new(), true);
     let options = call.arguments[2..].chunks_exact(2);
     if !options.remainder().is_empty() {
         return Err(syntax_error());
@@ -444,30 +410,24 @@ fn apply_kill_filters(call: &Call<'_>, clients: &mut Killed) -> Result<(), Value
                 let id = parse_integer(value)
                     .filter(|id| *id > 0)
                     .ok_or_else(|| error("ERR client-id should be greater than 0"))?;
-                clients.retain(|client| client.id == id as u64);
+                filters.push(Filter::Ids([id as u64].into()));
             }
-            b"type" => {
-                let has_type = type_filter(value)?;
-                clients.retain(|client| has_type(client));
-            }
-            b"addr" => clients.retain(|client| client.peer.to_string() == address),
-            b"laddr" => clients.retain(|client| client.local.to_string() == address),
+            b"type" => filters.push(type_filter(value)?),
+            b"addr" => filters.push(Filter::Address(address.into())),
+            b"laddr" => filters.push(Filter::LocalAddress(address.into())),
             b"user" if call.context.users.find(value).is_none() => {
                 return Err(error(format!("ERR No such user '{}'", lossy(value))));
             }
-            b"user" => clients.retain(|client| client.names().user == *value),
+            b"user" => filters.push(Filter::User(value.to_vec())),
             b"skipme" if value.eq_ignore_ascii_case(b"yes") => skip_myself = true,
             b"skipme" if value.eq_ignore_ascii_case(b"no") => skip_myself = false,
             b"maxage" => {
                 let seconds = parse_integer(value).ok_or_else(not_an_integer)?;
-                let now_ms = monotonic_ms();
-                clients.retain(|client| client.age_ms(now_ms) / 1000 >= seconds.max(0) as u64);
+                filters.push(Filter::MinAgeSeconds(seconds.max(0) as u64));
             }
             _ => return Err(syntax_error()),
         }
     }
-    if skip_myself {
-        clients.retain(|client| client.id != call.session.client.id);
-    }
-    Ok(())
+    filters.extend(skip_myself.then_some(Filter::NotId(call.session.client.id)));
+    Ok(filters)
 }

@@ -265,6 +265,66 @@ const PARAMETERS: &[Parameter] = &[
         },
     },
     Parameter {
+        name: "commandlog-execution-slower-than",
+        get: |context| (context.settings.slow_log_micros.get() as i64).to_string(),
+        setter: Setter::Number {
+            setting: |settings| &settings.slow_log_micros,
+            low: -1,
+            high: i64::MAX,
+            unit: Some(MICROSECOND),
+        },
+    },
+    Parameter {
+        name: "commandlog-slow-execution-max-len",
+        get: |context| context.settings.slow_log_entries.get().to_string(),
+        setter: Setter::Number {
+            setting: |settings| &settings.slow_log_entries,
+            low: 0,
+            high: 100_000,
+            unit: None,
+        },
+    },
+    Parameter {
+        name: "commandlog-request-larger-than",
+        get: |context| (context.settings.large_request_bytes.get() as i64).to_string(),
+        setter: Setter::Number {
+            setting: |settings| &settings.large_request_bytes,
+            low: -1,
+            high: i64::MAX,
+            unit: None,
+        },
+    },
+    Parameter {
+        name: "commandlog-large-request-max-len",
+        get: |context| context.settings.large_request_entries.get().to_string(),
+        setter: Setter::Number {
+            setting: |settings| &settings.large_request_entries,
+            low: 0,
+            high: 100_000,
+            unit: None,
+        },
+    },
+    Parameter {
+        name: "commandlog-reply-larger-than",
+        get: |context| (context.settings.large_reply_bytes.get() as i64).to_string(),
+        setter: Setter::Number {
+            setting: |settings| &settings.large_reply_bytes,
+            low: -1,
+            high: i64::MAX,
+            unit: None,
+        },
+    },
+    Parameter {
+        name: "commandlog-large-reply-max-len",
+        get: |context| context.settings.large_reply_entries.get().to_string(),
+        setter: Setter::Number {
+            setting: |settings| &settings.large_reply_entries,
+            low: 0,
+            high: 100_000,
+            unit: None,
+        },
+    },
+    Parameter {
         name: "tracking-table-max-keys",
         get: |context| context.settings.tracked_keys.get().to_string(),
         setter: Setter::Number {

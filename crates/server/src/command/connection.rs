@@ -10,7 +10,7 @@ use super::{
     Action, Call, REDIS_VERSION, bulk, error, integer, map, parse_integer, simple, syntax_error, wrong_arity,
 };
 use crate::state::acl::{DEFAULT, User};
-use crate::state::sentinel::{note_role_query, replica_of};
+use crate::state::sentinel::{listed_replicas, note_role_query, replica_of};
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 const NO_PASSWORD_YET: &str = "WRONGPASS this node does not know the cluster's password yet: set it in this \
@@ -175,7 +175,7 @@ pub(super) fn role(call: &mut Call<'_>) -> Action {
         let (host, port) = (bulk(master.host.clone()), integer(master.port));
         return Value::Array(vec![bulk("slave"), host, port, bulk("connected"), integer(offset)]).into();
     }
-    let replicas = state.nodes.iter().filter(|node| node.alive && node.id != state.myself).map(|node| {
+    let replicas = listed_replicas(call.context, &state).into_iter().map(|node| {
         let (host, port) = (node.client.host.clone(), node.client.port.to_string());
         Value::Array(vec![bulk(host), bulk(port), bulk(offset.to_string())])
     });

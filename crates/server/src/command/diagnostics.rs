@@ -1,11 +1,10 @@
-//! `MEMORY`, `SLOWLOG` and `MODULE`.
+//! `MEMORY` and `MODULE`.
 
 use consort_resp::Value;
 
 use super::process::process;
 use super::subcommand::{Container, Subcommand, row};
-use super::{Action, Call, bulk, error, integer, map, parse_integer, text, wrong_arity};
-use crate::state::diagnostics::SlowEntry;
+use super::{Action, Call, integer, map, text};
 
 pub(super) const MEMORY: Container = Container {
     name: "memory",
@@ -58,53 +57,6 @@ fn memory_stats(call: &mut Call<'_>) -> Action {
         ("overhead.total", integer(process.resident_bytes.saturating_sub(bytes))),
     ])
     .into()
-}
-
-pub(super) const SLOWLOG: Container = Container {
-    name: "slowlog",
-    subcommands: &[
-        row(
-            "get",
-            -2,
-            "GET [<count>]",
-            "Return the latest <count> entries: 10 by default, all for -1.",
-            slow_entries,
-        ),
-        row("len", 2, "LEN", "Return the length of the slow log.", |call| {
-            integer(call.context.diagnostics.slow_log.lock().count()).into()
-        }),
-        row("reset", 2, "RESET", "Empty the slow log.", |call| {
-            call.context.diagnostics.slow_log.lock().clear();
-            Value::OK.into()
-        }),
-    ],
-    unsupported: &[],
-};
-
-pub(super) fn slowlog(call: &mut Call<'_>) -> Action {
-    SLOWLOG.run(call)
-}
-
-fn slow_entries(call: &mut Call<'_>) -> Action {
-    let count = match &call.arguments[2..] {
-        [] => 10,
-        [count] => match parse_integer(count) {
-            Some(count @ -1..) => usize::try_from(count).unwrap_or(usize::MAX),
-            _ => return error("ERR count should be greater than or equal to -1").into(),
-        },
-        _ => return wrong_arity("slowlog|get").into(),
-    };
-    let row = |entry: SlowEntry| {
-        Value::Array(vec![
-            integer(entry.id),
-            integer(entry.time_seconds),
-            integer(entry.duration.as_micros()),
-            Value::Array(entry.arguments.into_iter().map(Value::Bulk).collect()),
-            bulk(entry.address.to_string()),
-            bulk(&entry.client_name),
-        ])
-    };
-    Value::Array(call.context.diagnostics.slow_log.lock().entries().take(count).map(row).collect()).into()
 }
 
 const NO_MODULES: &str = "Consort has no modules";

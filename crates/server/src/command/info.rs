@@ -104,7 +104,7 @@ fn is_requested(name: &str, requested: &[Bytes]) -> bool {
 }
 
 /// The reply to `INFO` with these arguments.
-pub(crate) fn reply(context: &Context, requested: &[Bytes]) -> Value {
+fn reply(context: &Context, requested: &[Bytes]) -> Value {
     let (state, mut lines) = (context.cluster.state(), Lines(String::new()));
     for (_, title, write) in SECTIONS.iter().filter(|(name, _, _)| is_requested(name, requested)) {
         if !lines.0.is_empty() {
@@ -136,7 +136,12 @@ fn server(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("arch_bits", usize::BITS);
     lines.add("process_id", std::process::id());
     lines.add("process_supervised", "no");
-    lines.add("run_id", format!("{:016x}{:024x}", context.incarnation, state.myself.0));
+    // Nchan refuses an address whose connections reach different run ids, as behind a load balancer.
+    let run_id = match state.nodes.first().filter(|_| sentinel::is_one_server(context)) {
+        Some(first) => hex_id(first.id),
+        None => format!("{:016x}{:024x}", context.incarnation, state.myself.0),
+    };
+    lines.add("run_id", run_id);
     lines.add("tcp_port", context.config.listen_client.port);
     lines.add("server_time_usec", crate::base::clock::wall_clock_ms() * 1000);
     lines.add("uptime_in_seconds", seconds);
@@ -287,7 +292,7 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
 /// Every node accepts writes, so by default it reports itself as a master with the other nodes as replicas.
 fn replication(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let offset: u64 = state.statuses().map(|status| status.applied).sum();
-    let mut peers: Vec<_> = state.nodes.iter().filter(|node| node.alive && node.id != state.myself).collect();
+    let mut peers = sentinel::listed_replicas(context, state);
     let master = sentinel::replica_of(context, state);
     lines.add("role", if master.is_some() { "slave" } else { "master" });
     if let Some(master) = master {

@@ -11,6 +11,7 @@ mod backup;
 mod client;
 mod cluster;
 mod cluster_replies;
+mod command_log;
 mod config;
 mod connection;
 mod consort;
@@ -19,6 +20,7 @@ mod explain;
 mod export;
 mod function;
 mod growth;
+pub mod in_script;
 pub mod info;
 mod introspection;
 mod keyspace;
@@ -40,6 +42,7 @@ pub use acl::Edit;
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
 use consort_data::Command;
+use consort_replication::Version;
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::request::Admin;
 use consort_resp::{Value, known_error};
@@ -47,6 +50,7 @@ use consort_session::errors::lossy;
 pub use keyspace::dry_run;
 
 use crate::base::aliases::map;
+use crate::state::client_query::ClientQuery;
 use crate::state::session::Session;
 use crate::state::{Context, functions};
 
@@ -89,6 +93,8 @@ pub enum Action {
     /// Broadcast a pause or a request about scripts to the other nodes, then send this reply, or `OK` if one
     /// of them has killed a script.
     Scripts(crate::peer::script_exchange::Request, Value),
+    /// Run a command about connections on every node.
+    QueryClients(ClientQuery),
     SessionToken,
     BackupStart,
     BackupNext,
@@ -176,6 +182,18 @@ pub(crate) struct Call<'a> {
 }
 
 impl Call<'_> {
+    /// Covers all nodes only in standalone mode, because cluster clients add up the nodes' replies.
+    fn query_clients(&self, query: ClientQuery) -> Action {
+        let (context, caller, state) = (self.context, &self.session.client, self.context.cluster.state());
+        let can_ask_peers =
+            state.placement.version >= Version::V3 && state.nodes.len() > 1 && context.users.is_known();
+        if context.config.is_standalone && can_ask_peers {
+            return Action::QueryClients(query);
+        }
+        let answer = query.answer(context, Some(caller.id));
+        if query.kills(caller) { Action::Close(query.reply(answer)) } else { query.reply(answer).into() }
+    }
+
     fn text(&self, index: usize) -> String {
         self.arguments.get(index).map(|argument| lossy(argument)).unwrap_or_default()
     }
@@ -197,6 +215,7 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("client", client::client),
     ("cluster", cluster::cluster),
     ("command", introspection::command),
+    ("commandlog", command_log::commandlog),
     ("config", config::config),
     ("consort", consort::consort),
     ("echo", connection::echo),
@@ -223,7 +242,7 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("select", connection::select),
     ("sentinel", sentinel::sentinel),
     ("shutdown", connection::shutdown),
-    ("slowlog", diagnostics::slowlog),
+    ("slowlog", command_log::slowlog),
     ("sync", export::psync),
     ("time", connection::time),
 ];
@@ -239,7 +258,8 @@ const CONTAINERS: &[&subcommand::Container] = &[
     &latency::LATENCY,
     &diagnostics::MODULE,
     &diagnostics::MEMORY,
-    &diagnostics::SLOWLOG,
+    &command_log::SLOWLOG,
+    &command_log::COMMANDLOG,
     &function::FUNCTION,
     &keyspace::KEYSPACE,
     &node::NODE,

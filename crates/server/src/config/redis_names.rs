@@ -75,7 +75,7 @@ const ADVICE: &[(&str, &str)] = &[
     ("notify-keyspace-events", "use the command CONFIG SET, which stores it on all nodes"),
     (
         "slowlog-log-slower-than slowlog-max-len latency-monitor-threshold tracking-table-max-keys \
-         active-defrag-cycle-* active-defrag-ignore-bytes active-defrag-threshold-*",
+         active-defrag-cycle-* active-defrag-ignore-bytes active-defrag-threshold-* commandlog-*",
         "use the command CONFIG SET, which lasts until the node stops",
     ),
     (

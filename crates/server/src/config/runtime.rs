@@ -27,6 +27,11 @@ pub struct Settings {
     /// A signed number; a negative one turns the slow log off.
     pub slow_log_micros: Counter,
     pub slow_log_entries: Counter,
+    /// The thresholds of `COMMANDLOG`. -1 is stored as the largest number, which turns a log off.
+    pub large_request_bytes: Counter,
+    pub large_reply_bytes: Counter,
+    pub large_request_entries: Counter,
+    pub large_reply_entries: Counter,
     /// 0 turns the latency monitor off.
     pub latency_threshold_ms: Counter,
     /// 0 means no limit.
@@ -73,6 +78,10 @@ impl Settings {
         settings.defrag.max_effort_percent.set(25);
         settings.slow_log_micros.set(10_000);
         settings.slow_log_entries.set(128);
+        settings.large_request_bytes.set(1 << 20);
+        settings.large_request_entries.set(128);
+        settings.large_reply_bytes.set(1 << 20);
+        settings.large_reply_entries.set(128);
         settings.tracked_keys.set(1_000_000);
         *settings.log_filter.write() = config.log.clone();
         settings.set_redirect(config.redirect);

@@ -177,7 +177,7 @@ fn run_worker(
     });
     let local = LocalSet::new();
     let worker = Worker::new(index, node.clone(), bus, shard, log.clone(), start_connection);
-    worker.supervise_scripts(crate::command::info::reply);
+    worker.supervise_scripts(crate::command::in_script::run);
     local.spawn_local(or_fail(node.clone(), worker.clone().watch_log(log)));
     local.spawn_local(or_fail(node.clone(), worker.clone().defragment()));
     local.spawn_local(or_fail(node.clone(), worker.clone().follow_keepalive()));

@@ -8,6 +8,7 @@
 //! | `Page` | after a start | a few peers | the next loaded scripts |
 //! | `Kill` | for `SCRIPT KILL` or `FUNCTION KILL` | all peers | one empty script if any was killed |
 //! | `Prefixes` | for `KEYSPACE PREFIXES` | all peers | its encoded samples, in place of a script |
+//! | `Clients` | for `PUBSUB` and `CLIENT` in standalone mode, from version 3 | all peers | its encoded answer |
 //!
 //! A script's name is the hash of its text, so copies cannot disagree and need neither order nor a majority.
 //! The worst outcome of a lost message is `NOSCRIPT`, or a script that outlives a flush.
@@ -20,6 +21,9 @@ use bytes::Bytes;
 use consort_core::NodeId;
 use consort_data::script::sha1_hex;
 use consort_replication::Version;
+use consort_replication::model::refusal::Refusal;
+use consort_replication::model::request::Reply;
+use consort_resp::ErrorCode;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -28,6 +32,7 @@ use crate::base::clock::monotonic_ms;
 use crate::base::sync::Mutex;
 use crate::peer::Sink;
 use crate::state::Context;
+use crate::state::client_query::{Answer, ClientQuery};
 use crate::state::long_scripts::ScriptKind;
 use crate::state::prefixes::Sample;
 use crate::state::scripts::{Name, Origin, Scripts};
@@ -39,6 +44,8 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(250);
 const FETCH_NAMES: usize = 16;
 /// The size of a response to `Page`.
 const PAGE_BYTES: usize = 256 << 10;
+/// The limit on a [`ClientQuery`], and on one peer's answer.
+const CLIENT_QUERY_BYTES: usize = 32 << 20;
 const SHORT_RESPONSE_BYTES: usize = 1 << 10;
 /// A starting node copies from this many peers, since some may have just started too.
 const COPY_PEERS: usize = 3;
@@ -61,6 +68,7 @@ pub enum Request {
     Unpause,
     Kill(ScriptKind),
     Prefixes,
+    Clients(ClientQuery),
 }
 
 type Response = Vec<(Vec<u8>, Origin)>;
@@ -119,6 +127,33 @@ pub async fn prefix_samples(sink: &impl Sink) -> (Vec<Sample>, usize) {
         call(sink, peers, Request::Prefixes, deadline(context), on_response).await;
     }
     (samples, missing)
+}
+
+/// Runs the query on all reachable nodes. Fails if one does not answer, since the reply would be partial.
+pub async fn query_clients(sink: &impl Sink, query: ClientQuery, caller: u64) -> Reply {
+    let too_large = || Reply::Refused(Refusal::generic("the command or a node's answer exceeds 32 MiB"));
+    if encode_bounded(&query).is_none() {
+        return too_large();
+    }
+    let context = &sink.node().context;
+    let (mut total, mut is_too_large) = (query.answer(context, Some(caller)), false);
+    let on_response = |response: Response| {
+        match response.first().and_then(|(bytes, _)| postcard::from_bytes::<Answer>(bytes).ok()) {
+            Some(answer) => total.merge(answer),
+            None => is_too_large = true,
+        }
+        is_too_large
+    };
+    match call(sink, peers(context), Request::Clients(query.clone()), deadline(context), on_response).await {
+        _ if is_too_large => too_large(),
+        true => Reply::Done(query.reply(total)),
+        false if query.has_effects() => Reply::Unknown("a node did not answer".into()),
+        false => Reply::Refused(Refusal::new(ErrorCode::Timeout, "a node did not answer")),
+    }
+}
+
+fn encode_bounded(value: &impl Serialize) -> Option<Vec<u8>> {
+    postcard::to_extend(value, Vec::new()).ok().filter(|bytes| bytes.len() <= CLIENT_QUERY_BYTES)
 }
 
 /// Copies the scripts that this node lacks from any peer that has them.
@@ -210,6 +245,9 @@ fn respond(context: &Context, request: Request) -> Response {
             let samples = postcard::to_extend(&context.prefixes.samples(monotonic_ms()), Vec::new());
             vec![(samples.expect("numbers and bytes always encode"), Origin::Eval)]
         }
+        Request::Clients(query) => {
+            Vec::from_iter(encode_bounded(&query.answer(context, None)).map(|bytes| (bytes, Origin::Eval)))
+        }
         Request::Unpause => {
             context.pause.end();
             Response::new()
@@ -238,24 +276,28 @@ fn respond(context: &Context, request: Request) -> Response {
 }
 
 /// Sends a request and collects responses until `on_response` returns true, every reachable peer has
-/// responded, or the deadline passes.
+/// responded, or the deadline passes. Returns false in the last case.
 async fn call(
     sink: &impl Sink,
     mut waiting: BTreeSet<NodeId>,
     request: Request,
     deadline: Instant,
     mut on_response: impl FnMut(Response) -> bool,
-) {
+) -> bool {
     let pending = &sink.peers().script_requests;
     // The incarnation keeps a response to an earlier process from matching.
     let id = sink.node().context.incarnation.wrapping_add(pending.count.fetch_add(1, Ordering::Relaxed));
     let (sender, mut responses) = unbounded_channel();
     pending.waiters.lock().insert(id, sender);
+    // A second `CLIENT KILL` would close the connections that have replaced the first one's.
+    let may_resend = !matches!(&request, Request::Clients(query) if query.has_effects());
     let body = encode(&Message::Request { id, request });
-    let mut send_at = Instant::now();
+    let (mut send_at, mut sends) = (Instant::now(), true);
     while Instant::now() < deadline {
         if Instant::now() >= send_at {
-            sink.peers().send_low_priority(waiting.iter().copied(), &body, QUEUED_BYTES);
+            if std::mem::replace(&mut sends, may_resend) {
+                sink.peers().send_low_priority(waiting.iter().copied(), &body, QUEUED_BYTES);
+            }
             send_at = Instant::now() + RESEND_INTERVAL;
         }
         let state = sink.node().context.cluster.state();
@@ -271,6 +313,7 @@ async fn call(
         }
     }
     pending.waiters.lock().remove(&id);
+    Instant::now() < deadline
 }
 
 fn encode(message: &Message) -> Vec<u8> {

@@ -405,6 +405,12 @@ pub struct Clients {
 }
 
 impl Clients {
+    /// Starts the ids at a random point, so that those of different nodes do not meet. They stay below 2^53,
+    /// because JavaScript keeps them in floating point.
+    pub fn randomize_ids(&self, random: u64) {
+        self.next.store(random >> 12, Ordering::Relaxed);
+    }
+
     /// Registers a connection until the returned session is dropped. It starts as the user `default` if that
     /// needs no password.
     pub fn register(self: &Arc<Self>, peer: SocketAddr, local: SocketAddr, users: &Users) -> Session {

@@ -89,6 +89,9 @@ pub struct Context {
 impl Context {
     pub fn new(config: Arc<Config>, cluster: Arc<ClusterView>, incarnation: u64) -> Context {
         let (notification_filter, clients) = <(Arc<SharedNotificationFilter>, Arc<Clients>)>::default();
+        if config.is_standalone {
+            clients.randomize_ids(incarnation);
+        }
         let settings = Arc::new(Settings::new(&config));
         let users = Users::new(None);
         if config.password.is_set() {

@@ -4,6 +4,7 @@ pub mod acl;
 pub mod audit;
 pub mod availability;
 pub mod client_memory;
+pub mod client_query;
 pub mod clients;
 pub mod cluster_view;
 mod context;

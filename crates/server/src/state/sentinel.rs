@@ -55,6 +55,18 @@ pub fn replica_of<'a>(context: &Context, state: &'a ClusterState) -> Option<&'a 
     master(context, state).filter(|master| master.id != state.myself).map(|master| &master.client)
 }
 
+/// Whether every node presents itself as the same single server.
+pub fn is_one_server(context: &Context) -> bool {
+    context.config.is_standalone && !context.config.sentinel.replica_role
+}
+
+/// The nodes that `ROLE` and `INFO` list as this one's replicas. Outside a cluster, clients such as Nchan
+/// connect to them, and give up if they find a second master.
+pub fn listed_replicas<'a>(context: &Context, state: &'a ClusterState) -> Vec<&'a NodeView> {
+    let others = state.nodes.iter().filter(|node| node.alive && node.id != state.myself);
+    if is_one_server(context) { Vec::new() } else { others.collect() }
+}
+
 /// Records that the client is reading the node's role.
 pub fn note_role_query(context: &Context, state: &ClusterState, client: &Client) {
     if replica_of(context, state).is_some() {

@@ -17,7 +17,7 @@ use consort_session::tracking::ChangeMark;
 use crate::base::clock::wall_clock_ms;
 use crate::state::audit::Event;
 use crate::state::clients::Client;
-use crate::state::diagnostics::{CommandId, Completion, LatencyEvents, SlowCall, SlowLog};
+use crate::state::diagnostics::{CommandId, Completion, LatencyEvents, SlowCall, SlowLog, wire_size};
 use crate::state::traffic::{Class, Row};
 use crate::state::{Context, monitor};
 use crate::worker::Worker;
@@ -46,6 +46,8 @@ pub struct Invocation {
     /// 0 on the short path, where `arguments` holds only the undecoded requests.
     argument_count: u32,
     calls: u32,
+    /// 0 on the short path, which takes no large commands.
+    request_bytes: u64,
     /// For `EXEC`: the commands of the transaction.
     pub queued: Box<[CommandId]>,
     pub scripts: Option<Box<ReportedScripts>>,
@@ -63,9 +65,10 @@ pub struct ReportedScripts {
 }
 
 impl Invocation {
-    pub fn new(command: CommandId, arguments: &[Bytes], started: Instant, context: &Context) -> Invocation {
-        let retained = if slow_threshold(context).is_some() { SlowLog::MAX_ARGUMENTS } else { 0 };
-        Invocation::retaining(command, &arguments[..arguments.len().min(retained)], arguments.len(), started)
+    pub fn new(command: CommandId, arguments: &[Bytes], started: Instant) -> Invocation {
+        let retained = &arguments[..arguments.len().min(SlowLog::MAX_ARGUMENTS)];
+        let request_bytes = wire_size::of_request(arguments);
+        Invocation { request_bytes, ..Invocation::retaining(command, retained, arguments.len(), started) }
     }
 
     pub fn of_many(command: CommandId, Taken { count, requests }: Taken, started: Instant) -> Invocation {
@@ -88,6 +91,7 @@ impl Invocation {
             arguments: first,
             argument_count: argument_count as u32,
             calls: 1,
+            request_bytes: 0,
             queued: Box::default(),
             scripts: None,
             audited: None,
@@ -149,8 +153,27 @@ impl Recorder {
                 }
             }
         }
+        if has_run {
+            self.log_if_large(&invocation, reply);
+        }
         let completion = if has_run { completion_of(reply) } else { Completion::Rejected };
         self.answered.push((invocation, completion, is_write));
+    }
+
+    fn log_if_large(&self, invocation: &Invocation, reply: &Value) {
+        let Context { settings, diagnostics, .. } = self.bus.context();
+        let add = |log: &mut SlowLog, bytes, max_entries: u64| {
+            let (command, max_entries) = (invocation.command.command(), max_entries as usize);
+            let (duration, bytes) = (Duration::ZERO, Some(bytes));
+            invocation.add_to(log, SlowCall { command, duration, bytes, client: &self.client, max_entries });
+        };
+        let (request_bytes, reply_bytes) = (invocation.request_bytes, wire_size::of_reply(reply));
+        if request_bytes >= settings.large_request_bytes.get() {
+            add(&mut diagnostics.large_requests.lock(), request_bytes, settings.large_request_entries.get());
+        }
+        if reply_bytes >= settings.large_reply_bytes.get() {
+            add(&mut diagnostics.large_replies.lock(), reply_bytes, settings.large_reply_entries.get());
+        }
     }
 
     #[cold]
@@ -261,7 +284,7 @@ impl Recorder {
             if slow.is_some_and(|slow| duration >= slow) {
                 let (command, max_entries) =
                     (invocation.command.command(), settings.slow_log_entries.get() as usize);
-                let call = SlowCall { command, duration, client: &self.client, max_entries };
+                let call = SlowCall { command, duration, bytes: None, client: &self.client, max_entries };
                 invocation.add_to(&mut diagnostics.slow_log.lock(), call);
             }
             if LatencyEvents::is_spike(duration, spike_ms) {

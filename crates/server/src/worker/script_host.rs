@@ -9,6 +9,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_data::Command;
 use consort_data::script::{Abort, Host, RunningScript, set_host};
 use consort_replication::Version;
 use consort_replication::contract::Input;
@@ -29,13 +30,13 @@ const LONG_SCRIPT: Duration = Duration::from_millis(100);
 /// The script runs this many times as long as it took to poll the sockets, before they are polled again.
 const RUN_PER_POLL: u32 = 10;
 
-/// Answers `INFO`, which belongs to a higher layer.
-type Info = fn(&Context, &[Bytes]) -> Value;
+/// Runs a server command, which belongs to a higher layer.
+type RunCommand = fn(&Context, &Command, &[Bytes]) -> Option<Value>;
 
 #[derive(Debug)]
 struct ScriptHost {
     worker: Weak<Worker>,
-    info: Info,
+    run_command: RunCommand,
     /// When the sockets are next polled; `None` unless a long script runs.
     next_poll: Cell<Option<Duration>>,
     has_warned: Cell<bool>,
@@ -43,10 +44,10 @@ struct ScriptHost {
 
 impl Worker {
     /// Must be called on the worker's thread.
-    pub fn supervise_scripts(self: &Rc<Self>, info: Info) {
+    pub fn supervise_scripts(self: &Rc<Self>, run_command: RunCommand) {
         set_host(Rc::new(ScriptHost {
             worker: Rc::downgrade(self),
-            info,
+            run_command,
             next_poll: Cell::new(None),
             has_warned: Cell::new(false),
         }));
@@ -147,8 +148,8 @@ impl Host for ScriptHost {
         }
     }
 
-    fn info(&self, sections: &[Bytes]) -> Value {
-        self.worker.upgrade().map_or(Value::Null, |worker| (self.info)(&worker.node.context, sections))
+    fn run_command(&self, command: &Command, arguments: &[Bytes]) -> Option<Value> {
+        (self.run_command)(&self.worker.upgrade()?.node.context, command, arguments)
     }
 
     fn log(&self, level: u8, message: &[u8]) {

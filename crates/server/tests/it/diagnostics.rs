@@ -255,3 +255,28 @@ mod operations {
         assert!(slow.is_some_and(|length| length != "0"), "{page}");
     }
 }
+
+#[test]
+fn command_log_records_large_requests_and_replies() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.call_until_ok(&format!("SET large {}", "x".repeat(1 << 20)));
+    client.pipeline(&["SET a 1", "GET large", "GET a"].map(String::from));
+    for log in ["large-request", "LARGE-REPLY"] {
+        assert_eq!(client.call(&format!("COMMANDLOG LEN {log}")), Value::Integer(1));
+        assert_eq!(client.call(&format!("COMMANDLOG RESET {log}")), Value::OK);
+        assert_eq!(client.call(&format!("COMMANDLOG LEN {log}")), Value::Integer(0));
+    }
+    client.call_until_ok("CONFIG SET commandlog-request-larger-than 10 commandlog-reply-larger-than 3");
+    // Valkey reports the same sizes.
+    for (log, bytes) in [("large-request", 20), ("large-reply", 7)] {
+        client.call("GET a");
+        let entries = client.call(&format!("COMMANDLOG GET 1 {log}"));
+        let expected = [Value::Integer(bytes), Value::Array(vec![bulk("GET"), bulk("a")])];
+        assert_eq!(elements(&elements(&entries)[0])[2..4], expected);
+    }
+    client.call_until_ok("CONFIG SET commandlog-execution-slower-than 0 commandlog-slow-execution-max-len 1");
+    assert_eq!(client.call("COMMANDLOG LEN slow"), Value::Integer(1));
+    assert_eq!(client.call("SLOWLOG LEN"), Value::Integer(1));
+    assert!(client.call("COMMANDLOG LEN other").is_error());
+}

@@ -71,3 +71,37 @@ fn keys_over_many_keys_is_paged_and_keeps_its_place_in_a_pipeline() {
     assert_eq!(elements(&replies[3]), [bulk("m:a")]);
     assert_eq!(replies[5..], [Value::Array(vec![bulk("other")]), Value::Array(Vec::new())]);
 }
+
+#[test]
+fn clusterscan_covers_the_cluster_or_one_slot() {
+    let cluster = Cluster::start(3, "scan_scope = 'node'");
+    let mut client = cluster.client(1);
+    client.call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary");
+    client.call_until_ok("KEYSPACE CREATE p: STRATEGY primary-replica ACK sync GROUPS 1");
+    client.call_until_ok("SET {a}other 1");
+    client.call("SELECT 3");
+    // These tags have the slots 0, 3300, 15495 and 16287.
+    let names = ["{06S}", "{b}", "{a}1", "{a}2", "{a}3", "{x}"];
+    let mut all = ["", "m:", "p:"].map(|prefix| names.map(|name| format!("{prefix}{name}"))).concat();
+    all.sort();
+    all.iter().for_each(|key| client.call_until_ok(&format!("SET {key} 1")));
+    for (options, part) in [
+        ("COUNT 2", ""),
+        ("SLOT 15495 COUNT 1", "{a}"),
+        ("TYPE string SLOT 0", "{06S}"),
+        ("SLOT 15495 MATCH p:*", "p:{a}"),
+        ("SLOT 16383", "none"),
+    ] {
+        let (mut cursor, mut seen) = page(&client.call_until_success(&format!("CLUSTERSCAN 0 {options}")));
+        while cursor != "0" {
+            let (next, keys) = page(&client.call_until_success(&format!("CLUSTERSCAN {cursor} {options}")));
+            seen.extend(keys);
+            cursor = next;
+        }
+        seen.sort();
+        assert!(seen.iter().eq(all.iter().filter(|key| key.contains(part))), "{options}: {seen:?}");
+    }
+    for wrong in ["x", "0 SLOT", "0 SLOT 16384", "0 SLOT 1 SLOT 1", "0 COUNT 0"] {
+        assert!(client.call(&format!("CLUSTERSCAN {wrong}")).is_error(), "{wrong}");
+    }
+}

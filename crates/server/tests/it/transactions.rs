@@ -35,8 +35,7 @@ fn transaction_is_all_or_nothing() {
 fn queueing_error_aborts_the_transaction() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
-    for wrong in ["NOSUCHCOMMAND", "SET onlyakey", "SET {another}slot 1", "FLUSHALL", "SUBSCRIBE x", "SCAN 0"]
-    {
+    for wrong in ["NOSUCHCOMMAND", "SET onlyakey", "SET {another}slot 1", "FLUSHALL", "SAVE", "SCAN 0"] {
         assert_eq!(client.call("MULTI"), Value::OK);
         assert_eq!(client.call("SET {slot}a 1"), queued());
         assert!(client.call(wrong).is_error(), "{wrong}");
@@ -199,9 +198,9 @@ fn server_commands_take_effect_only_if_the_transaction_runs() {
         };
         assert_eq!(client.pipeline(&commands.map(String::from))[4..], expected);
     }
-    let replies =
-        client.pipeline(&["MULTI", "CONFIG SET maxmemory-policy allkeys-lru", "EXEC"].map(String::from));
-    assert!(is_error(&replies[2], "EXECABORT"), "a cluster-wide change cannot be atomic with the others");
+    let commands = ["MULTI", "CONFIG SET maxmemory-policy allkeys-lru", "INCR a", "EXEC"];
+    let replies = client.pipeline(&commands.map(String::from));
+    assert!(is_error(&replies[3], "EXECABORT"), "the write would overtake the change");
 }
 
 #[test]

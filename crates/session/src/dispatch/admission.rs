@@ -28,7 +28,7 @@ impl<H: Host> Dispatch<H> {
     pub(super) fn check_routable(&self, command: &Command) -> Result<(), Value> {
         let routes = match command.name {
             _ if command.kind != Kind::Server => true,
-            "watch" | "idempotent" | "migrate" => true,
+            "watch" | "idempotent" | "migrate" | "clusterscan" => true,
             "exec" => self.transaction.has_keys(),
             _ => false,
         };

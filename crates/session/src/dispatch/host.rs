@@ -68,12 +68,13 @@ pub trait Host: Admission + Scripts + Diagnostics + Debug + Sized + 'static {
     /// Runs a command of kind `Server`, and replies to it.
     fn run_local(dispatch: &mut Dispatch<Self>, command: &'static Command, arguments: Vec<Bytes>);
 
-    /// Runs a command of kind `Server` within `EXEC`.
+    /// Runs a command of kind `Server` within `EXEC`. Returns `None` if it has
+    /// [reserved a slot](Dispatch::reserve_slot) for a later reply.
     fn run_in_transaction(
         dispatch: &mut Dispatch<Self>,
         command: &'static Command,
         arguments: &[Bytes],
-    ) -> Value;
+    ) -> Option<Value>;
 
     fn run_step(dispatch: &mut Dispatch<Self>, step: Self::Step);
 

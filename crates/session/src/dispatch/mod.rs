@@ -8,6 +8,7 @@
 mod admission;
 mod busy;
 mod databases;
+mod held;
 mod host;
 mod input;
 mod last_write;
@@ -32,6 +33,7 @@ use consort_resp::Value;
 
 pub use self::admission::{changes_state, is_client_subcommand, subscribes};
 use self::databases::Swap;
+use self::held::HeldCommands;
 pub use self::host::{Admission, Diagnostics, Host, HostPipeline, Scripts};
 pub use self::input::Progress;
 use self::last_write::WrittenGroups;
@@ -76,8 +78,8 @@ enum Deferred<S> {
     Host(S),
     /// Run a command that waited for a pause, for scripts from other nodes, or for the end of a script.
     Run(Vec<Bytes>),
-    /// Run the server commands of a transaction, by reply index, if its other commands have run.
-    FinishTransaction(Vec<(usize, &'static Command, Vec<Bytes>)>),
+    /// Run the server commands of a transaction, if its other commands have run.
+    FinishTransaction(HeldCommands),
 }
 
 /// The settings of a connection that never change.
@@ -118,6 +120,8 @@ pub struct Dispatch<H: Host> {
     exclusive: bool,
     blocked: bool,
     closing: bool,
+    /// The reply of the current command belongs in that of `EXEC`.
+    runs_held_command: bool,
     /// No command is accepted while this many reply bytes are unsent.
     pub max_reply_bytes: usize,
     /// The partition count with which the in-flight commands were routed.
@@ -158,6 +162,7 @@ impl<H: Host> Dispatch<H> {
             max_reply_bytes: REPLY_BYTES,
             blocked: false,
             closing: false,
+            runs_held_command: false,
             partition_count,
             switched_at: 0,
             written: WrittenGroups::default(),
@@ -264,6 +269,7 @@ impl<H: Host> Dispatch<H> {
         self.blocked &= in_flight > 0;
         let pipeline = self.pipeline.borrow();
         !self.exclusive
+            && !self.closing
             && pipeline.len() < self.options.in_flight
             && pipeline.in_flight_bytes() < MAX_IN_FLIGHT_BYTES
             && pipeline.reply_bytes() < self.max_reply_bytes
@@ -423,8 +429,7 @@ impl<H: Host> Dispatch<H> {
                 self.update_client_transaction();
                 self.reply(Value::OK);
             }
-            "wait" if !self.transaction.is_open() => self.on_wait(&arguments),
-            "waitaof" if !self.transaction.is_open() => self.on_wait_aof(&arguments),
+            "wait" | "waitaof" if !self.transaction.is_open() => self.on_wait(&arguments),
             "monitor" if !self.transaction.is_open() => {
                 self.subscriptions.subscribe(ChannelKind::Monitor, &Bytes::new());
                 self.reply(Value::OK);
@@ -432,6 +437,7 @@ impl<H: Host> Dispatch<H> {
             "reset" | "quit" => H::run_local(self, command, arguments),
             _ if self.transaction.is_open() => self.queue(called, command, arguments),
             "migrate" => H::run_local(self, command, arguments),
+            "clusterscan" => self.begin_cluster_scan(&arguments),
             "idempotent" => self.on_idempotent(arguments),
             "swapdb" => self.on_swapdb(command, arguments),
             // A subcommand may be of kind `Server` even if its container is not (`MEMORY DOCTOR`, unlike

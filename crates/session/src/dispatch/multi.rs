@@ -5,10 +5,11 @@ use consort_core::planted;
 use consort_data::Command;
 use consort_data::registry::{Kind, returns_values};
 use consort_data::route::unqualified;
-use consort_replication::model::request::Call;
+use consort_replication::model::request::{Call, Reply};
 use consort_replication::model::version::Version;
 use consort_resp::Value;
 
+use super::held::{HeldCommands, must_hold};
 use super::{Deferred, Dispatch, Host, command_bytes, subscribe};
 use crate::bug::Bug;
 use crate::client::Client;
@@ -16,7 +17,6 @@ use crate::errors::is_temporary;
 use crate::node::Node;
 use crate::publish::TransactionPublishes;
 use crate::replies::Finisher;
-use crate::transaction::has_effects;
 
 impl<H: Host> Dispatch<H> {
     pub(super) fn on_multi(&mut self) {
@@ -92,17 +92,18 @@ impl<H: Host> Dispatch<H> {
             self.host.attach_key_rules(command, arguments);
         }
         let reselect = (selects && !execution.watches.is_empty()).then(|| self.host.reselect()).flatten();
-        let (mut local, mut messages, mut held) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut local, mut messages, mut held) = (Vec::new(), Vec::new(), HeldCommands::default());
+        let is_held = execution.local.iter().any(|(_, command, _)| must_hold(command));
         for (index, command, arguments) in &execution.local {
             let reply = if subscribe::is_publish(command) {
                 // Publish only once the transaction has run.
                 messages.push((*index, subscribe::publication_of(command, arguments)));
                 Value::Null
-            } else if execution.location.is_some() && has_effects(command) {
-                held.push((*index, *command, arguments.clone()));
+            } else if must_hold(command) || (is_held && execution.location.is_none()) {
+                held.commands.push_back((*index, *command, arguments.clone()));
                 Value::Null
             } else {
-                self.run_in_transaction(command, arguments)
+                self.run_in_transaction(command, arguments).expect("commands that may wait are held")
             };
             local.push((*index, reply));
         }
@@ -121,6 +122,12 @@ impl<H: Host> Dispatch<H> {
             messages,
         });
         let Some(location) = execution.location else {
+            if is_held {
+                let finish = Finisher::Transaction { local, publishes: publisher.map(Box::new), is_held };
+                let slot = self.reserve_slot(finish, 1, false, 0)(0).slot;
+                self.pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Array(Vec::new())));
+                return self.defer(Deferred::FinishTransaction(held));
+            }
             let mut replies: Vec<Value> = local.into_iter().map(|(_, reply)| reply).collect();
             return match publisher.map(|publisher| publisher.resolve(&mut replies)) {
                 Some(publishing) => self.publish(Value::Array(replies), publishing),
@@ -135,32 +142,11 @@ impl<H: Host> Dispatch<H> {
         self.host.on_transaction_routed(&execution.commands);
         let call = Call::Transaction { commands: execution.commands, watches: execution.watches };
         let partition = self.node.placement().group_at(location);
-        let finish =
-            Finisher::Transaction { local, publishes: publisher.map(Box::new), is_held: !held.is_empty() };
+        let finish = Finisher::Transaction { local, publishes: publisher.map(Box::new), is_held };
         self.pipeline.borrow_mut().has_aborted_exec = false;
         self.submit_one(partition, call, finish, is_write, bytes);
         self.deferred.extend(reselect.map(Deferred::Reselect));
-        self.deferred.extend((!held.is_empty()).then_some(Deferred::FinishTransaction(held)));
-    }
-
-    pub(super) fn finish_transaction(&mut self, commands: Vec<(usize, &'static Command, Vec<Bytes>)>) {
-        if self.pipeline.borrow().holds_transaction() {
-            let run = |(index, command, arguments): (usize, _, Vec<Bytes>)| {
-                (index, self.run_in_transaction(command, &arguments))
-            };
-            let replies = commands.into_iter().map(run).collect();
-            self.pipeline.borrow_mut().release_transaction(replies);
-        }
-    }
-
-    fn run_in_transaction(&mut self, command: &'static Command, arguments: &[Bytes]) -> Value {
-        if command.name == "unwatch" {
-            return Value::OK; // EXEC clears all watches
-        }
-        if let Some(reply) = self.unsubscribe_in_transaction(command, arguments) {
-            return reply;
-        }
-        H::run_in_transaction(self, command, arguments)
+        self.deferred.extend(is_held.then_some(Deferred::FinishTransaction(held)));
     }
 
     pub(super) fn on_watch(&mut self, arguments: &[Bytes]) {

@@ -1,14 +1,16 @@
 //! `SCAN`. A call that reaches the end of a partition with room in its reply continues in the next one, and
 //! later commands wait for it. A `KEYS` over many keys runs as a `SCAN`, so that other clients are served
-//! between its pages.
+//! between its pages. So does `CLUSTERSCAN`, whose cursor needs no hash tag because any node serves it.
 
 use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::database::Selection;
 use consort_data::route::{scan_count, scan_cursor};
+use consort_data::slot::SLOTS;
 use consort_data::{Command, KeyLocation, Route};
 use consort_replication::Placement;
 use consort_replication::model::request::Call;
+use consort_resp::Value;
 
 use super::{Deferred, Dispatch, Host, command_bytes};
 use crate::node::Node;
@@ -44,6 +46,22 @@ impl<H: Host> Dispatch<H> {
         }
     }
 
+    pub(super) fn begin_cluster_scan(&mut self, arguments: &[Bytes]) {
+        let command = Command::lookup(b"scan").expect("known command");
+        let parsed = split_slot(arguments).and_then(|(mut scan, slot)| {
+            self.qualify(command, &mut scan)?;
+            let progress = ScanProgress::new(scan[1].clone(), scan_count(&scan)?);
+            Ok((scan, ScanProgress { ignores_scope: true, slot, ..progress }))
+        });
+        match parsed {
+            Ok((scan, progress)) => {
+                self.host.on_routed(command, &scan);
+                self.scan(command, scan, progress);
+            }
+            Err(error) => self.fail(error),
+        }
+    }
+
     pub(super) fn continue_scan(&mut self, command: &'static Command, arguments: Vec<Bytes>) {
         let progress = self.pipeline.borrow_mut().take_scan();
         if let Some(progress) = progress {
@@ -55,19 +73,29 @@ impl<H: Host> Dispatch<H> {
         let placement = self.node.placement();
         let text = |location: KeyLocation| Bytes::from(scan_cursor(location).to_string());
         arguments[1] = progress.cursor.clone();
-        let mut partition = match consort_data::route(command, &arguments, &*placement, 0) {
-            Ok(Route::Location(location)) => placement.group_at(location),
+        let mut location = match consort_data::route(command, &arguments, &*placement, 0) {
+            Ok(Route::Location(location)) => location,
             Ok(_) => unreachable!("a cursor names one location"),
             Err(error) => return self.fail(error),
         };
         let option = arguments[2..].chunks_exact(2).rfind(|option| option[0].eq_ignore_ascii_case(b"match"));
-        let is_covered = self.scan_filter(&placement, option.map(|option| &option[1]));
-        while is_dropped(&placement, partition) || !is_covered(&partition) {
-            let Some(next) = placement.location_after(partition) else {
+        let is_covered =
+            self.scan_filter(&placement, option.map(|option| &option[1]), progress.ignores_scope);
+        let partition = loop {
+            let partition = placement.group_at(location);
+            let next = match progress.slot {
+                Some(slot) if location.slot < slot => Some(KeyLocation { slot, ..location }),
+                Some(slot) if location.slot > slot => placement.location_after(partition),
+                _ if is_dropped(&placement, partition) || !is_covered(&partition) => {
+                    placement.location_after(partition)
+                }
+                _ => break partition,
+            };
+            let Some(next) = next else {
                 return self.reply(ScanProgress { cursor: "0".into(), ..progress }.into_reply());
             };
-            (partition, progress.cursor) = (placement.group_at(next), text(next));
-        }
+            (location, progress.cursor) = (next, text(next));
+        };
         arguments[1] = progress.cursor.clone();
         let next = placement.location_after(partition).map(text);
         let may_continue = next.is_some() || progress.listing.is_some();
@@ -77,6 +105,25 @@ impl<H: Host> Dispatch<H> {
         self.submit_one(partition, Call::Command { command, arguments, token: None }, finisher, false, bytes);
         self.deferred.extend(continuation);
     }
+}
+
+/// Splits a `CLUSTERSCAN` into a `SCAN` and its `SLOT` option.
+fn split_slot(arguments: &[Bytes]) -> Result<(Vec<Bytes>, Option<u16>), Value> {
+    let (mut scan, mut slot) = (vec!["SCAN".into(), arguments[1].clone()], None);
+    for option in arguments[2..].chunks(2) {
+        match option {
+            [name, number] if name.eq_ignore_ascii_case(b"slot") => {
+                if slot.is_some() {
+                    return Err(Value::error("ERR SLOT option can only be specified once"));
+                }
+                let number = std::str::from_utf8(number).ok().and_then(|text| text.parse().ok());
+                let valid = number.filter(|number| *number < SLOTS);
+                slot = Some(valid.ok_or_else(|| Value::error("ERR Invalid or out of range slot"))?);
+            }
+            _ => scan.extend_from_slice(option),
+        }
+    }
+    Ok((scan, slot))
 }
 
 /// Relies on keyspace numbers being sequential and never reused.

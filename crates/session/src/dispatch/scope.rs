@@ -32,7 +32,7 @@ impl<H: Host> Dispatch<H> {
         }
         let all = placement.all();
         Ok(match command.name {
-            "dbsize" | "keys" => all.filter(self.scan_filter(placement, arguments.get(1))).collect(),
+            "dbsize" | "keys" => all.filter(self.scan_filter(placement, arguments.get(1), false)).collect(),
             // Only merged keyspaces have conflicts, and they answer even while other partitions are down.
             "conflicts" => {
                 let keyspaces = keyspaces_under(placement, &prefix.unwrap_or_default());
@@ -47,8 +47,9 @@ impl<H: Host> Dispatch<H> {
         &self,
         placement: &'p Placement,
         pattern: Option<&Bytes>,
+        ignores_scope: bool,
     ) -> impl Fn(&PartitionId) -> bool + use<'p, H> {
-        let scope = self.host.scan_scope(placement);
+        let scope = self.host.scan_scope(placement).filter(|_| !ignores_scope);
         let keyspaces = pattern.map(|pattern| keyspaces_matching(placement, pattern));
         move |partition| {
             let first_slot = || placement.slots_of(*partition).map_or(0, |(first, _)| first);

@@ -13,7 +13,7 @@ use consort_resp::Value;
 use super::{BUSY, Deferred, Dispatch, Host};
 use crate::client::Client;
 use crate::node::{Node, ReplyTarget, Routed};
-use crate::replies::Finisher;
+use crate::replies::{Finisher, ReplyStyle};
 use crate::router::SessionSettings;
 use crate::tracking;
 use crate::tracking::TrackingState;
@@ -254,7 +254,10 @@ impl<H: Host> Dispatch<H> {
         is_write: bool,
         bytes: usize,
     ) -> impl Fn(u32) -> ReplyTarget<<H::Node as Node>::Sink> + use<H> {
-        let reply_mode = self.reply_mode();
+        let (reply_mode, finish) = match self.runs_held_command {
+            true => (ReplyStyle { protocol: self.host.state().protocol, silent: true }, Finisher::Held),
+            false => (self.reply_mode(), finish),
+        };
         let slot = self.pipeline.borrow_mut().wait(reply_mode, finish, parts, is_write, bytes);
         let (client, pipeline) = (self.host.client().id(), self.pipeline.clone());
         move |part| {

@@ -1,6 +1,8 @@
 //! Dispatch of `SUBSCRIBE`, `PUBLISH` and related commands.
 
-use bytes::Bytes;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
 use consort_data::Command;
 use consort_data::glob::Pattern;
 use consort_resp::{Protocol, Value};
@@ -40,6 +42,19 @@ pub(super) fn publication_of(command: &Command, arguments: &[Bytes]) -> Publicat
     Publication { sharded: command.name == "spublish", channel, payload: text }
 }
 
+/// The kind of subscriptions that the command changes, and whether it adds them.
+fn subscription_change(command: &Command) -> Option<(ChannelKind, bool)> {
+    Some(match command.name {
+        "subscribe" => (ChannelKind::Channels, true),
+        "psubscribe" => (ChannelKind::Patterns, true),
+        "ssubscribe" => (ChannelKind::Shards, true),
+        "unsubscribe" => (ChannelKind::Channels, false),
+        "punsubscribe" => (ChannelKind::Patterns, false),
+        "sunsubscribe" => (ChannelKind::Shards, false),
+        _ => return None,
+    })
+}
+
 impl<H: Host> Dispatch<H> {
     pub(super) fn notify_monitors(&self, command: &'static Command, arguments: &[Bytes]) {
         if let Some(line) = self.host.monitor_line(self.database(), command, arguments) {
@@ -58,13 +73,7 @@ impl<H: Host> Dispatch<H> {
             self.fail(Value::error(text));
             return true;
         }
-        let (kind, subscribes) = match command.name {
-            "subscribe" => (ChannelKind::Channels, true),
-            "psubscribe" => (ChannelKind::Patterns, true),
-            "ssubscribe" => (ChannelKind::Shards, true),
-            "unsubscribe" => (ChannelKind::Channels, false),
-            "punsubscribe" => (ChannelKind::Patterns, false),
-            "sunsubscribe" => (ChannelKind::Shards, false),
+        match command.name {
             "publish" | "spublish" if !self.transaction.is_open() => {
                 match self.permit(command, arguments) {
                     Ok(()) => self.publish(
@@ -80,18 +89,20 @@ impl<H: Host> Dispatch<H> {
                 self.reply(Value::Array(vec![Value::bulk("pong"), Value::Bulk(text)]));
                 return true;
             }
-            _ => return false,
-        };
-        if self.transaction.is_open() {
-            return false;
+            _ => {}
         }
-        // Validate patterns now: it is too late to refuse one when a message is matched against it.
-        let patterns = if command.name == "psubscribe" { &arguments[1..] } else { &[] };
-        let check = |()| patterns.iter().try_for_each(|pattern| Pattern::parse(pattern).map(drop));
-        match self.permit(command, arguments).and_then(check) {
-            Ok(()) if subscribes => self.subscribe(kind, &arguments[1..]),
-            Ok(()) => self.unsubscribe(kind, &arguments[1..]),
-            Err(error) => self.fail(error),
+        let Some(change) = subscription_change(command).filter(|_| !self.transaction.is_open()) else {
+            return false;
+        };
+        // Confirmations ignore `CLIENT REPLY`.
+        let style = ReplyStyle { protocol: self.host.state().protocol, silent: false };
+        let pipeline = self.pipeline.clone();
+        let confirm = |confirmation| pipeline.borrow_mut().ready(style, confirmation);
+        let permitted = self.permit(command, arguments);
+        if let Err(error) =
+            permitted.and_then(|()| self.change_subscriptions(change, &arguments[1..], confirm))
+        {
+            self.fail(error);
         }
         true
     }
@@ -102,45 +113,48 @@ impl<H: Host> Dispatch<H> {
         self.pipeline.borrow_mut().publish(reply_mode, reply, pending);
     }
 
-    fn subscribe(&mut self, kind: ChannelKind, names: &[Bytes]) {
-        if let Err(error) = self.subscriptions.check_room(kind, names) {
-            return self.fail(error);
+    /// Without `names`, it unsubscribes from all.
+    fn change_subscriptions(
+        &mut self,
+        (kind, subscribes): (ChannelKind, bool),
+        names: &[Bytes],
+        mut send: impl FnMut(Value),
+    ) -> Result<(), Value> {
+        let word = kind.confirmations()[usize::from(!subscribes)];
+        let mut confirm = |name, count: usize| {
+            send(Value::Push(vec![Value::bulk(word), name, Value::Integer(count as i64)]))
+        };
+        if subscribes {
+            if kind == ChannelKind::Patterns {
+                // It is too late to refuse a pattern when a message is matched against it.
+                names.iter().try_for_each(|pattern| Pattern::parse(pattern).map(drop))?;
+            }
+            self.subscriptions.check_room(kind, names)?;
+            for name in names {
+                confirm(Value::Bulk(name.clone()), self.subscriptions.subscribe(kind, name));
+            }
+            return Ok(());
         }
-        for name in names {
-            let count = self.subscriptions.subscribe(kind, name);
-            self.confirm_subscription(kind.confirmations()[0], Value::Bulk(name.clone()), count);
-        }
-    }
-
-    /// Unsubscribes from `names`, or from all if it is empty.
-    fn unsubscribe(&mut self, kind: ChannelKind, names: &[Bytes]) {
         let targets = if names.is_empty() { self.subscriptions.names(kind) } else { names.to_vec() };
         for name in &targets {
-            let count = self.subscriptions.unsubscribe(kind, name);
-            self.confirm_subscription(kind.confirmations()[1], Value::Bulk(name.clone()), count);
+            confirm(Value::Bulk(name.clone()), self.subscriptions.unsubscribe(kind, name));
         }
         if targets.is_empty() {
-            let count = self.subscriptions.unsubscribe(kind, &Bytes::new());
-            self.confirm_subscription(kind.confirmations()[1], Value::Null, count);
+            confirm(Value::Null, self.subscriptions.unsubscribe(kind, &Bytes::new()));
         }
+        Ok(())
     }
 
-    /// Returns the confirmation, or `None` for another command.
-    pub(super) fn unsubscribe_in_transaction(
+    /// Returns `None` for another command. As in Redis, all confirmations take the place of one reply.
+    pub(super) fn subscribe_in_transaction(
         &mut self,
         command: &Command,
         arguments: &[Bytes],
     ) -> Option<Value> {
-        let kinds = [ChannelKind::Channels, ChannelKind::Patterns, ChannelKind::Shards];
-        let kind = kinds.into_iter().find(|kind| kind.confirmations()[1] == command.name)?;
-        let count = Value::Integer(self.subscriptions.unsubscribe(kind, &arguments[1]) as i64);
-        Some(Value::Push(vec![Value::bulk(command.name), Value::Bulk(arguments[1].clone()), count]))
-    }
-
-    /// Ignores `CLIENT REPLY`.
-    fn confirm_subscription(&mut self, word: &'static str, name: Value, count: usize) {
-        let reply_mode = ReplyStyle { protocol: self.host.state().protocol, silent: false };
-        let message = Value::Push(vec![Value::bulk(word), name, Value::Integer(count as i64)]);
-        self.pipeline.borrow_mut().ready(reply_mode, message);
+        let (protocol, mut encoded) = (self.host.state().protocol, BytesMut::new());
+        let confirm = |confirmation| consort_resp::encode(&confirmation, protocol, &mut encoded);
+        let changed = self.change_subscriptions(subscription_change(command)?, &arguments[1..], confirm);
+        let encoded = encoded.freeze();
+        changed.err().or(Some(Value::Encoded(Arc::new([encoded.clone(), encoded]))))
     }
 }

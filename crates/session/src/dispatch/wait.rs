@@ -30,6 +30,24 @@ pub(super) struct WaitRequest {
 }
 
 impl WaitRequest {
+    /// `WAIT replicas timeout` or `WAITAOF numlocal numreplicas timeout`.
+    fn parse(arguments: &[Bytes]) -> Result<WaitRequest, Value> {
+        let number = |bytes: &Bytes| std::str::from_utf8(bytes).ok()?.parse::<i64>().ok();
+        let numbers: Option<Vec<i64>> = arguments[1..].iter().map(number).collect();
+        let (copies, timeout_ms, durable) = match numbers.as_deref() {
+            Some(&[copies, timeout]) => (copies.max(0), timeout, false),
+            Some(&[local @ 0..=1, 0, timeout]) => (local, timeout, true),
+            // A replica's durable copy counts only once the primary's is durable too.
+            Some(&[0..=1, copies @ 1..=i64::MAX, timeout]) => (copies.saturating_add(1), timeout, true),
+            Some(_) => return Err(Value::error("ERR value is out of range")),
+            None => return Err(Value::error("ERR value is not an integer or out of range")),
+        };
+        if timeout_ms < 0 {
+            return Err(Value::error("ERR timeout is negative"));
+        }
+        Ok(WaitRequest { copies, timeout_ms, durable })
+    }
+
     /// `copies` excludes the primary for `WAIT` and includes it for `WAITAOF`.
     fn reply(&self, copies: i64) -> Value {
         match self.durable {
@@ -115,45 +133,28 @@ async fn abandoned<N: Node>(node: &N, pipeline: &SharedPipeline<N::Sink>) {
 const WAIT_STEP_MS: u64 = 500;
 
 impl<H: Host> Dispatch<H> {
-    /// `WAIT replicas timeout`. For a `raft` partition, an acknowledged write is known only to be on a
-    /// majority. For `primary-replica` groups, the primaries are queried.
+    /// For a `raft` partition, an acknowledged write is known only to be on a majority. For `primary-replica`
+    /// groups, the primaries are queried.
     pub(super) fn on_wait(&mut self, arguments: &[Bytes]) {
-        let number =
-            |bytes: &Bytes| std::str::from_utf8(bytes).ok().and_then(|text| text.parse::<i64>().ok());
-        let (Some(copies), Some(timeout)) = (number(&arguments[1]), number(&arguments[2])) else {
-            return self.fail(Value::error("ERR value is not an integer or out of range"));
-        };
-        if timeout < 0 {
-            return self.fail(Value::error("ERR timeout is negative"));
+        match WaitRequest::parse(arguments) {
+            Ok(request) => {
+                let reply_mode = self.reply_mode();
+                self.defer(Deferred::Wait(reply_mode, request));
+            }
+            Err(error) => self.fail(error),
         }
-        self.wait_for(WaitRequest { copies: copies.max(0), timeout_ms: timeout, durable: false });
     }
 
-    /// `WAITAOF numlocal numreplicas timeout`. Counts durable copies: the primary's and the replicas'.
-    pub(super) fn on_wait_aof(&mut self, arguments: &[Bytes]) {
-        let number =
-            |bytes: &Bytes| std::str::from_utf8(bytes).ok().and_then(|text| text.parse::<i64>().ok());
-        let numbers = [number(&arguments[1]), number(&arguments[2]), number(&arguments[3])];
-        let [Some(local), Some(copies), Some(timeout)] = numbers else {
-            return self.fail(Value::error("ERR value is not an integer or out of range"));
-        };
-        if !(0..=1).contains(&local) || copies < 0 {
-            return self.fail(Value::error("ERR value is out of range"));
+    /// As in Redis, it does not wait, so it counts only the copies that are certain without a query.
+    pub(super) fn wait_in_transaction(&self, arguments: &[Bytes]) -> Value {
+        let guaranteed = self.raft_followers().unwrap_or_else(|| self.guaranteed_replicas());
+        match WaitRequest::parse(arguments) {
+            Ok(request) if self.written.wait_targets().is_empty() => {
+                request.reply(guaranteed + i64::from(request.durable))
+            }
+            Ok(request) => request.reply(0),
+            Err(error) => error,
         }
-        if timeout < 0 {
-            return self.fail(Value::error("ERR timeout is negative"));
-        }
-        // A replica's durable copy counts only once the primary's is durable too.
-        self.wait_for(WaitRequest {
-            copies: if copies > 0 { copies + 1 } else { local },
-            timeout_ms: timeout,
-            durable: true,
-        });
-    }
-
-    fn wait_for(&mut self, request: WaitRequest) {
-        let reply_mode = self.reply_mode();
-        self.defer(Deferred::Wait(reply_mode, request));
     }
 
     /// Queries the written groups, once all earlier commands are answered.

@@ -10,6 +10,7 @@
 //! with the table and its encoding never does. [`Pipeline::reply_bytes`] counts all unsent replies, including
 //! those stuck behind an unanswered command, so that the connection can apply backpressure.
 
+mod held;
 mod output;
 pub mod partial;
 mod scan;
@@ -90,6 +91,8 @@ pub enum Finisher {
         /// If the transaction runs, its reply waits for [`Pipeline::release_transaction`].
         is_held: bool,
     },
+    /// A server command of a held transaction ([`Pipeline::take_held_reply`]).
+    Held,
     /// A script, which may publish messages.
     Script(Arc<dyn Publisher>),
     /// `WATCH`: the reply is kept for the connection ([`Pipeline::take_fingerprints`]).
@@ -174,6 +177,9 @@ pub struct Pipeline<S: Sink> {
     /// Extra bytes that may be encoded beyond `ENCODE_BYTES`.
     extra_encode_bytes: usize,
     fingerprints: Option<Value>,
+    held_reply: Option<Box<Value>>,
+    /// The replies of the held transaction before this index are already encoded.
+    held_pinned: usize,
     scan: Option<Box<ScanProgress>>,
     /// An `EXEC` found a watched key changed since the field was last cleared.
     pub has_aborted_exec: bool,
@@ -210,6 +216,8 @@ impl<S: Sink> Default for Pipeline<S> {
             sent: 0,
             extra_encode_bytes: 0,
             fingerprints: None,
+            held_reply: None,
+            held_pinned: 0,
             scan: None,
             has_aborted_exec: false,
             session_positions: Vec::new(),
@@ -444,6 +452,12 @@ impl<S: Sink> Pipeline<S> {
                             });
                         (Finisher::Plain, reply)
                     }
+                    Finisher::Held => {
+                        self.held_reply = Some(Box::new(value));
+                        // The queue cannot advance until the connection continues the transaction.
+                        self.waker.iter().for_each(Waker::wake_by_ref);
+                        (Finisher::Plain, Value::Null)
+                    }
                     finisher => (finisher, value),
                 };
                 self.has_aborted_exec |=
@@ -476,13 +490,14 @@ impl<S: Sink> Pipeline<S> {
             self.sink.on_error(text.clone());
             self.is_disconnected |= self.disconnects_on_failover && is_failover_error(text);
         }
-        if let Some(invocation) = entry.invocation.take() {
+        let is_held = is_held && matches!(reply, Value::Array(_));
+        if let Some(invocation) = entry.invocation.take_if(|_| !is_held) {
             let has_run = outcome != Outcome::Refused || !reply.is_error();
             self.sink.on_answer(invocation, &reply, has_run, entry.is_write);
         }
-        match reply {
-            Value::Array(_) if is_held => entry.state = State::Held(reply),
-            reply => self.ready_bytes += entry.become_ready(reply),
+        match is_held {
+            true => entry.state = State::Held(reply),
+            false => self.ready_bytes += entry.become_ready(reply),
         }
         let before = self.recent_max_reply.unwrap_or(FIRST_REPLY_BYTES);
         self.recent_max_reply = Some(entry.reply_bytes.max(before - before / 8));
@@ -493,26 +508,6 @@ impl<S: Sink> Pipeline<S> {
             self.advance();
         }
         (outcome, index == 0)
-    }
-
-    /// Whether a transaction has run and waits for the replies of its server commands.
-    pub fn holds_transaction(&self) -> bool {
-        self.entries.iter().any(|entry| matches!(entry.state, State::Held(_)))
-    }
-
-    /// Completes the held transaction with these replies, by index.
-    pub fn release_transaction(&mut self, local: Vec<(usize, Value)>) {
-        for entry in &mut self.entries {
-            let State::Held(Value::Array(replies)) = &mut entry.state else { continue };
-            let mut replies = std::mem::take(replies);
-            for (index, mut reply) in local {
-                reply.escape_error();
-                replies[index] = reply;
-            }
-            self.ready_bytes += entry.become_ready(Value::Array(replies));
-            break;
-        }
-        self.advance();
     }
 
     /// Encodes ready replies from the front of the queue while the output is short. Call again after sending

@@ -4,8 +4,10 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use consort_data::database::stored;
 use consort_data::errors::REPLY_TOO_LARGE;
 use consort_data::mutation::MAX_STRING_BYTES;
+use consort_data::slot::key_slot;
 use consort_resp::{Value, encode_bulk};
 
 /// The keys that one call of `SCAN` has collected so far.
@@ -20,6 +22,10 @@ pub struct ScanProgress {
     pub partitions: usize,
     /// Set for `KEYS`, whose keys go here.
     pub listing: Option<Box<Listing>>,
+    /// Set for `CLUSTERSCAN`, which covers all nodes whatever the scan scope.
+    pub ignores_scope: bool,
+    /// The `SLOT` of a `CLUSTERSCAN`.
+    pub slot: Option<u16>,
 }
 
 /// The reply of a `KEYS`. Each page is encoded as it arrives, so that no step handles millions of values.
@@ -63,7 +69,15 @@ const MAX_PARTITIONS: usize = 128;
 
 impl ScanProgress {
     pub fn new(cursor: Bytes, count: usize) -> ScanProgress {
-        ScanProgress { keys: Vec::new(), cursor, count, partitions: 0, listing: None }
+        ScanProgress {
+            keys: Vec::new(),
+            cursor,
+            count,
+            partitions: 0,
+            listing: None,
+            ignores_scope: false,
+            slot: None,
+        }
     }
 
     /// Adds a partition's reply. `next` is the first cursor of the next partition, if there is one. Returns
@@ -93,6 +107,9 @@ impl ScanProgress {
             }
             self.cursor = next.unwrap_or_else(|| cursor.clone());
             return if may_continue && self.cursor != "0" { Err(self) } else { Ok(self.into_reply()) };
+        }
+        if let Some(slot) = self.slot {
+            keys.retain(|key| matches!(key, Value::Bulk(name) if key_slot(&stored(0, name)) == slot));
         }
         self.keys.append(keys);
         self.partitions += 1;

@@ -97,8 +97,8 @@ impl Host for SimHost {
         dispatch: &mut Dispatch<Self>,
         command: &'static Command,
         arguments: &[Bytes],
-    ) -> Value {
-        dispatch.host.run(command, arguments)
+    ) -> Option<Value> {
+        Some(dispatch.host.run(command, arguments))
     }
 
     fn run_step(_dispatch: &mut Dispatch<Self>, step: Infallible) {

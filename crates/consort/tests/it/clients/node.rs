@@ -55,3 +55,11 @@ fn bullmq() {
 fn bullmq_with_sentinel_survives_a_leader_kill() {
     with_node_on("bullmq_with_sentinel_survives_a_leader_kill", "single_redis.js", Cluster::start_default);
 }
+
+#[test]
+#[ignore = "long: ./test clients"]
+fn socket_io_survives_a_leader_kill() {
+    with_node_on("socket_io_survives_a_leader_kill", "socket_io.js", |test| {
+        Cluster::start_with(test, &["--set", "partitions=auto", "--set", "redis_mode=standalone"])
+    });
+}

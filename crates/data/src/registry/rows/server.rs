@@ -53,6 +53,17 @@ pub(crate) const ROWS: &[Command] = &[
         .group("cluster")
         .docs("3.0.0", "O(1)", "Reports cluster state and topology.")
         .subcommands(CLUSTER),
+    Command::server("clusterscan", -2)
+        .flags("readonly", "keyspace")
+        .group("cluster")
+        .docs("9.1.0", "O(COUNT) for each call", "Iterates over the keys of the cluster, or of one slot.")
+        .arguments(&[
+            A::new("cursor", STRING),
+            A::new("pattern", ArgumentKind::Pattern).token("MATCH").optional(),
+            A::new("count", ArgumentKind::Integer).token("COUNT").optional(),
+            A::new("type", STRING).token("TYPE").optional(),
+            A::new("slot", ArgumentKind::Integer).token("SLOT").optional(),
+        ]),
     Command::server("time", 1).flags("loading stale fast", "").docs(
         "2.6.0",
         "O(1)",
@@ -112,6 +123,9 @@ pub(crate) const ROWS: &[Command] = &[
     Command::server("latency", -2).docs("2.8.13", "O(1)", "Latency monitor commands.").subcommands(LATENCY),
     Command::server("module", -2).docs("4.0.0", "O(1)", "Lists modules.").subcommands(MODULE),
     Command::server("slowlog", -2).docs("2.2.12", "O(1)", "Slow log commands.").subcommands(SLOWLOG),
+    Command::server("commandlog", -2)
+        .docs("8.1.0", "O(1)", "Logs of slow and large commands.")
+        .subcommands(COMMANDLOG),
     Command::server("consort", -2)
         .flags("admin noscript", "")
         .docs(
@@ -245,7 +259,7 @@ const CLUSTER: &[Command] = &[
         "stale",
         "",
         "7.2.0",
-        "Returns the node's shard id, which equals its node id.",
+        "Returns the node's shard id, which is the id of its primary.",
     ),
     row("cluster|nodes", 2, "stale", "", "3.0.0", "Describes the nodes, one per line."),
     row("cluster|replicas", 3, "admin stale", "", "5.0.0", "Lists the replicas of a node."),
@@ -274,6 +288,13 @@ const SLOWLOG: &[Command] = &[
     row("slowlog|help", 2, ALWAYS_ALLOWED, "", "6.2.0", "Lists the subcommands."),
     row("slowlog|len", 2, "admin loading stale", "", "2.2.12", "Returns the length of the slow log."),
     row("slowlog|reset", 2, "admin loading stale", "", "2.2.12", "Empties the slow log."),
+];
+
+const COMMANDLOG: &[Command] = &[
+    row("commandlog|get", 4, "admin loading stale", "", "8.1.0", "Returns the latest entries of a log."),
+    row("commandlog|help", 2, ALWAYS_ALLOWED, "", "8.1.0", "Lists the subcommands."),
+    row("commandlog|len", 3, "admin loading stale", "", "8.1.0", "Returns the length of a log."),
+    row("commandlog|reset", 3, "admin loading stale", "", "8.1.0", "Empties a log."),
 ];
 
 const CONSORT: &[Command] = &[

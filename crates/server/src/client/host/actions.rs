@@ -19,6 +19,7 @@ use crate::command::Action;
 use crate::ops::acl::passwords;
 use crate::ops::catalogue::{NOT_READ, change_catalogue, wait_until_applied};
 use crate::ops::error::OpError;
+use crate::peer::script_exchange::query_clients;
 use crate::state::acl;
 use crate::worker::inbox::{Delivery, KeysInSlot};
 
@@ -37,13 +38,11 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
         dispatch.host.pipeline.borrow_mut().disconnects_on_failover = false;
     }
     match action {
-        Action::Reply(reply) => match std::mem::take(&mut dispatch.host.session.login_delay) {
-            Duration::ZERO => dispatch.reply(reply),
-            delay => reply_with(dispatch, async move {
-                tokio::time::sleep(delay).await;
-                Reply::Done(reply)
-            }),
-        },
+        Action::Reply(reply) => {
+            if let Some(reply) = unless_delayed(dispatch, reply) {
+                dispatch.reply(reply);
+            }
+        }
         Action::Close(reply) => {
             dispatch.reply(reply);
             dispatch.close();
@@ -57,13 +56,7 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
             dispatch.close();
             dispatch.host.worker.node.request_stop(now);
         }
-        Action::Rewrite if dispatch.host.context().rewrite.begin(dispatch.host.worker.node.workers()) => {
-            dispatch.host.worker.bus.broadcast(|| Delivery::Input(Input::Reclaim { on_demand: true }));
-            dispatch.reply(Value::Simple("Background append only file rewriting started".into()));
-        }
-        Action::Rewrite => {
-            dispatch.reply(Value::error("ERR Background append only file rewriting already in progress"));
-        }
+        Action::Rewrite => dispatch.reply(begin_rewrite(dispatch)),
         // A survivor may be unable to load the users until it is recovered.
         Action::Recover(_) => dispatch.defer_step(Step::Begin(action)),
         // The remaining actions involve the cluster.
@@ -78,6 +71,7 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
         | Action::Password
         | Action::Functions(_)
         | Action::Scripts(..)
+        | Action::QueryClients(_)
         | Action::Lost { .. }
         | Action::Force { .. }
         | Action::Upgrade(_)
@@ -98,14 +92,7 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
             dispatch.host.follower = Some(follower);
             dispatch.close();
         }
-        Action::KeysInSlot { slot, limit } => {
-            let bytes = COMMAND_OVERHEAD_BYTES + dispatch.expected_reply_bytes(limit.is_some());
-            let target = dispatch.reserve_slot(Finisher::Plain, 1, false, bytes);
-            dispatch.host.worker.keys_in_slot(
-                KeysInSlot { database: dispatch.host.session.database(), slot, limit },
-                target(0),
-            );
-        }
+        Action::KeysInSlot { .. } => begin_action(dispatch, action),
     }
 }
 
@@ -113,19 +100,50 @@ pub(super) fn run_in_transaction(
     dispatch: &mut Dispatch,
     command: &'static Command,
     arguments: &[Bytes],
-) -> Value {
+) -> Option<Value> {
     match command::run(command, arguments, &mut dispatch.host.session, &dispatch.host.worker.node.context) {
-        Action::Reply(reply) => reply,
-        Action::Scripts(request, reply) => {
-            tokio::task::spawn_local(scripts::broadcast(dispatch.host.worker.clone(), request, Value::OK));
-            reply
-        }
+        Action::Reply(reply) => unless_delayed(dispatch, reply),
         Action::Close(reply) => {
             dispatch.close();
-            reply
+            Some(reply)
         }
-        _ => Value::error("ERR Command not allowed inside a transaction"),
+        Action::Rewrite => Some(begin_rewrite(dispatch)),
+        _ if !dispatch.host.context().users.is_known() => Some(command::NO_CATALOGUE),
+        action @ (Action::Change(_)
+        | Action::BuildChange(_)
+        | Action::Users(_)
+        | Action::Password
+        | Action::Functions(_)
+        | Action::Scripts(..)
+        | Action::QueryClients(_)
+        | Action::KeysInSlot { .. }
+        | Action::Save { .. }) => {
+            begin_action(dispatch, action);
+            None
+        }
+        _ => Some(Value::error("ERR Command not allowed inside a transaction")),
     }
+}
+
+/// Returns the reply, or sends it later if it answers a wrong password.
+fn unless_delayed(dispatch: &mut Dispatch, reply: Value) -> Option<Value> {
+    let delay = std::mem::take(&mut dispatch.host.session.login_delay);
+    if delay == Duration::ZERO {
+        return Some(reply);
+    }
+    reply_with(dispatch, async move {
+        tokio::time::sleep(delay).await;
+        Reply::Done(reply)
+    });
+    None
+}
+
+fn begin_rewrite(dispatch: &Dispatch) -> Value {
+    if !dispatch.host.context().rewrite.begin(dispatch.host.worker.node.workers()) {
+        return Value::error("ERR Background append only file rewriting already in progress");
+    }
+    dispatch.host.worker.bus.broadcast(|| Delivery::Input(Input::Reclaim { on_demand: true }));
+    Value::Simple("Background append only file rewriting started".into())
 }
 
 /// Starts a long-running action after all earlier commands are answered. No other is accepted until it
@@ -181,6 +199,21 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
             reply_with(dispatch, async move { change_reply(scripts::change_libraries(&worker, edit).await) });
         }
         Action::Scripts(update, reply) => reply_with(dispatch, scripts::broadcast(worker, update, reply)),
+        Action::QueryClients(query) => {
+            let caller = dispatch.host.session.client.clone();
+            if query.kills(&caller) {
+                dispatch.close();
+            }
+            reply_with(dispatch, async move { query_clients(&*worker, query, caller.id).await });
+        }
+        Action::KeysInSlot { slot, limit } => {
+            let bytes = COMMAND_OVERHEAD_BYTES + dispatch.expected_reply_bytes(limit.is_some());
+            let target = dispatch.reserve_slot(Finisher::Plain, 1, false, bytes);
+            worker.keys_in_slot(
+                KeysInSlot { database: dispatch.host.session.database(), slot, limit },
+                target(0),
+            );
+        }
         Action::Lost { groups, key, verb } => {
             reply_with(
                 dispatch,

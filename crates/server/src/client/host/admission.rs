@@ -20,6 +20,8 @@ use crate::state::clients::Client;
 const LOCKED: &str = "NOAUTH other members require a password and this node has none: set it in this node's configuration, \
      or run NODE UPGRADE FINALIZE";
 const WITNESS: &str = "ERR this node is a witness and serves no keys: connect to another node";
+/// The short path takes smaller values than this, and does not measure them for `COMMANDLOG`.
+const UNMEASURED_BYTES: u64 = 32 << 10;
 
 /// Checks authentication, arity and permissions.
 pub(super) fn admit(
@@ -94,10 +96,12 @@ impl Admission for ServerHost {
     }
 
     fn admits_all(&self, now_ms: u64) -> bool {
+        let settings = &self.context().settings;
         self.session.authenticated
             && self.session.user.is_unlimited()
             && self.context().users.is_known()
             && self.context().pause.current(now_ms).is_none()
+            && settings.large_request_bytes.get().min(settings.large_reply_bytes.get()) >= UNMEASURED_BYTES
     }
 
     fn check_serves_keys(&self) -> Result<(), Value> {

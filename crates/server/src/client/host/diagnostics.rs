@@ -33,7 +33,7 @@ impl Diagnostics for ServerHost {
     fn on_command(&mut self, command: &'static Command, arguments: &[Bytes], now_ms: u64) {
         let id = CommandId::of(command, arguments);
         self.session.touch(id, now_ms);
-        let invocation = Invocation::new(id, arguments, self.command_started, self.context());
+        let invocation = Invocation::new(id, arguments, self.command_started);
         self.pipeline.borrow_mut().invocation = Some(invocation);
     }
 

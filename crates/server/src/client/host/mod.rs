@@ -177,7 +177,11 @@ impl Host for ServerHost {
         }
     }
 
-    fn run_in_transaction(dispatch: &mut Dispatch, command: &'static Command, arguments: &[Bytes]) -> Value {
+    fn run_in_transaction(
+        dispatch: &mut Dispatch,
+        command: &'static Command,
+        arguments: &[Bytes],
+    ) -> Option<Value> {
         actions::run_in_transaction(dispatch, command, arguments)
     }
 

@@ -9,7 +9,8 @@ use crate::command::{COMMANDS, CONTAINERS};
 
 /// Commands of kind `Server` that the connection handles itself, because they concern its transaction or
 /// pipeline.
-const CONNECTION_COMMANDS: [&str; 18] = [
+const CONNECTION_COMMANDS: [&str; 19] = [
+    "clusterscan",
     "discard",
     "exec",
     "idempotent",

@@ -57,10 +57,10 @@ pub(super) const PROTOCOL: &[Field] = &[
     },
     Field {
         path: "redis_mode",
-        about: "The mode that INFO and HELLO report. Use standalone for libraries that detect a cluster and \
-                then refuse commands across slots themselves, such as StackExchange.Redis. The node then \
-                refuses CLUSTER, except CLUSTER PARTITIONS, and never sends MOVED, so cluster clients cannot \
-                connect. Use the same value on all nodes.",
+        about: "How the cluster presents itself. standalone: as one Redis, which suits all clients but cluster \
+                clients. PUBSUB and CLIENT LIST then cover all nodes, CLUSTER is refused except for CLUSTER \
+                PARTITIONS, and MOVED is never sent. cluster: as a Redis Cluster whose nodes also serve plain \
+                clients. Use the same value on all nodes.",
         accepts: Accepts::Other("cluster or standalone"),
         set: |draft, text| {
             let index = ["cluster", "standalone"].iter().position(|mode| *mode == word(text))?;

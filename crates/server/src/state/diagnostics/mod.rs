@@ -6,6 +6,7 @@
 mod command_stats;
 mod latency_events;
 mod slow_log;
+pub mod wire_size;
 
 pub use command_stats::{CommandId, CommandStats, CommandTotals, Completion};
 pub use latency_events::{LatencyEvents, LatencyHistory};
@@ -17,5 +18,7 @@ use crate::base::sync::Mutex;
 pub struct Diagnostics {
     pub commands: Mutex<CommandStats>,
     pub slow_log: Mutex<SlowLog>,
+    pub large_requests: Mutex<SlowLog>,
+    pub large_replies: Mutex<SlowLog>,
     pub events: Mutex<LatencyEvents>,
 }

@@ -1,4 +1,4 @@
-//! The entries of `SLOWLOG`. Arguments are truncated as in Redis, and passwords are left out.
+//! Entries of `SLOWLOG` and `COMMANDLOG`. Arguments are truncated as in Redis, and passwords are left out.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -24,6 +24,8 @@ pub struct SlowEntry {
     pub id: u64,
     pub time_seconds: u64,
     pub duration: Duration,
+    /// Set in the logs of large requests and replies.
+    pub bytes: Option<u64>,
     pub arguments: Vec<Bytes>,
     pub address: SocketAddr,
     pub client_name: String,
@@ -50,11 +52,12 @@ impl Record {
     }
 }
 
-/// Commands that were slow, with what they have in common.
+/// Commands that were slow or large, with what they have in common.
 #[derive(Clone, Copy, Debug)]
 pub struct SlowCall<'a> {
     pub command: &'static Command,
     pub duration: Duration,
+    pub bytes: Option<u64>,
     pub client: &'a Client,
     pub max_entries: usize,
 }
@@ -91,6 +94,7 @@ impl SlowLog {
             id: self.next_id - 1,
             time_seconds: wall_clock_ms() / 1000,
             duration: call.duration,
+            bytes: call.bytes,
             arguments,
             address: call.client.peer,
             client_name: call.client.names().name.chars().take(MAX_NAME_BYTES).collect(),
@@ -150,7 +154,7 @@ fn may_be_secret(command: &Command, arguments: &[Bytes], index: usize) -> bool {
             index % 2 == 1 && (name.ends_with(b"pass") || name.ends_with(b"auth"))
         }
         "idempotent" => index > 2 && monitor::wraps_server_command(command, arguments),
-        name if ["client|", "config|", "latency|", "slowlog|"]
+        name if ["client|", "commandlog|", "config|", "latency|", "slowlog|"]
             .iter()
             .any(|known| name.starts_with(known)) =>
         {

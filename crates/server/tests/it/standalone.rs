@@ -1,0 +1,81 @@
+//! With `redis_mode = standalone`, the nodes appear as one server.
+
+use consort_resp::Value;
+
+use crate::support::client::{Client, bulk, elements, is_error, text_of};
+use crate::support::{Cluster, eventually};
+
+const STANDALONE: &str = "redis_mode = 'standalone'\npartitions = 1";
+
+fn subscribers(cluster: &Cluster) -> [Client; 3] {
+    [0, 1, 2].map(|node| {
+        let mut client = cluster.client(node);
+        client.call(&format!("CLIENT SETNAME worker{node}"));
+        for command in ["SUBSCRIBE all", &format!("SUBSCRIBE own{node}"), "PSUBSCRIBE p*", "SSUBSCRIBE s"] {
+            client.call(command);
+        }
+        client
+    })
+}
+
+fn counted(channel: &str, count: i64) -> Value {
+    Value::Array(vec![bulk(channel), Value::Integer(count)])
+}
+
+#[test]
+fn connections_of_all_nodes_are_counted_listed_and_killed() {
+    let cluster = Cluster::start(3, STANDALONE);
+    let mut subscribers = subscribers(&cluster);
+    for mut client in [0, 1, 2].map(|node| cluster.client(node)) {
+        eventually("all links", || client.call("PUBSUB NUMSUB all") == counted("all", 3));
+        assert_eq!(client.call("PUBSUB SHARDNUMSUB s"), counted("s", 3));
+        assert_eq!(client.call("PUBSUB NUMPAT"), Value::Integer(1));
+        assert_eq!(elements(&client.call("PUBSUB CHANNELS *[l2]")), ["all", "own2"].map(bulk));
+        assert_eq!(elements(&client.call("PUBSUB SHARDCHANNELS")), [bulk("s")]);
+        assert_eq!(text_of(&client.call("CLIENT LIST")).matches("name=worker").count(), 3);
+        let replies = client.pipeline(&["MULTI", "PUBSUB NUMSUB all", "SET a 1", "EXEC"].map(String::from));
+        assert_eq!(elements(&replies[3]), [counted("all", 3), Value::OK]);
+    }
+
+    let (mut client, mut blocked) = (cluster.client(0), cluster.client(1));
+    let Value::Integer(id @ ..0x20_0000_0000_0000) = blocked.call("CLIENT ID") else {
+        panic!("no exact double")
+    };
+    assert_eq!(text_of(&client.call(&format!("CLIENT LIST ID {id}"))).lines().count(), 1);
+    blocked.send(b"BLPOP list 0\r\n").unwrap();
+    eventually("the unblocking", || client.call(&format!("CLIENT UNBLOCK {id} ERROR")) == Value::Integer(1));
+    assert!(is_error(&blocked.read().unwrap(), "UNBLOCKED"));
+    let commands = ["MULTI", &format!("CLIENT KILL ID {id} SKIPME no"), "PUBSUB NUMPAT", "EXEC"];
+    assert_eq!(elements(&blocked.pipeline(&commands.map(String::from))[3]), [1, 1].map(Value::Integer));
+    assert!(blocked.try_call("PING").is_err());
+
+    cluster.nodes[2].pause();
+    assert_eq!(client.call_until_success("PUBSUB NUMSUB all"), counted("all", 2), "a hung node is left out");
+    assert_eq!(client.call("CLIENT KILL TYPE pubsub"), Value::Integer(2));
+    assert!(subscribers[1].read().is_err());
+    cluster.nodes[2].resume();
+}
+
+/// Cluster clients add up the nodes' replies, and peers before version 3 cannot be asked.
+#[test]
+fn otherwise_each_node_reports_its_own() {
+    for cluster in [Cluster::start(3, "partitions = 1"), Cluster::start_at_version(2, 3, STANDALONE)] {
+        let (_subscribers, mut client) = (subscribers(&cluster), cluster.client(1));
+        assert_eq!(client.call("PUBSUB NUMSUB all"), counted("all", 1));
+        assert_eq!(text_of(&client.call("CLIENT LIST TYPE pubsub")).lines().count(), 1);
+    }
+}
+
+/// Nchan accepts one master, and tells servers apart by their run ids.
+#[test]
+fn all_nodes_are_the_same_master() {
+    let cluster = Cluster::start(3, STANDALONE);
+    let [first, second, third] = [0, 1, 2].map(|node| {
+        let mut client = cluster.client(node);
+        assert_eq!(elements(&client.call("ROLE"))[2], Value::Array(Vec::new()));
+        let info = text_of(&client.call("INFO"));
+        assert!(info.contains("role:master\r\nconnected_slaves:0\r\n") && !info.contains("slave0"), "{info}");
+        info.lines().find(|line| line.starts_with("run_id:")).unwrap().to_owned()
+    });
+    assert!(first == second && second == third);
+}
