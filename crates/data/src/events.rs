@@ -313,6 +313,7 @@ fn emit_change(sink: &mut EventSink, command: &Command, arguments: &[Bytes], cha
         _ if change.field_expiry == Some(None) => sink.emit(class, "hpersist", key),
         _ if change.field_expiry.is_some() => sink.emit(class, "hexpire", key),
         // Reading, acknowledging or claiming entries does not change the stream.
+        "xnack" => {}
         "xreadgroup" | "xack" | "xclaim" | "xautoclaim" if !change.adds_consumer => {}
         "xreadgroup" | "xclaim" | "xautoclaim" => sink.emit(class, "xgroup-createconsumer", key),
         _ if change.is_written || (change.is_deleted && takes_elements) => {

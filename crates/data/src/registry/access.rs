@@ -112,6 +112,7 @@ pub fn access(command: &Command, arguments: &[Bytes], nth: usize) -> Access {
         | "xgroup|delconsumer"
         | "xgroup|destroy"
         | "xgroup|setid"
+        | "xnack"
         | "xput"
         | "xsetid"
         | "xtake"

@@ -230,6 +230,21 @@ mod tests {
     }
 
     #[test]
+    fn server_is_another_name_for_redis() {
+        let body =
+            "return server == redis and server.VALKEY_VERSION_NUM > 0 and server.call('INCRBY', 'k', 7)";
+        let text = format!("#!lua name=lib\nserver.register_function('f', function() {body} end)").into();
+        let function = ScriptEnvelope { function: Some("f".into()), text, ..ScriptEnvelope::default() };
+        let (command, table) = (Command::lookup(b"EVAL").expect("a command"), crate::Table::new());
+        for script in [function.encode(), body.into()] {
+            let arguments = ["EVAL".into(), script, "1".into(), "k".into()];
+            let prepared =
+                crate::prepare(command, &arguments, &View::new(&table, None, 0), &Stamp::default());
+            assert_eq!(prepared.reply, Value::Integer(7));
+        }
+    }
+
+    #[test]
     fn function_gets_keys_and_arguments_and_keeps_no_state() {
         let text = "#!lua name=lib\nlocal calls = 0\nredis.register_function('f', function(keys, args)\n\
                     calls = calls + 1 redis.call('SET', keys[1], args[1]) return {calls, #keys, #args} end)";

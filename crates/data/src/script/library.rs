@@ -155,6 +155,9 @@ fn redis(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     }
     redis.set("REDIS_VERSION", "7.4.0")?;
     redis.set("REDIS_VERSION_NUM", 0x07_04_00)?;
+    redis.set("SERVER_NAME", "consort")?;
+    redis.set("VALKEY_VERSION", "8.0.0")?;
+    redis.set("VALKEY_VERSION_NUM", 0x08_00_00)?;
     // As in Redis outside its debugger.
     redis.set("breakpoint", lua.create_function(|_, ()| Ok(false))?)?;
     redis.set("debug", lua.create_function(|_, ()| Ok(()))?)?;

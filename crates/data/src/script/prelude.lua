@@ -449,6 +449,8 @@ local function surroundings(call, keys, arguments)
     for name, way in pairs(to_libraries) do
         globals[name] = setmetatable({}, way)
     end
+    -- Valkey's name for the same table.
+    globals.server = globals.redis
     globals.KEYS, globals.ARGV, globals._G = keys, arguments, setmetatable({}, to_globals)
     return globals._G
 end
@@ -478,9 +480,10 @@ local function evaluate(library, is_new)
     local redis_of_functions = globals.redis
     registered, is_new_library, run_command = {}, is_new, nil
     globals.redis = setmetatable({}, to_redis_of_libraries)
+    globals.server = globals.redis
     library()
     local functions = registered
-    registered, globals.redis = nil, redis_of_functions
+    registered, globals.redis, globals.server = nil, redis_of_functions, redis_of_functions
     return functions
 end
 

@@ -108,8 +108,7 @@ fn describe(mut run: impl FnMut(&[Bytes]) -> Value) -> BTreeMap<String, String> 
                     );
                     parts.extend(after(&ask(&format!("XINFO CONSUMERS @ {group}"), key), "name"));
                 }
-                parts.retain(|part| part != "(returned)");
-                parts.iter().map(|part| part.replace("(returned)", "")).collect()
+                parts
             }
             // A type that Consort lacks.
             _ => continue,

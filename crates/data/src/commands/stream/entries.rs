@@ -17,6 +17,8 @@ use crate::errors;
 
 /// Approximate trimming (`~`) removes whole steps of entries, counted from the first ever added.
 const DEFAULT_TRIM_STEP: usize = 100;
+/// It also removes a part of a step that has this size, the default of `stream-node-max-bytes`.
+const TRIM_STEP_BYTES: usize = 4096;
 /// Without `LIMIT`, it removes at most this many steps and this many entries.
 const DEFAULT_TRIM_STEPS: usize = 100;
 const MAX_DEFAULT_TRIM_LIMIT: usize = 1_000_000;
@@ -37,17 +39,27 @@ struct Trim {
 }
 
 impl Trim {
-    /// How many of the first `entries` to remove, if there are that many.
+    /// How many of the first `entries` to remove, if there are that many. `added_bytes` is the size of the
+    /// command's new entry.
     fn surplus<'a, I: Iterator<Item = Entry<'a>>>(
         &self,
-        entries: impl FnOnce() -> I,
+        entries: impl Fn() -> I,
         metadata: &StreamMetadata,
+        added_bytes: Option<usize>,
     ) -> usize {
         let length = metadata.length;
         let round_to_step = |count: usize| match self.step.filter(|_| (count as u64) < length) {
             Some(step) => {
                 let removed = metadata.added.saturating_sub(length).saturating_add(count as u64);
-                count.saturating_sub((removed % step as u64) as usize)
+                let extra = count.min((removed % step as u64) as usize);
+                let mut sizes = entries().take(count).skip(count - extra).map(|(_, packed)| packed.len());
+                let bytes = match added_bytes {
+                    _ if extra == 0 => 0,
+                    // An estimate, so that each `XADD` need not read them all.
+                    Some(added) => extra.saturating_mul(added.max(sizes.next().unwrap_or(0))),
+                    None => sizes.sum(),
+                };
+                if bytes < TRIM_STEP_BYTES { count - extra } else { count }
             }
             None => count,
         };
@@ -172,23 +184,27 @@ pub(crate) fn xadd(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         added: metadata.added.saturating_add(1),
         ..metadata
     };
-    edit.add(stream::entry(id).into(), stream::fields(fields));
+    let packed = stream::fields(fields);
+    let new = (id, packed.len());
+    edit.add(stream::entry(id).into(), packed);
     if let Some(trim) = options.trim {
-        remove_surplus(&mut edit, &mut metadata, stream.as_ref(), (trim, options.policy), Some(id));
+        remove_surplus(&mut edit, &mut metadata, stream.as_ref(), (trim, options.policy), Some(new));
     }
     edit.set(Bytes::from_static(stream::METADATA), metadata.pack());
     edit.finish(context)?;
     Ok(id_value(id))
 }
 
-/// Returns the number of entries removed. `new` is the entry added by this command, which may be among them.
+/// Returns the number of entries removed. `new` is the id and size of the entry added by this command, which
+/// may be among them.
 fn remove_surplus<'a>(
     edit: &mut Edit<'a, '_>,
     metadata: &mut StreamMetadata,
     stream: Option<&Stream<'a>>,
     (trim, policy): (Trim, Option<Policy>),
-    new: Option<Id>,
+    new: Option<(Id, usize)>,
 ) -> usize {
+    let (new, added_bytes) = new.unzip();
     let groups_for = |wanted| -> Vec<_> {
         let stream = stream.filter(|_| policy == Some(wanted));
         stream.into_iter().flat_map(Stream::groups).map(|(_, group)| group).collect()
@@ -203,7 +219,7 @@ fn remove_surplus<'a>(
             .take_while(|(id, _)| awaited.iter().all(|group| group.last >= *id))
             .filter(|(id, _)| !is_pending(*id))
     };
-    let limit = trim.surplus(removable, metadata);
+    let limit = trim.surplus(removable, metadata, added_bytes);
     let (mut surplus, mut removed) = (removable().take(limit).peekable(), 0);
     // Each delivery is two more elements.
     let is_large = |count: usize| is_large_removal(edit, count.saturating_mul(1 + 2 * released.len()));

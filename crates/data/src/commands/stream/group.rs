@@ -59,7 +59,9 @@ impl<'a, 'k> GroupEdit<'a, 'k> {
     }
 
     /// Assigns a pending entry to a consumer, removing it from any previous owner.
-    pub fn deliver(&mut self, id: Id, delivery: Delivery) {
+    pub fn deliver(&mut self, id: Id, mut delivery: Delivery) {
+        // Replies show the count as a signed number.
+        delivery.count = delivery.count.min(i64::MAX as u64);
         let previous = self.delivery(id).map(|previous| previous.consumer);
         if previous != Some(delivery.consumer) {
             if let Some(previous) = previous {
@@ -73,6 +75,10 @@ impl<'a, 'k> GroupEdit<'a, 'k> {
     /// Returns true if the entry was pending.
     pub fn release(&mut self, id: Id) -> bool {
         release(&mut self.edit, self.group.number, id)
+    }
+
+    pub fn new_number(&mut self) -> u64 {
+        new_number(&mut self.edit)
     }
 
     pub fn advance(&mut self, id: Id) {

@@ -48,7 +48,7 @@ pub(crate) fn xinfo(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
             let name = &arguments[3];
             let group = stream.group(name).ok_or_else(|| super::no_group(key, name))?;
             let now_ms = context.wall_clock_ms();
-            let consumers = stream.consumers(&group);
+            let consumers = stream.listed_consumers(&group);
             Ok(Value::Array(
                 consumers.map(|(name, consumer)| consumer_value(&stream, name, &consumer, now_ms)).collect(),
             ))
@@ -104,9 +104,11 @@ fn full(context: &Context<'_>, stream: &Stream<'_>, limit: usize) -> Result<Fiel
     fields.push(("entries", Value::Array(entry_values(context, entries))));
     let group = |(name, group): (&[u8], Group)| {
         let names = names(stream, &group);
+        let is_returned = stream.returned(&group);
         let pending = stream.pending(&group, Id::FIRST, Id::LAST).take(limit).map(|(id, delivery)| {
             let name = names.get(&delivery.consumer).copied().unwrap_or_default();
-            Value::Array(vec![id_value(id), bulk(name), number(delivery.at_ms), number(delivery.count)])
+            let at_ms = if is_returned(&delivery) { 0 } else { delivery.at_ms };
+            Value::Array(vec![id_value(id), bulk(name), number(at_ms), number(delivery.count)])
         });
         let consumer = |(name, consumer): (&[u8], Consumer)| {
             let owned = stream.pending_of(&consumer, Id::FIRST, Id::LAST).take(limit);
@@ -129,8 +131,11 @@ fn full(context: &Context<'_>, stream: &Stream<'_>, limit: usize) -> Result<Fiel
         // These are replaced by full lists below.
         fields.retain(|(name, _)| !matches!(*name, "consumers" | "pending"));
         fields.push(("pel-count", number(stream.count_pending(&group))));
+        // Left out while it is 0, for clients that predate the field.
+        let returned = stream.placeholder(&group).map_or(0, |owner| stream.count_pending_of(&owner));
+        fields.extend((returned > 0).then(|| ("nacked-count", number(returned))));
         fields.push(("pending", Value::Array(pending.collect())));
-        fields.push(("consumers", Value::Array(stream.consumers(&group).map(consumer).collect())));
+        fields.push(("consumers", Value::Array(stream.listed_consumers(&group).map(consumer).collect())));
         map(fields)
     };
     fields.push(("groups", Value::Array(stream.groups().map(group).collect())));
@@ -140,7 +145,7 @@ fn full(context: &Context<'_>, stream: &Stream<'_>, limit: usize) -> Result<Fiel
 fn group_fields(stream: &Stream<'_>, name: &[u8], group: &Group) -> Fields {
     vec![
         ("name", bulk(name)),
-        ("consumers", number(stream.consumers(group).count())),
+        ("consumers", number(stream.listed_consumers(group).count())),
         ("pending", number(stream.count_pending(group))),
         ("last-delivered-id", id_value(group.last)),
         ("entries-read", group.read.map_or(Value::Null, number)),

@@ -5,7 +5,7 @@
 //! describes the element layout.
 //!
 //! Intentional differences from Redis:
-//! - Approximate trimming (`~`) keeps up to 99 extra entries; in Redis this depends on its tree nodes.
+//! - Approximate trimming (`~`) keeps up to 99 extra entries or about 4 KiB; Redis removes whole tree nodes.
 //! - `XINFO` always reports a group's lag, because it counts the entries.
 //! - `XREADGROUP` returns and `XAUTOCLAIM` claims at most 10,000 entries per call, which bounds the size of
 //!   the write.
@@ -14,7 +14,8 @@
 //!   `BLOCK`, so that idle consumers write little.
 //!
 //! Submodules: `entries` (`XADD`, `XRANGE`, `XTRIM`), `group`, `read` (`XREAD`, `XREADGROUP`), `pending`
-//! (`XCLAIM`), `references` (`XDELEX`, `XACKDEL`), `producers` (`XADD ... IDMP`), `info`.
+//! (`XCLAIM`), `returned` (`XNACK`), `references` (`XDELEX`, `XACKDEL`), `producers` (`XADD ... IDMP`),
+//! `info`.
 
 mod entries;
 mod group;
@@ -24,6 +25,7 @@ mod pending;
 mod producers;
 mod read;
 mod references;
+mod returned;
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -35,6 +37,7 @@ pub(crate) use producers::xcfgset;
 pub(crate) use read::{blocking_condition, key_indexes, xread, xreadgroup};
 pub use read::{last_ids_query, ready_waiters};
 pub(crate) use references::{xackdel, xdelex};
+pub(crate) use returned::xnack;
 
 use crate::collection::stream::{self, Consumer, Delivery, Group, Id, StreamMetadata, VarintFields};
 use crate::collection::{Element, Kind, block};

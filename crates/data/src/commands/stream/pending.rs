@@ -19,7 +19,7 @@ const SCAN_FACTOR: usize = 10;
 const MAX_COUNT: usize = i64::MAX as usize / 16;
 
 pub(super) fn names<'a>(stream: &Stream<'a>, group: &Group) -> BTreeMap<u64, &'a [u8]> {
-    stream.consumers(group).map(|(name, consumer)| (consumer.number, name)).collect()
+    stream.listed_consumers(group).map(|(name, consumer)| (consumer.number, name)).collect()
 }
 
 pub(crate) fn xpending(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
@@ -44,7 +44,7 @@ fn summary(stream: &Stream<'_>, group: &Group) -> Value {
     };
     let last = stream.last_pending(group).unwrap_or(first);
     let consumers =
-        stream.consumers(group).map(|(name, consumer)| (name, stream.count_pending_of(&consumer)));
+        stream.listed_consumers(group).map(|(name, consumer)| (name, stream.count_pending_of(&consumer)));
     let consumers = consumers
         .filter(|(_, count)| *count > 0)
         .map(|(name, count)| Value::Array(vec![bulk(name), Value::bulk(count.to_string())]));
@@ -80,7 +80,10 @@ impl<'k> PendingFilter<'k> {
 
     fn reply(&self, context: &Context<'_>, stream: &Stream<'_>, group: &Group) -> Result {
         let now_ms = context.wall_clock_ms();
-        let is_idle = |(_, delivery): &(Id, Delivery)| now_ms.saturating_sub(delivery.at_ms) >= self.idle_ms;
+        let is_returned = stream.returned(group);
+        let is_idle = |(_, delivery): &(Id, Delivery)| {
+            is_returned(delivery) || now_ms.saturating_sub(delivery.at_ms) >= self.idle_ms
+        };
         let found: Vec<(Id, Delivery)> = match self.consumer {
             None => stream.pending(group, self.start, self.end).filter(is_idle).take(self.count).collect(),
             Some(name) => {
@@ -100,7 +103,11 @@ impl<'k> PendingFilter<'k> {
             Value::Array(vec![
                 id_value(id),
                 bulk(name(&delivery)),
-                Value::Integer(now_ms.saturating_sub(delivery.at_ms) as i64),
+                Value::Integer(if is_returned(&delivery) {
+                    -1
+                } else {
+                    now_ms.saturating_sub(delivery.at_ms) as i64
+                }),
                 Value::Integer(delivery.count as i64),
             ])
         };
@@ -183,7 +190,10 @@ impl<'a> Claimer<'a, '_> {
         let delivery_count = match previous {
             None if !self.claim.force => return Outcome::Skipped,
             None => 1,
-            Some(previous) if self.now_ms.saturating_sub(previous.at_ms) < self.idle_ms => {
+            Some(previous)
+                if self.now_ms.saturating_sub(previous.at_ms) < self.idle_ms
+                    && !self.group.stream.returned(&self.group.group)(&previous) =>
+            {
                 return Outcome::Skipped;
             }
             Some(previous) => previous.count,

@@ -402,6 +402,59 @@ fn approximate_trimming_ends_at_a_batch_boundary() {
 }
 
 #[test]
+fn approximate_trimming_keeps_few_large_entries() {
+    for (bytes, max_length) in [(5000, 10), (1000, 14)] {
+        let (mut fixture, value) = (Fixture::new(3), "v".repeat(bytes));
+        for id in 10..130 {
+            for (key, trim) in [("a", "MAXLEN ~ 10".to_owned()), ("b", format!("MINID ~ {}", id - 9))] {
+                fixture.run(&format!("XADD {key} {trim} {id} f {value}"));
+                fixture.run(&format!("XADD {key}2 {id} f {value}"));
+                fixture.run(&format!("XTRIM {key}2 {trim}"));
+            }
+            for key in ["a", "b", "a2", "b2"] {
+                let length = fixture.run_to_text(&format!("XLEN {key}")).parse().expect("a number");
+                assert!((10.min(id - 9)..=max_length).contains(&length), "{key} keeps {length}");
+            }
+        }
+    }
+}
+
+/// The replies are those of Redis 8.8.
+#[test]
+fn returned_entries_have_no_owner_and_are_claimed_first() {
+    let mut fixture = Fixture::new(2);
+    (1..=7).for_each(|id| drop(fixture.run(&format!("XADD s {id} f v"))));
+    fixture.run("XGROUP CREATE s g 0");
+    fixture.run("XREADGROUP GROUP g c COUNT 5 STREAMS s >");
+    let max = i64::MAX;
+    fixture.expect(&[
+        ("XNACK s h BAD IDS 1 1", "NOGROUP No such key 's' or consumer group 'h'"),
+        ("XNACK s g IDS 1 1 FAIL", "ERR mode must be SILENT, FAIL, or FATAL"),
+        ("XNACK s g FAIL IDS 0 1", "ERR numids must be a positive integer"),
+        ("XNACK s g FAIL IDS 2 1", "ERR number of IDs doesn't match numids"),
+        ("XNACK s g FAIL IDS 1 x y", "ERR Unrecognized XNACK option 'y'"),
+        ("XNACK s g FAIL FORCE FORCE FORCE", "ERR syntax error, expected IDS keyword"),
+        ("XNACK s g FAIL IDS 1 1 RETRYCOUNT -1", "ERR Invalid RETRYCOUNT value, must be >= 0"),
+        ("XNACK s g FAIL RETRYCOUNT 5 IDS 1 1 IDS 1 4", "1"),
+        ("XNACK s g SILENT IDS 3 4 4 6", "2"),
+        ("XNACK s g FATAL IDS 1 3", "1"),
+        ("XDEL s 1", "1"),
+        ("XNACK s g FAIL IDS 3 1 6 9 FORCE", "2"),
+        ("XPENDING s g", "[6 1-0 6-0 [[c 2]]]"),
+        ("XPENDING s g IDLE 9999 - + 9", &format!("[[1-0  -1 1] [3-0  -1 {max}] [4-0  -1 3] [6-0  -1 0]]")),
+        ("XGROUP DELCONSUMER s g c", "2"),
+        ("XINFO CONSUMERS s g", "[]"),
+    ]);
+    assert!(fixture.run_to_text("XINFO STREAM s FULL").contains("nacked-count=4 pending=[[1-0  0 1]"));
+    assert!(fixture.run_to_text("XREADGROUP GROUP g d COUNT 1 CLAIM 500 STREAMS s >").contains("4-0"));
+    fixture.expect(&[
+        ("XCLAIM s g d 9999 3 4", "[[3-0 [f v]]]"),
+        ("XPENDING s g 3 3 1", &format!("[[3-0 d 0 {max}]]")),
+        ("XAUTOCLAIM s g d 9999 0 JUSTID", "[0-0 [6-0] [1-0]]"),
+    ]);
+}
+
+#[test]
 fn out_of_range_arguments_are_refused() {
     Fixture::new(0).expect(&[
         ("XADD s 1-3 f v", "1-3"),

@@ -153,6 +153,25 @@ pub(crate) const ROWS: &[Command] = &[
         .key()
         .docs("8.2.0", "O(log(N)) per id", "Acknowledges entries for a group and deletes them.")
         .arguments(&[KEY, GROUP, POLICY, IDS_BLOCK]),
+    Command::write("xnack", -7, stream::xnack)
+        .flags("write fast", "stream")
+        .key()
+        .docs(
+            "8.8.0",
+            "O(log(N)) per id",
+            "Returns pending entries to their group, for any consumer to claim.",
+        )
+        .arguments(&[
+            KEY,
+            GROUP,
+            A::one_of(
+                "mode",
+                &[A::word("silent", "SILENT"), A::word("fail", "FAIL"), A::word("fatal", "FATAL")],
+            ),
+            IDS_BLOCK,
+            COUNT.token("RETRYCOUNT").optional(),
+            A::word("force", "FORCE").optional(),
+        ]),
     Command::read("xpending", -3, stream::xpending)
         .flags("readonly", "stream")
         .key()

@@ -9,7 +9,7 @@ const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo 
     arscan arseek arset debug failover hotkeys lolwut \
     pfdebug pfselftest replicaof slaveof \
     trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
-    xidmprecord xnack";
+    xidmprecord";
 
 /// Redis subcommands that are missing from commands that Consort has.
 const SUBCOMMANDS: &str = "acl|load acl|save cluster|addslots \
