@@ -85,6 +85,7 @@ pub(crate) struct Transaction<'a> {
     /// Whether the running script has the flag `allow-oom`.
     allows_oom: bool,
     is_in_script: bool,
+    has_rolled_back: bool,
 }
 
 impl<'a> Transaction<'a> {
@@ -106,6 +107,7 @@ impl<'a> Transaction<'a> {
             declares_growth: false,
             allows_oom: false,
             is_in_script: false,
+            has_rolled_back: false,
         }
     }
 
@@ -216,7 +218,7 @@ impl<'a> Transaction<'a> {
             );
             self.events.extend(emitted);
             self.grows |= !self.allows_oom && command.may_grow(arguments);
-            self.pending.record(self.count, &mutation);
+            self.pending.record(self.changes.len() as u64, &mutation);
             self.changed_bytes += mutation.0.len() + if self.is_in_script { SCRIPT_CHANGE_BYTES } else { 0 };
             self.changes.push(mutation);
         }
@@ -234,19 +236,30 @@ impl<'a> Transaction<'a> {
         let (before, event_count, grew) = (self.changes.len(), self.events.len(), self.grows);
         self.max_changed_bytes = self.changed_bytes.saturating_add(MAX_BYTES).min(MAX_MUTATION_BYTES);
         let earlier_counts = std::mem::take(&mut self.counts);
+        let changed_bytes = self.changed_bytes;
+        // The first rollback indexes all earlier writes again. Later scripts get a layer of their own
+        // instead.
+        if self.has_rolled_back {
+            self.pending.earlier = Some(Box::new(std::mem::take(&mut self.pending)));
+        }
         self.is_in_script = true;
         let reply = script(self);
         self.is_in_script = false;
         (self.max_changed_bytes, self.allows_oom) = (MAX_MUTATION_BYTES, false);
-        if reply.is_err() && self.changes.len() > before {
+        let rolls_back = reply.is_err() && self.changes.len() > before;
+        if rolls_back {
             self.changes.truncate(before);
             self.events.truncate(event_count);
             (self.grows, self.counts) = (grew, self.counts.lookups());
-            self.pending = Pending::default();
-            for (at, change) in self.changes.iter().enumerate() {
-                self.pending.record(at as u64, change);
+            (self.changed_bytes, self.has_rolled_back) = (changed_bytes, true);
+        }
+        let earlier = self.pending.earlier.take();
+        if rolls_back || earlier.is_some() {
+            let indexed = if earlier.is_some() { before } else { 0 };
+            self.pending = earlier.map_or_else(Pending::default, |earlier| *earlier);
+            for (at, change) in (indexed as u64..).zip(&self.changes[indexed..]) {
+                self.pending.record(at, change);
             }
-            self.changed_bytes = self.changes.iter().map(|change| change.0.len()).sum();
         }
         self.counts += earlier_counts;
         reply.unwrap_or_else(|error| error)

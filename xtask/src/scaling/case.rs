@@ -10,7 +10,7 @@ use super::cluster::PREFIX;
 
 /// The node that receives these turns them into `EVAL` or `EVAL_RO`.
 const RUN_AS_EVAL: [&str; 4] = ["evalsha", "evalsha_ro", "fcall", "fcall_ro"];
-const STRING_BYTES_PER_ELEMENT: usize = 256;
+pub const STRING_BYTES_PER_ELEMENT: usize = 256;
 
 /// Logarithmic factors are ignored.
 #[derive(Clone, Copy, Debug)]

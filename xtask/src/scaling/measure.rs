@@ -15,7 +15,7 @@ use consort_resp::Value;
 
 use super::case::{Case, Order, Values};
 use super::cluster::{Cluster, PREFIX};
-use super::{Arguments, counter};
+use super::{Arguments, counter, pending};
 
 /// Parts of the errors with which a strategy refuses commands by design.
 const UNSUPPORTED: [&str; 4] = [
@@ -31,7 +31,8 @@ pub struct Cost {
     pub logged_bytes: u64,
 }
 
-/// The costs at both sizes, by case index. Cases that the strategy does not support are missing.
+/// The costs at both sizes, by case index, and then those over the table and over pending writes.
+/// Cases that the strategy does not support are missing.
 pub type Costs = BTreeMap<usize, [Cost; 2]>;
 
 pub fn count(strategy: StrategyKind, arguments: &Arguments) -> Result<Costs, String> {
@@ -72,13 +73,14 @@ pub fn run_cases(cases: &[Case], strategy: StrategyKind, arguments: &Arguments) 
         let mut runner = Runner { cluster: Cluster::new(strategy, arguments.nodes), values, loaded: None };
         for (index, case) in cases.iter().enumerate() {
             match runner.run(case, &format!("case {index} {scale}")) {
-                Err(error) if !UNSUPPORTED.iter().any(|text| error.contains(text)) => {
+                Err(error) if !is_unsupported(&error) => {
                     errors.push(format!("{}: {error}", case.name()));
                 }
                 _ => {}
             }
         }
     }
+    errors.extend(pending::run_cases(cases, strategy, 10 * arguments.size as usize).err());
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }
 
@@ -112,7 +114,7 @@ impl Runner {
             self.cluster.idle(idle);
             let replies = self.cluster.replies();
             counter::print();
-            self.check(&replies)?;
+            check(&replies, &mut self.values)?;
             println!("{label} {}", self.cluster.logged_bytes);
             if must_log && self.cluster.logged_bytes == 0 {
                 return Err("the write changed nothing".into());
@@ -126,7 +128,7 @@ impl Runner {
             let (idle, _) = self.submit(step);
             self.cluster.idle(idle);
             let replies = self.cluster.replies();
-            self.check(&replies)?;
+            check(&replies, &mut self.values)?;
         }
         Ok(())
     }
@@ -164,27 +166,31 @@ impl Runner {
         }
         (Duration::ZERO, must_log)
     }
+}
 
-    /// Fails on any error, which would be cheap at every size. Remembers the reply's first string.
-    fn check(&mut self, replies: &[Reply]) -> Result<(), String> {
-        for reply in replies {
-            let mut value = match reply {
-                Reply::Done(value) => value,
-                Reply::Refused(refusal) => return Err(refusal.to_string()),
-                Reply::Unknown(reason) => return Err(reason.to_string()),
+/// Fails on any error, which would be cheap at every size. Remembers the reply's first string.
+pub fn check(replies: &[Reply], values: &mut Values) -> Result<(), String> {
+    for reply in replies {
+        let mut value = match reply {
+            Reply::Done(value) => value,
+            Reply::Refused(refusal) => return Err(refusal.to_string()),
+            Reply::Unknown(reason) => return Err(reason.to_string()),
+        };
+        loop {
+            value = match value {
+                Value::Error(text) => return Err(text.to_string()),
+                Value::Array(all) if !all.is_empty() => {
+                    all.iter().find(|value| matches!(value, Value::Error(_))).unwrap_or(&all[0])
+                }
+                Value::Map(pairs) if !pairs.is_empty() => &pairs[0].1,
+                Value::Bulk(bytes) => break values.reply = bytes.clone(),
+                _ => break,
             };
-            loop {
-                value = match value {
-                    Value::Error(text) => return Err(text.to_string()),
-                    Value::Array(all) if !all.is_empty() => {
-                        all.iter().find(|value| matches!(value, Value::Error(_))).unwrap_or(&all[0])
-                    }
-                    Value::Map(pairs) if !pairs.is_empty() => &pairs[0].1,
-                    Value::Bulk(bytes) => break self.values.reply = bytes.clone(),
-                    _ => break,
-                };
-            }
         }
-        Ok(())
     }
+    Ok(())
+}
+
+pub fn is_unsupported(error: &str) -> bool {
+    UNSUPPORTED.iter().any(|text| error.contains(text))
 }

@@ -2,12 +2,14 @@
 //!
 //! Every case of `cases.txt` runs on real shards, in every strategy, at sizes n and 10n. `counter` counts the
 //! code that all nodes execute and `cluster` the bytes that they log, so machine load does not matter.
-//! `verdict` compares the growth with the case's order.
+//! `verdict` compares the growth with the case's order. `pending` measures every command over 10n pending
+//! writes.
 
 mod case;
 mod cluster;
 mod counter;
 mod measure;
+mod pending;
 mod verdict;
 
 use consort_replication::model::policy::StrategyKind;
@@ -73,10 +75,16 @@ fn report(
 ) -> Result<(), String> {
     let (mut measured, mut known, mut failed) = (0, 0, 0);
     println!("{:6} {:15} {:>22} {:>20}  case", "", "strategy", "blocks executed", "bytes logged");
-    for (index, case) in cases.iter().enumerate() {
+    for (index, case) in cases.iter().chain(cases).enumerate() {
         for (&strategy, costs) in strategies.iter().zip(results) {
             let Some(&[small, large]) = costs.get(&index) else { continue };
-            let verdict = Verdict::of(case, strategy, small, large);
+            let (verdict, suffix) = match index < cases.len() {
+                true => (Verdict::of(case, strategy, small, large), ""),
+                false => (
+                    Verdict::over_pending(case, small, large, 10 * u64::from(arguments.size)),
+                    " (over the table > over pending writes)",
+                ),
+            };
             measured += 1;
             known += usize::from(verdict == Verdict::Known);
             failed += usize::from(matches!(verdict, Verdict::Excess | Verdict::Stale));
@@ -84,7 +92,7 @@ fn report(
                 let (verdict, strategy) = (format!("{verdict:?}").to_lowercase(), strategy.name());
                 let blocks = format!("{} > {}", small.blocks, large.blocks);
                 let logged = format!("{} > {}", small.logged_bytes, large.logged_bytes);
-                println!("{verdict:6} {strategy:15} {blocks:>22} {logged:>20}  {}", case.name());
+                println!("{verdict:6} {strategy:15} {blocks:>22} {logged:>20}  {}{suffix}", case.name());
             }
         }
     }

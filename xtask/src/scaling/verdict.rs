@@ -9,6 +9,10 @@ use super::measure::Cost;
 const MARGIN: f64 = 2.0;
 /// Lower, so that an excess near [`MARGIN`] does not come and go with unrelated changes.
 const KNOWN_MARGIN: f64 = 1.25;
+/// Merging a layer with the table takes several times as long as reading either.
+const PENDING_MARGIN: u64 = 10;
+/// Less than a pass over a thousand writes takes.
+const BLOCKS_PER_WRITE: u64 = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -20,6 +24,20 @@ pub enum Verdict {
 }
 
 impl Verdict {
+    /// A constant command may pay for its layers, and a linear one for each pending write. Visiting all of
+    /// them, or all for each element, costs more.
+    pub fn over_pending(case: &Case, applied: Cost, pending: Cost, writes: u64) -> Verdict {
+        let allowance = match case.work {
+            Order::Constant if case.known_in.is_empty() => 0,
+            _ => BLOCKS_PER_WRITE * writes,
+        };
+        if pending.blocks > PENDING_MARGIN * applied.blocks + allowance {
+            Verdict::Excess
+        } else {
+            Verdict::Ok
+        }
+    }
+
     pub fn of(case: &Case, strategy: StrategyKind, small: Cost, large: Cost) -> Verdict {
         let is_known = case.known_in.contains(&strategy);
         let margin = if is_known { KNOWN_MARGIN } else { MARGIN };

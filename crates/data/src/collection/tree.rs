@@ -33,7 +33,7 @@ pub(crate) enum Order {
 
 impl Order {
     /// Ties are broken by the full name.
-    fn sort_key(self, name: &[u8]) -> u64 {
+    pub fn sort_key(self, name: &[u8]) -> u64 {
         match self {
             Order::ByHash => xxh3_64(name),
             Order::ByName => {
@@ -83,6 +83,10 @@ impl Tree {
 
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub fn runs(&self) -> usize {
+        self.runs.len()
     }
 
     pub fn memory_bytes(&self) -> usize {
@@ -429,12 +433,5 @@ impl Tree {
         self.run_mut(lower).extend_from_slice(&upper);
         self.counts[lower] += count;
         self.update_start(lower);
-    }
-}
-
-#[cfg(test)]
-impl Tree {
-    pub fn runs(&self) -> usize {
-        self.runs.len()
     }
 }

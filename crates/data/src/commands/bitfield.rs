@@ -26,8 +26,6 @@ struct Width {
     bits: u32,
 }
 
-const MATERIALIZE_THRESHOLD: usize = 64;
-
 enum FieldOp {
     Get,
     Set(i64),
@@ -44,15 +42,6 @@ struct FieldAccess {
 pub(crate) fn bitfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let steps = parse(&arguments[2..], context.name == "bitfield_ro")?;
     let found = context.string(&arguments[1])?;
-    // Materializing the string once is faster than scanning many patches for each operation.
-    let is_patched = |found: &&FoundString<'_>| {
-        steps.len() > MATERIALIZE_THRESHOLD && found.patches() > MATERIALIZE_THRESHOLD
-    };
-    let whole = found.as_ref().filter(is_patched).map(|found| (found.to_bytes(), found.expire_at_ms));
-    let found = match &whole {
-        Some((bytes, expire_at_ms)) => Some(FoundString::new(bytes, *expire_at_ms)),
-        None => found,
-    };
     let mut bytes = Edited { found: found.as_ref(), edits: BTreeMap::new() };
     let mut replies = Vec::with_capacity(steps.len());
     for FieldAccess { width, first_bit: first, op: step, overflow } in &steps {

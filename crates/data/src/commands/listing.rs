@@ -10,7 +10,11 @@ use crate::commands::scan;
 use crate::context::{Context, Handler};
 use crate::database::{self, Selection};
 use crate::glob::Pattern;
-use crate::number::splitmix64;
+use crate::number::{parse_integer, splitmix64};
+use crate::table::{Table, position_of};
+
+/// The pending keys that a page of `SCAN` may hold whatever its `COUNT`, so that a few need no further page.
+const PAGE_PENDING_KEYS: usize = 100;
 
 /// The handler of such a command, and the prefix of all the keys that it can list.
 pub(crate) fn handler_of<'a>(name: &str, arguments: &'a [Bytes]) -> Option<(Handler, &'a [u8])> {
@@ -47,29 +51,51 @@ fn keys(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> 
 
 /// Corrects the table's count for the keys that have pending writes or have expired.
 fn dbsize(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    let Some(table) = context.ordered().filter(|_| !context.has_pending_flush()) else {
+    let Some(table) = context.ordered() else {
         return Ok(Value::Integer(all(context, arguments, None).len() as i64));
     };
     let selected = Selection::of(arguments).database;
-    let uncertain =
-        context.pending_keys().map(Bytes::copy_from_slice).chain(table.expired(context.now_ms, usize::MAX));
-    let uncertain: BTreeSet<Bytes> = uncertain.filter(|key| is_selected(key, selected, None)).collect();
-    let correction =
-        |key: &Bytes| i64::from(context.find(key).is_some()) - i64::from(table.get(key).is_some());
-    Ok(Value::Integer(uncertain.iter().map(correction).sum::<i64>() + context.key_count(selected) as i64))
+    let layers = context.written_keys(selected);
+    let applied = (!context.has_pending_flush(selected)).then_some(table);
+    let present = || applied.into_iter().chain(layers.iter().map(|(_, keys)| &keys.present));
+    let replaced =
+        layers.iter().filter(|(layer, _)| !layer.flushes(selected)).map(|(_, keys)| &keys.replaced);
+    let count = |table: &Table| match selected {
+        database::ALL => table.len() as i64,
+        _ => table.counts_in(selected).keys as i64,
+    };
+    let stored = present().map(count).sum::<i64>() - replaced.map(count).sum::<i64>();
+    let due: BTreeSet<Bytes> =
+        present().flat_map(|table| table.expired(context.now_ms, usize::MAX)).collect();
+    let expired = due.iter().filter(|key| is_selected(key, selected, None) && context.has_expired(key));
+    Ok(Value::Integer(stored - expired.count() as i64))
 }
 
-/// Draws from the applied and pending keys, and lists all keys only if few of those exist.
+/// Draws from the applied and pending keys, until listing all keys would be no more expensive.
 fn random_key(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let (selected, seed) = (Selection::of(arguments).database, splitmix64(context.seed));
-    let pending = Vec::from_iter(context.pending_keys().collect::<BTreeSet<_>>());
-    let candidates = (pending.len() + context.key_count(database::ALL)).max(1) as u64;
-    for draw in 0..scan::MAX_DRAWS {
-        let rank = splitmix64(seed.wrapping_add(draw)) % candidates;
-        let applied =
-            || Some(context.key_at_rank(rank)?.key).filter(|key| pending.binary_search(key).is_err());
-        let drawn = pending.get(rank as usize).copied().or_else(applied).map(Bytes::copy_from_slice);
-        if let Some(key) = drawn.filter(|key| {
+    let layers = context.written_keys(selected);
+    let has_applied = !context.has_pending_flush(selected) && context.key_count(selected) > 0;
+    let applied = if has_applied { context.key_count(database::ALL) } else { 0 };
+    let sizes = || std::iter::once(applied).chain(layers.iter().map(|(_, keys)| keys.present.len()));
+    let candidates = sizes().sum::<usize>() as u64;
+    if candidates == 0 {
+        return Ok(Value::Null);
+    }
+    for draw in 0..scan::MAX_DRAWS.max(candidates / 4) {
+        let (rank, mut end) = (splitmix64(seed.wrapping_add(draw)) % candidates, 0);
+        let is_passed = |size: &usize| {
+            end += *size as u64;
+            end <= rank
+        };
+        let (below, above) = layers.split_at(sizes().take_while(is_passed).count());
+        let drawn = match below.last() {
+            Some((_, keys)) => keys.present.entry_at_rank(rank).map(|entry| entry.key),
+            None => context.key_at_rank(rank).map(|key| key.key),
+        };
+        // A key is drawn only from its topmost layer, so that all are equally likely.
+        let drawn = drawn.filter(|key| above.iter().all(|(layer, _)| layer.position_of(key).is_none()));
+        if let Some(key) = drawn.map(Bytes::copy_from_slice).filter(|key| {
             is_selected(key, selected, None) && !context.is_hidden(key) && context.find(key).is_some()
         }) {
             return Ok(name(&key));
@@ -80,22 +106,37 @@ fn random_key(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, V
     Ok(rank.map_or(Value::Null, |rank| name(&keys[rank as usize])))
 }
 
-/// Pending keys come with the first page, because they may be applied behind the cursor before the next call.
+/// A pending key comes with the page that will hold it, so it may be applied between two pages.
 fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let mut reply = scan::scan(context, arguments)?;
     let Value::Array(parts) = &mut reply else { return Ok(reply) };
-    let Some(Value::Array(page)) = parts.last_mut() else { return Ok(reply) };
+    let [Value::Bulk(cursor), Value::Array(page)] = &mut parts[..] else { return Ok(reply) };
     let selected = Selection::of(arguments).database;
     let mut keys: BTreeSet<Bytes> = (page.iter())
         .filter_map(
             |name| if let Value::Bulk(name) = name { Some(database::stored(selected, name)) } else { None },
         )
         .collect();
-    if arguments[1].iter().all(|digit| *digit == b'0') {
-        let pattern = option(arguments, "MATCH").map(|pattern| Pattern::parse(pattern)).transpose()?;
-        let pending = context.pending_keys().filter(|key| is_selected(key, selected, pattern.as_ref()));
-        keys.extend(pending.map(Bytes::copy_from_slice));
+    let (location, from) = scan::parse_cursor(&arguments[1])?;
+    let cursor_of = |position| scan::cursor_of(location.keyspace, position);
+    let mut end = parse_integer(cursor).filter(|next| *next > 0).map_or(u64::MAX, |next| next as u64);
+    let pattern = option(arguments, "MATCH").map(|pattern| Pattern::parse(pattern)).transpose()?;
+    let count = scan::count_of(arguments)?.max(PAGE_PENDING_KEYS);
+    for (_, written) in context.written_keys(selected) {
+        let mut last = None;
+        for (visited, (position, entry)) in written.present.entries_from(from).enumerate() {
+            let here = cursor_of(position);
+            if here < end && visited >= count && last != Some(here) {
+                (end, *cursor) = (here, here.to_string().into());
+            }
+            if here >= end {
+                break;
+            }
+            last = Some(here);
+            keys.extend(is_selected(entry.key, selected, pattern.as_ref()).then(|| entry.key_bytes()));
+        }
     }
+    keys.retain(|key| cursor_of(position_of(key)) < end);
     let wanted = option(arguments, "TYPE");
     let has_type = |actual: &str| wanted.is_none_or(|wanted| wanted.eq_ignore_ascii_case(actual.as_bytes()));
     keys.retain(|key| {
@@ -108,8 +149,11 @@ fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> 
 /// The stored names of the matching keys of the selected database.
 fn all(context: &mut Context<'_>, arguments: &[Bytes], pattern: Option<&Pattern>) -> Vec<Bytes> {
     let selected = Selection::of(arguments).database;
-    let pending: BTreeSet<&[u8]> = context.pending_keys().collect();
-    let applied = context.keys_in(selected).map(|key| key.key).filter(|key| !pending.contains(key));
+    let layers = context.written_keys(selected);
+    let pending = layers.iter().flat_map(|(_, keys)| keys.present.entries_from(0));
+    let pending: BTreeSet<&[u8]> = pending.map(|(_, entry)| entry.key).collect();
+    let applied = (!context.has_pending_flush(selected)).then(|| context.keys_in(selected));
+    let applied = applied.into_iter().flatten().map(|key| key.key).filter(|key| !pending.contains(key));
     let matching = applied.chain(pending.iter().copied()).filter(|key| is_selected(key, selected, pattern));
     matching
         .map(Bytes::copy_from_slice)

@@ -182,7 +182,7 @@ fn name(key: Key<'_>) -> Value {
     Value::Bulk(Bytes::copy_from_slice(name_of(key.key)))
 }
 
-fn cursor_of(keyspace: u16, position: Position) -> u64 {
+pub(super) fn cursor_of(keyspace: u16, position: Position) -> u64 {
     match keyspace {
         0 => position >> DROPPED_BITS,
         _ => {

@@ -92,10 +92,10 @@ impl<'a> Key<'a> {
 impl<'a> Context<'a> {
     /// Returns `None`, and records the key as expired, if no field of the hash is left.
     pub(super) fn hide_expired_fields(&mut self, key: &Bytes, mut found: Found<'a>) -> Option<Found<'a>> {
-        let has_writes =
-            [self.transaction, self.view.pending].iter().flatten().any(|pending| !pending.is_empty());
         // This spares most commands the search through a small hash.
-        if self.view.keeps_expired || !(has_writes || self.view.has_expired_fields(self.now_ms)) {
+        if self.view.keeps_expired
+            || !(self.has_pending_writes() || self.view.has_expired_fields(self.now_ms))
+        {
             return Some(found);
         }
         if !found.hide_expired_fields(self.now_ms) {

@@ -2,7 +2,7 @@
 
 mod field_expiry;
 
-use std::cell::Cell;
+use std::cell::{Cell, Ref};
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use crate::crdt::{self, CrdtKind, Dot, MergedTable};
 use crate::mutation::{MAX_BYTES, Mutation, MutationBuilder, Operation};
 use crate::number::Decimal;
 use crate::table::{Position, Table};
-use crate::view::{Found, FoundCollection, FoundString, Pending, View};
+use crate::view::{Found, FoundCollection, FoundString, Pending, View, WrittenKeys};
 use crate::{database, errors, reply_memory};
 
 /// An `Err` is the error reply and discards the changes.
@@ -273,11 +273,25 @@ impl<'a> Context<'a> {
 
     /// The keys that pending writes and the transaction's earlier commands write or delete.
     pub fn pending_keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        self.view.pending.into_iter().chain(self.transaction).flat_map(Pending::keys)
+        self.view.layers(self.transaction).flat_map(Pending::keys)
     }
 
-    pub fn has_pending_flush(&self) -> bool {
-        self.view.pending.into_iter().chain(self.transaction).any(Pending::has_flush)
+    /// [`View::written_keys`].
+    pub fn written_keys(&self, database: u16) -> Vec<(&'a Pending, Ref<'a, WrittenKeys>)> {
+        self.view.written_keys(self.transaction, database)
+    }
+
+    pub fn has_pending_flush(&self, database: u16) -> bool {
+        self.view.layers(self.transaction).any(|layer| layer.flushes(database))
+    }
+
+    fn has_pending_writes(&self) -> bool {
+        self.view.layers(self.transaction).any(|layer| !layer.is_empty())
+    }
+
+    /// Whether the key is stored but has expired.
+    pub fn has_expired(&mut self, key: &Bytes) -> bool {
+        self.find(key).is_none() && self.view.find(self.transaction, key).is_some()
     }
 
     /// The applied state, unless the keyspace is merged.
@@ -338,7 +352,7 @@ impl<'a> Context<'a> {
             .view
             .merged()
             .map_or(!self.view.table.is_empty(), |table| table.all_keys_from(0).next().is_some());
-        has_keys || self.view.pending.is_some_and(|pending| !pending.is_empty())
+        has_keys || self.has_pending_writes()
     }
 
     /// [`View::hidden`].
@@ -462,10 +476,11 @@ impl<'a> Context<'a> {
 
     /// Includes the visible value. Empty outside merged keyspaces, or if this transaction wrote the key.
     pub fn siblings(&self, key: &[u8]) -> Vec<Bytes> {
-        let written_in_transaction = self.transaction.is_some_and(|pending| pending.changes_value(key));
+        let written_in_transaction =
+            || self.view.layers(self.transaction).any(|layer| layer.changes_value(key));
         let element = self
             .merged()
-            .filter(|_| !written_in_transaction)
+            .filter(|_| !written_in_transaction())
             .map(|table| table.element(key, CrdtKind::String, b""));
         element.iter().flat_map(|element| element.versions()).map(|version| version.value.clone()).collect()
     }

@@ -366,7 +366,7 @@ pub(super) fn single_version_header(dot: Dot, time: HybridTime, value_len: usize
     header
 }
 
-fn write_version(dot: Dot, time: HybridTime, value: &[u8], out: &mut Vec<u8>) {
+pub(super) fn write_version(dot: Dot, time: HybridTime, value: &[u8], out: &mut Vec<u8>) {
     write_version_header(dot, time, value.len(), out);
     out.put_slice(value);
 }

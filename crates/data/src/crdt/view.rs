@@ -4,6 +4,7 @@
 //! latest version is visible, and the others stay hidden until a write that observed them replaces them. An
 //! element's value is its latest version, plus its increments if that is a number (a score always is).
 
+use std::borrow::Cow;
 use std::cell::{Cell, OnceCell};
 
 use super::element::{self, Element, HybridTime};
@@ -81,6 +82,17 @@ pub(crate) fn visible_value<'a>(crdt_kind: CrdtKind, bytes: &'a [u8], scratch: &
             }
         },
     }
+}
+
+/// Bytes whose [`visible_value`] is `value`. They have no dot or time, so they serve only reads.
+pub(crate) fn stored_value(crdt_kind: CrdtKind, value: &[u8]) -> Cow<'_, [u8]> {
+    if matches!(crdt_kind, CrdtKind::Set | CrdtKind::SortedSet) {
+        return value.into();
+    }
+    // The number of versions comes first.
+    let mut bytes = vec![1];
+    element::write_version(Dot::default(), HybridTime::default(), value, &mut bytes);
+    bytes.into()
 }
 
 impl CrdtKind {

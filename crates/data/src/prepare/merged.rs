@@ -20,10 +20,10 @@ use crate::crdt::element::{CausalContext, Element, HybridTime, ObservedContribut
 use crate::crdt::table::{MergedTable, NEVER, created_after, deadline, effective_deadline, is_deadline};
 use crate::crdt::view::{value_of, visible_kind};
 use crate::crdt::{Change, CrdtKind, Dot, Edits, VersionVector, field_expiry, removals};
-use crate::errors;
 use crate::events::{self, KeyspaceEvent, NotificationFilter};
 use crate::mutation::{FieldChange, Mutation, Operation};
 use crate::view::{Found, View};
+use crate::{database, errors};
 
 /// Copying this much takes about half a second.
 const MAX_COPIED_BYTES: usize = 1 << 30;
@@ -157,10 +157,13 @@ struct Draft<'a> {
     expired: BTreeSet<Bytes>,
     /// No later operation needs to see the effect of the current one.
     is_last: bool,
-    /// The next operation is a range write to the same key.
-    is_range_next: bool,
-    /// The string so far, in a run of range writes. Only the last of them stores it.
-    edited_string: Option<Vec<u8>>,
+    /// The strings that range writes are changing. Their `Put`s are empty until another operation needs them.
+    edited_strings: BTreeMap<Bytes, Vec<u8>>,
+    /// The index in `changes` of each string's latest `Put`, among the first `indexed_changes`.
+    string_puts: BTreeMap<Bytes, usize>,
+    indexed_changes: usize,
+    /// The databases whose keys in the table have been cleared.
+    flushed: BTreeSet<u16>,
     refusal: Option<Value>,
     edits: Edits,
     /// The bytes copied for range writes that store the whole string, and for repeated keys.
@@ -181,8 +184,10 @@ impl Draft<'_> {
             now_ms: 0,
             expired: BTreeSet::new(),
             is_last: false,
-            is_range_next: false,
-            edited_string: None,
+            edited_strings: BTreeMap::new(),
+            string_puts: BTreeMap::new(),
+            indexed_changes: 0,
+            flushed: BTreeSet::new(),
             refusal: None,
             edits: Edits::default(),
             copied_bytes: 0,
@@ -201,8 +206,13 @@ impl Draft<'_> {
             let next = operations.peek();
             let has_same_key = next.is_some_and(|next| next.key() == operation.key());
             self.is_last = next.is_none() || (is_grouped_by_key && !has_same_key);
-            self.is_range_next = has_same_key && matches!(next, Some(Operation::SetRange { .. }));
+            if !matches!(operation, Operation::SetRange { .. } | Operation::Expire { .. }) {
+                self.store_edited(operation.key());
+            }
             self.push_operation(&operation, &mutation.0);
+            if self.is_last {
+                self.store_edited(None);
+            }
             if self.is_last && !(self.elements.is_empty() && self.cleared.is_empty()) {
                 self.elements.clear();
                 self.cleared.clear();
@@ -251,24 +261,7 @@ impl Draft<'_> {
                 self.preserve_expiry(key);
             }
             Operation::SetRange { key, offset, bytes } => {
-                let mut value = self.edited_string.take().unwrap_or_else(|| {
-                    self.drop_stale_expiry(key);
-                    let element = self.element(key, CrdtKind::String, b"");
-                    value_of(CrdtKind::String, &element).unwrap_or_default()
-                });
-                let (start, end_offset) = (offset as usize, offset as usize + bytes.len());
-                value.resize(value.len().max(end_offset), 0);
-                value[start..end_offset].copy_from_slice(bytes);
-                if self.is_range_next {
-                    self.edited_string = Some(value);
-                    return;
-                }
-                self.copied_bytes += value.len();
-                if self.copied_bytes > MAX_COPIED_BYTES {
-                    self.refusal = Some(errors::COMMAND_TOO_LARGE);
-                }
-                self.put(key, CrdtKind::String, Bytes::new(), value.into());
-                self.preserve_expiry(key);
+                self.set_range(encoded.slice_ref(key), offset as usize, bytes)
             }
             Operation::Delete { key } if self.has_expired(key) => drop(self.expired.insert(copy(key))),
             Operation::Delete { key } => self.clear(key),
@@ -323,14 +316,51 @@ impl Draft<'_> {
             }
             Operation::Rename { .. } => unreachable!("a merged keyspace copies renamed values"),
             Operation::Flush | Operation::FlushDatabase { .. } => {
-                let stored = self.table.all_keys_from(0).map(|(_, key)| key);
+                let is_first = self.flushed.insert(match *operation {
+                    Operation::FlushDatabase { database } => database,
+                    _ => database::ALL,
+                });
+                let stored = self.table.all_keys_from(0).take_while(|_| is_first).map(|(_, key)| key);
                 let mut keys: Vec<Bytes> = stored.filter(|key| operation.flushes(key)).map(copy).collect();
                 // The keys that earlier commands of the transaction created.
                 let changed = self.elements.keys().map(|(key, ..)| key);
-                let created = changed.filter(|key| operation.flushes(key) && !self.table.holds(key));
+                let created =
+                    changed.filter(|key| operation.flushes(key) && !(is_first && self.table.holds(key)));
                 keys.extend(created.cloned().collect::<BTreeSet<_>>());
                 keys.iter().for_each(|key| self.clear(key));
             }
+        }
+    }
+
+    fn set_range(&mut self, key: Bytes, offset: usize, bytes: &[u8]) {
+        let edited = self.edited_strings.remove(&key);
+        let counted_bytes = edited.as_ref().map(Vec::len);
+        let mut value = edited.unwrap_or_else(|| {
+            self.drop_stale_expiry(&key);
+            value_of(CrdtKind::String, &self.element(&key, CrdtKind::String, b"")).unwrap_or_default()
+        });
+        value.resize(value.len().max(offset + bytes.len()), 0);
+        value[offset..][..bytes.len()].copy_from_slice(bytes);
+        self.copied_bytes += value.len() - counted_bytes.unwrap_or(0);
+        if self.copied_bytes > MAX_COPIED_BYTES {
+            self.refusal = Some(errors::COMMAND_TOO_LARGE);
+        }
+        if !self.is_last {
+            self.edited_strings.insert(key.clone(), std::mem::take(&mut value));
+        }
+        if self.is_last || counted_bytes.is_none() {
+            self.put(&key, CrdtKind::String, Bytes::new(), value.into());
+            self.preserve_expiry(&key);
+        }
+    }
+
+    /// Completes the `Put` of one edited string, or of all.
+    fn store_edited(&mut self, key: Option<&[u8]>) {
+        while let Some((key, value)) = match key {
+            Some(key) => self.edited_strings.remove_entry(key),
+            None => self.edited_strings.pop_first(),
+        } {
+            self.put(&key, CrdtKind::String, Bytes::new(), value.into());
         }
     }
 
@@ -457,12 +487,14 @@ impl Draft<'_> {
         {
             return false;
         }
-        let mut changes = self.changes.iter_mut().rev();
-        let previous = changes.find_map(|change| match change {
-            Change::Put { key: put, crdt_kind: CrdtKind::String, value, .. } if put == key => Some(value),
-            _ => None,
-        });
-        let Some(previous) = previous else { return false };
+        for change in &self.changes[self.indexed_changes..] {
+            if let Change::Put { key, crdt_kind: CrdtKind::String, .. } = change {
+                self.string_puts.insert(key.clone(), self.indexed_changes);
+            }
+            self.indexed_changes += 1;
+        }
+        let previous = self.string_puts.get(key).map(|index| &mut self.changes[*index]);
+        let Some(Change::Put { value: previous, .. }) = previous else { return false };
         previous.clone_from(value);
         self.overwrite(key, CrdtKind::String, &Bytes::new(), Some(value.clone()));
         true

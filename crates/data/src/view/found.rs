@@ -3,7 +3,6 @@
 //! A string is one layer's bytes plus the ranges written over them. For collections, see `collection`.
 
 use std::borrow::Cow;
-use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -11,10 +10,10 @@ use bytes::Bytes;
 use crate::counts::Counts;
 use crate::entry::{Entry, ValueRef};
 use crate::view::collection::FoundCollection;
-use crate::view::overlay::Patch;
+use crate::view::patches::{Patches, copy_overlap};
 
-/// At most two layers of patches: pending writes, and the transaction's own.
-pub(super) const LAYERS: usize = 2;
+/// Pending writes, those of the transaction, and those of a script in it.
+pub(super) const LAYERS: usize = 3;
 
 #[derive(Clone, Debug)]
 pub enum Found<'a> {
@@ -84,11 +83,11 @@ impl<'a> Found<'a> {
     }
 }
 
-/// Base bytes overlaid with patches. A read costs only its range, plus one check per patch.
+/// Base bytes overlaid with patches. A read costs only its range.
 #[derive(Clone, Debug)]
 pub struct FoundString<'a> {
     base: &'a [u8],
-    patches: [Option<&'a VecDeque<Patch>>; LAYERS],
+    patches: [Option<&'a Patches>; LAYERS],
     len: u64,
     /// Wall-clock time.
     pub expire_at_ms: Option<u64>,
@@ -100,16 +99,12 @@ impl<'a> FoundString<'a> {
     }
 
     /// Adds a layer of patches that extend up to `end`.
-    pub(super) fn push_layer(&mut self, patches: &'a VecDeque<Patch>, end: u64) {
+    pub(super) fn push_layer(&mut self, patches: &'a Patches, end: u64) {
         if !patches.is_empty() {
             let free = self.patches.iter_mut().find(|layer| layer.is_none());
             *free.expect("too many layers") = Some(patches);
         }
         self.len = self.len.max(end);
-    }
-
-    pub(crate) fn patches(&self) -> usize {
-        self.patches.iter().flatten().map(|layer| layer.len()).sum()
     }
 
     pub fn len(&self) -> u64 {
@@ -124,15 +119,13 @@ impl<'a> FoundString<'a> {
     pub fn read(&self, range: Range<u64>) -> Cow<'a, [u8]> {
         let (start, end) = (range.start.min(self.len), range.end.min(self.len));
         let end = end.max(start);
-        let overlaps = |patch: &&Patch| patch.offset < end && patch.end() > start;
-        let mut patches =
-            self.patches.iter().flatten().flat_map(|layer| layer.iter()).filter(overlaps).peekable();
-        if patches.peek().is_none() && end <= self.base.len() as u64 {
+        let layers = || self.patches.iter().map_while(|layer| *layer);
+        if end <= self.base.len() as u64 && !layers().any(|patches| patches.may_overlap(&(start..end))) {
             return Cow::Borrowed(&self.base[start as usize..end as usize]);
         }
         let mut bytes = vec![0; (end - start) as usize];
-        overlay(&mut bytes, start, 0, self.base);
-        patches.for_each(|patch| overlay(&mut bytes, start, patch.offset, &patch.bytes));
+        copy_overlap(&mut bytes, start, 0, self.base);
+        layers().for_each(|patches| patches.write_over(&mut bytes, start));
         Cow::Owned(bytes)
     }
 
@@ -145,15 +138,5 @@ impl<'a> FoundString<'a> {
             Cow::Borrowed(bytes) => Bytes::copy_from_slice(bytes),
             Cow::Owned(bytes) => Bytes::from(bytes),
         }
-    }
-}
-
-/// Copies the overlapping part of `bytes` (starting at `offset`) into `out` (starting at `start`).
-fn overlay(out: &mut [u8], start: u64, offset: u64, bytes: &[u8]) {
-    let from = offset.max(start);
-    let to = (offset + bytes.len() as u64).min(start + out.len() as u64);
-    if from < to {
-        let source = &bytes[(from - offset) as usize..(to - offset) as usize];
-        out[(from - start) as usize..(to - start) as usize].copy_from_slice(source);
     }
 }

@@ -13,13 +13,18 @@
 mod collection;
 mod found;
 mod overlay;
+mod patches;
 mod pending;
+mod written_keys;
+
+use std::cell::Ref;
 
 pub use collection::FoundCollection;
 pub(crate) use collection::{Sampler, Scored};
 pub use found::{Found, FoundString};
 use pending::Layer;
 pub use pending::Pending;
+pub(crate) use written_keys::WrittenKeys;
 
 use crate::collection::Kind;
 use crate::crdt::view::{Scratch, visible_kind, visible_value};
@@ -164,10 +169,37 @@ impl<'a> View<'a> {
     pub(crate) fn find<'v>(&'v self, own: Option<&'v Pending>, key: &[u8]) -> Option<Found<'v>> {
         let base = |key: &[u8]| self.found_in_table(key);
         match (own, self.pending) {
+            (Some(Pending { earlier: Some(_), .. }), _) => {
+                find_in(&Vec::from_iter(self.layers(own)), &base, key)
+            }
             (Some(own), Some(pending)) => find_in(&[pending, own], &base, key),
             (Some(only), None) | (None, Some(only)) => find_in(&[only], &base, key),
             (None, None) => base(key),
         }
+    }
+
+    /// From the lowest to the topmost.
+    pub(crate) fn layers<'v>(
+        &'v self,
+        own: Option<&'v Pending>,
+    ) -> impl Iterator<Item = &'v Pending> + use<'v> {
+        [self.pending, own.and_then(|own| own.earlier.as_deref()), own].into_iter().flatten()
+    }
+
+    /// The layers that have writes, from the lowest, with their keys. Omits those below a flush of
+    /// `database`.
+    pub(crate) fn written_keys<'v>(
+        &'v self,
+        own: Option<&'v Pending>,
+        database: u16,
+    ) -> Vec<(&'v Pending, Ref<'v, WrittenKeys>)> {
+        let (layers, base) = (Vec::from_iter(self.layers(own)), |key: &[u8]| self.found_in_table(key));
+        let first = layers.iter().rposition(|layer| layer.flushes(database)).unwrap_or(0);
+        let keys_of = |index: usize| {
+            let values = |key: &[u8]| [index, index + 1].map(|count| find_in(&layers[..count], &base, key));
+            Some((layers[index], layers[index].written_keys(values)?))
+        };
+        (first..layers.len()).filter_map(keys_of).collect()
     }
 
     fn found_in_table<'v>(&'v self, key: &[u8]) -> Option<Found<'v>> {

@@ -8,13 +8,14 @@ use bytes::Bytes;
 use crate::collection::{Collection, CollectionRef, End, Kind, Selector};
 use crate::entry::Entry;
 use crate::view::collection::Changes;
+use crate::view::patches::Patches;
 use crate::view::{Found, FoundCollection, FoundString};
 
 /// The net effect of the writes to a key, independent of the state below.
 #[derive(Debug)]
 pub(super) struct Overlay {
     base: Base,
-    patches: VecDeque<Patch>,
+    patches: Patches,
     /// Highest end offset of any patch since the base was set.
     end: u64,
     /// Writes to elements since the base was set.
@@ -72,19 +73,6 @@ enum Elements {
     Long(Kind, Bytes, OnceCell<Box<Collection>>),
 }
 
-#[derive(Debug)]
-pub(super) struct Patch {
-    position: u64,
-    pub offset: u64,
-    pub bytes: Bytes,
-}
-
-impl Patch {
-    pub fn end(&self) -> u64 {
-        self.offset + self.bytes.len() as u64
-    }
-}
-
 impl Overlay {
     /// Whether the overlay changes more than the expiry.
     pub fn changes_value(&self) -> bool {
@@ -97,7 +85,7 @@ impl Overlay {
     pub fn transparent() -> Self {
         Overlay {
             base: Base::Below,
-            patches: VecDeque::new(),
+            patches: Patches::default(),
             end: 0,
             changes: None,
             expiry: None,
@@ -168,9 +156,8 @@ impl Overlay {
     }
 
     pub fn set_range(&mut self, position: u64, offset: u64, bytes: Bytes) {
-        let patch = Patch { position, offset, bytes };
-        self.end = self.end.max(patch.end());
-        self.patches.push_back(patch);
+        self.end = self.end.max(offset + bytes.len() as u64);
+        self.patches.push(position, offset, bytes);
         self.last_position = position;
     }
 
@@ -198,6 +185,18 @@ impl Overlay {
         self.last_position = position;
     }
 
+    /// The position of the earliest write that [`Overlay::forget`] has yet to discard.
+    pub fn first_position(&self) -> Option<u64> {
+        let base = match &self.base {
+            Base::Below => None,
+            Base::Absent(at) | Base::Value(at, ..) | Base::Collection(at, ..) => Some(*at),
+            Base::Remainder(at, remainder) => remainder.before.first_position().or(Some(*at)),
+        };
+        let changes = self.changes.as_ref().and_then(|changes| changes.first_position());
+        let (expiry, rename) = (self.expiry.map(|(at, _)| at), self.renames.front().map(|(at, _)| *at));
+        [base, self.patches.first_position(), changes, expiry, rename].into_iter().flatten().min()
+    }
+
     /// Discards writes up to `position`, which the lower layers now contain.
     pub fn forget(&mut self, position: u64) {
         if let Base::Absent(at) | Base::Value(at, ..) | Base::Collection(at, ..) | Base::Remainder(at, _) =
@@ -209,10 +208,11 @@ impl Overlay {
         if let Base::Remainder(_, remainder) = &mut self.base {
             remainder.before.forget(position);
         }
-        while self.renames.pop_front_if(|(at, _)| *at <= position).is_some() {}
-        while self.patches.front().is_some_and(|patch| patch.position <= position) {
-            self.patches.pop_front();
+        while self.renames.pop_front_if(|(at, _)| *at <= position).is_some() {
+            // A read between the rename of the value below and this call may have copied another value.
+            self.changes.iter_mut().for_each(|changes| changes.drop_copy());
         }
+        self.patches.forget(position);
         if let Some(changes) = &mut self.changes {
             changes.forget(position);
             if changes.is_empty() {

@@ -1,7 +1,7 @@
 //! Writes that were prepared and not yet applied.
 
-use std::cell::{Cell, OnceCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::cell::{Cell, OnceCell, Ref, RefCell};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use hashbrown::HashTable;
@@ -11,7 +11,9 @@ use crate::collection::{CollectionRef, Kind};
 use crate::database::number_of;
 use crate::entry::{Entry, ValueRef};
 use crate::mutation::{FieldChange, Mutation, Operation};
+use crate::view::Found;
 use crate::view::overlay::Overlay;
+use crate::view::written_keys::WrittenKeys;
 
 /// Recording a mutation costs only its size, whatever it modifies: keys and values are slices of it. A plain
 /// `SET` does not read the previous value, so the index by key is built only on the first lookup.
@@ -26,6 +28,8 @@ pub struct Pending {
     /// Reported sizes of displaced values by log position, followed by their total.
     displaced: VecDeque<(u64, u64)>,
     displaced_bytes: u64,
+    /// The layer below, if this one holds only the writes of a transaction's running script.
+    pub(crate) earlier: Option<Box<Pending>>,
 }
 
 #[derive(Debug, Default)]
@@ -33,13 +37,14 @@ struct ByKey {
     overlays: HashTable<KeyOverlay>,
     /// Position and key hash of each write, in order.
     written: VecDeque<(u64, u64)>,
-    /// The same for the new key of each rename. Its overlay includes writes that `written` lists under
+    /// First position and key hash of each renamed overlay, which includes writes that `written` lists under
     /// another hash.
-    renamed: VecDeque<(u64, u64)>,
+    renamed: BTreeSet<(u64, u64)>,
     /// Position of the last pending flush. Earlier overlays have been discarded.
     flushed: Option<u64>,
     /// The same for each database that was flushed since.
     flushed_databases: BTreeMap<u16, u64>,
+    listing: OnceCell<Box<RefCell<WrittenKeys>>>,
 }
 
 #[derive(Debug)]
@@ -122,8 +127,26 @@ impl Pending {
         self.by_key().into_iter().flat_map(|by_key| &by_key.overlays).map(|written| &written.key[..])
     }
 
-    pub(crate) fn has_flush(&self) -> bool {
-        self.by_key().is_some_and(|by_key| by_key.flushed.is_some() || !by_key.flushed_databases.is_empty())
+    /// Whether a pending flush hides the lower layers' keys of this database.
+    pub(crate) fn flushes(&self, database: u16) -> bool {
+        self.by_key().is_some_and(|by_key| {
+            by_key.flushed.is_some() || by_key.flushed_databases.contains_key(&database)
+        })
+    }
+
+    /// `values` gives a key's value below and above this layer. `None` if no writes are pending.
+    pub(super) fn written_keys<'v>(
+        &self,
+        values: impl Fn(&[u8]) -> [Option<Found<'v>>; 2],
+    ) -> Option<Ref<'_, WrittenKeys>> {
+        let by_key = self.by_key()?;
+        let keys = || by_key.overlays.iter().map(|written| written.key.clone()).collect();
+        let listing = by_key.listing.get_or_init(|| Box::new(WrittenKeys::new(keys()).into()));
+        // An index that is in use is up to date.
+        if let Ok(mut listing) = listing.try_borrow_mut() {
+            listing.update(|key| by_key.find(key).map_or([None, None], |_| values(key)));
+        }
+        Some(listing.borrow())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -160,17 +183,28 @@ impl ByKey {
     }
 
     fn applied(&mut self, position: u64) {
-        if self.flushed.is_some_and(|at| at <= position) {
-            self.flushed = None;
+        if self.flushed.take_if(|at| *at <= position).is_some() {
+            self.listing.take();
         }
-        if !self.flushed_databases.is_empty() {
+        if !self.flushed_databases.is_empty() && self.flushed_databases.values().any(|at| *at <= position) {
             self.flushed_databases.retain(|_, at| *at > position);
+            self.listing.take();
         }
-        while self.renamed.pop_front_if(|(at, _)| *at <= position).is_some() {}
-        for (_, hash) in &self.renamed {
-            self.overlays.iter_hash_mut(*hash).for_each(|written| written.overlay.forget(position));
+        while let Some(&(_, hash)) = self.renamed.first().filter(|(at, _)| *at <= position) {
+            self.renamed.pop_first();
+            for KeyOverlay { overlay, .. } in self.overlays.iter_hash_mut(hash).filter(|one| one.hash == hash)
+            {
+                overlay.forget(position);
+                self.renamed.extend(overlay.key_below().and(overlay.first_position()).map(|at| (at, hash)));
+            }
         }
         while let Some((_, hash)) = self.written.pop_front_if(|(at, _)| *at <= position) {
+            if let Some(listing) = self.listing.get_mut() {
+                listing
+                    .get_mut()
+                    .stale
+                    .extend(self.overlays.iter_hash(hash).map(|written| written.key.clone()));
+            }
             // Hash collisions are harmless: all writes up to `position` are applied, whatever their key.
             while let Ok(found) = self
                 .overlays
@@ -188,7 +222,10 @@ impl ByKey {
     fn clear(&mut self) {
         self.overlays.clear();
         self.written.clear();
-        self.renamed.clear();
+        if !self.renamed.is_empty() {
+            self.renamed.clear();
+        }
+        self.listing.take();
         self.flushed = None;
         if !self.flushed_databases.is_empty() {
             self.flushed_databases.clear();
@@ -254,8 +291,8 @@ impl ByKey {
                 let mut moved = std::mem::replace(source, Overlay::transparent());
                 source.delete(position);
                 moved.rename(position, encoded.slice_ref(from));
+                self.renamed.extend(moved.first_position().map(|at| (at, xxh3_64(key))));
                 *self.overlay(position, encoded, key) = moved;
-                self.renamed.push_back((position, xxh3_64(key)));
             }
             Operation::Flush => {
                 self.clear();
@@ -264,6 +301,7 @@ impl ByKey {
             Operation::FlushDatabase { database } => {
                 self.overlays.retain(|written| !operation.flushes(&written.key));
                 self.flushed_databases.insert(database, position);
+                self.listing.take();
             }
         }
     }
@@ -271,6 +309,13 @@ impl ByKey {
     fn overlay(&mut self, position: u64, encoded: &Bytes, key: &[u8]) -> &mut Overlay {
         let (hash, flushed) = (xxh3_64(key), self.flushed_at(key));
         self.written.push_back((position, hash));
+        if let Some(listing) = self.listing.get_mut().map(|listing| listing.get_mut()) {
+            listing.stale.push(encoded.slice_ref(key));
+            // A new index would now be cheaper, if one is ever needed again.
+            if listing.stale.len() > self.overlays.len() {
+                self.listing.take();
+            }
+        }
         let entry = self.overlays.entry(hash, |written| written.key == key, |written| written.hash);
         let written = entry.or_insert_with(|| {
             let overlay = match flushed {

@@ -3,16 +3,17 @@
 
 use std::num::NonZeroU64;
 
-use super::{Boxed, Changes, FoundCollection};
+use super::{Boxed, Changes, FoundCollection, count_steps};
 use crate::collection::expiry::split_index_name;
-use crate::collection::{CollectionRef, Element, Field, Kind};
+use crate::collection::{CollectionRef, Content, Element, Field, Kind};
 use crate::crdt::field_expiry;
 
 impl Changes {
     /// The pending fields of a hash that expire by `until_ms`.
     fn due(&self, until_ms: u64) -> impl Iterator<Item = &[u8]> {
         let expiries = self.in_order.iter().map(|name| split_index_name(name));
-        expiries.take_while(move |(at_ms, _)| *at_ms <= until_ms).map(|(_, name)| name)
+        let due = expiries.take_while(move |(at_ms, _)| *at_ms <= until_ms);
+        due.map(|(_, name)| name).inspect(|_| count_steps(&[Some(self)], 1))
     }
 }
 
@@ -44,17 +45,23 @@ impl<'a> FoundCollection<'a> {
 
     /// False only if no field expires by `until_ms`.
     fn has_due(&self, until_ms: u64) -> bool {
-        self.kind == Kind::Hash
-            && (self
-                .expiry_index()
-                .and_then(CollectionRef::first_field_expiry_ms)
-                .is_some_and(|at_ms| at_ms <= until_ms)
-                || self.layers().any(|layer| layer.due(until_ms).next().is_some()))
+        self.first_field_expiry_ms().is_some_and(|at_ms| at_ms <= until_ms)
     }
 
-    /// The collection in which the expiries of the base are indexed.
-    fn expiry_index(&self) -> Option<&CollectionRef<'a>> {
-        if self.crdt.is_some() { self.merged_expiries.as_ref() } else { Some(&self.base) }
+    /// No field expires before this time.
+    pub(in crate::view) fn first_field_expiry_ms(&self) -> Option<u64> {
+        if self.kind != Kind::Hash {
+            return None;
+        }
+        let pending = self.layers().filter_map(|layer| Some(split_index_name(layer.in_order.first()?).0));
+        self.expiry_indexes().filter_map(CollectionRef::first_field_expiry_ms).chain(pending).min()
+    }
+
+    /// The collections in which the expiries of the base are indexed. A merged base has expiries of its own
+    /// only if it is a copy with pending writes, which is a tree.
+    fn expiry_indexes(&self) -> impl Iterator<Item = &CollectionRef<'a>> {
+        let has_own = self.crdt.is_none() || matches!(self.base.content, Content::Tree(_));
+        has_own.then_some(&self.base).into_iter().chain(&self.merged_expiries)
     }
 
     /// An element of any type, with its expiry.
@@ -88,7 +95,7 @@ impl<'a> FoundCollection<'a> {
         let field = self.base.field(name)?;
         let Some(expiries) = &self.merged_expiries else { return Some(field) };
         let expire_at_ms = expiries.get(name).and_then(|expiry| field_expiry::deadline(expiry, field.value));
-        Some(Field { expire_at_ms, ..field })
+        Some(Field { expire_at_ms: expire_at_ms.or(field.expire_at_ms), ..field })
     }
 
     fn hides(&self, field: &Field<'_>) -> bool {
@@ -115,7 +122,8 @@ impl<'a> FoundCollection<'a> {
         let Some(until_ms) = self.hidden_until_ms.map(NonZeroU64::get) else {
             return Box::new(std::iter::empty());
         };
-        let base = self.expiry_index().into_iter().flat_map(move |index| index.due(until_ms));
+        let base =
+            self.expiry_indexes().flat_map(move |index| index.due(until_ms)).inspect(|_| self.count_steps(1));
         // A merged keyspace also indexes expiries that do not apply.
         let base =
             base.filter(|name| !self.is_shadowed(name, 0) && (self.crdt.is_none() || self.is_hidden(name)));
@@ -129,7 +137,7 @@ impl<'a> FoundCollection<'a> {
     pub(crate) fn has_at_most(&self, count: usize) -> bool {
         let max_expired = self.hidden_until_ms.map_or(0, |until_ms| {
             let pending = self.layers().map(|layer| layer.due(until_ms.get()).count());
-            self.expiry_index().map_or(0, |index| index.due_count(until_ms.get())) + pending.sum::<usize>()
+            self.expiry_indexes().map(|index| index.due_count(until_ms.get())).chain(pending).sum()
         });
         self.stored_len() <= count + max_expired && self.len() <= count
     }

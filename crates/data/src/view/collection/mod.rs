@@ -1,31 +1,34 @@
 //! Collections overlaid with pending writes.
 //!
 //! [`Changes`] holds one layer's pending writes to the elements of one key. [`FoundCollection`] is a base
-//! collection with up to two such layers. Lookups go from the top layer down. Iteration yields each layer's
+//! collection with a few such layers. Lookups go from the top layer down. Iteration yields each layer's
 //! elements that no higher layer shadows, merged in order if the type is ordered. The length is computed from
 //! the deltas recorded in the mutations, without reading lower layers.
 //!
-//! See also `ranks` (rank queries), `sampling` (random elements) and `fields` (field expiry).
+//! See also `flat` (which bounds the cost of all this), `ranks` (rank queries), `sampling` (random elements)
+//! and `fields` (field expiry).
 
 mod fields;
+mod flat;
 mod ranks;
 mod sampling;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::iter::Peekable;
 use std::num::NonZeroU64;
 use std::ops::Bound;
 
 use bytes::Bytes;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
+use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::flat::{ACCESS_STEPS, LazyCopy, count_steps};
 use self::ranks::Ranks;
 pub(crate) use self::sampling::Sampler;
 use super::found::LAYERS;
 use crate::collection::{
-    Collection, CollectionRef, Content, Element, End, Field, Kind, Order, Tree, block, expiry, score,
+    CollectionRef, Content, Element, End, Field, Kind, Order, Tree, block, expiry, score,
 };
 use crate::crdt::CrdtKind;
 use crate::crdt::view::{Scratch, visible_value};
@@ -70,6 +73,7 @@ pub(super) struct Changes {
     /// Bounds left by pops, in list or score order. Lower layers have no elements before the first key or
     /// from the second on, except those that this layer writes itself.
     popped: [Option<Bytes>; 2],
+    flat: LazyCopy,
 }
 
 /// The latest write to an element.
@@ -94,6 +98,7 @@ impl Changes {
             writes: VecDeque::new(),
             len_delta: 0,
             popped: [None, None],
+            flat: LazyCopy::default(),
         }
     }
 
@@ -133,6 +138,7 @@ impl Changes {
     pub fn forget(&mut self, position: u64) {
         while let Some((_, name, delta)) = self.writes.pop_front_if(|(at, ..)| *at <= position) {
             self.len_delta -= i64::from(delta);
+            self.flat.forget_write();
             let is_applied = |write: &ElementWrite| write.name == name && write.position <= position;
             if let Ok(found) = self.elements.find_entry(xxh3_64(&name), is_applied) {
                 let (write, _) = found.remove();
@@ -143,6 +149,10 @@ impl Changes {
 
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()
+    }
+
+    pub fn first_position(&self) -> Option<u64> {
+        self.writes.front().map(|(at, ..)| *at)
     }
 
     fn has_order(&self) -> bool {
@@ -161,6 +171,7 @@ impl Changes {
         self.writes.push_back((position, name.clone(), delta));
         self.present += usize::from(value.is_some());
         let write = ElementWrite { hash: xxh3_64(&name), name, position, value, expire_at_ms };
+        self.flat.record(&write);
         let is_same = |other: &ElementWrite| other.name == write.name;
         match self.elements.entry(write.hash, is_same, |other| other.hash) {
             Entry::Occupied(mut found) => {
@@ -189,6 +200,7 @@ impl Changes {
     fn present(&self) -> impl Iterator<Item = Element<'_>> {
         let present = (self.present > 0).then(|| self.elements.iter());
         present.into_iter().flatten().filter_map(|ElementWrite { name, value, .. }| {
+            count_steps(&[Some(self)], 1);
             #[cfg(test)]
             crate::collection::looked_at::record();
             Some(Element { name, value: value.as_deref()? })
@@ -277,6 +289,9 @@ impl<'a> FoundCollection<'a> {
         if !changes.is_empty() {
             let free = self.layers.iter_mut().find(|layer| layer.is_none());
             *free.expect("too many layers") = Some(changes);
+            if let Some(flat) = self.flattened() {
+                *self = flat;
+            }
         }
     }
 
@@ -298,7 +313,7 @@ impl<'a> FoundCollection<'a> {
         (self.base.len() as i64 + added).max(0) as usize
     }
 
-    /// Excludes pending writes.
+    /// May exclude pending writes.
     pub(crate) fn bytes(&self) -> usize {
         self.base.bytes()
     }
@@ -367,24 +382,8 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// A copy that shares its unchanged runs with the base, which must not be merged.
-    pub(super) fn to_collection(&self) -> Collection {
-        let mut collection = match self.base.content {
-            Content::Tree(collection) => collection.clone(),
-            Content::Packed(_) => Collection::new(b"", self.kind, self.base),
-        };
-        for ElementWrite { name, value, expire_at_ms, .. } in self.layers().flat_map(|layer| &layer.elements)
-        {
-            match value {
-                Some(value) => collection.set_field(Field { name, value, expire_at_ms: *expire_at_ms }),
-                None => collection.remove(name),
-            }
-        }
-        collection
-    }
-
     /// The elements of about `max_bytes` from `cursor` on, and the cursor for the rest ([`Tree::part`]).
-    /// Omits those that pending writes add.
+    /// May omit those that pending writes add.
     pub(crate) fn part(&self, cursor: &[u8], max_bytes: usize) -> (Vec<Field<'a>>, Option<Vec<u8>>) {
         let (stored, next) = self.base.part(cursor, max_bytes);
         (block::elements(&stored).filter_map(|element| self.field(element.name)).collect(), next)
@@ -418,6 +417,10 @@ impl<'a> FoundCollection<'a> {
 
     /// Counts the stream elements with names in `from..to`.
     pub(crate) fn count_between(&self, from: &[u8], to: &[u8]) -> usize {
+        // One command may count for thousands of consumers.
+        if let Some(flat) = self.flattened() {
+            return flat.count_between(from, to);
+        }
         match self.name_tree() {
             Some(tree) if self.has_no_layers() => tree.rank_of(to).saturating_sub(tree.rank_of(from)),
             Some(tree) => {
@@ -460,24 +463,31 @@ impl<'a> FoundCollection<'a> {
             return (self.elements().collect(), 0);
         };
         let tree: &'a Tree = collection.elements();
-        // Pending writes are visible only in transactions. They are returned with the first page.
-        let mut found = Vec::new();
-        if cursor == 0 {
-            found.extend(self.written_elements().filter(|element| !self.is_hidden(element.name)));
-        }
-        let mut rank = cursor << CURSOR_SHIFT;
-        loop {
+        let (mut found, mut visited, mut rank) = (Vec::new(), 0, cursor << CURSOR_SHIFT);
+        let first = rank;
+        let end = loop {
             let (run, next) = tree.run_from(rank);
-            let run = run.filter(|field| !self.is_shadowed(field.name, 0) && !self.is_hidden(field.name));
-            found.extend(run.map(|field| self.render(field.element())));
-            let Some(next) = next else { return (found, 0) };
-            // A cursor has fewer bits than a rank, so runs with the same cursor are returned together.
-            let same_cursor = next >> CURSOR_SHIFT == rank >> CURSOR_SHIFT;
-            if found.len() >= count && !same_cursor {
-                return (found, next >> CURSOR_SHIFT);
+            for field in run.filter(|field| !self.is_hidden(field.name)) {
+                visited += 1;
+                if !self.is_shadowed(field.name, 0) {
+                    found.push(self.render(field.element()));
+                }
             }
-            rank = next;
-        }
+            // A cursor has fewer bits than a rank, so runs with the same cursor are returned together.
+            match next {
+                Some(next) if found.len() < count || next >> CURSOR_SHIFT == rank >> CURSOR_SHIFT => {
+                    rank = next
+                }
+                end => break end,
+            }
+        };
+        self.count_steps(visited);
+        // A pending element comes with the page that will hold it, so it may be applied between two pages.
+        let is_on_page = |rank: u64| rank >= first && end.is_none_or(|end| rank < end);
+        let written =
+            self.written_elements().filter(|element| is_on_page(Order::ByHash.sort_key(element.name)));
+        found.extend(written.filter(|element| !self.is_hidden(element.name)));
+        (found, end.map_or(0, |end| end >> CURSOR_SHIFT))
     }
 
     pub(crate) fn scored(&self, backwards: bool) -> Boxed<'a, Scored<'a>> {
@@ -537,6 +547,7 @@ impl<'a> FoundCollection<'a> {
     fn ranks(&self, tree: &'a Tree) -> Ranks<'a> {
         let (mut shadowed, mut written_elements) = (Vec::new(), Vec::new());
         for (index, layer) in self.layers().enumerate() {
+            self.count_steps(layer.elements.len() * ACCESS_STEPS);
             for ElementWrite { name, value, .. } in &layer.elements {
                 if self.is_shadowed(name, index + 1) {
                     continue;
@@ -632,25 +643,33 @@ impl<'a> FoundCollection<'a> {
             return base;
         }
         let layers = self.layers;
-        let visible = move |source: Boxed<'a, T>, from: usize| -> Peekable<Boxed<'a, T>> {
-            let visible: Boxed<'a, T> =
-                Box::new(source.filter(move |item| !is_written(&layers[from..], name_of(item))));
-            visible.peekable()
-        };
-        let mut sources = vec![visible(base, 0)];
-        for (index, layer) in self.layers().enumerate() {
-            sources.push(visible(layer_items(layer), index + 1));
-        }
+        let source = |mut items: Boxed<'a, T>| (items.next(), items);
+        let mut sources = SmallVec::<[_; LAYERS + 1]>::new();
+        sources.push(source(base));
+        self.layers().for_each(|layer| sources.push(source(layer_items(layer))));
+        let mut taken: Option<usize> = None;
+        // Only the least item is checked, so shadowed items beyond the last one that is read cost nothing.
         Box::new(std::iter::from_fn(move || {
-            let mut least: Option<(usize, T)> = None;
-            for (index, source) in sources.iter_mut().enumerate() {
-                if let Some(&item) = source.peek()
-                    && least.as_ref().is_none_or(|(_, before)| is_before(&item, before))
-                {
-                    least = Some((index, item));
+            let sources = sources.as_mut_slice();
+            loop {
+                if let Some(index) = taken.take() {
+                    sources[index].0 = sources[index].1.next();
+                }
+                let mut least: Option<(usize, T)> = None;
+                for (index, (head, _)) in sources.iter().enumerate() {
+                    if let Some(item) = head
+                        && least.as_ref().is_none_or(|(_, before)| is_before(item, before))
+                    {
+                        least = Some((index, *item));
+                    }
+                }
+                let ((index, item), layers) = (least?, &layers[..sources.len() - 1]);
+                taken = Some(index);
+                count_steps(layers, 1);
+                if !is_written(&layers[index..], name_of(&item)) {
+                    return Some(item);
                 }
             }
-            sources[least?.0].next()
         }))
     }
 }

@@ -44,6 +44,7 @@ impl<'a, 'f> Sampler<'a, 'f> {
             if !found.is_shadowed(element.name, 0) {
                 return Some(found.render(element));
             }
+            found.count_steps(DRAW_COST);
         }
         found.elements().nth(rank)
     }

@@ -2,6 +2,7 @@
 
 #[cfg(test)]
 mod cost;
+mod long_runs;
 
 use std::collections::BTreeMap;
 
