@@ -9,7 +9,7 @@ use crate::counts::Counts;
 use crate::errors;
 use crate::events::{self, KeyspaceEvent};
 use crate::location::{KeyLocation, SingleLocation};
-use crate::mutation::{MAX_BYTES, Mutation, MutationBuilder};
+use crate::mutation::{MAX_BYTES, Mutation};
 use crate::number::splitmix64;
 use crate::registry::{Command, Spread};
 use crate::reply_memory;
@@ -116,11 +116,9 @@ impl<'a> Transaction<'a> {
         match work(&mut self) {
             Err(reply) => Prepared::reply_only(reply),
             Ok(reply) => {
-                let mut combined = MutationBuilder::new();
-                self.changes.iter().for_each(|change| combined.append(change));
+                let mutation = Mutation::concat(&self.changes);
                 let Transaction { events, grows, declares_growth, counts, .. } = self;
-                Prepared { reply, mutation: combined.finish(), events, grows, declares_growth, counts }
-                    .checked()
+                Prepared { reply, mutation, events, grows, declares_growth, counts }.checked()
             }
         }
     }

@@ -5,6 +5,8 @@
 //!
 //! All functions except [`checked`], [`checked_fields`] and [`whole_elements`] assume a well-formed run.
 
+use std::cmp::Ordering;
+
 use bytes::BufMut;
 
 use super::Order;
@@ -192,18 +194,37 @@ pub(crate) fn find(run: &[u8], name: &[u8], order: Order) -> ElementSpan {
         }
         let element = Element::read(&mut reader);
         let end = run.len() - reader.remaining();
-        if element.name == name {
-            return ElementSpan { index, start, end, value: end - element.value.len() };
-        }
-        if order == Order::ByName && element.name > name {
-            return ElementSpan { index, start, end: start, value: start };
+        let ordering = match order {
+            Order::ByName => compare(element.name, name),
+            Order::ByHash if is_equal(element.name, name) => Ordering::Equal,
+            Order::ByHash => Ordering::Less,
+        };
+        match ordering {
+            Ordering::Equal => return ElementSpan { index, start, end, value: end - element.value.len() },
+            Ordering::Greater => return ElementSpan { index, start, end: start, value: start },
+            Ordering::Less => {}
         }
         index += 1;
     }
 }
 
 pub(crate) fn get<'a>(run: &'a [u8], name: &[u8]) -> Option<Field<'a>> {
-    fields(run).find(|field| field.name == name)
+    fields(run).find(|field| is_equal(field.name, name))
+}
+
+/// The names of a run mostly differ in their last byte, which spares the call of `memcmp`.
+#[inline]
+fn is_equal(one: &[u8], other: &[u8]) -> bool {
+    one.last() == other.last() && one == other
+}
+
+/// Positions and scores differ in their first eight bytes, which spares the call of `memcmp`.
+#[inline]
+fn compare(one: &[u8], other: &[u8]) -> Ordering {
+    match (one.first_chunk(), other.first_chunk()) {
+        (Some(one), Some(other)) if one != other => u64::from_be_bytes(*one).cmp(&u64::from_be_bytes(*other)),
+        _ => one.cmp(other),
+    }
 }
 
 pub(crate) fn put<'a>(run: &mut Vec<u8>, span: ElementSpan, element: impl Into<Field<'a>>) {

@@ -162,7 +162,9 @@ impl Tree {
         if !span.exists() {
             self.counts[run_index] += 1;
             self.len += 1;
-            self.update_start(run_index);
+            if span.index == 0 {
+                self.update_start(run_index);
+            }
         }
         if self.runs[run_index].len() > SPLIT_BYTES {
             self.split(run_index, span);
@@ -180,7 +182,9 @@ impl Tree {
         self.bytes -= span.end - span.start;
         self.counts[run_index] -= 1;
         self.len -= 1;
-        self.update_start(run_index);
+        if span.index == 0 {
+            self.update_start(run_index);
+        }
         if self.runs[run_index].len() < MERGE_BYTES {
             self.merge(run_index);
         }
@@ -240,16 +244,21 @@ impl Tree {
     /// The elements at or after `name`. Requires name order.
     pub fn iter_at<'t>(&'t self, name: &[u8]) -> impl Iterator<Item = Element<'t>> + use<'t> {
         let run_index = self.find_run(name);
-        let index = block::find(&self.runs[run_index], name, self.order).index;
-        self.runs.range(run_index..).flat_map(|run| block::elements(run)).skip(index)
+        let run = &self.runs[run_index];
+        let rest = &run[block::find(run, name, self.order).start..];
+        std::iter::once(rest)
+            .chain(self.runs.range(run_index + 1..).map(|run| &run[..]))
+            .flat_map(block::elements)
     }
 
     /// The elements before `name`, in reverse. Requires name order.
     pub fn iter_back_before<'t>(&'t self, name: &[u8]) -> impl Iterator<Item = Element<'t>> + use<'t> {
         let run_index = self.find_run(name);
-        let index = block::find(&self.runs[run_index], name, self.order).index;
-        let skipped = self.counts[run_index] as usize - index;
-        self.runs.range(..=run_index).rev().flat_map(|run| block::reversed(run)).skip(skipped)
+        let run = &self.runs[run_index];
+        let rest = &run[..block::find(run, name, self.order).start];
+        std::iter::once(rest)
+            .chain(self.runs.range(..run_index).rev().map(|run| &run[..]))
+            .flat_map(block::reversed)
     }
 
     pub fn iter_from(&self, rank: usize) -> impl Iterator<Item = Element<'_>> {

@@ -102,13 +102,13 @@ impl<'a, 'k> Edit<'a, 'k> {
 
     /// The hash field must exist.
     pub fn set_expiry(&mut self, name: Bytes, expire_at_ms: Option<u64>) {
-        let index = self.change_index(name);
+        let index = self.change_index_with(name, Bytes::copy_from_slice);
         self.changes[index].expiry.1 = expire_at_ms;
     }
 
     /// Removes a hash field's expiry. Returns true if the element is new.
     pub fn set(&mut self, name: Bytes, value: Bytes) -> bool {
-        let index = self.change_index(name);
+        let index = self.change_index_with(name, |_| Bytes::new());
         let change = &mut self.changes[index];
         let is_new = change.after.is_none();
         self.len += usize::from(is_new);
@@ -133,7 +133,6 @@ impl<'a, 'k> Edit<'a, 'k> {
 
     /// Returns true if the element existed.
     pub fn remove(&mut self, name: Bytes) -> bool {
-        // The value may be large, and is dropped at once.
         let index = self.change_index_with(name, |_| Bytes::new());
         let existed = self.changes[index].after.take().is_some();
         self.len -= usize::from(existed);
@@ -268,10 +267,7 @@ impl<'a, 'k> Edit<'a, 'k> {
         }
     }
 
-    fn change_index(&mut self, name: Bytes) -> usize {
-        self.change_index_with(name, Bytes::copy_from_slice)
-    }
-
+    /// `copy` need not keep a value that the caller replaces.
     fn change_index_with(&mut self, name: Bytes, copy: impl Fn(&[u8]) -> Bytes) -> usize {
         if let Some(index) = self.index_of(&name) {
             return index;

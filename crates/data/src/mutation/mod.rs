@@ -343,6 +343,15 @@ impl Mutation {
         bytes
     }
 
+    /// The parts must have been built by this crate. `None` if there are none.
+    pub(crate) fn concat(parts: &[Mutation]) -> Option<Mutation> {
+        let [first, _, ..] = parts else { return parts.first().cloned() };
+        let mut bytes = Vec::with_capacity(1 + parts.iter().map(|part| part.0.len() - 1).sum::<usize>());
+        bytes.extend_from_slice(&first.0);
+        parts[1..].iter().for_each(|part| bytes.extend_from_slice(&part.0[1..]));
+        Some(Mutation(bytes.into()))
+    }
+
     pub fn check(&self) -> Result<(), Malformed> {
         self.operations().try_for_each(|operation| operation.map(|_| ()))
     }

@@ -361,7 +361,8 @@ impl<'a> FoundCollection<'a> {
             |element| element.name,
             |one, other| one.name < other.name,
         );
-        if position.is_empty() {
+        // Only a packed base starts too early.
+        if position.is_empty() || self.name_tree().is_some() {
             return all;
         }
         let position = position.to_vec();
@@ -496,6 +497,9 @@ impl<'a> FoundCollection<'a> {
 
     /// Iterates from the first member at or after `rank_name`, or backwards from the last member before it.
     pub(crate) fn scored_at(&self, rank_name: &[u8], backwards: bool) -> Boxed<'a, Scored<'a>> {
+        if self.score_tree().is_some() {
+            return self.scored_from(Some(rank_name), backwards);
+        }
         let bound = rank_name.to_vec();
         let is_outside = move |scored: &Scored<'a>| scored.is_before_name(&bound) != backwards;
         Box::new(self.scored_from(Some(rank_name), backwards).skip_while(is_outside))
