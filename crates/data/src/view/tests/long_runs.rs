@@ -11,13 +11,14 @@ use crate::prepare::merged;
 
 /// `#` is a number below 300, `%` one below 10, and `^` rises. A reply with `?` has no order. The first
 /// command creates the data. One with `!` is rare.
-const WORKLOADS: [&str; 7] = [
+const WORKLOADS: [&str; 8] = [
     "RPUSH k #; LPUSH k #; LPOP k; RPOP k; LSET k # #; LINDEX k #; LREM k 1 #; LINSERT k AFTER # #; LLEN k; \
      !LTRIM k % -1%; LRANGE k -% -1; LRANGE k 0 -1",
     "ZADD k # m#; ZINCRBY k % m#; ZREM k m#; ZPOPMIN k; ZRANK k m#; ZCOUNT k # #; ZREVRANGE k % 1%; \
      ZRANGEBYSCORE k # +inf LIMIT % 3; ZRANGE k 0 -1 WITHSCORES",
     "HSET k field# #; HINCRBY k field# 1; HDEL k field#; HPEXPIRE k 1# FIELDS 3 field# field# field#; HLEN k; \
      HPERSIST k FIELDS 1 field#; HPTTL k FIELDS 2 field# field#; ?EVAL $scan 0 HSCAN k; ?HVALS k",
+    "HSETEX k PX 1# FIELDS 1 f%% 1; HSET k f%% 2; HPERSIST k FIELDS 1 f%%; HPTTL k FIELDS 3 f%% f%% f%%; ?HVALS k",
     "SADD k member#; SREM k member#; SCARD k; ?EVAL $scan 0 SSCAN k; EVAL $member 0; ?SMEMBERS k",
     "SETRANGE k #% ##; APPEND k #; APPEND j #; SETBIT k #% 1; BITFIELD k INCRBY u8 # 1 INCRBY u8 #% 1; \
      SETRANGE k # $long; GETRANGE k # #%; PEXPIRE k 9999#; PTTL k; !SET k #; !INCR j; !SET j 1; MGET k j",
@@ -140,6 +141,16 @@ fn replies_equal_those_of_single_applied_commands() {
         compare(workload, false, seed);
         compare(workload, true, seed);
     }
+}
+
+#[test]
+fn a_renamed_key_forgets_its_earlier_writes_one_by_one() {
+    let mut replica = Replica::default();
+    let mut run = |words, lag| replica.run(&[Random(0).call(words)], 0, lag);
+    for words in ["RPUSH a 1", "RPUSH a 2", "RENAME a b", "RPUSH b 3", "RPUSH b 4", "RENAME b c"] {
+        run(words, usize::MAX);
+    }
+    (0..6).rev().for_each(|lag| assert_eq!(run("LLEN c", lag), [Value::Integer(4)]));
 }
 
 #[test]
