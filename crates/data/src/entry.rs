@@ -111,10 +111,9 @@ impl<'a> Head<'a> {
     }
 
     pub fn digest(&self) -> Digest {
-        // The tag, two varints and an expiry.
-        const MAX_HEADER_BYTES: usize = 29;
-        let seed = varint::with_encoding(MAX_HEADER_BYTES, |out| self.write_header(out), xxh3_64);
-        xxh3_128_with_seed(self.key, seed)
+        let mut header = Vec::with_capacity(32);
+        self.write_header(&mut header);
+        xxh3_128_with_seed(self.key, xxh3_64(&header))
     }
 }
 

@@ -30,24 +30,6 @@ pub(crate) fn length(number: u64) -> usize {
     (u64::BITS - (number | 1).leading_zeros()).div_ceil(7) as usize
 }
 
-/// Passes what `write` encodes, at most `max_bytes`, to `read`. A short encoding needs no allocation.
-#[inline]
-pub(crate) fn with_encoding<T>(
-    max_bytes: usize,
-    write: impl FnOnce(&mut &mut [u8]),
-    read: impl FnOnce(&[u8]) -> T,
-) -> T {
-    let (mut short, mut long) = ([0; 192], Vec::new());
-    let buffer = short.get_mut(..max_bytes).unwrap_or_else(|| {
-        long.resize(max_bytes, 0);
-        &mut long
-    });
-    let mut room = &mut *buffer;
-    write(&mut room);
-    let length = max_bytes - room.len();
-    read(&buffer[..length])
-}
-
 #[derive(Clone, Debug)]
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],

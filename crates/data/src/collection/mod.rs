@@ -37,7 +37,6 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::defrag::Defragmenter;
 use crate::errors::Malformed;
-use crate::varint;
 
 /// The wrapping sum of the hashes of elements or entries, maintained incrementally.
 pub type Digest = u128;
@@ -424,13 +423,12 @@ impl Collection {
     }
 
     fn update_digests(&mut self, field: Field<'_>, combine: impl Fn(Digest, Digest) -> Digest) {
-        let update = |piece: &[u8]| {
-            self.content_digest = combine(self.content_digest, xxh3_128_with_seed(piece, CONTENT_SEED));
-            if let Some(seed) = self.seed {
-                self.digest = combine(self.digest, xxh3_128_with_seed(piece, seed));
-            }
-        };
-        varint::with_encoding(field.encoded_bytes(), |out| field.write(out), update);
+        let mut piece = Vec::with_capacity(field.encoded_bytes());
+        field.write(&mut piece);
+        self.content_digest = combine(self.content_digest, xxh3_128_with_seed(&piece, CONTENT_SEED));
+        if let Some(seed) = self.seed {
+            self.digest = combine(self.digest, xxh3_128_with_seed(&piece, seed));
+        }
     }
 }
 
