@@ -244,5 +244,7 @@ consort_core::enum_with_all! {
         RepairLeavesRegions,
         /// The nodes of a region that is out are replaced like any others.
         RegionOutageReplaced,
+        /// A forwarded write is answered before the caches of the node's clients are invalidated.
+        ReplyBeforeInvalidation,
     }
 }

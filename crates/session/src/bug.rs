@@ -30,6 +30,8 @@ consort_core::enum_with_all! {
         MessageAfterUnsubscribe,
         /// An invalidation overtakes the reply that it concerns.
         InvalidationOvertakesReply,
+        /// The invalidation for a connection's own write waits for the commands pipelined behind that.
+        InvalidationAwaitsPipeline,
         /// Keys whose changes the node cannot see are tracked like the others.
         UnobservedKeysKept,
         /// Caches are kept when a snapshot replaces the keys, or their partition moves away.

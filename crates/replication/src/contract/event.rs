@@ -175,4 +175,24 @@ pub enum Event {
     /// A mutation was applied to a local replica, with its
     /// [author](crate::model::request::RequestOptions::author) if that alone caused it.
     Changed(Mutation, Option<u64>),
+    UnseenWrite(Box<UnseenWrite>),
+}
+
+/// A write of this node's client that is about to be answered without having caused [`Event::Changed`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnseenWrite {
+    /// The keys that it names.
+    pub keys: Vec<Bytes>,
+    pub unlisted: Unlisted,
+    pub author: Option<u64>,
+}
+
+/// The keys that a write may have changed without naming them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Unlisted {
+    #[default]
+    None,
+    /// Those outside the `raft` partitions that this node holds.
+    Unobserved,
+    Any,
 }

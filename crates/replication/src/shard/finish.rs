@@ -37,7 +37,12 @@ impl Shard {
         self.send_to_controller(now);
         self.update_lost_writes();
         self.forwards.follow_logs(now.time, &mut self.outbox);
+        if self.options.notification_filter.reports_changes() {
+            // Caches are invalidated before the writes are answered.
+            outputs.append(&mut self.outbox.outputs);
+        }
         self.settle(now, outputs);
+        self.release_own_writes(now.time, outputs);
         let emitted = outputs.len();
         self.barrier.flush(&mut self.outbox, outputs);
         if let [.., Output::Persist(batch)] = &outputs[emitted..] {

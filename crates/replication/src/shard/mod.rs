@@ -28,6 +28,7 @@ mod liveness;
 pub mod lost_writes;
 mod memory;
 mod memory_fault;
+mod own_writes;
 pub(crate) mod read_balancer;
 mod read_load;
 mod reads;
@@ -89,6 +90,7 @@ pub struct Shard {
     peers: Peers,
     router: Router,
     forwards: Forwards,
+    own_writes: own_writes::OwnWrites,
     group_commit: GroupCommit,
     barrier: DurabilityBarrier,
     outbox: Outbox,
@@ -135,6 +137,7 @@ impl Shard {
         let peers = Peers::new(alive_interval, options.raft.election_timeout * 2, now.time);
         let mut shard = Shard {
             forwards: Forwards::new(options.shard_index),
+            own_writes: own_writes::OwnWrites::default(),
             group_commit: GroupCommit::new(&options),
             options,
             placement: placement.clone(),
@@ -457,6 +460,7 @@ impl Shard {
             .wake_at()
             .min(self.peers.wake_at())
             .min(self.forwards.wake_at())
+            .min(self.own_writes.wake_at())
             .min(self.group_commit.wake_at())
             .min(self.read_load.wake_at())
             .min(self.limits.wake_at())

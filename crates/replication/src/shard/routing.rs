@@ -106,7 +106,7 @@ impl Shard {
         };
         let requester =
             Requester::Local { id, position_group: request_options.wants_position.then_some(partition) };
-        let work = Work {
+        let mut work = Work {
             requester,
             connection,
             call,
@@ -117,6 +117,7 @@ impl Shard {
             keyspace_count: keyspaces,
             arrival,
         };
+        self.note_own_write(id, partition, &mut work);
         // Coalesced `SET`s need a number each if they are separated.
         self.router.arrivals += u64::from(work.commands()) - 1;
         self.dispatch(partition, work, now);
@@ -326,8 +327,9 @@ impl Shard {
             match requester {
                 Requester::Internal => {}
                 Requester::Part { id, index } => {
-                    let joined = self.router.separated_sets.join(id, index, reply);
-                    outputs.extend(joined.map(|reply| Output::Reply { id, reply, position: None }));
+                    if let Some(reply) = self.router.separated_sets.join(id, index, reply) {
+                        self.emit_reply(Output::Reply { id, reply, position: None }, None, now.time, outputs);
+                    }
                 }
                 Requester::Local { id, position_group } => {
                     let reported = self.outbox.positions.remove(&id);
@@ -338,9 +340,14 @@ impl Shard {
                     }
                     let position =
                         position_group.filter(|_| matches!(reply, Reply::Done(_))).and_then(|partition| {
-                            Some((partition, reported.or_else(|| self.served_position(partition))?))
+                            Some((partition, reported.clone().or_else(|| self.served_position(partition))?))
                         });
-                    outputs.push(Output::Reply { id, reply, position });
+                    self.emit_reply(
+                        Output::Reply { id, reply, position },
+                        reported.as_ref(),
+                        now.time,
+                        outputs,
+                    );
                 }
                 Requester::Remote { node, incarnation, sequence, position_group, .. } => {
                     let position = position_group.filter(|_| matches!(reply, Reply::Done(_)));

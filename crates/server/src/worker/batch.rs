@@ -209,7 +209,10 @@ impl Worker {
                 let answer = keys_in_slot(&state.shard, partition, query);
                 state.for_workers[worker].replies.push((id, Reply::Done(answer), None));
             }
-            Delivery::Published(delivery, _charge) => self.deliver(state, delivery),
+            Delivery::Published(push, _charge) => {
+                push.subscriber.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
+                self.deliver(state, push);
+            }
             Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
             Delivery::Recover(orders, reply) => {
                 let now = self.node.clock.now();
@@ -234,7 +237,6 @@ impl Worker {
 
     /// Delivers a message to a subscriber, and disconnects it if its output buffer is over the limit.
     fn deliver(&self, state: &mut State, push: Push<Client>) {
-        push.subscriber.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
         if push.subscriber.is_killed() || !self.node.context.channels.is_expected(&push) {
             return;
         }
@@ -258,6 +260,13 @@ impl Worker {
             client.kill();
         }
         account::update(&mut pipeline_ref);
+    }
+
+    /// This worker's connections get their invalidations in the same batch as the reply to the write.
+    fn invalidate(&self, state: &mut State, mut pushes: Vec<Push<Client>>) {
+        let is_local = |push: &mut Push<Client>| push.subscriber.worker.load(Ordering::Relaxed) == self.index;
+        pushes.extract_if(.., is_local).for_each(|push| self.deliver(state, push));
+        self.bus.send_to_subscribers(pushes);
     }
 
     /// Dispatches the shard's outputs. Peer messages take longest, so they are sent before the local sync
@@ -323,8 +332,7 @@ impl Worker {
                                 let before = self.placement();
                                 self.bus.share_placement(self.index, &placement);
                                 self.set_placement(&placement);
-                                self.bus
-                                    .send_to_subscribers(context.tracking.on_placement(&before, &placement));
+                                self.invalidate(state, context.tracking.on_placement(&before, &placement));
                             }
                         }
                         Event::Dropped { partition } => self.node.context.cluster.clear_status(*partition),
@@ -333,7 +341,7 @@ impl Worker {
                     }
                     let invalidations = context.tracking.on_event(&event, |author| context.client_of(author));
                     if !invalidations.is_empty() {
-                        self.bus.send_to_subscribers(invalidations);
+                        self.invalidate(state, invalidations);
                     }
                 }
             }

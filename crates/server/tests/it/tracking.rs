@@ -246,3 +246,27 @@ fn caching_outlasts_other_client_commands() {
     assert_eq!(cluster.client(0).call("SET k 1"), Value::OK);
     assert_invalidated(&mut client, "k");
 }
+
+/// The nodes are a leader, two followers and one without a replica.
+#[test]
+fn own_write_is_invalidated_before_the_next_reply() {
+    let cluster = Cluster::start(4, "partitions = 1\nworkers = 2");
+    cluster.client(0).call_until_ok("KEYSPACE CREATE k1 STRATEGY primary-replica");
+    cluster.client(0).call_until_ok("KEYSPACE CREATE k2 STRATEGY multi-primary");
+    for (node, key) in (0..4).flat_map(|node| (0..3).map(move |key| (node, key))) {
+        cluster.client(node).call_until_ok(&format!("SET k{key} 0"));
+        let mut client = tracking_client(&cluster, node, "");
+        let writes = [
+            format!("INCR k{key}"),
+            format!("EVAL \"return redis.call('incr', 'k{key}')\" 1 k{key}{{k{key}}}"),
+        ];
+        for write in writes.iter().cycle().take(10) {
+            let mut cache = [None, None, None];
+            cache[key] = Some(call_with_cache(&mut client, &mut [], &format!("GET k{key}")));
+            let reply = call_with_cache(&mut client, &mut cache, write);
+            assert!(matches!(reply, Value::Integer(_)), "{reply:?}");
+            call_with_cache(&mut client, &mut cache, "PING");
+            assert_eq!(cache[key], None, "{write} through node {node}");
+        }
+    }
+}

@@ -307,6 +307,15 @@ impl<S: Sink> Pipeline<S> {
         if is_push && overtakes && self.in_flight == self.entries.len() {
             self.output.encode(message, protocol);
         } else {
+            // Once a write is answered, the client may use its cache without awaiting the later replies.
+            let may_follow_write = || self.in_flight > 1 && self.entries.iter().any(|entry| entry.is_write);
+            if is_push
+                && is_invalidation
+                && may_follow_write()
+                && !planted!(self, Bug::InvalidationAwaitsPipeline)
+            {
+                self.output.encode(message.clone(), protocol);
+            }
             self.ready(ReplyStyle { protocol, silent: false }, message);
         }
         if self.worker_sends {

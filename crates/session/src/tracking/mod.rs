@@ -6,6 +6,8 @@
 //! invalidations queue behind pending replies. The first change after a read is therefore always reported
 //! after that read.
 //!
+//! A shard reports the writes of this node's clients before it answers them, so they read their own writes.
+//!
 //! The keys that a script reads are known only from its reply, so they are checked against the
 //! [recent changes](recent) instead.
 //!
@@ -27,7 +29,7 @@ use bytes::Bytes;
 use consort_core::{NodeId, PartitionId, planted};
 use consort_data::{Mutation, database};
 use consort_replication::Placement;
-use consort_replication::contract::event::{Event, SharedNotificationFilter};
+use consort_replication::contract::event::{Event, SharedNotificationFilter, Unlisted, UnseenWrite};
 use consort_replication::contract::status::PartitionStatus;
 use consort_resp::{Protocol, Value};
 
@@ -183,6 +185,10 @@ impl Readers {
         self.bytes += key.len() + 2 * ENTRY_BYTES;
     }
 
+    fn has(&self, key: &[u8], client: u64) -> bool {
+        self.by_key.get(key).is_some_and(|readers| readers.contains(&client))
+    }
+
     fn take(&mut self, key: &[u8]) -> BTreeSet<u64> {
         let Some(readers) = self.by_key.remove(key) else { return BTreeSet::new() };
         self.count -= readers.len();
@@ -319,6 +325,7 @@ impl<R: Registry> Tracking<R> {
     pub fn on_event(&self, event: &Event, client_of: impl FnOnce(u64) -> u64) -> Pushes<R> {
         match event {
             Event::Changed(mutation, author) => self.changed(mutation, author.map(client_of)),
+            Event::UnseenWrite(write) => self.on_unseen_write(write, write.author.map(client_of)),
             // This node may have missed changes, or may miss them from now on.
             Event::SnapshotInstalled { .. } | Event::Dropped { .. } | Event::Role { leader: None, .. } => {
                 self.invalidate_all()
@@ -343,13 +350,40 @@ impl<R: Registry> Tracking<R> {
     /// Returns the invalidations for a locally applied mutation. `author` is a connection with `NOLOOP` that
     /// caused it.
     fn changed(&self, mutation: &Mutation, author: Option<u64>) -> Pushes<R> {
+        let keys = mutation.operations().filter_map(Result::ok).map(|operation| operation.key());
+        self.invalidate_names(&mut self.table(), keys.map(|key| key.map(database::name_of)), author)
+    }
+
+    fn on_unseen_write(&self, write: &UnseenWrite, author: Option<u64>) -> Pushes<R> {
         let mut table = self.table();
+        let mut names: BTreeSet<Bytes> = write.keys.iter().map(database::shared_name_of).collect();
+        match write.unlisted {
+            Unlisted::None => {}
+            Unlisted::Unobserved => names.extend(table.unobserved.by_key.keys().cloned()),
+            Unlisted::Any => return self.invalidate_table(&mut table),
+        }
+        // The write may have changed nothing, and its author then keeps what it has cached.
+        let is_cached = |(name, author): &(&Bytes, u64)| {
+            table.read.has(name, *author) || table.unobserved.has(name, *author)
+        };
+        let kept: Vec<_> = names.iter().filter_map(|name| Some((name, author?))).filter(is_cached).collect();
+        let invalidations =
+            self.invalidate_names(&mut table, names.iter().map(|name| Some(&name[..])), author);
+        kept.into_iter().for_each(|(name, author)| table.unobserved.track(name, author));
+        invalidations
+    }
+
+    /// `None` stands for all keys.
+    fn invalidate_names<'a>(
+        &self,
+        table: &mut TrackingTable<R::Client>,
+        names: impl Iterator<Item = Option<&'a [u8]>>,
+        author: Option<u64>,
+    ) -> Pushes<R> {
         // As in Redis, each `BCAST` prefix gets its own message.
         let mut changed: BTreeMap<(u64, usize), Vec<Bytes>> = BTreeMap::new();
-        for operation in mutation.operations().filter_map(Result::ok) {
-            let Some(key) = operation.key().map(database::name_of) else {
-                return self.invalidate_table(&mut table);
-            };
+        for name in names {
+            let Some(key) = name else { return self.invalidate_table(table) };
             table.recent.record(key, author);
             let mut readers = table.read.take(key);
             readers.extend(table.unobserved.take(key));
@@ -368,7 +402,7 @@ impl<R: Registry> Tracking<R> {
         }
         changed
             .into_iter()
-            .filter_map(|((client, _), keys)| self.invalidation(&table, client, Some(keys)))
+            .filter_map(|((client, _), keys)| self.invalidation(table, client, Some(keys)))
             .collect()
     }
 

@@ -20,12 +20,12 @@ use consort_session::client::Client;
 use consort_session::dispatch;
 use consort_session::dispatch::{Dispatch, Host, Progress};
 use consort_session::node::{Node, Routed};
-use consort_session::pubsub::Publication;
+use consort_session::pubsub::{Publication, Push};
 use consort_session::replies::{Pipeline, SharedPipeline};
 use consort_session::router::SessionHistory;
 
 use super::host::SimHost;
-use super::worker::{NoSocket, ReplyTo, Worker};
+use super::worker::{NoSocket, ReplyTo, SimClient, Worker};
 use crate::oracle::Violation;
 use crate::task::Task;
 
@@ -172,7 +172,7 @@ impl Frontend {
         {
             return Err(Violation::new("replies", format!("refused with {:?}", refusal.to_string())));
         }
-        let mut woken = Vec::new();
+        let mut woken = self.deliver(|push| push.topic.is_none());
         match reply_to {
             ReplyTo::Connection(target) => {
                 let mut pipeline = target.pipeline.borrow_mut();
@@ -209,13 +209,21 @@ impl Frontend {
         self.worker.push(self.worker.tracking().sweep(&*self.worker.replicas()));
     }
 
-    /// When [`Frontend::wake`] is due. As in the server, pushes reach their connections in a later batch.
+    /// When [`Frontend::wake`] is due. As in the server, published messages reach their connections in a
+    /// later batch, and invalidations before the next reply.
     pub fn wake_at(&self) -> Time {
         if self.worker.bus.pushes().is_empty() { self.worker.wake_at.get() } else { self.worker.now.get() }
     }
 
     pub fn wake(&mut self, now: Now) -> Effects {
-        let pushes = std::mem::take(&mut *self.worker.bus.pushes());
+        self.deliver(|_| true);
+        self.run(self.open_connections(), None, now)
+    }
+
+    /// Passes the selected pushes to their connections, and returns those.
+    fn deliver(&self, is_selected: impl FnMut(&mut Push<SimClient>) -> bool) -> Vec<u64> {
+        let pushes: Vec<_> = self.worker.bus.pushes().extract_if(.., is_selected).collect();
+        let receivers = pushes.iter().map(|push| push.subscriber.id).collect();
         for push in pushes.into_iter().filter(|push| self.worker.channels().is_expected(push)) {
             if let Some(open) = self.connections.get(&push.subscriber.id) {
                 open.pipeline.borrow_mut().push_message(
@@ -226,7 +234,7 @@ impl Frontend {
                 );
             }
         }
-        self.run(self.open_connections(), None, now)
+        receivers
     }
 
     /// Runs these connections and all tasks until each waits.

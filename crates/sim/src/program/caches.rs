@@ -1,5 +1,5 @@
 //! Clients that cache counters under `CLIENT TRACKING` while others increment them. No cached value may stay
-//! for long after a higher one was acknowledged.
+//! for long after a higher one was acknowledged, and none at all after the client's own increment.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -56,7 +56,7 @@ async fn read(io: &Io, writes: &Writes) -> Checked {
         let mut cache = Cache { io, socket, values: BTreeMap::new() };
         while io.is_running() && io.chance(998) && cache.listen(100 * MILLISECOND).await? {
             cache.check(writes)?;
-            if !cache.fill().await? {
+            if !cache.fill().await? || (io.chance(30) && !cache.write(writes).await?) {
                 break;
             }
         }
@@ -130,6 +130,43 @@ impl Cache<'_> {
             reply => number_in(reply)?,
         };
         self.values.insert(key, (value, self.io.now()));
+        Ok(true)
+    }
+
+    /// Increments a key, which must leave the cache with the reply. Returns whether the connection is still
+    /// usable.
+    async fn write(&mut self, writes: &Writes) -> Result<bool, Violation> {
+        let (io, key) = (self.io, draw_key(self.io));
+        let mut commands = vec![format!("INCR {key}")];
+        if io.chance(300) {
+            commands[0] = format!("EVAL return(redis.call('INCR',KEYS[1])) 1 {key}");
+        }
+        commands.extend(io.chance(500).then(|| "SET uncached 1".into()));
+        self.socket.send(&commands);
+        let mut missing = commands.len();
+        while missing > 0 {
+            let (mut next, mut is_written) = (self.socket.receive().await, false);
+            if next.is_none() {
+                return Ok(false);
+            }
+            // A client handles everything that has arrived before it uses its cache.
+            while let Some(value) = next {
+                match value {
+                    Value::Push(_) => self.invalidate(&value)?,
+                    _ => missing -= 1,
+                }
+                if let Value::Integer(value) = value {
+                    writes.borrow_mut().insert((key.clone(), value as u64), io.now());
+                    io.count("check.own_writes");
+                    is_written = true;
+                }
+                next = self.socket.receive_until(io.now()).await;
+            }
+            if is_written && self.values.contains_key(&key) {
+                let text = format!("connection {} still caches {key} after its own write", self.socket.id);
+                return Err(Violation::new("own write", text));
+            }
+        }
         Ok(true)
     }
 

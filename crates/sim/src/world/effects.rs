@@ -171,7 +171,7 @@ impl World {
             }
             ShardEvent::ControllerProposed(_) => self.counters.add("catalogue.steered"),
             // These concern only the frontend.
-            ShardEvent::KeyspaceEvents(_) | ShardEvent::Changed(..) => {}
+            ShardEvent::KeyspaceEvents(_) | ShardEvent::Changed(..) | ShardEvent::UnseenWrite(_) => {}
             ShardEvent::Opened { partition } => {
                 self.counters.add("catalogue.opened");
                 self.logs.on_opened(id, partition);

@@ -140,6 +140,7 @@ fn detects_every_bug_of_a_session() {
             PublishesBeforeExec => (Focus::PubSub, "pub/sub", 1),
             MessageAfterUnsubscribe => (Focus::PubSub, "pub/sub", 1),
             InvalidationOvertakesReply => (Focus::Tracking, "tracking", 1),
+            InvalidationAwaitsPipeline => (Focus::Tracking, "own write", 1),
             UnobservedKeysKept => (Focus::Tracking, "tracking", 4),
             MissedChangesIgnored => (Focus::Tracking, "tracking", 9),
         };

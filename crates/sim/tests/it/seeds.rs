@@ -227,7 +227,15 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
         (Focus::Streams, &["jobs.acknowledged", "jobs.timed_out", "jobs.tailed"]),
         (Focus::Wait, &["check.waited_writes", "wait.enough", "wait.too_few"]),
         (Focus::PubSub, &["check.messages", "check.announced_writes"]),
-        (Focus::Tracking, &["check.cached_values", "tracking.keys_invalidated", "tracking.all_invalidated"]),
+        (
+            Focus::Tracking,
+            &[
+                "check.cached_values",
+                "check.own_writes",
+                "tracking.keys_invalidated",
+                "tracking.all_invalidated",
+            ],
+        ),
     ] {
         let mut counters = Counters::default();
         for seed in 1..=5 {

@@ -28,6 +28,7 @@ pub fn record(event: &Event, context: &Context, catalogue: Option<&Catalogue>) -
         | Event::Covered { .. }
         | Event::EvictionProposed { .. }
         | Event::KeyspaceEvents(_)
+        | Event::UnseenWrite(_)
         | Event::Changed(..) => false,
         Event::Lost { partition, entries } => {
             stats.lost_writes.add(*entries);
