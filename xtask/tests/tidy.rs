@@ -242,7 +242,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
         "session",
         &[
             "bug client errors router",
-            "pubsub short_path transaction",
+            "pubsub short_path transaction wait_list",
             "publish tracking",
             "replies state",
             "node",

@@ -1,10 +1,11 @@
 //! Blocking commands such as `BLPOP` and `XREAD BLOCK`.
 //!
-//! A blocking command first runs like any other. If it finds nothing, the keys' leader is asked to reply when
-//! data arrives ([`Admin::Await`]), and the command is retried. Each attempt is an ordinary write that is
-//! done, refused or unknown, so at most one waiter gets an element under any failure. Nothing else runs on a
-//! blocked connection.
+//! A blocking command first runs like any other. If it finds nothing, it joins a [wait list](crate::wait_list)
+//! and is retried when the keys' leader wakes it. Each attempt is an ordinary write that is done, refused or
+//! unknown, so at most one waiter gets an element under any failure. Nothing else runs on a blocked connection.
 
+use std::future::poll_fn;
+use std::num::NonZeroU64;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,23 +13,27 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::planted;
-use consort_data::{Blocking, Command, Route};
+use consort_core::{PartitionId, planted};
+use consort_data::{Blocking, Command, Kind, Route};
 use consort_replication::model::refusal::Refusal;
-use consort_replication::model::request::{Admin, Call, Reply, RequestOptions};
+use consort_replication::model::request::{Admin, Call, Reply, RequestOptions, Waiter};
+use consort_replication::model::version::Version;
 use consort_resp::{ErrorCode, Value};
 
 use crate::bug::Bug;
 use crate::client::Client;
 use crate::node::{ClientOf, Node};
 use crate::replies::{ReplySlot, SharedPipeline};
+use crate::wait_list::{SharedWaitList, Wakeup};
 
-/// The wait is renewed at this interval, because the leader may have failed or the keys may have moved.
+/// A wait list is renewed at this interval, because the leader may have failed or the keys may have moved.
 const RENEW_INTERVAL_MS: u64 = 1000;
 /// The delay before a retry when the leader could not be reached.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How often an attempt is repeated at once after `TRYAGAIN`, which a leader change may cause.
 const MAX_RETRIES: usize = 3;
+/// Timers cannot hold every timeout.
+const MAX_SLEEP_MS: u64 = 3_600_000;
 
 #[derive(Debug)]
 pub struct BlockedCommand {
@@ -48,10 +53,12 @@ pub async fn run<N: Node>(
     mut waiting: BlockedCommand,
     recheck: impl Fn(&'static Command, &[Bytes]) -> Option<Refusal>,
 ) {
+    let mut listing = None;
     let reply = match waiting.resolve_ids(&*node).await {
-        Ok(()) => wait(&*node, &client, (&pipeline, slot), &waiting, recheck).await,
+        Ok(()) => wait(&node, &client, (&pipeline, slot), &waiting, &mut listing, recheck).await,
         Err(reply) => reply,
     };
+    listing.into_iter().for_each(Listing::leave);
     client.on_unblocked();
     if matches!(reply, Reply::Unknown(_)) {
         // Queue workers reconnect after a broken connection, but exit on an error. Both mean unknown.
@@ -64,19 +71,27 @@ pub async fn run<N: Node>(
 }
 
 async fn wait<N: Node>(
-    node: &N,
+    node: &Rc<N>,
     client: &ClientOf<N>,
     (pipeline, slot): (&SharedPipeline<N::Sink>, ReplySlot),
     waiting: &BlockedCommand,
+    listing: &mut Option<Listing<N>>,
     recheck: impl Fn(&'static Command, &[Bytes]) -> Option<Refusal>,
 ) -> Reply {
     let BlockedCommand { command, arguments, options, blocking, .. } = waiting;
     let started_ms = node.now_ms();
     let (mut previous, mut retries) = (None, 0);
+    // Safety does not depend on the id, so it need only be unique in all likelihood.
+    let connection = node.author_of(client.id()) ^ node.id().0.rotate_left(32);
+    let id = connection.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(slot);
     loop {
         pipeline.borrow_mut().set_waiting(slot, false);
         let call = Call::Command { command, arguments: arguments.clone(), token: None };
-        let null_reply = match (waiting.send(node, call, options.clone()).await, previous.take()) {
+        let mut options = options.clone();
+        if listing.is_some() && blocking.kind != Kind::Stream {
+            options.get_or_insert_default().waiter = NonZeroU64::new(id);
+        }
+        let null_reply = match (waiting.send(&**node, call, options).await, previous.take()) {
             (Reply::Done(null_reply @ (Value::Null | Value::NullArray)), _) => null_reply,
             // The key now has another type, but may become a list later.
             (Reply::Done(value), Some(null_reply)) if value.error_code() == Some(ErrorCode::WrongType) => {
@@ -91,57 +106,156 @@ async fn wait<N: Node>(
                 continue;
             }
             (Reply::Unknown(_), _) if planted!(waiting, Bug::UnknownPopRetried) => continue,
-            (reply, _) => return reply,
+            (reply, previous) => {
+                if let (Some(listing), Reply::Done(value), None) = (listing, &reply, previous) {
+                    listing.is_served = !value.is_error();
+                }
+                return reply;
+            }
         };
         retries = 0;
         pipeline.borrow_mut().set_waiting(slot, true);
         client.on_blocked(&blocking.keys, command.name == "xreadgroup");
-        let waited = node.now_ms().saturating_sub(started_ms);
-        let remaining_ms =
-            blocking.timeout_ms.map_or(u64::MAX, |timeout_ms| timeout_ms.saturating_sub(waited));
-        if remaining_ms > 0 && node.is_draining() {
-            // A null reply before the timeout would be wrong. Close the connection so that the client retries
-            // on another node.
-            client.kill();
-        }
-        if remaining_ms == 0
-            || node.is_draining()
-            || (planted!(waiting, Bug::TimesOutAtRenewal) && waited >= RENEW_INTERVAL_MS)
-        {
-            return Reply::Done(null_reply);
-        }
-        // The leader replies only after this time, so leave a margin below the request timeout.
-        let milliseconds = remaining_ms.min(RENEW_INTERVAL_MS).min(node.request_timeout_ms() / 2).max(1);
-        let request = Call::Admin(Admin::Await {
-            kind: blocking.kind,
-            keys: if planted!(waiting, Bug::WaitsWithoutKeys) {
-                vec![Bytes::new()]
-            } else {
-                blocking.keys.clone()
-            },
-            known: blocking.positions.clone(),
-            waited_ms: waited.min(u64::from(u32::MAX)) as u32,
-            milliseconds: milliseconds as u32,
-        });
-        match unless(client.unblocked(), waiting.send(node, request, None)).await {
-            Ok(Reply::Done(response)) => previous = (response != Value::Integer(1)).then_some(null_reply),
-            Ok(Reply::Refused(_) | Reply::Unknown(_)) => {
-                previous = Some(null_reply);
-                node.sleep(RETRY_DELAY).await;
+        listing.iter().for_each(|listing| listing.add(waiting));
+        let mut wakeup = Wakeup::Check;
+        while wakeup == Wakeup::Check {
+            let waited_ms = node.now_ms().saturating_sub(started_ms);
+            let mut timeout_ms = blocking.timeout_ms.unwrap_or(u64::MAX);
+            if planted!(waiting, Bug::TimesOutAtRenewal) {
+                timeout_ms = timeout_ms.min(RENEW_INTERVAL_MS);
             }
-            Err(mode) => return mode.refusal().unwrap_or(Reply::Done(null_reply)),
+            // The clock counts whole milliseconds, so an equal time may be too early.
+            let Some(remaining_ms) = timeout_ms.checked_sub(waited_ms) else {
+                return Reply::Done(null_reply);
+            };
+            if node.is_draining() {
+                // A null reply before the timeout would be wrong. Close the connection so that the client retries
+                // on another node.
+                client.kill();
+                return Reply::Done(null_reply);
+            }
+            let limit_ms = remaining_ms.min(MAX_SLEEP_MS) + 1;
+            let woken = async {
+                if node.placement().version < Version::V3 {
+                    return waiting.wait_alone(&**node, waited_ms, limit_ms).await;
+                }
+                let Ok(group) = waiting.group(&**node) else { return Wakeup::Retry };
+                listing.take_if(|listing| listing.group != group).into_iter().for_each(Listing::leave);
+                let listing = listing.get_or_insert_with(|| Listing::new(node, group, id, waiting));
+                let (limit_ms, at_limit) = match waiting.claims_idle_entries() {
+                    true => (limit_ms.min(RENEW_INTERVAL_MS), Wakeup::Retry),
+                    false => (limit_ms, Wakeup::Check),
+                };
+                let woken = poll_fn(|cx| listing.list.borrow_mut().poll(id, cx));
+                unless(woken, node.sleep(Duration::from_millis(limit_ms))).await.err().unwrap_or(at_limit)
+            };
+            let abandoned = poll_fn(|cx| match planted!(waiting, Bug::PopsForClosedClient) {
+                true => Poll::Pending,
+                false => pipeline.borrow_mut().poll_abandoned(cx.waker()),
+            });
+            wakeup = match unless(client.unblocked(), unless(abandoned, woken)).await {
+                Ok(Ok(wakeup)) => wakeup,
+                // An element popped for a disconnected client would be lost.
+                Ok(Err(())) => return Reply::Done(null_reply),
+                Err(mode) => return mode.refusal().unwrap_or(Reply::Done(null_reply)),
+            };
         }
-        // An element popped for a disconnected client would be lost.
-        if pipeline.borrow().is_abandoned() && !planted!(waiting, Bug::PopsForClosedClient) {
-            return Reply::Done(Value::Null);
-        }
+        previous = (wakeup != Wakeup::Ready).then_some(null_reply);
         if let Some(refusal) = recheck(command, arguments) {
             return Reply::Refused(refusal);
         }
     }
 }
 
+/// A client's entry in a wait list.
+struct Listing<N: Node> {
+    node: Rc<N>,
+    group: PartitionId,
+    list: SharedWaitList,
+    id: u64,
+    is_served: bool,
+}
+
+impl<N: Node> Listing<N> {
+    fn new(node: &Rc<N>, group: PartitionId, id: u64, waiting: &BlockedCommand) -> Self {
+        let list = node.wait_lists().of(group, id, waiting.planted);
+        let listing = Listing { node: node.clone(), group, list, id, is_served: false };
+        listing.add(waiting);
+        listing
+    }
+
+    fn add(&self, waiting: &BlockedCommand) {
+        let Blocking { kind, mut keys, positions: known, .. } = waiting.blocking.clone();
+        if planted!(waiting, Bug::WaitsWithoutKeys) {
+            keys.clear();
+        }
+        self.list.borrow_mut().add(Waiter { id: self.id, kind, keys, known, waited_ms: 0 });
+        schedule_update(&self.node, self.group, &self.list);
+    }
+
+    fn leave(self) {
+        self.list.borrow_mut().remove(self.id, self.is_served);
+        schedule_update(&self.node, self.group, &self.list);
+    }
+}
+
+/// The changes of all clients that run before the task starts share its update.
+fn schedule_update<N: Node>(node: &Rc<N>, group: PartitionId, list: &SharedWaitList) {
+    if list.borrow_mut().schedule() {
+        node.spawn(send_update(node.clone(), group, list.clone()));
+    }
+}
+
+async fn send_update<N: Node>(node: Rc<N>, group: PartitionId, list: SharedWaitList) {
+    if list.borrow().is_failing() {
+        node.sleep(RETRY_DELAY).await;
+    }
+    let update = list.borrow_mut().next_update(node.now_ms(), renewal_ms(&*node) as u32);
+    // Some clients may not have fitted.
+    schedule_update(&node, group, &list);
+    let (sequence, call) = (update.sequence, Call::Admin(Admin::WaitList(Box::new(update))));
+    match node.request((group, node.routed()), call, None).await {
+        Reply::Done(Value::Array(ids)) => {
+            let id_of = |id| if let Value::Integer(id) = id { Some(id as u64) } else { None };
+            list.borrow_mut().on_woken(sequence, ids.into_iter().filter_map(id_of));
+        }
+        _ => list.borrow_mut().on_failure(sequence, node.now_ms(), node.request_timeout_ms() / 2),
+    }
+    list.borrow_mut().on_epoch(node.placement().epoch);
+    if node.is_draining() {
+        list.borrow_mut().wake_all(Wakeup::Check);
+    }
+    schedule_update(&node, group, &list);
+}
+
+/// The leader replies only after this time, so it leaves a margin below the request timeout.
+fn renewal_ms(node: &impl Node) -> u64 {
+    (node.request_timeout_ms() / 2).clamp(1, RENEW_INTERVAL_MS)
+}
+
 impl BlockedCommand {
+    /// Waits with a request of its own, for a leader that may not know wait lists.
+    async fn wait_alone(&self, node: &impl Node, waited_ms: u64, limit_ms: u64) -> Wakeup {
+        let Blocking { kind, keys, positions: known, .. } = self.blocking.clone();
+        let (waited_ms, milliseconds) =
+            (waited_ms.try_into().unwrap_or(u32::MAX), limit_ms.min(renewal_ms(node)) as u32);
+        match self
+            .send(node, Call::Admin(Admin::Await { kind, keys, known, waited_ms, milliseconds }), None)
+            .await
+        {
+            Reply::Done(Value::Integer(1)) => return Wakeup::Ready,
+            Reply::Done(_) => {}
+            Reply::Refused(_) | Reply::Unknown(_) => node.sleep(RETRY_DELAY).await,
+        }
+        Wakeup::Retry
+    }
+
+    /// Entries become idle without a write, so `XREADGROUP ... CLAIM` has to look for them.
+    fn claims_idle_entries(&self) -> bool {
+        self.command.name == "xreadgroup"
+            && self.arguments.iter().any(|word| word.eq_ignore_ascii_case(b"claim"))
+    }
+
     /// Resolves `$` in `XREAD` to the current last id, so that every retry waits for the same entries.
     async fn resolve_ids(&mut self, node: &impl Node) -> Result<(), Reply> {
         let Some((query, indexes)) = consort_data::last_ids_query(self.command.name, &self.arguments) else {
@@ -170,18 +284,22 @@ impl BlockedCommand {
     /// created during the wait, and a write to the keys' old location would be lost.
     async fn send(&self, node: &impl Node, call: Call, options: Option<Box<RequestOptions>>) -> Reply {
         node.await_keys(&call).await;
+        match self.group(node) {
+            Ok(group) => node.request((group, node.routed()), call, options).await,
+            Err(refusal) => Reply::Refused(refusal),
+        }
+    }
+
+    fn group(&self, node: &impl Node) -> Result<PartitionId, Refusal> {
         let placement = node.placement();
         match consort_data::route(self.command, &self.arguments, &*placement, 0) {
             Ok(Route::Location(location)) if placement.is_merged(placement.group_at(location)) => {
-                Reply::Refused(Refusal::generic(
+                Err(Refusal::generic(
                     "the keys moved to a keyspace that has no blocking commands, nothing was done",
                 ))
             }
-            Ok(Route::Location(location)) => {
-                let route = (placement.group_at(location), node.routed());
-                node.request(route, call, options).await
-            }
-            _ => Reply::Refused(Refusal::try_again(
+            Ok(Route::Location(location)) => Ok(placement.group_at(location)),
+            _ => Err(Refusal::try_again(
                 "the keys moved to different partitions while the command was blocked, nothing was done",
             )),
         }
@@ -194,7 +312,7 @@ pub async fn unless<T, E>(
     work: impl Future<Output = T>,
 ) -> Result<T, E> {
     let (mut interruption, mut work) = (pin!(interruption), pin!(work));
-    std::future::poll_fn(|cx| match interruption.as_mut().poll(cx) {
+    poll_fn(|cx| match interruption.as_mut().poll(cx) {
         Poll::Ready(reason) => Poll::Ready(Err(reason)),
         Poll::Pending => work.as_mut().poll(cx).map(Ok),
     })

@@ -16,6 +16,12 @@ consort_core::enum_with_all! {
         WaitsWithoutKeys,
         /// A blocking command times out when its wait should be renewed.
         TimesOutAtRenewal,
+        /// Blocked clients go to the back of the queue when their wait is renewed.
+        RenewalLosesPlace,
+        /// Blocked clients repeat their commands when their wait is renewed.
+        RetriesAtRenewal,
+        /// A leader that has lost a wait list learns only of new clients.
+        WaitersNotResent,
         /// Each attempt of `XREAD BLOCK` reads `$` anew.
         LastIdNotResolved,
         /// `WAIT` counts the copies of a new primary's log, which may lack the writes.

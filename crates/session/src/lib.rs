@@ -20,3 +20,4 @@ pub mod state;
 mod testing;
 pub mod tracking;
 pub mod transaction;
+pub mod wait_list;

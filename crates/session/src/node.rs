@@ -14,6 +14,7 @@ use crate::pubsub::{Channels, Push};
 use crate::replies::{ReplySlot, SharedPipeline, Sink};
 use crate::short_path::RemoteGets;
 use crate::tracking::{LocalReplicas, Registry, Tracking};
+use crate::wait_list::WaitLists;
 
 /// The version of the placement that a request was routed with.
 #[derive(Clone, Copy, Debug)]
@@ -100,6 +101,8 @@ pub trait Node: Debug + 'static {
         call: Call,
         options: Option<Box<RequestOptions>>,
     ) -> impl Future<Output = Reply>;
+
+    fn wait_lists(&self) -> &WaitLists;
 
     fn channels(&self) -> &Arc<Channels<ClientOf<Self>>>;
 

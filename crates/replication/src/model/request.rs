@@ -68,6 +68,8 @@ pub struct RequestOptions {
     pub is_retry: bool,
     /// The `MSET` stands for consecutive `SET`s, and need not be atomic. Needs cluster version 2.
     pub is_coalesced: bool,
+    /// The request is an attempt of this [`Waiter`]. Needs cluster version 3.
+    pub waiter: Option<NonZeroU64>,
 }
 
 impl RequestOptions {
@@ -173,6 +175,9 @@ pub enum Admin {
         waited_ms: u32,
         milliseconds: u32,
     },
+    /// Replaces `Await` from cluster version 3 on. The reply is an array of the ids of woken waiters, which is
+    /// empty at the timeout or the next update. It is null if the leader needs the whole list again.
+    WaitList(Box<WaitListUpdate>),
     /// In a merged keyspace: returns an encoded version vector that covers everything the caller may have
     /// seen.
     SessionPosition,
@@ -206,6 +211,32 @@ pub enum Admin {
     IsComplete {
         node: NodeId,
     },
+}
+
+/// Changes the leader's copy of the blocked clients that one worker has for its group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WaitListUpdate {
+    /// Unique in the cluster.
+    pub list: u64,
+    /// One more than in the list's previous update.
+    pub sequence: u64,
+    /// The list starts afresh.
+    pub is_first: bool,
+    /// A waiter that the leader already has keeps its place.
+    pub added: Vec<Waiter>,
+    pub removed: Vec<u64>,
+    pub timeout_ms: u32,
+}
+
+/// A blocked client. Its fields mean the same as in [`Admin::Await`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Waiter {
+    /// Unique in the cluster.
+    pub id: u64,
+    pub kind: Kind,
+    pub keys: Vec<Bytes>,
+    pub known: Vec<Bytes>,
+    pub waited_ms: u32,
 }
 
 #[derive(Clone, Debug, PartialEq)]

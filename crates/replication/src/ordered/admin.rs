@@ -8,11 +8,10 @@ use consort_raft::ProposeRefused;
 use consort_resp::Value;
 
 use super::Replica;
-use super::blocking::BlockedClient;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::consistency::SessionPosition;
 use crate::model::refusal::Refusal;
-use crate::model::request::{Admin, Call, Reply};
+use crate::model::request::{Admin, Call, Reply, Waiter};
 
 impl Replica {
     pub(super) fn admin(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
@@ -25,16 +24,20 @@ impl Replica {
                 self.acks.wait_for_copies(work.requester, wait, &mut self.raft, now.time, outbox);
             }
             Call::Admin(Admin::Await { kind, keys, known, waited_ms, milliseconds }) => {
-                let [waited, left] = [*waited_ms, *milliseconds].map(|ms| Duration::from_millis(ms.into()));
-                let client = BlockedClient {
+                let waiter = Waiter {
+                    id: 0,
                     kind: *kind,
                     keys: keys.clone(),
-                    stream_positions: known.clone(),
-                    requester: work.requester,
-                    until: now.time + left,
+                    known: known.clone(),
+                    waited_ms: *waited_ms,
                 };
+                let until = now.time + Duration::from_millis((*milliseconds).into());
                 let view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
-                self.blocked.block(client, waited, &view, now.time, outbox);
+                self.blocked.on_await(waiter, (work.requester, until), &view, now.time);
+            }
+            Call::Admin(Admin::WaitList(update)) => {
+                let view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
+                self.blocked.on_update(update, work.requester, &view, now.time);
             }
             Call::Admin(Admin::Transfer { to }) => {
                 let reply = match self.raft.transfer(*to, now.time) {

@@ -138,7 +138,7 @@ impl Replica {
         if let Some(mutation) = &payload.mutation {
             if !self.blocked.is_empty() && self.raft.is_leader() {
                 let view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
-                self.blocked.on_applied(mutation, &view, now.time, outbox);
+                self.blocked.on_applied(mutation, &view, now.time);
             }
             if let Some(changes) = &mut self.changes {
                 changes.record(entry.index, mutation, now.time);

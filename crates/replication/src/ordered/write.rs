@@ -193,7 +193,7 @@ impl Replica {
             // Nothing changes, so nothing is logged, but the reply must be confirmed like a read.
             let min_index = if self.proposals.pending().is_empty() { 0 } else { self.raft.last_index() };
             outbox.count(self.partition, prepared.counts);
-            self.wake_blocked(&work, None, now, outbox);
+            self.wake_blocked(&work, None, now);
             return self.confirm(work, prepared.reply, min_index, now, outbox);
         }
         let index = self.raft.last_index() + 1;
@@ -318,7 +318,7 @@ impl Replica {
                 if let Some(mutation) = &mutation {
                     self.record_proposed(index, mutation);
                 }
-                self.wake_blocked(&work, mutation.as_ref().map(|mutation| (index, mutation)), now, outbox);
+                self.wake_blocked(&work, mutation.as_ref().map(|mutation| (index, mutation)), now);
                 if let Some(token) = token {
                     self.proposals.record_token(token, index);
                 }
@@ -440,16 +440,15 @@ impl Replica {
     }
 
     #[inline]
-    fn wake_blocked(
-        &mut self,
-        work: &Work,
-        proposed: Option<(u64, &Mutation)>,
-        now: Now,
-        outbox: &mut Outbox,
-    ) {
+    fn wake_blocked(&mut self, work: &Work, proposed: Option<(u64, &Mutation)>, now: Now) {
         if !self.blocked.is_empty() {
             let view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
-            self.blocked.on_write((work.requester, &work.call), proposed, &view, now.time, outbox);
+            self.blocked.on_write(
+                (work.requester, &work.call, work.options.waiter),
+                proposed,
+                &view,
+                now.time,
+            );
         }
     }
 

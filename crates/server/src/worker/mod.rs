@@ -32,6 +32,7 @@ use consort_replication::contract::{Input, Output};
 use consort_replication::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 use consort_replication::{Placement, Shard};
 use consort_session::node::{ReplyTarget, Routed};
+use consort_session::wait_list::WaitLists;
 use tokio::sync::{Notify, oneshot};
 
 use crate::base::charge::TransitCharge;
@@ -166,6 +167,7 @@ pub struct Worker {
     /// Set by a long script, during which `state` is in use. It lasts until the next batch, so that inputs
     /// keep their order.
     queues_in_inbox: Cell<bool>,
+    wait_lists: WaitLists,
     connections: RefCell<BTreeMap<u64, SharedPipeline>>,
 }
 
@@ -221,6 +223,7 @@ impl Worker {
             polled_peers: PolledSet::default(),
             busy_error: Cell::new(None),
             queues_in_inbox: Cell::new(false),
+            wait_lists: WaitLists::default(),
             connections: RefCell::default(),
         })
     }

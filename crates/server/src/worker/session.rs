@@ -12,6 +12,7 @@ use consort_session::publish::Publisher;
 use consort_session::pubsub::{Channels, Push};
 use consort_session::short_path::RemoteGets;
 use consort_session::tracking::Tracking;
+use consort_session::wait_list::WaitLists;
 
 use super::{ReplyTo, Worker};
 use crate::base::clock::monotonic_ms;
@@ -84,6 +85,10 @@ impl Node for Worker {
         options: Option<Box<RequestOptions>>,
     ) -> impl Future<Output = Reply> {
         self.request_with(route, call, options, self.deadline())
+    }
+
+    fn wait_lists(&self) -> &WaitLists {
+        &self.wait_lists
     }
 
     fn channels(&self) -> &Arc<Channels<Client>> {

@@ -106,27 +106,19 @@ fn blocked_clients_receive_pushed_elements() {
     let crossing = consort_data::errors::CROSS_SLOT;
     assert_eq!(pusher.call("BLPOP other q 0"), crossing);
     // Clients that block one after another on different nodes are served in that order.
-    let values = ["v0", "v1", "v2"];
-    let mut serve_three = || {
-        let mut waiting = [0, 1, 2].map(|node| cluster.client(node));
-        for (node, client) in waiting.iter_mut().enumerate() {
-            client.send(&crate::support::request("BLPOP q 0")).unwrap();
-            wait_until_blocked(&cluster, node, 1);
-            // Registration at the leader is not observable, so allow far more time than it takes.
-            std::thread::sleep(Duration::from_millis(150));
-        }
-        for value in values {
-            assert!(!pusher.call(&format!("RPUSH q {value}")).is_error());
-        }
-        waiting.map(|mut client| client.read().unwrap())
-    };
-    // A client is passed over if it is renewing its wait, or is slow to take its element.
-    let rounds = [(); 4].map(|()| serve_three());
-    assert!(
-        rounds.iter().all(|round| values.iter().all(|value| round.contains(&popped(value)))),
-        "{rounds:?}"
-    );
-    assert!(rounds.iter().filter(|round| **round == values.map(popped)).count() >= 2, "{rounds:?}");
+    let mut waiting: Vec<Client> = Vec::new();
+    for number in 0..3 {
+        let mut client = cluster.client(number);
+        client.send(&crate::support::request("BLPOP q 0")).unwrap();
+        wait_until_blocked(&cluster, number, 1);
+        // Registration at the leader is not observable, so allow far more time than it takes.
+        std::thread::sleep(Duration::from_millis(300));
+        waiting.push(client);
+    }
+    for (number, client) in waiting.iter_mut().enumerate() {
+        pusher.call(&format!("RPUSH q v{number}"));
+        assert_eq!(client.read().unwrap(), popped(&format!("v{number}")));
+    }
     assert_eq!(pusher.call("EXISTS q"), Value::Integer(0));
 
     // An available element is returned at once, timeouts expire, and pipelined commands wait behind a blocked

@@ -193,6 +193,8 @@ pub struct Pipeline<S: Sink> {
     /// The worker will send the output at the end of its batch.
     worker_sends: bool,
     abandoned: bool,
+    /// The task of a blocking command.
+    abandon_waker: Option<Waker>,
     /// The command being dispatched, until it is answered or takes a slot.
     pub invocation: Option<S::Invocation>,
     /// Whether the errors of a failover end the connection instead of being sent.
@@ -227,6 +229,7 @@ impl<S: Sink> Default for Pipeline<S> {
             awaits_input: false,
             worker_sends: false,
             abandoned: false,
+            abandon_waker: None,
             invocation: None,
             disconnects_on_failover: false,
             is_disconnected: false,
@@ -680,9 +683,15 @@ impl<S: Sink> Pipeline<S> {
         self.abandoned
     }
 
+    pub(crate) fn poll_abandoned(&mut self, waker: &Waker) -> Poll<()> {
+        self.abandon_waker = Some(waker.clone());
+        if self.abandoned { Poll::Ready(()) } else { Poll::Pending }
+    }
+
     /// Marks the connection as gone. Later replies are dropped, but pending messages are still published.
     pub fn abandon(&mut self) {
         self.abandoned = true;
+        self.abandon_waker.take().into_iter().for_each(Waker::wake);
         self.waker = None;
         self.sink.close();
         self.output = Output::default();

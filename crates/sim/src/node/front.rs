@@ -243,6 +243,7 @@ impl Frontend {
         self.worker.now.set(now.time);
         loop {
             self.worker.wake_at.set(Time::NEVER);
+            let running = self.tasks.len();
             if !self.tasks.is_empty() {
                 self.tasks.retain_mut(|task| task.poll().is_pending());
                 woken.extend(self.connections.keys());
@@ -254,7 +255,8 @@ impl Frontend {
                     effects.answers.push((id, Bytes::new()));
                 }
             }
-            if self.worker.spawned.borrow().is_empty() {
+            // A task that has ended may have woken others.
+            if self.worker.spawned.borrow().is_empty() && self.tasks.len() == running {
                 break;
             }
             self.tasks.extend(self.worker.spawned.take());

@@ -24,6 +24,7 @@ use consort_session::publish::Publisher;
 use consort_session::pubsub::{Channels, Publication, Push};
 use consort_session::replies::Sink;
 use consort_session::tracking::{LocalReplicas, Registry, Tracking};
+use consort_session::wait_list::WaitLists;
 
 use crate::task::Task;
 
@@ -45,6 +46,7 @@ pub struct Worker {
     pub requests: RefCell<Vec<Request>>,
     pub spawned: RefCell<Vec<Task<'static>>>,
     pub bus: Arc<Bus>,
+    wait_lists: WaitLists,
     tracking: Tracking<NoRedirects>,
 }
 
@@ -73,6 +75,7 @@ impl Worker {
             requests: RefCell::default(),
             spawned: RefCell::default(),
             bus: Arc::new(Bus { channels: Arc::new(channels), ..Bus::default() }),
+            wait_lists: WaitLists::default(),
             tracking,
         }
     }
@@ -195,6 +198,10 @@ impl Node for Worker {
         let request = self.register(route, call, ReplyTo::Task(reply.clone()));
         self.requests.borrow_mut().push(Request { options, ..request });
         poll_fn(move |_| reply.take().map_or(Poll::Pending, Poll::Ready))
+    }
+
+    fn wait_lists(&self) -> &WaitLists {
+        &self.wait_lists
     }
 
     fn channels(&self) -> &Arc<Channels<SimClient>> {

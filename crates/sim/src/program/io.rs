@@ -40,6 +40,8 @@ pub struct Shared {
     /// The nodes that have ever held each of these keys.
     pub holders: BTreeMap<String, BTreeSet<NodeId>>,
     pub counted: Vec<&'static str>,
+    /// The attempts of `BLPOP` on all nodes.
+    pub blocking_pops: u64,
     numbered: u64,
 }
 

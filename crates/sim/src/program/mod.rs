@@ -5,6 +5,7 @@ mod caches;
 mod channels;
 pub mod io;
 mod queues;
+mod turns;
 mod waits;
 
 use std::future::poll_fn;
@@ -41,7 +42,10 @@ impl Program {
             io.sleep(4 * SECOND).await;
         }
         match self {
-            Program::ListQueue => queues::run(&io, queues::Queue::List).await,
+            Program::ListQueue => {
+                run_all(vec![Task::new(queues::run(&io, queues::Queue::List)), Task::new(turns::run(&io))])
+                    .await
+            }
             Program::StreamQueue => queues::run(&io, queues::Queue::Stream).await,
             Program::Waits => waits::run(&io).await,
             Program::Channels => channels::run(&io).await,

@@ -261,6 +261,7 @@ impl World {
                 self.answer_program(connection, bytes);
             }
         }
+        self.count_blocking_pops(&effects.requests);
         self.follow_frontend(node, effects.published);
         for request in effects.requests {
             self.enqueue(node, generation, consort_replication::Input::Request(request));

@@ -9,7 +9,8 @@ use std::task::Poll;
 use bytes::Bytes;
 use consort_core::Write;
 use consort_data::{Command, KeyLocator, View};
-use consort_replication::{Event as ShardEvent, Output};
+use consort_replication::model::request::Call;
+use consort_replication::{Event as ShardEvent, Output, Request};
 use consort_resp::Value;
 use consort_session::pubsub::Publication;
 
@@ -166,6 +167,12 @@ impl World {
         if self.program_is_running() {
             self.queue.push(self.at + DELAY, Event::Program(ProgramEvent::Received { connection, bytes }));
         }
+    }
+
+    pub(super) fn count_blocking_pops(&self, requests: &[Request]) {
+        let Some(io) = self.program_io() else { return };
+        let is_pop = |request: &&Request| matches!(request.call, Call::Command { command, .. } if command.name == "blpop");
+        io.shared.borrow_mut().blocking_pops += requests.iter().filter(is_pop).count() as u64;
     }
 
     /// Sends a node's messages to those that it can reach, and sets its frontend's timer.

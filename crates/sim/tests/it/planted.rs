@@ -133,6 +133,8 @@ fn detects_every_bug_of_a_session() {
             BlockedCommandOvertaken => (Focus::Blocking, "job queue", 1),
             WaitsWithoutKeys => (Focus::Blocking, "wakeup", 1),
             TimesOutAtRenewal => (Focus::Blocking, "timeout", 2),
+            RenewalLosesPlace | RetriesAtRenewal => (Focus::Blocking, "wakeup", 1),
+            WaitersNotResent => (Focus::Blocking, "wakeup", 2),
             LastIdNotResolved => (Focus::Streams, "wakeup", 1),
             WaitIgnoresFailover => (Focus::Wait, "wait", 9),
             WaitAsksOneGroup => (Focus::Wait, "wait", 1),

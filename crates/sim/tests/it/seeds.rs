@@ -223,7 +223,7 @@ fn busy_workers_keep_their_leaderships_and_stuck_ones_lose_them() {
 #[ignore = "long: ./test simulator"]
 fn programs_block_wait_subscribe_and_cache_under_faults() {
     for (focus, expected) in [
-        (Focus::Blocking, &["jobs.acknowledged", "jobs.timed_out", "jobs.never_received"][..]),
+        (Focus::Blocking, &["check.turns", "jobs.acknowledged", "jobs.timed_out", "jobs.never_received"][..]),
         (Focus::Streams, &["jobs.acknowledged", "jobs.timed_out", "jobs.tailed"]),
         (Focus::Wait, &["check.waited_writes", "wait.enough", "wait.too_few"]),
         (Focus::PubSub, &["check.messages", "check.announced_writes"]),

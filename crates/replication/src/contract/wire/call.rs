@@ -10,7 +10,7 @@ use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::export::ExportRequest;
 use crate::model::keyspace_move::MoveRequest;
 use crate::model::replica_set::{Level, Quorum};
-use crate::model::request::{Admin, Call, RequestOptions};
+use crate::model::request::{Admin, Call, RequestOptions, WaitListUpdate, Waiter};
 use crate::model::tap::TapRequest;
 use crate::model::version::Version;
 
@@ -41,6 +41,9 @@ const MOVE: u8 = 30;
 const AUTHOR: u8 = 40;
 const TERM: u8 = 41;
 const COALESCED: u8 = 42;
+/// From cluster version 3 on.
+const WAITER: u8 = 50;
+const WAIT_LIST: u8 = 51;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
@@ -114,6 +117,7 @@ pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
             out.put_u32_le(*waited_ms);
             out.put_u32_le(*milliseconds);
         }
+        Call::Admin(Admin::WaitList(update)) => put_wait_list(update, &mut out),
         Call::Admin(Admin::Lost { node }) => {
             out.put_u8(LOST);
             out.put_u64_le(node.0);
@@ -186,6 +190,7 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
             waited_ms: bytes.try_get_u32_le().ok()?,
             milliseconds: bytes.try_get_u32_le().ok()?,
         }),
+        WAIT_LIST => Call::Admin(Admin::WaitList(Box::new(get_wait_list(&mut bytes)?))),
         LOST => Call::Admin(Admin::Lost { node: get_node(&mut bytes)? }),
         EPOCH => Call::Admin(Admin::Epoch { node: get_node(&mut bytes)? }),
         IS_COMPLETE => Call::Admin(Admin::IsComplete { node: get_node(&mut bytes)? }),
@@ -234,12 +239,19 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
     if options.is_coalesced {
         out.put_u8(COALESCED);
     }
+    if let Some(waiter) = options.waiter {
+        out.put_u8(WAITER);
+        out.put_u64_le(waiter.get());
+    }
 }
 
-/// The cluster version that introduced the options of an encoded call.
+/// The cluster version that introduced an encoded call and its options.
 pub(super) fn options_since(call: &Bytes) -> Version {
-    let options = get_options(&mut call.clone()).unwrap_or_default();
-    if options.author.is_some() || options.term.is_some() || options.is_coalesced {
+    let mut rest = call.clone();
+    let options = get_options(&mut rest).unwrap_or_default();
+    if options.waiter.is_some() || matches!(rest.first(), Some(&WAIT_LIST)) {
+        Version::V3
+    } else if options.author.is_some() || options.term.is_some() || options.is_coalesced {
         Version::V2
     } else {
         Version::V1
@@ -272,7 +284,50 @@ fn get_options(bytes: &mut Bytes) -> Option<RequestOptions> {
         options.term = Some(bytes.try_get_u64_le().ok()?.try_into().ok()?);
     }
     options.is_coalesced = take_tag(bytes, COALESCED);
+    if take_tag(bytes, WAITER) {
+        options.waiter = Some(bytes.try_get_u64_le().ok()?.try_into().ok()?);
+    }
     Some(options)
+}
+
+fn put_wait_list(update: &WaitListUpdate, out: &mut BytesMut) {
+    out.put_u8(WAIT_LIST);
+    out.put_u64_le(update.list);
+    out.put_u64_le(update.sequence);
+    out.put_u8(update.is_first.into());
+    out.put_u32_le(update.timeout_ms);
+    out.put_u32_le(update.added.len() as u32);
+    for waiter in &update.added {
+        out.put_u64_le(waiter.id);
+        out.put_u8(waiter.kind as u8);
+        put_strings(&waiter.keys, out);
+        put_strings(&waiter.known, out);
+        out.put_u32_le(waiter.waited_ms);
+    }
+    out.put_u32_le(update.removed.len() as u32);
+    update.removed.iter().for_each(|id| out.put_u64_le(*id));
+}
+
+fn get_wait_list(bytes: &mut Bytes) -> Option<WaitListUpdate> {
+    let get_waiter = |bytes: &mut Bytes| {
+        Some(Waiter {
+            id: bytes.try_get_u64_le().ok()?,
+            kind: Kind::from_number(bytes.try_get_u8().ok()?).ok()?,
+            keys: get_strings(bytes)?,
+            known: get_strings(bytes)?,
+            waited_ms: bytes.try_get_u32_le().ok()?,
+        })
+    };
+    Some(WaitListUpdate {
+        list: bytes.try_get_u64_le().ok()?,
+        sequence: bytes.try_get_u64_le().ok()?,
+        is_first: bytes.try_get_u8().ok()? != 0,
+        timeout_ms: bytes.try_get_u32_le().ok()?,
+        added: (0..bytes.try_get_u32_le().ok()?).map(|_| get_waiter(bytes)).collect::<Option<_>>()?,
+        removed: (0..bytes.try_get_u32_le().ok()?)
+            .map(|_| bytes.try_get_u64_le().ok())
+            .collect::<Option<_>>()?,
+    })
 }
 
 fn get_command(bytes: &mut Bytes) -> Option<(&'static Command, Vec<Bytes>)> {
@@ -424,6 +479,7 @@ mod tests {
             term: 6.try_into().ok(),
             is_retry: false,
             is_coalesced: true,
+            waiter: 8.try_into().ok(),
         };
         let parts = [
             [&[7][..], &Acknowledgement::Sync.rank().to_le_bytes()].concat(),
@@ -433,13 +489,14 @@ mod tests {
             [&[40][..], &5u64.to_le_bytes()].concat(),
             [&[41][..], &6u64.to_le_bytes()].concat(),
             vec![42],
+            [&[50][..], &8u64.to_le_bytes()].concat(),
             vec![12],
         ];
         let bytes = encode_call(&Call::Admin(Admin::SessionPosition), &options);
         assert_eq!(bytes, parts.concat());
         assert_eq!(decode_call(bytes).map(|(_, decoded)| decoded), Some(options));
-        for (first, second) in (0..7).flat_map(|first| (0..7).map(move |second| (first, second))) {
-            let bytes = [first, second, 7].map(|part| &parts[part][..]).concat();
+        for (first, second) in (0..8).flat_map(|first| (0..8).map(move |second| (first, second))) {
+            let bytes = [first, second, 8].map(|part| &parts[part][..]).concat();
             assert_eq!(decode_call(bytes.into()).is_some(), first < second, "{first}, {second}");
         }
     }
@@ -455,10 +512,25 @@ mod tests {
             waited_ms: 7,
             milliseconds: 900,
         };
+        let added = vec![Waiter {
+            id: 3,
+            kind: Kind::Stream,
+            keys: keys.clone(),
+            known: known.clone(),
+            waited_ms: 7,
+        }];
+        let list = Admin::WaitList(Box::new(WaitListUpdate {
+            list: 1,
+            sequence: 2,
+            is_first: true,
+            added,
+            removed: vec![4],
+            timeout_ms: 5,
+        }));
         let reads = Admin::Await { kind: Kind::Stream, keys, known, waited_ms: 7, milliseconds: 900 };
         let node = NodeId(7);
         for admin in
-            [pops, reads, Admin::Epoch { node }, Admin::IsComplete { node }, Admin::LiveNodes { node }]
+            [pops, reads, list, Admin::Epoch { node }, Admin::IsComplete { node }, Admin::LiveNodes { node }]
         {
             let bytes = encode_call(&Call::Admin(admin.clone()), &RequestOptions::default());
             assert!(

@@ -1,0 +1,65 @@
+//! Clients that block on one list without a timeout, one after another. None is forgotten. Without faults they
+//! are served in order, and repeat their commands only to take their elements.
+
+use consort_resp::Value;
+
+use super::io::{Io, Socket};
+use super::{Checked, PROMPT};
+use crate::clock::{MILLISECOND, SECOND, TrueTime};
+use crate::oracle::Violation;
+
+const CLIENTS: u64 = 3;
+/// After the last fault, a client gets its element or an error within this time.
+const RECOVERY: TrueTime = 8 * SECOND;
+
+pub async fn run(io: &Io) -> Checked {
+    while io.is_running() {
+        let (key, attempts) = (format!("turns{}", io.unique()), io.shared.borrow().blocking_pops);
+        let (mut pusher, mut waiting, mut began) = (io.connect().await, Vec::new(), None);
+        for _ in 0..CLIENTS {
+            let socket = io.connect().await;
+            socket.send(&[format!("BLPOP {key} 0")]);
+            began.get_or_insert(io.now());
+            waiting.push(socket);
+            io.sleep(PROMPT / 2).await;
+        }
+        // Around the renewal of the first client's wait, or at any time.
+        let spread = if io.chance(500) { 30 * MILLISECOND } else { SECOND };
+        io.sleep(began.unwrap_or(0) + SECOND + io.between(0, spread) - io.now()).await;
+        if !io.is_calm {
+            io.retry(&[format!("RPUSH {key}{}", " x".repeat(CLIENTS as usize))]).await;
+            for socket in &mut waiting {
+                await_reply(io, socket).await?;
+            }
+            continue;
+        }
+        for socket in &mut waiting {
+            pusher.call(&format!("RPUSH {key} x")).await;
+            if !matches!(socket.receive_until(io.now() + PROMPT).await, Some(Value::Array(_))) {
+                return Err(Violation::new("wakeup", format!("connection {} was passed over", socket.id)));
+            }
+            io.count("check.turns");
+        }
+        let attempts = io.shared.borrow().blocking_pops - attempts;
+        if attempts > 2 * CLIENTS {
+            return Err(Violation::new("wakeup", format!("{CLIENTS} clients made {attempts} attempts")));
+        }
+    }
+    Ok(())
+}
+
+async fn await_reply(io: &Io, socket: &mut Socket<'_>) -> Checked {
+    loop {
+        let is_healed = !io.is_running();
+        let until = io.now() + if is_healed { RECOVERY } else { PROMPT };
+        if socket.receive_until(until).await.is_some() || socket.is_broken() {
+            return Ok(());
+        }
+        if is_healed {
+            return Err(Violation::new(
+                "wakeup",
+                format!("connection {} stays blocked beside an element", socket.id),
+            ));
+        }
+    }
+}
