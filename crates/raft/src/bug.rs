@@ -246,5 +246,7 @@ consort_core::enum_with_all! {
         RegionOutageReplaced,
         /// A forwarded write is answered before the caches of the node's clients are invalidated.
         ReplyBeforeInvalidation,
+        /// A forwarded script is looked up by its number alone, whichever node has assigned that.
+        ScriptOfOtherNodeRun,
     }
 }

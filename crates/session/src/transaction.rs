@@ -59,6 +59,7 @@ pub struct Transaction {
     location: Option<KeyLocation>,
     bytes: usize,
     queued: Vec<Queued>,
+    scripts: SharedScripts,
     /// The fingerprint of each watched key when it was first watched.
     watches: BTreeMap<Bytes, u128>,
     watched_location: Option<KeyLocation>,
@@ -75,6 +76,25 @@ pub struct Transaction {
     interrupted: bool,
     /// A queued command that no command on keys may follow.
     barrier: Option<&'static Command>,
+}
+
+/// Makes the calls of one script share its source.
+#[derive(Debug, Default)]
+pub struct SharedScripts(BTreeSet<Bytes>);
+
+impl SharedScripts {
+    /// Returns the bytes that the command shares with an earlier one.
+    pub fn share(&mut self, command: &Command, arguments: &mut [Bytes]) -> usize {
+        if !consort_data::script::is_script_command(command) {
+            return 0;
+        }
+        let Some(known) = self.0.get(&arguments[1]) else {
+            self.0.insert(arguments[1].clone());
+            return 0;
+        };
+        arguments[1] = known.clone();
+        known.len()
+    }
 }
 
 #[derive(Debug)]
@@ -145,6 +165,8 @@ impl Transaction {
     /// Records that a command could not be queued, so that `EXEC` aborts.
     pub fn abort(&mut self, error: &Value) {
         self.aborted |= self.open;
+        // The script of a refused command is not counted.
+        self.scripts = SharedScripts::default();
         self.interrupted |= self.open && is_temporary(error);
     }
 
@@ -182,15 +204,20 @@ impl Transaction {
         Ok(Value::OK)
     }
 
-    /// `limit` bounds the queue's size in bytes.
+    /// `limit` bounds the queue's size in bytes. With `shares_scripts`, a script that is called by name counts
+    /// only once.
     pub fn queue(
         &mut self,
         original: &'static Command,
-        (command, arguments): (&'static Command, Vec<Bytes>),
-        limit: usize,
+        (command, mut arguments): (&'static Command, Vec<Bytes>),
+        (limit, shares_scripts): (usize, bool),
         locator: &dyn KeyLocator,
     ) -> Result<Value, Value> {
-        let bytes = self.bytes + arguments.iter().map(weight).sum::<usize>();
+        let mut bytes = self.bytes + arguments.iter().map(weight).sum::<usize>();
+        // The source of an `EVAL` is part of the input, which the other arguments keep in memory.
+        if original.name != command.name && shares_scripts {
+            bytes -= self.scripts.share(command, &mut arguments);
+        }
         if bytes > limit {
             return Err(Value::error("ERR the transaction exceeds the request size limit"));
         }
@@ -520,7 +547,7 @@ mod tests {
             transaction.open().unwrap();
             let set = Command::lookup(b"set").unwrap();
             let arguments = ["SET", "{1}", "x"].map(Bytes::from).to_vec();
-            transaction.queue(set, (set, arguments), 1000, &Prefixed(false)).unwrap();
+            transaction.queue(set, (set, arguments), (1000, true), &Prefixed(false)).unwrap();
             let taken = transaction.take(&Prefixed(true)).map(|execution| execution.watches.len());
             let expected = if key == "{1}" { Ok(1) } else { Err(Value::error(refused)) };
             assert_eq!(taken, expected, "{key}");
@@ -534,10 +561,10 @@ mod tests {
             let mut transaction = Transaction::default();
             transaction.open().unwrap();
             let script = (eval, words(&["EVAL", "return 1", "0"]));
-            transaction.queue(eval, script.clone(), 1000, &u32::from).unwrap();
+            transaction.queue(eval, script.clone(), (1000, true), &u32::from).unwrap();
             if with_key {
-                transaction.queue(set, (set, words(&["SET", "a", "1"])), 1000, &u32::from).unwrap();
-                transaction.queue(eval, script, 1000, &u32::from).unwrap();
+                transaction.queue(set, (set, words(&["SET", "a", "1"])), (1000, true), &u32::from).unwrap();
+                transaction.queue(eval, script, (1000, true), &u32::from).unwrap();
             }
             let location = transaction.take(&u32::from).unwrap().location.expect("a partition answers");
             assert_eq!(location.slot > 0, with_key);

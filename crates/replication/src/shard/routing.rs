@@ -7,7 +7,8 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time};
+use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time, planted};
+use consort_raft::Bug;
 use consort_resp::ErrorCode;
 
 use super::replica::Replica;
@@ -16,6 +17,7 @@ use super::{Shard, forward};
 use crate::contract::Output;
 use crate::contract::options::SWEEP_INTERVAL;
 use crate::contract::outbox::{Requester, Work, is_read};
+use crate::contract::wire::call::take_scripts;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::placement::{Family, Placement};
 use crate::model::refusal::Refusal;
@@ -272,17 +274,26 @@ impl Shard {
         partition: PartitionId,
         requester: Requester,
         routing: (u64, u32, u32),
-        call: Bytes,
+        mut call: Bytes,
         now: Now,
     ) {
         let Requester::Remote { node, incarnation, sequence, generation, .. } = requester else { return };
         let arrival = self.next_arrival();
+        let scripts = take_scripts(&mut call);
         let work = forward::decode_forward(requester, partition, routing, call, arrival, now.time);
-        let Some(work) = work else {
+        let Some(mut work) = work else {
             let refusal = Refusal::generic("the node that leads the partition does not know this command");
             let reply = Reply::Refused(refusal);
             return forward::answer(node, (incarnation, sequence), &reply, None, &mut self.outbox);
         };
+        let sender = if planted!(self.options.raft, Bug::ScriptOfOtherNodeRun) {
+            Default::default()
+        } else {
+            (node, incarnation)
+        };
+        if scripts.is_some_and(|new| !self.forwards.received_scripts.restore(sender, new, &mut work.call)) {
+            return self.send_to_leader(partition, work, self.leader(partition), now);
+        }
         if let Some(node) = Shard::target_node(&work.call) {
             return self.on_request_for_node(partition, work, node, now);
         }

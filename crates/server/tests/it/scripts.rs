@@ -3,7 +3,7 @@
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::{bulk, is_error};
+use crate::support::client::{bulk, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 fn call(client: &mut Client, words: &[&str]) -> Value {
@@ -186,4 +186,19 @@ fn function_loaded_on_one_node_runs_on_all() {
     });
     assert_eq!(client.call("FUNCTION FLUSH"), Value::OK);
     assert!(cluster.client(2).call("FCALL add 1 sum 2").is_error());
+}
+
+/// As in a BullMQ flow. The sources of all calls would take 100 MB.
+#[test]
+fn transaction_calls_a_long_script_many_times() {
+    const CALLS: usize = 2000;
+    let cluster = Cluster::start(3, "partitions = 1");
+    let script = format!("return redis.call('INCR', KEYS[1]) {}", "-".repeat(50_000));
+    let name = text_of(&call(&mut cluster.client(0), &["SCRIPT", "LOAD", &script]));
+    for node in 0..2 {
+        let mut client = cluster.client(node);
+        client.call("MULTI");
+        client.pipeline(&vec![format!("EVALSHA {name} 1 calls{node}"); CALLS]);
+        assert_eq!(client.call("EXEC"), Value::Array((1..=CALLS as i64).map(Value::Integer).collect()));
+    }
 }

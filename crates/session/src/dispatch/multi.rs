@@ -17,6 +17,7 @@ use crate::errors::is_temporary;
 use crate::node::Node;
 use crate::publish::TransactionPublishes;
 use crate::replies::Finisher;
+use crate::transaction::SharedScripts;
 
 impl<H: Host> Dispatch<H> {
     pub(super) fn on_multi(&mut self) {
@@ -51,8 +52,9 @@ impl<H: Host> Dispatch<H> {
             return self.fail(consort_data::errors::OUT_OF_MEMORY);
         }
         let placement = self.node.placement();
-        let reply =
-            self.transaction.queue(called, (command, arguments), self.options.request_bytes, &*placement);
+        // Earlier versions forward the source with every call.
+        let limit = (self.options.request_bytes, placement.version >= Version::V3);
+        let reply = self.transaction.queue(called, (command, arguments), limit, &*placement);
         self.update_client_transaction();
         match reply {
             Ok(reply) => {
@@ -86,10 +88,12 @@ impl<H: Host> Dispatch<H> {
             Ok(execution) => execution,
             Err(error) => return self.fail(error),
         };
+        let (mut scripts, mut shared_bytes) = (SharedScripts::default(), 0);
         for (index, (command, arguments)) in execution.commands.iter_mut().enumerate() {
             self.host.request_report(command, arguments, Some(index));
             self.track_keys(command, arguments);
             self.host.attach_key_rules(command, arguments);
+            shared_bytes += scripts.share(command, arguments);
         }
         let reselect = (selects && !execution.watches.is_empty()).then(|| self.host.reselect()).flatten();
         let (mut local, mut messages, mut held) = (Vec::new(), Vec::new(), HeldCommands::default());
@@ -137,7 +141,7 @@ impl<H: Host> Dispatch<H> {
         let bytes: usize = execution.commands.iter().map(|(_, arguments)| command_bytes(arguments)).sum();
         let has_large_reply =
             execution.commands.iter().any(|(command, arguments)| returns_values(command, arguments));
-        let bytes = bytes + self.expected_reply_bytes(has_large_reply);
+        let bytes = bytes - shared_bytes + self.expected_reply_bytes(has_large_reply);
         let is_write = execution.commands.iter().any(|(command, _)| command.kind == Kind::Write);
         self.host.on_transaction_routed(&execution.commands);
         let call = Call::Transaction { commands: execution.commands, watches: execution.watches };

@@ -5,6 +5,7 @@ mod caches;
 mod channels;
 pub mod io;
 mod queues;
+mod scripts;
 mod turns;
 mod waits;
 
@@ -48,7 +49,9 @@ impl Program {
             }
             Program::StreamQueue => queues::run(&io, queues::Queue::Stream).await,
             Program::Waits => waits::run(&io).await,
-            Program::Channels => channels::run(&io).await,
+            Program::Channels => {
+                run_all(vec![Task::new(channels::run(&io)), Task::new(scripts::run(&io))]).await
+            }
             Program::Caches => caches::run(&io).await,
         }
     }

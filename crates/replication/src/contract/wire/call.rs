@@ -44,6 +44,7 @@ const COALESCED: u8 = 42;
 /// From cluster version 3 on.
 const WAITER: u8 = 50;
 const WAIT_LIST: u8 = 51;
+const SCRIPTS: u8 = 52;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
@@ -208,6 +209,33 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
     bytes.is_empty().then_some((call, options))
 }
 
+pub(crate) type NumberedScript = (u64, Bytes);
+
+/// Marks an encoded call as having numbers in place of its scripts, and adds those that the receiver lacks.
+pub(crate) fn prepend_scripts(new: &[NumberedScript], call: &[u8]) -> Bytes {
+    let mut out = BytesMut::with_capacity(5 + call.len());
+    out.put_u8(SCRIPTS);
+    out.put_u32_le(new.len() as u32);
+    for (number, source) in new {
+        out.put_u64_le(*number);
+        put_string(source, &mut out);
+    }
+    out.put_slice(call);
+    out.freeze()
+}
+
+/// The inverse of [`prepend_scripts`]. Leaves any other call, and a malformed one, unchanged.
+#[inline]
+pub(crate) fn take_scripts(call: &mut Bytes) -> Option<Vec<NumberedScript>> {
+    let mut rest = (call.first() == Some(&SCRIPTS)).then(|| call.slice(1..))?;
+    let count = rest.try_get_u32_le().ok()?;
+    let new = (0..count)
+        .map(|_| Some((rest.try_get_u64_le().ok()?, get_string(&mut rest)?)))
+        .collect::<Option<_>>()?;
+    *call = rest;
+    Some(new)
+}
+
 fn put_options(options: &RequestOptions, out: &mut BytesMut) {
     if let Some(ack_level) = options.ack_level {
         out.put_u8(ACK_LEVEL);
@@ -249,7 +277,7 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
 pub(super) fn options_since(call: &Bytes) -> Version {
     let mut rest = call.clone();
     let options = get_options(&mut rest).unwrap_or_default();
-    if options.waiter.is_some() || matches!(rest.first(), Some(&WAIT_LIST)) {
+    if options.waiter.is_some() || matches!(rest.first(), Some(&(WAIT_LIST | SCRIPTS))) {
         Version::V3
     } else if options.author.is_some() || options.term.is_some() || options.is_coalesced {
         Version::V2

@@ -15,6 +15,7 @@
 
 mod failover;
 mod hedge;
+mod scripts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,6 +24,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use consort_core::{NodeId, PartitionId, Time};
 use consort_resp::ErrorCode;
 
+use self::scripts::{ReceivedScripts, SentScripts, has_long_script};
 use super::liveness::Peers;
 use super::read_balancer::Loads;
 use crate::contract::options::sweep_at;
@@ -33,6 +35,7 @@ use crate::contract::wire::call::{decode_call, decode_value, encode_call, encode
 use crate::model::consistency::SessionPosition;
 use crate::model::refusal::{Refusal, Uncertainty};
 use crate::model::request::Reply;
+use crate::model::version::Version;
 
 /// The largest value that fits into a message along with its header.
 const MAX_VALUE_BYTES: usize = if cfg!(test) { 1 << 20 } else { wire::MAX_MESSAGE_BYTES - (1 << 16) };
@@ -67,6 +70,8 @@ pub(crate) struct Forwards {
     /// When the link to each node broke, until the node is heard from again.
     broken_links: BTreeMap<NodeId, Time>,
     pub next_sweep: Time,
+    sent_scripts: SentScripts,
+    pub received_scripts: ReceivedScripts,
 }
 
 /// The forwarded requests of one partition.
@@ -192,6 +197,8 @@ impl Forwards {
             budget: 0,
             broken_links: BTreeMap::new(),
             next_sweep: Time::NEVER,
+            sent_scripts: SentScripts::default(),
+            received_scripts: ReceivedScripts::default(),
         }
     }
 
@@ -309,8 +316,15 @@ impl Forwards {
     fn send(&mut self, sent: Sent, (incarnation, generation): (u64, u64), outbox: &mut Outbox) -> u64 {
         let sequence = (self.next << 8) | u64::from(self.shard_index);
         self.next += 1;
-        outbox
-            .send(sent.to, message(sent.partition, &sent.work, incarnation, (sequence, generation), sent.at));
+        let Work { call, options, .. } = &sent.work;
+        let call = match has_long_script(call) && outbox.locations.version >= Version::V3 {
+            true => self.sent_scripts.encode((call, options), self.shard_index, (sent.to, sent.partition)),
+            false => encode_call(call, options),
+        };
+        outbox.send(
+            sent.to,
+            message(sent.partition, (&sent.work, call), incarnation, (sequence, generation), sent.at),
+        );
         self.loads.sent(sent.to);
         if sent.hedge_at < Time::NEVER {
             self.hedges.insert((sent.hedge_at, sequence));
@@ -337,6 +351,9 @@ impl Forwards {
         };
         self.hedges.remove(&(hedge_at, sequence));
         self.loads.answered(from, now.since(at), now);
+        if outcome == NOT_LEADER {
+            self.sent_scripts.on_sent_back((from, partition));
+        }
         if let Some(other) = twin
             && let Some(twin) = self.sent.get_mut(&other)
         {
@@ -553,7 +570,7 @@ pub(super) fn decode_forward(
 
 fn message(
     partition: PartitionId,
-    work: &Work,
+    (work, call): (&Work, Bytes),
     receiver_incarnation: u64,
     (sequence, generation): (u64, u64),
     now: Time,
@@ -566,7 +583,7 @@ fn message(
         connection: work.connection,
         deadline_ms: work.deadline.since(now).as_millis().min(u128::from(u32::MAX)) as u32,
         routing_counts: pack_routing(work.partition_count, work.keyspace_count),
-        call: encode_call(&work.call, &work.options),
+        call,
     }
 }
 
