@@ -243,7 +243,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
         &[
             "bug client errors router",
             "pubsub short_path transaction wait_list",
-            "publish tracking",
+            "publish receivers tracking",
             "replies state",
             "node",
             "blocking",

@@ -34,6 +34,10 @@ consort_core::enum_with_all! {
         PublishesBeforeExec,
         /// A message that is on its way is sent although the client has unsubscribed.
         MessageAfterUnsubscribe,
+        /// Other nodes are not told that a channel has lost its last subscriber.
+        FormerSubscriberCounted,
+        /// A node that has missed a report of subscriptions does not ask for them again.
+        MissedSubscriptionsIgnored,
         /// An invalidation overtakes the reply that it concerns.
         InvalidationOvertakesReply,
         /// The invalidation for a connection's own write waits for the commands pipelined behind that.

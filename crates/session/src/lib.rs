@@ -12,6 +12,7 @@ pub mod errors;
 pub mod node;
 pub mod publish;
 pub mod pubsub;
+pub mod receivers;
 pub mod replies;
 pub mod router;
 pub mod short_path;

@@ -13,14 +13,17 @@ use crate::pubsub::Publication;
 
 /// Publishes messages to subscribers on all nodes.
 pub trait Publisher: Debug {
-    /// Returns the number of subscribers on this node.
+    /// Returns the reply to `PUBLISH`.
     fn publish(&self, message: &Publication) -> usize;
+
+    /// [Tells](crate::receivers) the other nodes of changed subscriptions.
+    fn announce(&self) {}
 }
 
 /// Where the subscriber count goes in the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CountTarget {
-    /// Nowhere: the script has already been given 0.
+    /// Nowhere: the script has already been given a count.
     Discard,
     Whole,
     /// At this index in a transaction's replies.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::planted;
@@ -26,6 +26,10 @@ pub enum ChannelKind {
 }
 
 impl ChannelKind {
+    pub fn of_message(is_sharded: bool) -> ChannelKind {
+        if is_sharded { ChannelKind::Shards } else { ChannelKind::Channels }
+    }
+
     /// The words that confirm subscribing and unsubscribing.
     pub fn confirmations(self) -> [&'static str; 2] {
         match self {
@@ -69,13 +73,20 @@ impl Publication {
 #[derive(Debug)]
 pub struct Channels<C> {
     topics: RwLock<TopicMap<C>>,
+    /// The subscriber counts that other nodes have yet to be told.
+    changes: Mutex<BTreeMap<Topic, usize>>,
     has_monitors: AtomicBool,
     pub planted: Option<Bug>,
 }
 
 impl<C> Default for Channels<C> {
     fn default() -> Self {
-        Channels { topics: RwLock::default(), has_monitors: AtomicBool::new(false), planted: None }
+        Channels {
+            topics: RwLock::default(),
+            changes: Mutex::default(),
+            has_monitors: AtomicBool::new(false),
+            planted: None,
+        }
     }
 }
 
@@ -179,9 +190,45 @@ impl<C: Client> Channels<C> {
         topics.get(&(kind, name.clone())).map_or(0, BTreeMap::len)
     }
 
-    fn change(&self, change: impl FnOnce(&mut TopicMap<C>)) {
+    /// The deliveries that a message would cause on this node.
+    pub fn receiver_count(&self, kind: ChannelKind, channel: &Bytes) -> usize {
+        let topics = self.topics();
+        let patterns =
+            topics.range((ChannelKind::Patterns, Bytes::new())..(ChannelKind::Shards, Bytes::new()));
+        let matching = patterns
+            .take_while(|_| kind == ChannelKind::Channels)
+            .filter(|((_, pattern), _)| matches(pattern, channel));
+        matching
+            .chain(topics.get_key_value(&(kind, channel.clone())))
+            .map(|(_, subscribers)| subscribers.len())
+            .sum()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.topics().is_empty()
+    }
+
+    pub(crate) fn counts_from<T>(
+        &self,
+        first: &Topic,
+        read: impl FnOnce(&mut dyn Iterator<Item = (Topic, usize)>) -> T,
+    ) -> T {
+        read(&mut self.topics().range(first..).map(|(topic, subscribers)| (topic.clone(), subscribers.len())))
+    }
+
+    pub(crate) fn take_changes(&self) -> BTreeMap<Topic, usize> {
+        std::mem::take(&mut self.changes.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn change(&self, topic: Topic, change: impl FnOnce(&mut BTreeMap<u64, Arc<C>>)) {
         let mut topics = self.topics.write().unwrap_or_else(PoisonError::into_inner);
-        change(&mut topics);
+        let subscribers = topics.entry(topic.clone()).or_default();
+        change(subscribers);
+        let count = subscribers.len();
+        if count == 0 {
+            topics.remove(&topic);
+        }
+        self.changes.lock().unwrap_or_else(PoisonError::into_inner).insert(topic, count);
         self.has_monitors.store(topics.contains_key(&MONITOR_TOPIC), Ordering::Relaxed);
     }
 }
@@ -252,8 +299,7 @@ impl<C: Client> Subscriptions<C> {
             self.counts[kind as usize] += 1;
             self.name_bytes += name.len();
             let subscriber = self.subscriber.clone();
-            self.channels.change(|topics| {
-                let subscribers = topics.entry((kind, name)).or_default();
+            self.channels.change((kind, name), |subscribers| {
                 self.new_topics =
                     (self.new_topics + usize::from(subscribers.is_empty())).min(self.names.len());
                 subscribers.insert(subscriber.id(), subscriber);
@@ -268,7 +314,7 @@ impl<C: Client> Subscriptions<C> {
         if self.names.remove(&topic) {
             self.counts[kind as usize] -= 1;
             self.name_bytes -= name.len();
-            self.channels.change(|topics| remove_subscriber(topics, &topic, self.subscriber.id()));
+            self.channels.change(topic, |subscribers| drop(subscribers.remove(&self.subscriber.id())));
         }
         self.count(kind)
     }
@@ -278,11 +324,8 @@ impl<C: Client> Subscriptions<C> {
     }
 
     pub fn unsubscribe_all(&mut self) {
-        let names = std::mem::take(&mut self.names);
-        if !names.is_empty() {
-            self.channels.change(|topics| {
-                names.iter().for_each(|topic| remove_subscriber(topics, topic, self.subscriber.id()));
-            });
+        for topic in std::mem::take(&mut self.names) {
+            self.channels.change(topic, |subscribers| drop(subscribers.remove(&self.subscriber.id())));
         }
         (self.counts, self.name_bytes) = ([0; 4], 0);
         self.subscriber.on_subscriptions(self.counts);
@@ -299,15 +342,6 @@ impl<C: Client> Subscriptions<C> {
 impl<C: Client> Drop for Subscriptions<C> {
     fn drop(&mut self) {
         self.unsubscribe_all();
-    }
-}
-
-fn remove_subscriber<C>(topics: &mut TopicMap<C>, topic: &Topic, client: u64) {
-    if let Some(subscribers) = topics.get_mut(topic) {
-        subscribers.remove(&client);
-        if subscribers.is_empty() {
-            topics.remove(topic);
-        }
     }
 }
 

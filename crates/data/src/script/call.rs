@@ -185,8 +185,9 @@ impl<'c, 'v> Caller<'c, 'v> {
                 channel,
                 text,
             ]));
-            // Publishing is deferred, so there are no receivers yet.
-            return Ok(Value::Integer(0));
+            let receivers =
+                host::current().map_or(0, |host| host.receivers(row.name == "spublish", &arguments[1]));
+            return Ok(Value::Integer(receivers as i64));
         }
         if command.has_flag("noscript") || row.has_flag("noscript") {
             return refused(NOT_ALLOWED);

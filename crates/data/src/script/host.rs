@@ -30,6 +30,11 @@ pub trait Host: fmt::Debug {
         None
     }
 
+    /// The number of subscribers that a message would reach now.
+    fn receivers(&self, _is_sharded: bool, _channel: &Bytes) -> usize {
+        0
+    }
+
     /// `redis.log`, with a level from 0 (debug) to 3 (warning).
     fn log(&self, _level: u8, _message: &[u8]) {}
 }

@@ -53,6 +53,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     local.spawn_local(or_fail(node.clone(), flush_roster(node.clone())));
     local.spawn_local(or_fail(node.clone(), flush_checkpoint_periodically(node.clone())));
     local.spawn_local(or_fail(node.clone(), sweep_tracking(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), report_subscribers(worker.clone())));
     local.spawn_local(or_fail(node.clone(), announce_master(worker.clone())));
     local.spawn_local(or_fail(node.clone(), recover::force_new_cluster(worker.clone())));
     local.spawn_local(or_fail(node.clone(), recover::warn_without_quorum(node.clone())));
@@ -147,6 +148,10 @@ async fn reclaim_periodically(worker: Rc<Worker>) {
         tokio::time::sleep(RECLAIM_INTERVAL).await;
         worker.bus.broadcast(|| Delivery::Input(Input::Reclaim { on_demand: false }));
     }
+}
+
+async fn report_subscribers(worker: Rc<Worker>) {
+    crate::peer::receivers::run(&*worker).await;
 }
 
 async fn sweep_tracking(worker: Rc<Worker>) {

@@ -5,6 +5,7 @@ pub mod handshake;
 pub mod join;
 pub mod link;
 pub mod probe;
+pub mod receivers;
 pub mod script_exchange;
 
 use std::sync::Arc;

@@ -8,6 +8,7 @@ use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::event::SharedNotificationFilter;
 use consort_resp::Value;
 use consort_session::pubsub::{ChannelKind, Channels, Topic};
+use consort_session::receivers::Receivers;
 use consort_session::tracking::Tracking;
 
 use crate::base::clock::{monotonic_ms, wall_clock_ms};
@@ -74,6 +75,8 @@ pub struct Context {
     pub channels: Arc<Channels<Client>>,
     pub announcer: Arc<Announcer>,
     pub notification_filter: Arc<SharedNotificationFilter>,
+    /// The subscribers of other nodes.
+    pub receivers: Arc<Mutex<Receivers>>,
     pub tracking: Arc<Tracking<Connections>>,
     pub saves: Arc<Saves>,
     pub scripts: Arc<Scripts>,
@@ -126,6 +129,7 @@ impl Context {
             failed_logins: Arc::default(),
             imports: Arc::default(),
             rewrite: Arc::default(),
+            receivers: Arc::default(),
             channels: Arc::default(),
             announcer: Arc::default(),
             notification_filter,

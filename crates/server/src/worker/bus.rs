@@ -14,7 +14,7 @@ use consort_replication::contract::Input;
 use consort_replication::contract::wire::Message;
 use consort_resp::Value;
 use consort_session::publish::Publisher;
-use consort_session::pubsub::{Publication, Push};
+use consort_session::pubsub::{ChannelKind, Publication, Push};
 
 use super::Worker;
 use super::watchdog::Pulse;
@@ -126,12 +126,19 @@ impl Bus {
 }
 
 impl Publisher for Bus {
-    /// As in Redis Cluster, the count includes only local subscribers.
+    /// As in Redis Cluster, the count includes only local subscribers, unless the node poses as one Redis.
     fn publish(&self, message: &Publication) -> usize {
         // A slow peer must leave room for replies.
         let share = self.node.context.client_memory.transit_limit_bytes() / 2;
         self.peers.publish(message, share.max(MAX_QUEUED_EVENT_BYTES));
-        self.deliver(message)
+        let (context, kind) = (self.context(), ChannelKind::of_message(message.sharded));
+        let remote =
+            context.config.is_standalone.then(|| context.receivers.lock().count(kind, &message.channel));
+        self.deliver(message) + remote.unwrap_or(0)
+    }
+
+    fn announce(&self) {
+        crate::peer::receivers::announce(self.context(), &self.peers);
     }
 }
 

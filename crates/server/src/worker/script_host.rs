@@ -18,6 +18,7 @@ use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
 use consort_replication::shard::refuse_forward;
 use consort_resp::{Escaped, Value};
+use consort_session::pubsub::ChannelKind;
 
 use super::Worker;
 use super::inbox::{Accepted, Delivery};
@@ -150,6 +151,12 @@ impl Host for ScriptHost {
 
     fn run_command(&self, command: &Command, arguments: &[Bytes]) -> Option<Value> {
         (self.run_command)(&self.worker.upgrade()?.node.context, command, arguments)
+    }
+
+    fn receivers(&self, is_sharded: bool, channel: &Bytes) -> usize {
+        let Some(worker) = self.worker.upgrade() else { return 0 };
+        let (context, kind) = (&worker.node.context, ChannelKind::of_message(is_sharded));
+        context.channels.receiver_count(kind, channel) + context.receivers.lock().count(kind, channel)
     }
 
     fn log(&self, level: u8, message: &[u8]) {

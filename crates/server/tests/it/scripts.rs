@@ -202,3 +202,29 @@ fn transaction_calls_a_long_script_many_times() {
         assert_eq!(client.call("EXEC"), Value::Array((1..=CALLS as i64).map(Value::Integer).collect()));
     }
 }
+
+#[test]
+fn publish_counts_the_receivers_on_all_nodes() {
+    let cluster = Cluster::start(3, "partitions = 1\nredis_mode = \"standalone\"");
+    let subscribers = [0, 1, 2].map(|node| {
+        let mut client = cluster.client(node);
+        client.pipeline(
+            &["SUBSCRIBE news", "PSUBSCRIBE n*", "PSUBSCRIBE x*", "SSUBSCRIBE news"].map(String::from),
+        );
+        client
+    });
+    let expect = |command: &str, count| {
+        for mut client in [0, 1, 2].map(|node| cluster.client(node)) {
+            eventually("the count", || {
+                let in_script =
+                    eval(&mut client, "EVAL", "return redis.call(ARGV[1], 'news', 1)", &["k"], &[command]);
+                let counts = [in_script, client.call(&format!("{command} news 1"))];
+                (counts == [count; 2].map(Value::Integer)).then_some(())
+            });
+        }
+    };
+    expect("PUBLISH", 6);
+    expect("SPUBLISH", 3);
+    drop(subscribers);
+    expect("PUBLISH", 0);
+}

@@ -104,6 +104,8 @@ impl<H: Host> Dispatch<H> {
         {
             self.fail(error);
         }
+        // Before the confirmation is sent, after which the client may expect to be counted.
+        self.node.publisher().announce();
         true
     }
 

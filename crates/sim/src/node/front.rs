@@ -20,11 +20,12 @@ use consort_session::client::Client;
 use consort_session::dispatch;
 use consort_session::dispatch::{Dispatch, Host, Progress};
 use consort_session::node::{Node, Routed};
-use consort_session::pubsub::{Publication, Push};
+use consort_session::pubsub::Push;
 use consort_session::replies::{Pipeline, SharedPipeline};
 use consort_session::router::SessionHistory;
 
 use super::host::SimHost;
+pub use super::worker::BusMessage;
 use super::worker::{NoSocket, ReplyTo, SimClient, Worker};
 use crate::oracle::Violation;
 use crate::task::Task;
@@ -66,7 +67,7 @@ pub struct Effects {
     /// Reply bytes, by connection. None at all close it.
     pub answers: Vec<(u64, Bytes)>,
     /// For the other nodes.
-    pub published: Vec<Publication>,
+    pub published: Vec<BusMessage>,
 }
 
 impl Frontend {
@@ -200,8 +201,16 @@ impl Frontend {
         self.worker.statuses.replace((0..self.worker.placement().partition_count()).map(find).collect());
     }
 
-    pub fn on_publication(&self, message: &Publication) {
-        self.worker.bus.deliver(message);
+    pub fn on_bus_message(&self, from: NodeId, message: BusMessage) {
+        match message {
+            BusMessage::Published(message) => _ = self.worker.bus.deliver(&message),
+            BusMessage::Receivers(_, message) => self.worker.bus.receivers().on_message(from, message),
+        }
+    }
+
+    pub fn report_subscribers(&self, nodes: &[NodeId]) -> Vec<BusMessage> {
+        self.worker.report_subscribers(nodes);
+        std::mem::take(&mut *self.worker.bus.published())
     }
 
     pub fn sweep_tracking(&self, unheard_by: BTreeSet<NodeId>) {

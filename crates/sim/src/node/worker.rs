@@ -21,7 +21,8 @@ use consort_session::bug::Bug;
 use consort_session::client::Client;
 use consort_session::node::{Node, ReplyTarget, Routed};
 use consort_session::publish::Publisher;
-use consort_session::pubsub::{Channels, Publication, Push};
+use consort_session::pubsub::{ChannelKind, Channels, Publication, Push};
+use consort_session::receivers::{self, Receivers};
 use consort_session::replies::Sink;
 use consort_session::tracking::{LocalReplicas, Registry, Tracking};
 use consort_session::wait_list::WaitLists;
@@ -102,6 +103,13 @@ impl Worker {
             deadline,
             ordered: false,
         }
+    }
+
+    pub fn report_subscribers(&self, nodes: &[NodeId]) {
+        let peers: Vec<NodeId> = nodes.iter().copied().filter(|node| *node != self.id).collect();
+        self.bus
+            .receivers()
+            .tick(self.incarnation, &peers, self.channels(), |to, message| self.bus.send(to, message));
     }
 
     pub fn client_of(&self, author: u64) -> u64 {
@@ -230,7 +238,15 @@ impl Node for Worker {
 pub struct Bus {
     channels: Arc<Channels<SimClient>>,
     pushes: Mutex<Vec<Push<SimClient>>>,
-    published: Mutex<Vec<Publication>>,
+    published: Mutex<Vec<BusMessage>>,
+    receivers: Mutex<Receivers>,
+}
+
+#[derive(Clone, Debug)]
+pub enum BusMessage {
+    Published(Publication),
+    /// With its addressee.
+    Receivers(NodeId, receivers::Message),
 }
 
 impl Bus {
@@ -238,8 +254,16 @@ impl Bus {
         self.pushes.lock().expect("a panic ends the run")
     }
 
-    pub fn published(&self) -> MutexGuard<'_, Vec<Publication>> {
+    pub fn published(&self) -> MutexGuard<'_, Vec<BusMessage>> {
         self.published.lock().expect("a panic ends the run")
+    }
+
+    pub fn receivers(&self) -> MutexGuard<'_, Receivers> {
+        self.receivers.lock().expect("a panic ends the run")
+    }
+
+    fn send(&self, to: NodeId, message: receivers::Message) {
+        self.published().push(BusMessage::Receivers(to, message));
     }
 
     pub fn deliver(&self, message: &Publication) -> usize {
@@ -251,9 +275,15 @@ impl Bus {
 }
 
 impl Publisher for Bus {
+    /// Counts as a standalone node does.
     fn publish(&self, message: &Publication) -> usize {
-        self.published().push(message.clone());
+        self.published().push(BusMessage::Published(message.clone()));
         self.deliver(message)
+            + self.receivers().count(ChannelKind::of_message(message.sharded), &message.channel)
+    }
+
+    fn announce(&self) {
+        self.receivers().announce(&self.channels, |to, message| self.send(to, message));
     }
 }
 

@@ -5,6 +5,7 @@ mod caches;
 mod channels;
 pub mod io;
 mod queues;
+mod receivers;
 mod scripts;
 mod turns;
 mod waits;
@@ -50,7 +51,12 @@ impl Program {
             Program::StreamQueue => queues::run(&io, queues::Queue::Stream).await,
             Program::Waits => waits::run(&io).await,
             Program::Channels => {
-                run_all(vec![Task::new(channels::run(&io)), Task::new(scripts::run(&io))]).await
+                run_all(vec![
+                    Task::new(channels::run(&io)),
+                    Task::new(scripts::run(&io)),
+                    Task::new(receivers::run(&io)),
+                ])
+                .await
             }
             Program::Caches => caches::run(&io).await,
         }

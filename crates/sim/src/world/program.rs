@@ -7,18 +7,18 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use bytes::Bytes;
-use consort_core::Write;
+use consort_core::{NodeId, Write};
 use consort_data::{Command, KeyLocator, View};
 use consort_replication::model::request::Call;
 use consort_replication::{Event as ShardEvent, Output, Request};
 use consort_resp::Value;
-use consort_session::pubsub::Publication;
 
 use super::stages::Stage;
 use super::{Event, World};
 use crate::clock::TrueTime;
 use crate::network::Profile;
 use crate::node::Process;
+use crate::node::front::BusMessage;
 use crate::program::Checked;
 use crate::program::io::Io;
 use crate::random::Random;
@@ -42,7 +42,7 @@ pub(super) enum ProgramEvent {
     Frontend {
         node: usize,
         generation: u64,
-        message: Option<Publication>,
+        message: Option<(NodeId, BusMessage)>,
     },
 }
 
@@ -110,7 +110,9 @@ impl World {
                     (self.at, self.nodes[node].now(self.at), self.nodes[node].paused_until);
                 let Some(process) = self.process(node, generation) else { return Ok(()) };
                 // A paused node queues its messages, so that they keep their order if the pause ends early.
-                message.iter().for_each(|message| process.frontend.on_publication(message));
+                message
+                    .into_iter()
+                    .for_each(|(from, message)| process.frontend.on_bus_message(from, message));
                 if paused_until > at {
                     self.set_program_timer(paused_until, Some(node));
                 } else {
@@ -176,10 +178,14 @@ impl World {
     }
 
     /// Sends a node's messages to those that it can reach, and sets its frontend's timer.
-    pub(super) fn follow_frontend(&mut self, from: usize, published: Vec<Publication>) {
+    pub(super) fn follow_frontend(&mut self, from: usize, published: Vec<BusMessage>) {
         for message in published {
             for node in (0..self.nodes.len()).filter(|to| *to != from && !self.network.is_cut((from, *to))) {
-                let (generation, message) = (self.nodes[node].generation, Some(message.clone()));
+                if matches!(message, BusMessage::Receivers(to, _) if to != self.nodes[node].id) {
+                    continue;
+                }
+                let (generation, message) =
+                    (self.nodes[node].generation, Some((self.nodes[from].id, message.clone())));
                 self.queue.push(
                     self.at + DELAY,
                     Event::Program(ProgramEvent::Frontend { node, generation, message }),
@@ -192,7 +198,7 @@ impl World {
         }
     }
 
-    /// Does what the server's periodic tasks do for tracking.
+    /// Does what the server's periodic tasks do for tracking and pub/sub.
     pub(super) fn tick_program(&mut self, is_full_second: bool) -> Checked {
         for node in 0..self.nodes.len() {
             if let Some(process) = &self.nodes[node].process
@@ -204,7 +210,10 @@ impl World {
                     let now = self.nodes[node].now(self.at).time;
                     process.frontend.sweep_tracking(process.shard.unheard_by(now));
                 }
-                self.follow_frontend(node, Vec::new());
+                let reports = process
+                    .frontend
+                    .report_subscribers(&Vec::from_iter(self.nodes.iter().map(|node| node.id)));
+                self.follow_frontend(node, reports);
             }
         }
         self.run_program()

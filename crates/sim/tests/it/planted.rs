@@ -141,6 +141,7 @@ fn detects_every_bug_of_a_session() {
             PublishOvertakesWrite => (Focus::PubSub, "pub/sub", 1),
             PublishesBeforeExec => (Focus::PubSub, "pub/sub", 1),
             MessageAfterUnsubscribe => (Focus::PubSub, "pub/sub", 1),
+            FormerSubscriberCounted | MissedSubscriptionsIgnored => (Focus::PubSub, "receivers", 1),
             InvalidationOvertakesReply => (Focus::Tracking, "tracking", 1),
             InvalidationAwaitsPipeline => (Focus::Tracking, "own write", 1),
             UnobservedKeysKept => (Focus::Tracking, "tracking", 4),

@@ -226,7 +226,7 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
         (Focus::Blocking, &["check.turns", "jobs.acknowledged", "jobs.timed_out", "jobs.never_received"][..]),
         (Focus::Streams, &["jobs.acknowledged", "jobs.timed_out", "jobs.tailed"]),
         (Focus::Wait, &["check.waited_writes", "wait.enough", "wait.too_few"]),
-        (Focus::PubSub, &["check.messages", "check.announced_writes", "check.scripts"]),
+        (Focus::PubSub, &["check.messages", "check.announced_writes", "check.scripts", "check.receivers"]),
         (
             Focus::Tracking,
             &[

@@ -31,7 +31,7 @@ use crate::base::preauth::PreAuthPermit;
 use crate::base::{allocator, planted};
 use crate::peer::frame::{PUBLISH_TAG, long_client_frame, next_frame};
 use crate::peer::handshake::{Hello, Incoming, JoinRequest, Rejection};
-use crate::peer::{Sink, handshake, script_exchange};
+use crate::peer::{Sink, handshake, receivers, script_exchange};
 use crate::state::link_faults::LinkFault;
 
 const READ_BYTES: usize = 256 << 10;
@@ -327,6 +327,10 @@ impl<S: Sink> Inbound<S> {
                     script_exchange::on_frame(&**sink, hello.identity.node(), &frame[1..]);
                 }
                 return Ok(());
+            }
+            Some(&receivers::FRAME_TAG) if hop_fault.drops_incoming() => return Ok(()),
+            Some(&receivers::FRAME_TAG) => {
+                return receivers::on_frame(&sink.node().context, hello.identity.node(), &frame[1..]);
             }
             Some(&folder_check::MARK_TAG) => return folder_check::on_mark(sink.node(), hello, &frame[1..]),
             Some(&ping::TAG) => match ping::Frame::decode(&frame[1..])? {
