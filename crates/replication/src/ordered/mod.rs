@@ -224,6 +224,12 @@ impl Replica {
         }
     }
 
+    pub fn on_applied_elsewhere(&mut self, index: u64, term: u64) {
+        if !self.is_loading() {
+            self.raft.on_applied_elsewhere(index, term);
+        }
+    }
+
     pub fn persisted(&mut self, token: consort_core::PersistToken, now: Now) {
         self.raft.persisted(token, now.time);
     }

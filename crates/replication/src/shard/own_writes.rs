@@ -109,9 +109,15 @@ impl Shard {
         match (outcome, reported) {
             (Reply::Refused(_), _) => {}
             (Reply::Done(_), None) if is_seen => {}
-            (Reply::Done(_), Some(&SessionPosition::Log { index, .. }))
+            (Reply::Done(_), Some(&SessionPosition::Log { term, index }))
                 if is_seen && write.partition.is_raft() =>
             {
+                if self.applied(write.partition) < Some(index) {
+                    // The leader may delay its commit notice until this very client writes again.
+                    self.with_ordered(write.partition, |replica, _| {
+                        replica.on_applied_elsewhere(index, term)
+                    });
+                }
                 return self.own_writes.held.push(HeldReply { write, index, until: now + MAX_HOLD, reply });
             }
             _ => outputs.push(self.report_unseen(write)),
