@@ -48,6 +48,8 @@ const SCRIPTS: u8 = 52;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
+/// A script's reply may nest 100 deep, within its messages, its report and a transaction.
+const MAX_NESTING: usize = 128;
 /// Shorter replies may be stored, so they get no spare capacity.
 const RESERVED_FROM_BYTES: usize = 64 << 10;
 
@@ -459,7 +461,8 @@ pub(crate) fn decode_value(bytes: &[u8]) -> Option<Value> {
     if bytes == ENCODED_OK {
         return Some(Value::OK);
     }
-    let limits = Limits { bulk_bytes: usize::MAX, arguments: usize::MAX, nesting: 64, ..Limits::default() };
+    let limits =
+        Limits { bulk_bytes: usize::MAX, arguments: usize::MAX, nesting: MAX_NESTING, ..Limits::default() };
     let mut buffer = BytesMut::from(bytes);
     let value = ValueDecoder::new(limits).decode(&mut buffer).ok()??;
     buffer.is_empty().then(|| unescape(value))
@@ -478,6 +481,7 @@ mod tests {
             pairs.clone(),
             Value::NullArray,
             Value::Null,
+            (0..105).fold(Value::Null, |inner, _| Value::Array(vec![inner])),
             Value::Array(vec![pairs.clone(), Value::NullArray, Value::Array(vec![pairs]), Value::Integer(1)]),
             Value::Array(vec![Value::bulk("a"), Value::Set(vec![Value::bulk("b")])]),
             Value::Map(vec![(Value::bulk("k"), Value::Double(f64::INFINITY))]),
