@@ -78,7 +78,7 @@ const WHOLE_STATE: [&str; 2] = ["keys", "dbsize"];
 #[test]
 fn examples_match_redis_exactly() {
     let Some(mut redis) = Redis::start() else { return };
-    let mut ours = Ours::new(false);
+    let mut ours = Ours::new(false).or_node();
     let mut differences = Vec::new();
     for line in EXAMPLES {
         redis.request_line("MULTI");

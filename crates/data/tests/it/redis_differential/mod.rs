@@ -217,7 +217,7 @@ fn compare(is_merged: bool, seeds: std::ops::Range<u64>) {
     for seed in seeds {
         println!("seed {seed}");
         let mut random = Random::new(seed);
-        let mut ours = Ours::new(is_merged);
+        let mut ours = Ours::new(is_merged).or_node();
         redis.request_line("FLUSHALL");
         let mut errors = 0;
         for index in 0..COMMANDS {

@@ -8,6 +8,7 @@ use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable};
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_data::{Command, Mutation, Pending, Stamp, Table, View};
 use consort_resp::Value;
+use consort_testing::Client;
 
 /// Either a table with pending writes, or the only replica of a CRDT table.
 pub struct Ours {
@@ -20,6 +21,8 @@ pub struct Ours {
     pub is_merged: bool,
     pub event_filter: NotificationFilter,
     pub events: Vec<KeyspaceEvent>,
+    /// Takes the commands instead of the tables.
+    node: Option<Client>,
 }
 
 impl Ours {
@@ -34,7 +37,21 @@ impl Ours {
             is_merged,
             event_filter: NotificationFilter::default(),
             events: Vec::new(),
+            node: None,
         }
+    }
+
+    /// Uses the local node at `CONSORT_FLUSHED_PORT` if that is set, after deleting all its keys.
+    pub fn or_node(mut self) -> Self {
+        if let Some(port) = std::env::var("CONSORT_FLUSHED_PORT").ok().filter(|_| !self.is_merged) {
+            let node = Client::connect(port.parse().expect("a port")).expect("a running node");
+            self.node.insert(node).call_until_ok("FLUSHALL");
+        }
+        self
+    }
+
+    pub fn hello(&mut self, line: &str) {
+        self.node.iter_mut().for_each(|node| drop(node.call(line)));
     }
 
     pub fn merge(
@@ -73,6 +90,16 @@ impl Ours {
     }
 
     pub fn run(&mut self, arguments: &[Bytes]) -> Value {
+        if let Some(node) = &mut self.node {
+            if consort_data::blocking(command(arguments).name, arguments).is_none() {
+                return node.try_call_args(arguments).expect("a reply");
+            }
+            // The tables make a single attempt too.
+            return match self.run_transaction(&[(command(arguments), arguments.to_vec())]) {
+                Value::Array(mut replies) => replies.remove(0),
+                error => error,
+            };
+        }
         let command = command(arguments);
         if let Err(error) = command.check_arity(arguments) {
             return error;
@@ -86,6 +113,13 @@ impl Ours {
     }
 
     pub fn run_transaction(&mut self, commands: &[(&'static Command, Vec<Bytes>)]) -> Value {
+        if let Some(node) = &mut self.node {
+            node.call("MULTI");
+            for (_, arguments) in commands {
+                node.try_call_args(arguments).expect("a reply");
+            }
+            return node.call("EXEC");
+        }
         if self.is_merged {
             return self.merge(|table, dot, stamp| {
                 consort_data::prepare_merged_transaction(commands, &[], table, dot, stamp)

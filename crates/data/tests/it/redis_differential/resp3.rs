@@ -27,7 +27,9 @@ fn types(reply: &Value) -> String {
 fn reply_types_match_redis() {
     let Some(mut redis) = Redis::start() else { return };
     redis.request_line("HELLO 3");
-    let (mut random, mut ours, mut differences) = (Random::new(3), Ours::new(false), BTreeMap::new());
+    let (mut random, mut ours, mut differences) =
+        (Random::new(3), Ours::new(false).or_node(), BTreeMap::new());
+    ours.hello("HELLO 3");
     for _ in 0..COMMANDS {
         let arguments = generate(&mut random);
         let (actual, theirs) =

@@ -436,12 +436,13 @@ fn strip_location(value: Value) -> Value {
 
 fn compare(is_merged: bool) {
     let Some(mut redis) = Redis::start() else { return };
-    let mut ours = Ours::new(is_merged);
+    let mut ours = Ours::new(is_merged).or_node();
     let mut mismatches = 0;
     let calls = SCRIPTS.iter().flat_map(|script| ["EVAL", "EVAL_RO"].map(|name| (name, script)));
     let both = [("HELLO 2", Protocol::Resp2), ("HELLO 3", Protocol::Resp3)];
     for (hello, protocol) in both {
         redis.request_line(hello);
+        ours.hello(hello);
         for (name, (script, keys, words)) in calls.clone() {
             let mut arguments = vec![Bytes::from(name), Bytes::from(*script), Bytes::from(keys.to_string())];
             arguments.extend(words.iter().map(|word| Bytes::from(*word)));
