@@ -156,6 +156,7 @@ impl<H: Host> Dispatch<H> {
         let (protocol, mut encoded) = (self.host.state().protocol, BytesMut::new());
         let confirm = |confirmation| consort_resp::encode(&confirmation, protocol, &mut encoded);
         let changed = self.change_subscriptions(subscription_change(command)?, &arguments[1..], confirm);
+        self.node.publisher().announce();
         let encoded = encoded.freeze();
         changed.err().or(Some(Value::Encoded(Arc::new([encoded.clone(), encoded]))))
     }
