@@ -24,7 +24,9 @@ type Writes = RefCell<BTreeMap<(String, u64), TrueTime>>;
 pub async fn run(io: &Io) -> Checked {
     let writes = Writes::default();
     let mut clients: Vec<_> = (0..2).map(|_| Task::new(increment(io, &writes))).collect();
-    clients.extend((0..4).map(|_| Task::new(read(io, &writes))));
+    // Further writes would often make up for the invalidations that a fault has cost.
+    let is_writer = io.is_calm || io.chance(400);
+    clients.extend((0..4).map(|_| Task::new(read(io, &writes, is_writer))));
     run_all(clients).await
 }
 
@@ -45,7 +47,7 @@ async fn increment(io: &Io, writes: &Writes) -> Checked {
     Ok(())
 }
 
-async fn read(io: &Io, writes: &Writes) -> Checked {
+async fn read(io: &Io, writes: &Writes, is_writer: bool) -> Checked {
     while io.is_running() {
         let mut socket = io.connect().await;
         let tracking =
@@ -56,7 +58,7 @@ async fn read(io: &Io, writes: &Writes) -> Checked {
         let mut cache = Cache { io, socket, values: BTreeMap::new() };
         while io.is_running() && io.chance(998) && cache.listen(100 * MILLISECOND).await? {
             cache.check(writes)?;
-            if !cache.fill().await? || (io.chance(30) && !cache.write(writes).await?) {
+            if !cache.fill().await? || (is_writer && io.chance(30) && !cache.write(writes).await?) {
                 break;
             }
         }
