@@ -181,7 +181,8 @@ impl Raft {
         }
     }
 
-    /// Learns that another member has applied this entry. A log that has it also has the same earlier entries.
+    /// Learns that another member has applied this entry. A log that has it also has the same earlier
+    /// entries.
     pub fn on_applied_elsewhere(&mut self, index: u64, term: u64) {
         let is_following = !self.is_leader() && !self.is_appointed() && term == self.term();
         if is_following && self.log.term_at(index) == Some(term) {

@@ -1,8 +1,9 @@
 //! Blocking commands such as `BLPOP` and `XREAD BLOCK`.
 //!
-//! A blocking command first runs like any other. If it finds nothing, it joins a [wait list](crate::wait_list)
-//! and is retried when the keys' leader wakes it. Each attempt is an ordinary write that is done, refused or
-//! unknown, so at most one waiter gets an element under any failure. Nothing else runs on a blocked connection.
+//! A blocking command first runs like any other. If it finds nothing, it joins a [wait
+//! list](crate::wait_list) and is retried when the keys' leader wakes it. Each attempt is an ordinary write
+//! that is done, refused or unknown, so at most one waiter gets an element under any failure. Nothing else
+//! runs on a blocked connection.
 
 use std::future::poll_fn;
 use std::num::NonZeroU64;
@@ -129,8 +130,8 @@ async fn wait<N: Node>(
                 return Reply::Done(null_reply);
             };
             if node.is_draining() {
-                // A null reply before the timeout would be wrong. Close the connection so that the client retries
-                // on another node.
+                // A null reply before the timeout would be wrong. Close the connection so that the client
+                // retries on another node.
                 client.kill();
                 return Reply::Done(null_reply);
             }

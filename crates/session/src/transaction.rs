@@ -204,8 +204,8 @@ impl Transaction {
         Ok(Value::OK)
     }
 
-    /// `limit` bounds the queue's size in bytes. With `shares_scripts`, a script that is called by name counts
-    /// only once.
+    /// `limit` bounds the queue's size in bytes. With `shares_scripts`, a script that is called by name
+    /// counts only once.
     pub fn queue(
         &mut self,
         original: &'static Command,

@@ -175,8 +175,8 @@ pub enum Admin {
         waited_ms: u32,
         milliseconds: u32,
     },
-    /// Replaces `Await` from cluster version 3 on. The reply is an array of the ids of woken waiters, which is
-    /// empty at the timeout or the next update. It is null if the leader needs the whole list again.
+    /// Replaces `Await` from cluster version 3 on. The reply is an array of the ids of woken waiters, which
+    /// is empty at the timeout or the next update. It is null if the leader needs the whole list again.
     WaitList(Box<WaitListUpdate>),
     /// In a merged keyspace: returns an encoded version vector that covers everything the caller may have
     /// seen.

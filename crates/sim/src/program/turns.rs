@@ -1,5 +1,5 @@
-//! Clients that block on one list without a timeout, one after another. None is forgotten. Without faults they
-//! are served in order, and repeat their commands only to take their elements.
+//! Clients that block on one list without a timeout, one after another. None is forgotten. Without faults
+//! they are served in order, and repeat their commands only to take their elements.
 
 use consort_resp::Value;
 

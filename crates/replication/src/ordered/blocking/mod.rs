@@ -231,8 +231,8 @@ impl BlockedClients {
         }
     }
 
-    /// The client whose retry this is. One without an id is known by its keys, so another client's equal command
-    /// may be taken for it.
+    /// The client whose retry this is. One without an id is known by its keys, so another client's equal
+    /// command may be taken for it.
     fn retrying_client(&self, call: &Call, id: Option<NonZeroU64>) -> Option<Place> {
         if let Some(id) = id {
             return self.by_id.get(&id.get()).copied();
@@ -344,7 +344,8 @@ impl BlockedClients {
         due.iter().for_each(|(key, _)| self.check_key(key, view, now));
     }
 
-    /// Ends a batch: handles timeouts, reports the woken clients, and withholds or releases the pushers' replies.
+    /// Ends a batch: handles timeouts, reports the woken clients, and withholds or releases the pushers'
+    /// replies.
     pub fn finish(&mut self, view: &View<'_>, now: Time, outbox: &mut Outbox) {
         self.expire(view, now);
         for list in self.lists.values_mut().filter(|list| !list.woken.is_empty() || list.until <= now) {
