@@ -94,6 +94,8 @@ pub fn survey_move(cluster: &Cluster, released: &BTreeSet<String>) -> BTreeSet<S
                 &mut found,
             );
         }
+        // Latencies are reported only for recent commands.
+        cluster.request(0, "GET moving:counter")?;
         http(&cluster.admin_address(0), &mut found);
         let missing = released - &found;
         if missing.is_empty() { Ok(()) } else { Err(format!("missing: {missing:#?}")) }
