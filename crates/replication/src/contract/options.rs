@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use bytes::Bytes;
 use consort_core::{NodeId, Time};
 use consort_raft as raft;
 
@@ -57,6 +58,8 @@ pub struct Options {
     /// that.
     pub ship_interval: Duration,
     pub notification_filter: Arc<SharedNotificationFilter>,
+    /// Copies bytes that a client of another node keeps here, so that they do not count as data.
+    pub copy_for_client: fn(&[u8]) -> Bytes,
     /// [`View::trim_step`](consort_data::View::trim_step), which may change at any time.
     pub trim_step: Arc<AtomicUsize>,
     /// Whether the node asked to be rebuilt and may still be admitted, which would discard its data. Its
@@ -103,6 +106,7 @@ impl Options {
             commit_delay: Options::COMMIT_DELAY,
             ship_interval: Options::SHIP_INTERVAL,
             notification_filter: Arc::default(),
+            copy_for_client: Bytes::copy_from_slice,
             trim_step: Arc::default(),
             rebuild_pending: false,
             checkpoint_epoch: 0,

@@ -37,7 +37,7 @@ impl Replica {
             }
             Call::Admin(Admin::WaitList(update)) => {
                 let view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
-                self.blocked.on_update(update, work.requester, &view, now.time);
+                self.blocked.on_update(update, work.requester, self.options.copy_for_client, &view, now.time);
             }
             Call::Admin(Admin::Transfer { to }) => {
                 let reply = match self.raft.transfer(*to, now.time) {

@@ -6,6 +6,8 @@
 use std::pin::Pin;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
+use bytes::Bytes;
+
 use crate::base::allocator;
 use crate::base::sync::Mutex;
 
@@ -53,6 +55,27 @@ impl<const IS_IN_TRANSIT: bool> Drop for Charge<IS_IN_TRANSIT> {
     fn drop(&mut self) {
         self.set(0);
     }
+}
+
+struct Charged<T> {
+    bytes: T,
+    _charge: Charge,
+}
+
+impl<T: AsRef<[u8]>> AsRef<[u8]> for Charged<T> {
+    fn as_ref(&self) -> &[u8] {
+        self.bytes.as_ref()
+    }
+}
+
+/// The bytes are client memory until their last slice is dropped.
+pub fn charged(bytes: impl AsRef<[u8]> + Send + 'static) -> Bytes {
+    Bytes::from_owner(Charged { _charge: Charge::new(bytes.as_ref().len()), bytes })
+}
+
+pub fn copy_for_client(bytes: &[u8]) -> Bytes {
+    let _counts = allocator::defer_counts();
+    charged(bytes.to_vec())
 }
 
 /// A charge for buffers whose size only the allocator knows, such as those of TLS.

@@ -234,6 +234,7 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
         ship_interval: config.timing.ship_interval,
         trim_step: node.context.settings.tuning.trim_step.clone(),
         notification_filter: node.context.notification_filter.clone(),
+        copy_for_client: crate::base::charge::copy_for_client,
         rebuild_pending: node.pending_rebuild.is_some(),
         founding: founding_catalogue(node),
         checkpoint_epoch: node.checkpoint.epoch().unwrap_or(0),

@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
 
-use crate::base::charge::Charge;
+use crate::base::charge::charged;
 use crate::base::planted;
 
 pub const HEADER_BYTES: usize = 12;
@@ -23,17 +23,6 @@ const COPY_BYTES: usize = 64 << 10;
 const OWN_BUFFER_BYTES: usize = 1 << 20;
 /// A shorter one is not worth charging.
 const CHARGED_BYTES: usize = 1 << 10;
-
-struct ClientFrame {
-    bytes: Bytes,
-    _charge: Charge,
-}
-
-impl AsRef<[u8]> for ClientFrame {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
 
 fn is_for_client(message: &[u8]) -> bool {
     message.first() == Some(&PUBLISH_TAG) || wire::is_forwarding(message)
@@ -104,5 +93,5 @@ pub fn next_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
     if length > OWN_BUFFER_BYTES {
         *buffer = BytesMut::from(&buffer[..]);
     }
-    Ok(Some(Bytes::from_owner(ClientFrame { bytes, _charge: Charge::new(length) })))
+    Ok(Some(charged(bytes)))
 }

@@ -237,6 +237,18 @@ fn idle_subscribers_and_blocked_clients_are_not_stalled() {
 }
 
 #[test]
+fn blocked_clients_of_a_follower_cost_the_leader_no_keys() {
+    let cache = Cache::start(118, 2, "partitions = 1\ntiming.election_timeout = '2s'");
+    let blocked = cache.hoarders(18, &request(&format!("BLPOP {} 0", "k".repeat(4 << 20))));
+    let held_by_leader = || cache.cluster.info(0, "mem_not_counted_for_evict");
+    cache.unharmed_until("the wait list", || {
+        cache.info("blocked_clients") == 18 && held_by_leader() >= Some(72 << 20)
+    });
+    drop(blocked);
+    cache.frees_all();
+}
+
+#[test]
 fn scripts_and_unread_streams_cost_no_keys() {
     let cache = Cache::start(117, 1, "partitions = 1");
     let holds = |kind, bytes| cache.unharmed_until(kind, || cache.info("mem_not_counted_for_evict") > bytes);

@@ -187,7 +187,14 @@ impl BlockedClients {
         keys.iter().for_each(|key| self.check_key(key, view, now));
     }
 
-    pub fn on_update(&mut self, update: &WaitListUpdate, requester: Requester, view: &View<'_>, now: Time) {
+    pub fn on_update(
+        &mut self,
+        update: &WaitListUpdate,
+        requester: Requester,
+        copy: fn(&[u8]) -> Bytes,
+        view: &View<'_>,
+        now: Time,
+    ) {
         let known = self.lists.get(&update.list).map(|list| list.sequence);
         let is_next = match update.is_first {
             true => known < Some(update.sequence),
@@ -212,9 +219,12 @@ impl BlockedClients {
         }
         for waiter in &update.added {
             if !self.by_id.contains_key(&waiter.id) {
-                // Copies, so that one waiter does not pin the whole message.
-                let [keys, known] = [&waiter.keys, &waiter.known]
-                    .map(|all| all.iter().map(|bytes| Bytes::copy_from_slice(bytes)).collect());
+                // One waiter must not pin a peer's whole message.
+                let keep = |bytes: &Bytes| match requester {
+                    Requester::Remote { .. } => copy(bytes),
+                    _ => bytes.clone(),
+                };
+                let [keys, known] = [&waiter.keys, &waiter.known].map(|all| all.iter().map(keep).collect());
                 self.enqueue(Waiter { keys, known, ..*waiter }, Source::List(update.list), Time::NEVER, now);
             }
         }

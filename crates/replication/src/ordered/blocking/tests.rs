@@ -38,7 +38,7 @@ impl Leader {
         let update =
             WaitListUpdate { list, sequence, is_first: sequence == 0, added, removed, timeout_ms: 1000 };
         let view = View::new(&self.table, Some(&self.pending), 0);
-        self.blocked.on_update(&update, requester(list), &view, self.now);
+        self.blocked.on_update(&update, requester(list), Bytes::copy_from_slice, &view, self.now);
     }
 
     #[track_caller]
