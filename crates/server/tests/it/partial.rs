@@ -14,6 +14,9 @@ fn partly_applied_write_does_not_claim_that_nothing_was_done() {
         let exists = !client.call("KEYSPACE INFO m:").is_error();
         (exists && client.call("SET m:k before") == Value::OK).then_some(())
     });
+    // Until its own replica has joined, the node relays writes to the others.
+    eventually("the replicas", || (client.call("NODE MOVES") == Value::Array(Vec::new())).then_some(()));
+    eventually("a local write", || (client.call("SET m:k before") == Value::OK).then_some(()));
     [1, 2].into_iter().for_each(|node| cluster.nodes[node].kill());
     let text = eventually("the raft key is refused", || match client.call("MSET m:k after k after") {
         Value::Error(text) if text.contains("1 applied, 1 refused") => Some(text),
