@@ -61,6 +61,8 @@ impl Replica {
         } else if self.options.announce_applied {
             outbox.event(Event::Applied { partition, index, term, hash });
         }
+        let has_waiters = !self.blocked.is_empty() && self.raft.is_leader();
+        let awaited = payload.as_ref().filter(|_| has_waiters).and_then(|payload| payload.mutation.clone());
         if let Some(payload) = payload {
             self.apply_payload(&entry, payload, hint, now, outbox);
         }
@@ -91,6 +93,11 @@ impl Replica {
                 );
             }
         });
+        // Until now the write was both applied and pending, so a view would have shown it twice.
+        if let Some(mutation) = awaited {
+            let view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
+            self.blocked.on_applied(&mutation, &view, now.time);
+        }
         if self.state.is_exact() && self.digests.wants(index) {
             self.check_digest(index, outbox);
         }
@@ -136,10 +143,6 @@ impl Replica {
             );
         }
         if let Some(mutation) = &payload.mutation {
-            if !self.blocked.is_empty() && self.raft.is_leader() {
-                let view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
-                self.blocked.on_applied(mutation, &view, now.time);
-            }
             if let Some(changes) = &mut self.changes {
                 changes.record(entry.index, mutation, now.time);
             }

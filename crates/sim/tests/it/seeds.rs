@@ -109,6 +109,8 @@ fn regression_seeds_pass() {
         (Focus::Partial, 500_003_648),
         // The check of disk space left out the conflict log.
         (Focus::Scrub, 710_001_646),
+        // A push counted twice while it was applied, and woke a second client.
+        (Focus::Blocking, 720_000_001),
         // `WAITAOF` left no time for its last groups.
         (Focus::Wait, 100_007_851),
     ];
