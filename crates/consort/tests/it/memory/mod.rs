@@ -153,7 +153,7 @@ impl Cluster {
     }
 
     fn info(&self, node: usize, field: &str) -> Option<u64> {
-        let info: String = self.call(node, "INFO memory stats consort")?;
+        let info: String = self.call(node, "INFO clients memory stats consort")?;
         info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.parse().ok())
     }
 
