@@ -86,6 +86,23 @@ fn a_disk_that_hangs_on_an_idle_node_fails_every_probe() {
 }
 
 #[test]
+fn an_idle_leader_with_a_hung_disk_is_replaced_before_the_next_write() {
+    let cluster = started();
+    let wait_until_leading = |count: usize| {
+        eventually("the leadership", || match format!("{:?}", cluster.request(0, "INFO consort")?) {
+            info if info.contains(&format!("partitions_led:{count}")) => Ok(()),
+            info => Err(info),
+        });
+    };
+    wait_until_leading(1);
+    // The log syncs its last records within this time.
+    std::thread::sleep(Duration::from_secs(2));
+    cluster.request(0, "CONSORT FAULT DISK HANG").unwrap();
+    wait_until_leading(0);
+    cluster.request(1, "SET k w").unwrap();
+}
+
+#[test]
 fn a_node_behind_slow_links_counts_as_failed() {
     let cluster = started();
     cluster.request(2, "CONSORT FAULT DELAY 3000 n1 n2").unwrap();

@@ -84,6 +84,11 @@ pub enum Input {
     Disk {
         full: bool,
     },
+    /// A sync outside the log has been pending for this long. It shows the state of a disk while there is
+    /// nothing to log.
+    DiskProbe {
+        pending: std::time::Duration,
+    },
     /// The node's memory use or limit has changed noticeably.
     Memory(MemoryUsage),
     /// Returns the disk space of deleted and overwritten data. The worker sends it at regular intervals, and

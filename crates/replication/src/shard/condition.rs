@@ -8,6 +8,8 @@ use crate::model::fitness::{Cause, Condition, MUCH_BETTER_FACTOR};
 
 /// A disk is stalled if it completes no sync for this long. One that is merely busy keeps completing them.
 const STALLED_AFTER: Duration = Duration::from_millis(1500);
+/// The same for a probe. If all disks stall, the other nodes' probes have begun by then.
+const PROBE_STALLED_AFTER: Duration = Duration::from_secs(3);
 /// Syncs and stalls of this length make a shard unfit once they have gone on for `SLOW_FOR`.
 const SLOW: Duration = Duration::from_millis(300);
 const SLOW_FOR: Duration = Duration::from_secs(2);
@@ -39,6 +41,8 @@ impl Series {
 pub(super) struct ConditionMeter {
     /// Since when the disk owes a sync. It lies ahead while all unsynced batches may wait.
     sync_due_at: Option<Time>,
+    synced_at: Time,
+    probe_wait: Duration,
     last_batch: u64,
     last_urgent_batch: u64,
     slow_syncs: Series,
@@ -69,6 +73,13 @@ impl ConditionMeter {
         }
         let due_at = if number < self.last_urgent_batch { now } else { now + RELAXED_SYNC };
         self.sync_due_at = (number < self.last_batch).then_some(due_at);
+        (self.synced_at, self.probe_wait) = (now, Duration::ZERO);
+    }
+
+    /// A probe counts only while the log completes no sync either.
+    pub fn on_probe(&mut self, pending: Duration, now: Time) {
+        self.probe_wait = pending.min(now.since(self.synced_at));
+        self.peaks[0] = self.peaks[0].max(self.probe_wait);
     }
 
     /// The worker could not take completions for this long, which is not the disk's fault.
@@ -98,6 +109,7 @@ impl ConditionMeter {
         let cause = match () {
             () if delay < SLOW / MUCH_BETTER_FACTOR => return Condition::default(),
             () if self.sync_wait(now) >= STALLED_AFTER => Some(Cause::DiskStalled),
+            () if self.probe_wait >= PROBE_STALLED_AFTER => Some(Cause::DiskStalled),
             () if self.stalls.is_lasting(now) => Some(Cause::Starved),
             () if self.slow_syncs.is_lasting(now) => Some(Cause::DiskSlow),
             () => None,

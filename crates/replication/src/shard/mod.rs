@@ -200,6 +200,7 @@ impl Shard {
                 self.replicas.all_mut().for_each(|(_, replica)| replica.set_disk_full(full));
                 self.touch_ordered();
             }
+            Input::DiskProbe { pending } => self.fitness.meter.on_probe(pending, now.time),
             Input::Memory(usage) => self.on_memory(usage, now),
             Input::Reclaim { on_demand } => self.on_reclaim(on_demand),
             Input::Damaged { snapshots, lost_writes, entries, segment } => {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use consort_core::PartitionId;
+use consort_replication::contract::Input;
 use consort_replication::health::Outcomes;
 use consort_replication::model::request::{Admin, Call};
 use consort_resp::{ErrorCode, Value};
@@ -18,11 +19,13 @@ use futures_util::future::join_all;
 use crate::base::clock::monotonic_ms;
 use crate::state::Context;
 use crate::worker::Worker;
+use crate::worker::inbox::Delivery;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Further keyspaces take turns.
 const PROBES_PER_INTERVAL: usize = 16;
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
+const DISK_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The progress through one keyspace's groups.
 #[derive(Clone, Copy, Debug, Default)]
@@ -107,6 +110,19 @@ pub fn start_disk_probe(context: &Context) {
     match std::thread::Builder::new().name("disk-probe".into()).spawn(run) {
         Ok(probe) => _ = context.health.disk_probe_thread.set(probe.thread().clone()),
         Err(error) => tracing::warn!(%error, "cannot probe the disk"),
+    }
+}
+
+/// Tells the shards of a slow probe, so that an idle node gives up its leaderships before a write needs them.
+pub async fn report_disk_probe(worker: Rc<Worker>) {
+    let mut was_slow = false;
+    loop {
+        tokio::time::sleep(DISK_REPORT_INTERVAL).await;
+        let pending = worker.node.context.health.disk_probe_wait();
+        let is_slow = pending >= DISK_REPORT_INTERVAL;
+        if std::mem::replace(&mut was_slow, is_slow) || is_slow {
+            worker.bus.broadcast(|| Delivery::Input(Input::DiskProbe { pending }));
+        }
     }
 }
 

@@ -124,6 +124,10 @@ impl Monitor {
         self.outcomes.lock().lasting(now())
     }
 
+    pub fn disk_probe_wait(&self) -> Duration {
+        Duration::from_millis(age_ms(&self.disk_probe_since_ms))
+    }
+
     pub fn is_disk_stalled(&self) -> bool {
         age_ms(&self.disk_probe_since_ms) >= DISK_STALLED_AFTER_MS
     }
