@@ -152,7 +152,15 @@ impl<'a> Observations<'a> {
         let works = |group, node| {
             !failed.contains(&node) && moves.get(&group).is_none_or(|pending| pending.from.contains(&node))
         };
-        let now = spare_nodes(catalogue, false, &works);
+        let mut now = spare_nodes(catalogue, false, &works);
+        let relayed = self.routes.iter().filter(|(_, route)| matches!(route, Route::Via(_)));
+        let relayed = Vec::from_iter(relayed.map(|(peer, _)| peer).filter(|peer| !failed.contains(peer)));
+        if !relayed.is_empty() {
+            // One direct peer must remain as the relay.
+            let is_direct =
+                |node: &&NodeId| **node != self.me && !failed.contains(node) && !relayed.contains(node);
+            now = now.min(catalogue.members.keys().filter(is_direct).count().saturating_sub(1));
+        }
         Tolerance { now, configured: spare_nodes(catalogue, true, &|_, _| true).max(now) }
     }
 

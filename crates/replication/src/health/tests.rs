@@ -76,6 +76,7 @@ fn only_the_unfit_or_incomplete_node_can_be_stopped() {
     assert_eq!(seen.tolerance(&moves).now, 0);
     assert_eq!(seen.alarms(&moves)[0].text, "node n3 has an incomplete copy of partition 0");
     let relayed = Observations { routes: vec![(NODES[1], Route::Via(NODES[2]))], ..at_n1(&catalogue) };
+    assert_eq!(relayed.tolerance(&[]), Tolerance { now: 0, configured: 1 });
     assert_eq!(can_stop(&relayed, &[]), [true, true, false]);
 }
 
