@@ -87,3 +87,8 @@ fn number_in(reply: &Value) -> Result<u64, Violation> {
 fn unexpected(reply: &Value) -> Violation {
     Violation::new("reply", format!("unexpected reply {reply:?}"))
 }
+
+/// The simulated worker gives some writes an acknowledgement level, which the keyspace may have to refuse.
+fn is_weak_ack_refusal(reply: &Value) -> bool {
+    matches!(reply, Value::Error(text) if text.starts_with("ERR CLIENT ACK is weaker"))
+}

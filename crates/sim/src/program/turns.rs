@@ -4,7 +4,7 @@
 use consort_resp::Value;
 
 use super::io::{Io, Socket};
-use super::{Checked, PROMPT};
+use super::{Checked, PROMPT, is_weak_ack_refusal};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::oracle::Violation;
 
@@ -15,9 +15,9 @@ const RECOVERY: TrueTime = 8 * SECOND;
 pub async fn run(io: &Io) -> Checked {
     while io.is_running() {
         let (key, attempts) = (format!("turns{}", io.unique()), io.shared.borrow().blocking_pops);
-        let (mut pusher, mut waiting, mut began) = (io.connect().await, Vec::new(), None);
+        let (mut pusher, mut waiting, mut began) = (connect(io).await, Vec::new(), None);
         for _ in 0..CLIENTS {
-            let socket = io.connect().await;
+            let socket = connect(io).await;
             socket.send(&[format!("BLPOP {key} 0")]);
             began.get_or_insert(io.now());
             waiting.push(socket);
@@ -25,7 +25,7 @@ pub async fn run(io: &Io) -> Checked {
         }
         // Around the renewal of the first client's wait, or at any time.
         let spread = if io.chance(500) { 30 * MILLISECOND } else { SECOND };
-        io.sleep(began.unwrap_or(0) + SECOND + io.between(0, spread) - io.now()).await;
+        io.sleep((began.unwrap_or(0) + SECOND + io.between(0, spread)).saturating_sub(io.now())).await;
         if !io.is_calm {
             io.retry(&[format!("RPUSH {key}{}", " x".repeat(CLIENTS as usize))]).await;
             for socket in &mut waiting {
@@ -34,7 +34,7 @@ pub async fn run(io: &Io) -> Checked {
             continue;
         }
         for socket in &mut waiting {
-            pusher.call(&format!("RPUSH {key} x")).await;
+            while pusher.call(&format!("RPUSH {key} x")).await.as_ref().is_some_and(is_weak_ack_refusal) {}
             if !matches!(socket.receive_until(io.now() + PROMPT).await, Some(Value::Array(_))) {
                 return Err(Violation::new("wakeup", format!("connection {} was passed over", socket.id)));
             }
@@ -46,6 +46,16 @@ pub async fn run(io: &Io) -> Checked {
         }
     }
     Ok(())
+}
+
+/// Even without faults, a node that has not joined takes no connections.
+async fn connect(io: &Io) -> Socket<'_> {
+    loop {
+        let mut socket = io.connect().await;
+        if !io.is_calm || socket.call("PING").await.is_some() {
+            return socket;
+        }
+    }
 }
 
 async fn await_reply(io: &Io, socket: &mut Socket<'_>) -> Checked {
