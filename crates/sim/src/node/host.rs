@@ -62,6 +62,7 @@ impl SimHost {
                 self.state.protocol = Protocol::Resp3;
                 self.client.is_resp3.store(true, Ordering::Relaxed);
             }
+            "ping" => return Value::Simple("PONG".into()),
             name => unreachable!("no simulated client sends {name}"),
         }
         Value::OK

@@ -1,12 +1,19 @@
 //! Injects the faults of [`Partial`](crate::scenario::Partial), which never heal while progress is judged.
 
+use std::time::Duration;
+
 use consort_core::CATALOGUE;
+use consort_replication::contract::Input;
 
 use super::faults::FaultEnd;
 use super::{Event, Stage, World};
 use crate::clock::{MILLISECOND, TrueTime};
 use crate::network::{Effect, Link};
 use crate::scenario::LastingFault;
+
+/// As in the server.
+const DISK_PROBE_INTERVAL: TrueTime = 2000 * MILLISECOND;
+const DISK_REPORT_INTERVAL: TrueTime = 250 * MILLISECOND;
 
 /// A fault that comes and goes.
 #[derive(Debug)]
@@ -34,7 +41,29 @@ impl World {
                 _ => _ = healthy.remove(0),
             }
         }
+        for node in 0..self.nodes.len() {
+            if self.nodes[node].disk_slowdown > 1 {
+                self.schedule_disk_probes(node);
+            }
+        }
         (0..self.nodes.len()).filter(|node| !healthy.contains(node)).collect()
+    }
+
+    /// Tells the shard how long the server's probe of a slow disk has been pending.
+    fn schedule_disk_probes(&mut self, node: usize) {
+        let (generation, lasts) =
+            (self.nodes[node].generation, self.slowed(node, self.scenario.sync_time[node].1));
+        let mut began = self.at;
+        while lasts > DISK_REPORT_INTERVAL && began < self.scenario.breaks_until {
+            for after in
+                (1..=lasts.div_ceil(DISK_REPORT_INTERVAL)).map(|report| report * DISK_REPORT_INTERVAL)
+            {
+                let input =
+                    Input::DiskProbe { pending: Duration::from_nanos(if after < lasts { after } else { 0 }) };
+                self.queue.push(began + after, Event::Completed { node, generation, input });
+            }
+            began += lasts + DISK_PROBE_INTERVAL;
+        }
     }
 
     fn begin_lasting_fault(&mut self, fault: LastingFault, node: usize, peer: usize) {
