@@ -17,6 +17,7 @@ mod keyspace_move;
 mod limit;
 mod load;
 mod memory;
+mod mix;
 mod outage;
 mod page;
 mod process;
@@ -85,6 +86,9 @@ pub struct Arguments {
     /// Run each measurement as a single one-second round
     #[arg(long)]
     quick: bool,
+    /// Whether to measure the CPU time of thirty commands and a job queue [default: unless --seconds is 0]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    mix: Option<bool>,
     /// Also measure memory per key and restart time, with a million keys
     #[arg(long)]
     memory: bool,
@@ -194,6 +198,12 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
         let mut shares = CpuLimits::new(arguments.node_share.unwrap_or(0));
         shares.apply(systems.iter().flat_map(System::processes))?;
         measure_all(&mut systems, arguments, &mut report)?;
+    }
+    if let (true, Some(program)) = (arguments.mix.unwrap_or(arguments.seconds > 0), &program) {
+        let programs: Vec<_> =
+            [program].into_iter().chain(&arguments.baseline).map(PathBuf::as_path).collect();
+        let rounds = if arguments.quick { 1 } else { arguments.rounds.max(1) };
+        print!("\nCPU time per command\n\n{}", mix::measure(&folder, &programs, rounds)?);
     }
     if arguments.memory {
         memory::measure(&folder, program.as_deref(), &arguments.keyspaces, &arguments.peers, &mut report)?;

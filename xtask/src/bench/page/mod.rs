@@ -15,7 +15,7 @@ use super::children::Supervisor;
 use super::report::{Figures, Load, Report, markdown_table, spread};
 use super::systems::{Keyspace, Peer, Route, System};
 use super::wire::Operation;
-use super::{KEYS, OutageArguments, memory, outage};
+use super::{KEYS, OutageArguments, memory, mix, outage};
 
 const ROUNDS: u32 = 3;
 /// Each keyspace is compared with the system that makes the closest promise.
@@ -45,6 +45,7 @@ const LOADS: [(Operation, usize, usize); 5] = [
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Part {
     Throughput,
+    Commands,
     Memory,
     Faults,
 }
@@ -53,7 +54,7 @@ enum Part {
 #[group(skip)]
 pub struct Arguments {
     /// The parts of the page to measure
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "throughput,memory,faults")]
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "throughput,commands,memory,faults")]
     parts: Vec<Part>,
     /// Milliseconds of load in each of a measurement's three rounds
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..))]
@@ -75,6 +76,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     rewrite("setup", &setup(&program)?)?;
     let measure = |part| match part {
         Part::Throughput => rewrite("throughput", &throughput(arguments, &program, &folder)?),
+        Part::Commands => rewrite("commands", &mix::measure(&folder, &[&program], ROUNDS)?),
         Part::Memory => rewrite("memory", &footprints(&program, &folder)?),
         Part::Faults => {
             let (table, complete) = outage::measure(&arguments.common.options, &program, &folder)?;
@@ -229,7 +231,7 @@ mod tests {
     #[test]
     fn each_part_of_the_page_is_replaced_in_place() {
         let page = include_str!("../../../../docs/benchmarks.md");
-        for name in ["setup", "throughput", "memory", "faults"] {
+        for name in ["setup", "throughput", "commands", "memory", "faults"] {
             let first = replace(page, name, "FIRST").expect(name);
             assert_eq!(replace(&first, name, "SECOND"), Some(first.replace("FIRST", "SECOND")));
             assert_eq!(first.matches("\n## ").count(), page.matches("\n## ").count());
