@@ -31,7 +31,7 @@ const PEER_FRAMING: consort_verify::PeerFraming = consort_verify::PeerFraming {
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM"), ")");
 
 #[global_allocator]
-static ALLOCATOR: CountingAllocator<mimalloc::MiMalloc> = CountingAllocator(mimalloc::MiMalloc);
+static ALLOCATOR: CountingAllocator = CountingAllocator(&mimalloc::MiMalloc);
 
 /// A replicated key-value database that speaks the Redis protocol
 #[derive(Parser, Debug)]

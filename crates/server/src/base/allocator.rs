@@ -8,6 +8,8 @@ use std::cell::Cell;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 
+use super::block_cache::{self, Class};
+
 /// How far the count of one batching thread may be off.
 const BATCH_BYTES: isize = 32 << 10;
 /// A smaller block fits into the free pages that the allocator keeps.
@@ -25,8 +27,9 @@ thread_local! {
 }
 
 /// Wraps the global allocator. A program that runs a node must install it, or `maxmemory` sees no memory.
-#[derive(Debug)]
-pub struct CountingAllocator<A>(pub A);
+/// It is not generic, so that it is compiled with this crate's optimisation.
+#[allow(missing_debug_implementations)]
+pub struct CountingAllocator(pub &'static (dyn GlobalAlloc + Sync));
 
 pub fn allocated_bytes() -> u64 {
     counted_bytes() + client_bytes()
@@ -74,6 +77,16 @@ fn make_room(bytes: usize) {
 /// process, because the remainder of a thread that ends is never counted.
 pub fn batch_counts() {
     THRESHOLD.set(BATCH_BYTES as usize);
+}
+
+/// Frees the blocks that this thread keeps for reuse, and sets whether it keeps any from now on. Call it often
+/// while it does, because each of them may hold a page that is otherwise empty.
+pub fn reset_block_cache(is_enabled: bool) {
+    block_cache::reset(is_enabled, |block, layout| {
+        count(layout.size() as isize);
+        // SAFETY: the global allocator has put the block into the cache, where it had this layout.
+        unsafe { std::alloc::dealloc(block, layout) }
+    });
 }
 
 pub(super) fn assign_to_clients(bytes: isize) {
@@ -124,37 +137,51 @@ fn count(bytes: isize) {
     }
 }
 
-// SAFETY: every call is forwarded unchanged to `A`, and counting neither allocates nor panics. Failed
-// allocations are counted too, since they end the process.
-unsafe impl<A: GlobalAlloc> GlobalAlloc for CountingAllocator<A> {
-    #[inline]
+// SAFETY: the inner allocator sees each block with one layout, which is that of its class if it has one.
+// Counting neither allocates nor panics. Failed allocations are counted too, since they end the process.
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size() as isize);
+        if let Some(class) = Class::of(layout) {
+            return class.pop().unwrap_or_else(|| unsafe { self.0.alloc(class.layout()) });
+        }
         make_room(layout.size());
         unsafe { self.0.alloc(layout) }
     }
 
-    #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(layout.size() as isize);
         make_room(layout.size());
-        unsafe { self.0.alloc_zeroed(layout) }
+        unsafe { self.0.alloc_zeroed(Class::of(layout).map_or(layout, Class::layout)) }
     }
 
-    #[inline]
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        count(size as isize - layout.size() as isize);
-        make_room(size);
-        unsafe { self.0.realloc(pointer, layout, size) }
+        let resized = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };
+        if Class::of(layout) == Class::of(resized) {
+            count(size as isize - layout.size() as isize);
+            make_room(size);
+            return Class::of(layout)
+                .map_or_else(|| unsafe { self.0.realloc(pointer, layout, size) }, |_| pointer);
+        }
+        let moved = unsafe { self.alloc(resized) };
+        if !moved.is_null() {
+            unsafe {
+                moved.copy_from_nonoverlapping(pointer, size.min(layout.size()));
+                self.dealloc(pointer, layout);
+            }
+        }
+        moved
     }
 
-    #[inline]
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         count(-(layout.size() as isize));
-        unsafe { self.0.dealloc(pointer, layout) }
+        match Class::of(layout) {
+            Some(class) if unsafe { class.push(pointer) } => {}
+            class => unsafe { self.0.dealloc(pointer, class.map_or(layout, Class::layout)) },
+        }
     }
 }
 
 #[cfg(test)]
 #[global_allocator]
-static ALLOCATOR: CountingAllocator<std::alloc::System> = CountingAllocator(std::alloc::System);
+static ALLOCATOR: CountingAllocator = CountingAllocator(&std::alloc::System);

@@ -2,6 +2,7 @@
 
 pub(crate) mod aliases;
 pub mod allocator;
+mod block_cache;
 pub mod buckets;
 pub mod charge;
 pub mod clock;

@@ -16,6 +16,7 @@ impl Worker {
         let defrag = &self.node.context.defrag;
         loop {
             defrag.starts[self.index].notified().await;
+            allocator::reset_block_cache(false);
             self.run_defrag_pass().await;
             allocator::release_pages(false);
             defrag.busy_workers.sub(1);

@@ -11,6 +11,7 @@ use consort_replication::model::memory::MemoryUsage;
 use consort_replication::model::request::Call;
 
 use super::{InFlight, State, Worker};
+use crate::base::allocator;
 use crate::base::charge::{self, TransitCharge};
 use crate::state::Context;
 
@@ -164,12 +165,14 @@ impl Worker {
         }
     }
 
-    /// Keeps the logs short enough for a restart to fit into memory, and measures the data.
+    /// Keeps the logs short enough for a restart to fit into memory, frees spare blocks and measures the data.
     pub(super) fn check_logs(&self, state: &mut State, now: Time) {
         if now < state.memory.next_log_check {
             return;
         }
         state.memory.next_log_check = now + LOG_CHECK_INTERVAL;
+        // Defragmentation must not get back the blocks that it has just left.
+        allocator::reset_block_cache(self.node.context.defrag.busy_workers.get() == 0);
         let is_mostly_overhead = self.node.context.memory.record_data(self.index, state.shard.data_bytes());
         state.shard.set_mostly_overhead(is_mostly_overhead);
         let bytes = self.node.context.memory.record_logs(self.index, state.shard.log_bytes());

@@ -75,8 +75,7 @@ mod upgrade;
 mod workers;
 
 #[global_allocator]
-static ALLOCATOR: consort_server::CountingAllocator<std::alloc::System> =
-    consort_server::CountingAllocator(std::alloc::System);
+static ALLOCATOR: consort_server::CountingAllocator = consort_server::CountingAllocator(&std::alloc::System);
 
 /// The entry point of a node's child process ([`support::Node`]).
 #[test]
