@@ -111,9 +111,11 @@ impl<'a> Head<'a> {
     }
 
     pub fn digest(&self) -> Digest {
-        let mut header = Vec::with_capacity(32);
-        self.write_header(&mut header);
-        xxh3_128_with_seed(self.key, xxh3_64(&header))
+        let mut header = [0; 32];
+        let mut rest = &mut header[..];
+        self.write_header(&mut rest);
+        let unused = rest.len();
+        xxh3_128_with_seed(self.key, xxh3_64(&header[..header.len() - unused]))
     }
 }
 
@@ -176,6 +178,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Reads one entry without validating collection contents (see [`Entry::check_value`]).
+    #[inline(always)]
     pub(crate) fn read(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
         let Head { key, kind, value_bytes, expire_at_ms } = Head::read(reader)?;
         let value = reader.take(value_bytes)?;
@@ -238,6 +241,10 @@ impl<'a> Entry<'a> {
     pub(crate) fn head_digest(&self) -> Digest {
         self.head().digest()
     }
+}
+
+pub(crate) fn is_collection_tag(tag: u8) -> bool {
+    tag & TYPE_MASK != TYPE_STRING
 }
 
 pub(crate) fn encoding_digest(encoding: &[u8]) -> Digest {

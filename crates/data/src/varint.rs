@@ -8,9 +8,10 @@ const MAX_BYTES: usize = 10;
 
 #[inline]
 pub(crate) fn put(out: &mut impl BufMut, number: u64) {
-    match number < 0x80 {
-        true => out.put_u8(number as u8),
-        false => put_long(out, number),
+    match number {
+        ..0x80 => out.put_u8(number as u8),
+        0x80..0x4000 => out.put_slice(&[number as u8 | 0x80, (number >> 7) as u8]),
+        _ => put_long(out, number),
     }
 }
 

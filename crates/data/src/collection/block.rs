@@ -80,14 +80,14 @@ impl<'a> Field<'a> {
         out.put_slice(self.value);
     }
 
-    #[inline]
+    #[inline(always)]
     fn read(reader: &mut Reader<'a>) -> Self {
         #[cfg(test)]
         super::looked_at::record();
         Field::try_read(reader).expect("the run is well formed")
     }
 
-    #[inline]
+    #[inline(always)]
     fn try_read(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
         let (name, number) = (reader.block()?, reader.varint()?);
         match number.checked_sub(EXPIRY_BASE) {

@@ -25,6 +25,7 @@ impl Table {
             operations.clone().try_for_each(|operation| operation.map(|_| ()))?;
         }
         if !hint.is_some_and(|hint| self.overwrite(hint, &first)) {
+            self.next_hint = hint;
             self.apply_one(&first);
         }
         match first {
@@ -99,6 +100,18 @@ impl Table {
             }
             Operation::FlushDatabase { database } => self.flush_database(database),
         }
+    }
+
+    /// The key's position and leaf, and its index there or else its insertion point.
+    fn locate(&mut self, key: &[u8]) -> (Position, usize, Result<usize, usize>) {
+        if let Some(Hint { leaf, index }) = self.next_hint.filter(|hint| self.entry_at(hint, key).is_some()) {
+            return (self.leaves.leaf(leaf).position(index), leaf, Ok(index));
+        }
+        let position = position_of(key);
+        let leaf = self.leaves.find(position);
+        let found @ (Ok(index) | Err(index)) = self.leaves.leaf(leaf).find(position, key);
+        self.next_hint = Some(Hint { leaf, index });
+        (position, leaf, found)
     }
 
     pub(crate) fn put(&mut self, entry: &Entry<'_>) {
@@ -238,8 +251,8 @@ impl Table {
         expire_at_ms: Option<u64>,
     ) {
         let field = value.map(|value| Field { name, value, expire_at_ms });
-        let position = position_of(key);
-        let (leaf_index, found) = self.leaves.find_key(position, key);
+        let (position, leaf_index, place) = self.locate(key);
+        let found = place.ok();
         let in_tree = |collection: &mut Collection| match field {
             Some(field) => collection.set_field(field),
             None => collection.remove(name),
@@ -250,13 +263,31 @@ impl Table {
         let entry = found.map(|index| self.leaves.leaf(leaf_index).entry(index));
         let (mut content, expire_at_ms) = content_of(entry, kind);
         let span = block::find(&content, name, kind.order());
+        let (old_bytes, removed) =
+            (content.len(), CollectionRef::packed(kind, &content[span.start..span.end]).summary(key));
         match field {
             Some(field) => block::put(&mut content, span, field),
             None if entry.is_none() => return,
             None => block::remove(&mut content, span),
         }
-        let value = ValueRef::Collection(CollectionRef::packed(kind, &content));
-        self.put(&Entry { key, value, expire_at_ms });
+        let added = CollectionRef::packed(kind, &content[span.start..span.end + content.len() - old_bytes])
+            .summary(key);
+        let new =
+            Entry { key, value: ValueRef::Collection(CollectionRef::packed(kind, &content)), expire_at_ms };
+        // Digests are sums, so the other elements need not be hashed, unless the earliest expiry may change.
+        match (entry.zip(found), removed, added) {
+            (Some((old, index)), (removed, None), (added, None))
+                if old_bytes > 0 && !new.is_out_of_line() =>
+            {
+                let before = old.head_digest().wrapping_add(removed);
+                let after = new.head_digest().wrapping_add(added);
+                self.totals.digest = self.totals.digest.wrapping_sub(before).wrapping_add(after);
+                self.totals.bytes = self.totals.bytes - old_bytes as u64 + content.len() as u64;
+                self.leaves.leaf_mut(leaf_index).replace(index, &new);
+                self.leaves.split_if_big(leaf_index);
+            }
+            _ => self.put_found(position, leaf_index, place, &new),
+        }
     }
 
     fn remove_selected(&mut self, key: &[u8], selector: &Selector<'_>) {
@@ -343,9 +374,7 @@ impl Table {
     }
 
     fn set_expiry(&mut self, key: &[u8], expire_at_ms: Option<u64>) {
-        let position = position_of(key);
-        let leaf_index = self.leaves.find(position);
-        if let Ok(index) = self.leaves.leaf(leaf_index).find(position, key) {
+        if let (position, leaf_index, Ok(index)) = self.locate(key) {
             self.change(position, leaf_index, index, |leaf, index| leaf.set_expiry(index, expire_at_ms));
         }
     }
@@ -356,10 +385,8 @@ impl Table {
 
     /// Returns the entry if it was stored out of line.
     pub(super) fn remove_entry(&mut self, key: &[u8]) -> Option<Box<OutOfLine>> {
-        let position = position_of(key);
-        let leaf_index = self.leaves.find(position);
-        let leaf = self.leaves.leaf_mut(leaf_index);
-        let index = leaf.find(position, key).ok()?;
+        let (position, leaf_index, found) = self.locate(key);
+        let (index, leaf) = (found.ok()?, self.leaves.leaf_mut(leaf_index));
         let weight = leaf.weight(index);
         let removed = leaf.remove(index);
         self.totals.subtract(weight);
@@ -385,6 +412,9 @@ impl Table {
 
     fn update_totals(&mut self, position: Position, before: Weight, after: Weight) {
         self.totals.subtract(before);
+        if (before.expire_at_ms, before.field_expiry_ms) == (after.expire_at_ms, after.field_expiry_ms) {
+            return self.totals.add_unindexed(after);
+        }
         self.totals.add(position, after);
         if before.expire_at_ms != after.expire_at_ms {
             self.forget_expiry(before.expire_at_ms, position);
@@ -418,7 +448,7 @@ fn content_of(entry: Option<Entry<'_>>, kind: Kind) -> (Vec<u8>, Option<u64>) {
         Some(Entry { value: ValueRef::Collection(collection), expire_at_ms, .. })
             if collection.kind == kind =>
         {
-            let mut content = Vec::with_capacity(collection.bytes() + 64);
+            let mut content = Vec::with_capacity(collection.bytes() + 128);
             collection.write_content(&mut content);
             (content, expire_at_ms)
         }

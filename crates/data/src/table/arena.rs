@@ -31,6 +31,15 @@ impl Arena {
         start
     }
 
+    /// Grows the allocation that ends at `end`, if it is the last one and its chunk has room.
+    pub fn extend(&mut self, end: usize, bytes: usize) -> bool {
+        let fits = end == self.end && end + bytes <= self.chunks.len() * CHUNK_BYTES;
+        if fits {
+            self.reserve(bytes);
+        }
+        fits
+    }
+
     pub fn prefetch_chunks(&self) {
         self.chunks.first().into_iter().chain(self.chunks.last()).for_each(prefetch);
     }

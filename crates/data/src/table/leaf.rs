@@ -2,7 +2,7 @@
 //!
 //! `slots` is sorted and holds each entry's position and the offset of its encoding in `arena` (see `entry`).
 //! Positions are mostly hash bits, so an interpolation search lands within a few slots: a lookup costs one or
-//! two cache lines of `slots` and one or two of `arena`. An entry that changes length moves to the end of the
+//! two cache lines of `slots` and one or two of `arena`. An entry that grows moves to the end of the
 //! arena and leaves a gap. The arena is compacted when gaps reach a fifth of it. The overhead per entry is
 //! therefore 12 bytes plus gaps. Long entries are stored out of line in `out_of_line`, with room to grow, and
 //! the arena holds only a stub with their index.
@@ -106,6 +106,16 @@ impl Leaf {
     pub fn entry_prefix(&self, index: usize) -> &[u8] {
         let bytes = self.slots.get(index).map_or(&[][..], |slot| self.arena.tail(slot.offset as usize));
         &bytes[..bytes.len().min(100)]
+    }
+
+    /// The encoding of the entry at `index`, if that has this position and is an inline collection.
+    #[inline]
+    pub fn packed_collection(&self, index: usize, position: Position) -> &[u8] {
+        let slot = self.slots.get(index).filter(|slot| slot.position() == position);
+        match slot.map(|slot| self.arena.tail(slot.offset as usize)) {
+            Some(bytes) if crate::entry::is_collection_tag(bytes[0]) => &bytes[..self.packed(index).1],
+            _ => &[],
+        }
     }
 
     /// Returns a slot range around `guess` that contains the lower bound of `position`. The stride doubles,
@@ -271,7 +281,7 @@ impl Leaf {
             out_of_line.expire_at_ms = expire_at_ms;
             return;
         }
-        let mut copy = Vec::new();
+        let mut copy = Vec::with_capacity(self.stored_bytes(index));
         self.packed(index).0.write(&mut copy);
         let entry = Entry::read(&mut Reader::new(&copy)).expect("entry was just encoded");
         self.replace(index, &Entry { expire_at_ms, ..entry });
@@ -396,6 +406,7 @@ impl Leaf {
         self.out_of_line[number].as_deref().expect("stub refers to an existing entry")
     }
 
+    #[inline]
     fn out_of_line_index(&self, index: usize) -> Option<usize> {
         let stub = self.arena.tail(self.start(index));
         if stub[0] & OUT_OF_LINE == 0 {
@@ -420,18 +431,19 @@ impl Leaf {
         (entry, bytes.len() - reader.remaining())
     }
 
-    /// Returns false, without writing, if the layout differs.
+    /// Returns false, without writing, if the entry does not fit into the old one's place.
     fn overwrite(&mut self, index: usize, entry: &Entry<'_>) -> bool {
         if self.out_of_line_index(index).is_some() {
             return false;
         }
-        let same_layout = self.packed(index).0.has_layout_of(entry);
-        if same_layout {
-            let start = self.start(index);
-            let mut buffer = self.arena.tail_mut(start);
-            entry.write(&mut buffer);
+        let (start, old_bytes, bytes) = (self.start(index), self.packed(index).1, entry.encoded_bytes());
+        if bytes > old_bytes && !self.arena.extend(start + old_bytes, bytes - old_bytes) {
+            return false;
         }
-        same_layout
+        entry.write(&mut self.arena.tail_mut(start));
+        self.gap_bytes += old_bytes.saturating_sub(bytes);
+        self.maybe_compact();
+        true
     }
 
     /// Returns the arena offset.

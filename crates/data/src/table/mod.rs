@@ -81,6 +81,8 @@ pub struct Table {
     accounting: Option<Box<Accounting>>,
     /// See [`Table::take_has_renamed`].
     has_renamed: bool,
+    /// The likely place of the next key to change: where it was prefetched, or the last change was.
+    next_hint: Option<Hint>,
 }
 
 #[derive(Debug, Default)]
@@ -173,6 +175,7 @@ impl Table {
             totals: Totals::default(),
             accounting: None,
             has_renamed: false,
+            next_hint: None,
         }
     }
 
@@ -334,7 +337,9 @@ impl Table {
     }
 
     fn entries_at(&self, position: Position) -> impl Iterator<Item = Entry<'_>> {
-        self.entries_from(position).take_while(move |(other, _)| *other == position).map(|(_, entry)| entry)
+        let leaf = self.leaves.leaf(self.leaves.find(position));
+        let indexes = leaf.lower_bound(position)..leaf.len();
+        indexes.take_while(move |index| leaf.position(*index) == position).map(|index| leaf.entry(index))
     }
 
     fn entries_expiring(&self, at_ms: u64, position: Position) -> impl Iterator<Item = Entry<'_>> {

@@ -1,4 +1,4 @@
-//! Batched prefetching of the entries that mutations are about to change.
+//! Batched prefetching of the entries that are about to be read or changed.
 //!
 //! A lookup in a large table has two dependent cache misses: the leaf's slots, then the entry. Applying
 //! mutations one by one serialises those misses. This module performs each step for the whole batch before
@@ -13,6 +13,7 @@ use crate::table::{Table, position_of};
 
 /// Maximum keys per batch: enough to overlap cache misses, few enough to avoid evicting prefetched lines.
 const PREFETCH_BATCH: usize = 32;
+const LINE_BYTES: usize = 64;
 
 /// A key's recent location, or its insertion point.
 #[derive(Clone, Copy, Debug, Default)]
@@ -46,15 +47,22 @@ impl Table {
             *entry = leaf.entry_prefix(hint.index);
         }
         prefetch_all(&entries[..count]);
+        // A small collection is searched from its beginning to its end.
+        for ((position, leaf), hint) in targets.iter().zip(&hints) {
+            leaf.packed_collection(hint.index, *position).iter().step_by(LINE_BYTES).for_each(prefetch);
+        }
         hints
     }
 
     /// Like [`Table::get`]. A wrong hint is harmless.
     pub fn get_with(&self, key: &[u8], hint: Option<&Hint>) -> Option<Entry<'_>> {
-        let at = |hint: &Hint| {
-            Some(self.leaves.get(hint.leaf).filter(|leaf| hint.index < leaf.len())?.entry(hint.index))
-        };
-        hint.and_then(at).filter(|entry| entry.key == key).or_else(|| self.get(key))
+        hint.and_then(|hint| self.entry_at(hint, key)).or_else(|| self.get(key))
+    }
+
+    #[inline]
+    pub(super) fn entry_at(&self, hint: &Hint, key: &[u8]) -> Option<Entry<'_>> {
+        let leaf = self.leaves.get(hint.leaf).filter(|leaf| hint.index < leaf.len())?;
+        Some(leaf.entry(hint.index)).filter(|entry| entry.key == key)
     }
 
     pub const PREFETCH_BATCH: usize = PREFETCH_BATCH;
@@ -63,7 +71,6 @@ impl Table {
 /// Issues one prefetch per piece first, so that their page walks overlap: a page walk stalls later
 /// instructions, and is slowest in a virtual machine.
 pub(super) fn prefetch_all<T>(pieces: &[&[T]]) {
-    const LINE_BYTES: usize = 64;
     pieces.iter().filter_map(|piece| piece.last()).for_each(prefetch);
     for piece in pieces {
         piece.iter().step_by(LINE_BYTES / size_of::<T>()).for_each(prefetch);
