@@ -105,6 +105,11 @@ pub struct Command {
     pub(crate) handler: Option<Handler>,
     /// Whether `flags` has `denyoom`, unless the command [only moves an element](Command::moves_element).
     grows: bool,
+    /// Whether `flags` has `fast` and `noscript`.
+    pub(crate) is_fast: bool,
+    pub(crate) is_refused_in_scripts: bool,
+    /// Patterns and random repetitions can make a command slow, or read other keys, whatever its key holds.
+    has_unbounded_cost: bool,
 }
 
 impl Command {
@@ -134,8 +139,13 @@ impl Command {
     }
 
     /// The row that describes `arguments`: the matching subcommand's, or else this one.
+    #[inline]
     pub fn resolve(&self, arguments: &[Bytes]) -> &Command {
-        arguments.get(1).and_then(|name| self.subcommand(name)).unwrap_or(self)
+        arguments
+            .get(1)
+            .filter(|_| !self.subcommands.is_empty())
+            .and_then(|name| self.subcommand(name))
+            .unwrap_or(self)
     }
 
     /// Checks the arity, including that of subcommands, except for server commands, which check their own.
@@ -161,6 +171,23 @@ impl Command {
 
     pub fn is_read(&self) -> bool {
         self.kind == Kind::Read
+    }
+
+    /// Whether the command reads only its first argument, or each of its arguments on its own, at a cost that
+    /// their values bound.
+    #[inline]
+    pub fn is_simple_read(&self) -> bool {
+        self.is_read()
+            && (self.has_one_key() || matches!(self.spread, Spread::Parts(_)))
+            && !self.has_unbounded_cost
+            && !self.names_databases
+    }
+
+    /// Whether the first argument is the only key.
+    #[inline]
+    pub fn has_one_key(&self) -> bool {
+        (self.keys.first, self.keys.last, self.numkeys, self.stores) == (1, 1, 0, 0)
+            && self.subcommands.is_empty()
     }
 
     /// Whether the command may grow data, and is therefore refused when memory is full (`denyoom`).
@@ -226,6 +253,11 @@ impl Command {
             subcommands: &[],
             handler,
             grows: false,
+            is_fast: false,
+            is_refused_in_scripts: false,
+            has_unbounded_cost: contains(name.as_bytes(), b"scan")
+                || contains(name.as_bytes(), b"rand")
+                || contains(name.as_bytes(), b"sort"),
         }
     }
 
@@ -242,7 +274,14 @@ impl Command {
     }
 
     const fn flags(self, flags: &'static str, categories: &'static str) -> Command {
-        Command { flags, categories, grows: contains(flags.as_bytes(), b"denyoom"), ..self }
+        Command {
+            flags,
+            categories,
+            grows: contains(flags.as_bytes(), b"denyoom"),
+            is_fast: contains(flags.as_bytes(), b"fast"),
+            is_refused_in_scripts: contains(flags.as_bytes(), b"noscript"),
+            ..self
+        }
     }
 
     /// Runs when memory is full, despite Redis' flag: the consumers of a reliable queue take jobs this way.

@@ -154,7 +154,15 @@ pub fn route(
 /// Stored inline, because every command needs them and most have one key.
 pub type ArgumentIndexes = SmallVec<[usize; 4]>;
 
+#[inline]
 pub fn keys_of(command: &Command, arguments: &[Bytes]) -> Result<ArgumentIndexes, Value> {
+    match command.has_one_key() && arguments.len() > 1 {
+        true => Ok(ArgumentIndexes::from_buf_and_len([1; 4], 1)),
+        false => find_keys(command, arguments),
+    }
+}
+
+fn find_keys(command: &Command, arguments: &[Bytes]) -> Result<ArgumentIndexes, Value> {
     let row = command.resolve(arguments);
     if row.streams {
         return Ok(stream::key_indexes(arguments).collect());
@@ -296,6 +304,12 @@ fn scatter(
     seed: u64,
 ) -> Result<Route, Value> {
     let keys = keys_of(command, arguments)?;
+    let mut locations = keys.iter().map(|index| locator.location_of(&arguments[*index]));
+    if let Some(first) = locations.next()
+        && locations.all(|other| other == first || locator.group_of(other) == locator.group_of(first))
+    {
+        return Ok(Route::Location(first));
+    }
     let step = command.keys.step as usize;
     let mut parts: Vec<Part> = Vec::new();
     let mut order = Vec::with_capacity(keys.len());
@@ -310,10 +324,7 @@ fn scatter(
         order.push((number as u32, ((part.len() - 1) / step) as u32));
         part.extend_from_slice(&arguments[index..index + step]);
     }
-    match &parts[..] {
-        [only] => Ok(Route::Location(only.location)),
-        _ => Ok(Route::Scatter { parts, gather: gather(join, order, seed) }),
-    }
+    Ok(Route::Scatter { parts, gather: gather(join, order, seed) })
 }
 
 fn gather(join: Join, order: Vec<(u32, u32)>, seed: u64) -> Gather {

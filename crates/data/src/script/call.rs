@@ -10,12 +10,13 @@ use mlua::{Lua, Variadic};
 use super::envelope::ScriptEnvelope;
 use super::meter::Meter;
 use super::report::ReportBuilder;
-use super::{MAX_MEMORY_BYTES, convert, host};
+use super::{MAX_MEMORY_BYTES, convert, converting, host};
 use crate::commands::{listing, sort};
 use crate::database::{self, Selection};
 use crate::errors;
 use crate::location::KeyLocation;
 use crate::registry::{Command, Kind};
+use crate::reply_memory::memory_of;
 use crate::route;
 use crate::transaction::Transaction;
 
@@ -42,7 +43,7 @@ pub struct ScriptEnvironment<'c> {
     pub read_only: bool,
     /// Whether the client sent `EVAL_RO` or `FCALL_RO`.
     pub is_ro_command: bool,
-    pub may_publish: bool,
+    pub may_publish: &'c dyn Fn() -> bool,
     /// Stop at the first key access and return that key.
     pub is_dry_run: bool,
 }
@@ -127,7 +128,7 @@ impl<'c, 'v> Caller<'c, 'v> {
         };
         self.meter.spend(CALL_STEPS).map_err(mlua::Error::runtime)?;
         self.meter.check_clock();
-        convert::to_lua(lua, &reply, self.meter)
+        converting(lua, memory_of(&reply), || convert::to_lua(lua, &reply, self.meter))
     }
 
     fn run_and_report(&mut self, arguments: Result<Vec<Bytes>, &str>) -> Result<Value, Value> {
@@ -173,7 +174,7 @@ impl<'c, 'v> Caller<'c, 'v> {
         if row.name == "select" {
             return Ok(self.select(&arguments[1]));
         }
-        if let ("publish" | "spublish", true) = (row.name, self.environment.may_publish) {
+        if matches!(row.name, "publish" | "spublish") && (self.environment.may_publish)() {
             self.message_bytes += arguments[1].len() + arguments[2].len() + MESSAGE_BYTES;
             if self.message_bytes > MAX_MEMORY_BYTES {
                 let text = "ERR the script publishes more than 64 MB, nothing was done";
@@ -189,7 +190,7 @@ impl<'c, 'v> Caller<'c, 'v> {
                 host::current().map_or(0, |host| host.receivers(row.name == "spublish", &arguments[1]));
             return Ok(Value::Integer(receivers as i64));
         }
-        if command.has_flag("noscript") || row.has_flag("noscript") {
+        if command.is_refused_in_scripts || row.is_refused_in_scripts {
             return refused(NOT_ALLOWED);
         }
         if row.kind == Kind::Server {

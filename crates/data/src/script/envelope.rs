@@ -1,6 +1,8 @@
 //! The envelope in which a script is forwarded to the leader of its keys. Usually it is just the source; an
 //! optional header carries the user's permissions and the function to call.
 
+use std::cell::RefCell;
+
 use bytes::Bytes;
 use consort_resp::Escaped;
 
@@ -24,6 +26,12 @@ const HAS_REPORT: u8 = 64;
 const HAS_USER: u8 = 128;
 const SEED_PREFIX: &str = "\n--";
 const SEED_DIGITS: usize = 16;
+const MAX_SHARED_BYTES: usize = 64 << 10;
+
+thread_local! {
+    /// Recent envelopes, by their length.
+    static RECENT: RefCell<[Bytes; 31]> = const { RefCell::new([const { Bytes::new() }; 31]) };
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScriptEnvelope {
@@ -85,6 +93,9 @@ impl ScriptEnvelope {
                 put_rules(&mut out, &selector.keys);
             }
         }
+        if self.seed.is_none() && out.len() + self.text.len() <= MAX_SHARED_BYTES {
+            return shared(&out, &self.text);
+        }
         out.extend_from_slice(&self.text);
         if let Some(seed) = self.seed {
             out.extend_from_slice(format!("{SEED_PREFIX}{seed:0SEED_DIGITS$x}").as_bytes());
@@ -110,6 +121,17 @@ impl ScriptEnvelope {
             _ => "No permissions to access a key".into(),
         }
     }
+}
+
+/// Clients call the same few scripts, whose calls in flight then hold one copy.
+fn shared(header: &[u8], text: &[u8]) -> Bytes {
+    RECENT.with_borrow_mut(|recent| {
+        let known = &mut recent[(header.len() + text.len()) % recent.len()];
+        if known.strip_prefix(header) != Some(text) {
+            *known = [header, text].concat().into();
+        }
+        known.clone()
+    })
 }
 
 fn put_rules(out: &mut Vec<u8>, rules: &[KeyRule]) {

@@ -30,7 +30,7 @@ mod random;
 mod report;
 
 use std::borrow::Cow;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, LazyCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -92,6 +92,16 @@ struct Engine {
     compiled: BTreeMap<u128, Function>,
 }
 
+/// Strings crafted to collide are slow for Lua to intern.
+struct MeteredString<'a>(&'a [u8], &'a Meter);
+
+impl mlua::IntoLua for MeteredString<'_> {
+    fn into_lua(self, lua: &Lua) -> mlua::Result<mlua::Value> {
+        self.1.spend(10).map_err(mlua::Error::runtime)?;
+        lua.create_string(self.0).map(mlua::Value::String)
+    }
+}
+
 enum Failure {
     Error(Value),
     /// The interpreter is in an unknown state and must be discarded.
@@ -108,15 +118,23 @@ pub fn declares_no_writes(argument: &Bytes) -> bool {
 /// Whether the script might publish, in which case its reply carries the messages (see [`split_messages`]).
 /// The arguments are searched too, because they can supply the command name.
 pub fn may_publish(command: &Command, arguments: &[Bytes]) -> bool {
+    is_script_command(command) && arguments[1..].iter().any(|text| mentions_publish(text))
+}
+
+fn mentions_publish(mut text: &[u8]) -> bool {
     const NAME: &[u8] = b"publish";
-    // Search for `b`, the third letter, which is rare in scripts.
-    let matches_at = |text: &[u8], at: usize| {
-        let part = at.checked_sub(2).and_then(|from| text.get(from..from + NAME.len()));
-        part.is_some_and(|part| part.eq_ignore_ascii_case(NAME))
-    };
-    let mentions_publish =
-        |text: &Bytes| memchr::memchr2_iter(b'b', b'B', text).any(|at| matches_at(text, at));
-    is_script_command(command) && arguments[1..].iter().any(mentions_publish)
+    const STEP: usize = 64;
+    let has_name = |part: &[u8]| part.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME));
+    // Every call searches its whole source. Comparing two letters without branches compiles to vector code.
+    while let Some(part) = text.first_chunk::<{ STEP + NAME.len() - 1 }>() {
+        let may_begin =
+            |at: usize| u8::from(part[at + 2] | 0x20 == b'b') & u8::from(part[at + 6] | 0x20 == b'h');
+        if (0..STEP).map(may_begin).sum::<u8>() > 0 && has_name(part) {
+            return true;
+        }
+        text = &text[STEP..];
+    }
+    has_name(text)
 }
 
 /// Splits a script's result into its reply and the messages to publish (is sharded, channel, payload). They
@@ -160,7 +178,8 @@ fn run_with_mode(
     report: &mut Option<ReportBuilder>,
     is_dry_run: bool,
 ) -> Result<Value, Value> {
-    let (publishes, selection) = (may_publish(command, arguments), Selection::of(arguments));
+    let (publishes, selection) =
+        (LazyCell::new(|| may_publish(command, arguments)), Selection::of(arguments));
     let [_, text, count, rest @ ..] = arguments else { return Err(errors::wrong_arity(command.name)) };
     let count = parse_integer(count).ok_or(errors::NOT_INTEGER)?;
     let count = usize::try_from(count).map_err(|_| Value::error("ERR Number of keys can't be negative"))?;
@@ -179,7 +198,7 @@ fn run_with_mode(
         selection,
         read_only,
         is_ro_command: command.name == "eval_ro",
-        may_publish: publishes,
+        may_publish: &|| *publishes,
         is_dry_run,
     };
     with_engine(|engine| engine.run(transaction, environment, report.as_mut()))
@@ -298,23 +317,18 @@ impl Engine {
         let mut caller = Caller::new(transaction, &environment, &self.meter, report);
         let fatal = caller.fatal();
         let result = lua.scope(|scope| {
-            let call = scope.create_function_mut(|lua, words| caller.call(lua, words))?;
+            let call =
+                converting(lua, 0, || scope.create_function_mut(|lua, words| caller.call(lua, words)))?;
             let list = |words: &[Bytes]| {
-                let list = lua.create_table_with_capacity(words.len(), 0)?;
-                for word in words {
-                    self.meter.spend(10).map_err(mlua::Error::runtime)?;
-                    list.raw_push(lua.create_string(word)?)?;
-                }
-                Ok::<_, mlua::Error>(list)
+                let bytes = words.iter().map(|word| size_of::<Bytes>() + word.len()).sum();
+                converting(lua, bytes, || {
+                    lua.create_sequence_from(words.iter().map(|word| MeteredString(word, &self.meter)))
+                })
             };
             let (keys, arguments) = (list(environment.keys)?, list(environment.arguments)?);
             let (succeeded, value, line): (bool, mlua::Value, Option<String>) =
                 match &environment.envelope.function {
-                    None => {
-                        let globals: Table = self.new_environment.call((call, keys, arguments))?;
-                        script.set_environment(globals)?;
-                        self.run.call(&script)?
-                    }
+                    None => self.run.call((&script, call, keys, arguments))?,
                     Some(name) => {
                         script.set_environment(self.new_environment.call::<Table>(())?)?;
                         let name = lua.create_string(name)?;
@@ -338,7 +352,7 @@ impl Engine {
     }
 
     fn reply_of(&self, succeeded: bool, value: &mlua::Value) -> Result<Value, Value> {
-        match convert::to_reply(value, &self.meter) {
+        match converting(&self.lua, 0, || convert::to_reply(value, &self.meter)) {
             Ok(reply) if succeeded => Ok(reply),
             Ok(Value::Error(text)) => Err(Value::Error(text)),
             Ok(_) => Err(error_of(&convert::text_of(value))),
@@ -386,6 +400,20 @@ impl Engine {
             }
         }
     }
+}
+
+/// Runs a conversion of values that take `bytes`, which must not run Lua code. Under a memory limit each of its
+/// steps would be a protected call, so the limit is lifted if the conversion cannot reach it.
+fn converting<T>(lua: &Lua, bytes: usize, convert: impl FnOnce() -> T) -> T {
+    const MAX_GROWTH_FACTOR: usize = 16;
+    if lua.used_memory() + bytes.saturating_mul(MAX_GROWTH_FACTOR) > MAX_MEMORY_BYTES / 2 {
+        return convert();
+    }
+    // Cannot fail: the same call succeeded at startup.
+    let _ = lua.set_memory_limit(0);
+    let converted = convert();
+    let _ = lua.set_memory_limit(MAX_MEMORY_BYTES);
+    converted
 }
 
 /// The error says why the source could take too long to compile.

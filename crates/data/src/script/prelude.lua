@@ -1,4 +1,4 @@
--- The global environment of scripts. A script sees each shared table through an empty proxy of its own, so that it
+-- The global environment of scripts. A script sees each shared table through an empty proxy, so that it
 -- cannot affect later scripts.
 local host = ...
 local error, getmetatable, pairs, pcall, select, setmetatable, tostring, type, unpack =
@@ -444,14 +444,23 @@ local to_libraries = {
     redis = way_to(redis), string = way_to(string), struct = way_to(host.struct), table = way_to(table),
 }
 
+local names, proxies, next = {}, {}, next
+to_libraries._G = to_globals
+for name, way in pairs(to_libraries) do
+    names[#names + 1], proxies[name] = name, setmetatable({}, way)
+end
+
 local function surroundings(call, keys, arguments)
     run_command, registered = call, nil
-    for name, way in pairs(to_libraries) do
-        globals[name] = setmetatable({}, way)
+    for place = 1, #names do
+        local name = names[place]
+        -- table.insert ignores metatables.
+        if next(proxies[name]) ~= nil then proxies[name] = setmetatable({}, to_libraries[name]) end
+        globals[name] = proxies[name]
     end
     -- Valkey's name for the same table.
     globals.server = globals.redis
-    globals.KEYS, globals.ARGV, globals._G = keys, arguments, setmetatable({}, to_globals)
+    globals.KEYS, globals.ARGV = keys, arguments
     return globals._G
 end
 
@@ -497,4 +506,8 @@ local function call_function(library, name, call, keys, arguments)
     end)
 end
 
-return surroundings, run, load_library, call_function
+local function run_script(script, call, keys, arguments)
+    return run(setfenv(script, surroundings(call, keys, arguments)))
+end
+
+return surroundings, run_script, load_library, call_function

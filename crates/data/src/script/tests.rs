@@ -313,6 +313,7 @@ fn scripts_cannot_affect_later_scripts() {
         "setmetatable(string, {__index = function() return 7 end})",
         "getmetatable(string).__index.len = 7",
         "table.insert(_G, 1) table.insert(getmetatable(_G), 1)",
+        "table.insert(redis, 5, 1)",
         "local _, shared = pairs(string) shared.len = 7",
         "for _, library in pairs(_G) do pcall(function() library.len = 7 end) end",
         "cjson.encode_number_precision(1) cjson.encode_max_depth(1)",
@@ -320,7 +321,7 @@ fn scripts_cannot_affect_later_scripts() {
     for script in changes {
         let _ = prepare(&table, &["EVAL", script, "1", "k"]);
         let probe = "return {('abc'):len(), string.len('abc'), math.floor(1.5), type(redis.call), KEYS[1], \
-                    tostring(rawget(_G, 'left')), cjson.encode({1.25})}";
+                    tostring(rawget(_G, 'left') or next(_G) or next(redis)), cjson.encode({1.25})}";
         let found = prepare(&table, &["EVAL", probe, "1", "k"]).reply;
         let expected = ["function", "k", "nil", "[1.25]"].map(Value::bulk);
         let expected: Vec<Value> = [3, 3, 1].map(Value::Integer).into_iter().chain(expected).collect();
@@ -595,5 +596,14 @@ proptest! {
             });
             prop_assert_eq!(ours, theirs, "{} of {:?} and {:?}", call, text, pattern);
         }
+    }
+}
+
+#[test]
+fn publish_is_found_at_every_offset_and_in_any_case() {
+    for (before, after) in (0..150).flat_map(|before| [(before, 0), (before, 150)]) {
+        let text = |word: &str| format!("{}{word}{}", " ".repeat(before), " ".repeat(after));
+        assert!(super::mentions_publish(text("puBlIsh").as_bytes()), "{before}");
+        assert!(!super::mentions_publish(text("rubbish").as_bytes()), "{before}");
     }
 }
