@@ -211,7 +211,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "stamp",
             "transaction",
             "script",
-            "prepare moving",
+            "prepare moving read_run",
         ],
     ),
     (

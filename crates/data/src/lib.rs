@@ -32,6 +32,7 @@ pub mod mutation;
 mod number;
 pub mod prepare;
 pub mod rdb;
+pub mod read_run;
 pub mod registry;
 pub mod reply_memory;
 pub mod route;

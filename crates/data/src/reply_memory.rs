@@ -43,6 +43,19 @@ pub(crate) fn max_reply_bytes() -> usize {
     MAX_REPLY_BYTES.get()
 }
 
+/// Restores the size of the largest reply when it is dropped.
+pub(crate) struct LoweredLimit(usize);
+
+pub(crate) fn lower_max_reply_bytes(bytes: usize) -> LoweredLimit {
+    LoweredLimit(MAX_REPLY_BYTES.replace(bytes.min(max_reply_bytes())))
+}
+
+impl Drop for LoweredLimit {
+    fn drop(&mut self) {
+        MAX_REPLY_BYTES.set(self.0);
+    }
+}
+
 /// Counts a reply. If there is no room and its command changes nothing, it becomes an error.
 #[inline]
 pub(crate) fn admit(reply: &mut Value, has_mutation: bool) {
@@ -94,7 +107,7 @@ impl Drop for HeldReply {
 /// Includes per-value overhead.
 pub fn memory_of(reply: &Value) -> usize {
     let inner = match reply {
-        Value::Bulk(bytes) => bytes.len(),
+        Value::Bulk(bytes) | Value::Verbatim(_, bytes) => bytes.len(),
         Value::Simple(text) | Value::Error(text) => text.len(),
         Value::Array(values) | Value::Set(values) | Value::Push(values) => values.iter().map(memory_of).sum(),
         Value::Map(pairs) | Value::Pairs(pairs) | Value::Keyed(pairs) => {

@@ -234,7 +234,7 @@ consort_core::enum_with_all! {
         RelayLeavesRegions,
         /// A follower overlooks its forwarded write in the log, and retries it after the election.
         LoggedReplyIgnored,
-        /// A leader answers `GET`s in place although its lease has ended.
+        /// A leader answers reads in place although its lease has ended.
         ShortPathWithoutLease,
         /// Two copies in one region count as two regions.
         RegionCountedTwice,

@@ -124,6 +124,20 @@ fn length(kind: u8, length: usize, out: &mut BytesMut) {
 }
 
 fn header(kind: u8, number: i64, out: &mut BytesMut) {
+    // Fixed lengths spare the call of `memcpy`.
+    match number {
+        0..10 => return out.extend_from_slice(&[kind, b'0' + number as u8, b'\r', b'\n']),
+        10..100 => {
+            return out.extend_from_slice(&[
+                kind,
+                b'0' + number as u8 / 10,
+                b'0' + number as u8 % 10,
+                b'\r',
+                b'\n',
+            ]);
+        }
+        _ => {}
+    }
     // Filled from the end. It fits the type, a sign, 19 digits and CRLF.
     let mut text = [0_u8; 24];
     let mut at = text.len() - 2;
@@ -143,5 +157,5 @@ fn header(kind: u8, number: i64, out: &mut BytesMut) {
     }
     at -= 1;
     text[at] = kind;
-    out.put_slice(&text[at..]);
+    out.extend_from_slice(&text[at..]);
 }

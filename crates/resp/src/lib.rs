@@ -28,7 +28,7 @@ pub use error_code::ErrorCode;
 pub use escape::{Escaped, Printable};
 pub use known_error::KnownError;
 pub use limits::{Limits, ProtocolError};
-pub use peek::peek_request;
+pub use peek::{PeekedRequest, peek_request};
 pub use reply::ValueDecoder;
 pub use request::{Oversized, RequestDecoder, UNAUTHENTICATED_ARGUMENTS, UNAUTHENTICATED_BULK_BYTES};
 pub use value::Value;

@@ -1,36 +1,70 @@
-//! Recognises a complete request of a known shape in place, without allocating.
+//! Reads a request in place, without allocating or consuming it.
 
 use crate::Limits;
 use crate::line::{self, Length};
 
-/// If `bytes` begin with the command `name` and exactly `N` arguments, returns those and the request's
-/// length. `name` is three upper-case letters. Accepts only what the request decoder would.
+/// The arguments of a request, including its name. Accepts only what the request decoder would.
+#[derive(Debug)]
+pub struct PeekedRequest<'a> {
+    bytes: &'a [u8],
+    limits: &'a Limits,
+    position: usize,
+    missing: usize,
+}
+
+impl<'a> PeekedRequest<'a> {
+    /// Reads the header at the start of `bytes`.
+    #[inline]
+    pub fn new(bytes: &'a [u8], limits: &'a Limits) -> Option<Self> {
+        let mut request = PeekedRequest { bytes, limits, position: 0, missing: 0 };
+        (request.missing, request.position) = request.header(b'*', limits.arguments)?;
+        Some(request)
+    }
+
+    /// The request's length, once all its arguments have been taken.
+    #[inline]
+    pub fn end(&self) -> Option<usize> {
+        (self.missing == 0 && self.position <= self.limits.request_bytes).then_some(self.position)
+    }
+
+    #[inline(always)]
+    fn header(&self, marker: u8, max: usize) -> Option<(usize, usize)> {
+        self.bytes.get(self.position).filter(|first| **first == marker)?;
+        // The longest number that matters, which spares the search through a long line.
+        match line::length(self.bytes, self.position, &mut 0, self.limits.inline_bytes.min(20)) {
+            Length::Parsed(number, next) => {
+                Some((usize::try_from(number).ok().filter(|number| *number <= max)?, next))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl<'a> Iterator for PeekedRequest<'a> {
+    type Item = &'a [u8];
+
+    /// Also ends at an incomplete or malformed argument.
+    #[inline(always)]
+    fn next(&mut self) -> Option<&'a [u8]> {
+        let missing = self.missing.checked_sub(1)?;
+        let (length, begin) = self.header(b'$', self.limits.bulk_bytes)?;
+        let end = begin.checked_add(length)?.checked_add(2)?;
+        let argument = self.bytes.get(begin..end)?.strip_suffix(b"\r\n")?;
+        (self.position, self.missing) = (end, missing);
+        Some(argument)
+    }
+}
+
+/// If `bytes` begin with the command `name` and exactly `N` arguments, returns those and the request's length.
 #[inline]
 pub fn peek_request<'a, const N: usize>(
     bytes: &'a [u8],
-    name: &[u8; 3],
-    limits: &Limits,
+    name: &[u8],
+    limits: &'a Limits,
 ) -> Option<([&'a [u8]; N], usize)> {
-    const { assert!(N < 9) };
-    let [b'*', count, b'\r', b'\n', b'$', b'3', b'\r', b'\n', a, b, c, b'\r', b'\n'] =
-        *bytes.first_chunk()?
-    else {
-        return None;
-    };
-    if count != b'1' + N as u8 || [a, b, c].map(|letter| letter & !0x20) != *name {
-        return None;
-    }
-    let (mut arguments, mut position) = ([&bytes[..0]; N], 13);
-    for argument in &mut arguments {
-        bytes.get(position).filter(|marker| **marker == b'$')?;
-        let Length::Parsed(length, begin) = line::length(bytes, position, &mut 0, limits.inline_bytes) else {
-            return None;
-        };
-        let length = usize::try_from(length).ok().filter(|length| *length <= limits.bulk_bytes)?;
-        position = begin.checked_add(length)?.checked_add(2)?;
-        *argument = bytes.get(begin..position)?.strip_suffix(b"\r\n")?;
-    }
-    (position <= limits.request_bytes && N < limits.arguments).then_some((arguments, position))
+    let mut request = PeekedRequest::new(bytes, limits).filter(|request| request.missing == N + 1)?;
+    request.next().filter(|first| first.eq_ignore_ascii_case(name))?;
+    Some((std::array::from_fn(|_| request.next().unwrap_or_default()), request.end()?))
 }
 
 #[cfg(test)]

@@ -46,5 +46,9 @@ consort_core::enum_with_all! {
         UnobservedKeysKept,
         /// Caches are kept when a snapshot replaces the keys, or their partition moves away.
         MissedChangesIgnored,
+        /// A follower answers pipelined reads although their read index has failed.
+        OlderReadIndexAccepted,
+        /// The read index of a pipeline also serves the connection's later reads.
+        ReadIndexOutlivesPipeline,
     }
 }

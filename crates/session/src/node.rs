@@ -12,7 +12,7 @@ use consort_replication::{Placement, Shard};
 use crate::publish::Publisher;
 use crate::pubsub::{Channels, Push};
 use crate::replies::{ReplySlot, SharedPipeline, Sink};
-use crate::short_path::RemoteGets;
+use crate::short_path::RemoteReads;
 use crate::tracking::{LocalReplicas, Registry, Tracking};
 use crate::wait_list::WaitLists;
 
@@ -149,8 +149,8 @@ pub trait Node: Debug + 'static {
         false
     }
 
-    /// Passes `GET`s to the worker that leads their group. They return in the pipeline's `answered_gets`.
-    fn send_gets(&self, _client: u64, _routed: Arc<Placement>, _gets: RemoteGets) {}
+    /// Passes reads to the worker that leads their group. They return in the pipeline's `answered_reads`.
+    fn send_reads(&self, _client: u64, _routed: Arc<Placement>, _reads: RemoteReads) {}
 }
 
 /// Lends the thread's shard for reads in place.

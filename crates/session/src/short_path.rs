@@ -1,30 +1,30 @@
-//! Takes consecutive plain `GET`s or `SET`s from a connection's input as one unit.
+//! Takes consecutive simple reads, or plain `SET`s, from a connection's input as one unit.
 //!
-//! `GET`s are answered under the leader's lease, in place or by the worker that holds their group. `SET`s for
-//! one group become one request.
+//! Reads are answered from a current replica, in place or by the worker that holds it. `SET`s for one group
+//! become one request.
 //! Both stop at the first command that needs the general path. The caller has checked that the connection
 //! may run these commands on any key, and that its decoder is between requests.
 
 use std::borrow::Cow;
-use std::ops::Range;
 
-use bytes::{Bytes, BytesMut};
-use consort_core::{Now, PartitionId};
+use bytes::{Buf, Bytes, BytesMut};
+use consort_core::{Now, PartitionId, Time};
+use consort_data::read_run::{Output, Read};
 use consort_data::{Command, KeyLocator, Table, database};
 use consort_replication::model::placement::Placement;
 use consort_replication::model::request::Call;
 use consort_replication::model::version::Version;
 use consort_replication::shard::Shard;
-use consort_resp::{Limits, Protocol, Value, peek_request};
+use consort_resp::{Limits, PeekedRequest, Protocol, Value, peek_request};
 
 use crate::router::SessionRouter;
 
 /// Coalesced `SET`s are admitted or refused together, so they must be small beside any memory or lag limit.
 const MAX_SET_BYTES: usize = 16 << 10;
-/// The limits on [`RemoteGets`], whose replies may be 16 KiB each.
-const MAX_REMOTE_GETS: usize = 4 * Table::PREFETCH_BATCH;
-const MAX_REMOTE_GET_BYTES: usize = 16 << 10;
-const MAX_REMOTE_REPLY_BYTES: usize = 1 << 20;
+/// The limits on a [`ReadRun`], whose replies may be 16 KiB each. One that crosses to another worker has more reads.
+const MAX_READS: usize = 32;
+const MAX_REMOTE_READS: usize = 64;
+const MAX_READ_BYTES: usize = 8 << 10;
 
 /// A connection's settings.
 #[derive(Debug)]
@@ -45,61 +45,102 @@ pub struct Taken {
     pub requests: Bytes,
 }
 
-/// `GET`s for a group on another worker. They stay in the connection's input until they are answered, so that
-/// any that the worker declines can take the general path.
+/// A copy of the reads at the start of a connection's input. They stay there until they are answered, so that
+/// any that a replica declines can take the general path.
 #[derive(Debug)]
-pub struct RemoteGets {
-    pub group: PartitionId,
-    protocol: Protocol,
-    keys: Vec<u8>,
-    /// Where each key lies in `keys`, and where its request ends in the input.
-    spans: Vec<(Range<usize>, usize)>,
+pub struct ReadRun {
+    requests: Bytes,
+    reads: Vec<Read>,
+    arguments: Vec<Bytes>,
+    /// The group of each read, and the end of its request.
+    places: Vec<(PartitionId, usize)>,
     answered: usize,
-    replies: BytesMut,
 }
 
-impl RemoteGets {
-    /// Runs on the group's worker. Read `now` after receiving the `GET`s. `routed` chose the group.
-    pub fn answer(&mut self, shard: &mut Shard, now: Now, routed: &Placement) {
-        let keys: Vec<_> = self.spans.iter().map(|(key, _)| Cow::Borrowed(&self.keys[key.clone()])).collect();
-        for keys in keys.chunks(Table::PREFETCH_BATCH) {
-            let encode = |value: Option<&[u8]>| encode_value(value, self.protocol, &mut self.replies);
-            let answered = shard.get_leased(now, self.group, routed, keys, encode);
+impl ReadRun {
+    /// The group of all its reads.
+    pub fn group(&self) -> Option<PartitionId> {
+        let (first, _) = self.places[0];
+        self.places.iter().all(|(group, _)| *group == first).then_some(first)
+    }
+
+    /// Whether the run is worth a round trip that the rest of `input` must wait for.
+    pub fn is_worth_waiting(&self, input: &[u8]) -> bool {
+        const MIN_READS: usize = 4;
+        self.reads.len() >= if self.requests.len() == input.len() { MIN_READS } else { MAX_READS / 2 }
+    }
+
+    /// Read `now` after the input, which had arrived by `arrived`. `routed` chose the groups.
+    pub fn answer(
+        &mut self,
+        shard: &mut Shard,
+        routed: &Placement,
+        times: (Time, Now),
+        (output, protocol): Output<'_>,
+    ) {
+        for same in self.places.chunk_by(|one, other| one.0 == other.0) {
+            let reads = (&self.reads[self.answered..][..same.len()], &self.arguments[..]);
+            let answered = shard.read_in_place((same[0].0, routed), reads, times, (output, protocol));
             self.answered += answered;
-            if answered < keys.len() || self.replies.len() >= MAX_REMOTE_REPLY_BYTES {
+            if answered < same.len() {
                 break;
             }
         }
     }
 
-    pub fn reply_bytes(&self) -> usize {
-        self.replies.capacity()
-    }
-
     pub fn is_complete(&self) -> bool {
-        self.answered == self.spans.len()
+        self.answered == self.reads.len()
     }
 
-    /// Takes the answered `GET`s from the connection's input, and appends their replies to its output.
-    pub fn take(
-        &self,
+    /// Takes the answered reads from the connection's input, and returns those of equal commands together.
+    pub fn take<'r>(
+        &'r self,
         input: &mut BytesMut,
         router: &mut SessionRouter,
-        output: &mut BytesMut,
-    ) -> Option<Taken> {
-        let (_, end) = self.spans[..self.answered].last()?;
-        router.record_untracked(self.group);
-        output.extend_from_slice(&self.replies);
-        Some(Taken { count: self.answered, requests: input.split_to(*end).freeze() })
+    ) -> impl Iterator<Item = (&'static Command, Taken)> + use<'r> {
+        let places = &self.places[..self.answered];
+        places.iter().for_each(|(group, _)| router.record_untracked(*group));
+        input.advance(places.last().map_or(0, |(_, end)| *end));
+        let (mut count, mut begin) = (0, 0);
+        self.reads[..self.answered].chunk_by(|one, other| std::ptr::eq(one.command, other.command)).map(
+            move |same| {
+                count += same.len();
+                let requests = self.requests.slice(std::mem::replace(&mut begin, places[count - 1].1)..begin);
+                (same[0].command, Taken { count: same.len(), requests })
+            },
+        )
     }
 }
 
-#[inline]
-fn encode_value(value: Option<&[u8]>, protocol: Protocol, output: &mut BytesMut) {
-    match value {
-        Some(value) => consort_resp::encode_bulk(value, output),
-        None => consort_resp::encode(&Value::Null, protocol, output),
+/// Reads for a group on another worker.
+#[derive(Debug)]
+pub struct RemoteReads {
+    pub group: PartitionId,
+    pub(crate) run: ReadRun,
+    protocol: Protocol,
+    pub(crate) replies: BytesMut,
+}
+
+impl RemoteReads {
+    pub fn new(group: PartitionId, run: ReadRun, protocol: Protocol) -> RemoteReads {
+        // Allocating here takes that work, and the freeing, off the group's worker.
+        RemoteReads { group, replies: BytesMut::with_capacity(run.reads.len() * 128), run, protocol }
     }
+
+    /// Runs on the group's worker. Read `now` after receiving the reads. `routed` chose the group.
+    pub fn answer(&mut self, shard: &mut Shard, now: Now, routed: &Placement) {
+        self.run.answer(shard, routed, (now.time, now), (&mut self.replies, self.protocol));
+    }
+
+    pub fn reply_bytes(&self) -> usize {
+        self.replies.capacity()
+    }
+}
+
+/// The command at the start of `input`, if it is a simple read.
+#[inline]
+pub fn peek_read(input: &[u8], limits: &Limits) -> Option<&'static Command> {
+    Command::lookup(PeekedRequest::new(input, limits)?.next()?).filter(|command| command.is_simple_read())
 }
 
 impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
@@ -111,73 +152,49 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
             .then(|| (self.placement.group_at(self.placement.location_of(&key)), key))
     }
 
-    /// The connection must have nothing in flight and no consistency level. Read `now` after the input.
-    pub fn answer_gets(
-        &mut self,
-        input: &mut BytesMut,
-        (shard, now): (&mut Shard, Now),
-        router: &mut SessionRouter,
-        (output, protocol): (&mut BytesMut, Protocol),
-    ) -> Option<Taken> {
-        const BATCH: usize = Table::PREFETCH_BATCH;
-        let (mut keys, mut groups, mut ends) =
-            (Vec::with_capacity(BATCH), [PartitionId(0); BATCH], [0; BATCH + 1]);
-        while keys.len() < BATCH
-            && let Some(([name], length)) = peek_request(&input[ends[keys.len()]..], b"GET", &self.limits)
-            && let Some((group, key)) = self.locate(name)
-        {
-            (groups[keys.len()], ends[keys.len() + 1]) = (group, ends[keys.len()] + length);
-            keys.push(key);
-        }
-        let mut count = 0;
-        for same in groups[..keys.len()].chunk_by(PartitionId::eq) {
-            if !router.is_plain(self.placement, None, same[0]) {
-                break;
-            }
-            let keys = &keys[count..count + same.len()];
-            let encode = |value: Option<&[u8]>| encode_value(value, protocol, output);
-            let answered = shard.get_leased(now, same[0], self.placement, keys, encode);
-            if answered > 0 {
-                router.record_untracked(same[0]);
-            }
-            count += answered;
-            if answered < same.len() {
-                break;
-            }
-        }
-        (count > 0).then(|| Taken { count, requests: input.split_to(ends[count]).freeze() })
-    }
-
-    /// Collects `GET`s if `is_remote` accepts their group, under the conditions of [`Self::answer_gets`]. The
-    /// connection then waits, so `GET`s for several groups are left to the general path, which overlaps them.
-    pub fn collect_gets(
+    /// The connection must have nothing in flight and no consistency level.
+    pub fn collect_reads(
         &mut self,
         input: &[u8],
         router: &SessionRouter,
-        protocol: Protocol,
-        is_remote: impl FnOnce(PartitionId) -> bool,
-    ) -> Option<RemoteGets> {
-        let ([first], length) = peek_request(input, b"GET", &self.limits)?;
-        let (group, _) = self.locate(first)?;
-        if !router.is_plain(self.placement, None, group) || !is_remote(group) {
-            return None;
+        may_be_remote: bool,
+    ) -> Option<ReadRun> {
+        let max_reads = self.max_commands.min(if may_be_remote { MAX_REMOTE_READS } else { MAX_READS });
+        let requests = Bytes::copy_from_slice(&input[..input.len().min(MAX_READ_BYTES)]);
+        let expected = (requests.len() / 32 + 1).min(max_reads);
+        let (reads, places) = (Vec::with_capacity(expected), Vec::with_capacity(expected));
+        let mut run =
+            ReadRun { requests, reads, arguments: Vec::with_capacity(2 * expected), places, answered: 0 };
+        while run.reads.len() < max_reads && self.add_read(&mut run, router).is_some() {}
+        run.requests.truncate(run.places.last()?.1);
+        Some(run)
+    }
+
+    #[inline]
+    fn add_read(&mut self, run: &mut ReadRun, router: &SessionRouter) -> Option<()> {
+        let (limits, first, last) = (self.limits, run.arguments.len(), run.places.last());
+        let begin = last.map_or(0, |(_, end)| *end);
+        let mut request = PeekedRequest::new(&run.requests[begin..], &limits)?;
+        let command = Command::lookup(request.next()?).filter(|command| command.is_simple_read())?;
+        run.arguments.push(Bytes::from_static(command.name.as_bytes()));
+        let (mut group, mut key_count) = (None, 0);
+        for name in request.by_ref().take(if command.has_one_key() { 1 } else { usize::MAX }) {
+            let (_, key) = self.locate(name).filter(|(own, _)| group.get_or_insert(*own) == own)?;
+            key_count = Some(key_count + 1).filter(|count| *count <= Table::PREFETCH_BATCH)?;
+            run.arguments.push(match key {
+                Cow::Owned(key) => key.into(),
+                Cow::Borrowed(key) => run.requests.slice_ref(key),
+            });
         }
-        let expected = (input.len() / length).min(MAX_REMOTE_GETS);
-        let keys_bytes = (expected * first.len()).min(MAX_REMOTE_GET_BYTES);
-        let (mut keys, mut spans, mut end) =
-            (Vec::with_capacity(keys_bytes), Vec::with_capacity(expected), 0);
-        while spans.len() < self.max_commands.min(MAX_REMOTE_GETS)
-            && let Some(([name], length)) = peek_request(&input[end..], b"GET", &self.limits)
-            && end + length <= MAX_REMOTE_GET_BYTES
-        {
-            let (_, key) = self.locate(name).filter(|(other, _)| *other == group)?;
-            end += length;
-            spans.push((keys.len()..keys.len() + key.len(), end));
-            keys.extend_from_slice(&key);
-        }
-        // Allocating here takes that work, and the freeing, off the group's worker.
-        let replies = BytesMut::with_capacity(spans.len() * 128);
-        (end > 0).then_some(RemoteGets { group, protocol, keys, spans, answered: 0, replies })
+        run.arguments.extend(request.by_ref().map(|argument| run.requests.slice_ref(argument)));
+        let is_plain = |group: &PartitionId| {
+            last.is_some_and(|(known, _)| known == group) || router.is_plain(self.placement, None, *group)
+        };
+        let place = (group.filter(is_plain)?, begin + request.end()?);
+        command.check_arity(&run.arguments[first..]).ok()?;
+        run.places.push(place);
+        run.reads.push(Read { command, arguments: first..run.arguments.len(), key_count });
+        Some(())
     }
 
     /// Coalesces two or more `SET`s, for a request with the option `is_coalesced`. The connection must have
@@ -188,9 +205,10 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
         router: &SessionRouter,
     ) -> Option<(PartitionId, Call, Taken)> {
         let (mut target, mut end, mut spans) = (None, 0, Vec::with_capacity(32));
+        let limits = self.limits;
         let span_of = |part: &[u8]| (part.as_ptr() as usize - input.as_ptr() as usize, part.len());
         while spans.len() < self.max_commands
-            && let Some(([name, value], length)) = peek_request(&input[end..], b"SET", &self.limits)
+            && let Some(([name, value], length)) = peek_request(&input[end..], b"SET", &limits)
             && end + length <= MAX_SET_BYTES
             && let Some((group, _)) = self.locate(name)
             && target.map_or_else(|| self.may_coalesce(group, router), |target| target == group)

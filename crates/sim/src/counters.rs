@@ -13,7 +13,7 @@ pub struct Counters {
 pub const EXPECTED: &[&str] = &[
     "client.anticipated",
     "client.coalesced_sets",
-    "client.leased_gets",
+    "client.reads_in_place",
     "client.done",
     "client.refused",
     "client.retried",

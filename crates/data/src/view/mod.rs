@@ -17,7 +17,7 @@ mod patches;
 mod pending;
 mod written_keys;
 
-use std::cell::Ref;
+use std::cell::{Cell, Ref};
 
 pub use collection::FoundCollection;
 pub(crate) use collection::{Sampler, Scored};
@@ -33,7 +33,7 @@ use crate::entry::ValueRef;
 use crate::location::{KeyLocator, Scope};
 use crate::mutation::MAX_BYTES;
 use crate::slot::SLOTS;
-use crate::table::Table;
+use crate::table::{Hint, Table};
 
 const ONE_KEYSPACE: &dyn KeyLocator = &|_: u16| 0;
 
@@ -72,6 +72,8 @@ pub struct View<'a> {
     crdt: Option<(Dot, &'a MergedTable, Scratch)>,
     /// Inclusive range of slots that the table covers.
     slots: (u16, u16),
+    /// The likely places of the keys in the order of their lookups, and the number of lookups so far.
+    hints: (&'a [Hint], Cell<usize>),
 }
 
 impl<'a> View<'a> {
@@ -94,6 +96,7 @@ impl<'a> View<'a> {
             hidden: None,
             crdt,
             slots,
+            hints: Default::default(),
         }
     }
 
@@ -119,6 +122,7 @@ impl<'a> View<'a> {
             hidden: None,
             crdt,
             slots,
+            hints: Default::default(),
         }
     }
 
@@ -137,6 +141,12 @@ impl<'a> View<'a> {
     /// The range is inclusive.
     pub fn with_slots(self, slots: (u16, u16)) -> Self {
         View { slots, ..self }
+    }
+
+    /// For an ordered table. A wrong hint is harmless.
+    #[inline]
+    pub(crate) fn with_hints<'v>(&'v self, hints: &'v [Hint]) -> View<'v> {
+        View { hints: (hints, Cell::new(0)), crdt: None, ..*self }
     }
 
     pub(crate) fn slots(&self) -> (u16, u16) {
@@ -219,7 +229,8 @@ impl<'a> View<'a> {
                 }
             });
         }
-        Some(Found::from_entry(&self.table.get(key)?))
+        let (hints, lookups) = &self.hints;
+        Some(Found::from_entry(&self.table.get_with(key, hints.get(lookups.replace(lookups.get() + 1)))?))
     }
 }
 

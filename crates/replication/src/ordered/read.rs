@@ -220,6 +220,11 @@ impl Reads {
         self.freshness.as_of.is_some()
     }
 
+    /// Whether the state includes all writes that were acknowledged by `time`.
+    pub fn is_fresher_than(&self, time: Time) -> bool {
+        self.freshness.as_of > Some(time)
+    }
+
     /// Called when acknowledged writes were rolled back.
     pub fn forget_freshness(&mut self) {
         self.freshness.as_of = None;

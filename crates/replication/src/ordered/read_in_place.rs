@@ -1,60 +1,66 @@
-//! Answers `GET`s straight from the leader's table, in the cases where `read` would answer at once and
-//! without side effects.
+//! Answers reads straight from the table, in the cases where `read` would answer at once and without side
+//! effects.
 
-use std::borrow::Cow;
-
-use consort_core::{Now, planted};
-use consort_data::Counts;
+use bytes::Bytes;
+use consort_core::{Now, Time, planted};
+use consort_data::View;
 use consort_data::events::NotificationFilter;
+use consort_data::read_run::{self, Output, Read};
 use consort_raft::Bug;
 
 use super::Replica;
 use crate::contract::outbox::Outbox;
 
-/// Longer values take the general path, which limits the unsent replies one by one.
-const MAX_VALUE_BYTES: usize = 16 << 10;
-
 impl Replica {
-    /// Passes the values of `keys` to `reply` until one needs the general path, and returns their number.
-    pub fn get_leased(
+    /// Returns the number of reads before the first that needs a request. They had arrived by `arrived`.
+    pub fn read_in_place(
         &mut self,
-        keys: &[Cow<'_, [u8]>],
+        reads: (&[Read], &[Bytes]),
         partition_count: u32,
-        now: Now,
+        (arrived, now): (Time, Now),
         outbox: &mut Outbox,
-        mut reply: impl FnMut(Option<&[u8]>),
+        output: Output<'_>,
     ) -> usize {
-        let is_current = self.is_serving()
-            && (self.raft.has_lease(now.time) || planted!(self.options.raft, Bug::ShortPathWithoutLease))
-            && self.raft.commit() <= self.state.applied()
-            && self.owns_all_routed(partition_count)
-            && self.seal() <= outbox.locations.keyspaces_numbered
-            && !self.blocked.has_pending_pop(self.state.applied());
-        let has_effects = self.state.table().is_accounted()
-            || self.options.notification_filter.filter().has(NotificationFilter::MISSED);
-        if !is_current || has_effects {
+        let is_current = match self.is_serving() {
+            true => {
+                (self.raft.has_lease(now.time) || planted!(self.options.raft, Bug::ShortPathWithoutLease))
+                    && self.raft.commit() <= self.state.applied()
+                    && !self.blocked.has_pending_pop(self.state.applied())
+                    && !self.reads_have_effects()
+            }
+            false => self.reads.is_fresher_than(arrived) && self.reads_in_place_as_follower(),
+        };
+        if !is_current
+            || !self.owns_all_routed(partition_count)
+            || self.seal() > outbox.locations.keyspaces_numbered
+        {
             return 0;
         }
         let clock_ms = self.clock_ms(now);
-        self.state.observe(clock_ms, now.time);
-        let (table, mut counts) = (self.state.table(), Counts::default());
-        let hints = (keys.len() > 1).then(|| table.prefetch(keys.iter().map(|key| &key[..])));
-        for (index, key) in keys.iter().enumerate() {
-            let Some(entry) = table.get_with(key, hints.as_ref().and_then(|hints| hints.get(index))) else {
-                counts.misses += 1;
-                reply(None);
-                continue;
-            };
-            let is_live = entry.expire_at_ms.is_none_or(|at_ms| at_ms > clock_ms);
-            let Some(value) =
-                entry.value.as_string().filter(|value| is_live && value.len() <= MAX_VALUE_BYTES)
-            else {
-                break;
-            };
-            counts.hits += 1;
-            reply(Some(value));
+        if self.is_serving() {
+            self.state.observe(clock_ms, now.time);
         }
+        let mut view = View::new(self.state.table(), None, clock_ms);
+        view.ahead_ms = self.state.clock().ahead_ms(now);
+        let (answered, counts) = read_run::answer(reads, &view, output);
         outbox.count(self.partition, counts);
-        (counts.hits + counts.misses) as usize
+        answered
+    }
+
+    /// Whether this follower answers reads in place once it has applied a read index that is newer than they.
+    pub fn reads_in_place_as_follower(&self) -> bool {
+        self.raft.leader().is_some_and(|leader| leader != self.options.node)
+            && self.membership().contains(self.options.node)
+            && !self.is_removed()
+            && !self.is_loading()
+            && self.state.is_exact()
+            && !self.raft.applies_late()
+            && !self.transfers.is_receiving()
+            && !self.reads_have_effects()
+    }
+
+    fn reads_have_effects(&self) -> bool {
+        self.state.table().is_accounted()
+            || self.options.notification_filter.filter().has(NotificationFilter::MISSED)
     }
 }

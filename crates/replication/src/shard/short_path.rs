@@ -1,17 +1,18 @@
-//! The shard's side of the short path: `GET`s outside a batch, and coalesced `SET`s that a split separates.
+//! The shard's side of the short path: reads outside a batch, and coalesced `SET`s that a split separates.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consort_core::{Now, PartitionId};
-use consort_data::{Command, KeyLocator};
+use consort_core::{Now, PartitionId, Time};
+use consort_data::read_run::{Output, Read};
+use consort_data::{Command, KeyLocator, Table};
 use consort_resp::Value;
 
 use super::Shard;
+use crate::contract::Input;
 use crate::contract::outbox::{Requester, Work};
 use crate::model::placement::Placement;
-use crate::model::request::{Call, Reply, RequestId, RequestOptions};
+use crate::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 
 /// The replies so far of each request whose `SET`s were separated.
 #[derive(Debug, Default)]
@@ -34,21 +35,41 @@ impl SeparatedSets {
 }
 
 impl Shard {
-    /// Answers `GET`s of `keys` between batches, if this shard holds the partition's lease. Passes each value
-    /// to `reply` until one needs a request, and returns their number. `routed` chose the partition.
-    pub fn get_leased(
+    /// Answers reads that had arrived by `arrived` between batches, if the local replica is known to be current.
+    /// Returns their number before the first that needs a request. `routed` chose the partition.
+    pub fn read_in_place(
         &mut self,
-        now: Now,
-        partition: PartitionId,
-        routed: &Placement,
-        keys: &[Cow<'_, [u8]>],
-        reply: impl FnMut(Option<&[u8]>),
+        (partition, routed): (PartitionId, &Placement),
+        reads: (&[Read], &[Bytes]),
+        (arrived, now): (Time, Now),
+        output: Output<'_>,
     ) -> usize {
         let now = self.cluster_time(now);
         let is_routed = routed.keyspaces_numbered >= self.placement.keyspaces_numbered
             && !self.placement.awaits_salvage(partition);
         let Some(replica) = self.replicas.ordered_mut(partition).filter(|_| is_routed) else { return 0 };
-        replica.get_leased(keys, routed.partition_count(), now, &mut self.outbox, reply)
+        replica.read_in_place(reads, routed.partition_count(), (arrived, now), &mut self.outbox, output)
+    }
+
+    /// Whether one strong read here would let the reads that have already arrived be answered in place.
+    pub fn reads_in_place_as_follower(&self, partition: PartitionId) -> bool {
+        self.replicas.ordered(partition).is_some_and(|replica| replica.reads_in_place_as_follower())
+    }
+
+    /// Overlaps the cache misses of the next [`Table::PREFETCH_BATCH`] inputs. It has no other effect.
+    pub fn prefetch<'i>(&self, inputs: impl Iterator<Item = &'i Input>) {
+        let key_of = |input: &'i Input| match input {
+            Input::Request(Request { partition, call: Call::Command { command, arguments, .. }, .. }) => {
+                let index = if command.keys.first > 0 { command.keys.first } else { command.numkeys + 1 };
+                Some((*partition, &arguments.get(index as usize)?[..]))
+            }
+            _ => None,
+        };
+        let mut keys = inputs.take(Table::PREFETCH_BATCH).filter_map(key_of).peekable();
+        let Some(&(first, _)) = keys.peek() else { return };
+        if let Some(table) = self.table(first).filter(|_| self.leader(first) == Some(self.options.node)) {
+            table.prefetch(keys.filter(|(partition, _)| *partition == first).map(|(_, key)| key));
+        }
     }
 
     /// Dispatches coalesced `SET`s one by one, with the arrival numbers that were reserved for them.

@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use consort_core::{CATALOGUE, PartitionId, Time, Urgency};
+use consort_data::Table;
 use consort_data::reply_memory::memory_of;
 use consort_replication::Shard;
 use consort_replication::contract::event::Event;
@@ -68,7 +69,7 @@ impl Worker {
             self.scheduled.set(false);
             let wake_at = self.batch();
             if self.state.borrow().finished {
-                return;
+                return allocator::reset_block_cache(false);
             }
             self.bus.pulses[self.index].set_due_at(wake_at.max(self.node.clock.time()));
             match self.node.clock.instant_of(wake_at) {
@@ -129,7 +130,11 @@ impl Worker {
         let began = Instant::now();
         let is_late = || began.elapsed() > MAX_BATCH_TIME;
         while !state.inputs.is_empty() && !is_late() {
-            while let Some(input) = state.inputs.pop_front() {
+            for turn in (0..Table::PREFETCH_BATCH).cycle() {
+                if turn == 0 && state.inputs.len() > 1 {
+                    state.shard.prefetch(state.inputs.iter());
+                }
+                let Some(input) = state.inputs.pop_front() else { break };
                 counts.publish();
                 self.report_memory(state, now);
                 state.replies.before_step(&input, &self.node.context);
@@ -189,17 +194,17 @@ impl Worker {
                     self.reply(state, id, reply, position);
                 }
             }
-            Delivery::Gets { worker, client, routed, mut gets } => {
-                gets.answer(&mut state.shard, self.node.clock.now(), &routed);
+            Delivery::Reads { worker, client, routed, mut reads } => {
+                reads.answer(&mut state.shard, self.node.clock.now(), &routed);
                 self.node.context.stats.add_counts(state.shard.take_counts());
-                let charge = TransitCharge::new(gets.reply_bytes() / NEGLIGIBLE_BYTES * NEGLIGIBLE_BYTES);
-                state.for_workers[worker].other.push(Delivery::GetsAnswered { client, gets, charge });
+                let charge = TransitCharge::new(reads.reply_bytes() / NEGLIGIBLE_BYTES * NEGLIGIBLE_BYTES);
+                state.for_workers[worker].other.push(Delivery::ReadsAnswered { client, reads, charge });
             }
-            Delivery::GetsAnswered { client, gets, charge } => {
+            Delivery::ReadsAnswered { client, reads, charge } => {
                 drop(charge);
                 if let Some(pipeline) = self.connections.borrow().get(&client) {
                     let mut pipeline = pipeline.borrow_mut();
-                    pipeline.answered_gets = Some(gets);
+                    pipeline.answered_reads = Some(reads);
                     account::update(&mut pipeline);
                     pipeline.wake();
                 }

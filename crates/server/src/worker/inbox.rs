@@ -13,7 +13,7 @@ use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Reply, Request};
 use consort_replication::recovery::{Order, Survey};
 use consort_session::pubsub::Push;
-use consort_session::short_path::RemoteGets;
+use consort_session::short_path::RemoteReads;
 use consort_tls::Detached;
 use tokio::sync::{Notify, oneshot};
 
@@ -56,17 +56,17 @@ pub enum Delivery {
     Input(Input),
     Requests(Vec<RemoteRequest>),
     Replies(Vec<RemoteReply>, TransitCharge),
-    /// `GET`s of another worker's connection, and the placement that routed them.
-    Gets {
+    /// Reads of another worker's connection, and the placement that routed them.
+    Reads {
         worker: usize,
         client: u64,
         routed: Arc<Placement>,
-        gets: Box<RemoteGets>,
+        reads: Box<RemoteReads>,
     },
     /// The same on their way back, with the replies that the group's worker could give at once.
-    GetsAnswered {
+    ReadsAnswered {
         client: u64,
-        gets: Box<RemoteGets>,
+        reads: Box<RemoteReads>,
         charge: TransitCharge,
     },
     /// A query from another worker's connection; that worker assigned `id`.

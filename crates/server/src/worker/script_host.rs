@@ -72,7 +72,7 @@ impl Worker {
     fn answer_busy(self: &Rc<Self>, error: &'static str) {
         let must_answer = |delivery: &Delivery| match delivery {
             Delivery::Input(Input::Message { message: Message::Forward { .. }, .. }) => true,
-            Delivery::Requests(_) | Delivery::Gets { .. } => true,
+            Delivery::Requests(_) | Delivery::Reads { .. } => true,
             other => matches!(other, Delivery::Connection(Accepted::Client(..))),
         };
         let refusal = Refusal::decode(error);
@@ -91,8 +91,8 @@ impl Worker {
                     }
                 }
                 // They return as requests, which are refused.
-                Delivery::Gets { worker, client, gets, .. } => {
-                    self.bus.inboxes[worker].push(Delivery::GetsAnswered { client, gets, charge: Default::default() });
+                Delivery::Reads { worker, client, reads, .. } => {
+                    self.bus.inboxes[worker].push(Delivery::ReadsAnswered { client, reads, charge: Default::default() });
                 }
                 Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
                 _ => {}

@@ -10,7 +10,7 @@ use consort_replication::{Placement, Shard};
 use consort_session::node::{Node, ReplyTarget, Routed, ShardAccess};
 use consort_session::publish::Publisher;
 use consort_session::pubsub::{Channels, Push};
-use consort_session::short_path::RemoteGets;
+use consort_session::short_path::RemoteReads;
 use consort_session::tracking::Tracking;
 use consort_session::wait_list::WaitLists;
 
@@ -143,9 +143,9 @@ impl Node for Worker {
             && self.node.context.cluster.state().known_leader(group) == Some(self.node.identity.node())
     }
 
-    fn send_gets(&self, client: u64, routed: Arc<Placement>, gets: RemoteGets) {
-        let owner = usize::from(routed.shard_of(gets.group, self.bus.inboxes.len() as u8));
-        let delivery = Delivery::Gets { worker: self.index, client, routed, gets: Box::new(gets) };
+    fn send_reads(&self, client: u64, routed: Arc<Placement>, reads: RemoteReads) {
+        let owner = usize::from(routed.shard_of(reads.group, self.bus.inboxes.len() as u8));
+        let delivery = Delivery::Reads { worker: self.index, client, routed, reads: Box::new(reads) };
         self.state.borrow_mut().for_workers[owner].other.push(delivery);
         self.schedule();
     }

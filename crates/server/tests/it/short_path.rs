@@ -1,4 +1,4 @@
-//! Pipelines of plain `GET`s and `SET`s, which take the short path, behave like the same commands one by one.
+//! Pipelines of simple reads and plain `SET`s, which take the short path, behave like single commands.
 
 use consort_resp::Value;
 
@@ -36,11 +36,17 @@ fn compare_paths(cluster: &Cluster) {
     admin.call_until_ok("ACL SETUSER slow on nopass ~* &* +@all -shutdown");
     let script = format!(
         "SET #a 0 EX 1000; RPUSH #list x; RPUSH #b x; SET #gone 1 PXAT 1\n\
-         SET #a 1; set #b 2; SET #a 3; SET #long {}; SET #c 4; SET #d 5; GET #a; TTL #a\n\
+         SET #a 1; set #b 2; SET #a 3; SET #long {long}; SET #c 4; SET #d 5; GET #a; TTL #a\n\
          GET #a; get #b; GET #none; GET #gone; GET #c\nGET #a; GET #list; GET #b\nGET #a; GET #long; GET #d\n\
          SELECT 3; GET #a; SET #a 6; SET #e 7\nGET #a; GET #e; SELECT 0; GET #a; GET #e\n\
-         MULTI; GET #a; SET #a 8; SET #b 9; DISCARD\nGET #a; GET #b; GET; SET #a",
-        "x".repeat(20_000)
+         MULTI; GET #a; SET #a 8; SET #b 9; DISCARD\nGET #a; GET #b; GET; SET #a\n\
+         HSET #h f 1 g 2; ZADD #z 1.5 m 2 n; SADD #s x; HSET #big f 1 long {long}; HSET #e f 1 g 2; HPEXPIREAT #e 1 FIELDS 1 f\n\
+         {reads}\n{reads}; HGET #big long; {reads}\nHGET #big f; HLEN #big; HSTRLEN #big long; MGET #a #long; TYPE #a\n\
+         {reads}; HGET #h; LLEN #h; ZRANGE #z a b\n{reads}; {reads}; {reads}; HSET #h f 3; {reads}\nMGET{many}; {reads}",
+        long = "x".repeat(20_000),
+        many = " #a #none".repeat(20),
+        reads = "HGET #h f; hgetall #e; ZRANGE #z 0 -1 WITHSCORES; ZSCORE #z m; SMEMBERS #s; LRANGE #list 0 -1; \
+                 MGET #a #none #list #b; EXISTS #a #a #none; TTL #a; STRLEN #c; GET #d; HMGET #none f"
     );
     for (node, prefix) in
         (0..cluster.nodes.len()).flat_map(|node| ["", "p:", "m:"].map(|prefix| (node, prefix)))
@@ -110,5 +116,24 @@ fn check_accounting(cluster: &Cluster) {
         "errorstat_OOM:count=2\r",
     ] {
         assert!(info.contains(expected) && !info.contains("cmdstat_mset"), "{expected}: {info}");
+    }
+}
+
+#[test]
+fn a_follower_answers_a_pipeline_of_reads_from_its_own_table() {
+    let cluster = Cluster::start(3, "partitions = 1\nworkers = 1");
+    let mut writer = cluster.client(0);
+    writer.call_until_ok("SET ready 1");
+    for node in 0..3 {
+        let mut client = cluster.client(node);
+        // A late read index sends the reads to the leader.
+        eventually("lookups on the client's node", || {
+            client.call("CONFIG RESETSTAT");
+            let length = writer.call("RPUSH list x");
+            assert_eq!(pipeline(&mut client, &["LLEN list"; 100].join("; ")), vec![length; 100]);
+            let info = text_of(&client.call("INFO everything"));
+            assert!(info.contains("cmdstat_llen:calls=100,") && !info.contains("cmdstat_dbsize"), "{info}");
+            info.contains("keyspace_hits:100\r").then_some(())
+        });
     }
 }

@@ -237,9 +237,9 @@ pub trait Diagnostics {
     /// The node itself has answered the current command, unless that has taken a slot.
     fn on_answer(&mut self, _reply: &Value, _has_run: bool) {}
 
-    fn on_gets_sent(&mut self) {}
+    fn on_reads_sent(&mut self) {}
 
-    /// Commands took the short path. `were_sent` is set for `GET`s that another worker has answered.
+    /// Commands took the short path. `were_sent` is set for reads that waited for a worker or a read index.
     fn on_short_path(
         &mut self,
         _commands: (&'static Command, Taken, Self::Row),

@@ -37,6 +37,7 @@ use self::held::HeldCommands;
 pub use self::host::{Admission, Diagnostics, Host, HostPipeline, Scripts};
 pub use self::input::Progress;
 use self::last_write::WrittenGroups;
+use self::short_path::IndexedInput;
 use self::submit::Submission;
 use self::wait::WaitRequest;
 use crate::blocking::BlockedCommand;
@@ -111,10 +112,11 @@ pub struct Dispatch<H: Host> {
     has_more_input: bool,
     /// Whether to try to coalesce `SET`s in this turn.
     may_coalesce: bool,
-    /// The row of the `GET`s that another worker is answering. They are still in the input.
-    awaited_gets: Option<H::Row>,
-    /// No `GET`s are sent to another worker before this monotonic time.
-    sends_gets_from_ms: u64,
+    /// The row of the reads that another worker is answering. They are still in the input.
+    awaited_reads: Option<H::Row>,
+    indexed_input: Option<IndexedInput>,
+    /// No reads wait for another worker or a shared read index before this monotonic time.
+    sends_reads_from_ms: u64,
     /// A read that any replica may serve, or a blocking command, is in flight. Later commands must not
     /// overtake it.
     exclusive: bool,
@@ -156,8 +158,9 @@ impl<H: Host> Dispatch<H> {
             deferred: VecDeque::new(),
             has_more_input: false,
             may_coalesce: true,
-            awaited_gets: None,
-            sends_gets_from_ms: 0,
+            awaited_reads: None,
+            indexed_input: None,
+            sends_reads_from_ms: 0,
             exclusive: false,
             max_reply_bytes: REPLY_BYTES,
             blocked: false,
@@ -210,7 +213,7 @@ impl<H: Host> Dispatch<H> {
     }
 
     pub fn has_deferred(&self) -> bool {
-        !self.deferred.is_empty() || self.awaited_gets.is_some()
+        !self.deferred.is_empty() || self.awaited_reads.is_some()
     }
 
     /// The client may disconnect long before a blocking command ends.
@@ -233,8 +236,8 @@ impl<H: Host> Dispatch<H> {
         if self.closing {
             return false;
         }
-        if self.awaited_gets.is_some() {
-            return self.pipeline.borrow().answered_gets.is_some();
+        if self.awaited_reads.is_some() {
+            return self.pipeline.borrow().answered_reads.is_some();
         }
         if self.node.busy_error().is_some() {
             return self.accepts_during_script();

@@ -36,7 +36,7 @@ use self::partial::join;
 pub use self::scan::ScanProgress;
 use crate::bug::Bug;
 use crate::publish::{DeferredPublish, Publisher, TransactionPublishes};
-use crate::short_path::{RemoteGets, replies_of};
+use crate::short_path::{RemoteReads, replies_of};
 
 pub type SharedPipeline<S> = Rc<RefCell<Pipeline<S>>>;
 
@@ -99,6 +99,8 @@ pub enum Finisher {
     Watch,
     /// This many coalesced `SET`s, each of which gets a reply.
     Sets(u32),
+    /// A request of the connection itself, whose errors are none of the client's.
+    Discard,
 }
 
 impl Finisher {
@@ -185,8 +187,8 @@ pub struct Pipeline<S: Sink> {
     pub has_aborted_exec: bool,
     /// Session positions reported by replies since the field was last drained.
     pub session_positions: Vec<(PartitionId, SessionPosition)>,
-    /// `GET`s that have returned from another worker. They take no slot, since nothing else is queued.
-    pub answered_gets: Option<Box<RemoteGets>>,
+    /// Reads that have returned from another worker. They take no slot, since nothing else is queued.
+    pub answered_reads: Option<Box<RemoteReads>>,
     waker: Option<Waker>,
     pub sink: S,
     awaits_input: bool,
@@ -223,7 +225,7 @@ impl<S: Sink> Default for Pipeline<S> {
             scan: None,
             has_aborted_exec: false,
             session_positions: Vec::new(),
-            answered_gets: None,
+            answered_reads: None,
             waker: None,
             sink: S::default(),
             awaits_input: false,
@@ -452,6 +454,7 @@ impl<S: Sink> Pipeline<S> {
             entry.state,
             State::WaitingForOne { finisher: Finisher::Transaction { is_held: true, .. } }
         );
+        let is_discarded = matches!(entry.state, State::WaitingForOne { finisher: Finisher::Discard });
         let reply = match &mut entry.state {
             State::Ready(_) | State::Held(_) => return (outcome, false),
             State::WaitingForOne { finisher } => {
@@ -512,7 +515,9 @@ impl<S: Sink> Pipeline<S> {
             false => self.ready_bytes += entry.become_ready(reply),
         }
         let before = self.recent_max_reply.unwrap_or(FIRST_REPLY_BYTES);
-        self.recent_max_reply = Some(entry.reply_bytes.max(before - before / 8));
+        if !is_discarded {
+            self.recent_max_reply = Some(entry.reply_bytes.max(before - before / 8));
+        }
         self.in_flight -= 1;
         self.in_flight_parts -= entry.parts as usize;
         self.in_flight_bytes -= entry.bytes;
@@ -636,9 +641,9 @@ impl<S: Sink> Pipeline<S> {
         let entry_bytes = size_of::<Entry<S::Invocation>>();
         let output_bytes = if self.output.is_empty() { 0 } else { self.output.capacity() };
         let used = output_bytes + self.entries.len() * entry_bytes;
-        let gets_bytes = self.answered_gets.as_ref().map_or(0, |gets| gets.reply_bytes());
+        let reads_bytes = self.answered_reads.as_ref().map_or(0, |reads| reads.reply_bytes());
         (
-            used + self.ready_bytes + gets_bytes,
+            used + self.ready_bytes + reads_bytes,
             self.output.capacity() + self.entries.capacity() * entry_bytes - used,
         )
     }
@@ -785,6 +790,7 @@ fn finish_one(
             Value::OK
         }
         (Finisher::Watch, error) => fingerprints.insert(error).clone(),
+        (Finisher::Discard, _) => Value::Null,
         (_, reply) => reply,
     };
     (reply, None)

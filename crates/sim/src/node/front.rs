@@ -14,7 +14,7 @@ use consort_replication::contract::status::PartitionStatus;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Call, RequestId};
 use consort_replication::{Event, Placement, Reply, Request, Shard};
-use consort_resp::{ErrorCode, Limits, RequestDecoder};
+use consort_resp::{ErrorCode, Limits, RequestDecoder, peek_request};
 use consort_session::bug::Bug;
 use consort_session::client::Client;
 use consort_session::dispatch;
@@ -49,6 +49,8 @@ struct Connection {
     dispatch: Dispatch<SimHost>,
     /// Its first `GET`s take the general path, which the short path would otherwise hide on a leader.
     is_new: bool,
+    /// For the same reason, only `GET`s find the shard free unless this is set.
+    reads_in_place: bool,
 }
 
 /// A session's positions.
@@ -80,7 +82,7 @@ impl Frontend {
     }
 
     /// A plain client never sets a consistency level.
-    pub fn connect(&mut self, connection: u64, checks_sessions: bool, is_plain: bool) {
+    pub fn connect(&mut self, connection: u64, checks_sessions: bool, is_plain: bool, reads_in_place: bool) {
         let options = dispatch::Options {
             in_flight: 1024,
             request_bytes: Limits::default().request_bytes,
@@ -96,7 +98,7 @@ impl Frontend {
         let decoder = RequestDecoder::new(Limits::default());
         self.connections.insert(
             connection,
-            Connection { decoder, input: BytesMut::new(), pipeline, dispatch, is_new: true },
+            Connection { decoder, input: BytesMut::new(), pipeline, dispatch, is_new: true, reads_in_place },
         );
     }
 
@@ -160,7 +162,7 @@ impl Frontend {
         &mut self,
         id: RequestId,
         (reply, position): (Reply, Option<(PartitionId, SessionPosition)>),
-        now: Now,
+        (shard, now): (Option<&mut Shard>, Now),
     ) -> Result<Effects, Violation> {
         let Some((reply_to, _)) = self.worker.pending.borrow_mut().remove(&id) else {
             return Err(Violation::new(
@@ -184,7 +186,8 @@ impl Frontend {
             ReplyTo::Task(slot) => *slot.borrow_mut() = Some(reply),
             ReplyTo::Simulator => {}
         }
-        Ok(self.run(woken, None, now))
+        let shard = shard.filter(|_| self.connections.values().any(|open| open.reads_in_place));
+        Ok(self.run(woken, shard, now))
     }
 
     pub fn on_placement(&self, placement: &Arc<Placement>) {
@@ -296,7 +299,8 @@ impl Frontend {
 impl Connection {
     /// Sends each reply as soon as it is ready. Returns false if the connection must close.
     fn run(&mut self, id: u64, mut shard: Option<(&mut Shard, Now)>, effects: &mut Effects) -> bool {
-        if std::mem::take(&mut self.is_new) {
+        let is_get = || peek_request::<1>(&self.input, b"GET", self.decoder.limits()).is_some();
+        if !self.reads_in_place && (std::mem::take(&mut self.is_new) || !is_get()) {
             shard = None;
         }
         let mut progress = Progress::Ran;
@@ -311,7 +315,9 @@ impl Connection {
             if progress != Progress::Ran {
                 return !(self.dispatch.is_closing() && self.pipeline.borrow().is_empty());
             }
-            progress = self.dispatch.run_next(&mut self.decoder, &mut self.input, shard.take());
+            let lent = shard.as_mut().map(|(shard, now)| (&mut **shard, *now));
+            progress = self.dispatch.run_next(&mut self.decoder, &mut self.input, lent);
+            shard.take_if(|_| !self.reads_in_place);
             assert_ne!(progress, Progress::Malformed, "simulated clients send only valid RESP");
             self.dispatch.end_turn();
             effects.counted.append(&mut self.dispatch.host.counted);

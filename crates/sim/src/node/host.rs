@@ -119,7 +119,14 @@ impl Scripts for SimHost {}
 impl Diagnostics for SimHost {
     type Row = ();
 
-    fn on_short_path(&mut self, (command, ..): (&'static Command, Taken, ()), _: bool, _: &Limits, _: u64) {
-        self.counted.push(if command.is_read() { "client.leased_gets" } else { "client.coalesced_sets" });
+    fn on_short_path(
+        &mut self,
+        (command, ..): (&'static Command, Taken, ()),
+        has_waited: bool,
+        _: &Limits,
+        _: u64,
+    ) {
+        self.counted.extend(has_waited.then_some("client.shared_read_index"));
+        self.counted.push(if command.is_read() { "client.reads_in_place" } else { "client.coalesced_sets" });
     }
 }

@@ -4,6 +4,7 @@
 mod caches;
 mod channels;
 pub mod io;
+mod pipelines;
 mod queues;
 mod receivers;
 mod scripts;
@@ -29,6 +30,7 @@ pub enum Program {
     Waits,
     Channels,
     Caches,
+    Pipelines,
 }
 
 pub type Checked = Result<(), Violation>;
@@ -58,6 +60,7 @@ impl Program {
                 ])
                 .await
             }
+            Program::Pipelines => pipelines::run(&io).await,
             Program::Caches => caches::run(&io).await,
         }
     }

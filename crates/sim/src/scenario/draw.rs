@@ -259,6 +259,8 @@ consort_core::enum_with_all! {
         Tracking,
         /// Files rot on several running nodes, which crash during the repair, in any strategy.
         Scrub,
+        /// Long pipelines of reads, which leaders and followers answer in place.
+        Pipelines,
     }
 }
 
@@ -349,6 +351,7 @@ impl Scenario {
             Focus::Streams => scenario = Scenario::draw_with_program(Program::StreamQueue, random),
             Focus::Wait => scenario = Scenario::draw_with_program(Program::Waits, random),
             Focus::PubSub => scenario = Scenario::draw_with_program(Program::Channels, random),
+            Focus::Pipelines => scenario = Scenario::draw_with_program(Program::Pipelines, random),
             Focus::Tracking => scenario = Scenario::draw_with_program(Program::Caches, random),
             Focus::Growth => scenario = Scenario::draw_with_growth(random),
             Focus::Groups => scenario = Scenario::draw_with_groups(random),

@@ -7,6 +7,7 @@ use super::{Event, PROGRESS_BOUND, World};
 use crate::client::{Connection, Next, Shared};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::oracle::Violation;
+use crate::program::Program;
 
 impl World {
     fn with_client<R>(
@@ -101,7 +102,8 @@ impl World {
         let Some(process) = &mut self.nodes[node].process else { return false };
         self.next_connection += 1;
         let checks_sessions = !self.scenario.workload.levels.is_empty();
-        process.frontend.connect(id, checks_sessions, is_plain);
+        let reads_in_place = self.scenario.program == Some(Program::Pipelines);
+        process.frontend.connect(id, checks_sessions, is_plain, reads_in_place);
         if checks_sessions {
             let state = &mut self.clients[client];
             let session = state

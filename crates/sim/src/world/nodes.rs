@@ -354,7 +354,8 @@ impl World {
                     self.on_moving_client_reply((node, generation, id), &reply)?;
                     let now = self.nodes[node].now(self.at);
                     let Some(process) = self.process(node, generation) else { return Ok(()) };
-                    let effects = process.frontend.on_reply(id, (reply, position), now)?;
+                    let shard = process.long_batch.is_none().then_some(&mut process.shard);
+                    let effects = process.frontend.on_reply(id, (reply, position), (shard, now))?;
                     self.on_frontend_effects(node, generation, effects);
                 }
                 Output::Event(event) => self.on_event(node, event, &mut touched)?,

@@ -19,8 +19,8 @@ use crate::clock::TrueTime;
 use crate::network::Profile;
 use crate::node::Process;
 use crate::node::front::BusMessage;
-use crate::program::Checked;
 use crate::program::io::Io;
+use crate::program::{Checked, Program};
 use crate::random::Random;
 use crate::scenario::Scenario;
 use crate::task::Task;
@@ -152,7 +152,8 @@ impl World {
             let open = shared.connections.get_mut(&connection).expect("it is closed last");
             let (node, target) = (open.node, &mut self.nodes[open.node]);
             if let (None, Some(process)) = (open.generation, &mut target.process) {
-                process.frontend.connect(connection, false, false);
+                let reads_in_place = self.scenario.program == Some(Program::Pipelines);
+                process.frontend.connect(connection, false, false, reads_in_place);
             }
             let (generation, id) = (*open.generation.get_or_insert(target.generation), target.id.0);
             if bytes.is_empty() {

@@ -50,8 +50,6 @@ const SCRIPTS: u8 = 52;
 const ENCODED_OK: &[u8] = b"+OK\r\n";
 /// A script's reply may nest 100 deep, within its messages, its report and a transaction.
 const MAX_NESTING: usize = 128;
-/// Shorter replies may be stored, so they get no spare capacity.
-const RESERVED_FROM_BYTES: usize = 64 << 10;
 
 /// Encodes the options that are set, each behind its tag and in a fixed order, followed by the call.
 pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
@@ -407,7 +405,7 @@ pub(crate) fn encode_value(value: &Value) -> Bytes {
     }
     // A growing buffer would need three times the size of a large reply.
     let bytes = consort_data::reply_memory::memory_of(value);
-    let mut out = BytesMut::with_capacity(if bytes > RESERVED_FROM_BYTES { bytes } else { 0 });
+    let mut out = BytesMut::with_capacity(bytes);
     match escape(value) {
         Some(escaped) => consort_resp::encode(&escaped, Protocol::Resp3, &mut out),
         None => consort_resp::encode(value, Protocol::Resp3, &mut out),

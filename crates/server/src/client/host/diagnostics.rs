@@ -95,8 +95,8 @@ impl Diagnostics for ServerHost {
         self.command_started = recorder.flush().unwrap_or(self.command_started);
     }
 
-    fn on_gets_sent(&mut self) {
-        self.gets_started = self.command_started;
+    fn on_reads_sent(&mut self) {
+        self.reads_started = self.command_started;
     }
 
     fn on_short_path(
@@ -110,7 +110,7 @@ impl Diagnostics for ServerHost {
         let id = CommandId::of(command, &[]);
         self.session.touch(id, now_ms);
         self.session.record_served();
-        let started = if were_sent { self.gets_started } else { self.command_started };
+        let started = if were_sent { self.reads_started } else { self.command_started };
         let mut invocation = Invocation::of_many(id, taken, started);
         (invocation.class, invocation.row) =
             (if command.is_read() { Class::Read } else { Class::Write }, row);

@@ -63,8 +63,8 @@ pub struct ServerHost {
     backup: ConnectionStream,
     /// The start of this turn, or the end of its last command that the node answered itself.
     command_started: Instant,
-    /// The start of the `GET`s that another worker is answering.
-    gets_started: Instant,
+    /// The start of the reads that wait for another worker or a read index.
+    reads_started: Instant,
 }
 
 impl ServerHost {
@@ -88,7 +88,7 @@ impl ServerHost {
             follower: None,
             backup: ConnectionStream::default(),
             command_started: now,
-            gets_started: now,
+            reads_started: now,
         };
         Dispatch::new(worker, host, pipeline, options)
     }

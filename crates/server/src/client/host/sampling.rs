@@ -8,7 +8,7 @@ use consort_data::route::keys_of;
 use consort_data::slot::key_slot;
 use consort_data::{Command, database};
 use consort_replication::merged::leaderless::is_conditional_write;
-use consort_resp::{Limits, peek_request};
+use consort_resp::{Limits, PeekedRequest};
 use consort_session::short_path::Taken;
 use consort_session::transaction::Transaction;
 
@@ -89,7 +89,7 @@ impl ServerHost {
         });
     }
 
-    /// For the `GET`s or `SET`s of the short path, most of which are only counted.
+    /// For the commands of the short path, most of which are only counted.
     #[inline]
     pub(super) fn sample_taken(
         &self,
@@ -101,13 +101,25 @@ impl ServerHost {
         SAMPLER.with_borrow_mut(|sampler| {
             let (mut rest, mut left) = (&taken.requests[..], taken.count as u32);
             while !sampler.skips(left, now_ms) {
-                let get = peek_request(rest, b"GET", limits).map(|([key], length)| (key, length));
-                let set = || peek_request(rest, b"SET", limits).map(|([key, _], length)| (key, length));
-                let Some((key, length)) = get.or_else(set) else { return };
+                let Some(mut request) = PeekedRequest::new(rest, limits) else { return };
                 if !sampler.skips(1, now_ms) {
-                    let count = sampler.pick();
-                    sampler.record(&self.context().prefixes, key, &Use::plain(command.name), count, now_ms);
+                    let (count, mut seen) = (sampler.pick(), Vec::new());
+                    for key in request.by_ref().skip(1).take(if command.has_one_key() { 1 } else { MAX_KEYS })
+                    {
+                        if !seen.contains(&prefix_of(key)) {
+                            seen.push(prefix_of(key));
+                            sampler.record(
+                                &self.context().prefixes,
+                                key,
+                                &Use::plain(command.name),
+                                count,
+                                now_ms,
+                            );
+                        }
+                    }
                 }
+                request.by_ref().for_each(drop);
+                let Some(length) = request.end() else { return };
                 (rest, left) = (&rest[length..], left - 1);
             }
         });

@@ -1,0 +1,94 @@
+//! Answers a run of simple reads as one unit: their keys are prefetched together, and each reply is encoded
+//! at once.
+
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+use consort_resp::{Protocol, Value};
+
+use crate::context::{Context, Outcome};
+use crate::counts::Counts;
+use crate::entry::{Entry, ValueRef};
+use crate::registry::Command;
+use crate::reply_memory;
+use crate::view::View;
+
+/// A run cannot be interrupted, and its replies are not limited one by one. It therefore ends before a reply
+/// of more than this, and before a command that may have to read more.
+const MAX_BYTES: usize = 16 << 10;
+
+/// A [simple read](Command::is_simple_read) with a valid arity.
+#[derive(Clone, Debug)]
+pub struct Read {
+    pub command: &'static Command,
+    /// Its place among the arguments of the run.
+    pub arguments: Range<usize>,
+    /// The keys follow the command's name. There are at most [`crate::Table::PREFETCH_BATCH`].
+    pub key_count: usize,
+}
+
+/// Where the replies go.
+pub type Output<'a> = (&'a mut BytesMut, Protocol);
+
+/// Returns the number of reads before the first that is large, fails or meets expired data.
+pub fn answer(
+    (mut reads, arguments): (&[Read], &[Bytes]),
+    view: &View<'_>,
+    (output, protocol): Output<'_>,
+) -> (usize, Counts) {
+    let _limit = reply_memory::lower_max_reply_bytes(MAX_BYTES);
+    let keys_of = |read: &Read| &arguments[read.arguments.start + 1..][..read.key_count];
+    let (mut answered, mut counts) = (0, Counts::default());
+    while !reads.is_empty() {
+        let hints = view.table.prefetch(reads.iter().flat_map(keys_of).map(|key| &key[..]));
+        let mut hints = &hints[..];
+        while let [read, later @ ..] = reads
+            && let Some(own) = hints.split_off(..read.key_count)
+        {
+            let (arguments, begin) = (&arguments[read.arguments.clone()], output.len());
+            let first = view.table.get_with(&arguments[1], own.first());
+            let view = view.with_hints(own);
+            match answer_one(read.command, arguments, first, &view, (output, protocol)) {
+                Some(lookups) if output.len() - begin <= MAX_BYTES => counts += lookups,
+                _ => {
+                    output.truncate(begin);
+                    return (answered, counts);
+                }
+            }
+            (reads, answered) = (later, answered + 1);
+        }
+    }
+    (answered, counts)
+}
+
+#[inline]
+fn answer_one(
+    command: &Command,
+    arguments: &[Bytes],
+    first: Option<Entry<'_>>,
+    view: &View<'_>,
+    (output, protocol): Output<'_>,
+) -> Option<Counts> {
+    match first {
+        Some(Entry { value, .. })
+            if value.bytes() > MAX_BYTES && (value.as_string().is_some() || !command.is_fast) =>
+        {
+            return None;
+        }
+        // The reply is the stored value, which needs no copy of its own.
+        Some(Entry { value: ValueRef::String(value), expire_at_ms, .. })
+            if command.name == "get" && expire_at_ms.is_none_or(|at_ms| at_ms > view.now_ms) =>
+        {
+            consort_resp::encode_bulk(value, output);
+            return Some(Counts { hits: 1, ..Counts::default() });
+        }
+        _ => {}
+    }
+    let context = Context::new(view, None, view.now_ms, 0, command.name);
+    let Outcome { reply, expired, counts, .. } = context.run(command.handler?, arguments);
+    if matches!(reply, Value::Error(_)) || !expired.is_empty() {
+        return None;
+    }
+    consort_resp::encode(&reply, protocol, output);
+    Some(counts.lookups())
+}
