@@ -1,5 +1,9 @@
 //! The fields of a certificate that identify a node or a user.
 
+use std::time::Duration;
+
+use rustls::CertificateError;
+use rustls::pki_types::UnixTime;
 use x509_parser::extensions::GeneralName;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,9 +15,12 @@ pub struct Certificate {
     pub serial: String,
     /// In Unix seconds.
     pub expiry: u64,
+    pub(crate) not_before: u64,
+    pub(crate) has_alternative_names: bool,
     pub(crate) public_key: Vec<u8>,
     pub(crate) is_ca: bool,
     pub(crate) allows_client_use: bool,
+    pub(crate) allows_server_use: bool,
     /// A certificate without extended key usages allows both, but may have been meant for a client.
     lists_both_uses: bool,
 }
@@ -28,6 +35,8 @@ impl Certificate {
                 _ => None,
             });
         let usage = parsed.extended_key_usage().ok()?.map(|usage| usage.value);
+        let may_sign =
+            parsed.key_usage().is_ok_and(|found| found.is_none_or(|usage| usage.value.digital_signature()));
         let common_name = match parsed.subject().iter_common_name().collect::<Vec<_>>()[..] {
             [name] => name.as_str().ok().map(str::to_owned),
             _ => None,
@@ -37,11 +46,24 @@ impl Certificate {
             dns_names: dns_names.collect(),
             serial: parsed.serial.to_bytes_be().iter().map(|byte| format!("{byte:02X}")).collect(),
             expiry: parsed.validity().not_after.timestamp().try_into().unwrap_or(0),
+            not_before: parsed.validity().not_before.timestamp().try_into().unwrap_or(0),
+            has_alternative_names: names.is_some(),
             public_key: parsed.public_key().raw.to_vec(),
             is_ca: parsed.is_ca(),
             allows_client_use: usage.is_none_or(|usage| usage.client_auth),
+            allows_server_use: may_sign && usage.is_none_or(|usage| usage.server_auth),
             lists_both_uses: usage.is_some_and(|usage| usage.client_auth && usage.server_auth),
         })
+    }
+
+    pub(crate) fn check_dates(&self, time: UnixTime) -> Result<(), CertificateError> {
+        let [not_before, not_after] = [self.not_before, self.expiry]
+            .map(|seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds)));
+        match time {
+            _ if time < not_before => Err(CertificateError::NotValidYetContext { time, not_before }),
+            _ if time > not_after => Err(CertificateError::ExpiredContext { time, not_after }),
+            _ => Ok(()),
+        }
     }
 
     /// Checks that the holder may act as the node `name`, or as some node. Wildcards name no node. The error

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_name};
-use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{verify_tls12_signature, verify_tls13_signature, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
@@ -13,14 +13,14 @@ use tokio::net::TcpStream;
 
 use crate::session::Session;
 use crate::trust::PROVIDER;
-use crate::{Authorities, Identity, Stream, error};
+use crate::{Authorities, Certificate, Identity, Stream, error};
 
 /// The operating system's CAs. The first call blocks on the file system.
 pub fn system_roots() -> &'static Authorities {
     static SYSTEM: LazyLock<Authorities> = LazyLock::new(|| {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        Authorities { expiry: u64::MAX, roots: Arc::new(roots) }
+        Authorities { expiry: u64::MAX, roots: Arc::new(roots), listed: Arc::default() }
     });
     &SYSTEM
 }
@@ -48,6 +48,11 @@ impl Connector {
     /// A connection for a caller that does its own I/O.
     pub fn begin(&self, host: &str) -> io::Result<ClientConnection> {
         ClientConnection::new(self.config(Some(Vec::new())), server_name(host)?).map_err(io::Error::other)
+    }
+
+    /// The configuration for an HTTP client.
+    pub fn client_config(&self) -> ClientConfig {
+        Arc::unwrap_or_clone(self.config(Some(Vec::new())))
     }
 
     async fn handshake(
@@ -86,12 +91,19 @@ fn server_name(host: &str) -> io::Result<ServerName<'static>> {
         .map_err(|_| io::Error::other(format!("'{}' is not a valid host name for TLS", host.escape_debug())))
 }
 
-/// The standard verification, apart from the choice of names.
+/// The standard verification, apart from the choice of names and certificates that are trusted themselves.
 #[derive(Debug)]
 struct Verifier {
     authorities: Authorities,
     /// Names that are accepted besides the dialed one; `None` accepts all.
     aliases: Option<Vec<ServerName<'static>>>,
+}
+
+impl Verifier {
+    /// A node always needs a chain.
+    fn listed(&self, leaf: &CertificateDer<'_>) -> Option<&Certificate> {
+        self.aliases.as_ref().and(self.authorities.listed_server(leaf))
+    }
 }
 
 impl ServerCertVerifier for Verifier {
@@ -103,7 +115,15 @@ impl ServerCertVerifier for Verifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.authorities.verify_server(leaf, intermediates, now)?;
+        if let Some(listed) = self.listed(leaf) {
+            listed.check_dates(now)?;
+            // Its key alone identifies the server.
+            if !listed.has_alternative_names {
+                return Ok(ServerCertVerified::assertion());
+            }
+        } else {
+            self.authorities.verify_server(leaf, intermediates, now)?;
+        }
         let leaf = ParsedCertificate::try_from(leaf)?;
         if let Some(aliases) = &self.aliases
             && !aliases.iter().any(|alias| verify_server_name(&leaf, alias).is_ok())
@@ -128,7 +148,17 @@ impl ServerCertVerifier for Verifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, leaf, signature, &PROVIDER.signature_verification_algorithms)
+        let algorithms = &PROVIDER.signature_verification_algorithms;
+        match self.listed(leaf) {
+            // This also works for X.509 version 1, which `openssl x509 -signkey` writes.
+            Some(listed) => verify_tls13_signature_with_raw_key(
+                message,
+                &listed.public_key[..].into(),
+                signature,
+                algorithms,
+            ),
+            None => verify_tls13_signature(message, leaf, signature, algorithms),
+        }
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

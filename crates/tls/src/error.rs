@@ -62,7 +62,8 @@ pub fn defect(error: &Error) -> String {
         CertificateError::InvalidPurposeContext { required, .. } => format!("is not issued for {required}"),
         // These two have no variant of their own.
         other if other.to_string().contains("CaUsedAsEndEntity") => {
-            "is a CA's; use one that the CA has signed".into()
+            "is a CA's or self-signed; use one that a CA has signed, or trust a server's own in the CA file"
+                .into()
         }
         other if other.to_string().contains("UnsupportedCertVersion") => {
             "is X.509 version 1; issue it again with extensions".into()

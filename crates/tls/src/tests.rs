@@ -157,6 +157,33 @@ async fn servers_are_verified() {
 }
 
 #[tokio::test]
+async fn self_signed_server_is_accepted_only_if_it_is_listed() {
+    let ca = Ca::new("self-signed");
+    // As from `openssl req -x509`. It replaces the trusted certificate.
+    let trust = |names: &[String], years: [i32; 2]| {
+        let (mut params, key) =
+            (rcgen::CertificateParams::new(names).unwrap(), rcgen::KeyPair::generate().unwrap());
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        [params.not_before, params.not_after] = years.map(|year| rcgen::date_time_ymd(year, 1, 1));
+        let pem = params.self_signed(&key).unwrap().pem();
+        fs::write(ca.folder.join("ca.pem"), &pem).unwrap();
+        Identity::parse(&file(pem), &file(key.serialize_pem())).unwrap()
+    };
+    let error = async |server: &Identity, host| ca.connect(server, host, &[]).await.unwrap_err().to_string();
+    assert!(error(&trust(&[], [2000, 2001]), "db").await.contains("expired on 2001"));
+    assert!(error(&trust(&[], [2998, 2999]), "db").await.contains("not valid before 2998"));
+    let named = trust(&["db".into()], [2000, 2999]);
+    ca.connect(&named, "db", &[]).await.unwrap();
+    assert!(error(&named, "other").await.contains("does not list other"));
+    let unnamed = trust(&[], [2000, 2999]);
+    ca.connect(&unnamed, "127.0.0.1", &[]).await.unwrap();
+    assert!(unnamed.check_server(&ca.authorities()).is_err(), "a node needs a chain");
+    assert!(error(&named, "db").await.contains("self-signed"));
+    let other_key = rustls::sign::CertifiedKey::new(unnamed.key.cert.clone(), named.key.key.clone());
+    assert!(error(&Identity { key: other_key.into(), ..unnamed }, "db").await.contains("not signed"));
+}
+
+#[tokio::test]
 async fn blocked_writes_arrive_once_and_need_no_flush() {
     let ca = Ca::new("stream");
     let (mut client, mut server) = ca.connect(&ca.identity("n1"), "n1", &[]).await.unwrap();

@@ -66,18 +66,21 @@ pub struct Authorities {
     /// The earliest expiry, in Unix seconds.
     pub expiry: u64,
     pub(crate) roots: Arc<RootCertStore>,
+    /// The certificates from files that the user named, as opposed to the system's.
+    pub(crate) listed: Arc<[(CertificateDer<'static>, Certificate)]>,
 }
 
 impl Authorities {
     pub fn parse(file: &File) -> Result<Authorities, String> {
         let (mut roots, mut expiry) = (RootCertStore::empty(), u64::MAX);
-        for (der, parsed) in file.certificates()? {
+        let listed = file.certificates()?;
+        for (der, parsed) in &listed {
             roots
-                .add(der)
+                .add(der.clone())
                 .map_err(|failure| format!("a certificate in {file} {}", error::defect(&failure)))?;
             expiry = expiry.min(parsed.expiry);
         }
-        Ok(Authorities { expiry, roots: Arc::new(roots) })
+        Ok(Authorities { expiry, roots: Arc::new(roots), listed: listed.into() })
     }
 
     pub fn count(&self) -> usize {
@@ -87,7 +90,15 @@ impl Authorities {
     pub fn union(&self, other: Option<&Authorities>) -> Authorities {
         let Some(other) = other else { return self.clone() };
         let roots = self.roots.roots.iter().chain(&other.roots.roots).cloned().collect();
-        Authorities { expiry: self.expiry.min(other.expiry), roots: Arc::new(roots) }
+        let listed = self.listed.iter().chain(other.listed.iter()).cloned().collect();
+        Authorities { expiry: self.expiry.min(other.expiry), roots: Arc::new(roots), listed }
+    }
+
+    /// The server's certificate, if the user trusts exactly this one. Chain building would refuse the usual
+    /// self-signed certificate, because `openssl req -x509` marks it as a CA's.
+    pub(crate) fn listed_server(&self, leaf: &CertificateDer<'_>) -> Option<&Certificate> {
+        let (_, parsed) = self.listed.iter().find(|(der, _)| der == leaf)?;
+        parsed.allows_server_use.then_some(parsed)
     }
 
     pub(crate) fn verify_server(
