@@ -1,11 +1,11 @@
 //! The arguments that several subcommands share.
 
-use clap::Args;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
 use consort_client::connection::{Connection, Login};
 use consort_client::target::Target;
 
 use crate::store::{Access, Store};
-use crate::time::parse_time;
+use crate::time::{backup_name, parse_time};
 
 /// The cluster to connect to.
 #[derive(Args, Clone, Debug)]
@@ -32,8 +32,11 @@ pub struct Source {
     /// append-only file or append-only folder
     #[arg(value_name = "SRC")]
     pub location: String,
+    // This precedes `to`, because parsing that field consumes the argument.
+    #[command(flatten)]
+    pub named: Named,
     /// Use the latest restore point at or before this time, such as 2026-03-14T09:30:00Z or '10m ago'. A time
-    /// without an offset is UTC
+    /// without an offset is UTC. A backup's name stands for its first restore point
     #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
     pub to: Option<u64>,
     #[command(flatten)]
@@ -45,6 +48,31 @@ pub struct Source {
 impl Source {
     pub fn store(&self) -> Result<Store, String> {
         Store::open(&self.location, self.access)
+    }
+}
+
+/// The [name of a backup](backup_name), if `--to` is one. It adds no argument of its own.
+#[derive(Clone, Debug, Default)]
+pub struct Named(pub Option<String>);
+
+impl FromArgMatches for Named {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Named, clap::Error> {
+        Ok(Named(matches.get_raw("to").and_then(|mut values| Some(backup_name(values.next()?.to_str()?)?.0))))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Named::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for Named {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
     }
 }
 

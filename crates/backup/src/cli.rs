@@ -8,7 +8,7 @@ use crate::arguments::Source;
 use crate::create::{self, Create};
 use crate::follow::{self, Follow};
 use crate::list::{self, List};
-use crate::{restore, verify};
+use crate::{inventory, restore, verify};
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -30,7 +30,11 @@ enum Command {
     Restore(restore::Options),
 }
 
-pub async fn run(options: Options) -> Result<ExitCode, String> {
+pub async fn run(mut options: Options) -> Result<ExitCode, String> {
+    if let Command::Verify(source) | Command::Restore(restore::Options { source, .. }) = &mut options.command
+    {
+        resolve_name(source).await?;
+    }
     match options.command {
         Command::Restore(options) => restore::run(options).await,
         Command::Create(options) => create::run(options).await,
@@ -38,4 +42,25 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
         Command::List(options) => list::run(options).await,
         Command::Verify(source) => verify::run(source).await,
     }
+}
+
+/// A backup's name has the time at which its copy began. That precedes its restore points, so as a plain time
+/// it would select the backup before it.
+async fn resolve_name(source: &mut Source) -> Result<(), String> {
+    let is_file = || std::path::Path::new(&source.location).is_file();
+    let Some(name) = source.named.0.as_ref().filter(|_| !is_file()) else { return Ok(()) };
+    let store = source.store()?;
+    let backups = inventory::scan(&store).await?;
+    let named = backups.iter().filter(|backup| {
+        crate::time::backup_name(&backup.store.to_string()).is_some_and(|(own, _)| own.starts_with(name))
+    });
+    match named.min_by_key(|backup| backup.complete().is_none()) {
+        Some(backup) => {
+            source.to = Some(backup.intended_points().ok_or_else(|| backup.incomplete_error())?.0);
+            source.location = backup.store.to_string();
+        }
+        None if name.contains('-') => return Err(format!("{store} has no backup with the name in --to")),
+        None => {}
+    }
+    Ok(())
 }

@@ -8,3 +8,4 @@ pub mod status;
 pub mod target;
 pub mod terminal;
 pub mod topology;
+pub mod url;

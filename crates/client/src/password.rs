@@ -16,15 +16,21 @@ pub fn candidates(login: &Login) -> Result<Vec<String>, String> {
     let Some(file) = login.password_file.as_ref().filter(|file| !file.is_empty()) else {
         return Ok(vec![password.into()]);
     };
-    let is_password_flag = login.password.is_some() && env::var("CONSORT_PASSWORD").ok() != login.password;
-    let is_file_flag = env::var_os("CONSORT_PASSWORD_FILE").as_ref() != Some(file);
-    match (is_password_flag, is_file_flag) {
+    match flags(login) {
         (true, false) => Ok(vec![password.into()]),
         (false, true) => read(file.as_ref()),
         _ if password.is_empty() => read(file.as_ref()),
         (true, true) => Err("--password and --password-file are both given; give only one".into()),
         (false, false) => Err("CONSORT_PASSWORD and CONSORT_PASSWORD_FILE are both set; set only one".into()),
     }
+}
+
+/// Whether the password and the password file come from flags, as opposed to the environment.
+pub fn flags(login: &Login) -> (bool, bool) {
+    (
+        login.password.is_some() && env::var("CONSORT_PASSWORD").ok() != login.password,
+        login.password_file.is_some() && env::var_os("CONSORT_PASSWORD_FILE") != login.password_file,
+    )
 }
 
 fn read(path: &Path) -> Result<Vec<String>, String> {

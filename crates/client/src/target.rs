@@ -11,9 +11,9 @@ use crate::connection::{self, Connection, Login};
 
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Target {
-    /// Any node of the cluster (default: a consort dev that runs in this directory or above it, then
-    /// 127.0.0.1:7001, then 127.0.0.1:7000)
-    #[arg(long, global = true, env = "CONSORT_ADDR", value_name = "HOST:PORT")]
+    /// Any node of the cluster, also as a redis:// or rediss:// URL (default: a consort dev that runs in this
+    /// directory or above it, then 127.0.0.1:7001, then 127.0.0.1:7000)
+    #[arg(long, global = true, env = "CONSORT_ADDR", hide_env_values = true, value_name = "HOST:PORT")]
     pub addr: Option<String>,
     /// Use the consort dev that runs with this --data folder. Takes precedence over --addr
     #[arg(long, global = true, visible_alias = "data", value_name = "DIR")]
@@ -52,7 +52,8 @@ impl Target {
             })?,
             (None, Some(text)) => {
                 let shown = consort_resp::redact::value(text);
-                let address = address(text).map_err(|reason| format!("--addr is \"{shown}\"; {reason}"))?;
+                let address = crate::url::apply(text, login)
+                    .map_err(|reason| format!("--addr is \"{shown}\"; {reason}"))?;
                 trust_dev_cluster(&address, login);
                 return connection::connect(Some(&address), login).await;
             }
@@ -71,19 +72,6 @@ impl Target {
         }
         Err(failures.join("\n"))
     }
-}
-
-/// Parses the client address of a node into `host:port`.
-pub fn address(text: &str) -> Result<String, String> {
-    let (scheme, rest) = text.trim().split_once("://").unwrap_or(("redis", text));
-    if rest.contains('@') {
-        return Err("accepted: host:port; pass credentials with --user and --password".into());
-    }
-    if !scheme.eq_ignore_ascii_case("redis") {
-        return Err("accepted: host:port without a scheme; for TLS, use --tls".into());
-    }
-    let address = Address::to_dial(rest.trim_end_matches('/'));
-    address.map(|address| address.to_string()).map_err(|reason| format!("accepted: host:port ({reason})"))
 }
 
 /// The nodes in `folder/nodes.json` that run on this machine for this user. A killed `consort dev` leaves the
@@ -125,16 +113,6 @@ fn discover(start: &Path) -> Result<Option<Vec<DevNode>>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn addresses_are_completed() {
-        for text in ["127.0.0.1:7002", ":7002", "7002", "redis://127.0.0.1:7002/"] {
-            assert_eq!(address(text).as_deref(), Ok("127.0.0.1:7002"), "{text}");
-        }
-        for (text, fix) in [("db", "port"), ("rediss://db:1", "--tls"), ("redis://:x@db:1", "--password")] {
-            assert!(address(text).unwrap_err().contains(fix), "{text}");
-        }
-    }
 
     #[test]
     fn finds_only_running_local_clusters() {

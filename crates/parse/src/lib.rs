@@ -5,6 +5,7 @@
 
 mod address;
 mod quantity;
+pub mod url;
 
 use std::fmt;
 

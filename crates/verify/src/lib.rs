@@ -69,7 +69,7 @@ pub struct Options {
     local: bool,
     /// Test an existing cluster, given its nodes' client addresses (missing nodes are discovered). In each
     /// keyspace, only keys that begin with verify-<seed>: are written, and they are deleted at the end
-    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = consort_client::target::address)]
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = consort_client::url::checked)]
     #[arg(conflicts_with = "regions")]
     cluster: Vec<String>,
     #[command(flatten)]
@@ -151,6 +151,9 @@ const LIST_LOST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A violated guarantee is not an `Err`; it gives exit code 1.
 pub async fn run(mut options: Options, framing: PeerFraming) -> Result<ExitCode, String> {
+    for address in &mut options.cluster {
+        *address = consort_client::url::apply(address, &mut options.login)?;
+    }
     if let Some(address) = options.cluster.first() {
         consort_client::target::trust_dev_cluster(address, &mut options.login);
     } else if options.login.tls.is_on() {

@@ -36,7 +36,7 @@ use crate::time::{format_time, parse_duration};
 #[derive(clap::Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    source: Source,
+    pub(crate) source: Source,
     #[command(flatten)]
     cluster: Cluster,
     /// Restore only this keyspace, without users and functions; '' is the default keyspace. Any other prefix

@@ -1,10 +1,10 @@
 //! `consort ctl events`: the audit trails of all nodes as one.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
-use chrono::{DateTime, SecondsFormat, Utc};
+use chrono::{DateTime, SecondsFormat};
 use clap::Args;
+use consort_backup::time::{now_ms, parse_time};
 use consort_client::connection::{Connection, Login};
 use consort_client::status::{Status, field, list, number, text};
 use consort_resp::Value;
@@ -17,9 +17,9 @@ use super::{REQUEST_TIMEOUT, table};
 
 #[derive(Args, Debug)]
 pub struct Filter {
-    /// Show only the events of this recent period, such as 30m
-    #[arg(long, value_name = "DURATION", value_parser = consort_parse::duration)]
-    since: Option<Duration>,
+    /// Show only the events of a recent period, such as 30m, or from a time on, such as 2026-03-14T09:30:00Z
+    #[arg(long = "since", value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
+    since_ms: Option<u64>,
     /// Show only these kinds: login, leader, alarm, or a command such as flushall or acl
     #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = parse_kind)]
     kind: Vec<String>,
@@ -27,6 +27,13 @@ pub struct Filter {
 
 const KINDS: &str =
     "login leader alarm flushall flushdb swapdb shutdown acl config function keyspace node consort";
+
+fn parse_since(text: &str) -> Result<u64, String> {
+    match consort_parse::duration(text) {
+        Ok(period) => Ok(now_ms().saturating_sub(period.as_millis().try_into().unwrap_or(u64::MAX))),
+        Err(_) => parse_time(text).map_err(|reason| format!("{reason}; a period such as 30m works too")),
+    }
+}
 
 /// A misspelt kind must not look as if nothing had happened.
 fn parse_kind(text: &str) -> Result<String, String> {
@@ -71,11 +78,11 @@ impl Event {
 }
 
 impl Filter {
-    fn admits(&self, event: &Event, now_ms: u64) -> bool {
+    fn admits(&self, event: &Event) -> bool {
         let has_kind = |kind: &String| {
             [&event.kind[..], event.kind.split('|').next().unwrap_or_default()].contains(&kind.as_str())
         };
-        self.since.is_none_or(|since| u128::from(now_ms.saturating_sub(event.time_ms)) <= since.as_millis())
+        self.since_ms.is_none_or(|since_ms| event.time_ms >= since_ms)
             && (self.kind.is_empty() || self.kind.iter().any(has_kind))
     }
 }
@@ -98,13 +105,12 @@ pub async fn run(
             }
         }
     }
-    let now_ms = Utc::now().timestamp_millis().unsigned_abs();
-    events.retain(|event| filter.admits(event, now_ms));
+    events.retain(|event| filter.admits(event));
     events.sort_by_key(|event| event.time_ms);
     let rows: Vec<_> = events.iter().map(Event::row).collect();
     table::table(&["TIME", "NODE", "USER", "FROM", "EVENT"], &rows).iter().for_each(|line| output.text(line));
     let uptimes = members.ask(&["CONSORT", "STATUS"], |reply| number(field(reply, "uptime_ms")?)).await;
-    let is_recent = |ms: &u64| filter.since.is_none_or(|since| u128::from(*ms) < since.as_millis());
+    let is_recent = |ms: &u64| filter.since_ms.is_none_or(|since_ms| now_ms().saturating_sub(*ms) > since_ms);
     let starts = uptimes
         .into_iter()
         .filter_map(|(node, ms)| Some(format!("{node} {} ago", table::duration(ms.ok().filter(is_recent)?))));
@@ -115,4 +121,16 @@ pub async fn run(
     missing.iter().for_each(|line| output.text(format_args!("WARNING: {line}")));
     output.json(&json!({ "events": events, "warnings": missing }));
     Ok(if missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn since_is_a_period_or_a_time() {
+        assert_eq!(parse_since("2020-01-01T00:00:00.250Z"), Ok(1_577_836_800_250));
+        let (before, since_ms) = (now_ms(), parse_since("1m").unwrap());
+        assert!((before..=now_ms()).contains(&(since_ms + 60_000)));
+    }
 }

@@ -50,6 +50,15 @@ fn backups_are_private_reported_and_checked() {
     assert_eq!([mode(Path::new(&destination)), mode(folder)], [0o700; 2]);
     assert_eq!(files(folder).iter().map(|file| mode(file)).collect::<Vec<_>>(), [0o600; 2]);
 
+    for backup in tool.list(&destination)["backups"].as_array().unwrap() {
+        let name = backup["name"].as_str().unwrap();
+        assert_eq!(backup["from"], tool.keys_at(&destination, name).unwrap().1);
+        assert_eq!(tool.keys_at(&destination, &name[..16]).unwrap().0, 4);
+        assert!(
+            tool.keys_at(&destination, &format!("{name}0")).unwrap_err().contains("no backup with the name")
+        );
+    }
+
     let object = &files(folder)[0];
     fs::copy(&files(&files(&destination)[1])[0], object).unwrap();
     let error = tool.run(&["verify", &destination]).unwrap_err();
@@ -62,6 +71,8 @@ fn backups_are_private_reported_and_checked() {
     let error = create_as("reader").unwrap_err();
     assert!(error.contains("NOPERM") && !error.contains("starting again"), "{error}");
     assert!(!create_as("archiver").unwrap().contains("warning"));
+    let url = format!("redis://reader:pw@{node}/0");
+    assert!(tool.run(&["create", "--addr", &url, &destination]).unwrap_err().contains("NOPERM"));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use consort_parse::{Address, url};
 use serde::{Deserialize, Serialize};
 
 const SYNTAX: &str = "the source must be redis[s]://[user:password@]host[:port][/database] or \
@@ -76,13 +77,12 @@ pub struct Source {
 
 impl Source {
     pub fn parse(text: &str) -> Result<Source, String> {
-        let (is_sentinel, tls, rest) = match text.split_once("://") {
-            Some(("redis", rest)) => (false, false, rest),
-            Some(("rediss", rest)) => (false, true, rest),
-            Some(("redis+sentinel", rest)) => (true, false, rest),
-            Some(("rediss+sentinel", rest)) => (true, true, rest),
-            _ => return Err(SYNTAX.into()),
-        };
+        let text = text.trim();
+        let (scheme, rest) =
+            text.split_once("://").or(Address::parse(text).map(|_| ("redis", text))).ok_or(SYNTAX)?;
+        let scheme = consort_parse::word(scheme);
+        let is_sentinel = scheme.ends_with("+sentinel");
+        let tls = url::scheme_has_tls(scheme.trim_end_matches("+sentinel")).ok_or(SYNTAX)?;
         let (authority, mut path) = rest.split_once('/').unwrap_or((rest, ""));
         let (login, addresses) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
@@ -95,7 +95,7 @@ impl Source {
             (path, query) = path.split_once('?').unwrap_or((path, ""));
             (service, path) = path.split_once('/').unwrap_or((path, ""));
             sentinel = Some(Sentinel::parse(service, query)?);
-        } else if endpoints.len() > 1 {
+        } else if endpoints.len() > 1 || addresses.contains('?') {
             return Err(SYNTAX.into());
         }
         let database = (!path.is_empty()).then(|| path.parse()).transpose().map_err(|_| SYNTAX)?;
@@ -149,16 +149,8 @@ impl Sentinel {
 }
 
 fn percent_decode(text: &str) -> Result<String, String> {
-    let invalid = || "in the source's user and password, write '%' as %25 and '/' as %2F".to_owned();
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2).ok_or_else(invalid)?;
-        let is_byte = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-        bytes.push(u8::from_str_radix(digits, 16).ok().filter(|_| is_byte).ok_or_else(invalid)?);
-        bytes.extend(rest.as_bytes());
-    }
-    String::from_utf8(bytes).map_err(|_| invalid())
+    url::percent_decode(text)
+        .ok_or_else(|| "in the source's user and password, write '%' as %25 and '/' as %2F".into())
 }
 
 /// Whether a login error is permanent, unlike "max number of clients reached" for example.
@@ -183,6 +175,12 @@ mod tests {
         assert_eq!(source.endpoints, [Endpoint { host: "::1".into(), port: 7000 }]);
         assert_eq!(source.redacted(), "redis://[::1]:7000/3");
         assert_eq!((source.target_of(3), source.target_of(0)), (Some(0), None));
+        for (text, url) in
+            [("h:1", "redis://h:1"), (" REDIS://h:1/0\n", "redis://h:1/0"), ("valkeys://h:1", "rediss://h:1")]
+        {
+            assert_eq!(Source::parse(text).unwrap().redacted(), url);
+        }
+        assert!(Source::parse("redis://h?ssl=true").is_err());
         for invalid in
             ["h", "redis://", "redis://:1", "redis://h:x", "redis://h/x", "https://h", "redis://a,b"]
         {
