@@ -7,7 +7,7 @@
 use bytes::{Bytes, BytesMut};
 
 /// `line` has no terminator. `None` if quotes are unbalanced. Unquoted words are slices of `line`.
-pub(crate) fn split_words(line: &Bytes) -> Option<Vec<Bytes>> {
+pub fn split_words(line: &Bytes) -> Option<Vec<Bytes>> {
     let text = line.split(|&byte| byte == 0).next().unwrap_or_default();
     let mut words = Vec::new();
     let mut at = 0;

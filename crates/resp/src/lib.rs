@@ -26,6 +26,7 @@ pub use double::{DOUBLE_BYTES, format_double};
 pub use encode::{Protocol, encode, encode_bulk, encode_request};
 pub use error_code::ErrorCode;
 pub use escape::{Escaped, Printable};
+pub use inline::split_words;
 pub use known_error::KnownError;
 pub use limits::{Limits, ProtocolError};
 pub use peek::{PeekedRequest, peek_request};

@@ -1,11 +1,12 @@
 //! One of Redis' databases in memory: a table, and the state that a table cannot hold.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_data::database::{command_name, stored_slice};
 use consort_data::load::Packed;
 use consort_data::rdb::{Error, Reader, Source, Type};
+use consort_data::slot::key_slot;
 use consort_data::{Command, MutationBuilder, Operation, SingleLocation, Stamp, Table, View, prepare};
 use consort_resp::Value;
 
@@ -94,6 +95,15 @@ impl Database {
 
     pub fn delete(&mut self, key: &[u8]) {
         self.apply(Operation::Delete { key });
+    }
+
+    pub fn delete_slots(&mut self, slots: &BTreeSet<u16>) {
+        let names = self.table.entries_from(0).map(|(_, entry)| entry.key);
+        let names: Vec<_> = names
+            .filter(|name| slots.contains(&key_slot(&stored_slice(0, name))))
+            .map(<[u8]>::to_vec)
+            .collect();
+        names.iter().for_each(|name| self.delete(name));
     }
 
     fn apply(&mut self, operation: Operation<'_>) {

@@ -71,9 +71,20 @@ impl Loader {
 
     /// `source` must never wait. `file` names it in messages.
     pub fn load(&mut self, file: &str, source: impl Source, is_last: bool) -> Result<(), String> {
-        if self.stopped_at_ms.is_some() {
-            return Ok(());
+        if self.stopped_at_ms.is_none() {
+            self.load_file(file, source, is_last)?;
+            self.contents.finish_flushes();
         }
+        if is_last && !self.contents.migrations.is_empty() {
+            self.warnings.push(format!(
+                "{file} ends during a slot migration, so the keys that were arriving may be incomplete; restore \
+                 the files of the migration's source afterwards, with --replace"
+            ));
+        }
+        Ok(())
+    }
+
+    fn load_file(&mut self, file: &str, source: impl Source, is_last: bool) -> Result<(), String> {
         rdb::complete(async {
             let mut input = Input::new(source);
             if !matches!(input.peek().await.map_err(|error| damage(file, 0, &error))?, Some(b'R' | b'V')) {

@@ -12,6 +12,7 @@ use consort_data::database::Selection;
 use consort_data::rdb::{self, Producer, Reader};
 use consort_data::registry::Kind;
 use consort_data::route::keys_of;
+use consort_data::script::functions::library_name;
 use consort_data::script::{ScriptEnvelope, sha1_hex};
 use consort_resp::{Escaped, Value};
 
@@ -35,6 +36,10 @@ pub struct Contents {
     pub has_producers: bool,
     /// The names of the keys that were stored by a command whose result Redis leaves open.
     pub ambiguous: BTreeSet<Vec<u8>>,
+    /// The names of the slot migrations into this server that have not ended.
+    pub migrations: BTreeSet<Vec<u8>>,
+    /// Slots whose keys are yet to be deleted, so that a run of `CLUSTER FLUSHSLOT` takes one scan.
+    flushed_slots: BTreeSet<u16>,
     /// The script cache, by SHA-1.
     scripts: BTreeMap<Vec<u8>, Bytes>,
     /// The database of the next command.
@@ -75,16 +80,38 @@ impl Contents {
     }
 
     pub fn add_library(&mut self, text: &[u8]) -> Result<(), &'static str> {
-        let first_line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
-        let name = first_line.split(u8::is_ascii_whitespace).find_map(|word| word.strip_prefix(b"name="));
-        let name = name.ok_or("a function library without a name")?;
-        self.libraries.insert(Bytes::copy_from_slice(name), Bytes::copy_from_slice(text));
+        let name = library_name(text).ok_or("a function library without a name")?;
+        self.libraries.insert(name.into(), Bytes::copy_from_slice(text));
+        Ok(())
+    }
+
+    /// Must follow the last command of a file.
+    pub fn finish_flushes(&mut self) {
+        if !self.flushed_slots.is_empty() {
+            let slots = std::mem::take(&mut self.flushed_slots);
+            self.databases.values_mut().for_each(|database| database.delete_slots(&slots));
+        }
+    }
+
+    fn slot_command(&mut self, arguments: &[Bytes]) -> Result<(), String> {
+        self.flushed_slots.extend(rdb::flushed_slots(arguments).ok_or(SYNTAX)?);
+        if let Some((step, name)) = option(arguments, "syncslots").zip(option(arguments, "name")) {
+            if step.eq_ignore_ascii_case(b"establish") {
+                self.migrations.insert(name.to_vec());
+            } else if step.eq_ignore_ascii_case(b"finish") {
+                self.migrations.remove(&name[..]);
+            }
+        }
         Ok(())
     }
 
     /// `arguments` is not empty.
     pub fn replay(&mut self, mut arguments: Vec<Bytes>) -> Result<(), String> {
         let name = String::from_utf8_lossy(&arguments[0]).to_ascii_lowercase();
+        if matches!(name.as_str(), "trimslots" | "sflush" | "cluster") {
+            return self.slot_command(&arguments);
+        }
+        self.finish_flushes();
         let selected = self.selected;
         match (name.as_str(), &arguments[1..]) {
             ("ping" | "publish" | "spublish" | "replconf" | "pfdebug" | "xcfgset", _) => {}
@@ -123,6 +150,7 @@ impl Contents {
                 let text = self.scripts.get(&hash.to_ascii_lowercase()).ok_or("the file lacks its script")?;
                 self.script(text.clone(), rest)?;
             }
+            ("lmovem" | "blmovem", _) => self.replay(rdb::move_elements(&arguments).ok_or(SYNTAX)?)?,
             ("xnack", _) => {
                 for command in rdb::return_entries(&arguments).ok_or(SYNTAX)? {
                     self.replay(command)?;

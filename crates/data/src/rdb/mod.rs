@@ -2,8 +2,8 @@
 //! value followed by the RDB version and a checksum.
 //!
 //! Values are written in the simplest encoding, which Redis 4 and later can read (streams: Redis 7;
-//! hashes with field expiry: Redis 7.4). All encodings up to Redis 8.8 and Valkey 9.1 can be read. `RESTORE`,
-//! imports and restores of Redis' files share one [`Reader`], whose input is untrusted.
+//! hashes with field expiry: Redis 7.4). All encodings up to Redis 8.10 and Valkey 9.1 can be read.
+//! `RESTORE`, imports and restores of Redis' files share one [`Reader`], whose input is untrusted.
 //!
 //! Submodules: `input` (lengths and strings), `packed` (compact collections), `reader`, `stream` and
 //! `snapshot` (writing streams and files), `functions` (`FUNCTION DUMP`), `commands` (replicated commands),
@@ -23,7 +23,7 @@ use consort_resp::Value;
 use crc::{CRC_64_REDIS, Crc};
 
 use self::code::{HASH, LIST, SET, SORTED_SET, STREAM, STRING};
-pub use self::commands::{Producer, return_entries, simplify_stream_options};
+pub use self::commands::{Producer, flushed_slots, move_elements, return_entries, simplify_stream_options};
 pub use self::input::{Error, Input, Source, complete};
 use self::packed::DecodeError;
 pub use self::reader::{Item, Key, Part, Reader, Restored, Type, Visitor, in_key};
@@ -46,7 +46,7 @@ pub fn checksum(bytes: &[u8]) -> u64 {
 const VERSION: u16 = 8;
 /// The RDB version of Redis 7.0, which added the entries-added counter to streams.
 const STREAM_VERSION: u16 = 10;
-const LATEST_VERSION: u16 = 14;
+const LATEST_VERSION: u16 = 15;
 const VALKEY_VERSION: u16 = 80;
 /// Version and checksum.
 const FOOTER_BYTES: usize = 2 + 8;
@@ -84,10 +84,17 @@ mod code {
     pub const STREAM_PRODUCERS: u8 = 26;
     pub const STREAM_RETURNED: u8 = 27;
     pub const ARRAY: u8 = 28;
+    pub const TEMPLATE_LISTPACK: u8 = 29;
+    pub const TEMPLATE_LISTPACK_BY_ID: u8 = 30;
+    pub const TEMPLATE_STRINGS: u8 = 31;
+    pub const TEMPLATE_STRINGS_BY_ID: u8 = 32;
 }
 
 /// The codes of everything else in a file.
 mod opcode {
+    /// Types are assigned upwards from 0, and opcodes downwards from 255.
+    pub const LOWEST: u8 = 0x80;
+    pub const HASH_TEMPLATE: u8 = 0xf2;
     pub const KEY_METADATA: u8 = 0xf3;
     pub const SLOT_INFO: u8 = 0xf4;
     pub const FUNCTION: u8 = 0xf5;

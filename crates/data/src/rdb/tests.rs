@@ -70,6 +70,23 @@ fn redis_and_valkey_payloads_decode() {
 }
 
 #[test]
+fn template_hashes_decode_with_or_without_a_checksum() {
+    let names = [&b"\x00\x0d\x0d\0\0\0\x02\0\x81a\x02\x81b\x02\xff"[..], b"\x01\x02\x01a\x01b"];
+    let values = [(29, &b"\x0e\x0e\0\0\0\x03\0\x09\x01\x81x\x02\x07\x01\xff"[..]), (31, b"\x01x\xc0\x07")];
+    for value in
+        names.iter().flat_map(|names| values.map(|(code, values)| [&[code], *names, values].concat()))
+    {
+        let unsummed = |version| [&value[..], &[version], &[0; 9]].concat();
+        for payload in [append_footer(value.clone(), 15), unsummed(15)] {
+            assert_eq!(to_text(&decode(&payload).unwrap()), "a=x b=7");
+        }
+        for version in [11, 16, 80] {
+            assert_eq!(decode(&unsummed(version)), Err(errors::DUMP_CHECKSUM));
+        }
+    }
+}
+
+#[test]
 fn strings_of_any_length_round_trip() {
     for length in [0, 1, 63, 64, 16_383, 16_384, 70_000] {
         let string = vec![b'x'; length];
@@ -93,6 +110,13 @@ fn invalid_values_are_refused() {
         b"\x02\x81\xff\xff\xff\xff\xff\xff\xff\xff\x01a",
         b"\x10\x0a\x0a\0\0\0\x01\0\x81a\x02\xff",
         b"\x63\x01a",
+        b"\x1d\x01\x01\x01a\x09\x09\0\0\0\x01\0\x09\x01\xff",
+        b"\x1d\x01\x01\x01a\x0d\x0d\0\0\0\x03\0\x09\x01\x01\x01\x02\x01\xff",
+        b"\x1e\x07\x07\0\0\0\0\0\xff",
+        b"\x1f\x01\x00",
+        b"\x1f\x01\x02\x01a\x01a\x01x\x01y",
+        b"\x1f\x02\x01\x01a\x01x",
+        b"\x20\x00\x01x",
     ] {
         assert_eq!(decode(&append_footer(value.to_vec(), VERSION)), Err(errors::DUMP_FORMAT), "{value:?}");
     }
@@ -123,6 +147,8 @@ fn mutated_payloads_decode_or_are_refused() {
         "0b140400000003000000010000000200000070110100",
         "111d1d0000000600816302dffe0281610283312e350481620283696e6604ff",
         "04010166c3094041017676e03400017676",
+        "1d0102016101620e0e000000030009018178020701ff",
+        "1f000d0d0000000200816102816202ff0178c007",
     ];
     let mut state = 1u64;
     let mut draw = |below: usize| {

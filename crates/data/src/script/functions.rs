@@ -4,7 +4,10 @@
 //! Only a library's source is stored. It is run again for every call, so library variables do not persist
 //! between calls: other replicas would not have them.
 
-use consort_resp::Value;
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use consort_resp::{Value, split_words};
 use mlua::{LuaString, Table};
 
 use super::{Engine, Failure, convert, failure_of, with_engine};
@@ -41,19 +44,19 @@ impl Function {
 }
 
 /// The parsed shebang line (`#!lua name=library`), which is not valid Lua.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Shebang<'t> {
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Shebang {
     is_present: bool,
-    pub name: Option<&'t str>,
+    pub name: Option<String>,
     has_two_names: bool,
     /// `None` if unspecified.
     pub may_write: Option<bool>,
     pub allows_oom: bool,
 }
 
-impl<'t> Shebang<'t> {
+impl Shebang {
     /// The newline stays, so that line numbers in errors are correct.
-    pub fn strip(text: &'t [u8]) -> Result<(&'t [u8], Shebang<'t>), Value> {
+    pub fn strip(text: &[u8]) -> Result<(&[u8], Shebang), Value> {
         let Some(rest) = text.strip_prefix(b"#!") else { return Ok((text, Shebang::default())) };
         let end = rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len());
         let line =
@@ -61,24 +64,23 @@ impl<'t> Shebang<'t> {
         // Earlier releases accepted a space before the engine.
         let line = Some(line.trim_start()).filter(|line| !line.starts_with("name=")).unwrap_or(line);
         let (engine, options) = line.split_once([' ', '\t']).unwrap_or((line.trim_end(), ""));
-        let is_library = options.contains("name=");
+        let is_library = || options.to_ascii_lowercase().contains("name=");
         let refuse = |text: String| Err(Value::error(text));
         if !engine.eq_ignore_ascii_case("lua") {
-            return refuse(match is_library {
+            return refuse(match is_library() {
                 true => format!("ERR Engine '{engine}' not found"),
                 false => format!("ERR Unexpected engine in script shebang: #!{engine}"),
             });
         }
         let mut line = Shebang { is_present: true, ..Shebang::default() };
-        for word in options.split_ascii_whitespace() {
-            if let Some(name) = word.strip_prefix("name=") {
-                let unquoted = |quote| name.strip_prefix(quote)?.strip_suffix(quote);
+        for word in words(options) {
+            if let Some(name) = declared_name(&word) {
                 line.has_two_names |= line.name.is_some();
-                line.name = unquoted('"').or(unquoted('\'')).or(Some(name));
+                line.name = Some(name);
                 continue;
             }
             let Some(flags) = word.strip_prefix("flags=") else {
-                return refuse(match is_library {
+                return refuse(match is_library() {
                     true => format!("ERR Invalid metadata value given: {word}"),
                     false => format!("ERR Unknown lua shebang option: {word}"),
                 });
@@ -97,7 +99,7 @@ impl<'t> Shebang<'t> {
     }
 
     pub fn check_script(&self) -> Result<(), Value> {
-        match self.name {
+        match self.name.as_deref() {
             Some(name) => Err(Value::error(format!("ERR Unknown lua shebang option: name={name}"))),
             None => Ok(()),
         }
@@ -106,7 +108,7 @@ impl<'t> Shebang<'t> {
     /// Returns the library's name.
     fn check_library(&self, is_new: bool) -> Result<String, Value> {
         let refuse = |text: &'static str| Err(Value::error(text));
-        match self.name {
+        match self.name.as_deref() {
             _ if !self.is_present => refuse("ERR Missing library metadata"),
             None => refuse("ERR Library name was not given"),
             _ if self.has_two_names && is_new => {
@@ -121,6 +123,36 @@ impl<'t> Shebang<'t> {
             Some(name) => Ok(name.to_owned()),
         }
     }
+}
+
+/// Redis splits a shebang line like an inline command.
+fn words(line: &str) -> Vec<Cow<'_, str>> {
+    match line.contains(['"', '\'']).then(|| split_words(&Bytes::copy_from_slice(line.as_bytes()))) {
+        Some(Some(words)) => {
+            words.iter().map(|word| String::from_utf8_lossy(word).into_owned().into()).collect()
+        }
+        _ => line.split_ascii_whitespace().map(Cow::from).collect(),
+    }
+}
+
+fn declared_name(word: &str) -> Option<String> {
+    word.split_once('=').filter(|(key, _)| key.eq_ignore_ascii_case("name")).map(|(_, name)| name.into())
+}
+
+fn first_line(text: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(text.split(|byte| *byte == b'\n').next().unwrap_or_default())
+}
+
+/// The name that a library declares, even if it cannot be loaded.
+pub fn library_name(text: &[u8]) -> Option<String> {
+    words(&first_line(text)).iter().find_map(|word| declared_name(word))
+}
+
+/// Whether the library declares its name in a form that nodes before cluster version 3 understand.
+pub fn has_plain_name(text: &[u8]) -> bool {
+    let (line, name) = (first_line(text), library_name(text).unwrap_or_default());
+    let forms = ["", "\"", "'"].map(|quote| format!("name={quote}{name}{quote}"));
+    line.split_ascii_whitespace().any(|word| forms.iter().any(|form| form == word))
 }
 
 pub(super) fn is_valid_name(name: &[u8]) -> bool {

@@ -364,7 +364,7 @@ impl Engine {
         self.meter.abort_error().map_or(Ok(()), |error| Err(Failure::Error(error)))
     }
 
-    fn compile<'t>(&mut self, text: &'t [u8]) -> Result<(Function, Shebang<'t>), Failure> {
+    fn compile(&mut self, text: &[u8]) -> Result<(Function, Shebang), Failure> {
         let (text, shebang) = Shebang::strip(text).map_err(Failure::Error)?;
         let hash = xxh3_128(text);
         if let Some(compiled) = self.compiled.get(&hash) {

@@ -278,3 +278,44 @@ fn replay_stops_after_the_requested_second() {
     assert!(error(&undated, 30_000).contains("file has no timestamps"));
     assert_eq!(names(&read_bytes(&undated, Some(40_000)).unwrap()), "a b base");
 }
+
+#[test]
+fn slots_that_left_are_emptied() {
+    // The slots of `bar` and `foo` are 5061 and 12182.
+    let replay = |tail: &str| read_bytes(&commands(&format!("MSET bar 1 {{bar}}x 2 foo 3\n{tail}")), None);
+    let begin = "CLUSTER SYNCSLOTS ESTABLISH SOURCE s NAME m SLOTSRANGE 5060 5062";
+    for (tail, expected, warnings) in [
+        ("TRIMSLOTS RANGES 2 0 1 5000 5061", "foo", 0),
+        ("SELECT 1\nSFLUSH 12182 16383 ASYNC", "bar {bar}x", 0),
+        ("CLUSTER FLUSHSLOT 5061\nCLUSTER FLUSHSLOT 12182 SYNC\nRPUSH bar a", "bar", 0),
+        (&format!("{begin}\nCLUSTER SYNCSLOTS FINISH STATE SUCCESS NAME m MESSAGE "), "bar foo {bar}x", 0),
+        (begin, "bar foo {bar}x", 1),
+    ] {
+        let selected = replay(tail).unwrap();
+        assert_eq!((&names(&selected)[..], selected.warnings.len()), (expected, warnings), "{tail}");
+    }
+    for tail in ["TRIMSLOTS RANGES 1 5", "SFLUSH 0 16384", "CLUSTER FLUSHSLOT x"] {
+        assert!(replay(tail).unwrap_err().contains("not valid"), "{tail}");
+    }
+}
+
+#[test]
+fn several_list_elements_are_moved() {
+    for (command, expected) in [
+        ("LMOVEM a b LEFT RIGHT", "2 3, x 1"),
+        ("LMOVEM a b LEFT LEFT COUNT 2 OBO", "3, 2 1 x"),
+        ("LMOVEM a b LEFT LEFT COUNT 2 BULK", "3, 1 2 x"),
+        ("LMOVEM a b LEFT RIGHT COUNT 9 OBO", "x 1 2 3"),
+        ("LMOVEM a b RIGHT LEFT EXACTLY 2 OBO", "1, 2 3 x"),
+        ("LMOVEM a b RIGHT RIGHT COUNT 3 OBO", "x 3 2 1"),
+        ("blmovem a b right right 0 exactly 2 bulk", "1, x 2 3"),
+        ("LMOVEM a a LEFT LEFT EXACTLY 2 OBO", "2 1 3, x"),
+        ("LMOVEM a a RIGHT RIGHT COUNT 2 OBO", "1 3 2, x"),
+        ("LMOVEM a a LEFT LEFT COUNT 2 BULK", "1 2 3, x"),
+        ("LMOVEM a a LEFT RIGHT COUNT 2 BULK", "3 1 2, x"),
+    ] {
+        let selected = read_bytes(&commands(&format!("RPUSH a 1 2 3\nRPUSH b x\n{command}")), None).unwrap();
+        let lists = Vec::from_iter(keys_of(&selected).into_values()).join(", ");
+        assert_eq!(lists.replace("list -1 ", ""), expected, "{command}");
+    }
+}

@@ -266,10 +266,39 @@ fn damage_is_reported_with_file_and_offset() {
         (b"\x02\x01k\x02\x01a\x01a", "offset 17: the key 'k' has invalid or duplicate elements"),
         (b"\x0f\x01k\x00\x01\x00\x00\x00", "offset 17: the key 'k' has a stream whose length"),
         (b"\x63\x02\x1b\n", "offset 13: the key '\\x1b\\n' has the unknown type 99"),
+        (b"\x63\x3f", "the unknown type 99"),
+        (b"\xf1\x3f", "offset 10: the unknown opcode 241 (0xf1)"),
+        (b"\x20\x01k\x05\x01v", "the key 'k' has an undefined hash template"),
+        (b"\xf2\x05\x01\x01a\xf2\x05\x01\x01b", "a second hash template with the id 5"),
     ] {
         let error = read_bytes(&file(9, body), None).unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
     let unsummed = [&whole[..whole.len() - 8], &[0; 8], b"rest"].concat();
     assert!(read_bytes(&unsummed, None).unwrap().warnings[0].contains("continues after the end"));
+}
+
+#[test]
+fn hashes_take_their_fields_from_templates() {
+    let body = b"\xf2\x09\x02\x01a\x01b\xf2\x41\x00\x01\xc0\x05\xfe\x00\
+                 \x1e\x01p\x0e\x0e\0\0\0\x03\0\x09\x01\x81x\x02\x07\x01\xff\x20\x01q\x41\x00\x01v\x20\x01r\x09\x01y\x00";
+    let keys = keys_of(&read_bytes(&file(15, body), None).unwrap());
+    assert_eq!(Vec::from_iter(keys.values()), ["hash -1 a=x b=7", "hash -1 5=v", "hash -1 a=y b="]);
+}
+
+#[test]
+fn libraries_have_the_names_that_the_servers_give_them() {
+    for program in programs() {
+        let folder = folder_with(&[]);
+        let mut server = Server::start(&program, &folder, "").unwrap();
+        let names =
+            ["name=\"a\"", "NAME=b", "Name='c'\r", "\"name=d\"", "name=\"\\x65\""].map(|declaration| {
+                let function = consort_data::script::sha1_hex(declaration.as_bytes());
+                let text = LIBRARY.replace("name=lib", declaration).replace("'f'", &format!("'{function}'"));
+                server.request(&["FUNCTION".into(), "LOAD".into(), text.into()])
+            });
+        server.run("SAVE");
+        let libraries = read(&folder, "").unwrap().dataset.libraries;
+        assert_eq!(Vec::from_iter(libraries.into_keys().map(Value::Bulk)), names);
+    }
 }

@@ -1,12 +1,14 @@
-//! The streaming reader for RDB files (Redis' versions 1 to 14, Valkey's version 80) and `DUMP` payloads.
+//! The streaming reader for RDB files (Redis' versions 1 to 15, Valkey's version 80) and `DUMP` payloads.
 //!
 //! [`Reader::next`] yields a key without its value. The caller then reads the value, whole or in parts so
 //! that it need not fit in memory, or leaves it to be skipped. Skipping requires knowing the encoding: an
 //! unknown one is an error, because the next item could not be located.
 //!
-//! Submodules: `stream` (the parts of a stream), `value` (whole values).
+//! Submodules: `stream` (the parts of a stream), `template` (hashes that share field names), `value`
+//! (whole values).
 
 mod stream;
+mod template;
 mod value;
 
 use bytes::Bytes;
@@ -21,6 +23,8 @@ use crate::collection::stream::Id;
 
 /// The first RDB version that ends with a checksum.
 const CHECKSUM_VERSION: u16 = 5;
+/// From this version on, Redis omits the checksum of payloads in slot migrations, and later for `HIMPORT`.
+const OPTIONAL_CHECKSUM_VERSION: u16 = 12;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Item {
@@ -87,6 +91,7 @@ pub struct Reader<S> {
     /// The id of the first entry of the stream being read.
     first_entry: Option<Id>,
     producer_streams: u64,
+    templates: template::Templates,
 }
 
 fn kind_of(code: u8) -> Option<Kind> {
@@ -96,7 +101,7 @@ fn kind_of(code: u8) -> Option<Kind> {
         SET | INTSET | SET_LISTPACK => Some(Kind::Set),
         OLD_SORTED_SET | SORTED_SET | SORTED_SET_ZIPLIST | SORTED_SET_LISTPACK => Some(Kind::SortedSet),
         HASH | ZIPMAP | HASH_ZIPLIST | HASH_LISTPACK => Some(Kind::Hash),
-        EXPIRING_HASH_RC..=EXPIRING_LISTPACK => Some(Kind::Hash),
+        EXPIRING_HASH_RC..=EXPIRING_LISTPACK | TEMPLATE_LISTPACK..=TEMPLATE_STRINGS_BY_ID => Some(Kind::Hash),
         OLD_STREAM | STREAM | STREAM_ACTIVE_TIMES | STREAM_PRODUCERS | STREAM_RETURNED => Some(Kind::Stream),
         _ => None,
     }
@@ -108,7 +113,10 @@ impl Reader<Bytes> {
         let end = payload.len().checked_sub(FOOTER_BYTES).ok_or(Error::BadFooter)?;
         let version = u16::from_le_bytes([payload[end], payload[end + 1]]);
         let (summed, stored) = payload.split_at(end + 2);
-        if stored != checksum(summed).to_le_bytes() || version > LATEST_VERSION && version != VALKEY_VERSION {
+        let is_omitted = stored == [0; 8] && (OPTIONAL_CHECKSUM_VERSION..=LATEST_VERSION).contains(&version);
+        if !is_omitted && stored != checksum(summed).to_le_bytes()
+            || version > LATEST_VERSION && version != VALKEY_VERSION
+        {
             return Err(Error::BadFooter);
         }
         let mut reader = Reader::new(Input::new(payload.slice(..end)), version);
@@ -131,6 +139,7 @@ impl<S: Source> Reader<S> {
             first_expiry_ms,
             first_entry: None,
             producer_streams,
+            templates: template::Templates::default(),
         }
     }
 
@@ -199,8 +208,16 @@ impl<S: Source> Reader<S> {
                     }
                     return Ok(Some(Item::ModuleData("a module's metadata of keys".into())));
                 }
+                opcode::HASH_TEMPLATE if self.version != VALKEY_VERSION => self.define_template().await?,
+                code @ opcode::LOWEST.. => return Err(unknown(code)),
                 code => {
-                    let name = self.input.string().await?;
+                    let name = self.input.string().await.map_err(|error| match error {
+                        // A key need not follow an unknown code.
+                        Error::Truncated | Error::TooLarge | Error::Malformed(_) if !self.is_type(code) => {
+                            unknown(code)
+                        }
+                        other => other,
+                    })?;
                     let value_type = self.begin_value(code).await.map_err(|error| in_key(&name, error))?;
                     let (database, expire_at_ms) = (self.database, self.expire_at_ms.take());
                     return Ok(Some(Item::Key(Key { database, name, expire_at_ms, value_type })));
@@ -221,13 +238,16 @@ impl<S: Source> Reader<S> {
         }
     }
 
+    fn is_type(&self, code: u8) -> bool {
+        // Valkey's later codes are not those of Redis.
+        let is_foreign = self.version == VALKEY_VERSION && code > code::EXPIRING_HASH_RC;
+        !is_foreign && (kind_of(code).is_some() || matches!(code, code::STRING | code::MODULE | code::ARRAY))
+    }
+
     async fn begin_value(&mut self, code: u8) -> Result<Type, Error> {
         use code::*;
-        // Valkey's later codes are not those of Redis.
-        let is_foreign = self.version == VALKEY_VERSION && code > EXPIRING_HASH_RC;
         let value_type = match (code, kind_of(code)) {
-            _ if is_foreign => return malformed(format!("the unknown type {code}")),
-            (STRING, _) => Type::String,
+            _ if !self.is_type(code) => return Err(unknown(code)),
             (MODULE, _) => {
                 return Ok(Type::Other(format!(
                     "a value of the module type '{}'",
@@ -237,7 +257,7 @@ impl<S: Source> Reader<S> {
             (ARRAY, _) => return self.skip_array().await.map(|()| Type::Other("an array".into())),
             (EXPIRING_HASH_RC..=EXPIRING_LISTPACK, _) => Type::ExpiringHash,
             (_, Some(kind)) => Type::Collection(kind),
-            (_, None) => return malformed(format!("the unknown type {code}")),
+            (_, None) => Type::String,
         };
         if matches!(code, EXPIRING_HASH | EXPIRING_LISTPACK) {
             self.first_expiry_ms = self.input.u64_le().await?;
@@ -247,6 +267,7 @@ impl<S: Source> Reader<S> {
             LIST..=SORTED_SET | QUICKLIST | QUICKLIST_2 | EXPIRING_HASH_RC | EXPIRING_HASH => {
                 self.input.length().await?
             }
+            TEMPLATE_LISTPACK..=TEMPLATE_STRINGS_BY_ID => self.begin_template_hash().await?,
             // A stream has a trailer after its nodes.
             _ if kind_of(code) == Some(Kind::Stream) => self.input.length().await?.saturating_add(1),
             _ => 1,
@@ -284,6 +305,8 @@ impl<S: Source> Reader<S> {
             EXPIRING_LISTPACK_RC | EXPIRING_LISTPACK => {
                 return Ok(expiring_listpack(&input.string().await?, visit)?);
             }
+            TEMPLATE_LISTPACK | TEMPLATE_LISTPACK_BY_ID => return self.template_listpack(visit).await,
+            TEMPLATE_STRINGS | TEMPLATE_STRINGS_BY_ID => return self.template_field(visit).await,
             QUICKLIST_2 => match input.length().await? {
                 1 => return Ok(visit(Part::Text(input.string().await?))?),
                 2 => packed::listpack,
@@ -350,6 +373,13 @@ impl<S: Source> Reader<S> {
             }
         }
     }
+}
+
+fn unknown(code: u8) -> Error {
+    Error::Malformed(match code {
+        opcode::LOWEST.. => format!("the unknown opcode {code} ({code:#x})").into(),
+        _ => format!("the unknown type {code}").into(),
+    })
 }
 
 /// Adds the key to the description of a malformed value.

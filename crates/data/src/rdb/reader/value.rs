@@ -12,7 +12,7 @@ use crate::rdb::input::{Error, Source};
 use crate::rdb::packed::DecodeError;
 
 /// The per-element overhead counted towards the size limit, for the memory that validation needs.
-const ELEMENT_BYTES: usize = 48;
+pub(super) const ELEMENT_BYTES: usize = 48;
 const NOT_A_SCORE: DecodeError = "a score that is not a number";
 
 #[derive(Debug, PartialEq, Eq)]

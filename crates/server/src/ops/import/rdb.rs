@@ -423,7 +423,7 @@ mod tests {
         let packed = |bytes: &[u8]| [&b"\x00\x01e\xc3"[..], bytes].concat();
         for wrong in [
             b"REDIS9999".to_vec(),
-            b"REDIS0015".to_vec(),
+            b"REDIS0016".to_vec(),
             b"VALKEY081".to_vec(),
             snapshot(b"\xf7\x01\x06\x00"),
             snapshot(b"\x16\x01h\x01\x01f\x01v\0\0\0\0\0\0\0\0"),

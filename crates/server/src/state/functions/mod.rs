@@ -13,7 +13,7 @@ use bytes::Bytes;
 use consort_data::Command;
 use consort_data::rdb::functions as payload;
 use consort_data::script::ScriptEnvelope;
-use consort_data::script::functions::{Library, load_library};
+use consort_data::script::functions::{Library, has_plain_name, load_library};
 use consort_replication::Version;
 use consort_replication::catalogue::{Catalogue, Change, Refusal, check_libraries};
 use consort_resp::Value;
@@ -204,6 +204,11 @@ impl Edit {
             let allowed = catalogue.version.require(Version::V2, "a library above 64 KB");
             allowed.map_err(|reason| format!("ERR {reason}"))?;
         }
+        if !changed.values().flatten().all(|text| has_plain_name(text)) {
+            let allowed =
+                catalogue.version.require(Version::V3, "a library name in another form than name=library");
+            allowed.map_err(|reason| format!("ERR {reason}"))?;
+        }
         Ok((Change::Libraries(changed), answer))
     }
 }
@@ -279,6 +284,16 @@ mod tests {
         assert_eq!(load(&mut catalogue, OTHER, false), Ok(Value::bulk("other")));
         assert_eq!(apply_edit(&mut catalogue, &Edit::Flush), Ok(Value::OK));
         assert!(catalogue.libraries.is_empty());
+    }
+
+    #[test]
+    fn names_that_older_nodes_cannot_read_wait_for_the_cluster_version() {
+        for (declaration, is_plain) in [("name='q'", true), ("NAME=q", false), ("'name=q'", false)] {
+            let edit = Edit::Load { text: ONE.replace("name=one", declaration).into(), replaces: false };
+            let loads =
+                |version| apply_edit(&mut Catalogue { version, ..Catalogue::default() }, &edit).is_ok();
+            assert_eq!([Version::V2, Version::V3].map(loads), [is_plain, true], "{declaration}");
+        }
     }
 
     #[test]

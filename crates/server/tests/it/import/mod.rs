@@ -264,6 +264,30 @@ fn failed_import_reports_the_reason() {
     assert!(client.call("KEYSPACE IMPORT [] FROM http://x").is_error());
 }
 
+#[test]
+fn template_hashes_and_the_commands_of_redis_8_10_are_imported() {
+    let snapshot =
+        b"REDIS0015\xf2\x09\x02\x01a\x01b\xfe\x00\x20\x01q\x09\x01x\x017\x01\x01l\x03\x011\x012\x013\
+                     \x1e\x01p\x0e\x0e\0\0\0\x03\0\x09\x01\x81x\x02\x07\x01\xff\xff\0\0\0\0\0\0\0\0";
+    let mut stream = bytes::BytesMut::new();
+    // `HIMPORT SET` arrives as a `RESTORE` without a checksum.
+    for command in [
+        "SELECT 0",
+        "RESTORE r 0 \x1f\x01\x02\x01a\x01b\x01x\x017\x0f\0\0\0\0\0\0\0\0\0 REPLACE",
+        "LMOVEM l {l}2 LEFT LEFT COUNT 2 OBO",
+    ] {
+        consort_resp::encode_request(&Vec::from_iter(command.split(' ')), &mut stream);
+    }
+    let cluster = Cluster::start(1, "");
+    let mut client = cluster.client(0);
+    assert_eq!(import_all(&mut client, mock_source(snapshot.into(), 0, stream.to_vec().leak())), Value::OK);
+    whole::wait_for(&mut client, "the commands", |status| whole::count(status, "commands_done") >= 2);
+    for key in ["p", "q", "r"] {
+        assert_eq!(client.call(&format!("HMGET {key} a b")), Value::Array(vec![bulk("x"), bulk("7")]));
+    }
+    assert_eq!(client.call("LRANGE {l}2 0 -1"), Value::Array(vec![bulk("2"), bulk("1")]));
+}
+
 fn import_all(client: &mut Client, port: u16) -> Value {
     let source = format!("redis://127.0.0.1:{port}");
     client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", source.as_bytes()])

@@ -149,15 +149,14 @@ impl Translator {
             "flushall" => return Ok(self.flush(&name, None, &Slots::all())),
             "flushdb" if database.is_none_or(|number| !self.databases.contains(&number)) => return nothing,
             "flushdb" => return Ok(self.flush(&name, database, &Slots::all())),
-            // TRIMSLOTS RANGES 1 first last; SFLUSH first last; CLUSTER FLUSHSLOT slot
             "trimslots" | "sflush" | "cluster" => {
-                let is_slot = arguments.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"flushslot"));
-                let numbers = arguments.iter().skip(if name == "trimslots" { 3 } else { 1 });
-                let numbers: Vec<u16> = numbers.filter_map(|word| number(Some(word))).collect();
-                let slots: Slots = match name == "cluster" {
-                    true => numbers.into_iter().filter(|_| is_slot).collect(),
-                    false => numbers.chunks_exact(2).flat_map(|range| range[0]..=range[1]).collect(),
+                let invalid = || {
+                    Interruption::Failed(format!(
+                        "the source sent {} with invalid slots",
+                        name.to_ascii_uppercase()
+                    ))
                 };
+                let slots = consort_data::rdb::flushed_slots(&arguments).ok_or_else(invalid)?.collect();
                 return Ok(self.flush(&name, None, &slots));
             }
             "swapdb" => return self.swap(number(arguments.get(1)), number(arguments.get(2))),

@@ -55,6 +55,7 @@ pub fn normalize(name: &str, mut arguments: Vec<Bytes>, has_field_expiry: bool) 
             return if is_repeat { Vec::new() } else { vec![arguments] };
         }
         ("xnack", _) => return rdb::return_entries(&arguments).unwrap_or_else(|| vec![arguments]),
+        ("lmovem" | "blmovem", _) => return vec![rdb::move_elements(&arguments).unwrap_or(arguments)],
         ("delex", 2..) => {
             arguments.truncate(2);
             arguments[0] = word("DEL");
